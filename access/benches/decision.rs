@@ -5,7 +5,9 @@
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::Instant;
-use tenfour_access::{Context, Named, Policy, Principal, PrincipalKind, Request, Rules, decide};
+use tenfour_access::{
+    ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
+};
 
 const ROUNDS: u32 = 200_000;
 
@@ -25,18 +27,19 @@ fn main() {
         r#""Resource": "arn:aws:s3:::data/*", "Condition": {"StringLike": {"aws:UserAgent": "*Boto*"}, "Bool": {"aws:SecureTransport": "true"}}"#,
     );
     // All of them are about the user's own folder: only what follows tells them apart.
-    let folders = policies(
+    let dirs = policies(
         r#""Resource": "arn:aws:s3:::*/home/${aws:username}/*", "Condition": {"StringEquals": {"s3:ExistingObjectTag/set": "N"}}"#,
         r#""Resource": "arn:aws:s3:::data/home/${aws:username}/*""#,
     );
     let context = context();
-    for (what, policies) in [
+    for (label, policies) in [
         ("ten policies of ten statements", &plain),
         ("with variables and conditions", &conditions),
-        ("with conditions alone to tell them apart", &folders),
+        ("with conditions alone to tell them apart", &dirs),
     ] {
         let (bucket, rest) = policies.split_last().expect("policies");
-        let rules = Rules { identity: rest, resource: Some(bucket), ..Rules::default() };
+        let rules =
+            ApplicablePolicies { identity: rest, resource: Some(bucket), ..ApplicablePolicies::default() };
         for (outcome, resource) in [
             ("allowed", "arn:aws:s3:::data/home/alice/set/part-00017.parquet"),
             ("denied", "arn:aws:s3:::other/part-00017.parquet"),
@@ -44,14 +47,14 @@ fn main() {
             let request =
                 Request { principal: &principal, action: "s3:GetObject", resource, context: &context };
             assert_eq!(decide(&rules, &request).is_allowed, outcome == "allowed");
-            measure(&format!("{what}, {outcome}"), || decide(&rules, &request).is_allowed);
+            measure(&format!("{label}, {outcome}"), || decide(&rules, &request).is_allowed);
         }
     }
     measure("the context of a request", || self::context() == Context::default());
 }
 
 /// Ten policies, and one of a bucket, of ten statements each: only the last statement of the last but one allows anything that is asked here.
-fn policies(other: &str, last: &str) -> Vec<Arc<Named>> {
+fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
     let statement = |policy: usize, number: usize| {
         let place = if (policy, number) == (9, 9) {
             last.to_owned()
@@ -67,8 +70,8 @@ fn policies(other: &str, last: &str) -> Vec<Arc<Named>> {
     let policy = |policy: usize| {
         let statements: Vec<String> = (0..10).map(|number| statement(policy, number)).collect();
         let text = format!(r#"{{"Version": "2012-10-17", "Statement": [{}]}}"#, statements.join(","));
-        let read = if policy == 10 { Policy::of_resource } else { Policy::of_identity };
-        Arc::new(Named {
+        let read = if policy == 10 { Policy::parse_resource } else { Policy::parse_identity };
+        Arc::new(NamedPolicy {
             name: format!("policy {policy} of the user alice"),
             policy: read(&text).expect("a policy"),
         })
@@ -98,7 +101,7 @@ fn context() -> Context {
     context
 }
 
-fn measure(what: &str, mut run: impl FnMut() -> bool) {
+fn measure(label: &str, mut run: impl FnMut() -> bool) {
     let mut best = f64::MAX;
     for _ in 0..5 {
         let started = Instant::now();
@@ -107,5 +110,5 @@ fn measure(what: &str, mut run: impl FnMut() -> bool) {
         }
         best = best.min(started.elapsed().as_secs_f64() * 1e9 / f64::from(ROUNDS));
     }
-    println!("{best:>8.0} ns  {what}");
+    println!("{best:>8.0} ns  {label}");
 }

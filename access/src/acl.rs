@@ -71,7 +71,7 @@ pub struct Grant {
 
 /// What a list belongs to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Of {
+pub enum AclTarget {
     /// A bucket.
     Bucket,
     /// An object, or a version of it.
@@ -89,7 +89,7 @@ pub struct Acl {
 
 impl Permission {
     /// By its name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         PERMISSIONS.iter().find(|(_, known)| *known == name).map(|(permission, _)| *permission)
     }
 
@@ -99,31 +99,31 @@ impl Permission {
     }
 
     /// Whether it permits an action. Amazon's table "Mapping of ACL permissions and access policy permissions".
-    pub fn permits(self, of: Of, action: &str) -> bool {
+    pub fn permits(self, target: AclTarget, action: &str) -> bool {
         let is_in = |actions: &[&str]| actions.iter().any(|known| known.eq_ignore_ascii_case(action));
-        match (self, of) {
-            (Self::Read, Of::Bucket) => {
+        match (self, target) {
+            (Self::Read, AclTarget::Bucket) => {
                 is_in(&["s3:ListBucket", "s3:ListBucketVersions", "s3:ListBucketMultipartUploads"])
             }
-            (Self::Read, Of::Object) => is_in(&["s3:GetObject", "s3:GetObjectVersion"]),
+            (Self::Read, AclTarget::Object) => is_in(&["s3:GetObject", "s3:GetObjectVersion"]),
             // Amazon limits overwrites and deletes to the owners of the bucket and the object. Here neither
             // depends on the object's owner.
-            (Self::Write, Of::Bucket) => is_in(&["s3:PutObject", "s3:DeleteObject"]),
-            (Self::Write, Of::Object) => false,
-            (Self::ReadAcp, Of::Bucket) => is_in(&["s3:GetBucketAcl"]),
-            (Self::ReadAcp, Of::Object) => is_in(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"]),
-            (Self::WriteAcp, Of::Bucket) => is_in(&["s3:PutBucketAcl"]),
-            (Self::WriteAcp, Of::Object) => is_in(&["s3:PutObjectAcl", "s3:PutObjectVersionAcl"]),
+            (Self::Write, AclTarget::Bucket) => is_in(&["s3:PutObject", "s3:DeleteObject"]),
+            (Self::Write, AclTarget::Object) => false,
+            (Self::ReadAcp, AclTarget::Bucket) => is_in(&["s3:GetBucketAcl"]),
+            (Self::ReadAcp, AclTarget::Object) => is_in(&["s3:GetObjectAcl", "s3:GetObjectVersionAcl"]),
+            (Self::WriteAcp, AclTarget::Bucket) => is_in(&["s3:PutBucketAcl"]),
+            (Self::WriteAcp, AclTarget::Object) => is_in(&["s3:PutObjectAcl", "s3:PutObjectVersionAcl"]),
             (Self::FullControl, _) => [Self::Read, Self::Write, Self::ReadAcp, Self::WriteAcp]
                 .iter()
-                .any(|one| one.permits(of, action)),
+                .any(|one| one.permits(target, action)),
         }
     }
 }
 
 impl Group {
     /// By its URI.
-    pub fn at(uri: &str) -> Option<Self> {
+    pub fn from_uri(uri: &str) -> Option<Self> {
         GROUPS.iter().find(|(_, known)| *known == uri).map(|(group, _)| *group)
     }
 
@@ -183,32 +183,32 @@ impl Acl {
     /// one are named by no list, but are in groups.
     pub fn allows(
         &self,
-        of: Of,
+        target: AclTarget,
         (principal, owner): (&Principal, Option<&str>),
         action: &str,
         ignores_public: bool,
     ) -> Option<String> {
-        let what = match of {
-            Of::Bucket => "bucket",
-            Of::Object => "object",
+        let target_name = match target {
+            AclTarget::Bucket => "bucket",
+            AclTarget::Object => "object",
         };
-        let keeps_list = [Permission::ReadAcp, Permission::WriteAcp];
-        if owner == Some(&*self.owner) && keeps_list.iter().any(|one| one.permits(of, action)) {
-            return Some(format!("the {what}'s owner may read and change its ACL"));
+        let owner_permissions = [Permission::ReadAcp, Permission::WriteAcp];
+        if owner == Some(&*self.owner) && owner_permissions.iter().any(|one| one.permits(target, action)) {
+            return Some(format!("the {target_name}'s owner may read and change its ACL"));
         }
         let grant = self.grants.iter().find(|grant| {
-            grant.permission.permits(of, action)
+            grant.permission.permits(target, action)
                 && grant.grantee.includes(principal, owner)
                 && !(ignores_public && grant.grantee.is_public())
         })?;
-        Some(format!("the {what}'s ACL grants {} to {}", grant.permission.name(), grant.grantee))
+        Some(format!("the {target_name}'s ACL grants {} to {}", grant.permission.name(), grant.grantee))
     }
 
     /// Its grants, as buckets and objects keep them; `None` of the list that they have without.
     pub fn to_text(&self) -> Option<String> {
-        let is_usual = self.grants == [full_control(&self.owner)];
+        let is_default = self.grants == [full_control(&self.owner)];
         // Text and names of variants always become JSON.
-        (!is_usual).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
+        (!is_default).then(|| serde_json::to_string(&self.grants).unwrap_or_default())
     }
 
     /// The list that is kept so. One that cannot be read grants nothing.
@@ -231,7 +231,7 @@ mod tests {
         Principal { kind: PrincipalKind::User, name: Some(name.to_owned()), ..Principal::anonymous() }
     }
 
-    fn list(grants: &[(Grantee, Permission)]) -> Acl {
+    fn acl_with(grants: &[(Grantee, Permission)]) -> Acl {
         let grants = grants.iter().cloned();
         Acl {
             owner: "alice".to_owned(),
@@ -241,7 +241,7 @@ mod tests {
 
     /// Amazon's table, "Mapping of ACL permissions and access policy permissions".
     #[test]
-    fn permissions_allow_what_the_table_says() {
+    fn permissions_match_aws_table() {
         let actions = [
             "s3:ListBucket",
             "s3:ListBucketVersions",
@@ -262,8 +262,8 @@ mod tests {
             "s3:*",
             "*",
         ];
-        let permitted = |permission: Permission, of| -> Vec<usize> {
-            (0..actions.len()).filter(|at| permission.permits(of, actions[*at])).collect()
+        let permitted = |permission: Permission, target| -> Vec<usize> {
+            (0..actions.len()).filter(|at| permission.permits(target, actions[*at])).collect()
         };
         for (permission, bucket, object) in [
             (Permission::Read, vec![0, 1, 2], vec![6, 7]),
@@ -272,52 +272,58 @@ mod tests {
             (Permission::WriteAcp, vec![5], vec![10, 11]),
             (Permission::FullControl, vec![0, 1, 2, 3, 4, 5, 12], vec![6, 7, 8, 9, 10, 11]),
         ] {
-            assert_eq!(permitted(permission, Of::Bucket), bucket, "{permission:?}");
-            assert_eq!(permitted(permission, Of::Object), object, "{permission:?}");
-            assert_eq!(Permission::named(permission.name()), Some(permission));
+            assert_eq!(permitted(permission, AclTarget::Bucket), bucket, "{permission:?}");
+            assert_eq!(permitted(permission, AclTarget::Object), object, "{permission:?}");
+            assert_eq!(Permission::from_name(permission.name()), Some(permission));
         }
     }
 
     #[test]
-    fn grants_reach_whom_they_name() {
+    fn grants_apply_to_their_grantees() {
         let (anonymous, bob, carol) = (Principal::anonymous(), user("bob"), user("carol"));
-        let who = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
+        let principals = [(&anonymous, None), (&bob, Some("bob")), (&carol, None)];
         let reads = |grantee: Grantee, ignores_public| {
-            let list = list(&[(grantee, Permission::Read)]);
-            who.map(|who| list.allows(Of::Object, who, "s3:GetObject", ignores_public).is_some())
+            let list = acl_with(&[(grantee, Permission::Read)]);
+            principals.map(|principals| {
+                list.allows(AclTarget::Object, principals, "s3:GetObject", ignores_public).is_some()
+            })
         };
         assert_eq!(reads(Grantee::User("bob".into()), true), [false, true, false]);
         assert_eq!(reads(Grantee::Group(Group::AllUsers), false), [true; 3]);
         assert_eq!(reads(Grantee::Group(Group::AuthenticatedUsers), false), [false, true, true]);
         for group in [Group::AllUsers, Group::AuthenticatedUsers, Group::LogDelivery] {
             assert_eq!(reads(Grantee::Group(group), true), [false; 3], "{group:?}");
-            assert_eq!(list(&[(Grantee::Group(group), Permission::Write)]).is_public(), group.is_public());
-            assert_eq!(Group::at(group.uri()), Some(group));
+            assert_eq!(
+                acl_with(&[(Grantee::Group(group), Permission::Write)]).is_public(),
+                group.is_public()
+            );
+            assert_eq!(Group::from_uri(group.uri()), Some(group));
         }
     }
 
     #[test]
-    fn an_owner_keeps_the_list_even_when_it_is_empty() {
+    fn owner_can_manage_empty_acl() {
         let (alice, bob) = (user("alice"), user("bob"));
-        let may = |who, action| list(&[]).allows(Of::Object, who, action, false).is_some();
+        let is_allowed =
+            |principals, action| acl_with(&[]).allows(AclTarget::Object, principals, action, false).is_some();
         let actions = ["s3:GetObjectAcl", "s3:PutObjectVersionAcl", "s3:GetObject"];
-        assert_eq!(actions.map(|action| may((&alice, Some("alice")), action)), [true, true, false]);
-        assert_eq!(actions.map(|action| may((&bob, Some("bob")), action)), [false; 3]);
+        assert_eq!(actions.map(|action| is_allowed((&alice, Some("alice")), action)), [true, true, false]);
+        assert_eq!(actions.map(|action| is_allowed((&bob, Some("bob")), action)), [false; 3]);
     }
 
     #[test]
-    fn lists_are_read_as_they_are_kept() {
+    fn acl_text_round_trips() {
         let private = Acl::private("alice");
         assert_eq!((private.to_text(), private.is_private()), (None, true));
         assert_eq!(Acl::from_text("alice", None), private);
-        let shared = list(&[
+        let shared = acl_with(&[
             (Grantee::User("b\"o\nb".into()), Permission::FullControl),
             (Grantee::Group(Group::AllUsers), Permission::ReadAcp),
         ]);
         let text = shared.to_text().unwrap();
         assert!(text.contains(r#"{"grantee":{"group":"AllUsers"},"permission":"READ_ACP"}"#), "{text}");
         assert_eq!(Acl::from_text("alice", Some(&text)), shared);
-        assert_eq!(Acl::from_text("alice", Some("[{")), list(&[]));
-        assert!(list(&[]).is_private() && !shared.is_private());
+        assert_eq!(Acl::from_text("alice", Some("[{")), acl_with(&[]));
+        assert!(acl_with(&[]).is_private() && !shared.is_private());
     }
 }

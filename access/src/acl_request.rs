@@ -1,25 +1,25 @@
 //! The access control list that a request asks for, and whether a bucket takes it.
 
-use crate::acl::{Acl, GRANTS_MAX, Grant, Grantee, Group, Of, Permission, full_control};
+use crate::acl::{Acl, AclTarget, GRANTS_MAX, Grant, Grantee, Group, Permission, full_control};
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 /// The header that names a canned list.
-pub const CANNED: &str = "x-amz-acl";
+pub const CANNED_ACL_HEADER: &str = "x-amz-acl";
 /// The headers that grant something.
-const GRANTING: [(&str, Permission); 5] = [
+const GRANT_HEADERS: [(&str, Permission); 5] = [
     ("x-amz-grant-read", Permission::Read),
     ("x-amz-grant-write", Permission::Write),
     ("x-amz-grant-read-acp", Permission::ReadAcp),
     ("x-amz-grant-write-acp", Permission::WriteAcp),
     ("x-amz-grant-full-control", Permission::FullControl),
 ];
-const OWNER_READS: &str = "bucket-owner-read";
-const OWNER_CONTROLS: &str = "bucket-owner-full-control";
+const BUCKET_OWNER_READ: &str = "bucket-owner-read";
+const BUCKET_OWNER_FULL_CONTROL: &str = "bucket-owner-full-control";
 
 /// Whether a header of this lower-case name asks for a list.
-pub fn asks(name: &str) -> bool {
-    name == CANNED || GRANTING.iter().any(|(known, _)| *known == name)
+pub fn is_acl_header(name: &str) -> bool {
+    name == CANNED_ACL_HEADER || GRANT_HEADERS.iter().any(|(known, _)| *known == name)
 }
 
 /// Why a list is refused.
@@ -38,10 +38,10 @@ pub enum AclError {
     Public,
     /// No canned list is called so.
     #[error("There is no canned ACL '{0}' here.")]
-    NoSuchCanned(String),
+    UnknownCannedAcl(String),
     /// One kind of header is enough.
     #[error("Specifying both Canned ACLs and Header Grants is not allowed")]
-    Both,
+    CannedAndGrants,
     /// A header that cannot be read.
     #[error("Argument format not recognized")]
     Format,
@@ -68,51 +68,53 @@ impl AclError {
             Self::NotSupported => "AccessControlListNotSupported",
             Self::Enforced => "InvalidBucketAclWithObjectOwnership",
             Self::Public => "AccessDenied",
-            Self::Both => "InvalidRequest",
+            Self::CannedAndGrants => "InvalidRequest",
             Self::Email => "UnresolvableGrantByEmailAddress",
             Self::Malformed => "MalformedACLError",
-            Self::NoSuchCanned(_) | Self::Format | Self::NoSuchUser | Self::NoSuchGroup => "InvalidArgument",
+            Self::UnknownCannedAcl(_) | Self::Format | Self::NoSuchUser | Self::NoSuchGroup => {
+                "InvalidArgument"
+            }
         }
     }
 }
 
 /// What a request says of a list.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum Asked {
+pub enum RequestedAcl {
     /// Nothing.
     #[default]
-    Nothing,
+    Unspecified,
     /// A canned list, by its name.
     Canned(String),
     /// These grants.
     Grants(Vec<Grant>),
 }
 
-impl Asked {
+impl RequestedAcl {
     /// From a request's headers, by their lower-case names; others are passed over.
-    pub fn of_headers<'a>(headers: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, AclError> {
+    pub fn from_headers<'a>(headers: impl Iterator<Item = (&'a str, &'a str)>) -> Result<Self, AclError> {
         let (mut canned, mut grants) = (None, Vec::new());
         for (name, value) in headers {
-            if name == CANNED {
+            if name == CANNED_ACL_HEADER {
                 if canned.replace(value.to_owned()).is_some() {
                     return Err(AclError::Format);
                 }
-            } else if let Some((_, permission)) = GRANTING.iter().find(|(known, _)| *known == name) {
-                for grantee in grantees(value)? {
-                    grants.push(Grant { grantee, permission: *permission });
+            } else if let Some((_, permission)) = GRANT_HEADERS.iter().find(|(known, _)| *known == name) {
+                for parse_grantee in parse_grantees(value)? {
+                    grants.push(Grant { grantee: parse_grantee, permission: *permission });
                 }
             }
         }
         match canned {
-            Some(_) if !grants.is_empty() => Err(AclError::Both),
+            Some(_) if !grants.is_empty() => Err(AclError::CannedAndGrants),
             Some(name) => Ok(Self::Canned(name)),
-            None if grants.is_empty() => Ok(Self::Nothing),
-            None => Self::grants(grants),
+            None if grants.is_empty() => Ok(Self::Unspecified),
+            None => Self::from_grants(grants),
         }
     }
 
     /// These grants, if they are not too many.
-    pub fn grants(grants: Vec<Grant>) -> Result<Self, AclError> {
+    pub fn from_grants(grants: Vec<Grant>) -> Result<Self, AclError> {
         if grants.len() > GRANTS_MAX { Err(AclError::Malformed) } else { Ok(Self::Grants(grants)) }
     }
 
@@ -126,14 +128,15 @@ impl Asked {
     }
 
     /// The list that it means, for something of this owner.
-    fn list(&self, of: Of, owner: &str, bucket_owner: &str) -> Result<Acl, AclError> {
-        let mut list = Acl::private(owner);
+    fn to_acl(&self, target: AclTarget, owner: &str, bucket_owner: &str) -> Result<Acl, AclError> {
+        let mut acl = Acl::private(owner);
         let name = match self {
-            Self::Nothing => return Ok(list),
-            Self::Grants(grants) => return Ok(Acl { grants: grants.clone(), ..list }),
+            Self::Unspecified => return Ok(acl),
+            Self::Grants(grants) => return Ok(Acl { grants: grants.clone(), ..acl }),
             Self::Canned(name) => name.as_str(),
         };
-        let mut grant = |grantee, permission| list.grants.push(Grant { grantee, permission });
+        let mut grant =
+            |parse_grantee, permission| acl.grants.push(Grant { grantee: parse_grantee, permission });
         match name {
             // There are no machines of Amazon's whose images could be read.
             "private" | "aws-exec-read" => {}
@@ -143,25 +146,29 @@ impl Asked {
                 grant(Grantee::Group(Group::AllUsers), Permission::Write);
             }
             "authenticated-read" => grant(Grantee::Group(Group::AuthenticatedUsers), Permission::Read),
-            "log-delivery-write" if of == Of::Bucket => {
+            "log-delivery-write" if target == AclTarget::Bucket => {
                 grant(Grantee::Group(Group::LogDelivery), Permission::Write);
                 grant(Grantee::Group(Group::LogDelivery), Permission::ReadAcp);
             }
             // S3 ignores them for buckets, and they say nothing new of what is the bucket owner's.
-            OWNER_READS | OWNER_CONTROLS if of == Of::Bucket || owner == bucket_owner => {}
-            OWNER_READS => grant(Grantee::User(bucket_owner.to_owned()), Permission::Read),
-            OWNER_CONTROLS => grant(Grantee::User(bucket_owner.to_owned()), Permission::FullControl),
-            _ => return Err(AclError::NoSuchCanned(name.to_owned())),
+            BUCKET_OWNER_READ | BUCKET_OWNER_FULL_CONTROL
+                if target == AclTarget::Bucket || owner == bucket_owner => {}
+            BUCKET_OWNER_READ => grant(Grantee::User(bucket_owner.to_owned()), Permission::Read),
+            BUCKET_OWNER_FULL_CONTROL => {
+                grant(Grantee::User(bucket_owner.to_owned()), Permission::FullControl)
+            }
+            _ => return Err(AclError::UnknownCannedAcl(name.to_owned())),
         }
-        Ok(list)
+        Ok(acl)
     }
 
     /// Whether it says no more of an object than what holds without it, when `owns` says whether its writer owns the bucket.
-    pub fn is_usual(&self, owns: bool) -> bool {
+    pub fn is_default(&self, is_bucket_owner: bool) -> bool {
         match self {
-            Self::Nothing => true,
+            Self::Unspecified => true,
             Self::Canned(name) => {
-                name == "private" || (owns && [OWNER_READS, OWNER_CONTROLS].contains(&&**name))
+                name == "private"
+                    || (is_bucket_owner && [BUCKET_OWNER_READ, BUCKET_OWNER_FULL_CONTROL].contains(&&**name))
             }
             Self::Grants(_) => false,
         }
@@ -173,7 +180,7 @@ impl Asked {
 }
 
 /// The grantees of a header: `id="…", uri="…", emailAddress="…"`, the quotes as one likes.
-fn grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
+fn parse_grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
     let (mut found, mut rest) = (Vec::new(), header.trim());
     while !rest.is_empty() {
         let (kind, value) = rest.split_once('=').ok_or(AclError::Format)?;
@@ -189,17 +196,17 @@ fn grantees(header: &str) -> Result<Vec<Grantee>, AclError> {
             }
             None => value.split_once(',').unwrap_or((value, "")),
         };
-        found.push(grantee(kind.trim(), value.trim())?);
+        found.push(parse_grantee(kind.trim(), value.trim())?);
         rest = after.trim_start();
     }
     if found.is_empty() { Err(AclError::Format) } else { Ok(found) }
 }
 
 /// A grantee, by the word that names its kind.
-pub fn grantee(kind: &str, value: &str) -> Result<Grantee, AclError> {
+pub fn parse_grantee(kind: &str, value: &str) -> Result<Grantee, AclError> {
     match kind.to_ascii_lowercase().as_str() {
         "id" if !value.is_empty() => Ok(Grantee::User(value.to_owned())),
-        "uri" => Group::at(value).map(Grantee::Group).ok_or(AclError::NoSuchGroup),
+        "uri" => Group::from_uri(value).map(Grantee::Group).ok_or(AclError::NoSuchGroup),
         "emailaddress" => Err(AclError::Email),
         _ => Err(AclError::Format),
     }
@@ -219,7 +226,7 @@ pub enum Ownership {
 
 impl Ownership {
     /// By its name.
-    pub fn named(name: &str) -> Option<Self> {
+    pub fn from_name(name: &str) -> Option<Self> {
         [Self::BucketOwnerEnforced, Self::BucketOwnerPreferred, Self::ObjectWriter]
             .into_iter()
             .find(|known| known.name() == name)
@@ -237,7 +244,7 @@ impl Ownership {
 
 /// What a bucket says of lists.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Controls {
+pub struct AclControls {
     /// Whether there are any.
     pub ownership: Ownership,
     /// None may be set that lets everybody in.
@@ -246,49 +253,54 @@ pub struct Controls {
     pub ignores_public: bool,
 }
 
-impl Controls {
+impl AclControls {
     /// Whether lists count at all.
-    pub fn has_lists(&self) -> bool {
+    pub fn acls_enabled(&self) -> bool {
         self.ownership != Ownership::BucketOwnerEnforced
     }
 
     /// The list that a bucket is to have.
-    pub fn bucket(&self, asked: &Asked, owner: &str) -> Result<Acl, AclError> {
-        self.admit(asked, asked.list(Of::Bucket, owner, owner)?, owner)
+    pub fn bucket_acl(&self, requested: &RequestedAcl, owner: &str) -> Result<Acl, AclError> {
+        self.validate(requested, requested.to_acl(AclTarget::Bucket, owner, owner)?, owner)
     }
 
     /// The list that an object is to have whose owner stays.
-    pub fn object(&self, asked: &Asked, owner: &str, bucket_owner: &str) -> Result<Acl, AclError> {
-        self.admit(asked, asked.list(Of::Object, owner, bucket_owner)?, bucket_owner)
+    pub fn object_acl(
+        &self,
+        requested: &RequestedAcl,
+        owner: &str,
+        bucket_owner: &str,
+    ) -> Result<Acl, AclError> {
+        self.validate(requested, requested.to_acl(AclTarget::Object, owner, bucket_owner)?, bucket_owner)
     }
 
     /// The list of an object that is written, with its owner. What nobody signed belongs to the bucket's owner.
-    pub fn new_object(
+    pub fn new_object_acl(
         &self,
-        asked: &Asked,
+        requested: &RequestedAcl,
         writer: Option<&str>,
         bucket_owner: &str,
     ) -> Result<Acl, AclError> {
-        let is_given = match self.ownership {
+        let goes_to_bucket_owner = match self.ownership {
             Ownership::BucketOwnerEnforced => true,
-            Ownership::BucketOwnerPreferred => asked.is_canned(OWNER_CONTROLS),
+            Ownership::BucketOwnerPreferred => requested.is_canned(BUCKET_OWNER_FULL_CONTROL),
             Ownership::ObjectWriter => false,
         };
-        let owner = writer.filter(|_| !is_given).unwrap_or(bucket_owner);
-        self.object(asked, owner, bucket_owner)
+        let owner = writer.filter(|_| !goes_to_bucket_owner).unwrap_or(bucket_owner);
+        self.object_acl(requested, owner, bucket_owner)
     }
 
-    fn admit(&self, asked: &Asked, list: Acl, bucket_owner: &str) -> Result<Acl, AclError> {
-        if !self.has_lists() {
+    fn validate(&self, requested: &RequestedAcl, acl: Acl, bucket_owner: &str) -> Result<Acl, AclError> {
+        if !self.acls_enabled() {
             // What says no more than what holds anyway.
-            let is_usual = match asked {
-                Asked::Nothing => true,
-                Asked::Canned(name) => ["private", OWNER_CONTROLS].contains(&name.as_str()),
-                Asked::Grants(grants) => *grants == [full_control(bucket_owner)],
+            let is_default = match requested {
+                RequestedAcl::Unspecified => true,
+                RequestedAcl::Canned(name) => ["private", BUCKET_OWNER_FULL_CONTROL].contains(&name.as_str()),
+                RequestedAcl::Grants(grants) => *grants == [full_control(bucket_owner)],
             };
-            return if is_usual { Ok(Acl::private(bucket_owner)) } else { Err(AclError::NotSupported) };
+            return if is_default { Ok(Acl::private(bucket_owner)) } else { Err(AclError::NotSupported) };
         }
-        if self.blocks_public && list.is_public() { Err(AclError::Public) } else { Ok(list) }
+        if self.blocks_public && acl.is_public() { Err(AclError::Public) } else { Ok(acl) }
     }
 }
 
@@ -296,25 +308,25 @@ impl Controls {
 mod tests {
     use super::*;
 
-    const OPEN: Controls =
-        Controls { ownership: Ownership::ObjectWriter, blocks_public: false, ignores_public: false };
+    const OPEN: AclControls =
+        AclControls { ownership: Ownership::ObjectWriter, blocks_public: false, ignores_public: false };
 
-    fn of(headers: &[(&str, &str)]) -> Result<Asked, AclError> {
-        Asked::of_headers(headers.iter().copied())
+    fn parse(headers: &[(&str, &str)]) -> Result<RequestedAcl, AclError> {
+        RequestedAcl::from_headers(headers.iter().copied())
     }
 
-    fn canned(name: &str) -> Asked {
-        of(&[("x-amz-acl", name)]).unwrap()
+    fn canned(name: &str) -> RequestedAcl {
+        parse(&[("x-amz-acl", name)]).unwrap()
     }
 
-    fn told(list: &Acl) -> String {
-        let grants = list.grants.iter().map(|grant| format!("{} {}", grant.grantee, grant.permission.name()));
+    fn describe(acl: &Acl) -> String {
+        let grants = acl.grants.iter().map(|grant| format!("{} {}", grant.grantee, grant.permission.name()));
         grants.collect::<Vec<_>>().join(", ")
     }
 
     /// Amazon's table of canned lists, for an object of bob's in a bucket of alice's.
     #[test]
-    fn canned_lists_grant_what_the_table_says() {
+    fn canned_acls_match_aws_table() {
         for (name, object, bucket) in [
             ("private", "", ""),
             ("public-read", ", AllUsers READ", ", AllUsers READ"),
@@ -324,36 +336,36 @@ mod tests {
             ("bucket-owner-read", ", alice READ", ""),
             ("bucket-owner-full-control", ", alice FULL_CONTROL", ""),
         ] {
-            let list = OPEN.new_object(&canned(name), Some("bob"), "alice").unwrap();
+            let acl = OPEN.new_object_acl(&canned(name), Some("bob"), "alice").unwrap();
             assert_eq!(
-                (list.owner.as_str(), told(&list)),
+                (acl.owner.as_str(), describe(&acl)),
                 ("bob", format!("bob FULL_CONTROL{object}")),
                 "{name}"
             );
-            let list = OPEN.bucket(&canned(name), "alice").unwrap();
-            assert_eq!(told(&list), format!("alice FULL_CONTROL{bucket}"), "{name}");
+            let acl = OPEN.bucket_acl(&canned(name), "alice").unwrap();
+            assert_eq!(describe(&acl), format!("alice FULL_CONTROL{bucket}"), "{name}");
         }
-        let logs = OPEN.bucket(&canned("log-delivery-write"), "alice").unwrap();
-        assert_eq!(told(&logs), "alice FULL_CONTROL, LogDelivery WRITE, LogDelivery READ_ACP");
+        let logs = OPEN.bucket_acl(&canned("log-delivery-write"), "alice").unwrap();
+        assert_eq!(describe(&logs), "alice FULL_CONTROL, LogDelivery WRITE, LogDelivery READ_ACP");
         for name in ["log-delivery-write", "Private", ""] {
-            let refused = OPEN.new_object(&canned(name), Some("bob"), "alice").unwrap_err();
-            assert_eq!(refused, AclError::NoSuchCanned(name.to_owned()));
+            let rejected = OPEN.new_object_acl(&canned(name), Some("bob"), "alice").unwrap_err();
+            assert_eq!(rejected, AclError::UnknownCannedAcl(name.to_owned()));
         }
     }
 
     #[test]
-    fn headers_grant() {
+    fn grant_headers_are_parsed() {
         let all = "uri=\"http://acs.amazonaws.com/groups/global/AllUsers\"";
-        let asked = of(&[
+        let requested = parse(&[
             ("x-amz-grant-read", &format!("id=\"b,o=b\" , {all},id=carol")),
             ("x-amz-grant-full-control", "ID=alice"),
             ("x-amz-meta-grant", "id=x"),
         ]);
-        let list = OPEN.new_object(&asked.clone().unwrap(), Some("dave"), "alice").unwrap();
-        assert_eq!(told(&list), "b,o=b READ, AllUsers READ, carol READ, alice FULL_CONTROL");
-        assert_eq!(list.owner, "dave");
-        assert_eq!(asked.unwrap().users().collect::<Vec<_>>(), ["b,o=b", "carol", "alice"]);
-        assert_eq!(of(&[("x-amz-date", "d")]), Ok(Asked::Nothing));
+        let acl = OPEN.new_object_acl(&requested.clone().unwrap(), Some("dave"), "alice").unwrap();
+        assert_eq!(describe(&acl), "b,o=b READ, AllUsers READ, carol READ, alice FULL_CONTROL");
+        assert_eq!(acl.owner, "dave");
+        assert_eq!(requested.unwrap().users().collect::<Vec<_>>(), ["b,o=b", "carol", "alice"]);
+        assert_eq!(parse(&[("x-amz-date", "d")]), Ok(RequestedAcl::Unspecified));
         for (value, code) in [
             ("emailAddress=a@example.com", "UnresolvableGrantByEmailAddress"),
             ("uri=http://example.com/all", "InvalidArgument"),
@@ -365,72 +377,86 @@ mod tests {
             ("", "InvalidArgument"),
             (&vec!["id=x"; GRANTS_MAX + 1].join(","), "MalformedACLError"),
         ] {
-            assert_eq!(of(&[("x-amz-grant-read", value)]).unwrap_err().code(), code, "{value}");
+            assert_eq!(parse(&[("x-amz-grant-read", value)]).unwrap_err().code(), code, "{value}");
         }
-        assert!(of(&[("x-amz-grant-read", &vec!["id=x"; GRANTS_MAX].join(","))]).is_ok());
-        let both = of(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
+        assert!(parse(&[("x-amz-grant-read", &vec!["id=x"; GRANTS_MAX].join(","))]).is_ok());
+        let both = parse(&[("x-amz-acl", "private"), ("x-amz-grant-read", "id=x")]);
         assert_eq!(both.unwrap_err().code(), "InvalidRequest");
-        let twice = of(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
+        let twice = parse(&[("x-amz-acl", "private"), ("x-amz-acl", "public-read")]);
         assert_eq!(twice.unwrap_err().code(), "InvalidArgument");
     }
 
     #[test]
-    fn lists_are_off_where_the_bucket_s_owner_owns_all() {
-        let off = Controls { ownership: Ownership::BucketOwnerEnforced, ..OPEN };
-        let owns = of(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
-        for asked in [Asked::Nothing, canned("private"), canned("bucket-owner-full-control"), owns] {
-            assert_eq!(off.new_object(&asked, Some("bob"), "alice"), Ok(Acl::private("alice")), "{asked:?}");
-            assert_eq!(off.bucket(&asked, "alice"), Ok(Acl::private("alice")), "{asked:?}");
-        }
-        let grants = of(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
-        for asked in [canned("public-read"), canned("bucket-owner-read"), grants] {
+    fn bucket_owner_enforced_disables_acls() {
+        let off = AclControls { ownership: Ownership::BucketOwnerEnforced, ..OPEN };
+        let is_bucket_owner = parse(&[("x-amz-grant-full-control", "id=alice")]).unwrap();
+        for requested in [
+            RequestedAcl::Unspecified,
+            canned("private"),
+            canned("bucket-owner-full-control"),
+            is_bucket_owner,
+        ] {
             assert_eq!(
-                off.new_object(&asked, Some("bob"), "alice"),
+                off.new_object_acl(&requested, Some("bob"), "alice"),
+                Ok(Acl::private("alice")),
+                "{requested:?}"
+            );
+            assert_eq!(off.bucket_acl(&requested, "alice"), Ok(Acl::private("alice")), "{requested:?}");
+        }
+        let grants = parse(&[("x-amz-grant-full-control", "id=bob")]).unwrap();
+        for requested in [canned("public-read"), canned("bucket-owner-read"), grants] {
+            assert_eq!(
+                off.new_object_acl(&requested, Some("bob"), "alice"),
                 Err(AclError::NotSupported),
-                "{asked:?}"
+                "{requested:?}"
             );
         }
     }
 
     #[test]
-    fn what_says_nothing_new_is_known() {
-        assert!(Asked::Nothing.is_usual(false) && canned("private").is_usual(false));
+    fn default_acls_are_recognized() {
+        assert!(RequestedAcl::Unspecified.is_default(false) && canned("private").is_default(false));
         let of_owner = canned("bucket-owner-full-control");
-        assert_eq!([true, false].map(|owns| of_owner.is_usual(owns)), [true, false]);
-        assert!(!canned("public-read").is_usual(true));
-        for asked in [Asked::Nothing, canned("private"), of_owner, canned("bucket-owner-read")] {
-            assert_eq!(OPEN.new_object(&asked, Some("alice"), "alice"), Ok(Acl::private("alice")));
+        assert_eq!([true, false].map(|is_bucket_owner| of_owner.is_default(is_bucket_owner)), [true, false]);
+        assert!(!canned("public-read").is_default(true));
+        for requested in [RequestedAcl::Unspecified, canned("private"), of_owner, canned("bucket-owner-read")]
+        {
+            assert_eq!(OPEN.new_object_acl(&requested, Some("alice"), "alice"), Ok(Acl::private("alice")));
         }
     }
 
     #[test]
-    fn who_owns_what_is_written() {
-        let preferred = Controls { ownership: Ownership::BucketOwnerPreferred, ..OPEN };
-        let owner = |controls: Controls, asked: &Asked, writer| {
-            controls.new_object(asked, writer, "alice").unwrap().owner
+    fn ownership_setting_determines_object_owner() {
+        let preferred = AclControls { ownership: Ownership::BucketOwnerPreferred, ..OPEN };
+        let owner = |controls: AclControls, requested: &RequestedAcl, writer| {
+            controls.new_object_acl(requested, writer, "alice").unwrap().owner
         };
-        let given = canned("bucket-owner-full-control");
-        assert_eq!(owner(preferred, &given, Some("bob")), "alice");
-        assert_eq!(owner(preferred, &Asked::Nothing, Some("bob")), "bob");
-        assert_eq!(owner(OPEN, &given, Some("bob")), "bob");
-        assert_eq!(owner(OPEN, &Asked::Nothing, None), "alice");
+        let full_control_acl = canned("bucket-owner-full-control");
+        assert_eq!(owner(preferred, &full_control_acl, Some("bob")), "alice");
+        assert_eq!(owner(preferred, &RequestedAcl::Unspecified, Some("bob")), "bob");
+        assert_eq!(owner(OPEN, &full_control_acl, Some("bob")), "bob");
+        assert_eq!(owner(OPEN, &RequestedAcl::Unspecified, None), "alice");
         for name in ["BucketOwnerEnforced", "BucketOwnerPreferred", "ObjectWriter"] {
-            assert_eq!(Ownership::named(name).unwrap().name(), name);
+            assert_eq!(Ownership::from_name(name).unwrap().name(), name);
         }
-        assert_eq!(Ownership::named("objectwriter"), None);
+        assert_eq!(Ownership::from_name("objectwriter"), None);
     }
 
     #[test]
-    fn public_lists_can_be_blocked() {
-        let blocked = Controls { blocks_public: true, ..OPEN };
+    fn public_acls_can_be_blocked() {
+        let blocked = AclControls { blocks_public: true, ..OPEN };
         for (name, is_public) in [
             ("public-read", true),
             ("authenticated-read", true),
             ("private", false),
             ("bucket-owner-read", false),
         ] {
-            assert_eq!(blocked.new_object(&canned(name), Some("bob"), "alice").is_err(), is_public, "{name}");
-            assert_eq!(blocked.bucket(&canned(name), "alice").is_err(), is_public, "{name}");
+            assert_eq!(
+                blocked.new_object_acl(&canned(name), Some("bob"), "alice").is_err(),
+                is_public,
+                "{name}"
+            );
+            assert_eq!(blocked.bucket_acl(&canned(name), "alice").is_err(), is_public, "{name}");
         }
     }
 }

@@ -4,7 +4,7 @@ use crate::acl_request::Ownership;
 use serde::{Deserialize, Serialize};
 
 /// The name of the document among IAM's.
-pub const DOCUMENT: &str = "defaults";
+pub const DOCUMENT_NAME: &str = "defaults";
 
 /// What new buckets begin with, when the request that makes one does not say.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ impl Default for BucketDefaults {
 
 impl BucketDefaults {
     /// From the document. What cannot be read opens nothing.
-    pub fn read(document: Option<&String>) -> Self {
+    pub fn from_document(document: Option<&String>) -> Self {
         document.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
     }
 
@@ -40,13 +40,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn new_buckets_are_as_on_s3_unless_the_cluster_says_otherwise() {
+    fn defaults_match_s3_unless_overridden() {
         let open = BucketDefaults { object_ownership: Ownership::ObjectWriter, public_access_block: false };
-        assert_eq!(BucketDefaults::read(Some(&open.to_text())), open);
-        let usual = BucketDefaults::default();
-        assert!(usual.public_access_block && usual.object_ownership == Ownership::BucketOwnerEnforced);
+        assert_eq!(BucketDefaults::from_document(Some(&open.to_text())), open);
+        let defaults = BucketDefaults::default();
+        assert!(defaults.public_access_block && defaults.object_ownership == Ownership::BucketOwnerEnforced);
         for text in [None, Some("{}"), Some("[1]"), Some(r#"{"object_ownership":"Anybody"}"#)] {
-            assert_eq!(BucketDefaults::read(text.map(str::to_owned).as_ref()), usual, "{text:?}");
+            assert_eq!(BucketDefaults::from_document(text.map(str::to_owned).as_ref()), defaults, "{text:?}");
         }
     }
 }

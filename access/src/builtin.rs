@@ -2,7 +2,7 @@
 
 /// A policy that nobody can change.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Builtin {
+pub struct BuiltinPolicy {
     /// Its name; its ARN is `arn:aws:iam::aws:policy/NAME`.
     pub name: &'static str,
     /// What it is for.
@@ -12,10 +12,10 @@ pub struct Builtin {
 }
 
 /// What the ARNs of these policies begin with.
-const ARN: &str = "arn:aws:iam::aws:policy/";
+const ARN_PREFIX: &str = "arn:aws:iam::aws:policy/";
 
-const ALL: [Builtin; 6] = [
-    Builtin {
+const ALL: [BuiltinPolicy; 6] = [
+    BuiltinPolicy {
         name: "AdministratorAccess",
         description: "Provides full access to all actions and resources.",
         text: r#"{
@@ -29,7 +29,7 @@ const ALL: [Builtin; 6] = [
     ]
 }"#,
     },
-    Builtin {
+    BuiltinPolicy {
         name: "AmazonS3FullAccess",
         description: "Provides full access to all buckets.",
         text: r#"{
@@ -43,7 +43,7 @@ const ALL: [Builtin; 6] = [
     ]
 }"#,
     },
-    Builtin {
+    BuiltinPolicy {
         name: "AmazonS3ReadOnlyAccess",
         description: "Provides read only access to all buckets.",
         text: r#"{
@@ -61,7 +61,7 @@ const ALL: [Builtin; 6] = [
     ]
 }"#,
     },
-    Builtin {
+    BuiltinPolicy {
         name: "AmazonS3WriteOnlyAccess",
         description: "Stores objects in all buckets, and can neither read nor list nor delete them. Not one of Amazon's.",
         text: r#"{
@@ -80,7 +80,7 @@ const ALL: [Builtin; 6] = [
     ]
 }"#,
     },
-    Builtin {
+    BuiltinPolicy {
         name: "IAMFullAccess",
         description: "Provides full access to users, groups, roles and policies.",
         text: r#"{
@@ -94,7 +94,7 @@ const ALL: [Builtin; 6] = [
     ]
 }"#,
     },
-    Builtin {
+    BuiltinPolicy {
         name: "IAMReadOnlyAccess",
         description: "Provides read only access to users, groups, roles and policies.",
         text: r#"{
@@ -118,20 +118,20 @@ const ALL: [Builtin; 6] = [
 ];
 
 /// All of them, by their names.
-pub fn all() -> &'static [Builtin] {
+pub fn all() -> &'static [BuiltinPolicy] {
     &ALL
 }
 
 /// The one of this name or ARN.
-pub fn find(name: &str) -> Option<&'static Builtin> {
-    let name = name.strip_prefix(ARN).unwrap_or(name);
+pub fn find(name: &str) -> Option<&'static BuiltinPolicy> {
+    let name = name.strip_prefix(ARN_PREFIX).unwrap_or(name);
     ALL.iter().find(|policy| policy.name == name)
 }
 
-impl Builtin {
+impl BuiltinPolicy {
     /// `arn:aws:iam::aws:policy/NAME`
     pub fn arn(&self) -> String {
-        format!("{ARN}{}", self.name)
+        format!("{ARN_PREFIX}{}", self.name)
     }
 }
 
@@ -141,9 +141,9 @@ mod tests {
     use crate::Policy;
 
     #[test]
-    fn all_can_be_read_and_found() {
+    fn all_builtin_policies_parse_and_resolve() {
         for policy in all() {
-            Policy::of_identity(policy.text).unwrap();
+            Policy::parse_identity(policy.text).unwrap();
             assert_eq!(find(&policy.arn()), Some(policy));
             assert_eq!(find(policy.name), Some(policy));
         }

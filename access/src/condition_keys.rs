@@ -223,7 +223,7 @@ pub enum Availability {
     BucketTag,
 }
 
-fn is_named(name: &str, key: &str) -> bool {
+fn key_matches(name: &str, key: &str) -> bool {
     if name.ends_with('/') {
         key.len() > name.len() && key.get(..name.len()).is_some_and(|head| head.eq_ignore_ascii_case(name))
     } else {
@@ -232,20 +232,20 @@ fn is_named(name: &str, key: &str) -> bool {
 }
 
 fn actions_with(key: &str) -> Option<&'static [&'static str]> {
-    BY_ACTION.iter().find(|(name, _)| is_named(name, key)).map(|(_, actions)| *actions)
+    BY_ACTION.iter().find(|(name, _)| key_matches(name, key)).map(|(_, actions)| *actions)
 }
 
 /// Whether a key belongs to an identity provider rather than to a service.
-pub(crate) fn is_of_provider(key: &str) -> bool {
+pub(crate) fn is_provider_key(key: &str) -> bool {
     key.split_once(':')
         .is_some_and(|(prefix, _)| !SERVICES.iter().any(|name| name.eq_ignore_ascii_case(prefix)))
 }
 
 /// `None` if S3 does not know the key.
 pub fn availability(key: &str) -> Option<Availability> {
-    let is_in = |names: &[&str]| names.iter().any(|name| is_named(name, key));
+    let is_in = |names: &[&str]| names.iter().any(|name| key_matches(name, key));
     let is_claim = key.rsplit_once(':').is_some_and(|(_, claim)| {
-        is_of_provider(key) && SESSION_CLAIMS.iter().any(|name| name.eq_ignore_ascii_case(claim))
+        is_provider_key(key) && SESSION_CLAIMS.iter().any(|name| name.eq_ignore_ascii_case(claim))
     });
     if is_claim || is_in(GENERAL) {
         Some(Availability::General)
@@ -272,5 +272,5 @@ pub fn with_dependents(actions: &'static [&'static str]) -> impl Iterator<Item =
 /// A key as policies store it: in lower case, and without the slash that some issuers end in (`id.example/:sub` is `id.example:sub`).
 pub(crate) fn normalize(key: &str) -> Box<str> {
     let key = key.to_lowercase();
-    if is_of_provider(&key) { key.replacen("/:", ":", 1) } else { key }.into()
+    if is_provider_key(&key) { key.replacen("/:", ":", 1) } else { key }.into()
 }

@@ -30,7 +30,7 @@ impl Context {
     }
 
     /// The same, by a name that is in lower case.
-    pub(crate) fn lowered(&self, key: &str) -> Option<&[String]> {
+    pub(crate) fn get_lowercase(&self, key: &str) -> Option<&[String]> {
         self.0.iter().find(|(known, _)| known == key).map(|(_, values)| values.as_slice())
     }
 }

@@ -1,21 +1,24 @@
 //! What must hold of any text that is read as a policy: the fuzz target of this crate, which a plain test replays over `fuzz/corpus`.
 
-use crate::{Context, Named, Policy, Principal, PrincipalKind, Request, Rules, decide};
+use crate::{ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide};
 use std::sync::Arc;
 
 /// Policy documents. Reading one never panics and is the same each time; so is deciding by it. Whoever is denied by a policy is not allowed by
 /// it, and what it allows is allowed through it alone.
 pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
-    let identity = Policy::of_identity(text);
-    let resource = Policy::of_resource(text);
+    let identity = Policy::parse_identity(text);
+    let resource = Policy::parse_resource(text);
     assert!(identity.is_err() || resource.is_err(), "it has a principal, or none");
-    let of_bucket = Policy::of_bucket(text, "data");
-    assert!(of_bucket.is_err() || of_bucket == resource, "the checks of a bucket's policy change nothing");
+    let bucket_policy = Policy::parse_bucket(text, "data");
+    assert!(
+        bucket_policy.is_err() || bucket_policy == resource,
+        "the checks of a bucket's policy change nothing"
+    );
     let is_policy = identity.is_ok() || resource.is_ok();
     for principal in [anonymous(), user()] {
         for action in ["s3:GetObject", "sts:AssumeRole"] {
-            held_against(identity.as_ref().ok(), resource.as_ref().ok(), &principal, action);
+            check_invariants(identity.as_ref().ok(), resource.as_ref().ok(), &principal, action);
         }
     }
     is_policy
@@ -38,7 +41,12 @@ fn user() -> Principal {
     }
 }
 
-fn held_against(identity: Option<&Policy>, resource: Option<&Policy>, principal: &Principal, action: &str) {
+fn check_invariants(
+    identity: Option<&Policy>,
+    resource: Option<&Policy>,
+    principal: &Principal,
+    action: &str,
+) {
     let mut context = Context::default();
     let keys = [
         ("aws:SourceIp", "10.0.0.1"),
@@ -49,21 +57,27 @@ fn held_against(identity: Option<&Policy>, resource: Option<&Policy>, principal:
     for (key, value) in keys {
         context.add(key, value);
     }
-    let named = |policy: &Policy| Arc::new(Named { name: "the policy".to_owned(), policy: policy.clone() });
+    let named =
+        |policy: &Policy| Arc::new(NamedPolicy { name: "the policy".to_owned(), policy: policy.clone() });
     let (identity, resource) = (identity.map(named), resource.map(named));
-    let policies: Vec<Arc<Named>> = identity.into_iter().collect();
-    let rules = Rules { identity: &policies, resource: resource.as_deref(), ..Rules::default() };
+    let policies: Vec<Arc<NamedPolicy>> = identity.into_iter().collect();
+    let rules = ApplicablePolicies {
+        identity: &policies,
+        resource: resource.as_deref(),
+        ..ApplicablePolicies::default()
+    };
     let request =
         Request { principal, action, resource: "arn:aws:s3:::data/home/alice/a", context: &context };
     let decision = decide(&rules, &request);
     assert_eq!(decide(&rules, &request), decision);
-    let shouted = action.to_uppercase();
-    assert_eq!(decide(&rules, &Request { action: &shouted, ..request }), decision, "actions have no case");
+    let uppercase = action.to_uppercase();
+    assert_eq!(decide(&rules, &Request { action: &uppercase, ..request }), decision, "actions have no case");
     let denies = decision.reason.starts_with("statement ") && !decision.is_allowed;
-    let with_more = decide(&Rules { owns: true, granted: Some("a grant"), ..rules }, &request);
-    assert!(!denies || !with_more.is_allowed, "nothing helps against a denial");
-    assert!(!decision.is_allowed || with_more.is_allowed, "who may do it may do it as the owner");
-    let limited = Rules { boundary: policies.first().map(|policy| &**policy), ..rules };
+    let as_owner =
+        decide(&ApplicablePolicies { is_owner: true, acl_grant: Some("a grant"), ..rules }, &request);
+    assert!(!denies || !as_owner.is_allowed, "nothing helps against a denial");
+    assert!(!decision.is_allowed || as_owner.is_allowed, "who may do it may do it as the owner");
+    let limited = ApplicablePolicies { boundary: policies.first().map(|policy| &**policy), ..rules };
     assert_eq!(decide(&limited, &request).is_allowed, decision.is_allowed, "a policy is within itself");
 }
 
@@ -77,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn policies_hold_their_promises() {
+    fn corpus_satisfies_invariants() {
         let builtin = crate::builtin::find("AmazonS3ReadOnlyAccess").unwrap().text;
         let home = r#"{"Version": "2012-10-17", "Statement": [
             {"Sid": "List", "Effect": "Allow", "Action": "s3:ListBucket", "Resource": "arn:aws:s3:::data",

@@ -19,9 +19,9 @@ pub mod session;
 
 pub use acl::Acl;
 pub use context::Context;
-pub use decision::{Decision, Matched, Rules, decide, matching};
+pub use decision::{ApplicablePolicies, Decision, MatchedStatement, decide, matching_statements};
 pub use directory::{Credential, Directory, Identity};
-pub use policy::{Named, Network, Policy, PolicyError};
+pub use policy::{NamedPolicy, Network, Policy, PolicyError};
 pub use principal::{ACCOUNT, Principal, PrincipalKind};
 pub use request::Request;
 pub use session::Session;

@@ -9,22 +9,22 @@ mod error;
 mod json;
 pub mod limits;
 mod pattern;
+mod principals;
 mod public;
 mod statement;
 mod values;
-mod who;
 
-pub(crate) use bigrams::Question;
+pub(crate) use bigrams::PreparedRequest;
 pub use check::Finding;
 pub use condition::COPY_SOURCE;
 pub use error::PolicyError;
+pub(crate) use principals::PolicyPrincipal;
+pub use principals::PrincipalMatch;
 pub use values::Network;
-pub use who::Naming;
-pub(crate) use who::Who;
 
-use error::Fault;
+use error::ParseError;
 use json::Json;
-use statement::{Kind, Statement};
+use statement::{PolicyKind, Statement};
 use std::collections::BTreeMap;
 
 /// The unique ids of the users, roles and role sessions that a policy names, by their ARNs at the time it was stored.
@@ -35,13 +35,13 @@ pub type PrincipalIds = BTreeMap<String, String>;
 pub struct Policy {
     /// First those that deny.
     statements: Box<[Statement]>,
-    denials: usize,
+    deny_count: usize,
     is_public: bool,
 }
 
 /// A policy, and where it comes from, as decisions tell it.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Named {
+pub struct NamedPolicy {
     /// Such as `policy ReadOnlyAccess of the group analysts`.
     pub name: String,
     /// The policy.
@@ -50,49 +50,49 @@ pub struct Named {
 
 impl Policy {
     /// Reads a policy that says what its holder may do.
-    pub fn of_identity(text: &str) -> Result<Self, PolicyError> {
-        Self::read(text, Kind::Identity)
+    pub fn parse_identity(text: &str) -> Result<Self, PolicyError> {
+        Self::parse(text, PolicyKind::Identity)
     }
 
     /// Reads a policy that says who may do what to a resource: a bucket, or a role that is to be assumed. The latter has only actions of STS.
-    pub fn of_resource(text: &str) -> Result<Self, PolicyError> {
-        Self::of_trust(text).or_else(|_| Self::read(text, Kind::Resource))
+    pub fn parse_resource(text: &str) -> Result<Self, PolicyError> {
+        Self::parse_trust(text).or_else(|_| Self::parse(text, PolicyKind::Resource))
     }
 
     /// Reads a policy that says who may assume a role.
-    pub fn of_trust(text: &str) -> Result<Self, PolicyError> {
-        Self::read(text, Kind::Trust)
+    pub fn parse_trust(text: &str) -> Result<Self, PolicyError> {
+        Self::parse(text, PolicyKind::Trust)
     }
 
     /// Reads a policy that is to be that of this bucket, with all that S3 minds.
-    pub fn of_bucket(text: &str, name: &str) -> Result<Self, PolicyError> {
-        let policy = Self::read(text, Kind::Resource)?;
+    pub fn parse_bucket(text: &str, name: &str) -> Result<Self, PolicyError> {
+        let policy = Self::parse(text, PolicyKind::Resource)?;
         for statement in &policy.statements {
             bucket::check(statement, name).map_err(|fault| fault.at(&statement.label))?;
         }
         Ok(policy)
     }
 
-    fn read(text: &str, kind: Kind) -> Result<Self, PolicyError> {
+    fn parse(text: &str, kind: PolicyKind) -> Result<Self, PolicyError> {
         limits::check(text)?;
-        let json = Json::read(text)?;
+        let json = Json::parse(text)?;
         let Json::Object(elements) = &json else {
             let text = match kind {
-                Kind::Resource => "Policies must be valid JSON and the first byte must be '{'",
-                Kind::Identity | Kind::Trust => "Syntax errors in policy.",
+                PolicyKind::Resource => "Policies must be valid JSON and the first byte must be '{'",
+                PolicyKind::Identity | PolicyKind::Trust => "Syntax errors in policy.",
             };
             return Err(PolicyError(text.to_owned()));
         };
         let (mut has_variables, mut statements) = (false, None);
         for (name, value) in elements {
             match (name.as_str(), value) {
-                ("Version", Json::Text(version)) if version == "2012-10-17" => has_variables = true,
-                ("Version", Json::Text(version)) if version == "2008-10-17" => {}
+                ("Version", Json::String(version)) if version == "2012-10-17" => has_variables = true,
+                ("Version", Json::String(version)) if version == "2008-10-17" => {}
                 ("Version", _) => {
                     let text = "Policy document must be version 2012-10-17 or greater.";
                     return Err(PolicyError(text.to_owned()));
                 }
-                ("Id", Json::Text(_)) if kind != Kind::Identity => {}
+                ("Id", Json::String(_)) if kind != PolicyKind::Identity => {}
                 ("Statement", value) => statements = Some(value),
                 (name, _) => return Err(PolicyError(format!("Unknown field {name}"))),
             }
@@ -102,37 +102,41 @@ impl Policy {
             Some(one) => std::slice::from_ref(one),
             None => return Err(PolicyError("Missing required field Statement".to_owned())),
         };
-        Ok(Self::of(statements, kind, has_variables)?)
+        Ok(Self::from_statements(statements, kind, has_variables)?)
     }
 
-    fn of(statements: &[Json], kind: Kind, has_variables: bool) -> Result<Self, Fault> {
+    fn from_statements(
+        statements: &[Json],
+        kind: PolicyKind,
+        has_variables: bool,
+    ) -> Result<Self, ParseError> {
         if statements.is_empty() {
-            return Err(Fault::new("Statement is empty!"));
+            return Err(ParseError::new("Statement is empty!"));
         }
         let mut all: Vec<Statement> = Vec::with_capacity(statements.len());
         for (place, json) in (1..).zip(statements) {
-            let at = |fault: Fault| fault.at(format_args!("Statement[{place}]"));
-            let statement = Statement::read(json, place, kind, has_variables).map_err(at)?;
+            let at = |fault: ParseError| fault.at(format_args!("Statement[{place}]"));
+            let statement = Statement::parse(json, place, kind, has_variables).map_err(at)?;
             if statement.sid.is_some() && all.iter().any(|other| other.sid == statement.sid) {
-                return Err(at(Fault::new("Statement IDs (SID) in a single policy must be unique.")));
+                return Err(at(ParseError::new("Statement IDs (SID) in a single policy must be unique.")));
             }
             all.push(statement);
         }
         all.sort_by_key(|statement| statement.allows);
-        let denials = all.iter().filter(|statement| !statement.allows).count();
+        let deny_count = all.iter().filter(|statement| !statement.allows).count();
         let is_public = all.iter().any(public::is_public);
-        Ok(Self { statements: all.into(), denials, is_public })
+        Ok(Self { statements: all.into(), deny_count, is_public })
     }
 
     /// Makes the policy match these principals by id instead of by ARN.
     #[must_use]
-    pub fn bound(mut self, ids: &PrincipalIds) -> Self {
-        let elements = self.statements.iter_mut().filter_map(|statement| statement.who.as_mut());
-        for who in elements.flat_map(|element| element.list.iter_mut()) {
-            if let Who::Arn(arn) = who
+    pub fn with_principal_ids(mut self, ids: &PrincipalIds) -> Self {
+        let elements = self.statements.iter_mut().filter_map(|statement| statement.principals.as_mut());
+        for principal in elements.flat_map(|element| element.list.iter_mut()) {
+            if let PolicyPrincipal::Arn(arn) = principal
                 && let Some(id) = ids.get(&**arn)
             {
-                *who = Who::Bound { arn: arn.clone(), id: id.as_str().into() };
+                *principal = PolicyPrincipal::Bound { arn: arn.clone(), id: id.as_str().into() };
             }
         }
         self
@@ -140,16 +144,17 @@ impl Policy {
 
     /// Whether a `Deny` names this ARN without being bound to an id, so that renaming its user would end the `Deny`.
     pub fn has_unbound_deny(&self, arn: &str) -> bool {
-        let elements = self.statements[..self.denials].iter().filter_map(|statement| statement.who.as_ref());
+        let elements =
+            self.statements[..self.deny_count].iter().filter_map(|statement| statement.principals.as_ref());
         let mut principals = elements.filter(|element| !element.is_negated).flat_map(|element| &element.list);
-        principals.any(|who| matches!(who, Who::Arn(named) if **named == *arn))
+        principals.any(|principal| matches!(principal, PolicyPrincipal::Arn(named) if **named == *arn))
     }
 
     /// The entries of all `Principal` and `NotPrincipal` elements.
-    pub(crate) fn principals(&self) -> impl Iterator<Item = &Who> {
+    pub(crate) fn principals(&self) -> impl Iterator<Item = &PolicyPrincipal> {
         self.statements
             .iter()
-            .filter_map(|statement| statement.who.as_ref())
+            .filter_map(|statement| statement.principals.as_ref())
             .flat_map(|element| &element.list)
     }
 
@@ -159,32 +164,35 @@ impl Policy {
     }
 
     /// The statements that are about a request and who asks, and whether each allows it.
-    pub(crate) fn matching<'a>(&'a self, question: &Question<'_>) -> impl Iterator<Item = (&'a str, bool)> {
-        let is_about = move |statement: &&Statement| {
-            statement.covers(question) && statement.naming(&question.request).is_some()
+    pub(crate) fn matching<'a>(
+        &'a self,
+        query: &PreparedRequest<'_>,
+    ) -> impl Iterator<Item = (&'a str, bool)> {
+        let applies = move |statement: &&Statement| {
+            statement.covers(query) && statement.principal_match(&query.request).is_some()
         };
-        self.statements.iter().filter(is_about).map(|statement| (&*statement.label, statement.allows))
+        self.statements.iter().filter(applies).map(|statement| (&*statement.label, statement.allows))
     }
 
     /// The statement that denies a request.
-    pub(crate) fn denies<'a>(&'a self, question: &Question<'_>) -> Option<&'a str> {
-        let mut denials = self.statements[..self.denials].iter();
-        let denial = denials
-            .find(|statement| statement.covers(question) && statement.naming(&question.request).is_some());
+    pub(crate) fn find_deny<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<&'a str> {
+        let mut deny_count = self.statements[..self.deny_count].iter();
+        let denial = deny_count
+            .find(|statement| statement.covers(query) && statement.principal_match(&query.request).is_some());
         denial.map(|statement| &*statement.label)
     }
 
     /// The statement that allows a request, and how it names who asks: the way that counts for most.
-    pub(crate) fn allows<'a>(&'a self, question: &Question<'_>) -> Option<(Naming, &'a str)> {
-        let mut best: Option<(Naming, &str)> = None;
-        for statement in &self.statements[self.denials..] {
-            if !statement.covers(question) {
+    pub(crate) fn find_allow<'a>(&'a self, query: &PreparedRequest<'_>) -> Option<(PrincipalMatch, &'a str)> {
+        let mut best: Option<(PrincipalMatch, &str)> = None;
+        for statement in &self.statements[self.deny_count..] {
+            if !statement.covers(query) {
                 continue;
             }
-            let naming = statement.naming(&question.request);
+            let naming = statement.principal_match(&query.request);
             if let Some(naming) = naming.filter(|naming| best.is_none_or(|(best, _)| *naming > best)) {
                 best = Some((naming, &statement.label));
-                if naming == Naming::Directly {
+                if naming == PrincipalMatch::Direct {
                     break;
                 }
             }

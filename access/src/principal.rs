@@ -76,12 +76,12 @@ impl Principal {
     }
 
     /// Whether it has credentials of this cluster.
-    pub fn is_of_the_account(&self) -> bool {
+    pub fn is_in_account(&self) -> bool {
         !matches!(self.kind, PrincipalKind::Anonymous | PrincipalKind::Federated | PrincipalKind::Service)
     }
 
     /// Whether its token is of an identity provider, which is named by its ARN or by its host and path.
-    pub fn is_of_provider(&self, provider: &str) -> bool {
+    pub fn is_from_provider(&self, provider: &str) -> bool {
         let host = || self.arn.split_once(":oidc-provider/").map(|(_, host)| host);
         self.kind == PrincipalKind::Federated && (self.arn == provider || host() == Some(provider))
     }

@@ -47,7 +47,9 @@ impl<'a> Values<'a> {
 impl<'a> Request<'a> {
     /// The values of a condition key, whose name is in lower case. What is said of the principal comes from nowhere else.
     pub fn values(&self, key: &str) -> Option<Values<'a>> {
-        let Some(name) = key.strip_prefix("aws:") else { return self.context.lowered(key).map(Values::Many) };
+        let Some(name) = key.strip_prefix("aws:") else {
+            return self.context.get_lowercase(key).map(Values::Many);
+        };
         let principal = self.principal;
         let is_service = principal.kind == PrincipalKind::Service;
         let is_anonymous = principal.kind == PrincipalKind::Anonymous;
@@ -58,7 +60,7 @@ impl<'a> Request<'a> {
                 principal.role.as_deref().or(Some(principal.arn.as_str())).filter(|arn| !arn.is_empty())
             }
             "principalaccount" if is_anonymous => Some("anonymous"),
-            "principalaccount" => principal.is_of_the_account().then_some(ACCOUNT),
+            "principalaccount" => principal.is_in_account().then_some(ACCOUNT),
             "principalisawsservice" => (!is_anonymous).then_some(if is_service { "true" } else { "false" }),
             "principalservicename" | "principalservicenameslist" => {
                 is_service.then_some(principal.id.as_str())
@@ -75,7 +77,7 @@ impl<'a> Request<'a> {
                 PrincipalKind::AssumedRole => "AssumedRole",
                 PrincipalKind::Federated | PrincipalKind::FederatedUser => "FederatedUser",
             }),
-            _ => return self.context.lowered(key).map(Values::Many),
+            _ => return self.context.get_lowercase(key).map(Values::Many),
         };
         known.map(Values::One)
     }

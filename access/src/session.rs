@@ -11,7 +11,7 @@ pub struct Session {
     /// Its access key, which begins with `ASIA`.
     pub access_key: String,
     /// Whose it is.
-    pub of: SessionOf,
+    pub of: SessionSubject,
     /// Policies that limit it further, as JSON.
     pub policies: Vec<String>,
     /// Condition keys that it brings, such as the claims of a web identity.
@@ -24,7 +24,7 @@ pub struct Session {
 
 /// Whose session it is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum SessionOf {
+pub enum SessionSubject {
     /// A user's, by the access key that asked for it.
     User {
         /// That access key.

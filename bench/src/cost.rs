@@ -15,14 +15,14 @@ pub(super) struct Cost {
 
 impl Cost {
     /// Does the work.
-    pub(super) async fn of<T>(
+    pub(super) async fn measure<T>(
         processes: &Processes,
         work: impl Future<Output = Result<T>>,
     ) -> Result<(T, Self)> {
         let before = (processes.cpu()?, cpu_seconds(std::process::id())?);
-        let began = Instant::now();
+        let started = Instant::now();
         let done = work.await?;
-        let seconds = began.elapsed().as_secs_f64();
+        let seconds = started.elapsed().as_secs_f64();
         let client_seconds = cpu_seconds(std::process::id())? - before.1;
         let used = |(role, after): (String, f64)| {
             let before = before.0.get(&role).copied().unwrap_or(0.0);

@@ -12,7 +12,7 @@ use tenfour_gpu::{Gpu, When};
 use tenfour_report::units::ByteSize;
 
 /// Each row of the GPU is measured for so many turns of a processor's kernel, since its first launches cost more.
-const GPU_TURNS: u32 = 25;
+const GPU_TIME_FACTOR: u32 = 25;
 
 /// Options of `tenfour bench encode`.
 #[derive(clap::Args, Clone, Debug)]
@@ -47,7 +47,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     let (mut machine, mut rows) = (report.machine.clone(), report.rows.iter().map(row).collect::<Vec<_>>());
     match Gpu::open(tenfour_erasure::best(), When::Always, 1) {
         Err(error) => println!("{error}"),
-        Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TURNS) {
+        Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TIME_FACTOR) {
             // The others were measured all the same.
             Err(error) => println!("{} could not be measured: {error}", gpu.device_name()),
             Ok(measured) => {
@@ -109,9 +109,9 @@ mod tests {
 
     /// Not how fast: that everybody is there, computes the right bytes, and is in the file under its name.
     #[test]
-    fn the_file_has_a_row_for_everybody() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("encode.json");
+    fn json_has_a_row_for_every_encoder() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("encode.json");
         let arguments = EncodeArguments {
             shards: vec!["4KiB".parse().unwrap()],
             rounds: 1,
@@ -127,8 +127,8 @@ mod tests {
             let name = codec.name().to_owned();
             let name = if name == "reed-solomon-erasure" { name } else { format!("tenfour-{name}") };
             for operation in ["encode", "encode+crc", "reconstruct1", "reconstruct4"] {
-                let of_it = rows.iter().filter(|row| row["kernel"] == name && row["op"] == operation);
-                let residencies: Vec<_> = of_it
+                let matching = rows.iter().filter(|row| row["kernel"] == name && row["op"] == operation);
+                let residencies: Vec<_> = matching
                     .map(|row| {
                         assert_eq!(row["shard_bytes"], 4096);
                         assert!(row["gb_per_s"].as_f64().unwrap() > 0.0);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_library_that_is_none_and_a_length_that_is_none_are_told() {
+    fn invalid_library_and_shard_size_are_reported() {
         let arguments = |shards: &str, isal: Option<&str>| EncodeArguments {
             shards: vec![shards.parse().unwrap()],
             rounds: 1,

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use tenfour_client::S3;
 use tenfour_daemon::config::{self, Credentials, GatewayFile};
 use tenfour_daemon::connect::cluster_section_of;
-use tenfour_daemon::hosts::to_listen;
+use tenfour_daemon::hosts::listen_address;
 use tenfour_daemon::local::layout::counter_sockets;
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_rdma::{Endpoint, Fabric, Provider};
@@ -50,14 +50,14 @@ pub struct GatewayArguments {
 
 impl GatewayArguments {
     /// Whether a transport of RDMA was asked for, and not only found.
-    pub(super) fn names_rdma(&self) -> bool {
+    pub(super) fn requests_rdma(&self) -> bool {
         !self.fabric.is_empty() || !self.at.is_empty()
     }
 }
 
 /// A gateway, and who loads it.
 #[derive(Clone)]
-pub(super) struct BenchedGateway {
+pub(super) struct TargetGateway {
     pub(super) http: String,
     /// Where it serves S3 over RDMA, if it does.
     pub(super) rdma: Vec<Endpoint>,
@@ -65,16 +65,16 @@ pub(super) struct BenchedGateway {
     pub(super) keys: Credentials,
     pub(super) processes: Processes,
     /// Of a cluster on this machine.
-    folder: Option<PathBuf>,
+    dir: Option<PathBuf>,
     ca_bundle: Option<PathBuf>,
     bucket: String,
 }
 
-impl BenchedGateway {
+impl TargetGateway {
     pub(super) fn find(arguments: &GatewayArguments) -> Result<Self> {
         let mut gateway = match &arguments.data {
-            Some(folder) => Self::of_cluster(folder, arguments)?,
-            None => Self::as_named(arguments)?,
+            Some(dir) => Self::from_local_cluster(dir, arguments)?,
+            None => Self::from_arguments(arguments)?,
         };
         if !arguments.fabric.is_empty() {
             for provider in &arguments.fabric {
@@ -82,7 +82,7 @@ impl BenchedGateway {
                 if !gateway.rdma.iter().any(|endpoint| endpoint.provider() == *provider) {
                     bail!(
                         "--fabric {provider}: the gateway does not serve S3 over it{}",
-                        gateway.rdma_advice()
+                        gateway.rdma_hint()
                     );
                 }
             }
@@ -92,29 +92,29 @@ impl BenchedGateway {
     }
 
     /// The first gateway of a cluster on this machine.
-    fn of_cluster(folder: &Path, arguments: &GatewayArguments) -> Result<Self> {
-        cluster_section_of(folder)?.timeout_scale.set_for_process();
-        let file: GatewayFile = config::read(&folder.join("gateway-1").join("config.toml"))?;
+    fn from_local_cluster(dir: &Path, arguments: &GatewayArguments) -> Result<Self> {
+        cluster_section_of(dir)?.timeout_scale.set_for_process();
+        let file: GatewayFile = config::read(&dir.join("gateway-1").join("config.toml"))?;
         let served = match file.rdma_listen.is_empty() {
             true => Vec::new(),
             false => Fabric::Auto.endpoints(&file.rdma_listen)?,
         };
-        let keys = config::read(&folder.join("credentials"))?;
+        let keys = config::read(&dir.join("credentials"))?;
         let scheme = if file.tls.is_some() { "https" } else { "http" };
         let certificate = file.tls.map(|tls| tls.certificate);
         Ok(Self {
-            http: format!("{scheme}://{}", reachable(to_listen(&file.listen)?)),
+            http: format!("{scheme}://{}", reachable(listen_address(&file.listen)?)),
             rdma: served.into_iter().map(|at| at.endpoint).collect(),
             region: file.region,
             keys,
-            processes: Processes::of_cluster(folder)?,
-            folder: Some(folder.to_owned()),
+            processes: Processes::from_cluster(dir)?,
+            dir: Some(dir.to_owned()),
             ca_bundle: certificate.or_else(|| arguments.ca_bundle.clone()),
             bucket: arguments.bucket.clone(),
         })
     }
 
-    fn as_named(arguments: &GatewayArguments) -> Result<Self> {
+    fn from_arguments(arguments: &GatewayArguments) -> Result<Self> {
         let (Some(http), Some(access_key), Some(secret_key)) =
             (arguments.endpoint.clone(), arguments.access_key.clone(), arguments.secret_key.clone())
         else {
@@ -127,8 +127,8 @@ impl BenchedGateway {
             rdma: arguments.at.clone(),
             region: arguments.region.clone(),
             keys: Credentials { access_key, secret_key },
-            processes: Processes::of_pids(&arguments.pids)?,
-            folder: None,
+            processes: Processes::from_pids(&arguments.pids)?,
+            dir: None,
             ca_bundle: arguments.ca_bundle.clone(),
             bucket: arguments.bucket.clone(),
         })
@@ -137,17 +137,17 @@ impl BenchedGateway {
     /// That it serves S3 over RDMA.
     pub(super) fn check_rdma(&self) -> Result<()> {
         match self.rdma.is_empty() {
-            true => bail!("nothing serves S3 over RDMA{}", self.rdma_advice()),
+            true => bail!("nothing serves S3 over RDMA{}", self.rdma_hint()),
             false => Ok(()),
         }
     }
 
     /// What to do for S3 over RDMA, where there is none.
-    fn rdma_advice(&self) -> String {
-        match &self.folder {
+    fn rdma_hint(&self) -> String {
+        match &self.dir {
             _ if !self.rdma.is_empty() => String::new(),
-            Some(folder) => {
-                format!(": start the cluster in {} with `tenfour up --rdma`", folder.display())
+            Some(dir) => {
+                format!(": start the cluster in {} with `tenfour up --rdma`", dir.display())
             }
             None => ": --at says where a gateway does, such as verbs:10.0.0.4:9100".to_owned(),
         }
@@ -174,8 +174,8 @@ impl BenchedGateway {
 
     /// What its cluster's gateways have counted, where that can be seen.
     pub(super) async fn counters(&self) -> Result<Counters> {
-        match &self.folder {
-            Some(folder) => Ok(counters::sums(&counter_sockets(folder)?).await.unwrap_or_default()),
+        match &self.dir {
+            Some(dir) => Ok(counters::sums(&counter_sockets(dir)?).await.unwrap_or_default()),
             None => Ok(Counters::new()),
         }
     }

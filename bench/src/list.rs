@@ -73,9 +73,9 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
     let mut rolled_up = Vec::new();
     let mut page = Vec::new();
     for _ in 0..REPEATS {
-        let began = Instant::now();
+        let started = Instant::now();
         let listing = client.list(PREFIX, Some("/"), None).await?;
-        rolled_up.push(began.elapsed());
+        rolled_up.push(started.elapsed());
         if listing.prefixes.len() as u64 != prefixes || !listing.objects.is_empty() {
             bail!(
                 "{} common prefixes and {} keys were listed, {prefixes} and none are there",
@@ -83,9 +83,9 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
                 listing.objects.len()
             );
         }
-        let began = Instant::now();
+        let started = Instant::now();
         let listing = client.list(PREFIX, None, None).await?;
-        page.push(began.elapsed());
+        page.push(started.elapsed());
         if listing.objects.len() as u64 != stored.min(1000) {
             bail!("a page of {} keys, {} were expected", listing.objects.len(), stored.min(1000));
         }

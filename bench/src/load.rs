@@ -17,11 +17,11 @@ use tenfour_report::units::ByteSize;
 /// Most keys that one measurement spreads its PUTs over: later ones replace earlier ones.
 const KEYS_MAX: u64 = 4096;
 /// Bytes that the keys of one measurement hold at most together.
-const KEPT_BYTES_MAX: u64 = 4 << 30;
+const STORED_BYTES_MAX: u64 = 4 << 30;
 /// A worker that fails more often gives up.
 const FAILURES_MAX: u64 = 100;
 /// Larger bodies are made as they are sent.
-const BODY_BYTES_AT_ONCE_MAX: u64 = 64 << 10;
+const BUFFERED_BODY_BYTES_MAX: u64 = 64 << 10;
 
 /// What is loaded with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -40,7 +40,7 @@ impl Operation {
 }
 
 /// How a worker reaches the store.
-pub(super) trait Requester: Send + 'static {
+pub(super) trait LoadClient: Send + 'static {
     /// Has an object's bytes where a PUT takes them from; not timed. Without it they are made as they are sent.
     fn prepare(&mut self, _content: Pattern) -> impl Future<Output = Result<()>> + Send {
         std::future::ready(Ok(()))
@@ -51,9 +51,9 @@ pub(super) trait Requester: Send + 'static {
     fn get(&mut self, key: &str, content: Pattern) -> impl Future<Output = Result<()>> + Send;
 }
 
-impl Requester for S3 {
+impl LoadClient for S3 {
     async fn put(&mut self, key: &str, content: Pattern) -> Result<()> {
-        match content.len() <= BODY_BYTES_AT_ONCE_MAX {
+        match content.len() <= BUFFERED_BODY_BYTES_MAX {
             true => S3::put(self, key, content.to_bytes()).await?,
             false => S3::put(self, key, content).await?,
         };
@@ -68,7 +68,7 @@ impl Requester for S3 {
 
 /// The objects of one load: stored first, then read. Clones are the same.
 #[derive(Clone)]
-pub(super) struct Objects {
+pub(super) struct ObjectSet {
     prefix: String,
     size: u64,
     keys: u64,
@@ -79,9 +79,9 @@ pub(super) struct Objects {
     stored: Arc<AtomicU64>,
 }
 
-impl Objects {
+impl ObjectSet {
     pub(super) fn new(prefix: String, size: ByteSize) -> Self {
-        let keys = (KEPT_BYTES_MAX / size.0.max(1)).clamp(1, KEYS_MAX);
+        let keys = (STORED_BYTES_MAX / size.0.max(1)).clamp(1, KEYS_MAX);
         Self {
             prefix,
             size: size.0,
@@ -93,29 +93,29 @@ impl Objects {
     }
 
     /// The same, of no more bytes together than so many, or of one object.
-    pub(super) fn within(self, bytes: ByteSize) -> Self {
+    pub(super) fn limited_to(self, bytes: ByteSize) -> Self {
         Self { keys: (bytes.0 / self.size.max(1)).clamp(1, self.keys), ..self }
     }
 
     /// How long it took.
-    async fn once<W: Requester>(&self, way: &mut W, operation: Operation) -> Result<Duration> {
+    async fn timed_request<W: LoadClient>(&self, client: &mut W, operation: Operation) -> Result<Duration> {
         match operation {
             Operation::Put => {
                 let key = self.puts.fetch_add(1, Ordering::Relaxed) % self.keys;
                 let content = Pattern::new(key, self.size);
-                way.prepare(content).await?;
-                let began = Instant::now();
-                way.put(&self.key(key), content).await?;
+                client.prepare(content).await?;
+                let started = Instant::now();
+                client.put(&self.key(key), content).await?;
                 self.stored.fetch_max(key + 1, Ordering::Relaxed);
-                Ok(began.elapsed())
+                Ok(started.elapsed())
             }
             Operation::Get => {
                 let stored = self.stored.load(Ordering::Relaxed).max(1);
                 let key =
                     self.gets.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15) % stored;
-                let began = Instant::now();
-                way.get(&self.key(key), Pattern::new(key, self.size)).await?;
-                Ok(began.elapsed())
+                let started = Instant::now();
+                client.get(&self.key(key), Pattern::new(key, self.size)).await?;
+                Ok(started.elapsed())
             }
         }
     }
@@ -126,7 +126,7 @@ impl Objects {
 }
 
 /// What a load came to.
-pub(super) struct Measured {
+pub(super) struct Measurement {
     pub(super) seconds: f64,
     pub(super) latency_ns: Histogram<u64>,
     pub(super) failures: u64,
@@ -137,8 +137,8 @@ pub(super) struct Measured {
     pub(super) client_cpu_seconds: f64,
 }
 
-impl Measured {
-    pub(super) fn nothing() -> Result<Self> {
+impl Measurement {
+    pub(super) fn empty() -> Result<Self> {
         Ok(Self {
             seconds: 0.0,
             latency_ns: Histogram::new(3)?,
@@ -150,13 +150,13 @@ impl Measured {
     }
 
     /// The two as one.
-    pub(super) fn add(&mut self, more: Self) -> Result<()> {
-        self.seconds += more.seconds;
-        self.latency_ns.add(more.latency_ns)?;
-        self.failures += more.failures;
-        self.first_failure = self.first_failure.take().or(more.first_failure);
-        more.cpu.into_iter().for_each(|(role, seconds)| *self.cpu.entry(role).or_default() += seconds);
-        self.client_cpu_seconds += more.client_cpu_seconds;
+    pub(super) fn merge(&mut self, other: Self) -> Result<()> {
+        self.seconds += other.seconds;
+        self.latency_ns.add(other.latency_ns)?;
+        self.failures += other.failures;
+        self.first_failure = self.first_failure.take().or(other.first_failure);
+        other.cpu.into_iter().for_each(|(role, seconds)| *self.cpu.entry(role).or_default() += seconds);
+        self.client_cpu_seconds += other.client_cpu_seconds;
         Ok(())
     }
 
@@ -179,44 +179,44 @@ impl Measured {
 }
 
 /// Runs one worker for each way, which come back.
-pub(super) async fn run<W: Requester>(
+pub(super) async fn run<W: LoadClient>(
     operation: Operation,
-    objects: &Objects,
-    ways: Vec<W>,
+    objects: &ObjectSet,
+    clients: Vec<W>,
     duration: Duration,
     processes: &Processes,
-) -> Result<(Measured, Vec<W>)> {
+) -> Result<(Measurement, Vec<W>)> {
     let working = async {
-        let mut measured = Measured::nothing()?;
-        let mut back = Vec::with_capacity(ways.len());
+        let mut measured = Measurement::empty()?;
+        let mut returned = Vec::with_capacity(clients.len());
         let end = Instant::now() + duration;
         let mut workers = tokio::task::JoinSet::new();
-        for way in ways {
-            workers.spawn(work(way, operation, objects.clone(), end));
+        for client in clients {
+            workers.spawn(work(client, operation, objects.clone(), end));
         }
         while let Some(done) = workers.join_next().await {
-            let (way, tally) = done??;
-            back.push(way);
-            measured.add(tally)?;
+            let (client, tally) = done??;
+            returned.push(client);
+            measured.merge(tally)?;
         }
-        anyhow::Ok((measured, back))
+        anyhow::Ok((measured, returned))
     };
-    let ((mut measured, back), cost) = Cost::of(processes, working).await?;
+    let ((mut measured, returned), cost) = Cost::measure(processes, working).await?;
     measured.seconds = cost.seconds;
     measured.client_cpu_seconds = cost.client_seconds;
     measured.cpu = cost.servers;
-    Ok((measured, back))
+    Ok((measured, returned))
 }
 
-async fn work<W: Requester>(
-    mut way: W,
+async fn work<W: LoadClient>(
+    mut client: W,
     operation: Operation,
-    objects: Objects,
+    objects: ObjectSet,
     end: Instant,
-) -> Result<(W, Measured)> {
-    let mut tally = Measured::nothing()?;
+) -> Result<(W, Measurement)> {
+    let mut tally = Measurement::empty()?;
     while Instant::now() < end && tally.failures < FAILURES_MAX {
-        match objects.once(&mut way, operation).await {
+        match objects.timed_request(&mut client, operation).await {
             Ok(took) => tally.latency_ns.record(took.as_nanos() as u64)?,
             Err(error) => {
                 tally.failures += 1;
@@ -224,5 +224,5 @@ async fn work<W: Requester>(
             }
         }
     }
-    Ok((way, tally))
+    Ok((client, tally))
 }

@@ -9,25 +9,25 @@ use std::path::Path;
 pub struct Processes(Vec<(String, u32)>);
 
 /// The role of gateways among the processes of a cluster.
-pub const GATEWAY: &str = "gateway";
+pub const GATEWAY_ROLE: &str = "gateway";
 /// The role of processes that were named by their ids.
-pub const NAMED: &str = "server";
+pub const SERVER_ROLE: &str = "server";
 
 /// CPU seconds by role.
 pub type CpuSeconds = BTreeMap<String, f64>;
 
 impl Processes {
     /// These ids, in one role; their threads count, their children do not.
-    pub fn of_pids(pids: &[u32]) -> Result<Self> {
+    pub fn from_pids(pids: &[u32]) -> Result<Self> {
         for pid in pids {
             cpu_seconds(*pid)?;
         }
-        Ok(Self(pids.iter().map(|pid| (NAMED.to_owned(), *pid)).collect()))
+        Ok(Self(pids.iter().map(|pid| (SERVER_ROLE.to_owned(), *pid)).collect()))
     }
 
     /// The processes of the cluster in a folder: those that were started with a configuration file below it.
-    pub fn of_cluster(folder: &Path) -> Result<Self> {
-        let folder = folder.canonicalize().with_context(|| format!("no cluster in {}", folder.display()))?;
+    pub fn from_cluster(dir: &Path) -> Result<Self> {
+        let dir = dir.canonicalize().with_context(|| format!("no cluster in {}", dir.display()))?;
         let mut found = Vec::new();
         for entry in std::fs::read_dir("/proc")? {
             let Some(pid) = entry?.file_name().to_str().and_then(|name| name.parse::<u32>().ok()) else {
@@ -40,13 +40,13 @@ impl Processes {
                 .collect();
             if let [_, role, flag, config, ..] = words.as_slice()
                 && flag == "--config"
-                && Path::new(config).starts_with(&folder)
+                && Path::new(config).starts_with(&dir)
             {
                 found.push((role.clone(), pid));
             }
         }
         if found.is_empty() {
-            bail!("no process of the cluster in {} is running", folder.display());
+            bail!("no process of the cluster in {} is running", dir.display());
         }
         Ok(Self(found))
     }
@@ -109,10 +109,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_that_ended_is_an_error_and_no_zero() {
+    fn exited_process_is_an_error() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
-        let processes = Processes::of_pids(&[child.id()]).unwrap();
-        assert!(processes.cpu().unwrap().contains_key(NAMED));
+        let processes = Processes::from_pids(&[child.id()]).unwrap();
+        assert!(processes.cpu().unwrap().contains_key(SERVER_ROLE));
         child.kill().unwrap();
         child.wait().unwrap();
         let error = format!("{:#}", processes.cpu().unwrap_err());

@@ -17,14 +17,14 @@ use tenfour_daemon::config::{self, NodeFile, defaults};
 use tenfour_daemon::internal_gateway::internal_gateway;
 use tenfour_daemon::local::addresses::free_addresses;
 use tenfour_daemon::local::cluster::LocalCluster;
-use tenfour_daemon::local::console::ConsoleWish;
+use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::local::layout::ClusterOptions;
 use tenfour_daemon::table;
 use tenfour_daemon::verify::widths;
 use tenfour_metadata_client::api::cluster::RepairProgress;
 use tenfour_report::cluster_status;
-use tenfour_report::stripes::{all_stripes, away_on};
+use tenfour_report::stripes::{all_stripes, misplaced_on};
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
@@ -34,11 +34,11 @@ const VICTIM: (NodeId, &str) = (NodeId(5), "node-05");
 /// Requests in flight while objects are stored.
 const CONCURRENCY: u64 = 4;
 /// How often the cluster is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// What a node tells of its repair last arrives within this.
-const LAST_WORD: Duration = Duration::from_millis(1500);
+const FINAL_REPORT_DELAY: Duration = Duration::from_millis(1500);
 /// A cluster that is not whole again after this will not be.
-const HEALED_WITHIN: Duration = Duration::from_secs(1800);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Options of `tenfour bench repair`.
 #[derive(clap::Args, Clone, Debug)]
@@ -62,11 +62,11 @@ pub struct RepairArguments {
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     #[command(flatten)]
-    size: model::Size,
+    size: model::ModelArguments,
 }
 
 /// What a repair took.
-struct Measured {
+struct Measurement {
     /// From the loss to full width.
     healed: Duration,
     /// From the map by which shards were missing to the one by which all are there.
@@ -85,15 +85,15 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
     if arguments.object.0 == 0 || arguments.data < arguments.object {
         bail!("--data {} holds no object of --object {}", arguments.data, arguments.object);
     }
-    let place = arguments.folder.clone().unwrap_or_else(std::env::temp_dir);
-    let folder = tempfile::Builder::new()
+    let parent = arguments.folder.clone().unwrap_or_else(std::env::temp_dir);
+    let dir = tempfile::Builder::new()
         .prefix("tenfour-bench-")
-        .tempdir_in(&place)
-        .with_context(|| format!("no folder can be made in {}", place.display()))?;
-    eprintln!("starting a cluster in {} …", folder.path().display());
+        .tempdir_in(&parent)
+        .with_context(|| format!("no folder can be made in {}", parent.display()))?;
+    eprintln!("starting a cluster in {} …", dir.path().display());
     let options = ClusterOptions {
         s3: *free_addresses(1, &[])?.first().context("no free port")?,
-        console: ConsoleWish::Nowhere,
+        console: ConsoleListen::Disabled,
         rdma: None,
         tls: None,
         nodes: None,
@@ -116,16 +116,16 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
         master_key_file: None,
         kms: Vec::new(),
     };
-    let cluster = LocalCluster::start(folder.path(), options, true).await?;
+    let cluster = LocalCluster::start(dir.path(), options, true).await?;
     let measured = measure(&arguments, &cluster).await;
     cluster.stop().await;
     report(&arguments, &measured?)
 }
 
-async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measured> {
+async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<Measurement> {
     store(arguments, cluster).await?;
     // Everything else counts from a cluster that is whole.
-    whole_again(cluster, 0).await?;
+    wait_for_repair(cluster, 0).await?;
     let file = cluster.layout.config_file(VICTIM.1);
     let mut node: NodeFile = config::read(&file)?;
     node.repair_bandwidth = arguments.repair_bandwidth;
@@ -135,10 +135,10 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let (before, read_before) = (cpu(cluster)?, read_by_others(cluster).await?);
     let epoch = cluster.metadata().refresh_map().await?.epoch.0;
     eprintln!("a disk is lost: {}", target.display());
-    let lost = Instant::now();
+    let lost_at = Instant::now();
     std::fs::remove_dir_all(&target).with_context(|| format!("cannot remove {}", target.display()))?;
-    let repairing = whole_again(cluster, epoch).await?;
-    let healed = lost.elapsed();
+    let repairing = wait_for_repair(cluster, epoch).await?;
+    let healed = lost_at.elapsed();
     let after = cpu(cluster)?;
     // The node that lost its disk is another process since: all that one has used is this repair's.
     let used = after.iter().map(|(pid, seconds)| {
@@ -146,13 +146,13 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
         seconds - earlier
     });
     let cpu_seconds = used.sum();
-    sleep(LAST_WORD.scaled()).await;
+    sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = cluster_status(cluster.metadata()).await?;
     let mut repair = status.repair.get(&VICTIM.0).copied().context("the node tells nothing")?;
     // Others compute for it.
     repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
     check(arguments, cluster).await?;
-    Ok(Measured { healed, repairing, repair, cpu_seconds })
+    Ok(Measurement { healed, repairing, repair, cpu_seconds })
 }
 
 async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
@@ -180,32 +180,32 @@ async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
 }
 
 /// Waits until every shard is where it belongs, by a map newer than `epoch`; returns for how long some were known not to be.
-async fn whole_again(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
-    let deadline = Instant::now() + HEALED_WITHIN.scaled();
+async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration> {
+    let deadline = Instant::now() + REPAIR_TIMEOUT.scaled();
     let mut missing_since = None;
     loop {
         // The map alone, which travels only when it has changed: what answers cost is measured too.
         let map = cluster.metadata().refresh_map().await?;
         let is_narrow = map.groups_at_full_width() < map.groups.len();
         let targets: Vec<_> = map.targets.keys().copied().collect();
-        if map.epoch.0 > epoch && !is_narrow && away_on(cluster.metadata(), &targets).await? == 0 {
+        if map.epoch.0 > epoch && !is_narrow && misplaced_on(cluster.metadata(), &targets).await? == 0 {
             return Ok(missing_since.map_or(Duration::ZERO, |since: Instant| since.elapsed()));
         }
         if map.epoch.0 > epoch {
             missing_since.get_or_insert_with(Instant::now);
         }
         if Instant::now() > deadline {
-            bail!("the cluster is not at full width after {} s", HEALED_WITHIN.scaled().as_secs());
+            bail!("the cluster is not at full width after {} s", REPAIR_TIMEOUT.scaled().as_secs());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Bytes that the repair of all other nodes has read.
 async fn read_by_others(cluster: &LocalCluster) -> Result<u64> {
     let status = cluster_status(cluster.metadata()).await?;
-    let own = status.repair.get(&VICTIM.0).map_or(0, |repair| repair.bytes_read);
-    Ok(tenfour_report::repair::sum(&status).bytes_read.saturating_sub(own))
+    let victim_bytes = status.repair.get(&VICTIM.0).map_or(0, |repair| repair.bytes_read);
+    Ok(tenfour_report::repair::sum(&status).bytes_read.saturating_sub(victim_bytes))
 }
 
 /// CPU seconds by process.
@@ -225,8 +225,8 @@ async fn check(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
     Ok(())
 }
 
-fn report(arguments: &RepairArguments, measured: &Measured) -> Result<()> {
-    let Measured { healed, repairing, repair, cpu_seconds } = measured;
+fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
+    let Measurement { healed, repairing, repair, cpu_seconds } = measured;
     let rebuilt = repair.bytes_rebuilt.max(1) as f64;
     let rate = rebuilt / 1e6 / repairing.as_secs_f64().max(0.001);
     let read = repair.bytes_read as f64 / rebuilt;

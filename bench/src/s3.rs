@@ -3,7 +3,7 @@
 //! The loop itself is in [`super::load`].
 
 use super::Endpoint;
-use super::load::{Measured, Objects, Operation, run as run_load};
+use super::load::{Measurement, ObjectSet, Operation, run as run_load};
 use super::processes::Processes;
 use anyhow::{Context, Result, bail};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use tenfour_daemon::connect::cluster_section_of;
 use tenfour_daemon::local::layout::counter_sockets;
-use tenfour_daemon::report::counters::{self, Counters, StageUse};
+use tenfour_daemon::report::counters::{self, Counters, StageUsage};
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
 
@@ -47,20 +47,20 @@ struct Round {
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
-    measured: Measured,
-    stages: Vec<StageUse>,
+    measured: Measurement,
+    stages: Vec<StageUsage>,
     /// GETs whose bytes the gateways had in memory.
     cache_hits: u64,
 }
 
 /// Loads the endpoint and prints the table.
 pub async fn run(arguments: S3Arguments) -> Result<()> {
-    if let Some(folder) = &arguments.data {
-        cluster_section_of(folder)?.timeout_scale.set_for_process();
+    if let Some(dir) = &arguments.data {
+        cluster_section_of(dir)?.timeout_scale.set_for_process();
     }
     let processes = match &arguments.data {
-        Some(folder) => Processes::of_cluster(folder)?,
-        None => Processes::of_pids(&arguments.pids)?,
+        Some(dir) => Processes::from_cluster(dir)?,
+        None => Processes::from_pids(&arguments.pids)?,
     };
     let client = arguments.endpoint.client().await?;
     let duration = Duration::from_secs(arguments.seconds.max(1));
@@ -68,7 +68,7 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
     for size in &arguments.sizes {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
-            let objects = Objects::new(format!("bench/{size}x{concurrency}"), *size);
+            let objects = ObjectSet::new(format!("bench/{size}x{concurrency}"), *size);
             for operation in [Operation::Put, Operation::Get] {
                 let before = counters(&arguments).await?;
                 let ways = vec![client.clone(); concurrency];
@@ -104,9 +104,9 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
 /// The gateways' counters, when they are wanted.
 async fn counters(arguments: &S3Arguments) -> Result<Counters> {
     match arguments.data.as_deref().filter(|_| arguments.stages) {
-        Some(folder) => counters::sums(&counter_sockets(folder)?)
+        Some(dir) => counters::sums(&counter_sockets(dir)?)
             .await
-            .with_context(|| format!("no gateway of {} shows its counters", folder.display())),
+            .with_context(|| format!("no gateway of {} shows its counters", dir.display())),
         None => Ok(Counters::new()),
     }
 }
@@ -128,7 +128,7 @@ fn print(rounds: &[Round], processes: &Processes) {
         header.extend(["CPU s/GiB", "CPU ms/op", "by role (ms/op)"]);
     }
     let row = |round: &Round| {
-        let Measured { seconds, failures, cpu, .. } = &round.measured;
+        let Measurement { seconds, failures, cpu, .. } = &round.measured;
         let operations = round.measured.operations().max(1) as f64;
         let mut row = vec![
             round.operation.name().to_owned(),
@@ -208,7 +208,7 @@ fn print_stages(rounds: &[Round]) {
 }
 
 fn as_json(round: &Round) -> Value {
-    let Measured { seconds, failures, cpu, .. } = &round.measured;
+    let Measurement { seconds, failures, cpu, .. } = &round.measured;
     let operations = round.measured.operations();
     json!({
         "operation": round.operation.name(),

@@ -4,8 +4,8 @@
 //! Invariant: both do the same work. A PUT finds the object's bytes in memory, as a training job has them; a GET brings them into
 //! memory that the worker has, and then compares them.
 
-use super::gateway::BenchedGateway;
-use super::load::Requester;
+use super::gateway::TargetGateway;
+use super::load::LoadClient;
 use anyhow::{Context, Result, bail};
 use bytes::{Bytes, BytesMut};
 use tenfour_client::native::{
@@ -18,37 +18,37 @@ use tenfour_rdma::Endpoint;
 /// What the table calls HTTP.
 pub(super) const HTTP: &str = "http";
 /// Registered memory beside the workers' buffers: copies of small objects on their way, bytes.
-const POOL_BYTES_MORE: usize = 16 << 20;
+const POOL_EXTRA_BYTES: usize = 16 << 20;
 
 /// A client over HTTP or over one transport of the fabric, shared by its workers.
 pub(super) struct Transport {
     /// `http`, or the transport's name.
     pub(super) name: String,
-    way: Either,
+    client: TransportClient,
 }
 
 #[derive(Clone)]
-enum Either {
+enum TransportClient {
     Http(Box<S3>),
-    Native(Client, String),
+    NativeWorker(Client, String),
 }
 
 impl Transport {
     pub(super) fn http(bucket: S3) -> Self {
-        Self { name: HTTP.to_owned(), way: Either::Http(Box::new(bucket)) }
+        Self { name: HTTP.to_owned(), client: TransportClient::Http(Box::new(bucket)) }
     }
 
     /// Connects, with memory for so many workers and objects of so many bytes.
     pub(super) async fn native(
-        gateway: &BenchedGateway,
-        at: &Endpoint,
+        gateway: &TargetGateway,
+        endpoint: &Endpoint,
         (workers, bytes): (usize, usize),
         encryption: WireEncryption,
     ) -> Result<Self> {
         let mut config = ClientConfig::new(&gateway.keys.access_key, &gateway.keys.secret_key);
-        config.endpoints = vec![at.clone()];
+        config.endpoints = vec![endpoint.clone()];
         config.region = gateway.region.clone();
-        config.pool_bytes = workers * bytes.next_multiple_of(4096).max(4096) + POOL_BYTES_MORE;
+        config.pool_bytes = workers * bytes.next_multiple_of(4096).max(4096) + POOL_EXTRA_BYTES;
         // No retries: failures are to be counted.
         config.retry.attempts_max = 1;
         config.encryption = encryption;
@@ -57,13 +57,15 @@ impl Transport {
         if encryption == WireEncryption::Always {
             name.push_str(", encrypted");
         }
-        Ok(Self { name, way: Either::Native(client, gateway.bucket_name().to_owned()) })
+        Ok(Self { name, client: TransportClient::NativeWorker(client, gateway.bucket_name().to_owned()) })
     }
 
-    pub(super) fn ways(&self, count: usize) -> Vec<Worker> {
-        let worker = || match self.way.clone() {
-            Either::Http(bucket) => Worker::Http(Plain { bucket, memory: BytesMut::new() }),
-            Either::Native(client, bucket) => Worker::Native(Native { client, bucket, buffer: None }),
+    pub(super) fn workers(&self, count: usize) -> Vec<Worker> {
+        let worker = || match self.client.clone() {
+            TransportClient::Http(bucket) => Worker::Http(HttpWorker { bucket, memory: BytesMut::new() }),
+            TransportClient::NativeWorker(client, bucket) => {
+                Worker::NativeWorker(NativeWorker { client, bucket, buffer: None })
+            }
         };
         (0..count).map(|_| worker()).collect()
     }
@@ -71,8 +73,8 @@ impl Transport {
 
 /// One worker, with the memory that it stores from and reads to.
 pub(super) enum Worker {
-    Http(Plain),
-    Native(Native),
+    Http(HttpWorker),
+    NativeWorker(NativeWorker),
 }
 
 /// An upload in parts, as far as it has come.
@@ -94,7 +96,7 @@ impl Worker {
     pub(super) async fn read(&mut self, key: &str, from: Option<u64>, bytes: u64) -> Result<&[u8]> {
         let read = match self {
             Self::Http(plain) => plain.get(key, from, bytes).await?,
-            Self::Native(native) => native.get(key, from, bytes).await?,
+            Self::NativeWorker(native) => native.get(key, from, bytes).await?,
         };
         if read.len() as u64 != bytes {
             bail!("{key}: {} bytes came that are not the {bytes} stored", read.len());
@@ -105,7 +107,7 @@ impl Worker {
     pub(super) async fn begin_upload(&mut self, key: &str) -> Result<Upload> {
         let id = match self {
             Self::Http(plain) => plain.bucket.create_upload(key).await?,
-            Self::Native(native) => {
+            Self::NativeWorker(native) => {
                 native.client.create_upload(&native.bucket, key, &Headers::default(), None).await?
             }
         };
@@ -117,7 +119,7 @@ impl Worker {
         let part = Some((upload.id.as_str(), upload.next_part()));
         let etag = match self {
             Self::Http(plain) => plain.put(&upload.key, part).await?,
-            Self::Native(native) => native.put(&upload.key, part).await?,
+            Self::NativeWorker(native) => native.put(&upload.key, part).await?,
         };
         upload.etags.push(etag);
         Ok(())
@@ -127,7 +129,7 @@ impl Worker {
         let Upload { key, id, etags } = upload;
         match self {
             Self::Http(plain) => plain.bucket.complete_upload(key, id, etags).await?,
-            Self::Native(native) => {
+            Self::NativeWorker(native) => {
                 let part = |(number, etag): (u32, &String)| {
                     Some(NamedPart { number, etag: parse_etag(etag)?, checksum: None })
                 };
@@ -141,11 +143,11 @@ impl Worker {
     }
 }
 
-impl Requester for Worker {
+impl LoadClient for Worker {
     async fn prepare(&mut self, content: Pattern) -> Result<()> {
         match self {
             Self::Http(plain) => content.copy_to(plain.memory(content.len())?),
-            Self::Native(native) => content.copy_to(native.buffer(content.len()).await?),
+            Self::NativeWorker(native) => content.copy_to(native.buffer(content.len()).await?),
         }
         Ok(())
     }
@@ -153,7 +155,7 @@ impl Requester for Worker {
     async fn put(&mut self, key: &str, _content: Pattern) -> Result<()> {
         match self {
             Self::Http(plain) => plain.put(key, None).await?,
-            Self::Native(native) => native.put(key, None).await?,
+            Self::NativeWorker(native) => native.put(key, None).await?,
         };
         Ok(())
     }
@@ -168,12 +170,12 @@ impl Requester for Worker {
 }
 
 /// Over HTTP.
-pub(super) struct Plain {
+pub(super) struct HttpWorker {
     bucket: Box<S3>,
     memory: BytesMut,
 }
 
-impl Plain {
+impl HttpWorker {
     /// Memory of exactly this length.
     fn memory(&mut self, bytes: u64) -> Result<&mut [u8]> {
         self.memory.resize(usize::try_from(bytes)?, 0);
@@ -198,8 +200,10 @@ impl Plain {
         let mut filled = 0;
         while let Some(frame) = next_frame(&mut body).await? {
             let data = frame.into_data().unwrap_or_else(|_| Bytes::new());
-            let room = memory.get_mut(filled..filled + data.len());
-            room.with_context(|| format!("{key}: more than {bytes} bytes came"))?.copy_from_slice(&data);
+            let destination = memory.get_mut(filled..filled + data.len());
+            destination
+                .with_context(|| format!("{key}: more than {bytes} bytes came"))?
+                .copy_from_slice(&data);
             filled += data.len();
         }
         Ok(memory.get(..filled).unwrap_or_default())
@@ -207,13 +211,13 @@ impl Plain {
 }
 
 /// Over one transport of the fabric.
-pub(super) struct Native {
+pub(super) struct NativeWorker {
     client: Client,
     bucket: String,
     buffer: Option<Buffer>,
 }
 
-impl Native {
+impl NativeWorker {
     /// Registered memory of exactly this length.
     async fn buffer(&mut self, bytes: u64) -> Result<&mut Buffer> {
         let bytes = usize::try_from(bytes)?;
@@ -222,9 +226,9 @@ impl Native {
     }
 
     /// The memory that the worker has, if its length is between these two, or else memory of the first.
-    async fn lease(&mut self, bytes: usize, most: usize) -> Result<Buffer> {
+    async fn lease(&mut self, bytes: usize, max_bytes: usize) -> Result<Buffer> {
         match self.buffer.take() {
-            Some(buffer) if (bytes..=most).contains(&buffer.len()) => Ok(buffer),
+            Some(buffer) if (bytes..=max_bytes).contains(&buffer.len()) => Ok(buffer),
             other => {
                 drop(other);
                 Ok(self.client.buffer(bytes).await?)
@@ -247,13 +251,13 @@ impl Native {
     }
 
     async fn get(&mut self, key: &str, from: Option<u64>, bytes: u64) -> Result<&[u8]> {
-        let room = usize::try_from(bytes)?;
-        let into = self.lease(room, usize::MAX).await?;
+        let destination = usize::try_from(bytes)?;
+        let into = self.lease(destination, usize::MAX).await?;
         let range = from.map_or(Range::All, |first| Range::From(first, Some(first + bytes)));
         let options = GetOptions { range, ..GetOptions::default() };
-        let (buffer, got) = self.client.get_object(&self.bucket, key, into, &options).await;
+        let (buffer, result) = self.client.get_object(&self.bucket, key, into, &options).await;
         self.buffer = buffer;
-        let bytes = got?.bytes;
+        let bytes = result?.bytes;
         self.buffer.as_ref().and_then(|buffer| buffer.get(..bytes)).context("the buffer did not come back")
     }
 }

@@ -35,8 +35,8 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     let client = arguments.endpoint.client().await?;
     client.enable_versioning().await?;
     let (few, many) = (format!("versions/one/{}", rand::random::<u32>()), "versions/many");
-    let mut rows = vec![one_key(&client, &few, 1).await?];
-    rows.push(one_key(&client, many, arguments.versions).await?);
+    let mut rows = vec![measure_key(&client, &few, 1).await?];
+    rows.push(measure_key(&client, many, arguments.versions).await?);
     table::print(&["versions of the key", "GET: ms", "PUT: ms"], &rows);
 
     for _ in 0..arguments.versions_each {
@@ -44,13 +44,13 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
     }
     let (mut current, mut all) = (Vec::new(), Vec::new());
     for _ in 0..REPEATS {
-        let began = Instant::now();
+        let started = Instant::now();
         let listed = client.list(list::PREFIX, None, None).await?.objects.len();
-        current.push(began.elapsed());
+        current.push(started.elapsed());
         ensure!(listed == PAGE.min(arguments.keys as usize), "a page of {listed} keys");
-        let began = Instant::now();
+        let started = Instant::now();
         let listed = client.list_versions(list::PREFIX).await?;
-        all.push(began.elapsed());
+        all.push(started.elapsed());
         ensure!(listed >= PAGE.min(arguments.keys as usize), "a page of {listed} versions");
     }
     let keys = format!("{} × {}", arguments.keys, arguments.versions_each);
@@ -63,20 +63,20 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
 }
 
 /// GET and PUT of a key that has so many versions.
-async fn one_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String>> {
+async fn measure_key(client: &S3, key: &str, versions: u64) -> Result<Vec<String>> {
     for _ in 0..versions {
         client.put(key, Body::empty()).await?;
     }
     let (mut gets, mut puts) = (Vec::<Duration>::new(), Vec::new());
     for _ in 0..REPEATS {
-        let began = Instant::now();
+        let started = Instant::now();
         client.get_bytes(key, None).await?;
-        gets.push(began.elapsed());
+        gets.push(started.elapsed());
     }
     for _ in 0..REPEATS {
-        let began = Instant::now();
+        let started = Instant::now();
         client.put(key, Body::empty()).await?;
-        puts.push(began.elapsed());
+        puts.push(started.elapsed());
     }
     Ok(vec![versions.to_string(), list::median(&mut gets), list::median(&mut puts)])
 }

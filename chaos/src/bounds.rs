@@ -4,7 +4,7 @@
 //! One fault at a time, on a cluster that holds data, while clients ask without a pause. What is measured is what they see.
 
 use crate::checks::convergence;
-use crate::cluster::{BACKUP_EVERY, Cluster, KEYS, METAS, Wishes};
+use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, METAS};
 use crate::faults;
 use crate::load::endpoint::BUCKET;
 use crate::run::program;
@@ -27,15 +27,15 @@ const BYTES_MAX: u64 = 8 << 20;
 /// Objects that are stored at once.
 const WRITERS: u64 = 4;
 /// A request of a probe that takes longer is a failure.
-const PROBE_PATIENCE: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Keys that are probed: enough to be of every metadata group.
 const PROBES: u32 = 12;
 /// How long reads are measured, each time.
-const READ_FOR: Duration = Duration::from_secs(12);
+const READ_DURATION: Duration = Duration::from_secs(12);
 /// The detector has called a silent node down by then.
-const DETECTED_AFTER: Duration = Duration::from_secs(6);
+const DETECTION_TIME: Duration = Duration::from_secs(6);
 /// How long a wait is gone on with after its bound, to tell by how much it was missed.
-const PATIENCE: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 
 /// Options of `tenfour-chaos bounds`.
 #[derive(clap::Args, Clone, Debug)]
@@ -49,67 +49,78 @@ pub struct BoundsArguments {
 }
 
 /// One bound, and what was measured.
-struct Line {
-    what: &'static str,
+struct Measurement {
+    label: &'static str,
     measured: f64,
-    most: f64,
+    limit: f64,
     unit: &'static str,
 }
 
 /// Measures and judges; returns how many bounds were missed.
 pub async fn run(arguments: BoundsArguments) -> Result<usize> {
-    let folder = tempfile::tempdir()?;
-    let wishes = Wishes {
+    let dir = tempfile::tempdir()?;
+    let options = ClusterOptions {
         program: program(arguments.tenfour.as_deref())?,
         nodes: SIZE.0,
         gateways: SIZE.1,
-        surroundings: false,
+        isolated: false,
         // A read that asks no node does not notice that one is dead.
         cache: false,
         lifecycle_day: None,
         encrypt: false,
-        backup_every: BACKUP_EVERY,
+        backup_interval: BACKUP_INTERVAL,
     };
-    let mut cluster = Cluster::start(folder.path(), &wishes).await?;
+    let mut cluster = Cluster::start(dir.path(), &options).await?;
     let measured = measure(&cluster, arguments.objects).await;
     cluster.stop().await?;
     let lines = measured?;
     println!("\n{:<58}{:>12}{:>12}", "", "measured", "at most");
-    for Line { what, measured, most, unit } in &lines {
-        let verdict = if measured <= most { "" } else { "   MISSED" };
-        println!("{what:<58}{measured:>10.1} {unit}{most:>10.1} {unit}{verdict}");
+    for Measurement { label, measured, limit, unit } in &lines {
+        let verdict = if measured <= limit { "" } else { "   MISSED" };
+        println!("{label:<58}{measured:>10.1} {unit}{limit:>10.1} {unit}{verdict}");
     }
-    Ok(lines.iter().filter(|line| line.measured > line.most).count())
+    Ok(lines.iter().filter(|line| line.measured > line.limit).count())
 }
 
-async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Line>> {
+async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
     let clients: Vec<S3> = cluster
         .http
         .iter()
         .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
         .collect::<Result<_, _>>()?;
     clients.first().context("no gateway serves HTTP")?.create_bucket().await?;
-    let began = Instant::now();
+    let started = Instant::now();
     let bytes = fill(&clients, objects).await?;
-    println!("{objects} objects, {} MiB, stored in {:.0} s", bytes >> 20, began.elapsed().as_secs_f64());
-    let calm = slowest_reads(&clients, objects).await?;
-    let dead = with_a_dead_node(cluster, &clients, objects).await?;
-    println!("GET p99: {calm:.1} ms, and {dead:.1} ms with a dead node");
-    let (leader, all) = (leader_killed(cluster, &clients).await?, all_killed(cluster, &clients).await?);
-    let wiped = node_wiped(cluster).await?;
+    println!("{objects} objects, {} MiB, stored in {:.0} s", bytes >> 20, started.elapsed().as_secs_f64());
+    let baseline = read_p99_ms(&clients, objects).await?;
+    let dead = read_p99_with_dead_node(cluster, &clients, objects).await?;
+    println!("GET p99: {baseline:.1} ms, and {dead:.1} ms with a dead node");
+    let (leader, all) =
+        (leader_failover_time(cluster, &clients).await?, full_restart_time(cluster, &clients).await?);
+    let wiped = wiped_node_repair_time(cluster).await?;
     Ok(vec![
-        Line {
-            what: "served again after the metadata leader was killed",
+        Measurement {
+            label: "served again after the metadata leader was killed",
             measured: leader,
-            most: 3.0,
+            limit: 3.0,
             unit: "s",
         },
-        Line { what: "served again after every process was killed", measured: all, most: 30.0, unit: "s" },
-        Line { what: "a wiped node of 14 back at full width", measured: wiped, most: 90.0, unit: "s" },
-        Line {
-            what: "GET p99 with a dead node, to that without",
-            measured: dead / calm,
-            most: 2.0,
+        Measurement {
+            label: "served again after every process was killed",
+            measured: all,
+            limit: 30.0,
+            unit: "s",
+        },
+        Measurement {
+            label: "a wiped node of 14 back at full width",
+            measured: wiped,
+            limit: 90.0,
+            unit: "s",
+        },
+        Measurement {
+            label: "GET p99 with a dead node, to that without",
+            measured: dead / baseline,
+            limit: 2.0,
             unit: "x",
         },
     ])
@@ -138,8 +149,8 @@ async fn fill(clients: &[S3], objects: u64) -> Result<u64> {
 }
 
 /// The latency that 99 of 100 GETs of small objects stay below, ms.
-async fn slowest_reads(clients: &[S3], objects: u64) -> Result<f64> {
-    let end = Instant::now() + READ_FOR;
+async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
+    let end = Instant::now() + READ_DURATION;
     let mut readers = JoinSet::new();
     for (seed, client) in (0..).zip(clients.iter().cycle().take(4).cloned()) {
         readers.spawn(async move {
@@ -147,9 +158,9 @@ async fn slowest_reads(clients: &[S3], objects: u64) -> Result<f64> {
             let mut latencies = Vec::new();
             while Instant::now() < end {
                 let number = random.random_range(0..objects.div_ceil(8));
-                let began = Instant::now();
+                let started = Instant::now();
                 client.get_bytes(&key(number), None).await.with_context(|| format!("object {number}"))?;
-                latencies.push(began.elapsed());
+                latencies.push(started.elapsed());
             }
             anyhow::Ok(latencies)
         });
@@ -161,60 +172,60 @@ async fn slowest_reads(clients: &[S3], objects: u64) -> Result<f64> {
     Ok(slow.as_secs_f64() * 1000.0)
 }
 
-async fn with_a_dead_node(cluster: &Cluster, clients: &[S3], objects: u64) -> Result<f64> {
+async fn read_p99_with_dead_node(cluster: &Cluster, clients: &[S3], objects: u64) -> Result<f64> {
     cluster.hold("node-03")?;
     kill(cluster, |name| name == "node-03")?;
-    sleep(DETECTED_AFTER).await;
-    let slow = slowest_reads(clients, objects).await;
+    sleep(DETECTION_TIME).await;
+    let slow = read_p99_ms(clients, objects).await;
     cluster.release("node-03")?;
-    faults::all_back(cluster, cluster.names.len(), PATIENCE).await?;
+    faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
     slow
 }
 
 /// The longest time without a write that went well, s, after the leader of most groups was killed.
-async fn leader_killed(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
-    let metadata = connect(&cluster_section_of(&cluster.folder)?).await?;
+async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
+    let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     let status = metadata.status().await?;
     let group = metadata.index_groups().first().copied().unwrap_or(MetaGroupId(0));
     let leader = status.group(group).and_then(|group| group.leader).context("nobody leads")?;
     kill(cluster, |name| name == format!("meta-{leader}"))?;
-    let served = served_again(clients).await;
-    faults::all_back(cluster, cluster.names.len(), PATIENCE).await?;
+    let served = time_until_serving(clients).await;
+    faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
     served
 }
 
-async fn all_killed(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
+async fn full_restart_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> {
     kill(cluster, |_| true)?;
-    let served = served_again(clients).await;
-    faults::all_back(cluster, cluster.names.len(), PATIENCE).await?;
+    let served = time_until_serving(clients).await;
+    faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
     served
 }
 
-async fn node_wiped(cluster: &Cluster) -> Result<f64> {
-    let (_, before) = (convergence::wait(cluster, PATIENCE, false).await?.whole?, Instant::now());
-    faults::wipe(&cluster.folder.join("node-07").join("target"))?;
+async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
+    let (_, before) = (convergence::wait(cluster, WAIT_TIMEOUT, false).await?.repaired?, Instant::now());
+    faults::wipe(&cluster.dir.join("node-07").join("target"))?;
     // Not before it is noticed: until then all seems well.
-    let metadata = connect(&cluster_section_of(&cluster.folder)?).await?;
+    let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     while metadata.refresh_map().await?.groups_at_full_width() == metadata.map().groups.len() {
-        if before.elapsed() > PATIENCE {
+        if before.elapsed() > WAIT_TIMEOUT {
             bail!("nobody noticed that a node was wiped");
         }
         sleep(Duration::from_millis(100)).await;
     }
-    convergence::wait(cluster, PATIENCE, false).await?.whole?;
+    convergence::wait(cluster, WAIT_TIMEOUT, false).await?.repaired?;
     Ok(before.elapsed().as_secs_f64())
 }
 
-fn kill(cluster: &Cluster, whom: impl Fn(&str) -> bool) -> Result<()> {
-    for (_, pid) in cluster.pids().into_iter().filter(|(name, _)| whom(name)) {
+fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
+    for (_, pid) in cluster.pids().into_iter().filter(|(name, _)| is_victim(name)) {
         kill_process(Pid::from_raw(pid).context("a process id")?, Signal::KILL)?;
     }
     Ok(())
 }
 
 /// How long it takes, s, until every gateway has taken writes of all metadata groups and read them back.
-async fn served_again(clients: &[S3]) -> Result<f64> {
-    let began = Instant::now();
+async fn time_until_serving(clients: &[S3]) -> Result<f64> {
+    let started = Instant::now();
     let probes = clients.iter().flat_map(|client| (0..PROBES).map(move |number| (client, number)));
     for (client, number) in probes {
         let key = format!("probe/{number}");
@@ -223,14 +234,14 @@ async fn served_again(clients: &[S3]) -> Result<f64> {
                 client.put(&key, Pattern::new(7, 100_000)).await?;
                 client.get_bytes(&key, None).await
             };
-            if matches!(timeout(PROBE_PATIENCE, probe).await, Ok(Ok(_))) {
+            if matches!(timeout(PROBE_TIMEOUT, probe).await, Ok(Ok(_))) {
                 break;
             }
-            if began.elapsed() > PATIENCE {
-                bail!("nothing was served for {} s ({METAS} metadata replicas)", PATIENCE.as_secs());
+            if started.elapsed() > WAIT_TIMEOUT {
+                bail!("nothing was served for {} s ({METAS} metadata replicas)", WAIT_TIMEOUT.as_secs());
             }
             sleep(Duration::from_millis(20)).await;
         }
     }
-    Ok(began.elapsed().as_secs_f64())
+    Ok(started.elapsed().as_secs_f64())
 }

@@ -2,7 +2,7 @@
 //!
 //! `up` starts again what dies, so that a kill needs no second step. Whatever happens here, closing its standard input ends all of it. Each
 //! process is started by a script of the harness's, which puts it into its place in the network and gives its next life what
-//! [`Cluster::prepare`] wants.
+//! [`Cluster::set_next_env`] wants.
 
 use crate::net::Network;
 use crate::schedule::SMALL_DISKS;
@@ -18,9 +18,9 @@ use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
 
 /// How long a start may take.
-const START_WITHIN: Duration = Duration::from_secs(90);
+const START_TIMEOUT: Duration = Duration::from_secs(90);
 /// How long an orderly stop may: gateways, nodes and metadata replicas are given 30 s each, one kind after the other.
-const STOP_WITHIN: Duration = Duration::from_secs(120);
+const STOP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The root user's keys.
 pub const KEYS: (&str, &str) = ("chaos-harness", "chaos-harness-secret");
 /// The kinds of processes, as they are called on the command line.
@@ -28,13 +28,13 @@ const ROLES: [&str; 3] = ["meta", "node", "gateway"];
 /// What the small disks hold, bytes: in memory, as far as it is used.
 pub const SMALL_DISK_BYTES: u64 = 4 << 30;
 /// The newest backup keeps what was replaced since: at rest, nothing is held back for longer.
-pub const BACKUP_EVERY: &str = "20s";
+pub const BACKUP_INTERVAL: &str = "20s";
 /// Metadata replicas that `tenfour up` starts.
 pub const METAS: u32 = 3;
 
 /// What to start.
 #[derive(Clone, Debug)]
-pub struct Wishes {
+pub struct ClusterOptions {
     /// The binary.
     pub program: PathBuf,
     /// Node processes.
@@ -42,7 +42,7 @@ pub struct Wishes {
     /// Gateway processes.
     pub gateways: u16,
     /// Whether processes can be cut off from each other, and some have small disks; for that the harness has to be in its own namespaces.
-    pub surroundings: bool,
+    pub isolated: bool,
     /// Whether gateways keep in memory what is read often.
     pub cache: bool,
     /// How long a day of lifecycle rules is, if it is not a day.
@@ -50,10 +50,10 @@ pub struct Wishes {
     /// Whether gateways encrypt all objects.
     pub encrypt: bool,
     /// How old the newest backup of the metadata may get.
-    pub backup_every: &'static str,
+    pub backup_interval: &'static str,
 }
 
-impl Wishes {
+impl ClusterOptions {
     /// The names of all processes.
     pub fn names(&self) -> Vec<String> {
         let metas = (1..=METAS).map(|number| format!("meta-{number}"));
@@ -65,7 +65,7 @@ impl Wishes {
 /// A cluster that runs.
 pub struct Cluster {
     /// Where its data and logs are.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// S3 over HTTP, one a gateway.
     pub http: Vec<String>,
     /// S3 over RDMA, one a gateway: the first by TCP, the next by shared memory, and so on in turn.
@@ -75,7 +75,7 @@ pub struct Cluster {
     /// Where they can be cut off from each other, if they can.
     pub network: Option<Network>,
     /// What the next life of a process is given: a file each, in the shell's language.
-    next: PathBuf,
+    next_start_dir: PathBuf,
     log: PathBuf,
     child: Child,
     /// Kept open: the cluster goes on writing.
@@ -83,42 +83,42 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts one in `folder`, which is created, and waits until it serves. The same folder again is the same cluster.
-    pub async fn start(folder: &Path, wishes: &Wishes) -> Result<Self> {
-        std::fs::create_dir_all(folder).with_context(|| format!("cannot create {}", folder.display()))?;
-        let folder = folder.canonicalize()?;
-        let (data, log, next) = (folder.join("cluster"), folder.join("up.log"), folder.join("next"));
+    /// Starts one in `dir`, which is created, and waits until it serves. The same folder again is the same cluster.
+    pub async fn start(dir: &Path, options: &ClusterOptions) -> Result<Self> {
+        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        let dir = dir.canonicalize()?;
+        let (data, log, next) = (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
         std::fs::create_dir_all(&next)?;
-        let names = wishes.names();
-        let network = wishes.surroundings.then(|| Network::make(&names)).transpose()?;
-        let s3 = free_ports(2 * wishes.gateways)?;
-        let rdma = s3 + wishes.gateways;
-        let mut command = Command::new(&wishes.program);
+        let names = options.names();
+        let network = options.isolated.then(|| Network::create(&names)).transpose()?;
+        let s3 = free_ports(2 * options.gateways)?;
+        let rdma = s3 + options.gateways;
+        let mut command = Command::new(&options.program);
         command.args(["up", "--end-with-stdin", "--segment", "8MiB"]);
-        command.args(["--metadata-backup-every", wishes.backup_every, "--data"]).arg(&data).args([
+        command.args(["--metadata-backup-every", options.backup_interval, "--data"]).arg(&data).args([
             "--nodes",
-            &wishes.nodes.to_string(),
+            &options.nodes.to_string(),
             "--gateways",
-            &wishes.gateways.to_string(),
+            &options.gateways.to_string(),
         ]);
-        if let Some(day) = wishes.lifecycle_day {
+        if let Some(day) = options.lifecycle_day {
             command.args(["--lifecycle-day", &format!("{}s", day.as_secs())]);
         }
-        if wishes.encrypt {
+        if options.encrypt {
             command.arg("--encrypt");
         }
-        if !wishes.cache {
+        if !options.cache {
             command.args(["--cache", "0"]);
         }
-        let here = if network.is_some() { "0.0.0.0" } else { "127.0.0.1" };
-        command.args(["--s3", &format!("{here}:{s3}"), "--rdma", &format!("{here}:{rdma}")]);
+        let bind_address = if network.is_some() { "0.0.0.0" } else { "127.0.0.1" };
+        command.args(["--s3", &format!("{bind_address}:{s3}"), "--rdma", &format!("{bind_address}:{rdma}")]);
         if let Some(network) = &network {
             // What goes by shared memory is in no network.
             command.args(["--fabric", "tcp", "--node-addresses", &network.addresses("node")]);
             command.args(["--metadata-addresses", &network.addresses("meta")]);
         }
         let mut child = command
-            .env("TENFOUR_LAUNCHER", launcher(&folder, &next, wishes)?)
+            .env("TENFOUR_LAUNCHER", write_launcher(&dir, &next, options)?)
             .env("TENFOUR_ACCESS_KEY", KEYS.0)
             .env("TENFOUR_SECRET_KEY", KEYS.1)
             .stdin(Stdio::piped())
@@ -126,31 +126,34 @@ impl Cluster {
             .stderr(std::fs::File::create(&log)?)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("cannot start {}", wishes.program.display()))?;
+            .with_context(|| format!("cannot start {}", options.program.display()))?;
         let mut stdout = BufReader::new(child.stdout.take().context("its output was piped")?);
-        let places =
-            timeout(START_WITHIN, welcome(&mut stdout)).await.context("the cluster does not start")?;
-        let Some(places) = places else {
-            let told = std::fs::read_to_string(&log).unwrap_or_default();
-            bail!("the cluster did not start: {}", told.trim());
+        let endpoints = timeout(START_TIMEOUT, read_endpoints(&mut stdout))
+            .await
+            .context("the cluster does not start")?;
+        let Some(endpoints) = endpoints else {
+            let log_text = std::fs::read_to_string(&log).unwrap_or_default();
+            bail!("the cluster did not start: {}", log_text.trim());
         };
-        let of =
-            |kind: &str| places.iter().filter(|place| place.starts_with(kind)).cloned().collect::<Vec<_>>();
+        let of = |kind: &str| {
+            endpoints.iter().filter(|place| place.starts_with(kind)).cloned().collect::<Vec<_>>()
+        };
         let (http, tcp, shm) = (of("http:"), of("tcp:"), of("shm:"));
-        let places = |places: Vec<String>| match &network {
+        let endpoints = |endpoints: Vec<String>| match &network {
             Some(network) => (1..)
-                .zip(places)
+                .zip(endpoints)
                 .filter_map(|(number, place)| {
                     let address = network.address(&format!("gateway-{number}"))?;
                     Some(place.replace("0.0.0.0", &address.to_string()))
                 })
                 .collect(),
-            None => places,
+            None => endpoints,
         };
-        let (http, tcp) = (places(http), places(tcp));
-        let by_turns = tcp.iter().zip(&shm).enumerate();
-        let rdma = by_turns.map(|(turn, (tcp, shm))| if turn % 2 == 0 { tcp } else { shm }.clone()).collect();
-        Ok(Self { folder: data, http, rdma, names, network, next, log, child, _stdout: stdout })
+        let (http, tcp) = (endpoints(http), endpoints(tcp));
+        let alternating = tcp.iter().zip(&shm).enumerate();
+        let rdma =
+            alternating.map(|(index, (tcp, shm))| if index % 2 == 0 { tcp } else { shm }.clone()).collect();
+        Ok(Self { dir: data, http, rdma, names, network, next_start_dir: next, log, child, _stdout: stdout })
     }
 
     /// The processes that run, by name.
@@ -163,37 +166,38 @@ impl Cluster {
                 let command = String::from_utf8_lossy(&command).into_owned();
                 let words: Vec<&str> = command.split('\0').collect();
                 let (role, config) = (words.get(1)?, Path::new(words.get(3)?));
-                let name = config.parent()?.strip_prefix(&self.folder).ok()?;
+                let name = config.parent()?.strip_prefix(&self.dir).ok()?;
                 ROLES.contains(role).then(|| (name.display().to_string(), pid))
             })
             .collect()
     }
 
     /// Gives the next life of a process a variable in its environment; the one after it has none.
-    pub fn prepare(&self, process: &str, variable: &str, value: &str) -> Result<()> {
-        Ok(std::fs::write(self.next.join(process), format!("export {variable}='{value}'\n"))?)
+    pub fn set_next_env(&self, process: &str, variable: &str, value: &str) -> Result<()> {
+        Ok(std::fs::write(self.next_start_dir.join(process), format!("export {variable}='{value}'\n"))?)
     }
 
     /// Keeps a process from coming back after its end, until it is released.
     pub fn hold(&self, process: &str) -> Result<()> {
-        Ok(std::fs::write(self.next.join(format!("{process}.hold")), "")?)
+        Ok(std::fs::write(self.next_start_dir.join(format!("{process}.hold")), "")?)
     }
 
     /// Lets a process come back.
     pub fn release(&self, process: &str) -> Result<()> {
-        Ok(std::fs::remove_file(self.next.join(format!("{process}.hold")))?)
+        Ok(std::fs::remove_file(self.next_start_dir.join(format!("{process}.hold")))?)
     }
 
     /// What ended that its supervisor noticed, and what it had to kill: the lines that it logged.
-    pub fn ends(&self) -> Vec<String> {
+    pub fn exit_log_lines(&self) -> Vec<String> {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let is_end = |line: &&str| line.contains("a process ended") || line.contains("a process did not end");
-        log.lines().filter(is_end).map(str::to_owned).collect()
+        let is_exit =
+            |line: &&str| line.contains("a process ended") || line.contains("a process did not end");
+        log.lines().filter(is_exit).map(str::to_owned).collect()
     }
 
     /// The log of each process, by name.
     pub fn logs(&self) -> BTreeMap<String, String> {
-        let entries = std::fs::read_dir(self.folder.join("logs")).into_iter().flatten().flatten();
+        let entries = std::fs::read_dir(self.dir.join("logs")).into_iter().flatten().flatten();
         let name = |path: &Path| path.file_stem().map(|name| name.to_string_lossy().into_owned());
         let read = |path: PathBuf| Some((name(&path)?, std::fs::read_to_string(&path).ok()?));
         entries.filter_map(|entry| read(entry.path())).collect()
@@ -202,23 +206,23 @@ impl Cluster {
     /// Stops all of it in order; what does not end in time is killed.
     pub async fn stop(&mut self) -> Result<()> {
         drop(self.child.stdin.take());
-        if timeout(STOP_WITHIN, self.child.wait()).await.is_err() {
+        if timeout(STOP_TIMEOUT, self.child.wait()).await.is_err() {
             self.child.kill().await?;
-            bail!("the cluster did not stop within {} s", STOP_WITHIN.as_secs());
+            bail!("the cluster did not stop within {} s", STOP_TIMEOUT.as_secs());
         }
         Ok(())
     }
 }
 
 /// Writes the script that starts each process: called with its name and its command line.
-fn launcher(folder: &Path, next: &Path, wishes: &Wishes) -> Result<PathBuf> {
-    let path = folder.join("launcher");
+fn write_launcher(dir: &Path, next: &Path, options: &ClusterOptions) -> Result<PathBuf> {
+    let path = dir.join("launcher");
     let next = next.display();
-    let place = if wishes.surroundings { "nsenter --net=/run/netns/$name -- " } else { "" };
-    let first = wishes.nodes + 1 - SMALL_DISKS.min(wishes.nodes);
-    let small: Vec<String> = (first..=wishes.nodes).map(|number| format!("node-{number:02}")).collect();
-    let disk = if wishes.surroundings {
-        let target = format!("'{}'/cluster/$name/target", folder.display());
+    let place = if options.isolated { "nsenter --net=/run/netns/$name -- " } else { "" };
+    let first = options.nodes + 1 - SMALL_DISKS.min(options.nodes);
+    let small: Vec<String> = (first..=options.nodes).map(|number| format!("node-{number:02}")).collect();
+    let disk = if options.isolated {
+        let target = format!("'{}'/cluster/$name/target", dir.display());
         format!(
             "case $name in {})\n    mkdir -p {target}\n    mountpoint -q {target} || mount -t tmpfs -o size={SMALL_DISK_BYTES} none {target} ;;\nesac\n",
             small.join("|")
@@ -235,15 +239,15 @@ fn launcher(folder: &Path, next: &Path, wishes: &Wishes) -> Result<PathBuf> {
 }
 
 /// Reads what `up` prints when it serves: the places where it does. Nothing when it ended before.
-async fn welcome(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<String>> {
-    let mut places = Vec::new();
+async fn read_endpoints(stdout: &mut BufReader<ChildStdout>) -> Option<Vec<String>> {
+    let mut endpoints = Vec::new();
     let mut lines = stdout.lines();
     while let Ok(Some(line)) = lines.next_line().await {
         if line.starts_with("  S3 ") || line.starts_with("  over RDMA ") {
-            places.extend(line.split_whitespace().filter(|word| word.contains(':')).map(str::to_owned));
+            endpoints.extend(line.split_whitespace().filter(|word| word.contains(':')).map(str::to_owned));
         }
         if line.starts_with("  data ") {
-            return Some(places);
+            return Some(endpoints);
         }
     }
     None

@@ -1,7 +1,7 @@
 //! A run as one HTML page that needs nothing else: a timeline of faults, latency and errors, and the same figures as in the terminal.
 
 use crate::load::history::Record;
-use crate::report::Run;
+use crate::report::RunReport;
 use std::fmt::Write;
 
 const WIDTH: f64 = 1160.0;
@@ -15,7 +15,7 @@ const STYLE: &str = "body{font:14px system-ui,sans-serif;margin:2em;color:#222;b
 pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}.good{color:#17692f}.bad{color:#b00020}";
 
 /// The page.
-pub fn page(run: &Run) -> String {
+pub fn page(run: &RunReport) -> String {
     let verdict = match run.violations.len() {
         0 => "<p class=\"good\">No promise was broken.</p>".to_owned(),
         count => format!("<p class=\"bad\">{count} broken promises; they are listed below.</p>"),
@@ -47,12 +47,12 @@ fn colour(kind: &str) -> &'static str {
     }
 }
 
-fn timeline(run: &Run) -> String {
+fn timeline(run: &RunReport) -> String {
     let last =
-        run.history.iter().map(|record| record.ended).chain(run.faults.iter().map(|done| done.until)).max();
+        run.history.iter().map(|record| record.ended).chain(run.faults.iter().map(|fault| fault.until)).max();
     let scale = (WIDTH - LEFT - 10.0) / last.unwrap_or(1).max(1) as f64;
     let x = |micros: u64| LEFT + micros as f64 * scale;
-    let mut victims: Vec<&str> = run.faults.iter().map(|done| done.victim.as_str()).collect();
+    let mut victims: Vec<&str> = run.faults.iter().map(|fault| fault.victim.as_str()).collect();
     victims.sort_unstable();
     victims.dedup();
     let lanes = PLOT_TOP + PLOT_HEIGHT + 30.0;
@@ -60,22 +60,22 @@ fn timeline(run: &Run) -> String {
     let mut svg = format!("<svg width=\"{WIDTH}\" height=\"{height}\" role=\"img\" aria-label=\"timeline\">");
     axes(&mut svg, last.unwrap_or(0), &x);
     for record in &run.history {
-        mark(&mut svg, record, x(record.began));
+        draw_marker(&mut svg, record, x(record.began));
     }
     for (lane, victim) in victims.iter().enumerate() {
         let y = lanes + lane as f64 * LANE_HEIGHT;
         let _ = write!(svg, "<text x=\"4\" y=\"{:.1}\">{}</text>", y + 10.0, escaped(victim));
         let _ = write!(svg, "<path d=\"M{LEFT} {0:.1}H{WIDTH}\" stroke=\"#eee\"/>", y + LANE_HEIGHT / 2.0);
-        for done in run.faults.iter().filter(|done| done.happened && done.victim == *victim) {
-            let (from, wide) = (x(done.at), (x(done.until) - x(done.at)).max(3.0));
-            let title = format!("{} at {:.1} s: {}", done.kind.name(), done.at as f64 / 1e6, done.note);
-            let shape = match done.kind.name() {
+        for fault in run.faults.iter().filter(|fault| fault.happened && fault.victim == *victim) {
+            let (from, width) = (x(fault.at), (x(fault.until) - x(fault.at)).max(3.0));
+            let title = format!("{} at {:.1} s: {}", fault.kind.name(), fault.at as f64 / 1e6, fault.note);
+            let shape = match fault.kind.name() {
                 "flip-bits" | "wipe-node" => format!(
                     "<circle cx=\"{from:.1}\" cy=\"{:.1}\" r=\"4\" fill=\"none\" stroke=\"#b00020\">",
                     y + LANE_HEIGHT / 2.0
                 ),
                 name => format!(
-                    "<rect x=\"{from:.1}\" y=\"{:.1}\" width=\"{wide:.1}\" height=\"10\" fill=\"{}\">",
+                    "<rect x=\"{from:.1}\" y=\"{:.1}\" width=\"{width:.1}\" height=\"10\" fill=\"{}\">",
                     y + 2.0,
                     match name.split('-').next() {
                         Some("pause") => "#c9b458",
@@ -94,9 +94,9 @@ fn timeline(run: &Run) -> String {
 
 /// Where a latency stands in the plot: logarithmic.
 fn y(micros: u64) -> f64 {
-    let (least, most) = LATENCIES_MS;
-    let ms = (micros as f64 / 1000.0).clamp(least, most);
-    PLOT_TOP + PLOT_HEIGHT * (1.0 - (ms / least).ln() / (most / least).ln())
+    let (min, max) = LATENCIES_MS;
+    let ms = (micros as f64 / 1000.0).clamp(min, max);
+    PLOT_TOP + PLOT_HEIGHT * (1.0 - (ms / min).ln() / (max / min).ln())
 }
 
 fn axes(svg: &mut String, last: u64, x: &impl Fn(u64) -> f64) {
@@ -119,7 +119,7 @@ fn axes(svg: &mut String, last: u64, x: &impl Fn(u64) -> f64) {
     }
 }
 
-fn mark(svg: &mut String, record: &Record, x: f64) {
+fn draw_marker(svg: &mut String, record: &Record, x: f64) {
     let at = y(record.ended.saturating_sub(record.began));
     let kind = match record.outcome.kind() {
         "ok" | "refused" if record.action.is_write() => "write",

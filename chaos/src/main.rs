@@ -41,14 +41,14 @@ fn main() -> ExitCode {
     // Before there are threads, which would stay where they are.
     let no_network = match &command {
         Command::Run(run) if run.kinds().is_ok_and(|kinds| kinds.iter().any(|kind| kind.needs_root())) => {
-            net::enter().err()
+            net::enter_namespaces().err()
         }
         _ => None,
     };
-    let played = tokio::runtime::Runtime::new()
+    let result = tokio::runtime::Runtime::new()
         .map_err(anyhow::Error::from)
-        .and_then(|runtime| runtime.block_on(play(command, no_network)));
-    match played {
+        .and_then(|runtime| runtime.block_on(execute(command, no_network)));
+    match result {
         Ok(0) => ExitCode::SUCCESS,
         Ok(_) => ExitCode::FAILURE,
         Err(error) => {
@@ -59,14 +59,14 @@ fn main() -> ExitCode {
 }
 
 /// Does it; returns how many promises were broken.
-async fn play(command: Command, no_network: Option<anyhow::Error>) -> Result<usize> {
+async fn execute(command: Command, no_network: Option<anyhow::Error>) -> Result<usize> {
     match command {
         Command::Run(arguments) => run::run(arguments, no_network).await,
         Command::Bounds(arguments) => bounds::run(arguments).await,
         Command::Split(arguments) => split::run(arguments).await,
         Command::Check { history } => {
             let mut history = history::load(&history)?;
-            history.extend(expiry::possible(&history, true));
+            history.extend(expiry::possible_expirations(&history, true));
             let found = checks::check(&history);
             for violation in &found {
                 println!("{} at {:.3} s: {}", violation.invariant, violation.at as f64 / 1e6, violation.text);

@@ -15,32 +15,32 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 
 /// Says to the harness that it is in its own namespaces.
-const INSIDE: &str = "TENFOUR_CHAOS_INSIDE";
+const INSIDE_ENV: &str = "TENFOUR_CHAOS_INSIDE";
 /// What the namespaces are made with.
 const UNSHARE: [&str; 4] = ["--net", "--mount", "--propagation", "private"];
 /// The router, as processes see it.
 const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 44, 0, 1);
 
 /// Starts this program again in namespaces of its own. Returns only when it is there already, or why it cannot be.
-pub fn enter() -> Result<()> {
-    if std::env::var_os(INSIDE).is_some() {
+pub fn enter_namespaces() -> Result<()> {
+    if std::env::var_os(INSIDE_ENV).is_some() {
         // A cluster without a network of its own speaks to itself over this.
         return run("ip", &["link", "set", "lo", "up"], "");
     }
     if !rustix::process::geteuid().is_root() {
         bail!("only root can make networks");
     }
-    let tried = Command::new("unshare").args(UNSHARE).args(["ip", "link", "set", "lo", "up"]).output();
-    let tried = tried.context("unshare (util-linux) cannot be run")?;
-    if !tried.status.success() {
-        bail!("no network can be made here: {}", String::from_utf8_lossy(&tried.stderr).trim());
+    let probe = Command::new("unshare").args(UNSHARE).args(["ip", "link", "set", "lo", "up"]).output();
+    let probe = probe.context("unshare (util-linux) cannot be run")?;
+    if !probe.status.success() {
+        bail!("no network can be made here: {}", String::from_utf8_lossy(&probe.stderr).trim());
     }
     let this = std::env::current_exe()?;
     let error = Command::new("unshare")
         .args(UNSHARE)
         .arg(this)
         .args(std::env::args_os().skip(1))
-        .env(INSIDE, "1")
+        .env(INSIDE_ENV, "1")
         .exec();
     Err(error).context("unshare cannot be run")
 }
@@ -52,15 +52,15 @@ pub struct Network {
 
 /// A cut that lasts until it is mended.
 #[derive(Clone, Copy, Debug)]
-pub struct Cut {
+pub struct Partition {
     preference: u32,
     rules: usize,
 }
 
 impl Network {
     /// Makes one for processes of these names; the harness has to be in its own namespaces.
-    pub fn make(names: &[String]) -> Result<Self> {
-        if std::env::var_os(INSIDE).is_none() {
+    pub fn create(names: &[String]) -> Result<Self> {
+        if std::env::var_os(INSIDE_ENV).is_none() {
             bail!("the harness is in the network of its machine");
         }
         let address = |number: usize| Ipv4Addr::from_bits(ROUTER.to_bits() + 9 + number as u32);
@@ -96,8 +96,8 @@ impl Network {
     }
 
     /// Drops from now on what the first of each pair sends to the second. `number` tells cuts apart that hold at the same time.
-    pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Cut> {
-        let cut = Cut { preference: 1000 + u32::from(number), rules: pairs.len() };
+    pub fn cut(&self, number: u16, pairs: &[(&str, &str)]) -> Result<Partition> {
+        let cut = Partition { preference: 1000 + u32::from(number), rules: pairs.len() };
         let mut rules = String::new();
         for (from, to) in pairs {
             let to = self.address(to).with_context(|| format!("{to} is not in the network"))?;
@@ -108,7 +108,7 @@ impl Network {
     }
 
     /// Ends a cut.
-    pub fn mend(&self, cut: Cut) -> Result<()> {
+    pub fn heal(&self, cut: Partition) -> Result<()> {
         run("ip", &["-batch", "-"], &format!("rule del pref {}\n", cut.preference).repeat(cut.rules))
     }
 }

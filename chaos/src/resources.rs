@@ -2,7 +2,7 @@
 
 use crate::checks::Violation;
 use crate::cluster::Cluster;
-use crate::faults::Done;
+use crate::faults::InjectedFault;
 use crate::schedule::Kind;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -10,12 +10,12 @@ use std::fs::DirEntry;
 use tenfour_types::native::login::day_number;
 
 /// Growth of the descriptors of a process that lived through the run, at most.
-const DESCRIPTORS_MORE_MAX: u64 = 200;
+const DESCRIPTOR_GROWTH_MAX: u64 = 200;
 /// Memory of a process, KiB, at most: its pools, and as much again.
 const MEMORY_KIB_MAX: u64 = 1 << 20;
 
 /// A process whose folder was taken away notices it, and ends, within this, µs.
-const NOTICED_WITHIN: u64 = 60_000_000;
+const WIPE_EXIT_TIMEOUT_US: u64 = 60_000_000;
 
 /// What one process uses.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -30,14 +30,14 @@ pub struct Usage {
 
 /// What each process uses now, by name.
 pub fn usage(cluster: &Cluster) -> BTreeMap<String, Usage> {
-    cluster.pids().into_iter().filter_map(|(name, pid)| Some((name, of(pid)?))).collect()
+    cluster.pids().into_iter().filter_map(|(name, pid)| Some((name, usage_of(pid)?))).collect()
 }
 
-fn of(pid: i32) -> Option<Usage> {
+fn usage_of(pid: i32) -> Option<Usage> {
     let memory_kib = memory(pid, "VmRSS:")?;
     let is_table = |entry: &DirEntry| {
         std::fs::read_link(entry.path())
-            .is_ok_and(|file| file.parent().is_some_and(|folder| folder.ends_with("tables")))
+            .is_ok_and(|file| file.parent().is_some_and(|dir| dir.ends_with("tables")))
     };
     let open = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
     let descriptors = open.filter(|entry| !is_table(entry)).count() as u64;
@@ -49,21 +49,21 @@ pub fn peak_kib(pid: i32) -> Option<u64> {
     memory(pid, "VmHWM:")
 }
 
-fn memory(pid: i32, which: &str) -> Option<u64> {
+fn memory(pid: i32, field: &str) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    let line = status.lines().find_map(|line| line.strip_prefix(which))?;
+    let line = status.lines().find_map(|line| line.strip_prefix(field))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
 /// Who uses too much.
-pub fn greedy(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Usage>) -> Vec<Violation> {
+pub fn check_usage(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Usage>) -> Vec<Violation> {
     let mut found = Vec::new();
     for (name, now) in after {
         if now.memory_kib > MEMORY_KIB_MAX {
             found.push(Violation::new("I9", format!("{name} uses {} MiB", now.memory_kib >> 10)));
         }
         let Some(then) = before.get(name).filter(|then| then.pid == now.pid) else { continue };
-        if now.descriptors > then.descriptors + DESCRIPTORS_MORE_MAX {
+        if now.descriptors > then.descriptors + DESCRIPTOR_GROWTH_MAX {
             let text = format!("{name} has {} descriptors, {} before", now.descriptors, then.descriptors);
             found.push(Violation::new("I9", text));
         }
@@ -72,9 +72,11 @@ pub fn greedy(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Usage>)
 }
 
 /// Ends that no fault explains, and panics, until the last process was gone. The times of the faults are counted from `zero`, µs since 1970.
-pub fn unexplained(cluster: &Cluster, faults: &[Done], zero: u64) -> Vec<Violation> {
-    let mut found: Vec<Violation> =
-        ends(&cluster.ends(), faults, zero).into_iter().map(|text| Violation::new("I9", text)).collect();
+pub fn check_exits(cluster: &Cluster, faults: &[InjectedFault], start_us: u64) -> Vec<Violation> {
+    let mut found: Vec<Violation> = unexplained_exits(&cluster.exit_log_lines(), faults, start_us)
+        .into_iter()
+        .map(|text| Violation::new("I9", text))
+        .collect();
     for (name, log) in cluster.logs() {
         let panics = log.lines().filter(|line| line.contains("panicked at"));
         found.extend(panics.map(|line| Violation::new("I9", format!("{name}: {line}"))));
@@ -83,10 +85,10 @@ pub fn unexplained(cluster: &Cluster, faults: &[Done], zero: u64) -> Vec<Violati
 }
 
 /// Ends of processes that no fault explains.
-fn ends(lines: &[String], faults: &[Done], zero: u64) -> Vec<String> {
-    let done =
-        |kinds: &'static [Kind]| faults.iter().filter(|done| done.happened && kinds.contains(&done.kind));
-    let killed = done(&[
+fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) -> Vec<String> {
+    let fault =
+        |kinds: &'static [Kind]| faults.iter().filter(|fault| fault.happened && kinds.contains(&fault.kind));
+    let killed = fault(&[
         Kind::KillNode,
         Kind::KillMeta,
         Kind::KillGateway,
@@ -95,17 +97,17 @@ fn ends(lines: &[String], faults: &[Done], zero: u64) -> Vec<String> {
         Kind::KillAll,
     ])
     .count();
-    let is_of = |line: &str, done: &Done| line.contains(&format!("process=\"{}\"", done.victim));
+    let is_of = |line: &str, fault: &InjectedFault| line.contains(&format!("process=\"{}\"", fault.victim));
     let is_explained = |line: &String| {
         let at_point =
-            line.contains("TENFOUR_STOP_AT") && done(&[Kind::StopGateway]).any(|done| is_of(line, done));
+            line.contains("TENFOUR_STOP_AT") && fault(&[Kind::StopGateway]).any(|fault| is_of(line, fault));
         // Without its folder a server ends, and takes a new one's place when it starts again.
-        let is_soon_after = |done: &Done| {
-            let after = logged_at(line).and_then(|at| at.checked_sub(zero + done.at));
-            after.is_some_and(|after| after < NOTICED_WITHIN)
+        let is_soon_after = |fault: &InjectedFault| {
+            let after = logged_at(line).and_then(|at| at.checked_sub(start_us + fault.at));
+            after.is_some_and(|after| after < WIPE_EXIT_TIMEOUT_US)
         };
-        let mut wiped = done(&[Kind::WipeNode, Kind::WipeMeta]);
-        at_point || wiped.any(|done| is_of(line, done) && is_soon_after(done))
+        let mut wiped = fault(&[Kind::WipeNode, Kind::WipeMeta]);
+        at_point || wiped.any(|fault| is_of(line, fault) && is_soon_after(fault))
     };
     let (by_kill, by_itself): (Vec<&String>, Vec<&String>) =
         lines.iter().partition(|line| line.contains("SIGKILL"));
@@ -130,8 +132,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_that_no_fault_explains_is_found() {
-        let kill = Done {
+    fn detects_unexplained_exit() {
+        let kill = InjectedFault {
             kind: Kind::KillNode,
             victim: "node-01".to_owned(),
             at: 0,
@@ -139,17 +141,18 @@ mod tests {
             note: String::new(),
             happened: true,
         };
-        let pause = Done { kind: Kind::PauseNode, ..kill.clone() };
-        let zero = logged_at("2026-12-20T23:59:00.000000Z").unwrap();
-        let at = |time: &str, how: &str| {
-            format!("2026-12-{time}.500000Z  WARN a process ended process=\"node-01\" reason=\"{how}\"")
+        let pause = InjectedFault { kind: Kind::PauseNode, ..kill.clone() };
+        let start_us = logged_at("2026-12-20T23:59:00.000000Z").unwrap();
+        let at = |time: &str, status: &str| {
+            format!("2026-12-{time}.500000Z  WARN a process ended process=\"node-01\" reason=\"{status}\"")
         };
-        let line = |how: &str| at("20T23:59:30", how);
-        let found = |line: String, faults: &[Done]| ends(&[line], faults, zero).len();
+        let line = |status: &str| at("20T23:59:30", status);
+        let found =
+            |line: String, faults: &[InjectedFault]| unexplained_exits(&[line], faults, start_us).len();
         assert_eq!(found(line("signal: 9 (SIGKILL)"), &[kill.clone(), pause.clone()]), 0);
         assert_eq!(found(line("signal: 9 (SIGKILL)"), &[pause]), 1);
         assert_eq!(found(line("exit status: 101"), std::slice::from_ref(&kill)), 1);
-        let wipe = |victim: &str| Done {
+        let wipe = |victim: &str| InjectedFault {
             kind: Kind::WipeNode,
             victim: victim.to_owned(),
             at: 20_000_000,
@@ -163,8 +166,8 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_had_to_be_killed_at_the_end_is_found() {
+    fn detects_process_killed_at_shutdown() {
         let line = "2026-12-20T08:15:30.123456Z  WARN a process did not end in time, and is killed process=\"node-01\"";
-        assert_eq!(ends(&[line.to_owned()], &[], 0).len(), 1);
+        assert_eq!(unexplained_exits(&[line.to_owned()], &[], 0).len(), 1);
     }
 }

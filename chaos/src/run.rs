@@ -3,24 +3,24 @@
 use crate::checks;
 use crate::checks::Violation;
 use crate::checks::availability;
-use crate::checks::availability::{HEALED_WITHIN, read_all, write_all};
-use crate::checks::convergence::{self, Table, WHOLE_WITHIN, never_at_rest};
-use crate::checks::disks::{self, Found};
+use crate::checks::availability::{RECOVERY_TIMEOUT, read_all, write_all};
+use crate::checks::convergence::{self, REPAIR_TIMEOUT, StripeTable, convergence_violation};
+use crate::checks::disks::{self, DiskReport};
 use crate::checks::health;
-use crate::checks::intruders::{Intruder, Intruders};
+use crate::checks::intruders::{Intruder, IntruderReport};
 use crate::checks::replicas::Elections;
-use crate::cluster::{BACKUP_EVERY, Cluster, KEYS, METAS, Wishes};
+use crate::cluster::{BACKUP_INTERVAL, Cluster, ClusterOptions, KEYS, METAS};
 use crate::faults::proxy::Proxy;
-use crate::faults::{all_back, inject, is_mounted};
+use crate::faults::{inject, is_mounted, wait_for_processes};
 use crate::load::endpoint::{BUCKET, Endpoint};
 use crate::load::history::{Record, save};
-use crate::load::rights;
-use crate::load::sent::Versions;
+use crate::load::permissions;
+use crate::load::sent::VersionRegistry;
 use crate::load::sharing;
-use crate::load::versioned::Versioned;
+use crate::load::versioned::VersionedBucket;
 use crate::load::workload::{Journal, Worker};
-use crate::report::Run;
-use crate::schedule::{Kind, Processes, plan};
+use crate::report::RunReport;
+use crate::schedule::{Kind, ProcessCounts, plan};
 use crate::{html, resources};
 use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
@@ -35,11 +35,11 @@ use tokio::task::{JoinSet, LocalSet};
 use tokio::time::{Instant, sleep};
 
 /// Load before the first and after the last fault.
-const CALM: Duration = Duration::from_secs(4);
+const FAULT_FREE_TIME: Duration = Duration::from_secs(4);
 /// Whether every stripe is whole is looked at for this long, however long the load took to end.
-const LOOKED_AT_FOR: Duration = Duration::from_secs(20);
+const MIN_CHECK_TIME: Duration = Duration::from_secs(20);
 /// The number below that of the first client behind a bad line.
-const BY_PROXY: u16 = 900;
+const PROXY_CLIENT_BASE: u16 = 900;
 
 /// Options of `tenfour-chaos run`.
 #[derive(clap::Args, Clone, Debug)]
@@ -108,19 +108,19 @@ impl RunArguments {
 }
 
 /// The binary under test: the one that is named, or the one beside this program, which `cargo run` would leave as old as it is.
-pub fn program(named: Option<&Path>) -> Result<PathBuf> {
-    let program = match named {
-        Some(named) => named.to_path_buf(),
+pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
+    let program = match explicit {
+        Some(explicit) => explicit.to_path_buf(),
         None => std::env::current_exe()?.with_file_name("tenfour"),
     };
-    if named.is_none()
+    if explicit.is_none()
         && let Some(cargo) = std::env::var_os("CARGO")
     {
         build(&cargo, &program)?;
     }
     if !program.is_file() {
-        let shown = program.display();
-        bail!("{shown} is not there: build it (cargo build --release), or name one with --tenfour");
+        let path = program.display();
+        bail!("{path} is not there: build it (cargo build --release), or name one with --tenfour");
     }
     Ok(program)
 }
@@ -129,7 +129,7 @@ pub fn program(named: Option<&Path>) -> Result<PathBuf> {
 fn build(cargo: &OsStr, program: &Path) -> Result<()> {
     let profile = match program.parent().and_then(Path::file_name).and_then(OsStr::to_str) {
         Some("debug") | None => "dev",
-        Some(folder) => folder,
+        Some(dir) => dir,
     };
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml");
     let built =
@@ -143,11 +143,11 @@ pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> 
     let seed = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {seed}");
     let mut kinds = arguments.kinds()?;
-    if let Some(why) = no_network.filter(|_| kinds.iter().any(|kind| kind.needs_root())) {
+    if let Some(reason) = no_network.filter(|_| kinds.iter().any(|kind| kind.needs_root())) {
         if arguments.faults.is_some() {
-            bail!("these faults need a network and disks of the run's own: {why:#}");
+            bail!("these faults need a network and disks of the run's own: {reason:#}");
         }
-        println!("without cut-node, cut-meta, cut-gateway and fill-disk: {why:#}");
+        println!("without cut-node, cut-meta, cut-gateway and fill-disk: {reason:#}");
         kinds.retain(|kind| !kind.needs_root());
     }
     let minutes = arguments.minutes;
@@ -155,20 +155,20 @@ pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> 
         bail!("--minutes {minutes}: between 0.2 and 1440");
     }
     let temporary = arguments.keep.is_none().then(tempfile::tempdir).transpose()?;
-    let given = arguments.keep.as_deref();
-    let folder = given.or(temporary.as_ref().map(TempDir::path)).context("a folder")?.to_path_buf();
-    let run = match play_once(&arguments, seed, &kinds, &folder).await {
+    let keep_dir = arguments.keep.as_deref();
+    let dir = keep_dir.or(temporary.as_ref().map(TempDir::path)).context("a folder")?.to_path_buf();
+    let run = match run_cluster(&arguments, seed, &kinds, &dir).await {
         Ok(run) => run,
         Err(error) => {
             keep(temporary);
             return Err(error);
         }
     };
-    save_faults(&folder.join("faults.jsonl"), &run)?;
-    std::fs::write(folder.join("report.html"), html::page(&run))?;
+    save_faults(&dir.join("faults.jsonl"), &run)?;
+    std::fs::write(dir.join("report.html"), html::page(&run))?;
     println!("{}", run.text());
     if run.violations.is_empty() {
-        remove_data(&folder.join("cluster"))?;
+        remove_data(&dir.join("cluster"))?;
     }
     if !run.violations.is_empty() {
         keep(temporary);
@@ -183,42 +183,42 @@ pub fn keep(temporary: Option<TempDir>) {
     }
 }
 
-/// Starts a cluster in `folder`, plays, stops it, and judges what was seen and what is left.
-async fn play_once(arguments: &RunArguments, seed: u64, kinds: &[Kind], folder: &Path) -> Result<Run> {
-    let wishes = Wishes {
+/// Starts a cluster in `dir`, plays, stops it, and judges what was seen and what is left.
+async fn run_cluster(arguments: &RunArguments, seed: u64, kinds: &[Kind], dir: &Path) -> Result<RunReport> {
+    let options = ClusterOptions {
         program: program(arguments.tenfour.as_deref())?,
         nodes: arguments.nodes,
         gateways: arguments.gateways,
-        surroundings: kinds.iter().any(|kind| kind.needs_root()),
+        isolated: kinds.iter().any(|kind| kind.needs_root()),
         cache: true,
         lifecycle_day: None,
         // Every other seed.
         encrypt: seed % 2 == 1,
-        backup_every: BACKUP_EVERY,
+        backup_interval: BACKUP_INTERVAL,
     };
-    let mut cluster = Cluster::start(folder, &wishes).await?;
+    let mut cluster = Cluster::start(dir, &options).await?;
     let (journal, zero) = (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
-    let played = LocalSet::new().run_until(play(&cluster, arguments, seed, kinds, &journal)).await;
+    let result = LocalSet::new().run_until(run_workload(&cluster, arguments, seed, kinds, &journal)).await;
     // Whatever came of it, what the clients saw can be judged.
-    save(&folder.join("history.jsonl"), &journal.records())?;
+    save(&dir.join("history.jsonl"), &journal.records())?;
     let stopped = cluster.stop().await;
-    let (mut run, table) = played?;
+    let (mut run, table) = result?;
     if let Err(error) = stopped {
         run.violations.push(Violation::new("I9", format!("{error:#}")));
     }
     let zero = u64::try_from(zero.as_micros()).unwrap_or(0);
-    run.violations.extend(resources::unexplained(&cluster, &run.faults, zero));
+    run.violations.extend(resources::check_exits(&cluster, &run.faults, zero));
     if let Some(table) = table {
-        let (data, no_orphans) = (folder.join("cluster"), arguments.no_orphans);
-        let looked = tokio::task::spawn_blocking(move || disks::look(&data, &table, no_orphans));
-        let (disks, found) = looked.await?;
+        let (data, no_orphans) = (dir.join("cluster"), arguments.no_orphans);
+        let disk_check = tokio::task::spawn_blocking(move || disks::check(&data, &table, no_orphans));
+        let (disks, found) = disk_check.await?;
         run.violations.extend(found);
         run.disks = disks;
     }
     Ok(run)
 }
 
-fn save_faults(path: &Path, run: &Run) -> Result<()> {
+fn save_faults(path: &Path, run: &RunReport) -> Result<()> {
     let lines: Result<Vec<String>, _> = run.faults.iter().map(serde_json::to_string).collect();
     Ok(std::fs::write(path, lines?.join("\n") + "\n")?)
 }
@@ -231,7 +231,7 @@ pub fn remove_data(cluster: &Path) -> Result<()> {
             std::process::Command::new("umount").arg(&target).status()?;
         }
         match entry.path() {
-            folder if folder.is_dir() => std::fs::remove_dir_all(folder)?,
+            dir if dir.is_dir() => std::fs::remove_dir_all(dir)?,
             file => std::fs::remove_file(file)?,
         }
     }
@@ -239,18 +239,18 @@ pub fn remove_data(cluster: &Path) -> Result<()> {
 }
 
 /// Once the load runs, what goes wrong is a violation and no error. The stripe table is that of the cluster at rest, if it told one.
-async fn play(
+async fn run_workload(
     cluster: &Cluster,
     arguments: &RunArguments,
     seed: u64,
     kinds: &[Kind],
     journal: &Journal,
-) -> Result<(Run, Option<Table>)> {
+) -> Result<(RunReport, Option<StripeTable>)> {
     let load = Duration::from_secs_f64(arguments.minutes * 60.0);
     let http = cluster.http.first().context("no gateway serves HTTP")?;
     S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?.create_bucket().await?;
-    Versioned::create(http).await?;
-    let versions = Versions::default();
+    VersionedBucket::create(http).await?;
+    let versions = VersionRegistry::default();
     let endpoints = endpoints(cluster, &versions).await?;
     let (all, before) = (cluster.pids().len(), resources::usage(cluster));
     let end = Instant::now() + load;
@@ -258,7 +258,7 @@ async fn play(
     let per_endpoint =
         endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, arguments.clients.into()));
     for (client, endpoint) in (0..).zip(per_endpoint) {
-        workers.spawn_local(Worker::new(client, endpoint.clone(), journal.clone(), seed).work(end));
+        workers.spawn_local(Worker::new(client, endpoint.clone(), journal.clone(), seed).run(end));
     }
     let mut proxies = Vec::new();
     for (number, address) in (1..).zip(&cluster.http) {
@@ -266,35 +266,37 @@ async fn play(
         let endpoint =
             Endpoint::open(format!("gateway-{number} proxy"), &proxy.address, versions.clone()).await?;
         let endpoint = endpoint.with_versions(&proxy.address);
-        workers.spawn_local(Worker::new(BY_PROXY + number, endpoint, journal.clone(), seed).work(end));
+        workers
+            .spawn_local(Worker::new(PROXY_CLIENT_BASE + number, endpoint, journal.clone(), seed).run(end));
         proxies.push(proxy);
     }
     let mut intruders = JoinSet::new();
     for (number, address) in (0..).zip(&cluster.http) {
         let intruder = Intruder::new(number, address, journal.clone(), versions.clone(), seed)?;
-        intruders.spawn_local(intruder.work(end));
+        intruders.spawn_local(intruder.run(end));
     }
-    let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.folder)?).await?;
+    let metadata = tenfour_daemon::connect::connect(&cluster_section_of(&cluster.dir)?).await?;
     let elections = tokio::spawn(Elections::watch(metadata.clone(), METAS as usize, journal.clone(), end));
     let mut guests = JoinSet::new();
-    guests.spawn(rights::play(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));
-    guests.spawn(sharing::play(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));
-    let processes = Processes { nodes: arguments.nodes, metas: METAS, gateways: arguments.gateways.into() };
-    let planned = plan(seed, load.saturating_sub(2 * CALM), kinds, processes);
+    guests.spawn(permissions::run(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));
+    guests.spawn(sharing::run(metadata.clone(), cluster.http.clone(), journal.clone(), seed, end));
+    let processes =
+        ProcessCounts { nodes: arguments.nodes, metas: METAS, gateways: arguments.gateways.into() };
+    let planned = plan(seed, load.saturating_sub(2 * FAULT_FREE_TIME), kinds, processes);
     let injected = async {
-        sleep(CALM.min(load / 4)).await;
+        sleep(FAULT_FREE_TIME.min(load / 4)).await;
         let faults = inject(cluster, &metadata, planned, journal, seed).await;
-        (faults, Instant::now(), all_back(cluster, all, HEALED_WITHIN).await)
+        (faults, Instant::now(), wait_for_processes(cluster, all, RECOVERY_TIMEOUT).await)
     };
-    let ((faults, over, back), samples) =
+    let ((faults, faults_ended, restarted), samples) =
         tokio::join!(injected, health::watch(cluster, &metadata, journal, end));
     workers.join_all().await;
-    let mut came = Intruders::default();
-    intruders.join_all().await.into_iter().for_each(|one| came.add(one));
+    let mut intruder_report = IntruderReport::default();
+    intruders.join_all().await.into_iter().for_each(|one| intruder_report.merge(one));
     let elections = elections.await?;
     let mut violations = elections.violations.clone();
-    violations.append(&mut came.violations);
-    if let Err(error) = &back {
+    violations.append(&mut intruder_report.violations);
+    if let Err(error) = &restarted {
         violations.push(Violation::new("I9", format!("{error:#}")));
     }
     // Before the reads, during which what is replaced here is collected.
@@ -302,14 +304,14 @@ async fn play(
     let (verified, unread) = read_all(&endpoints, journal, seed).await;
     violations.extend(unread);
     // The load went on for a while after the faults: what counts is when the first reads of all could begin.
-    let healed = back
+    let healed = restarted
         .ok()
         .filter(|_| violations.iter().all(|found| found.invariant != "I7"))
-        .map(|back| back.max(served_again(journal, over)));
-    let began = over.elapsed();
-    let patience = WHOLE_WITHIN.saturating_sub(began).max(LOOKED_AT_FOR);
-    let restored = convergence::until_whole(cluster, patience).await;
-    let whole = restored.as_ref().ok().map(|took| began + *took);
+        .map(|restarted| restarted.max(recovery_time(journal, faults_ended)));
+    let started = faults_ended.elapsed();
+    let timeout = REPAIR_TIMEOUT.saturating_sub(started).max(MIN_CHECK_TIME);
+    let restored = convergence::wait_until_intact(cluster, timeout).await;
+    let whole = restored.as_ref().ok().map(|took| started + *took);
     let mut drilled = Vec::new();
     if restored.is_ok() {
         match health::drill(cluster, &metadata, seed).await {
@@ -318,52 +320,52 @@ async fn play(
         }
     }
     // The drill is a fault of its own. Without one, the time is up already.
-    let patience = if restored.is_ok() { WHOLE_WITHIN } else { Duration::ZERO };
+    let timeout = if restored.is_ok() { REPAIR_TIMEOUT } else { Duration::ZERO };
     // What was replaced stays in the table while somebody may read it, and the newest backup counts as a reader. When the gateways end, nodes
     // would collect it, and the disks would have less than the table tells.
     let mut table = None;
-    match convergence::wait(cluster, patience, true).await {
+    match convergence::wait(cluster, timeout, true).await {
         Ok(mut rest) => {
-            rest.whole = restored.and(rest.whole);
+            rest.repaired = restored.and(rest.repaired);
             violations.extend(rest.violations());
             table = rest.table.ok();
         }
-        Err(error) => violations.push(never_at_rest(&error)),
+        Err(error) => violations.push(convergence_violation(&error)),
     }
     // An object whose shards were collected by mistake is in no stripe that is looked at: only who reads it misses them, through any endpoint.
     if violations.iter().all(|found| found.invariant != "I7") {
         violations.extend(read_all(endpoints.get(..1).unwrap_or_default(), journal, seed).await.1);
     }
     let usage = resources::usage(cluster);
-    violations.extend(resources::greedy(&before, &usage));
+    violations.extend(resources::check_usage(&before, &usage));
     let history = journal.records();
     let judged = tokio::task::spawn_blocking(move || (checks::check(&history), history));
     let (found, history) = judged.await?;
     violations.extend(found);
     violations.extend(availability::check(&history, &faults));
     violations.extend(health::check(&samples, &history, &faults));
-    let run = Run {
+    let run = RunReport {
         seed,
         load,
         history,
         faults,
-        healed,
-        whole,
+        recovery_time: healed,
+        repair_time: whole,
         verified,
         samples,
         drilled,
         usage,
-        refused: came.refused,
-        broken_off: came.broken_off,
+        rejected: intruder_report.rejected,
+        aborted: intruder_report.aborted,
         terms: elections.terms(),
-        disks: Found::default(),
+        disks: DiskReport::default(),
         violations,
     };
     Ok((run, table))
 }
 
 /// Every gateway over HTTP and over RDMA.
-pub async fn endpoints(cluster: &Cluster, versions: &Versions) -> Result<Vec<Endpoint>> {
+pub async fn endpoints(cluster: &Cluster, versions: &VersionRegistry) -> Result<Vec<Endpoint>> {
     let mut endpoints = Vec::new();
     for (number, (http, rdma)) in (1..).zip(cluster.http.iter().zip(&cluster.rdma)) {
         let carrier = rdma.split(':').next().unwrap_or_default();
@@ -376,9 +378,10 @@ pub async fn endpoints(cluster: &Cluster, versions: &Versions) -> Result<Vec<End
 }
 
 /// How long after the last fault an operation still failed.
-fn served_again(journal: &Journal, over: Instant) -> Duration {
-    let over = journal.now().saturating_sub(u64::try_from(over.elapsed().as_micros()).unwrap_or(0));
+fn recovery_time(journal: &Journal, faults_ended: Instant) -> Duration {
+    let faults_ended =
+        journal.now().saturating_sub(u64::try_from(faults_ended.elapsed().as_micros()).unwrap_or(0));
     let bad = |record: &Record| matches!(record.outcome.kind(), "failed" | "unknown");
     let last = journal.records().iter().filter(|record| bad(record)).map(|record| record.ended).max();
-    Duration::from_micros(last.unwrap_or(0).saturating_sub(over))
+    Duration::from_micros(last.unwrap_or(0).saturating_sub(faults_ended))
 }

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 /// Nodes that may be hurt at once: the code survives four losses.
-pub const NODES_HURT_MAX: usize = 4;
+pub const FAULTY_NODES_MAX: usize = 4;
 /// Nodes that lost something, of those: a write while nodes are down may put two shards of a stripe on one. After most were down it may be more:
 /// then no folder is taken away until the stripe is spread again.
 pub const NODES_DAMAGED_MAX: usize = 2;
@@ -22,21 +22,21 @@ const NODES_FLIPPED_MAX: usize = 1;
 /// Nodes that are killed in the same moment, at most.
 const KILLED_AT_ONCE_MAX: usize = 4;
 /// How long a killed process may be away: its supervisor waits up to 10 s.
-const AWAY: Duration = Duration::from_secs(15);
+const RESTART_TIME: Duration = Duration::from_secs(15);
 /// How long a gateway may be away that ends once more in its next life, and a metadata replica that has to join again.
-const AWAY_TWICE: Duration = Duration::from_secs(40);
+const DOUBLE_RESTART_TIME: Duration = Duration::from_secs(40);
 /// How long the shards of a removed folder may be missing.
-const MADE_ANEW: Duration = Duration::from_secs(60);
+const REBUILD_TIME: Duration = Duration::from_secs(60);
 /// How long after a pause a process counts as hurt.
-const BREATH: Duration = Duration::from_secs(3);
+const PAUSE_RECOVERY_TIME: Duration = Duration::from_secs(3);
 /// Longest pause of a process, ms.
 const PAUSE_MS_MAX: u64 = 6000;
 /// Nodes that are killed when it is to be too many.
-const TOO_MANY: std::ops::RangeInclusive<usize> = 5..=9;
+const MASS_KILL_NODES: std::ops::RangeInclusive<usize> = 5..=9;
 /// How often there is more than the cluster can bear, counted from the end.
-const TOO_MUCH_EVERY: Duration = Duration::from_secs(100);
+const OUTAGE_INTERVAL: Duration = Duration::from_secs(100);
 /// How long before that, and after it, nothing else is done.
-const REST: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(25));
+const OUTAGE_QUIET_TIME: (Duration, Duration) = (Duration::from_secs(8), Duration::from_secs(25));
 /// The last nodes have small disks of their own, where that is possible: so many.
 pub const SMALL_DISKS: u32 = 2;
 /// Time between two faults, ms.
@@ -112,11 +112,11 @@ impl Kind {
     }
 
     /// Whether it is more than the cluster can bear without stopping its service.
-    pub fn is_too_much(self) -> bool {
+    pub fn causes_outage(self) -> bool {
         matches!(self, Self::KillMany | Self::KillAll)
     }
 
-    fn lasts(self) -> bool {
+    fn has_duration(self) -> bool {
         self.needs_root()
             || matches!(self, Self::PauseNode | Self::PauseMeta | Self::PauseGateway | Self::SlowNode)
     }
@@ -136,7 +136,7 @@ impl Kind {
 
 /// One fault.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Planned {
+pub struct PlannedFault {
     /// When, from the beginning of the load.
     pub at: Duration,
     /// What.
@@ -144,12 +144,12 @@ pub struct Planned {
     /// Whom: the name of a process.
     pub victim: String,
     /// For how long, of a pause or a cut.
-    pub lasts: Duration,
+    pub duration: Duration,
 }
 
 /// How many processes there are.
 #[derive(Clone, Copy, Debug)]
-pub struct Processes {
+pub struct ProcessCounts {
     /// Nodes.
     pub nodes: u32,
     /// Metadata replicas.
@@ -159,61 +159,68 @@ pub struct Processes {
 }
 
 /// The faults of a run of this length.
-pub fn plan(seed: u64, length: Duration, kinds: &[Kind], processes: Processes) -> Vec<Planned> {
+pub fn plan(seed: u64, length: Duration, kinds: &[Kind], processes: ProcessCounts) -> Vec<PlannedFault> {
     let mut random = StdRng::seed_from_u64(seed ^ 0xfa17);
-    let (too_much, bearable): (Vec<Kind>, Vec<Kind>) = kinds.iter().partition(|kind| kind.is_too_much());
-    let moments = if too_much.is_empty() { Vec::new() } else { moments(length) };
-    let mut planned = plan_bearable(&mut random, length, &bearable, processes, &moments);
+    let (outages, tolerable): (Vec<Kind>, Vec<Kind>) = kinds.iter().partition(|kind| kind.causes_outage());
+    let moments = if outages.is_empty() { Vec::new() } else { outage_times(length) };
+    let mut planned = plan_tolerable(&mut random, length, &tolerable, processes, &moments);
     let first = random.random_range(0..2);
     for (number, at) in moments.into_iter().enumerate() {
-        let Some(&kind) = too_much.get((number + first) % too_much.len().max(1)) else { break };
+        let Some(&kind) = outages.get((number + first) % outages.len().max(1)) else { break };
         let mut victims: Vec<String> =
             (1..=processes.nodes).map(|number| format!("node-{number:02}")).collect();
         if kind == Kind::KillMany {
             victims.shuffle(&mut random);
-            victims.truncate(random.random_range(TOO_MANY));
+            victims.truncate(random.random_range(MASS_KILL_NODES));
         } else {
             victims.extend((1..=processes.metas).map(|number| format!("meta-{number}")));
             victims.extend((1..=processes.gateways).map(|number| format!("gateway-{number}")));
         }
-        planned.extend(victims.into_iter().map(|victim| Planned { at, kind, victim, lasts: Duration::ZERO }));
+        planned.extend(victims.into_iter().map(|victim| PlannedFault {
+            at,
+            kind,
+            victim,
+            duration: Duration::ZERO,
+        }));
     }
     planned.sort_by_key(|fault| fault.at);
     planned
 }
 
 /// When there is more than the cluster can bear: shortly before the end, and every so often before that.
-fn moments(length: Duration) -> Vec<Duration> {
-    let last = length.checked_sub(REST.1 / 2).filter(|last| *last > REST.0);
-    let earlier = |at: &Duration| at.checked_sub(TOO_MUCH_EVERY).filter(|at| *at > REST.0);
+fn outage_times(length: Duration) -> Vec<Duration> {
+    let last = length.checked_sub(OUTAGE_QUIET_TIME.1 / 2).filter(|last| *last > OUTAGE_QUIET_TIME.0);
+    let earlier = |at: &Duration| at.checked_sub(OUTAGE_INTERVAL).filter(|at| *at > OUTAGE_QUIET_TIME.0);
     std::iter::successors(last, earlier).collect()
 }
 
-fn plan_bearable(
+fn plan_tolerable(
     random: &mut StdRng,
     length: Duration,
     kinds: &[Kind],
-    processes: Processes,
-    moments: &[Duration],
-) -> Vec<Planned> {
-    let mut planned: Vec<Planned> = Vec::new();
+    processes: ProcessCounts,
+    outage_times: &[Duration],
+) -> Vec<PlannedFault> {
+    let mut planned: Vec<PlannedFault> = Vec::new();
     let mut at = Duration::from_secs(1);
     loop {
         at += Duration::from_millis(random.random_range(GAP_MS));
         let Some(&kind) = kinds.choose(random).filter(|_| at < length) else { return planned };
-        let at_once = if kind == Kind::KillNode { random.random_range(1..=KILLED_AT_ONCE_MAX) } else { 1 };
-        for _ in 0..at_once {
+        let count = if kind == Kind::KillNode { random.random_range(1..=KILLED_AT_ONCE_MAX) } else { 1 };
+        for _ in 0..count {
             let first = if kind == Kind::FillDisk { processes.nodes + 1 - SMALL_DISKS } else { 1 };
             let victim = match kind.role() {
                 "node" => format!("node-{:02}", random.random_range(first..=processes.nodes)),
                 "meta" => format!("meta-{}", random.random_range(1..=processes.metas)),
                 role => format!("{role}-{}", random.random_range(1..=processes.gateways)),
             };
-            let lasts = Duration::from_millis(random.random_range(500..PAUSE_MS_MAX));
-            let lasts = if kind.lasts() { lasts } else { Duration::ZERO };
-            let fault = Planned { at, kind, victim, lasts };
-            let is_at_rest = moments.iter().any(|moment| at + REST.0 > *moment && at < *moment + REST.1);
-            if !is_at_rest && is_bearable(&planned, &fault) {
+            let duration = Duration::from_millis(random.random_range(500..PAUSE_MS_MAX));
+            let duration = if kind.has_duration() { duration } else { Duration::ZERO };
+            let fault = PlannedFault { at, kind, victim, duration };
+            let is_at_rest = outage_times
+                .iter()
+                .any(|moment| at + OUTAGE_QUIET_TIME.0 > *moment && at < *moment + OUTAGE_QUIET_TIME.1);
+            if !is_at_rest && is_tolerable(&planned, &fault) {
                 planned.push(fault);
             }
         }
@@ -221,22 +228,22 @@ fn plan_bearable(
 }
 
 /// Until when a fault hurts its victim.
-fn until(fault: &Planned) -> Duration {
+fn recovered_at(fault: &PlannedFault) -> Duration {
     match fault.kind {
         Kind::FlipBits => Duration::MAX,
-        Kind::StopGateway | Kind::WipeMeta => fault.at + AWAY_TWICE,
-        Kind::WipeNode => fault.at + MADE_ANEW,
-        kind if kind.lasts() => fault.at + fault.lasts + BREATH,
-        _ => fault.at + AWAY,
+        Kind::StopGateway | Kind::WipeMeta => fault.at + DOUBLE_RESTART_TIME,
+        Kind::WipeNode => fault.at + REBUILD_TIME,
+        kind if kind.has_duration() => fault.at + fault.duration + PAUSE_RECOVERY_TIME,
+        _ => fault.at + RESTART_TIME,
     }
 }
 
 /// Whether a fault after all of these leaves enough of the cluster.
-fn is_bearable(before: &[Planned], fault: &Planned) -> bool {
+fn is_tolerable(before: &[PlannedFault], fault: &PlannedFault) -> bool {
     let role = |name: &str| name.split('-').next().map(str::to_owned);
     let of_role = before.iter().filter(|other| role(&other.victim) == role(&fault.victim));
-    let now: Vec<&Planned> = of_role.filter(|other| until(other) > fault.at).collect();
-    let distinct = |filter: &dyn Fn(&Planned) -> bool| {
+    let now: Vec<&PlannedFault> = of_role.filter(|other| recovered_at(other) > fault.at).collect();
+    let distinct = |filter: &dyn Fn(&PlannedFault) -> bool| {
         let mut names: Vec<&str> =
             now.iter().filter(|other| filter(other)).map(|other| other.victim.as_str()).collect();
         names.push(&fault.victim);
@@ -244,13 +251,13 @@ fn is_bearable(before: &[Planned], fault: &Planned) -> bool {
         names.dedup();
         names.len()
     };
-    let most = if fault.victim.starts_with("node") { NODES_HURT_MAX } else { 1 };
-    let is_flip = |other: &Planned| other.kind == Kind::FlipBits;
-    let is_damage = |other: &Planned| other.kind.damages();
+    let limit = if fault.victim.starts_with("node") { FAULTY_NODES_MAX } else { 1 };
+    let is_flip = |other: &PlannedFault| other.kind == Kind::FlipBits;
+    let is_damage = |other: &PlannedFault| other.kind.damages();
     // Bits are flipped in the file of a node that runs, and a process is not hurt twice at once.
     let is_down = now.iter().any(|other| !is_flip(other) && other.victim == fault.victim);
     !is_down
-        && distinct(&|_| true) <= most
+        && distinct(&|_| true) <= limit
         && (!is_damage(fault) || distinct(&is_damage) <= NODES_DAMAGED_MAX)
         && (fault.kind != Kind::FlipBits || distinct(&is_flip) <= NODES_FLIPPED_MAX)
 }
@@ -260,26 +267,26 @@ mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
 
-    const PROCESSES: Processes = Processes { nodes: 14, metas: 3, gateways: 2 };
+    const PROCESSES: ProcessCounts = ProcessCounts { nodes: 14, metas: 3, gateways: 2 };
 
     #[test]
-    fn the_cluster_is_never_hurt_more_than_it_must_bear() {
+    fn plan_stays_within_fault_tolerance() {
         let mut seeds: BTreeMap<Kind, u32> = BTreeMap::new();
         for seed in 0..200 {
             let planned = plan(seed, Duration::from_secs(600), Kind::value_variants(), PROCESSES);
             assert!(planned.len() > 50, "{} faults in ten minutes", planned.len());
             for fault in &planned {
-                if fault.kind.is_too_much() {
+                if fault.kind.causes_outage() {
                     continue;
                 }
-                let hurt = |role: &str| -> BTreeSet<&str> {
+                let affected = |role: &str| -> BTreeSet<&str> {
                     let now = planned.iter().filter(|other| {
-                        !other.kind.is_too_much() && other.at <= fault.at && until(other) > fault.at
+                        !other.kind.causes_outage() && other.at <= fault.at && recovered_at(other) > fault.at
                     });
                     now.map(|other| other.victim.as_str()).filter(|name| name.starts_with(role)).collect()
                 };
-                assert!(hurt("node").len() <= 4, "seed {seed} at {:?}: {:?}", fault.at, hurt("node"));
-                assert!(hurt("meta").len() <= 1 && hurt("gateway").len() <= 1, "seed {seed}");
+                assert!(affected("node").len() <= 4, "seed {seed} at {:?}: {:?}", fault.at, affected("node"));
+                assert!(affected("meta").len() <= 1 && affected("gateway").len() <= 1, "seed {seed}");
             }
             let kinds: BTreeSet<Kind> = planned.iter().map(|fault| fault.kind).collect();
             kinds.into_iter().for_each(|kind| *seeds.entry(kind).or_insert(0) += 1);
@@ -289,11 +296,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_much_comes_alone() {
+    fn outages_do_not_overlap_other_faults() {
         for seed in 0..50 {
             let planned = plan(seed, Duration::from_secs(600), Kind::value_variants(), PROCESSES);
-            for worst in planned.iter().filter(|fault| fault.kind.is_too_much()) {
-                let is_near = |other: &&Planned| other.at + REST.0 > worst.at && other.at < worst.at + REST.1;
+            for worst in planned.iter().filter(|fault| fault.kind.causes_outage()) {
+                let is_near = |other: &&PlannedFault| {
+                    other.at + OUTAGE_QUIET_TIME.0 > worst.at && other.at < worst.at + OUTAGE_QUIET_TIME.1
+                };
                 assert!(planned.iter().filter(is_near).all(|other| other.kind == worst.kind), "seed {seed}");
             }
         }
@@ -302,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_is_a_plan() {
+    fn plan_is_determined_by_seed() {
         let plan = |seed| plan(seed, Duration::from_secs(60), &[Kind::KillNode, Kind::PauseMeta], PROCESSES);
         assert_eq!(plan(1), plan(1));
         assert_ne!(plan(1), plan(2));

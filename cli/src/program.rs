@@ -9,16 +9,16 @@ use clap::{Parser, Subcommand};
 use rustix::fs::Mode;
 use rustix::process::umask;
 use std::process::ExitCode;
-use tenfour_daemon::config::{NoFile, NotHere};
+use tenfour_daemon::config::{NoConfigFile, RoleNotOnHost};
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_daemon::process::departed::Removed;
+use tenfour_daemon::process::removed::NodeRemoved;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_daemon::{exporter, log};
 
 /// The exit status of a process that its host does not run, or whose node was removed: service managers do not start it again.
-const NOT_HERE: u8 = 77;
+const EXIT_NOT_CONFIGURED: u8 = 77;
 /// That of a command line that lacks something.
-const MISUSED: u8 = 2;
+const EXIT_USAGE: u8 = 2;
 
 /// A distributed, erasure-coded S3 object store.
 #[derive(Parser)]
@@ -85,27 +85,27 @@ impl Command {
 pub fn main() -> ExitCode {
     disable_huge_pages();
     let arguments = Arguments::parse();
-    let level = if arguments.command.is_server() { log::SERVERS_LEVEL } else { "warn" };
+    let level = if arguments.command.is_server() { log::SERVER_DEFAULT_LEVEL } else { "warn" };
     if arguments.command.writes_secrets() {
         umask(Mode::RWXG | Mode::RWXO);
     }
-    let begun = log::begin(level);
+    let started = log::init(level);
     if !arguments.command.is_server() {
         exit_on_broken_pipe();
     }
-    match begun.and_then(|()| dispatch(arguments.command)) {
+    match started.and_then(|()| dispatch(arguments.command)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is::<CheckFailed>() => ExitCode::FAILURE,
-        Err(error) if error.is::<NotHere>() || error.is::<Removed>() => {
-            log::complain(&format!("tenfour: {}", error_text(&error)));
-            ExitCode::from(NOT_HERE)
+        Err(error) if error.is::<RoleNotOnHost>() || error.is::<NodeRemoved>() => {
+            log::report_error(&format!("tenfour: {}", error_text(&error)));
+            ExitCode::from(EXIT_NOT_CONFIGURED)
         }
-        Err(error) if error.is::<NoFile>() => {
-            log::complain(&format!("tenfour: {}", error_text(&error)));
-            ExitCode::from(MISUSED)
+        Err(error) if error.is::<NoConfigFile>() => {
+            log::report_error(&format!("tenfour: {}", error_text(&error)));
+            ExitCode::from(EXIT_USAGE)
         }
         Err(error) => {
-            log::complain(&format!("tenfour: {}", error_text(&error)));
+            log::report_error(&format!("tenfour: {}", error_text(&error)));
             ExitCode::FAILURE
         }
     }
@@ -123,25 +123,25 @@ fn disable_huge_pages() {
 /// The reader of standard output may close it early, as in `tenfour status | head`. The command then ends silently, with the exit status of a
 /// process that SIGPIPE ended: its work may be unfinished.
 fn exit_on_broken_pipe() {
-    let usual = std::panic::take_hook();
+    let default_hook = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         let text = panic.payload_as_str().unwrap_or_default();
         if text.starts_with("failed printing to std") && text.contains(": Broken pipe") {
             std::process::exit(128 + libc::SIGPIPE);
         }
-        usual(panic);
+        default_hook(panic);
     }));
 }
 
 /// An error with its chain of causes. A cause that an error already includes in its own text is not repeated.
 fn error_text(error: &anyhow::Error) -> String {
-    let mut said = error.to_string();
+    let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
-        if !said.ends_with(&cause) {
-            said = format!("{said}: {cause}");
+        if !text.ends_with(&cause) {
+            text = format!("{text}: {cause}");
         }
     }
-    said
+    text
 }
 
 fn dispatch(command: Command) -> Result<()> {
@@ -171,7 +171,7 @@ mod tests {
     use anyhow::anyhow;
 
     #[test]
-    fn a_cause_is_said_once() {
+    fn error_causes_are_not_repeated() {
         let plain = anyhow!("no space").context("the disk").context("the node cannot start");
         assert_eq!(error_text(&plain), "the node cannot start: the disk: no space");
         let telling = anyhow!("no space").context("the disk: no space").context("the node cannot start");

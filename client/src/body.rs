@@ -40,7 +40,7 @@ impl Pattern {
     /// Whether `data` is what stands at `position`.
     pub fn matches(&self, mut position: u64, mut data: &[u8]) -> bool {
         while !data.is_empty() {
-            let expected = self.run(position, data.len());
+            let expected = self.chunk_at(position, data.len());
             let (head, rest) = data.split_at(expected.len());
             if expected.is_empty() || head != &expected[..] {
                 return false;
@@ -55,7 +55,7 @@ impl Pattern {
     pub fn to_bytes(&self) -> Bytes {
         let mut out = Vec::with_capacity(usize::try_from(self.len).unwrap_or(0));
         while (out.len() as u64) < self.len {
-            out.extend_from_slice(&self.run(out.len() as u64, usize::MAX));
+            out.extend_from_slice(&self.chunk_at(out.len() as u64, usize::MAX));
         }
         out.into()
     }
@@ -64,7 +64,7 @@ impl Pattern {
     pub fn copy_to(&self, mut into: &mut [u8]) {
         let mut position = 0;
         while !into.is_empty() {
-            let run = self.run(position, into.len());
+            let run = self.chunk_at(position, into.len());
             if run.is_empty() {
                 return;
             }
@@ -76,18 +76,18 @@ impl Pattern {
     }
 
     /// Up to `most` bytes from `position` on, without copying; empty at the end.
-    fn run(&self, position: u64, most: usize) -> Bytes {
-        let left = usize::try_from(self.len.saturating_sub(position)).unwrap_or(usize::MAX).min(most);
+    fn chunk_at(&self, position: u64, max_len: usize) -> Bytes {
+        let remaining = usize::try_from(self.len.saturating_sub(position)).unwrap_or(usize::MAX).min(max_len);
         let seed = self.seed.to_le_bytes();
         if let Some(head) = usize::try_from(position)
             .ok()
             .and_then(|position| seed.get(position..))
             .filter(|head| !head.is_empty())
         {
-            return Bytes::copy_from_slice(head.get(..left).unwrap_or(head));
+            return Bytes::copy_from_slice(head.get(..remaining).unwrap_or(head));
         }
         let at = ((self.seed % BLOCK_BYTES as u64 + position) % BLOCK_BYTES as u64) as usize;
-        block().slice(at..BLOCK_BYTES.min(at.saturating_add(left)))
+        block().slice(at..BLOCK_BYTES.min(at.saturating_add(remaining)))
     }
 }
 
@@ -113,7 +113,7 @@ pub struct Body(Kind);
 enum Kind {
     Bytes(Full<Bytes>),
     Pattern { pattern: Pattern, position: u64 },
-    File { file: std::fs::File, left: u64 },
+    File { file: std::fs::File, remaining: u64 },
 }
 
 impl Body {
@@ -125,8 +125,8 @@ impl Body {
     /// A file, read as it is sent, as long as it is now.
     pub fn file(path: &std::path::Path) -> std::io::Result<Self> {
         let file = std::fs::File::open(path)?;
-        let left = file.metadata()?.len();
-        Ok(Self(Kind::File { file, left }))
+        let remaining = file.metadata()?.len();
+        Ok(Self(Kind::File { file, remaining }))
     }
 }
 impl From<Bytes> for Body {
@@ -155,16 +155,16 @@ impl HttpBody for Body {
     ) -> Poll<Option<std::io::Result<Frame<Bytes>>>> {
         match &mut self.get_mut().0 {
             Kind::Bytes(bytes) => Pin::new(bytes).poll_frame(context).map_err(|never| match never {}),
-            Kind::File { file, left } => {
-                let bytes = FRAME_BYTES.min(usize::try_from(*left).unwrap_or(FRAME_BYTES));
+            Kind::File { file, remaining } => {
+                let bytes = FRAME_BYTES.min(usize::try_from(*remaining).unwrap_or(FRAME_BYTES));
                 let mut frame = vec![0; bytes];
-                *left -= bytes as u64;
+                *remaining -= bytes as u64;
                 Poll::Ready(
                     (bytes > 0).then(|| file.read_exact(&mut frame).map(|()| Frame::data(frame.into()))),
                 )
             }
             Kind::Pattern { pattern, position } => {
-                let run = pattern.run(*position, FRAME_BYTES);
+                let run = pattern.chunk_at(*position, FRAME_BYTES);
                 *position += run.len() as u64;
                 Poll::Ready((!run.is_empty()).then(|| Ok(Frame::data(run))))
             }
@@ -175,7 +175,7 @@ impl HttpBody for Body {
         match &self.0 {
             Kind::Bytes(bytes) => bytes.is_end_stream(),
             Kind::Pattern { pattern, position } => *position >= pattern.len,
-            Kind::File { left, .. } => *left == 0,
+            Kind::File { remaining, .. } => *remaining == 0,
         }
     }
 
@@ -183,7 +183,7 @@ impl HttpBody for Body {
         match &self.0 {
             Kind::Bytes(bytes) => bytes.size_hint(),
             Kind::Pattern { pattern, position } => SizeHint::with_exact(pattern.len - position),
-            Kind::File { left, .. } => SizeHint::with_exact(*left),
+            Kind::File { remaining, .. } => SizeHint::with_exact(*remaining),
         }
     }
 }
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pattern_matches_itself_and_nothing_else() {
+    fn pattern_matches_only_itself() {
         let pattern = Pattern::new(7_777_777, 3_000_001);
         let bytes = pattern.to_bytes();
         assert_eq!(bytes.len(), 3_000_001);

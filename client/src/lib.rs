@@ -18,7 +18,7 @@ use bytes::Bytes;
 use http::{HeaderMap, Method, Response, StatusCode, header};
 use http_body_util::BodyExt;
 use hyper::body::{Frame, Incoming};
-use signed::{Access, Call, Service, bucket_path, object_path};
+use signed::{Call, Service, ServiceConfig, bucket_path, object_path};
 use std::path::Path;
 use std::time::Duration;
 use tenfour_types::{NameError, Scaled};
@@ -27,14 +27,14 @@ use thiserror::Error;
 /// A connection that does not stand after so long is given up.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(10);
 /// A request that moves no bytes is given up when its answer has not begun after so long.
-const ANSWER_DEADLINE: Duration = Duration::from_secs(120);
+const RESPONSE_DEADLINE: Duration = Duration::from_secs(120);
 /// The slowest transfer that is waited for, bytes a second.
 const BYTES_PER_SECOND_MIN: u64 = 256 << 10;
 /// A body is given up when nothing of it came for so long.
 const FRAME_DEADLINE: Duration = Duration::from_secs(30);
 
 /// How long an answer is waited for, of a request that moves so many bytes before it comes.
-pub(crate) fn answer_within(deadline: Duration, bytes: u64) -> Duration {
+pub(crate) fn response_timeout(deadline: Duration, bytes: u64) -> Duration {
     deadline + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
 }
 
@@ -128,8 +128,8 @@ impl S3 {
         ca_bundle: Option<&Path>,
     ) -> Result<Self, ClientError> {
         bucket_path(bucket)?;
-        let access = Access { endpoint, region, access_key, secret_key, session_token: None };
-        let service = Service::over_tls(ca_bundle, &access, CONNECT_DEADLINE, ANSWER_DEADLINE)?;
+        let access = ServiceConfig { endpoint, region, access_key, secret_key, session_token: None };
+        let service = Service::with_tls(ca_bundle, &access, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
         Ok(Self { bucket: bucket.to_owned(), service })
     }
 
@@ -155,9 +155,9 @@ impl S3 {
     pub async fn enable_versioning(&self) -> Result<(), ClientError> {
         let mut call = Call::new(Method::PUT, bucket_path(&self.bucket)?);
         call.query = vec![owned(("versioning", ""))];
-        let wanted = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
+        let configuration = "<VersioningConfiguration xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\">\
                       <Status>Enabled</Status></VersioningConfiguration>";
-        call.body = Bytes::from_static(wanted.as_bytes()).into();
+        call.body = Bytes::from_static(configuration.as_bytes()).into();
         self.service.send(call).await.map(drop)
     }
 
@@ -165,7 +165,7 @@ impl S3 {
     pub async fn list_versions(&self, prefix: &str) -> Result<usize, ClientError> {
         let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
         call.query = [("versions", ""), ("encoding-type", "url"), ("prefix", prefix)].map(owned).into();
-        let page = all_of(self.service.send(call).await?.into_body()).await?;
+        let page = read_body(self.service.send(call).await?.into_body()).await?;
         Ok(xml::elements(&String::from_utf8_lossy(&page), "VersionId").count())
     }
 
@@ -203,7 +203,7 @@ impl S3 {
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let call = Call { query, headers, body: body.into(), ..Call::new(method, path) };
         let (head, body) = self.service.send(call).await?.into_parts();
-        Ok(Answer { headers: head.headers, body: all_of(body).await?.into() })
+        Ok(Answer { headers: head.headers, body: read_body(body).await?.into() })
     }
 
     fn call(&self, method: Method, key: &str) -> Result<Call<'static>, ClientError> {
@@ -212,7 +212,7 @@ impl S3 {
 
     /// Reads a whole object, or a range of it, into memory.
     pub async fn get_bytes(&self, key: &str, range: Option<(u64, u64)>) -> Result<Bytes, ClientError> {
-        all_of(self.get(key, range).await?.into_body()).await.map(Bytes::from)
+        read_body(self.get(key, range).await?.into_body()).await.map(Bytes::from)
     }
 
     /// Reads a whole object and compares it with the pattern it was stored as, holding one frame of it at a time.
@@ -248,11 +248,11 @@ impl S3 {
         token: Option<&str>,
     ) -> Result<Listing, ClientError> {
         let mut call = Call::new(Method::GET, bucket_path(&self.bucket)?);
-        let given = [("delimiter", delimiter), ("continuation-token", token)];
+        let optional = [("delimiter", delimiter), ("continuation-token", token)];
         call.query = [("list-type", "2"), ("encoding-type", "url"), ("prefix", prefix)].map(owned).into();
-        call.query.extend(given.into_iter().filter_map(|(name, value)| Some(owned((name, value?)))));
+        call.query.extend(optional.into_iter().filter_map(|(name, value)| Some(owned((name, value?)))));
         let response = self.service.send(call).await?;
-        let body = all_of(response.into_body()).await?;
+        let body = read_body(response.into_body()).await?;
         let text = std::str::from_utf8(&body).map_err(|error| ClientError::Malformed(error.to_string()))?;
         let page = xml::object_page(text)?;
         Ok(Listing {
@@ -272,11 +272,11 @@ pub async fn next_frame(body: &mut Incoming) -> Result<Option<Frame<Bytes>>, Cli
     let frame = tokio::time::timeout(FRAME_DEADLINE.scaled(), body.frame())
         .await
         .map_err(|_| ClientError::TimedOut)?;
-    frame.transpose().map_err(connection)
+    frame.transpose().map_err(connection_error)
 }
 
 /// All of a body.
-pub(crate) async fn all_of(mut body: Incoming) -> Result<Vec<u8>, ClientError> {
+pub(crate) async fn read_body(mut body: Incoming) -> Result<Vec<u8>, ClientError> {
     let mut bytes = Vec::new();
     while let Some(frame) = next_frame(&mut body).await? {
         bytes.extend(frame.into_data().unwrap_or_default());
@@ -288,12 +288,12 @@ fn unquoted(etag: Option<&http::HeaderValue>) -> Option<String> {
     Some(etag?.to_str().ok()?.trim_matches('"').to_owned())
 }
 
-fn connection(error: hyper::Error) -> ClientError {
-    ClientError::Connection(chain(&error))
+fn connection_error(error: hyper::Error) -> ClientError {
+    ClientError::Connection(error_chain(&error))
 }
 
 /// An error with its causes: hyper's own text alone never says "connection refused".
-pub(crate) fn chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(error) = cause {

@@ -1,6 +1,6 @@
 //! Uploads in parts.
 
-use crate::{Body, ClientError, S3, all_of, unquoted, xml};
+use crate::{Body, ClientError, S3, read_body, unquoted, xml};
 use bytes::Bytes;
 use http::{Method, StatusCode, header};
 use std::fmt::Write as _;
@@ -10,8 +10,8 @@ impl S3 {
     pub async fn create_upload(&self, key: &str) -> Result<String, ClientError> {
         let mut call = self.call(Method::POST, key)?;
         call.query = vec![("uploads", String::new())];
-        let answer = all_of(self.service.send(call).await?.into_body()).await?;
-        xml::upload_id(&String::from_utf8_lossy(&answer))
+        let response = read_body(self.service.send(call).await?.into_body()).await?;
+        xml::upload_id(&String::from_utf8_lossy(&response))
     }
 
     /// Stores a part, 1 to 10,000; returns its ETag without quotes.
@@ -45,8 +45,8 @@ impl S3 {
         let mut call = self.call(Method::POST, key)?;
         call.query = vec![("uploadId", upload.to_owned())];
         call.body = Bytes::from(format!("<CompleteMultipartUpload>{parts}</CompleteMultipartUpload>")).into();
-        let answer = all_of(self.service.send(call).await?.into_body()).await?;
-        let text = String::from_utf8_lossy(&answer);
+        let response = read_body(self.service.send(call).await?.into_body()).await?;
+        let text = String::from_utf8_lossy(&response);
         // A completion that takes long is answered 200, and its error stands in the body.
         match text.contains("<Error>") {
             true => Err(ClientError::Status { status: StatusCode::OK, text: text.into_owned() }),

@@ -6,7 +6,7 @@
 //! Invariant: what is sent is what is signed, every header but the body's length included, and a path is one of checked names.
 
 use crate::tls::{self, Http};
-use crate::{Body, ClientError, answer_within, chain, next_frame};
+use crate::{Body, ClientError, error_chain, next_frame, response_timeout};
 use http::{HeaderValue, Method, Request, Response, header};
 use hyper::body::{Body as _, Incoming};
 use hyper_util::client::legacy::connect::HttpConnector;
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use tenfour_types::native::login::date_of;
+use tenfour_types::native::login::format_date;
 use tenfour_types::sigv4::{CanonicalRequest, Signer, canonical_query, encode_path};
 use tenfour_types::{BucketName, NameError, ObjectKey, Scaled};
 use tokio::time::timeout;
@@ -28,7 +28,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(60);
 const ERROR_TEXT_BYTES_MAX: usize = 4096;
 
 /// Whom to ask, and as whom.
-pub(crate) struct Access<'a> {
+pub(crate) struct ServiceConfig<'a> {
     pub(crate) endpoint: &'a str,
     pub(crate) region: &'a str,
     pub(crate) access_key: &'a str,
@@ -49,7 +49,7 @@ pub(crate) struct Service {
     access_key: String,
     secret_key: String,
     session_token: Option<String>,
-    answer_deadline: Duration,
+    response_deadline: Duration,
     http: Http,
 }
 
@@ -75,29 +75,29 @@ impl Call<'_> {
 
 impl Service {
     pub(crate) fn new(
-        access: &Access<'_>,
+        access: &ServiceConfig<'_>,
         connect_deadline: Duration,
-        answer_deadline: Duration,
+        response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        Self::over(&["http"], None, access, connect_deadline, answer_deadline)
+        Self::build(&["http"], None, access, connect_deadline, response_deadline)
     }
 
     /// The same, of an endpoint over TLS too: it shows a certificate of the file, or without one, of whom the system trusts.
-    pub(crate) fn over_tls(
+    pub(crate) fn with_tls(
         ca_bundle: Option<&Path>,
-        access: &Access<'_>,
+        access: &ServiceConfig<'_>,
         connect_deadline: Duration,
-        answer_deadline: Duration,
+        response_deadline: Duration,
     ) -> Result<Self, ClientError> {
-        Self::over(&["http", "https"], ca_bundle, access, connect_deadline, answer_deadline)
+        Self::build(&["http", "https"], ca_bundle, access, connect_deadline, response_deadline)
     }
 
-    fn over(
+    fn build(
         schemes: &[&str],
         ca_bundle: Option<&Path>,
-        access: &Access<'_>,
+        access: &ServiceConfig<'_>,
         connect_deadline: Duration,
-        answer_deadline: Duration,
+        response_deadline: Duration,
     ) -> Result<Self, ClientError> {
         let unusable = || ClientError::Endpoint(access.endpoint.to_owned());
         let uri: http::Uri = access.endpoint.parse().map_err(|_| unusable())?;
@@ -120,9 +120,9 @@ impl Service {
             access_key: access.access_key.to_owned(),
             secret_key: access.secret_key.to_owned(),
             session_token: access.session_token.map(str::to_owned),
-            answer_deadline,
+            response_deadline,
             http: match scheme {
-                "https" => Http::secured(connector, tls::config(ca_bundle)?),
+                "https" => Http::tls(connector, tls::config(ca_bundle)?),
                 _ => Http::plain(connector),
             },
         })
@@ -131,12 +131,14 @@ impl Service {
     /// Signs a request and sends it; any answer but a success is an error.
     pub(crate) async fn send(&self, call: Call<'_>) -> Result<Response<Incoming>, ClientError> {
         let bytes = call.body.size_hint().exact().unwrap_or(0);
-        let request = self.signed(call, SystemTime::now())?;
-        let within = answer_within(self.answer_deadline, bytes).scaled();
-        let answer = timeout(within, self.http.request(request)).await.map_err(|_| ClientError::TimedOut)?;
-        let response = answer.map_err(|error| match error.is_connect() {
-            true => ClientError::Unreachable(format!("cannot reach {}: {}", self.origin, chain(&error))),
-            false => ClientError::Connection(chain(&error)),
+        let request = self.sign(call, SystemTime::now())?;
+        let within = response_timeout(self.response_deadline, bytes).scaled();
+        let reply = timeout(within, self.http.request(request)).await.map_err(|_| ClientError::TimedOut)?;
+        let response = reply.map_err(|error| match error.is_connect() {
+            true => {
+                ClientError::Unreachable(format!("cannot reach {}: {}", self.origin, error_chain(&error)))
+            }
+            false => ClientError::Connection(error_chain(&error)),
         })?;
         let status = response.status();
         if status.is_success() {
@@ -145,23 +147,23 @@ impl Service {
         Err(ClientError::Status { status, text: error_text(response.into_body()).await })
     }
 
-    fn signed(&self, call: Call<'_>, now: SystemTime) -> Result<Request<Body>, ClientError> {
-        let Call { method, path, query, headers: named, body, sha256 } = call;
-        let stamp = stamp(now);
+    fn sign(&self, call: Call<'_>, now: SystemTime) -> Result<Request<Body>, ClientError> {
+        let Call { method, path, query, headers: extra_headers, body, sha256 } = call;
+        let stamp = timestamp(now);
         let path = format!("{}{path}", self.prefix);
         let query = canonical_query(query.iter().map(|(name, value)| (*name, value.as_str())));
         let mut headers = BTreeMap::from([
             ("host".to_owned(), self.host.clone()),
-            ("x-amz-content-sha256".to_owned(), sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), hexadecimal)),
+            ("x-amz-content-sha256".to_owned(), sha256.map_or("UNSIGNED-PAYLOAD".to_owned(), to_hex)),
             ("x-amz-date".to_owned(), stamp.clone()),
         ]);
         headers.extend(self.session_token.clone().map(|token| ("x-amz-security-token".to_owned(), token)));
-        for (name, value) in named {
+        for (name, value) in extra_headers {
             // Those that come twice are one to S3, joined like this.
             headers.entry(name).and_modify(|first| *first += &format!(",{value}")).or_insert(value);
         }
         let plain: Vec<(&str, String)> =
-            headers.iter().map(|(name, value)| (&**name, without_runs_of_spaces(value))).collect();
+            headers.iter().map(|(name, value)| (&**name, collapse_spaces(value))).collect();
         let plain: Vec<(&str, &str)> = plain.iter().map(|(name, value)| (*name, &**value)).collect();
         let Self { region, access_key, secret_key, .. } = self;
         let canonical = CanonicalRequest {
@@ -169,7 +171,7 @@ impl Service {
             path: &path,
             query: &query,
             headers: &plain,
-            payload_hash: &without_runs_of_spaces(&headers["x-amz-content-sha256"]),
+            payload_hash: &collapse_spaces(&headers["x-amz-content-sha256"]),
         };
         let signer = Signer { access_key, secret_key, region, service: "s3" };
         let authorization = signer.authorization(&canonical, &stamp);
@@ -214,11 +216,11 @@ pub(crate) fn object_path(bucket: &str, key: &str) -> Result<String, NameError> 
 }
 
 /// A header's value as SigV4 has it.
-fn without_runs_of_spaces(value: &str) -> String {
+fn collapse_spaces(value: &str) -> String {
     value.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
-fn hexadecimal(bytes: [u8; 32]) -> String {
+fn to_hex(bytes: [u8; 32]) -> String {
     bytes.iter().fold(String::new(), |mut text, byte| {
         // Writing to a string does not fail.
         let _ = write!(text, "{byte:02x}");
@@ -227,10 +229,10 @@ fn hexadecimal(bytes: [u8; 32]) -> String {
 }
 
 /// `YYYYMMDDTHHMMSSZ`.
-fn stamp(now: SystemTime) -> String {
+fn timestamp(now: SystemTime) -> String {
     let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
     let (day, second) = (seconds / 86_400, seconds % 86_400);
-    let date = date_of(i64::try_from(day).unwrap_or_default());
+    let date = format_date(i64::try_from(day).unwrap_or_default());
     format!("{date}T{:02}{:02}{:02}Z", second / 3600, second / 60 % 60, second % 60)
 }
 
@@ -238,10 +240,16 @@ fn stamp(now: SystemTime) -> String {
 mod tests {
     use super::*;
 
-    const THEN: Duration = Duration::from_secs(784_111_777);
+    const SIGNING_TIME: Duration = Duration::from_secs(784_111_777);
 
-    fn access(endpoint: &str) -> Access<'_> {
-        Access { endpoint, region: "us-east-1", access_key: "a", secret_key: "s", session_token: Some("t") }
+    fn access(endpoint: &str) -> ServiceConfig<'_> {
+        ServiceConfig {
+            endpoint,
+            region: "us-east-1",
+            access_key: "a",
+            secret_key: "s",
+            session_token: Some("t"),
+        }
     }
 
     fn service(endpoint: &str) -> Result<Service, ClientError> {
@@ -250,17 +258,17 @@ mod tests {
     }
 
     fn signed(endpoint: &str, call: Call<'_>) -> Request<Body> {
-        service(endpoint).unwrap().signed(call, UNIX_EPOCH + THEN).unwrap()
+        service(endpoint).unwrap().sign(call, UNIX_EPOCH + SIGNING_TIME).unwrap()
     }
 
     #[test]
-    fn stamps_and_paths_are_as_signatures_have_them() {
-        assert_eq!(stamp(UNIX_EPOCH + THEN), "19941106T084937Z");
+    fn timestamps_and_paths_follow_sigv4() {
+        assert_eq!(timestamp(UNIX_EPOCH + SIGNING_TIME), "19941106T084937Z");
         assert_eq!(object_path("bucket", "a key/ä+").unwrap(), "/bucket/a%20key/%C3%A4%2B");
     }
 
     #[test]
-    fn a_path_goes_out_as_it_is_and_of_checked_names_only() {
+    fn paths_are_validated_and_not_normalized() {
         for key in ["x/../y", "x/..", "..", ".", "./x", "/", "//x", "%2e%2e/x"] {
             let path = object_path("bucket", key).unwrap();
             let request = signed("http://host:9000", Call::new(Method::DELETE, path.clone()));
@@ -275,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_signed_is_what_is_sent() {
+    fn signed_request_matches_sent_request() {
         let mut call = Call::new(Method::PUT, object_path("bucket", "k").unwrap());
         call.query = vec![("uploadId", "a/b=".into()), ("partNumber", "3".into())];
         let headers = [("x-amz-meta-b", "two  words "), ("x-amz-meta-a", "ä"), ("x-amz-meta-a", "2")];
@@ -294,12 +302,12 @@ mod tests {
 
     /// The kernel says which timer runs for a connection: 2 is the one that probes a silent peer.
     #[tokio::test]
-    async fn a_server_that_says_nothing_is_probed() {
+    async fn idle_connection_uses_keepalive() {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let endpoint = format!("http://{}", listener.local_addr().unwrap());
         let service = Service::new(&access(&endpoint), USER_TIMEOUT, USER_TIMEOUT).unwrap();
         let call = Call::new(Method::GET, bucket_path("bucket").unwrap());
-        let asked = tokio::spawn(async move { service.send(call).await.map(drop) });
+        let request = tokio::spawn(async move { service.send(call).await.map(drop) });
         let (_connection, client) = listener.accept().await.unwrap();
         let local = format!("0100007F:{:04X}", client.port());
         let is_probed = || {
@@ -308,14 +316,14 @@ mod tests {
             lines.any(|line| line[1] == local && line[5].starts_with("02:"))
         };
         while !is_probed() {
-            assert!(!asked.is_finished(), "the connection was never probed");
+            assert!(!request.is_finished(), "the connection was never probed");
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        asked.abort();
+        request.abort();
     }
 
     #[test]
-    fn an_endpoint_is_an_address_over_http() {
+    fn endpoint_must_be_an_http_url() {
         for endpoint in
             ["nonsense", "https://host", "host:9000", "http://", "http://u:p@host", "http://host/?a=b"]
         {

@@ -27,7 +27,7 @@ const HEADERS_MAX: usize = 2048;
 #[derive(Clone)]
 pub(crate) enum Http {
     Plain(Client<HttpConnector, Body>),
-    Secured(Client<HttpsConnector<HttpConnector>, Body>),
+    Tls(Client<HttpsConnector<HttpConnector>, Body>),
 }
 
 impl Http {
@@ -35,16 +35,16 @@ impl Http {
         Self::Plain(client(connector))
     }
 
-    pub(crate) fn secured(mut connector: HttpConnector, config: ClientConfig) -> Self {
+    pub(crate) fn tls(mut connector: HttpConnector, config: ClientConfig) -> Self {
         connector.enforce_http(false);
         let builder = HttpsConnectorBuilder::new().with_tls_config(config).https_only().enable_http1();
-        Self::Secured(client(builder.wrap_connector(connector)))
+        Self::Tls(client(builder.wrap_connector(connector)))
     }
 
     pub(crate) fn request(&self, request: Request<Body>) -> ResponseFuture {
         match self {
             Self::Plain(client) => client.request(request),
-            Self::Secured(client) => client.request(request),
+            Self::Tls(client) => client.request(request),
         }
     }
 }
@@ -56,28 +56,29 @@ fn client<C: Connect + Clone>(connector: C) -> Client<C, Body> {
 
 /// Believes whom the file says, or else the system.
 pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientError> {
-    let known = match ca_bundle {
+    let trusted = match ca_bundle {
         Some(file) => certificates(file)?,
         None => rustls_native_certs::load_native_certs().certs,
     };
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(known.iter().cloned());
+    roots.add_parsable_certificates(trusted.iter().cloned());
     let provider = Arc::new(aws_lc_rs::default_provider());
-    let of_roots = WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
-    let of_roots = of_roots.map_err(|error| {
-        let told = format!("no certificate can be verified: {error}. Name a file with those to trust.");
-        ClientError::Unreachable(told)
+    let root_verifier =
+        WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
+    let root_verifier = root_verifier.map_err(|error| {
+        let message = format!("no certificate can be verified: {error}. Name a file with those to trust.");
+        ClientError::Unreachable(message)
     })?;
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
     let config = config.map_err(|error| ClientError::Unreachable(error.to_string()))?;
-    let verifier = Arc::new(Verifier { of_roots, known });
+    let verifier = Arc::new(Verifier { root_verifier, trusted });
     Ok(config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth())
 }
 
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let unusable = |why: &str| {
-        ClientError::Unreachable(format!("{} holds no certificates to trust: {why}", file.display()))
+    let unusable = |reason: &str| {
+        ClientError::Unreachable(format!("{} holds no certificates to trust: {reason}", file.display()))
     };
     match read {
         Ok(found) if found.is_empty() => Err(unusable("there is no block that begins with -----BEGIN")),
@@ -90,8 +91,8 @@ fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError
 /// and other clients take them.
 #[derive(Debug)]
 struct Verifier {
-    of_roots: Arc<WebPkiServerVerifier>,
-    known: Vec<CertificateDer<'static>>,
+    root_verifier: Arc<WebPkiServerVerifier>,
+    trusted: Vec<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for Verifier {
@@ -104,11 +105,11 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
         let verified =
-            self.of_roots.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
+            self.root_verifier.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         match verified {
             // Its dates were looked at before, its name was not.
             Err(rustls::Error::InvalidCertificate(CertificateError::Other(_)))
-                if self.known.contains(end_entity) =>
+                if self.trusted.contains(end_entity) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(end_entity)?, server_name)?;
                 Ok(ServerCertVerified::assertion())
@@ -123,7 +124,7 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.of_roots.verify_tls12_signature(message, certificate, signature)
+        self.root_verifier.verify_tls12_signature(message, certificate, signature)
     }
 
     fn verify_tls13_signature(
@@ -132,10 +133,10 @@ impl ServerCertVerifier for Verifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.of_roots.verify_tls13_signature(message, certificate, signature)
+        self.root_verifier.verify_tls13_signature(message, certificate, signature)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.of_roots.supported_verify_schemes()
+        self.root_verifier.supported_verify_schemes()
     }
 }

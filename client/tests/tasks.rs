@@ -9,13 +9,13 @@ use tenfour_client::native::{
     PutOptions,
 };
 
-fn is_task(_: impl Future<Output = ()> + Send + 'static) {}
+fn assert_spawnable(_: impl Future<Output = ()> + Send + 'static) {}
 
 /// As a program makes them: the task owns its client.
 #[expect(dead_code, reason = "it is compiled")]
 fn every_call(client: &Client, device: &DeviceRegion) {
-    let own = || client.clone();
-    is_task(async {
+    let cloned = || client.clone();
+    assert_spawnable(async {
         let client = Client::connect(ClientConfig::new("", "")).await.unwrap();
         client.buffer(1).await.unwrap();
         client.transport().await.unwrap();
@@ -24,8 +24,8 @@ fn every_call(client: &Client, device: &DeviceRegion) {
         client.delete_bucket("b").await.unwrap();
         client.disconnect().await;
     });
-    let client = own();
-    is_task(async move {
+    let client = cloned();
+    assert_spawnable(async move {
         let (get, put) = (GetOptions::default(), PutOptions::default());
         let body = client.buffer(1).await.unwrap().freeze();
         client.put_object("b", "k", &body, &put).await.unwrap();
@@ -38,22 +38,22 @@ fn every_call(client: &Client, device: &DeviceRegion) {
         client.delete_object("b", "k", &Precondition::None).await.unwrap();
         client.delete_version("b", "k", Some("v"), &Precondition::None).await.unwrap();
     });
-    let (client, device) = (own(), device.clone());
-    is_task(async move {
+    let (client, device) = (cloned(), device.clone());
+    assert_spawnable(async move {
         let (get, put) = (GetOptions::default(), PutOptions::default());
         client.put_from_device("b", "k", &device, &put).await.unwrap();
         client.upload_part_from_device("b", "k", "u", 1, &device, &put).await.unwrap();
         client.get_to_device("b", "k", &device, &get).await.unwrap();
     });
-    let client = own();
-    is_task(async move {
+    let client = cloned();
+    assert_spawnable(async move {
         let (options, mut count) = (ListOptions::default(), 0);
         client.list("b", &options).await.unwrap();
         client.list_each("b", &options, &mut |entries| count += entries.len()).await.unwrap();
         client.list_versions("b", &options).await.unwrap();
     });
-    let client = own();
-    is_task(async move {
+    let client = cloned();
+    assert_spawnable(async move {
         let whole = CompleteOptions::default();
         let body = client.buffer(1).await.unwrap().freeze();
         let upload = client.create_upload("b", "k", &Headers::default(), None).await.unwrap();
@@ -65,15 +65,19 @@ fn every_call(client: &Client, device: &DeviceRegion) {
 }
 
 #[test]
-fn no_call_is_left_out() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
-    let here = include_str!("tasks.rs");
+fn every_public_call_is_covered() {
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/native");
+    let this_file = include_str!("tasks.rs");
     let mut calls = 0;
-    for file in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+    for file in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         let text = if file.is_file() { std::fs::read_to_string(&file).unwrap() } else { String::new() };
         for call in text.split("\n    pub async fn ").skip(1) {
             let name = call.split('(').next().unwrap();
-            assert!(here.contains(&format!(".{name}(")) || name == "connect", "{name} of {}", file.display());
+            assert!(
+                this_file.contains(&format!(".{name}(")) || name == "connect",
+                "{name} of {}",
+                file.display()
+            );
             calls += 1;
         }
     }

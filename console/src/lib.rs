@@ -47,7 +47,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_the_page_loads_is_there() {
+    fn all_referenced_assets_exist() {
         let page = asset("").expect("the page");
         let text = std::str::from_utf8(page.bytes).expect("UTF-8");
         let references = references(text);
@@ -59,14 +59,14 @@ mod tests {
     }
 
     #[test]
-    fn the_page_obeys_a_policy_that_forbids_scripts_and_styles_in_it() {
+    fn page_has_no_inline_scripts_or_styles() {
         let text = std::str::from_utf8(asset("").expect("the page").bytes).expect("UTF-8");
         assert!(!text.contains("<style") && !text.contains("style=") && !text.contains("onload="));
         assert_eq!(text.matches("<script").count(), text.matches("<script src=").count());
     }
 
     #[test]
-    fn the_etag_is_one_that_a_header_can_carry() {
+    fn etag_is_a_valid_header_value() {
         let inner = ETAG.strip_prefix('"').and_then(|rest| rest.strip_suffix('"')).expect("quotes");
         assert!(inner.len() >= 16 && inner.bytes().all(|next| next.is_ascii_alphanumeric()), "{ETAG}");
     }

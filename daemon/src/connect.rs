@@ -1,7 +1,7 @@
 //! Which cluster a command or a process is about, and the way to its metadata service.
 
 use crate::config::{self, AnyFile, ClusterSection, Plan};
-use crate::files::OfPath;
+use crate::files::PathContext;
 use anyhow::{Result, bail};
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -11,11 +11,11 @@ use tenfour_types::{Level, LogLimiter, TimeScale, WireEncryption};
 use tokio::time::{Instant, sleep};
 
 /// How long the processes may take to serve.
-pub const READY_DEADLINE: Duration = Duration::from_secs(60);
+pub const READY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a wait looks again.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest pause between two attempts when an operator has to correct something first.
-const MENDED_POLL: Duration = Duration::from_secs(5);
+const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
 /// Which cluster.
 #[derive(clap::Args, Clone, Debug)]
@@ -36,7 +36,7 @@ impl ClusterArguments {
             None => (cluster_section_of(&self.data)?, self.data.join("gateway-1").join("config.toml")),
         };
         section.add_known_replicas(&file);
-        section.set_for_process();
+        section.apply_to_process();
         Ok(section)
     }
 }
@@ -44,7 +44,7 @@ impl ClusterArguments {
 /// How to reach the cluster whose folder this is, also while another process runs it.
 pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
-    if !plan_file.try_exists().of(&plan_file)? {
+    if !plan_file.try_exists().with_path(&plan_file)? {
         bail!(
             "{} holds no cluster (no cluster.toml); name its folder with --data, or start one with `tenfour up`",
             root.display()
@@ -56,7 +56,7 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
         true => config::read::<AnyFile>(&last_start)?.cluster.timeout_scale,
         false => TimeScale::default(),
     };
-    Ok(cluster_section(&root.canonicalize().of(root)?, &config::read(&plan_file)?, timeout_scale))
+    Ok(cluster_section(&root.canonicalize().with_path(root)?, &config::read(&plan_file)?, timeout_scale))
 }
 
 /// How processes find the cluster of this plan, whose folder is `root`.
@@ -66,7 +66,7 @@ pub(crate) fn cluster_section(root: &Path, plan: &Plan, timeout_scale: TimeScale
         key_file: root.join("cluster.key"),
         metadata: plan.metadata.iter().copied().map(Into::into).collect(),
         timeout_scale,
-        level: Some(Level::of_process()).filter(|level| *level < Level::NEWEST),
+        level: Some(Level::process_max()).filter(|level| *level < Level::NEWEST),
         wire_encryption: WireEncryption::of_process(),
         rdma_traffic_class: None,
         rdma_service_level: None,
@@ -75,11 +75,11 @@ pub(crate) fn cluster_section(root: &Path, plan: &Plan, timeout_scale: TimeScale
 
 /// The metadata replicas answer, and wait for the one that founds the cluster.
 #[derive(Clone, Copy, Debug)]
-pub struct NotFounded;
+pub struct NotBootstrapped;
 
-impl std::error::Error for NotFounded {}
+impl std::error::Error for NotBootstrapped {}
 
-impl fmt::Display for NotFounded {
+impl fmt::Display for NotBootstrapped {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         out.write_str("the cluster is not founded yet")
     }
@@ -101,7 +101,7 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
     let peers = peers.join(", ");
     Metadata::connect_with(config, scope).await.map_err(|error| {
         let what = match &error {
-            MetadataError::Stranger(_) => format!(
+            MetadataError::ClusterMismatch(_) => format!(
                 "the metadata replicas at {peers} do not take this process for one of their cluster: compare `id`, `wire_encryption` and the key in {} with \
                  theirs",
                 section.key_file.display()
@@ -125,11 +125,11 @@ pub async fn connect_scope_within(
     scope: ConfigScope,
     deadline: Duration,
 ) -> Result<Metadata> {
-    let (end, mut pause, mut told) = (Instant::now() + deadline, POLL, LogLimiter::default());
+    let (end, mut pause, mut log_limiter) = (Instant::now() + deadline, POLL_INTERVAL, LogLimiter::default());
     loop {
         let (error, passes) = match connect_with(section, scope).await {
             Ok(metadata) if !metadata.config().slots.is_empty() => return Ok(metadata),
-            Ok(_) => (NotFounded.into(), true),
+            Ok(_) => (NotBootstrapped.into(), true),
             Err(error) => {
                 let passes = error.downcast_ref().is_some_and(MetadataError::is_retryable);
                 (error, passes)
@@ -140,10 +140,10 @@ pub async fn connect_scope_within(
             return Err(error);
         }
         let line = format!("{error:#}");
-        if let Some(left_out) = told.admit(&line, now.into_std()) {
+        if let Some(left_out) = log_limiter.admit(&line, now.into_std()) {
             tracing::warn!(left_out, "{line}");
         }
-        pause = if passes { POLL } else { (pause * 2).min(MENDED_POLL) };
+        pause = if passes { POLL_INTERVAL } else { (pause * 2).min(MISCONFIGURED_BACKOFF_MAX) };
         sleep(pause).await;
     }
 }
@@ -157,29 +157,29 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn what_an_operator_has_to_mend_is_tried_seldom_and_named() {
+    async fn misconfiguration_backs_off_and_is_reported() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, asked) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
-        let count = Arc::clone(&asked);
+        let (address, attempts) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
+        let count = Arc::clone(&attempts);
         tokio::spawn(async move {
             while let Ok((mut stream, _)) = listener.accept().await {
                 count.fetch_add(1, Ordering::Relaxed);
                 let _ = handshake::accept(&mut stream, &ClusterKey::from_bytes([7; 32]), b"").await;
             }
         });
-        let folder = tempfile::tempdir().unwrap();
-        let key = folder.path().join("cluster.key");
+        let dir = tempfile::tempdir().unwrap();
+        let key = dir.path().join("cluster.key");
         let text =
             format!("id = '{}'\nkey_file = '{}'\nmetadata = ['{address}']", "11".repeat(16), key.display());
         let section: ClusterSection = toml::from_str(&text).unwrap();
-        let why = |error: anyhow::Error| format!("{error:#}");
-        let missing = why(connect_within(&section, Duration::ZERO).await.err().unwrap());
+        let reason = |error: anyhow::Error| format!("{error:#}");
+        let missing = reason(connect_within(&section, Duration::ZERO).await.err().unwrap());
         assert!(missing.contains("cluster.key") && missing.contains("No such file"), "{missing}");
 
         std::fs::write(&key, "5e".repeat(32)).unwrap();
-        let other = why(connect_within(&section, Duration::from_secs(2)).await.err().unwrap());
+        let other = reason(connect_within(&section, Duration::from_secs(2)).await.err().unwrap());
         assert!(other.contains("for one of their cluster") && other.contains("cluster.key"), "{other}");
         // After 0, 100, 300, 700, 1,500 and 3,100 ms, or later.
-        assert!((1..=6).contains(&asked.load(Ordering::Relaxed)), "{asked:?}");
+        assert!((1..=6).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
     }
 }

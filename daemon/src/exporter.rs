@@ -5,9 +5,9 @@
 
 use crate::config::{self, ClusterSection, GatewayFile};
 use crate::connect::{ClusterArguments, connect};
-use crate::hosts::parse_to_listen;
+use crate::hosts::parse_listen_address;
 use crate::local::layout::counter_sockets;
-use crate::metrics::{self, Page};
+use crate::metrics::{self, MetricsPage};
 use crate::process::shutdown_signal;
 use crate::report::counters;
 use anyhow::{Context, Result};
@@ -23,11 +23,11 @@ use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 /// Metadata has so long to answer a scrape; Prometheus waits for ten seconds unless it is told otherwise.
-const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout of each step of a scrape: waiting for heartbeats, and scanning for misplaced shards. Not scaled, since Prometheus's timeout is not.
-const STEP_WITHIN: Duration = Duration::from_secs(3);
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
 /// And for what buckets hold.
-const BUCKETS_WITHIN: Duration = Duration::from_millis(500);
+const BUCKETS_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour exporter`.
 #[derive(clap::Args, Clone, Debug)]
@@ -35,7 +35,7 @@ pub struct ExporterArguments {
     #[command(flatten)]
     which: ClusterArguments,
     /// Where metrics are served, at /metrics: to everybody who reaches this address.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9014", value_parser = parse_to_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9014", value_parser = parse_listen_address)]
     listen: SocketAddr,
     /// Show what each bucket holds, as long as there are no more buckets than this; 0: never.
     #[arg(long, value_name = "N", default_value_t = 100)]
@@ -44,7 +44,7 @@ pub struct ExporterArguments {
 
 /// Whom a scrape asks.
 struct Exporter {
-    which: ClusterArguments,
+    cluster: ClusterArguments,
     section: ClusterSection,
     metadata: OnceCell<Metadata>,
     buckets_max: usize,
@@ -52,9 +52,9 @@ struct Exporter {
 
 /// Serves until it is asked to end.
 pub async fn run(arguments: ExporterArguments) -> Result<()> {
-    let ExporterArguments { which, listen, buckets: buckets_max } = arguments;
-    let section = which.section()?;
-    let exporter = Exporter { which, section, metadata: OnceCell::new(), buckets_max };
+    let ExporterArguments { which: cluster, listen, buckets: buckets_max } = arguments;
+    let section = cluster.section()?;
+    let exporter = Exporter { cluster, section, metadata: OnceCell::new(), buckets_max };
     let listener = TcpListener::bind(listen)
         .await
         .with_context(|| format!("cannot listen at {listen}; choose another address with --listen"))?;
@@ -67,57 +67,57 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
 
 impl Exporter {
     /// Everything, as it is now. Without an answer from metadata there is what gateways have counted, and that metadata is away.
-    async fn page(&self) -> Page {
-        let mut page = Page::default();
-        let told = timeout(ANSWER_WITHIN, self.ask(&mut page)).await;
-        let told = told.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {ANSWER_WITHIN:?}")));
-        if let Err(error) = &told {
+    async fn page(&self) -> MetricsPage {
+        let mut page = MetricsPage::default();
+        let result = timeout(SCRAPE_TIMEOUT, self.add_cluster_metrics(&mut page)).await;
+        let result = result.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {SCRAPE_TIMEOUT:?}")));
+        if let Err(error) = &result {
             tracing::warn!("metadata does not tell how the cluster is: {error:#}");
         }
-        page.metadata_answers(told.is_ok());
-        match gateway_sockets(&self.which) {
+        page.metadata_up(result.is_ok());
+        match gateway_sockets(&self.cluster) {
             Ok(sockets) => {
                 page.gateways(&counters::by_socket(&sockets).await);
-                page.requests(&counters::figures(&sockets).await);
+                page.requests(&counters::request_metrics(&sockets).await);
             }
             Err(error) => tracing::warn!("no gateway shows what it has counted: {error:#}"),
         }
         page
     }
 
-    async fn ask(&self, page: &mut Page) -> Result<()> {
+    async fn add_cluster_metrics(&self, page: &mut MetricsPage) -> Result<()> {
         let metadata = self.metadata.get_or_try_init(|| connect(&self.section)).await?;
         // A replica that is gone holds up each of these for as long: all at once.
         let budget = Budget {
-            responses: STEP_WITHIN,
-            misplaced_stripes: STEP_WITHIN,
+            responses: STEP_TIMEOUT,
+            misplaced_stripes: STEP_TIMEOUT,
             all_stripes: Duration::ZERO,
             ..Budget::polling()
         };
-        let (health, waits, figures, backups, lifecycle) = tokio::join!(
+        let (health, waits, metrics, backups, lifecycle) = tokio::join!(
             Health::collect(metadata, budget),
             metadata.flush_waits(),
-            metadata.figures(),
-            backups::of(metadata),
-            Lifecycle::of(metadata),
+            metadata.metrics(),
+            backups::fetch(metadata),
+            Lifecycle::fetch(metadata),
         );
         let health = health?;
         // The last await: a timeout after `page.health` would add a second health state.
-        self.buckets(metadata, page).await;
+        self.add_bucket_metrics(metadata, page).await;
         page.health(&health);
         page.backups(&backups);
         page.lifecycle(&lifecycle);
         page.flushes(&waits);
-        page.replicas(&figures);
+        page.replicas(&metrics);
         Ok(())
     }
 
     /// Nothing while that is not known, or where there are too many.
-    async fn buckets(&self, metadata: &Metadata, page: &mut Page) {
+    async fn add_bucket_metrics(&self, metadata: &Metadata, page: &mut MetricsPage) {
         let config = metadata.config();
         if (1..=self.buckets_max).contains(&config.buckets.len())
             && let Ok(Ok(Some(buckets))) =
-                timeout(BUCKETS_WITHIN, usage::of_buckets(metadata, &config, None)).await
+                timeout(BUCKETS_TIMEOUT, usage::fetch(metadata, &config, None)).await
         {
             page.buckets(&buckets);
         }
@@ -125,16 +125,16 @@ impl Exporter {
 }
 
 /// Where the gateways of this machine show what they have counted: those that `tenfour up` runs, or the one whose file was named.
-pub fn gateway_sockets(which: &ClusterArguments) -> Result<Vec<PathBuf>> {
-    let Some(file) = &which.config else { return counter_sockets(&which.data) };
+pub fn gateway_sockets(cluster: &ClusterArguments) -> Result<Vec<PathBuf>> {
+    let Some(file) = &cluster.config else { return counter_sockets(&cluster.data) };
     // Any process's file will do for the rest.
-    let known = config::read_part::<GatewayFile>(file, None).ok();
+    let known = config::read_process_config::<GatewayFile>(file, None).ok();
     Ok(known.and_then(|known| known.counters).into_iter().collect())
 }
 
 /// One look at everything, as a scrape would have it.
-pub async fn page_of(which: &ClusterArguments) -> Result<String> {
-    let section = which.section()?;
-    let exporter = Exporter { which: which.clone(), section, metadata: OnceCell::new(), buckets_max: 0 };
+pub async fn scrape_once(cluster: &ClusterArguments) -> Result<String> {
+    let section = cluster.section()?;
+    let exporter = Exporter { cluster: cluster.clone(), section, metadata: OnceCell::new(), buckets_max: 0 };
     Ok(exporter.page().await.into_text())
 }

@@ -11,32 +11,32 @@ use std::path::Path;
 use tempfile::NamedTempFile;
 
 /// Names the file or folder that an error is about.
-pub trait OfPath<T> {
+pub trait PathContext<T> {
     /// Says of which one it is.
-    fn of(self, path: &Path) -> Result<T>;
+    fn with_path(self, path: &Path) -> Result<T>;
 }
 
-impl<T, E: Error + Send + Sync + 'static> OfPath<T> for Result<T, E> {
-    fn of(self, path: &Path) -> Result<T> {
+impl<T, E: Error + Send + Sync + 'static> PathContext<T> for Result<T, E> {
+    fn with_path(self, path: &Path) -> Result<T> {
         self.with_context(|| path.display().to_string())
     }
 }
 
 /// Size of the file system that holds `path`.
 pub fn size_bytes(path: &Path) -> Result<u64> {
-    let status = rustix::fs::statvfs(path).of(path)?;
+    let status = rustix::fs::statvfs(path).with_path(path)?;
     Ok(status.f_blocks.saturating_mul(status.f_frsize))
 }
 
 /// Free bytes of the file system that holds `path`.
 pub fn free_bytes(path: &Path) -> Result<u64> {
-    let status = rustix::fs::statvfs(path).of(path)?;
+    let status = rustix::fs::statvfs(path).with_path(path)?;
     Ok(status.f_bavail.saturating_mul(status.f_frsize))
 }
 
 /// Writes a file that only its owner may read, whole or not at all: new name, sync, rename, sync of the folder.
 pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
-    let Some(folder) = path.parent() else { bail!("{} has no folder", path.display()) };
+    let Some(dir) = path.parent() else { bail!("{} has no folder", path.display()) };
     let context = || format!("cannot write {}", path.display());
     let fresh = path.with_extension("new");
     match std::fs::remove_file(&fresh) {
@@ -50,36 +50,36 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
     file.write_all(text.as_bytes()).with_context(context)?;
     file.sync_all().with_context(context)?;
     std::fs::rename(&fresh, path).with_context(context)?;
-    File::open(folder).and_then(|folder| folder.sync_all()).with_context(context)
+    File::open(dir).and_then(|dir| dir.sync_all()).with_context(context)
 }
 
 /// As [`write_private_text`], also where several processes write the file at once. What root writes belongs to whom the folder belongs to.
 pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
     let context = || format!("cannot write {}", path.display());
-    let folder = folder_of(path);
-    let mut file = NamedTempFile::new_in(folder).with_context(context)?;
+    let dir = parent_dir(path);
+    let mut file = NamedTempFile::new_in(dir).with_context(context)?;
     if geteuid().is_root() {
-        let owner = folder.metadata().with_context(context)?;
+        let owner = dir.metadata().with_context(context)?;
         fchown(file.as_file(), Some(owner.uid()), Some(owner.gid())).with_context(context)?;
     }
     file.write_all(text.as_bytes()).with_context(context)?;
     file.as_file().sync_all().with_context(context)?;
     file.persist(path).with_context(context)?;
-    File::open(folder).and_then(|folder| folder.sync_all()).with_context(context)
+    File::open(dir).and_then(|dir| dir.sync_all()).with_context(context)
 }
 
 /// Gives what root has made to whom another file or folder belongs to.
-pub fn give_as(path: &Path, other: &Path) -> Result<()> {
+pub fn chown_like(path: &Path, other: &Path) -> Result<()> {
     if !geteuid().is_root() {
         return Ok(());
     }
-    let owner = other.metadata().of(other)?;
-    chown(path, Some(owner.uid()), Some(owner.gid())).of(path)
+    let owner = other.metadata().with_path(other)?;
+    chown(path, Some(owner.uid()), Some(owner.gid())).with_path(path)
 }
 
 /// The folder that a file is in.
-pub fn folder_of(path: &Path) -> &Path {
-    path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."))
+pub fn parent_dir(path: &Path) -> &Path {
+    path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."))
 }
 
 /// A file that root writes gets the owner of the file that it replaces: else the cluster's own user could not read it any more.

@@ -5,31 +5,31 @@
 
 use anyhow::{Context, Result};
 use std::net::{IpAddr, SocketAddr, TcpListener, ToSocketAddrs};
-use tenfour_rdma::{to_listen_as, to_listen_at};
+use tenfour_rdma::{listen_addresses_for_name, reachable_addresses};
 use tenfour_types::{HostPort, is_host_name};
 
 /// Where to listen.
-pub fn to_listen(at: &HostPort) -> Result<SocketAddr> {
+pub fn listen_address(at: &HostPort) -> Result<SocketAddr> {
     match at {
         HostPort::Ip(address) => Ok(*address),
-        HostPort::Name(name) => Ok(SocketAddr::new(of_this_machine(name.name())?, name.port())),
+        HostPort::Name(name) => Ok(SocketAddr::new(resolve_local(name.name())?, name.port())),
     }
 }
 
 /// The same, for a service that others find by the machine's name and that asks them who they are.
-pub fn to_listen_for_others(at: &HostPort) -> Result<SocketAddr> {
+pub fn cluster_listen_address(at: &HostPort) -> Result<SocketAddr> {
     match at {
         HostPort::Ip(address) => Ok(*address),
         HostPort::Name(name) => {
-            let found = to_listen_as(name.name(), found(name.name())?)?;
-            Ok(SocketAddr::new(first_of_this_machine(name.name(), found)?, name.port()))
+            let found = listen_addresses_for_name(name.name(), resolve(name.name())?)?;
+            Ok(SocketAddr::new(first_local(name.name(), found)?, name.port()))
         }
     }
 }
 
 /// The same, from an option of the command line.
-pub fn parse_to_listen(text: &str) -> Result<SocketAddr> {
-    to_listen(&text.parse()?)
+pub fn parse_listen_address(text: &str) -> Result<SocketAddr> {
+    listen_address(&text.parse()?)
 }
 
 /// An address without a port.
@@ -37,28 +37,28 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
     let text = text.trim();
     match text.trim_start_matches('[').trim_end_matches(']').parse() {
         Ok(address) => Ok(address),
-        Err(_) if is_host_name(text) => of_this_machine(text),
+        Err(_) if is_host_name(text) => resolve_local(text),
         Err(_) => anyhow::bail!("{text:?} is neither an IP address nor the name of a host"),
     }
 }
 
-fn of_this_machine(name: &str) -> Result<IpAddr> {
-    first_of_this_machine(name, to_listen_at(name, found(name)?)?)
+fn resolve_local(name: &str) -> Result<IpAddr> {
+    first_local(name, reachable_addresses(name, resolve(name)?)?)
 }
 
-fn found(name: &str) -> Result<Vec<IpAddr>> {
-    let found =
+fn resolve(name: &str) -> Result<Vec<IpAddr>> {
+    let addresses =
         (name, 0).to_socket_addrs().with_context(|| format!("the host name {name:?} is not known"))?;
-    Ok(found.map(|address| address.ip()).collect())
+    Ok(addresses.map(|address| address.ip()).collect())
 }
 
 /// IPv4 is preferred: not every client speaks IPv6.
-fn first_of_this_machine(name: &str, mut found: Vec<IpAddr>) -> Result<IpAddr> {
-    found.sort_by_key(IpAddr::is_ipv6);
-    let ours = found.iter().find(|address| TcpListener::bind((**address, 0)).is_ok());
-    ours.copied().with_context(|| {
-        let found: Vec<String> = found.iter().map(ToString::to_string).collect();
-        format!("{name:?} is {}, which is no address of this machine", found.join(", "))
+fn first_local(name: &str, mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
+    addresses.sort_by_key(IpAddr::is_ipv6);
+    let local = addresses.iter().find(|address| TcpListener::bind((**address, 0)).is_ok());
+    local.copied().with_context(|| {
+        let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
+        format!("{name:?} is {}, which is no address of this machine", addresses.join(", "))
     })
 }
 
@@ -67,13 +67,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_numbers_of_this_machine_are_places_to_listen() {
-        assert_eq!(parse_to_listen("localhost:9000").unwrap().to_string(), "127.0.0.1:9000");
-        assert_eq!(parse_to_listen("[::1]:9000").unwrap().to_string(), "[::1]:9000");
+    fn local_names_and_addresses_resolve() {
+        assert_eq!(parse_listen_address("localhost:9000").unwrap().to_string(), "127.0.0.1:9000");
+        assert_eq!(parse_listen_address("[::1]:9000").unwrap().to_string(), "[::1]:9000");
         assert_eq!(parse_ip("localhost").unwrap().to_string(), "127.0.0.1");
         assert_eq!(parse_ip("[::1]").unwrap().to_string(), "::1");
         for wrong in ["9000", "localhost", "10.0.0:9000"] {
-            assert!(parse_to_listen(wrong).unwrap_err().to_string().contains("write it like"), "{wrong}");
+            assert!(
+                parse_listen_address(wrong).unwrap_err().to_string().contains("write it like"),
+                "{wrong}"
+            );
         }
         assert!(parse_ip("10.0.0.300").unwrap_err().to_string().contains("neither"));
     }

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECTIONS_MAX: usize = 32;
 /// Pause after a failed `accept(2)`.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 pub(crate) type Reply = Response<Full<Bytes>>;
 
@@ -44,7 +44,7 @@ async fn accept(listener: &TcpListener) -> TcpStream {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => return stream,
-            Err(_) => sleep(ACCEPT_PAUSE).await,
+            Err(_) => sleep(ACCEPT_BACKOFF).await,
         }
     }
 }

@@ -39,7 +39,7 @@ pub async fn with_gateway<T>(
     let gateway = Gateway::start(config).await?;
     let outcome = tokio::select! {
         outcome = work(&gateway) => outcome,
-        asked = interrupted => asked?.and_then(|()| bail!("interrupted")),
+        requested = interrupted => requested?.and_then(|()| bail!("interrupted")),
     };
     gateway.shutdown().await;
     outcome

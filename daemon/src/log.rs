@@ -25,16 +25,16 @@ use tracing_subscriber::reload;
 use tracing_subscriber::util::SubscriberInitExt;
 
 /// Says what is logged instead of the default level.
-const VARIABLE: &str = "TENFOUR_LOG";
+const FILTER_VARIABLE: &str = "TENFOUR_LOG";
 /// Says how lines look, as the option `log_format` does.
 const FORMAT_VARIABLE: &str = "TENFOUR_LOG_FORMAT";
 /// The level of servers, which log for whoever looks later.
-pub const SERVERS_LEVEL: &str = "info";
+pub const SERVER_DEFAULT_LEVEL: &str = "info";
 /// Libraries whose logs are of use to their authors only: they have these levels unless the variable names them.
-const LIBRARIES: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
+const LIBRARY_LEVELS: &str = "fjall=warn,lsm_tree=warn,openraft=off,sled=warn,hyper_util=warn";
 /// Never logged. It tells the signature that it expected instead of a wrong one, with which whoever reads the log could act as any user; and it
 /// calls every request that is refused an error.
-const UNHEARD: &str = "s3s";
+const SUPPRESSED_TARGET: &str = "s3s";
 
 /// Crates that released versions had, and the crates that hold parts of their code. A filter for the former applies to the latter too.
 const SPLIT_CRATES: &[(&str, &[&str])] = &[
@@ -87,31 +87,34 @@ impl LogFormat {
 }
 
 /// From now on what the options `log_level` and `log_format` say is logged; what they leave out, as the environment says.
-pub fn change(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
-    let wanted = match level {
+pub fn reconfigure(level: Option<&str>, format: Option<LogFormat>) -> Result<()> {
+    let directives = match level {
         Some(level) => filter("log_level", level)?,
-        None => filter(VARIABLE, &std::env::var(VARIABLE).unwrap_or_else(|_| SERVERS_LEVEL.to_owned()))?,
+        None => filter(
+            FILTER_VARIABLE,
+            &std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| SERVER_DEFAULT_LEVEL.to_owned()),
+        )?,
     };
     format.or(LogFormat::from_environment()?).unwrap_or(LogFormat::Text).set_for_process();
     if let Some(handle) = FILTER.get() {
-        handle.reload(wanted)?;
+        handle.reload(directives)?;
     }
     Ok(())
 }
 
 /// Logs what is of this level or above, unless `TENFOUR_LOG` says something else.
-pub fn begin(level: &str) -> Result<()> {
-    let wanted = std::env::var(VARIABLE).unwrap_or_else(|_| level.to_owned());
+pub fn init(level: &str) -> Result<()> {
+    let directives = std::env::var(FILTER_VARIABLE).unwrap_or_else(|_| level.to_owned());
     let with_priority = is_journal();
     if let Some(format) = LogFormat::from_environment()? {
         format.set_for_process();
     }
-    let (filter, handle) = reload::Layer::new(filter(VARIABLE, &wanted)?);
+    let (filter, handle) = reload::Layer::new(filter(FILTER_VARIABLE, &directives)?);
     let _ = FILTER.set(handle);
     let lines = tracing_subscriber::fmt::layer()
         .with_writer(std::io::stderr)
         .with_ansi(false)
-        .map_event_format(|inner| Lines { inner, with_priority, is_json: &IS_JSON });
+        .map_event_format(|inner| LineFormatter { inner, with_priority, is_json: &IS_JSON });
     tracing_subscriber::registry().with(filter).with(lines).init();
     if with_priority || IS_JSON.load(Ordering::Relaxed) {
         std::panic::set_hook(Box::new(|panic| {
@@ -125,12 +128,12 @@ pub fn begin(level: &str) -> Result<()> {
 }
 
 /// Says something to a person, or to the log that standard error goes to. That it cannot be written is no reason to end.
-pub fn say(text: &str) {
+pub fn notice(text: &str) {
     write(Level::INFO, text);
 }
 
 /// The same, of what went wrong.
-pub fn complain(text: &str) {
+pub fn report_error(text: &str) {
     write(Level::ERROR, text);
 }
 
@@ -140,15 +143,15 @@ fn write(level: Level, text: &str) {
     } else {
         text.to_owned()
     };
-    let text = if is_journal() { prioritised(level, &text) } else { format!("{text}\n") };
+    let text = if is_journal() { with_priority_prefix(level, &text) } else { format!("{text}\n") };
     let _ = std::io::stderr().write_all(text.as_bytes());
 }
 
 /// Whether standard error leads to the journal. The variable alone does not say so: children inherit it, whatever became of theirs.
 fn is_journal() -> bool {
     let Ok(journal) = std::env::var(JOURNAL) else { return false };
-    let here = rustix::fs::fstat(std::io::stderr());
-    here.is_ok_and(|here| journal == format!("{}:{}", here.st_dev, here.st_ino))
+    let stderr_stat = rustix::fs::fstat(std::io::stderr());
+    stderr_stat.is_ok_and(|stderr_stat| journal == format!("{}:{}", stderr_stat.st_dev, stderr_stat.st_ino))
 }
 
 /// As `syslog(3)` counts them.
@@ -162,20 +165,20 @@ fn priority(level: Level) -> u8 {
 }
 
 /// Each line of a text behind its priority.
-fn prioritised(level: Level, text: &str) -> String {
+fn with_priority_prefix(level: Level, text: &str) -> String {
     let lines = text.lines().filter(|line| !line.is_empty());
     lines.map(|line| format!("<{}>{line}\n", priority(level))).collect()
 }
 
 /// Events as lines, behind their priority when that is wanted.
-struct Lines<F> {
+struct LineFormatter<F> {
     inner: F,
     with_priority: bool,
     /// Whether they are JSON now.
     is_json: &'static AtomicBool,
 }
 
-impl<S, N, F> FormatEvent<S, N> for Lines<F>
+impl<S, N, F> FormatEvent<S, N> for LineFormatter<F>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
@@ -200,7 +203,7 @@ where
         } else {
             self.inner.format_event(context, Writer::new(&mut text), event)?;
         }
-        writer.write_str(&if self.with_priority { prioritised(level, &text) } else { text })
+        writer.write_str(&if self.with_priority { with_priority_prefix(level, &text) } else { text })
     }
 }
 
@@ -238,13 +241,13 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    let around = context.event_scope().into_iter().flat_map(Scope::from_root);
-    let told = around.map(|span| {
+    let scope = context.event_scope().into_iter().flat_map(Scope::from_root);
+    let rendered = scope.map(|span| {
         let extensions = span.extensions();
         let fields = extensions.get::<FormattedFields<N>>().map_or("", |fields| fields.fields.as_str());
         json!({"name": span.name(), "fields": fields})
     });
-    told.collect()
+    rendered.collect()
 }
 
 /// An event as an object, without the end of its line.
@@ -264,19 +267,21 @@ fn as_json(level: Level, target: &str, mut fields: Map<String, Value>, spans: Ve
 }
 
 /// Reads levels, each for everything or for a target, on top of those of the libraries.
-fn filter(option: &str, wanted: &str) -> Result<Targets> {
+fn filter(option: &str, directives: &str) -> Result<Targets> {
     let (mut filter, mut inherited) = (Targets::new(), Targets::new());
-    for part in LIBRARIES.split(',').chain(wanted.split(',')).map(str::trim).filter(|part| !part.is_empty()) {
+    for part in
+        LIBRARY_LEVELS.split(',').chain(directives.split(',')).map(str::trim).filter(|part| !part.is_empty())
+    {
         let (target, level) =
             part.split_once('=').map_or((None, part), |(target, level)| (Some(target), level));
         let Ok(level) = level.parse::<LevelFilter>() else {
             bail!(
-                "{option}={wanted}: {level:?} is no level. Give off, error, warn, info, debug or trace, also for parts, as in \
+                "{option}={directives}: {level:?} is no level. Give off, error, warn, info, debug or trace, also for parts, as in \
                  info,tenfour_gateway::access=debug"
             );
         };
         filter = match target {
-            Some(target) if target.split("::").next() == Some(UNHEARD) => filter,
+            Some(target) if target.split("::").next() == Some(SUPPRESSED_TARGET) => filter,
             Some(target) => {
                 inherited.extend(split_targets(target).map(|target| (target, level)));
                 filter.with_target(target, level)
@@ -287,7 +292,7 @@ fn filter(option: &str, wanted: &str) -> Result<Targets> {
     // A level given for a target by its own name replaces an inherited one.
     inherited.extend(filter.iter());
     let filter = inherited.with_default(filter.default_level().unwrap_or(LevelFilter::OFF));
-    Ok(filter.with_target(UNHEARD, LevelFilter::OFF))
+    Ok(filter.with_target(SUPPRESSED_TARGET, LevelFilter::OFF))
 }
 
 /// The same module path in each crate that was split from the crate of `target`.
@@ -306,8 +311,8 @@ mod tests {
     static JSON: AtomicBool = AtomicBool::new(true);
 
     #[test]
-    fn levels_are_for_everything_or_for_a_target() {
-        let filter = filter(VARIABLE, "info,, sled=warn, tenfour_gateway::access=debug,").unwrap();
+    fn levels_apply_globally_or_per_target() {
+        let filter = filter(FILTER_VARIABLE, "info,, sled=warn, tenfour_gateway::access=debug,").unwrap();
         assert!(
             filter.would_enable("tenfour_node", &Level::INFO)
                 && !filter.would_enable("tenfour_node", &Level::DEBUG)
@@ -318,8 +323,8 @@ mod tests {
 
     #[test]
     fn filters_apply_to_split_crates_unless_overridden() {
-        let wanted = "info,tenfour_kms=warn,tenfour_gateway=debug,tenfour_cli::process=debug";
-        let filter = filter(VARIABLE, wanted).unwrap();
+        let directives = "info,tenfour_kms=warn,tenfour_gateway=debug,tenfour_cli::process=debug";
+        let filter = filter(FILTER_VARIABLE, directives).unwrap();
         assert!(filter.would_enable("tenfour_s3::server", &Level::DEBUG));
         assert!(!filter.would_enable("tenfour_kms", &Level::INFO));
         assert!(filter.would_enable("tenfour_daemon::process::node", &Level::DEBUG));
@@ -328,15 +333,15 @@ mod tests {
     }
 
     #[test]
-    fn each_line_for_the_journal_has_its_priority() {
+    fn journal_lines_have_priority_prefix() {
         let (first, second) = (Arc::new(Mutex::new(Vec::new())), Arc::new(Mutex::new(Vec::new())));
         for (written, with_priority) in [(&first, true), (&second, false)] {
             let written = Arc::clone(written);
             let lines = tracing_subscriber::fmt::layer()
-                .with_writer(move || Shared(Arc::clone(&written)))
+                .with_writer(move || SharedBuffer(Arc::clone(&written)))
                 .with_ansi(false)
                 .without_time()
-                .map_event_format(|inner| Lines { inner, with_priority, is_json: &PLAIN });
+                .map_event_format(|inner| LineFormatter { inner, with_priority, is_json: &PLAIN });
             tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
                 tracing::error!("no disk\nand no node");
                 tracing::warn!("late");
@@ -353,13 +358,13 @@ mod tests {
     }
 
     #[test]
-    fn an_event_as_json_has_its_fields_and_is_one_line() {
+    fn json_event_is_one_line_with_fields() {
         let written = Arc::new(Mutex::new(Vec::new()));
         let into = Arc::clone(&written);
         let lines = tracing_subscriber::fmt::layer()
-            .with_writer(move || Shared(Arc::clone(&into)))
+            .with_writer(move || SharedBuffer(Arc::clone(&into)))
             .with_ansi(false)
-            .map_event_format(|inner| Lines { inner, with_priority: true, is_json: &JSON });
+            .map_event_format(|inner| LineFormatter { inner, with_priority: true, is_json: &JSON });
         tracing::subscriber::with_default(tracing_subscriber::registry().with(lines), || {
             let _disk = tracing::error_span!("disk", folder = %"/mnt/1").entered();
             tracing::warn!(target_id = %"t1", left = 7, "late\n\"again\"");
@@ -372,9 +377,9 @@ mod tests {
         assert_eq!(line["spans"][0], json!({"name": "disk", "fields": "folder=/mnt/1"}));
     }
 
-    struct Shared(Arc<Mutex<Vec<u8>>>);
+    struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl Write for Shared {
+    impl Write for SharedBuffer {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
             self.0.lock().unwrap().write(bytes)
         }
@@ -385,26 +390,33 @@ mod tests {
 
     #[test]
     fn libraries_are_quiet_unless_named() {
-        assert!(!filter(VARIABLE, "debug").unwrap().would_enable("openraft::core", &Level::INFO));
+        assert!(!filter(FILTER_VARIABLE, "debug").unwrap().would_enable("openraft::core", &Level::INFO));
         assert!(
-            filter(VARIABLE, "info,openraft=debug").unwrap().would_enable("openraft::core", &Level::DEBUG)
+            filter(FILTER_VARIABLE, "info,openraft=debug")
+                .unwrap()
+                .would_enable("openraft::core", &Level::DEBUG)
         );
     }
 
     #[test]
-    fn signatures_are_never_told() {
-        for wanted in ["trace", "s3s=debug", "info,s3s::ops::signature=trace"] {
+    fn signatures_are_never_logged() {
+        for directives in ["trace", "s3s=debug", "info,s3s::ops::signature=trace"] {
             assert!(
-                !filter(VARIABLE, wanted).unwrap().would_enable("s3s::ops::signature", &Level::ERROR),
-                "{wanted}"
+                !filter(FILTER_VARIABLE, directives)
+                    .unwrap()
+                    .would_enable("s3s::ops::signature", &Level::ERROR),
+                "{directives}"
             );
         }
     }
 
     #[test]
-    fn what_is_no_level_is_named() {
+    fn invalid_level_is_named_in_error() {
         for wrong in ["inof", "tenfour_node", "info,sled=loud", "a=b=info"] {
-            assert!(filter(VARIABLE, wrong).unwrap_err().to_string().contains("is no level"), "{wrong}");
+            assert!(
+                filter(FILTER_VARIABLE, wrong).unwrap_err().to_string().contains("is no level"),
+                "{wrong}"
+            );
         }
     }
 }

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 /// Directories that conventionally contain only mount points.
 const MOUNT_PARENTS: [&str; 2] = ["/mnt", "/media"];
-const UNITS: &str = "etc/systemd/system";
+const SYSTEMD_UNIT_DIR: &str = "etc/systemd/system";
 
 /// A mounted file system.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -33,7 +33,7 @@ pub fn mounts(root: &Path) -> Vec<Mount> {
         let mut after = after.split(' ');
         let kind = after.next()?.to_owned();
         let options = [*before.get(5)?, after.nth(1).unwrap_or_default()].join(",");
-        let point = unescaped(before.get(4)?);
+        let point = unescape(before.get(4)?);
         Some(Mount {
             device: (*before.get(2)?).to_owned(),
             point: point.into(),
@@ -45,72 +45,72 @@ pub fn mounts(root: &Path) -> Vec<Mount> {
 }
 
 /// White space in names is written as `\040` and the like.
-fn unescaped(text: &str) -> String {
+fn unescape(text: &str) -> String {
     [("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")]
         .iter()
-        .fold(text.to_owned(), |text, (written, meant)| text.replace(written, meant))
+        .fold(text.to_owned(), |text, (escaped, plain)| text.replace(escaped, plain))
 }
 
 /// The file system that holds a folder.
-pub fn mount_of<'a>(mounts: &'a [Mount], folder: &Path) -> Option<&'a Mount> {
+pub fn mount_of<'a>(mounts: &'a [Mount], dir: &Path) -> Option<&'a Mount> {
     // The last mount at a mount point hides the earlier ones.
     mounts
         .iter()
-        .filter(|mount| folder.starts_with(&mount.point))
+        .filter(|mount| dir.starts_with(&mount.point))
         .max_by_key(|mount| mount.point.components().count())
 }
 
-/// The mount point above `folder` that the host declares but has not mounted, and the file that declares it. `mount` holds the folder now.
-pub fn missing_mount(root: &Path, folder: &Path, mount: &Mount) -> Option<(PathBuf, String)> {
+/// The mount point above `dir` that the host declares but has not mounted, and the file that declares it. `mount` holds the folder now.
+pub fn missing_mount(root: &Path, dir: &Path, mount: &Mount) -> Option<(PathBuf, String)> {
     let fstab = text_of(&root.join("etc/fstab"));
     let entries = fstab.lines().filter(|line| !line.trim_start().starts_with('#'));
-    let in_fstab = entries
-        .filter_map(|line| Some((unescaped(line.split_whitespace().nth(1)?), "/etc/fstab".to_owned())));
-    let in_units = fs::read_dir(root.join(UNITS)).into_iter().flatten().flatten().filter_map(|unit| {
-        let name = unit.file_name().into_string().ok().filter(|name| name.ends_with(".mount"))?;
-        let text = text_of(&unit.path());
-        let point = text
-            .lines()
-            .find_map(|line| line.trim().strip_prefix("Where")?.trim_start().strip_prefix('='))?;
-        Some((point.trim().to_owned(), format!("/{UNITS}/{name}")))
-    });
+    let in_fstab =
+        entries.filter_map(|line| Some((unescape(line.split_whitespace().nth(1)?), "/etc/fstab".to_owned())));
+    let in_units =
+        fs::read_dir(root.join(SYSTEMD_UNIT_DIR)).into_iter().flatten().flatten().filter_map(|unit| {
+            let name = unit.file_name().into_string().ok().filter(|name| name.ends_with(".mount"))?;
+            let text = text_of(&unit.path());
+            let point = text
+                .lines()
+                .find_map(|line| line.trim().strip_prefix("Where")?.trim_start().strip_prefix('='))?;
+            Some((point.trim().to_owned(), format!("/{SYSTEMD_UNIT_DIR}/{name}")))
+        });
     let absolute = in_fstab.chain(in_units).filter(|(point, _)| point.starts_with('/'));
     let mut declared = absolute.map(|(point, source)| (resolve(root, Path::new(&point)), source));
-    declared.find(|(point, _)| {
-        folder.starts_with(point) && *point != mount.point && point.starts_with(&mount.point)
-    })
+    declared
+        .find(|(point, _)| dir.starts_with(point) && *point != mount.point && point.starts_with(&mount.point))
 }
 
-/// Fails if the host declares a mount point above `folder` that is not mounted.
-pub fn require_declared_mounts(folder: &Path) -> Result<()> {
-    Location::of(Path::new("/"), folder).map_or(Ok(()), |location| location.check_declared())
+/// Fails if the host declares a mount point above `dir` that is not mounted.
+pub fn require_declared_mounts(dir: &Path) -> Result<()> {
+    Location::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_declared())
 }
 
-/// Fails if a new disk or metadata store in `folder` would be written into an unmounted mount point.
-pub fn require_mounted(folder: &Path) -> Result<()> {
-    Location::of(Path::new("/"), folder).map_or(Ok(()), |location| location.check_mounted())
+/// Fails if a new disk or metadata store in `dir` would be written into an unmounted mount point.
+pub fn require_mounted(dir: &Path) -> Result<()> {
+    Location::new(Path::new("/"), dir).map_or(Ok(()), |location| location.check_mounted())
 }
 
-/// Whether a file system other than the root file system is mounted exactly at `folder`.
-pub fn is_mount_point(folder: &Path) -> bool {
-    Location::of(Path::new("/"), folder).is_some_and(|at| at.mount.point == at.folder && !at.is_on_root())
+/// Whether a file system other than the root file system is mounted exactly at `dir`.
+pub fn is_mount_point(dir: &Path) -> bool {
+    Location::new(Path::new("/"), dir).is_some_and(|at| at.mount.point == at.dir && !at.is_on_root())
 }
 
 /// A directory, which need not exist, and the file system that it is on.
 struct Location<'a> {
     root: &'a Path,
     /// Absolute, without symbolic links.
-    folder: PathBuf,
+    dir: PathBuf,
     mount: Mount,
 }
 
 impl<'a> Location<'a> {
     /// `None` if the mounts cannot be listed, as without `/proc`.
-    fn of(root: &'a Path, folder: &Path) -> Option<Self> {
+    fn new(root: &'a Path, dir: &Path) -> Option<Self> {
         // This comes first because it triggers automounts.
-        let folder = resolve(root, &std::path::absolute(folder).ok()?);
-        let mount = mount_of(&mounts(root), &folder)?.clone();
-        Some(Self { root, folder, mount })
+        let dir = resolve(root, &std::path::absolute(dir).ok()?);
+        let mount = mount_of(&mounts(root), &dir)?.clone();
+        Some(Self { root, dir, mount })
     }
 
     fn is_on_root(&self) -> bool {
@@ -118,12 +118,12 @@ impl<'a> Location<'a> {
     }
 
     fn check_declared(&self) -> Result<()> {
-        let Some((point, source)) = missing_mount(self.root, &self.folder, &self.mount) else {
+        let Some((point, source)) = missing_mount(self.root, &self.dir, &self.mount) else {
             return Ok(());
         };
         bail!(
             "the disk of {} is not mounted: {source} has a mount point at {1}. Run `mount {1}`, or remove that entry",
-            self.folder.display(),
+            self.dir.display(),
             point.display()
         )
     }
@@ -134,7 +134,7 @@ impl<'a> Location<'a> {
             bail!(
                 "the disk of {0} is not mounted: the directory would be on the root file system. Mount the disk. To use the root file system on \
                  purpose, first create the directory, at least two levels below /mnt or /media",
-                self.folder.display()
+                self.dir.display()
             );
         }
         Ok(())
@@ -143,12 +143,11 @@ impl<'a> Location<'a> {
     /// Whether the path leads through a missing or empty directory below `/mnt` or `/media`. An existing directory at least two levels below them was
     /// created on purpose, and does not count.
     fn looks_like_mount_point(&self) -> bool {
-        let Some(below) = MOUNT_PARENTS.iter().find_map(|parent| self.folder.strip_prefix(parent).ok())
-        else {
+        let Some(below) = MOUNT_PARENTS.iter().find_map(|parent| self.dir.strip_prefix(parent).ok()) else {
             return false;
         };
         let depth = below.components().count();
-        let mut candidates = self.folder.ancestors().take(depth).enumerate();
+        let mut candidates = self.dir.ancestors().take(depth).enumerate();
         match candidates.find(|(_, path)| under(self.root, path).exists()) {
             None => depth > 0,
             Some((0, _)) if depth > 1 => false,
@@ -189,10 +188,16 @@ mod tests {
 
     fn host() -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
-        for folder in
-            ["proc/self", UNITS, "mnt/disk 1", "mnt/disk-3", "mnt/disks/4", "mnt/trial/tenfour", "srv/disk-2"]
-        {
-            fs::create_dir_all(root.path().join(folder)).unwrap();
+        for dir in [
+            "proc/self",
+            SYSTEMD_UNIT_DIR,
+            "mnt/disk 1",
+            "mnt/disk-3",
+            "mnt/disks/4",
+            "mnt/trial/tenfour",
+            "srv/disk-2",
+        ] {
+            fs::create_dir_all(root.path().join(dir)).unwrap();
         }
         let unit = "[Mount]\nWhat=/dev/sdc1\nWhere=/data/ssd\n";
         for (file, text) in [
@@ -209,8 +214,8 @@ mod tests {
     #[test]
     fn directory_is_on_the_nearest_file_system() {
         let mounts = mounts(host().path());
-        let of = |folder: &str| mount_of(&mounts, Path::new(folder)).unwrap().device.as_str();
-        assert_eq!((of("/mnt/disk 1/tenfour"), of("/mnt/disk 10/tenfour")), ("8:1", "254:0"));
+        let new = |dir: &str| mount_of(&mounts, Path::new(dir)).unwrap().device.as_str();
+        assert_eq!((new("/mnt/disk 1/tenfour"), new("/mnt/disk 10/tenfour")), ("8:1", "254:0"));
         assert_eq!(mounts[1].options, ["rw", "noatime", "rw", "nobarrier"]);
     }
 
@@ -218,18 +223,18 @@ mod tests {
     fn unmounted_mount_points_are_rejected() {
         let host = host();
         let root = host.path().canonicalize().unwrap();
-        let accepts = |folder: &str| Location::of(&root, Path::new(folder)).unwrap().check_mounted().is_ok();
+        let accepts = |dir: &str| Location::new(&root, Path::new(dir)).unwrap().check_mounted().is_ok();
         let declared = ["/srv/disk-2", "/srv/disk-2/tenfour", "/link/tenfour", "/data/ssd/meta"];
         let conventional =
             ["/mnt/disk-3", "/mnt/disk-3/tenfour", "/mnt/disks/4/tenfour", "/mnt/disk-9/tenfour", "/media/a"];
-        for folder in declared.into_iter().chain(conventional) {
-            assert!(!accepts(folder), "{folder}");
+        for dir in declared.into_iter().chain(conventional) {
+            assert!(!accepts(dir), "{dir}");
         }
         let mounted = ["/mnt/disk 1", "/mnt/disk 1/tenfour", "/srv/disk-20/tenfour"];
         let on_purpose =
             ["/mnt/trial/tenfour", "/mnt/trial/other", "/var/lib/tenfour/meta", "/data/old/tenfour"];
-        for folder in mounted.into_iter().chain(on_purpose) {
-            assert!(accepts(folder), "{folder}");
+        for dir in mounted.into_iter().chain(on_purpose) {
+            assert!(accepts(dir), "{dir}");
         }
     }
 }

@@ -18,9 +18,9 @@ pub fn print(header: &[&str], rows: &[Vec<String>]) {
                 .filter_map(|row| row.get(column))
                 .all(|cell| cell.starts_with(|c: char| c.is_ascii_digit() || c == '-'))
     };
-    let rights: Vec<bool> = (0..header.len()).map(right).collect();
+    let is_right_aligned: Vec<bool> = (0..header.len()).map(right).collect();
     let line = |cells: &[String]| {
-        let padded = cells.iter().zip(&widths).zip(&rights).map(|((cell, width), right)| {
+        let padded = cells.iter().zip(&widths).zip(&is_right_aligned).map(|((cell, width), right)| {
             let gap = " ".repeat(width.saturating_sub(cell.chars().count()));
             if *right { format!("{gap}{cell}") } else { format!("{cell}{gap}") }
         });

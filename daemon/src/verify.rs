@@ -5,8 +5,8 @@ use crate::internal_gateway::with_internal_gateway;
 use anyhow::{Result, bail};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::index::{FATES_MAX, StripeFate};
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::page;
@@ -14,40 +14,40 @@ use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{ShardIndex, StripeRow};
 
 /// Stripes that are read and checked before more rows are asked for.
-const STRIPES_AT_ONCE: u32 = 1024;
+const BATCH_STRIPES: u32 = 1024;
 
 /// How many stripes have how many whole shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Widths {
+pub struct WidthSummary {
     /// All stripes.
     pub stripes: usize,
     /// Those of which all 14 shards are durable and whole.
     pub full: usize,
     /// The fewest whole shards of any stripe (14 when there are none).
-    pub narrowest: usize,
+    pub min_intact: usize,
 }
 
-impl Default for Widths {
+impl Default for WidthSummary {
     fn default() -> Self {
-        Self { stripes: 0, full: 0, narrowest: TOTAL_SHARDS }
+        Self { stripes: 0, full: 0, min_intact: TOTAL_SHARDS }
     }
 }
 
-impl Widths {
-    fn add(&mut self, whole: usize) {
+impl WidthSummary {
+    fn add(&mut self, intact: usize) {
         self.stripes += 1;
-        self.full += usize::from(whole == TOTAL_SHARDS);
-        self.narrowest = self.narrowest.min(whole);
+        self.full += usize::from(intact == TOTAL_SHARDS);
+        self.min_intact = self.min_intact.min(intact);
     }
 }
 
 /// Checks all stripes; an error when one of them lacks a shard.
 pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
-    let mut widths = Widths::default();
+    let mut widths = WidthSummary::default();
     with_internal_gateway(section, fabric, async |gateway| {
         for group in gateway.metadata().index_groups() {
             let mut after = None;
-            let query = |after| IndexQuery::Stripes { after, most: STRIPES_AT_ONCE };
+            let query = |after| IndexQuery::Stripes { after, limit: BATCH_STRIPES };
             while let Some(rows) = page(gateway.metadata(), group, query(after)).await? {
                 after = rows.last().map(|row| row.id);
                 check(gateway, &rows, &mut widths).await?;
@@ -56,8 +56,8 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
         Ok(())
     })
     .await?;
-    let Widths { stripes, full, narrowest } = widths;
-    println!("{stripes} stripes; {full} with 14 whole shards; the narrowest has {narrowest}");
+    let WidthSummary { stripes, full, min_intact } = widths;
+    println!("{stripes} stripes; {full} with 14 whole shards; the narrowest has {min_intact}");
     if full < stripes {
         bail!("{} stripes are below full width", stripes - full);
     }
@@ -65,58 +65,55 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
 }
 
 /// Has the nodes read and verify every shard of these stripes. Those that are gone since their rows were read are not counted.
-pub async fn widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<Widths> {
-    let mut widths = Widths::default();
+pub async fn widths(gateway: &Gateway, rows: &[StripeRow]) -> Result<WidthSummary> {
+    let mut widths = WidthSummary::default();
     check(gateway, rows, &mut widths).await?;
     Ok(widths)
 }
 
-async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut Widths) -> Result<()> {
+async fn check(gateway: &Gateway, rows: &[StripeRow], widths: &mut WidthSummary) -> Result<()> {
     let mut rows = rows.to_vec();
     for is_last in [false, true] {
-        let whole = gateway.verify(&rows).await;
-        let (full, lacking): (Vec<_>, Vec<_>) =
-            rows.into_iter().zip(whole).partition(|(_, whole)| *whole == TOTAL_SHARDS);
+        let intact = gateway.verify(&rows).await;
+        let (full, degraded): (Vec<_>, Vec<_>) =
+            rows.into_iter().zip(intact).partition(|(_, intact)| *intact == TOTAL_SHARDS);
         // A shard that is not where its row said may have been moved, or deleted with its object.
-        let lacking = as_they_are_now(gateway.metadata(), lacking).await?;
+        let degraded = refresh_rows(gateway.metadata(), degraded).await?;
         let map = gateway.metadata().map();
-        let (known, again): (Vec<_>, Vec<_>) =
-            lacking.into_iter().partition(|(row, whole)| is_last || *whole >= within_reach(&map, row));
-        full.into_iter().chain(known).for_each(|(_, whole)| widths.add(whole));
-        rows = again.into_iter().map(|(row, _)| row).collect();
+        let (known, to_recheck): (Vec<_>, Vec<_>) =
+            degraded.into_iter().partition(|(row, intact)| is_last || *intact >= reachable_shards(&map, row));
+        full.into_iter().chain(known).for_each(|(_, intact)| widths.add(intact));
+        rows = to_recheck.into_iter().map(|(row, _)| row).collect();
     }
     Ok(())
 }
 
 /// Shards of the stripe that are on nodes in service: no reading finds more.
-fn within_reach(map: &ClusterMap, row: &StripeRow) -> usize {
+fn reachable_shards(map: &ClusterMap, row: &StripeRow) -> usize {
     let is_up = |node| map.nodes.get(&node).is_some_and(|node| node.state == NodeState::Up);
-    let is_there =
+    let is_reachable =
         |index: &ShardIndex| map.holders(row, *index).any(|target| map.node_of(target).is_some_and(is_up));
-    ShardIndex::all().filter(is_there).count()
+    ShardIndex::all().filter(is_reachable).count()
 }
 
 /// The rows by the newest state of the cluster, without those that are gone, each with its number of whole shards.
-async fn as_they_are_now(
-    metadata: &Metadata,
-    rows: Vec<(StripeRow, usize)>,
-) -> Result<Vec<(StripeRow, usize)>> {
+async fn refresh_rows(metadata: &Metadata, rows: Vec<(StripeRow, usize)>) -> Result<Vec<(StripeRow, usize)>> {
     let mut now = Vec::new();
     for rows in rows.chunk_by(|(one, _), (next, _)| one.id.meta_group == next.id.meta_group) {
-        for rows in rows.chunks(FATES_MAX) {
+        for rows in rows.chunks(STRIPE_STATES_MAX) {
             let stripes: Vec<_> = rows.iter().map(|(row, _)| row.id).collect();
             let Some(group) = stripes.first().map(|stripe| stripe.meta_group) else { continue };
-            let told = metadata.query(group, IndexQuery::Fates { stripes }).await?;
-            let IndexAnswer::Fates(fates) = told.answer else {
+            let response = metadata.query(group, IndexQuery::StripeStates { stripes }).await?;
+            let IndexResponse::StripeStates(outcomes) = response.response else {
                 bail!("{group} gave another answer than was asked for")
             };
-            for ((row, whole), fate) in rows.iter().zip(fates) {
-                match fate {
-                    StripeFate::Named { group, overrides } => {
-                        now.push((StripeRow { group, overrides, ..row.clone() }, *whole));
+            for ((row, intact), outcome) in rows.iter().zip(outcomes) {
+                match outcome {
+                    StripeState::Referenced { group, overrides } => {
+                        now.push((StripeRow { group, overrides, ..row.clone() }, *intact));
                     }
-                    StripeFate::Open | StripeFate::Gone => {}
-                    StripeFate::Unknown => now.push((row.clone(), *whole)),
+                    StripeState::Undecided | StripeState::Garbage => {}
+                    StripeState::Unknown => now.push((row.clone(), *intact)),
                 }
             }
         }

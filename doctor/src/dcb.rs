@@ -19,16 +19,16 @@ const DCB_ATTR_IEEE_APP_TABLE: u16 = 3;
 const DCB_ATTR_IEEE_APP: u16 = 1;
 const IEEE_8021QAZ_APP_SEL_DSCP: u8 = 5;
 /// Of a message, then of what is said of DCB.
-const HEAD_BYTES: usize = 16;
-const DCB_HEAD_BYTES: usize = 4;
+const NETLINK_HEADER_BYTES: usize = 16;
+const DCB_HEADER_BYTES: usize = 4;
 /// The kernel answers at once.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What an interface does.
 #[derive(Clone, Default, PartialEq, Eq, Debug)]
-pub struct Classes {
+pub struct TrafficClasses {
     /// Priorities that are paused instead of dropped, a bit each; `None` where the driver does not tell.
-    pub paused: Option<u8>,
+    pub pfc_priorities: Option<u8>,
     /// Pauses that were sent and received, for each priority.
     pub pauses: [(u64, u64); 8],
     /// The priority of packets with a DSCP. While there is none, cards go by the priority of a VLAN alone.
@@ -36,18 +36,18 @@ pub struct Classes {
 }
 
 /// Asks for them.
-pub fn classes_of(interface: &str) -> io::Result<Classes> {
+pub fn classes_of(interface: &str) -> io::Result<TrafficClasses> {
     let socket = socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, None)?;
-    set_socket_timeout(&socket, Timeout::Recv, Some(ANSWER_WITHIN))?;
+    set_socket_timeout(&socket, Timeout::Recv, Some(RESPONSE_TIMEOUT))?;
     send(&socket, &request(interface), SendFlags::empty())?;
-    let mut answer = vec![0; 32 << 10];
-    let (bytes, _) = recv(&socket, &mut answer[..], RecvFlags::empty())?;
-    read(answer.get(..bytes).unwrap_or_default())
+    let mut response = vec![0; 32 << 10];
+    let (bytes, _) = recv(&socket, &mut response[..], RecvFlags::empty())?;
+    parse_response(response.get(..bytes).unwrap_or_default())
 }
 
 fn request(interface: &str) -> Vec<u8> {
     let name = [interface.as_bytes(), &[0]].concat();
-    let mut message = vec![0; HEAD_BYTES];
+    let mut message = vec![0; NETLINK_HEADER_BYTES];
     message.extend([0, DCB_CMD_IEEE_GET, 0, 0]);
     message.extend(attribute(DCB_ATTR_IFNAME, &name));
     let bytes = message.len() as u32;
@@ -65,17 +65,17 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
     bytes
 }
 
-fn read(answer: &[u8]) -> io::Result<Classes> {
+fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
     let malformed = || io::Error::new(io::ErrorKind::InvalidData, "the kernel's answer is not understood");
-    let kind = u16_at(answer, 4).ok_or_else(malformed)?;
-    let rest = answer.get(HEAD_BYTES..).ok_or_else(malformed)?;
+    let kind = u16_at(response, 4).ok_or_else(malformed)?;
+    let rest = response.get(NETLINK_HEADER_BYTES..).ok_or_else(malformed)?;
     if kind == NLMSG_ERROR {
         let code = rest.first_chunk().map(|code| i32::from_ne_bytes(*code)).ok_or_else(malformed)?;
         return Err(io::Error::from_raw_os_error(-code));
     }
-    let said = rest.get(DCB_HEAD_BYTES..).filter(|_| kind == RTM_GETDCB).ok_or_else(malformed)?;
-    let mut classes = Classes::default();
-    for (_, ieee) in attributes(said).filter(|(kind, _)| *kind == DCB_ATTR_IEEE) {
+    let payload = rest.get(DCB_HEADER_BYTES..).filter(|_| kind == RTM_GETDCB).ok_or_else(malformed)?;
+    let mut classes = TrafficClasses::default();
+    for (_, ieee) in attributes(payload).filter(|(kind, _)| *kind == DCB_ATTR_IEEE) {
         for (kind, value) in attributes(ieee) {
             match kind {
                 DCB_ATTR_IEEE_PFC => read_pauses(value, &mut classes).ok_or_else(malformed)?,
@@ -88,8 +88,8 @@ fn read(answer: &[u8]) -> io::Result<Classes> {
 }
 
 /// `struct ieee_pfc`: priorities at 1, then counts of 8 bytes, from 8 on of pauses that were sent, from 72 on of those that came.
-fn read_pauses(value: &[u8], classes: &mut Classes) -> Option<()> {
-    classes.paused = Some(*value.get(1)?);
+fn read_pauses(value: &[u8], classes: &mut TrafficClasses) -> Option<()> {
+    classes.pfc_priorities = Some(*value.get(1)?);
     let count = |at: usize| Some(u64::from_ne_bytes(*value.get(at..)?.first_chunk()?));
     for (priority, pauses) in classes.pauses.iter_mut().enumerate() {
         *pauses = (count(8 + 8 * priority)?, count(72 + 8 * priority)?);
@@ -98,7 +98,7 @@ fn read_pauses(value: &[u8], classes: &mut Classes) -> Option<()> {
 }
 
 /// `struct dcb_app`: what is looked at, the priority, and of what.
-fn read_priorities(table: &[u8], classes: &mut Classes) {
+fn read_priorities(table: &[u8], classes: &mut TrafficClasses) {
     for (_, entry) in attributes(table).filter(|(kind, _)| *kind == DCB_ATTR_IEEE_APP) {
         if let ([IEEE_8021QAZ_APP_SEL_DSCP, priority, ..], Some(dscp)) = (entry, u16_at(entry, 2)) {
             classes.priority_of_dscp.insert(dscp as u8, *priority);
@@ -124,14 +124,14 @@ fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
 mod tests {
     use super::*;
 
-    fn answer(kind: u16, said: &[u8]) -> Vec<u8> {
-        let mut message = vec![0; HEAD_BYTES];
+    fn response(kind: u16, payload: &[u8]) -> Vec<u8> {
+        let mut message = vec![0; NETLINK_HEADER_BYTES];
         message[4..6].copy_from_slice(&kind.to_ne_bytes());
-        [message, said.to_vec()].concat()
+        [message, payload.to_vec()].concat()
     }
 
     #[test]
-    fn an_answer_is_read() {
+    fn response_is_parsed() {
         let mut pauses = vec![0; 136];
         pauses[1] = 0b1000;
         pauses[8 + 24] = 7;
@@ -140,27 +140,30 @@ mod tests {
             [[5, 3, 26, 0], [1, 6, 0, 0]].map(|entry| attribute(DCB_ATTR_IEEE_APP, &entry)).concat();
         let ieee =
             [attribute(DCB_ATTR_IEEE_PFC, &pauses), attribute(DCB_ATTR_IEEE_APP_TABLE, &entries)].concat();
-        let said =
-            [vec![0; DCB_HEAD_BYTES], attribute(DCB_ATTR_IFNAME, b"eth1\0"), attribute(DCB_ATTR_IEEE, &ieee)]
-                .concat();
-        let classes = read(&answer(RTM_GETDCB, &said)).unwrap();
-        assert_eq!((classes.paused, classes.pauses[3]), (Some(8), (7, 9)));
+        let payload = [
+            vec![0; DCB_HEADER_BYTES],
+            attribute(DCB_ATTR_IFNAME, b"eth1\0"),
+            attribute(DCB_ATTR_IEEE, &ieee),
+        ]
+        .concat();
+        let classes = parse_response(&response(RTM_GETDCB, &payload)).unwrap();
+        assert_eq!((classes.pfc_priorities, classes.pauses[3]), (Some(8), (7, 9)));
         assert_eq!(classes.priority_of_dscp, BTreeMap::from([(26, 3)]));
-        for end in 0..said.len() {
-            let _ = read(&answer(RTM_GETDCB, &said[..end]));
+        for end in 0..payload.len() {
+            let _ = parse_response(&response(RTM_GETDCB, &payload[..end]));
         }
     }
 
     #[test]
-    fn a_refusal_is_an_error() {
-        let refused = answer(NLMSG_ERROR, &(-libc::EOPNOTSUPP).to_ne_bytes());
-        assert_eq!(read(&refused).unwrap_err().raw_os_error(), Some(libc::EOPNOTSUPP));
-        assert!(read(&[0; 7]).is_err());
+    fn netlink_error_is_returned() {
+        let rejected = response(NLMSG_ERROR, &(-libc::EOPNOTSUPP).to_ne_bytes());
+        assert_eq!(parse_response(&rejected).unwrap_err().raw_os_error(), Some(libc::EOPNOTSUPP));
+        assert!(parse_response(&[0; 7]).is_err());
     }
 
     /// The loopback device has no classes of traffic, and the kernel says so.
     #[test]
-    fn the_kernel_understands_the_question() {
+    fn kernel_accepts_the_request() {
         let error = classes_of("lo").unwrap_err().raw_os_error();
         assert!([Some(libc::EOPNOTSUPP), Some(libc::EPERM)].contains(&error), "{error:?}");
         assert_eq!(classes_of("nosuch0").unwrap_err().raw_os_error(), Some(libc::ENODEV));

@@ -1,10 +1,10 @@
 //! The ports of this host's RDMA devices, as the fabric sees them too.
 
-use super::root::Root;
+use super::root::HostRoot;
 pub use tenfour_rdma::{Port, PortKind as Kind};
 
 /// All of them.
-pub fn ports(root: &Root) -> Vec<Port> {
+pub fn ports(root: &HostRoot) -> Vec<Port> {
     tenfour_rdma::ports(&root.path(""))
 }
 
@@ -34,12 +34,12 @@ pub const HEALTHY: &[(&str, &str)] = &[
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::root::planted;
+    use crate::root::fake_host;
     use std::net::IpAddr;
 
     #[test]
-    fn a_card_is_read() {
-        let (_folder, root) = planted(HEALTHY);
+    fn port_is_read_from_sysfs() {
+        let (_dir, root) = fake_host(HEALTHY);
         let [port] = &ports(&root)[..] else { panic!("one port") };
         assert_eq!((port.name().as_str(), port.kind, port.is_software), ("mlx5_0 (eth1)", Kind::Roce, false));
         assert_eq!(port.gids.len(), 2);

@@ -5,7 +5,7 @@ use serde::Serialize;
 /// How bad it is, the worst first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum Severity {
     /// It does not work like this.
     Stops,
     /// It works, but slower or less safely than it could.
@@ -20,7 +20,7 @@ pub enum Verdict {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize)]
 pub struct Finding {
     /// How bad it is.
-    pub verdict: Verdict,
+    pub verdict: Severity,
     /// What it is about, in a word.
     pub about: &'static str,
     /// The sentence.
@@ -31,37 +31,37 @@ pub struct Finding {
 }
 
 impl Finding {
-    fn new(verdict: Verdict, about: &'static str, text: impl Into<String>) -> Self {
+    fn new(verdict: Severity, about: &'static str, text: impl Into<String>) -> Self {
         Self { verdict, about, text: text.into(), commands: Vec::new() }
     }
 
     /// It does not work like this.
-    pub fn stops(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Verdict::Stops, about, text)
+    pub fn fatal(about: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Severity::Stops, about, text)
     }
 
     /// It works, but slower or less safely than it could.
     pub fn warning(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Verdict::Warning, about, text)
+        Self::new(Severity::Warning, about, text)
     }
 
     /// It could not be looked at.
-    pub fn unseen(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Verdict::Unseen, about, text)
+    pub fn unchecked(about: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Severity::Unseen, about, text)
     }
 
     /// It is as it should be.
-    pub fn well(about: &'static str, text: impl Into<String>) -> Self {
-        Self::new(Verdict::Well, about, text)
+    pub fn ok(about: &'static str, text: impl Into<String>) -> Self {
+        Self::new(Severity::Well, about, text)
     }
 
     /// The same, where something else does what does not work.
-    pub fn bearable(self) -> Self {
-        Self { verdict: self.verdict.max(Verdict::Warning), ..self }
+    pub fn downgrade_to_warning(self) -> Self {
+        Self { verdict: self.verdict.max(Severity::Warning), ..self }
     }
 
     /// Adds a command that mends it.
-    pub fn mend(mut self, command: impl Into<String>) -> Self {
+    pub fn with_fix(mut self, command: impl Into<String>) -> Self {
         self.commands.push(command.into());
         self
     }
@@ -69,7 +69,7 @@ impl Finding {
 
 /// Tests look for what a sentence begins with.
 #[cfg(test)]
-pub fn found<'a>(findings: &'a [Finding], begin: &str) -> &'a Finding {
-    let found = findings.iter().find(|finding| finding.text.starts_with(begin));
-    found.unwrap_or_else(|| panic!("nothing begins with {begin:?}: {findings:#?}"))
+pub fn find_by_prefix<'a>(findings: &'a [Finding], prefix: &str) -> &'a Finding {
+    let found = findings.iter().find(|finding| finding.text.starts_with(prefix));
+    found.unwrap_or_else(|| panic!("nothing begins with {prefix:?}: {findings:#?}"))
 }

@@ -1,6 +1,6 @@
 //! `tenfour doctor`: what is wrong with a host, or with the path between two, before a cluster runs there over RDMA.
 //!
-//! Each check reads files below a [`Root`] and gives [`Finding`]s; none changes anything. What cannot be seen is said too.
+//! Each check reads files below a [`HostRoot`] and gives [`Finding`]s; none changes anything. What cannot be seen is said too.
 
 mod block_device;
 mod dcb;
@@ -19,16 +19,16 @@ mod root;
 mod system;
 
 use anyhow::Result;
-use dcb::Classes;
-use finding::{Finding, Verdict};
-use roles::Configured;
-use root::Root;
+use dcb::TrafficClasses;
+use finding::{Finding, Severity};
+use roles::HostConfig;
+use root::HostRoot;
 use serde_json::json;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_daemon::hosts::parse_to_listen;
+use tenfour_daemon::hosts::parse_listen_address;
 
 /// Options of `tenfour doctor`.
 #[derive(clap::Args, Clone, Debug)]
@@ -43,8 +43,8 @@ pub struct DoctorArguments {
     #[arg(long, value_name = "ADDRESS")]
     peer: Option<String>,
     /// Instead: answer `tenfour doctor --peer` of other hosts until Ctrl-C, at this address or at port 9301.
-    #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::SERVED_AT, conflicts_with = "peer",
-          value_parser = parse_to_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN, conflicts_with = "peer",
+          value_parser = parse_listen_address)]
     serve: Option<SocketAddr>,
     /// Print the commands that mend what was found, and nothing else. None is run.
     #[arg(long, conflicts_with = "serve")]
@@ -62,22 +62,22 @@ pub struct DoctorArguments {
 
 /// Looks, says what it found, and fails if that stops a cluster.
 pub async fn run(arguments: DoctorArguments) -> Result<()> {
-    let root = Root::new(&arguments.root);
-    let read = Configured::read(arguments.config.as_deref(), arguments.host.as_deref());
-    let is_asked_for = arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
+    let root = HostRoot::new(&arguments.root);
+    let read = HostConfig::read(arguments.config.as_deref(), arguments.host.as_deref());
+    let is_explicit = arguments.config.is_some() || arguments.peer.is_some() || arguments.serve.is_some();
     let (configured, mut findings) = match read {
-        Err(error) if !is_asked_for => (Configured::default(), vec![unread(&error)]),
+        Err(error) if !is_explicit => (HostConfig::default(), vec![config_error_finding(&error)]),
         read => (read?, Vec::new()),
     };
     if let Some(cluster) = &configured.cluster {
-        cluster.set_for_process();
+        cluster.apply_to_process();
     }
     if let Some(at) = arguments.serve {
         return pair::serve(&root, &configured, at).await;
     }
     findings.extend(match &arguments.peer {
         Some(peer) => pair::check(&root, &configured, peer).await?,
-        None => examine(&root, &configured, dcb::classes_of),
+        None => run_checks(&root, &configured, dcb::classes_of),
     });
     findings.sort_by_key(|finding| finding.verdict);
     let text = match () {
@@ -86,30 +86,34 @@ pub async fn run(arguments: DoctorArguments) -> Result<()> {
         () => as_text(&findings),
     };
     println!("{text}");
-    let worst = if arguments.strict { Verdict::Warning } else { Verdict::Stops };
+    let worst = if arguments.strict { Severity::Warning } else { Severity::Stops };
     if findings.iter().any(|finding| finding.verdict <= worst) { Err(CheckFailed.into()) } else { Ok(()) }
 }
 
 /// What is in /etc/tenfour and cannot be read: others than the cluster's own user may not. What else is wrong with it keeps the processes from starting.
-fn unread(error: &anyhow::Error) -> Finding {
+fn config_error_finding(error: &anyhow::Error) -> Finding {
     let mut causes = error.chain().filter_map(|cause| cause.downcast_ref::<io::Error>());
     let text = format!("{error:#}");
     match causes.any(|cause| cause.kind() == io::ErrorKind::PermissionDenied) {
-        true => Finding::unseen("configuration", text),
-        false => Finding::stops("configuration", text),
+        true => Finding::unchecked("configuration", text),
+        false => Finding::fatal("configuration", text),
     }
 }
 
 /// All checks of one host; `ask` gives what a network interface does with classes of traffic.
-fn examine(root: &Root, configured: &Configured, ask: impl Fn(&str) -> io::Result<Classes>) -> Vec<Finding> {
+fn run_checks(
+    root: &HostRoot,
+    configured: &HostConfig,
+    query_classes: impl Fn(&str) -> io::Result<TrafficClasses>,
+) -> Vec<Finding> {
     let (ports, processes) = (devices::ports(root), processes::running(root));
     let mut all = Vec::new();
     if configured.roles.is_empty() {
         let text = "no process is configured for this host: ports, disks and limits are not looked at (--config names a file)";
-        all.push(Finding::unseen("configuration", text));
+        all.push(Finding::unchecked("configuration", text));
     }
     all.extend(link::check(root, &ports, configured));
-    all.extend(lossless::check(root, &ports, configured.traffic_class(), ask));
+    all.extend(lossless::check(root, &ports, configured.traffic_class(), query_classes));
     all.extend(pci::check(root, &ports));
     all.extend(limits::check(root, configured, &processes, !ports.is_empty()));
     all.extend(ports::check(root, configured, &processes));
@@ -125,7 +129,7 @@ fn examine(root: &Root, configured: &Configured, ask: impl Fn(&str) -> io::Resul
     findings
 }
 
-fn count(findings: &[Finding], verdict: Verdict) -> usize {
+fn count(findings: &[Finding], verdict: Severity) -> usize {
     findings.iter().filter(|finding| finding.verdict == verdict).count()
 }
 
@@ -133,29 +137,29 @@ fn as_text(findings: &[Finding]) -> String {
     let mut text = String::new();
     for Finding { verdict, about, text: sentence, commands } in findings {
         let mark = match verdict {
-            Verdict::Stops => '✘',
-            Verdict::Warning => '!',
-            Verdict::Unseen => '?',
-            Verdict::Well => '✔',
+            Severity::Stops => '✘',
+            Severity::Warning => '!',
+            Severity::Unseen => '?',
+            Severity::Well => '✔',
         };
         text += &format!("{mark} {about:<13} {sentence}\n");
         for command in commands {
             text += &format!("{:16}    {command}\n", "");
         }
     }
-    let [stops, warnings, unseen] =
-        [Verdict::Stops, Verdict::Warning, Verdict::Unseen].map(|verdict| count(findings, verdict));
-    let head = match (stops, warnings) {
+    let [fatal, warnings, unchecked] =
+        [Severity::Stops, Severity::Warning, Severity::Unseen].map(|verdict| count(findings, verdict));
+    let summary = match (fatal, warnings) {
         (0, 0) => "nothing is wrong".to_owned(),
         (0, _) => format!("nothing stops a cluster; {warnings} warnings"),
-        _ => format!("{stops} findings stop a cluster; {warnings} warnings"),
+        _ => format!("{fatal} findings stop a cluster; {warnings} warnings"),
     };
-    format!("{text}\n{head}; {unseen} things could not be seen")
+    format!("{text}\n{summary}; {unchecked} things could not be seen")
 }
 
 /// A script, with the sentences as comments.
 fn as_commands(findings: &[Finding]) -> String {
-    let bad = findings.iter().filter(|finding| finding.verdict <= Verdict::Warning);
+    let bad = findings.iter().filter(|finding| finding.verdict <= Severity::Warning);
     let lines = bad.map(|finding| {
         let without = if finding.commands.is_empty() { " (no command mends this)" } else { "" };
         [vec![format!("# {}: {}{without}", finding.about, finding.text)], finding.commands.clone()]
@@ -167,23 +171,23 @@ fn as_commands(findings: &[Finding]) -> String {
 }
 
 fn as_json(findings: &[Finding]) -> String {
-    let [stops, warnings, unseen] =
-        [Verdict::Stops, Verdict::Warning, Verdict::Unseen].map(|verdict| count(findings, verdict));
-    json!({ "stops": stops, "warnings": warnings, "unseen": unseen, "findings": findings }).to_string()
+    let [fatal, warnings, unchecked] =
+        [Severity::Stops, Severity::Warning, Severity::Unseen].map(|verdict| count(findings, verdict));
+    json!({ "stops": fatal, "warnings": warnings, "unseen": unchecked, "findings": findings }).to_string()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use finding::found;
-    use root::planted;
+    use finding::find_by_prefix;
+    use root::fake_host;
 
     const CONFIGURATION: &str = "id = 1\nlisten = ['10.0.0.4:9201']\n[[target]]\nid = 1\nfolder = '/mnt/disk-1/tenfour'\ncapacity = '1MiB'\n\
                                  [cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
 
     /// Mistakes of every kind, on a host with a card.
     #[test]
-    fn a_host_with_planted_mistakes_is_found_out() {
+    fn misconfigured_host_is_detected() {
         let mistakes = [
             ("node.toml", CONFIGURATION),
             ("sys/class/net/eth1/mtu", "1500"),
@@ -198,10 +202,11 @@ mod tests {
                 "  sl\n 0: 0400000A:23F1 00000000:0000 0A 00000000:00000000 00:00000000 00000000  0  0 777 1 0 100\n",
             ),
         ];
-        let (_folder, root) = planted(&[devices::HEALTHY, &mistakes].concat());
-        let configured = Configured::read(Some(&root.path("node.toml")), None).unwrap();
-        let mut findings =
-            examine(&root, &configured, |_| Ok(Classes { paused: Some(0), ..Classes::default() }));
+        let (_dir, root) = fake_host(&[devices::HEALTHY, &mistakes].concat());
+        let configured = HostConfig::read(Some(&root.path("node.toml")), None).unwrap();
+        let mut findings = run_checks(&root, &configured, |_| {
+            Ok(TrafficClasses { pfc_priorities: Some(0), ..TrafficClasses::default() })
+        });
         for begin in [
             "eth1 has an MTU of 1500",
             "eth1 does not look at the DSCP",
@@ -213,11 +218,11 @@ mod tests {
             "Linux 5.4 cannot read by io_uring",
             "nothing keeps this host's clock right",
         ] {
-            assert!(found(&findings, begin).verdict <= Verdict::Warning, "{begin}");
+            assert!(find_by_prefix(&findings, begin).verdict <= Severity::Warning, "{begin}");
         }
         assert_eq!(
-            found(&findings, "10.0.0.4:9201, where the node is to listen, is taken").verdict,
-            Verdict::Unseen
+            find_by_prefix(&findings, "10.0.0.4:9201, where the node is to listen, is taken").verdict,
+            Severity::Unseen
         );
 
         findings.sort_by_key(|finding| finding.verdict);
@@ -227,27 +232,30 @@ mod tests {
         let script = as_commands(&findings);
         assert!(script.lines().any(|line| line == "ip link set dev eth1 mtu 9000"), "{script}");
         assert!(!script.contains("ss -ltnp"), "what was not seen needs no mending: {script}");
-        let told: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
-        assert_eq!(told["stops"], count(&findings, Verdict::Stops));
-        assert_eq!(told["findings"][0]["verdict"], "stops");
+        let json: serde_json::Value = serde_json::from_str(&as_json(&findings)).unwrap();
+        assert_eq!(json["stops"], count(&findings, Severity::Stops));
+        assert_eq!(json["findings"][0]["verdict"], "stops");
     }
 
     #[test]
-    fn a_configuration_with_a_mistake_stops_and_one_that_is_hidden_was_not_seen() {
-        let (_folder, root) = planted(&[("node.toml", "id = ")]);
-        let malformed = Configured::read(Some(&root.path("node.toml")), None).err().unwrap();
-        assert_eq!(unread(&malformed).verdict, Verdict::Stops);
+    fn invalid_config_is_fatal_and_unreadable_config_is_unchecked() {
+        let (_dir, root) = fake_host(&[("node.toml", "id = ")]);
+        let malformed = HostConfig::read(Some(&root.path("node.toml")), None).err().unwrap();
+        assert_eq!(config_error_finding(&malformed).verdict, Severity::Stops);
         let hidden = anyhow::Error::from(io::Error::from(io::ErrorKind::PermissionDenied));
-        assert_eq!(unread(&hidden.context("cannot read /etc/tenfour/node.toml")).verdict, Verdict::Unseen);
+        assert_eq!(
+            config_error_finding(&hidden.context("cannot read /etc/tenfour/node.toml")).verdict,
+            Severity::Unseen
+        );
     }
 
     /// A folder that holds nothing is a host that tells nothing.
     #[test]
-    fn what_cannot_be_seen_is_said() {
-        let (_folder, root) = planted(&[]);
-        let findings = examine(&root, &Configured::default(), |_| Err(io::ErrorKind::NotFound.into()));
+    fn unavailable_checks_are_reported() {
+        let (_dir, root) = fake_host(&[]);
+        let findings = run_checks(&root, &HostConfig::default(), |_| Err(io::ErrorKind::NotFound.into()));
         assert!(
-            count(&findings, Verdict::Unseen) >= 3 && count(&findings, Verdict::Stops) == 0,
+            count(&findings, Severity::Unseen) >= 3 && count(&findings, Severity::Stops) == 0,
             "{findings:#?}"
         );
         assert_eq!(as_commands(&[]), "# nothing is to be mended");
@@ -256,8 +264,8 @@ mod tests {
 
     /// Whatever machine this is.
     #[test]
-    fn this_machine_is_looked_at() {
-        let findings = examine(&Root::new("/"), &Configured::default(), dcb::classes_of);
-        assert_eq!(found(&findings, "Linux ").about, "kernel");
+    fn checks_run_on_this_machine() {
+        let findings = run_checks(&HostRoot::new("/"), &HostConfig::default(), dcb::classes_of);
+        assert_eq!(find_by_prefix(&findings, "Linux ").about, "kernel");
     }
 }

@@ -2,30 +2,30 @@
 
 use super::finding::Finding;
 use super::processes::Process;
-use super::roles::{Configured, Role};
-use super::root::Root;
+use super::roles::{HostConfig, Role};
+use super::root::HostRoot;
 use tenfour_report::units::ByteSize;
 
-const ABOUT: &str = "limits";
+const TOPIC: &str = "limits";
 /// The bit of `CAP_IPC_LOCK`: who has it may lock all memory.
-const MAY_LOCK: u32 = 14;
+const CAP_IPC_LOCK: u32 = 14;
 /// What systemd gives a service that does not ask for more (systemd.exec(5), systemd-system.conf(5)).
-const LOCKED_BY_SYSTEMD: u64 = 8 << 20;
-const FILES_BY_SYSTEMD: u64 = 524_288;
+const SYSTEMD_DEFAULT_MEMLOCK: u64 = 8 << 20;
+const SYSTEMD_DEFAULT_NOFILE: u64 = 524_288;
 /// Where the service's file may be.
-const UNITS: [&str; 3] = ["etc/systemd/system", "usr/local/lib/systemd/system", "usr/lib/systemd/system"];
+const UNIT_DIRS: [&str; 3] = ["etc/systemd/system", "usr/local/lib/systemd/system", "usr/lib/systemd/system"];
 
 /// The limits of a process.
 #[derive(Clone, Copy, Debug)]
 struct Limits {
-    locked: u64,
-    files: u64,
-    by: By,
+    memlock: u64,
+    nofile: u64,
+    source: LimitSource,
 }
 
 /// Who sets them.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum By {
+enum LimitSource {
     /// The process runs, and systemd has started it.
     Process,
     /// It does not run yet, and systemd is to start it.
@@ -35,77 +35,83 @@ enum By {
 }
 
 /// All of that. Memory is locked where there is an RDMA device.
-pub fn check(root: &Root, configured: &Configured, processes: &[Process], has_device: bool) -> Vec<Finding> {
+pub fn check(
+    root: &HostRoot,
+    configured: &HostConfig,
+    processes: &[Process],
+    has_device: bool,
+) -> Vec<Finding> {
     let mut found = Vec::new();
     for role in &configured.roles {
         match limits_of(root, role, processes) {
             Some(limits) => {
-                found.extend(locked(role, limits, configured.needs_rdma).filter(|_| has_device));
-                found.push(files(role, limits));
+                found.extend(check_memlock(role, limits, configured.needs_rdma).filter(|_| has_device));
+                found.push(check_nofile(role, limits));
             }
-            None => found.push(Finding::unseen(ABOUT, format!("the limits of the {}", role.name))),
+            None => found.push(Finding::unchecked(TOPIC, format!("the limits of the {}", role.name))),
         }
     }
-    found.extend(huge_pages(root, configured, has_device));
+    found.extend(check_huge_pages(root, configured, has_device));
     found.extend(memory(root, configured));
     found
 }
 
-fn limits_of(root: &Root, role: &Role, processes: &[Process]) -> Option<Limits> {
+fn limits_of(root: &HostRoot, role: &Role, processes: &[Process]) -> Option<Limits> {
     let running = processes.iter().find(|process| process.role.as_deref() == Some(role.name));
     if let Some(process) = running {
         let id = process.id.to_string();
         let is_ours = process.service(root).is_some_and(|service| service.starts_with("tenfour@"));
-        let limits = of_process(root, &id, if is_ours { By::Process } else { By::Shell })?;
-        let locked = if may_lock(root, &id) { u64::MAX } else { limits.locked };
-        return Some(Limits { locked, ..limits });
+        let limits =
+            process_limits(root, &id, if is_ours { LimitSource::Process } else { LimitSource::Shell })?;
+        let check_memlock = if has_ipc_lock(root, &id) { u64::MAX } else { limits.memlock };
+        return Some(Limits { memlock: check_memlock, ..limits });
     }
-    of_service(root, role.name).or_else(|| of_process(root, "self", By::Shell))
+    service_limits(root, role.name).or_else(|| process_limits(root, "self", LimitSource::Shell))
 }
 
-fn of_process(root: &Root, id: &str, by: By) -> Option<Limits> {
+fn process_limits(root: &HostRoot, id: &str, source: LimitSource) -> Option<Limits> {
     let text = root.text(format!("proc/{id}/limits"))?;
     // Soft limit, hard limit and unit follow the name.
     let limit = |name: &str, column: usize| {
         let line = text.lines().find_map(|line| line.strip_prefix(name))?;
-        number(line.split_whitespace().nth(column)?)
+        parse_limit(line.split_whitespace().nth(column)?)
     };
     // A process raises the number of its files by itself.
-    Some(Limits { locked: limit("Max locked memory", 0)?, files: limit("Max open files", 1)?, by })
+    Some(Limits { memlock: limit("Max locked memory", 0)?, nofile: limit("Max open files", 1)?, source })
 }
 
-fn may_lock(root: &Root, id: &str) -> bool {
+fn has_ipc_lock(root: &HostRoot, id: &str) -> bool {
     let status = root.text(format!("proc/{id}/status")).unwrap_or_default();
     let capabilities = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
     let capabilities = capabilities.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
-    capabilities.is_some_and(|capabilities| capabilities >> MAY_LOCK & 1 == 1)
+    capabilities.is_some_and(|capabilities| capabilities >> CAP_IPC_LOCK & 1 == 1)
 }
 
 /// As the unit says, and the files that add to it.
-fn of_service(root: &Root, role: &str) -> Option<Limits> {
+fn service_limits(root: &HostRoot, role: &str) -> Option<Limits> {
     let own = ["tenfour@.service".to_owned(), format!("tenfour@{role}.service")];
-    let unit = UNITS.iter().find_map(|folder| root.text(format!("{folder}/{}", own[0])))?;
+    let unit = UNIT_DIRS.iter().find_map(|dir| root.text(format!("{dir}/{}", own[0])))?;
     let mut text = unit;
     for name in &own {
-        let folder = format!("etc/systemd/system/{name}.d");
-        for file in root.names(&folder) {
-            text = format!("{text}\n{}", root.text(format!("{folder}/{file}")).unwrap_or_default());
+        let dir = format!("etc/systemd/system/{name}.d");
+        for file in root.names(&dir) {
+            text = format!("{text}\n{}", root.text(format!("{dir}/{file}")).unwrap_or_default());
         }
     }
     let limit = |name: &str| {
-        let said =
+        let setting =
             text.lines().filter_map(|line| line.trim().strip_prefix(name)?.strip_prefix('=')).next_back()?;
-        number(said.rsplit(':').next()?)
+        parse_limit(setting.rsplit(':').next()?)
     };
     Some(Limits {
-        locked: limit("LimitMEMLOCK").unwrap_or(LOCKED_BY_SYSTEMD),
-        files: limit("LimitNOFILE").unwrap_or(FILES_BY_SYSTEMD),
-        by: By::Service,
+        memlock: limit("LimitMEMLOCK").unwrap_or(SYSTEMD_DEFAULT_MEMLOCK),
+        nofile: limit("LimitNOFILE").unwrap_or(SYSTEMD_DEFAULT_NOFILE),
+        source: LimitSource::Service,
     })
 }
 
 /// `unlimited`, `infinity`, `65536` or `8M`.
-fn number(text: &str) -> Option<u64> {
+fn parse_limit(text: &str) -> Option<u64> {
     if ["unlimited", "infinity"].contains(&text) {
         return Some(u64::MAX);
     }
@@ -122,31 +128,31 @@ fn number(text: &str) -> Option<u64> {
 }
 
 /// A process that is not told to use an RDMA device goes on without it.
-fn locked(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
+fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role { name, registered, .. } = *role;
     let text =
         format!("of the {name}'s memory an RDMA device locks {}, and it may lock", ByteSize(registered));
-    let finding = if limits.locked >= registered {
-        Finding::well(ABOUT, format!("{text} that"))
+    let finding = if limits.memlock >= registered {
+        Finding::ok(TOPIC, format!("{text} that"))
     } else {
-        let finding = Finding::stops(ABOUT, format!("{text} {}", ByteSize(limits.locked)));
-        let finding = if needs_rdma { finding } else { finding.bearable() };
-        raised(finding, limits.by, "LimitMEMLOCK", "memlock", name)
+        let finding = Finding::fatal(TOPIC, format!("{text} {}", ByteSize(limits.memlock)));
+        let finding = if needs_rdma { finding } else { finding.downgrade_to_warning() };
+        with_limit_fix(finding, limits.source, "LimitMEMLOCK", "memlock", name)
     };
     (registered > 0).then_some(finding)
 }
 
-fn files(role: &Role, limits: Limits) -> Finding {
+fn check_nofile(role: &Role, limits: Limits) -> Finding {
     let Role { name, descriptors, .. } = *role;
-    if limits.files >= descriptors {
-        return Finding::well(ABOUT, format!("the {name} may open the {descriptors} files that it can need"));
+    if limits.nofile >= descriptors {
+        return Finding::ok(TOPIC, format!("the {name} may open the {descriptors} files that it can need"));
     }
-    let text = format!("the {name} may open {} files, and can need {descriptors}", limits.files);
-    raised(Finding::warning(ABOUT, text), limits.by, "LimitNOFILE", "nofile", name)
+    let text = format!("the {name} may open {} files, and can need {descriptors}", limits.nofile);
+    with_limit_fix(Finding::warning(TOPIC, text), limits.source, "LimitNOFILE", "nofile", name)
 }
 
 /// With the commands that lift a limit.
-fn raised(finding: Finding, by: By, option: &str, kind: &str, role: &str) -> Finding {
+fn with_limit_fix(finding: Finding, source: LimitSource, option: &str, kind: &str, role: &str) -> Finding {
     let shell = format!(
         "echo 'tenfour - {kind} {}' >> /etc/security/limits.d/tenfour.conf",
         match kind {
@@ -155,65 +161,72 @@ fn raised(finding: Finding, by: By, option: &str, kind: &str, role: &str) -> Fin
             _ => "unlimited",
         }
     );
-    if by == By::Shell {
-        return finding.mend(shell);
+    if source == LimitSource::Shell {
+        return finding.with_fix(shell);
     }
-    let folder = "/etc/systemd/system/tenfour@.service.d";
+    let dir = "/etc/systemd/system/tenfour@.service.d";
     let finding = finding
-        .mend(format!(
-            "mkdir -p {folder} && printf '[Service]\\n{option}=infinity\\n' > {folder}/{kind}.conf"
-        ))
-        .mend("systemctl daemon-reload");
-    if by == By::Process { finding.mend(format!("systemctl restart tenfour@{role}")) } else { finding }
+        .with_fix(format!("mkdir -p {dir} && printf '[Service]\\n{option}=infinity\\n' > {dir}/{kind}.conf"))
+        .with_fix("systemctl daemon-reload");
+    if source == LimitSource::Process {
+        finding.with_fix(format!("systemctl restart tenfour@{role}"))
+    } else {
+        finding
+    }
 }
 
-fn huge_pages(root: &Root, configured: &Configured, has_device: bool) -> Option<Finding> {
+fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) -> Option<Finding> {
     let registered: u64 = configured.roles.iter().map(|role| role.registered).sum();
     let free = root.memory("HugePages_Free")?.saturating_mul(root.memory("Hugepagesize")?);
     if registered > 0 && free >= registered {
         let text = format!("{} in huge pages are set aside for registered memory", ByteSize(free));
-        return Some(Finding::well(ABOUT, text));
+        return Some(Finding::ok(TOPIC, text));
     }
     // Documentation/admin-guide/mm/transhuge.rst of the kernel: `advise` is what registered memory asks for.
     let file = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
     let Some(mode) = root.text(file) else {
-        return Some(Finding::unseen(ABOUT, "this kernel does not say whether shared memory has huge pages"));
+        return Some(Finding::unchecked(
+            TOPIC,
+            "this kernel does not say whether shared memory has huge pages",
+        ));
     };
     if !["[never]", "[deny]"].iter().any(|off| mode.contains(off)) {
-        return Some(Finding::well(ABOUT, "the kernel makes huge pages for registered memory"));
+        return Some(Finding::ok(TOPIC, "the kernel makes huge pages for registered memory"));
     }
     let who = if has_device { "RDMA cards" } else { "processors" };
     let text = format!("registered memory has no huge pages, so {who} look up more of its addresses");
     let at_boot = format!("echo 'w /{file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
-    Some(Finding::warning(ABOUT, text).mend(format!("echo advise > /{file}")).mend(at_boot))
+    Some(Finding::warning(TOPIC, text).with_fix(format!("echo advise > /{file}")).with_fix(at_boot))
 }
 
-fn memory(root: &Root, configured: &Configured) -> Option<Finding> {
-    let wanted: u64 = configured.roles.iter().map(|role| role.memory).sum();
+fn memory(root: &HostRoot, configured: &HostConfig) -> Option<Finding> {
+    let requested: u64 = configured.roles.iter().map(|role| role.memory).sum();
     let total = root.memory("MemTotal")?;
-    if wanted == 0 {
+    if requested == 0 {
         return None;
     }
     let text = format!(
         "the options of this host's processes take {} of its {} of memory",
-        ByteSize(wanted),
+        ByteSize(requested),
         ByteSize(total)
     );
-    Some(match wanted {
-        _ if wanted >= total => Finding::stops(ABOUT, format!("{text}: lower `pool`, `cache` or `staging`")),
-        _ if wanted > total / 4 * 3 => {
-            Finding::warning(ABOUT, format!("{text}, which leaves little for the rest: lower `cache`"))
+    Some(match requested {
+        _ if requested >= total => {
+            Finding::fatal(TOPIC, format!("{text}: lower `pool`, `cache` or `staging`"))
         }
-        _ => Finding::well(ABOUT, text),
+        _ if requested > total / 4 * 3 => {
+            Finding::warning(TOPIC, format!("{text}, which leaves little for the rest: lower `cache`"))
+        }
+        _ => Finding::ok(TOPIC, text),
     })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::finding::{Verdict, found};
+    use crate::finding::{Severity, find_by_prefix};
     use crate::processes::running;
-    use crate::root::planted;
+    use crate::root::fake_host;
 
     const LIMITS: &str = "Limit                     Soft Limit           Hard Limit           Units\n\
         Max open files            1024                 1024                 files\n\
@@ -221,40 +234,40 @@ mod tests {
     const MEMORY: &str = "MemTotal: 4194304 kB\nHugePages_Free: 0\nHugepagesize: 2048 kB\n";
     const SHMEM: &str = "sys/kernel/mm/transparent_hugepage/shmem_enabled";
 
-    fn checked(files: &[(&str, &str)], memory: u64) -> Vec<Finding> {
+    fn run_checks(files: &[(&str, &str)], memory: u64) -> Vec<Finding> {
         let all = [&[("proc/self/limits", LIMITS), ("proc/meminfo", MEMORY)][..], files].concat();
-        let (_folder, root) = planted(&all);
+        let (_dir, root) = fake_host(&all);
         let role = Role { name: "node", memory, registered: memory, descriptors: 2000, ..Role::default() };
-        let configured = Configured { roles: vec![role], needs_rdma: true, ..Configured::default() };
+        let configured = HostConfig { roles: vec![role], needs_rdma: true, ..HostConfig::default() };
         check(&root, &configured, &running(&root), true)
     }
 
     #[test]
-    fn what_a_shell_gives_is_too_little() {
-        let findings = checked(&[(SHMEM, "always within_size advise [never] deny force")], 1 << 30);
-        let locked = found(&findings, "of the node's memory");
-        assert_eq!(locked.verdict, Verdict::Stops);
-        assert!(locked.text.ends_with("locks 1GiB, and it may lock 8MiB"), "{}", locked.text);
-        assert!(locked.commands[0].contains("memlock unlimited"));
-        assert_eq!(found(&findings, "the node may open 1024 files").verdict, Verdict::Warning);
+    fn shell_limits_are_too_low() {
+        let findings = run_checks(&[(SHMEM, "always within_size advise [never] deny force")], 1 << 30);
+        let check_memlock = find_by_prefix(&findings, "of the node's memory");
+        assert_eq!(check_memlock.verdict, Severity::Stops);
+        assert!(check_memlock.text.ends_with("locks 1GiB, and it may lock 8MiB"), "{}", check_memlock.text);
+        assert!(check_memlock.commands[0].contains("memlock unlimited"));
+        assert_eq!(find_by_prefix(&findings, "the node may open 1024 files").verdict, Severity::Warning);
         assert!(
-            found(&findings, "registered memory has no huge pages").commands[0]
+            find_by_prefix(&findings, "registered memory has no huge pages").commands[0]
                 .starts_with("echo advise > /sys")
         );
-        assert_eq!(found(&findings, "the options of this host's").verdict, Verdict::Well);
+        assert_eq!(find_by_prefix(&findings, "the options of this host's").verdict, Severity::Well);
     }
 
     #[test]
-    fn the_service_counts_for_more_and_the_process_for_most() {
+    fn process_limits_override_service_and_shell() {
         let unit = (
             "etc/systemd/system/tenfour@.service",
             "[Service]\nLimitNOFILE=infinity\nLimitMEMLOCK=infinity\n",
         );
-        let findings = checked(&[unit, (SHMEM, "[advise] never")], 1 << 30);
-        assert!(findings.iter().all(|finding| finding.verdict == Verdict::Well), "{findings:#?}");
+        let findings = run_checks(&[unit, (SHMEM, "[advise] never")], 1 << 30);
+        assert!(findings.iter().all(|finding| finding.verdict == Severity::Well), "{findings:#?}");
         let less = ("etc/systemd/system/tenfour@node.service.d/less.conf", "[Service]\nLimitMEMLOCK=64M\n");
-        let findings = checked(&[unit, less], 1 << 30);
-        assert!(found(&findings, "of the node's memory").text.ends_with("may lock 64MiB"));
+        let findings = run_checks(&[unit, less], 1 << 30);
+        assert!(find_by_prefix(&findings, "of the node's memory").text.ends_with("may lock 64MiB"));
 
         let process = [
             ("proc/7/comm", "tenfour"),
@@ -263,20 +276,32 @@ mod tests {
             ("proc/7/limits", LIMITS),
             ("proc/7/status", "CapEff:\t0000000000000000\n"),
         ];
-        let findings = checked(&[&[unit][..], &process].concat(), 1 << 30);
-        assert_eq!(found(&findings, "of the node's memory").commands[2], "systemctl restart tenfour@node");
+        let findings = run_checks(&[&[unit][..], &process].concat(), 1 << 30);
+        assert_eq!(
+            find_by_prefix(&findings, "of the node's memory").commands[2],
+            "systemctl restart tenfour@node"
+        );
         let by_hand = ("proc/7/cgroup", "0::/user.slice/user-1000.slice/session-1.scope");
-        let findings = checked(&[&process[..], &[by_hand]].concat(), 1 << 30);
-        assert!(found(&findings, "of the node's memory").commands[0].contains("limits.d"));
+        let findings = run_checks(&[&process[..], &[by_hand]].concat(), 1 << 30);
+        assert!(find_by_prefix(&findings, "of the node's memory").commands[0].contains("limits.d"));
         let capable = ("proc/7/status", "CapEff:\t0000000000004000\n");
-        let findings = checked(&[&process[..], &[capable]].concat(), 1 << 30);
-        assert_eq!(found(&findings, "of the node's memory").verdict, Verdict::Well);
+        let findings = run_checks(&[&process[..], &[capable]].concat(), 1 << 30);
+        assert_eq!(find_by_prefix(&findings, "of the node's memory").verdict, Severity::Well);
     }
 
     #[test]
-    fn options_for_more_memory_than_there_is_are_noticed() {
-        assert_eq!(found(&checked(&[], 5 << 30), "the options of this host's").verdict, Verdict::Stops);
-        assert_eq!(found(&checked(&[], 7 << 29), "the options of this host's").verdict, Verdict::Warning);
-        assert_eq!((number("8M"), number("infinity"), number("8X")), (Some(8 << 20), Some(u64::MAX), None));
+    fn memory_overcommit_is_reported() {
+        assert_eq!(
+            find_by_prefix(&run_checks(&[], 5 << 30), "the options of this host's").verdict,
+            Severity::Stops
+        );
+        assert_eq!(
+            find_by_prefix(&run_checks(&[], 7 << 29), "the options of this host's").verdict,
+            Severity::Warning
+        );
+        assert_eq!(
+            (parse_limit("8M"), parse_limit("infinity"), parse_limit("8X")),
+            (Some(8 << 20), Some(u64::MAX), None)
+        );
     }
 }

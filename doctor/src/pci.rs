@@ -2,99 +2,100 @@
 
 use super::devices::Port;
 use super::finding::Finding;
-use super::root::Root;
+use super::root::HostRoot;
 use std::fs;
 
-const ABOUT: &str = "pci";
+const TOPIC: &str = "pci";
 /// Of the kernel's include/uapi/linux/pci_regs.h: where extended capabilities begin, that of ACS, its control register, and the bits that send
 /// what is meant for a neighbour up to the root.
-const EXTENDED: usize = 0x100;
+const EXTENDED_CAPABILITIES_OFFSET: usize = 0x100;
 const ACS: u32 = 0x0d;
 const ACS_CONTROL: usize = 6;
-const REDIRECTS: u16 = 0x04 | 0x08 | 0x20;
+const ACS_REDIRECT_BITS: u16 = 0x04 | 0x08 | 0x20;
 /// More capabilities than there is room for: the list is a circle.
 const CAPABILITIES_MAX: usize = 960;
 
 /// All of that.
-pub fn check(root: &Root, ports: &[Port]) -> Vec<Finding> {
+pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
     let mut cards: Vec<&Port> = ports.iter().filter(|port| !port.is_software).collect();
     cards.dedup_by_key(|port| &port.device);
-    let mut found: Vec<Finding> = cards.iter().filter_map(|card| translation(root, card)).collect();
+    let mut found: Vec<Finding> = cards.iter().filter_map(|card| check_iommu(root, card)).collect();
     if has_gpu(root) && !cards.is_empty() {
-        found.push(peer_memory(root));
-        found.push(redirects(root));
+        found.push(check_peer_memory(root));
+        found.push(check_acs(root));
     }
     found
 }
 
 /// `type` of an IOMMU group (Documentation/ABI/testing/sysfs-kernel-iommu_groups): `identity` lets everything through as it is.
-fn translation(root: &Root, card: &Port) -> Option<Finding> {
+fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
     let device = &card.device;
-    let Some(kind) = root.text(card.card("iommu_group/type")) else {
-        return Some(Finding::well(ABOUT, format!("no IOMMU is between {device} and the memory")));
+    let Some(kind) = root.text(card.device_sysfs_path("iommu_group/type")) else {
+        return Some(Finding::ok(TOPIC, format!("no IOMMU is between {device} and the memory")));
     };
     if kind == "identity" {
-        return Some(Finding::well(ABOUT, format!("the IOMMU lets {device} reach the memory directly")));
+        return Some(Finding::ok(TOPIC, format!("the IOMMU lets {device} reach the memory directly")));
     }
     let text = format!(
         "the IOMMU translates each address of {device} ({kind}), which costs throughput: `iommu=pt` lets the host's own devices through, from its next start on"
     );
     let command = "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&iommu=pt /' /etc/default/grub && update-grub";
-    Some(Finding::warning(ABOUT, text).mend(command))
+    Some(Finding::warning(TOPIC, text).with_fix(command))
 }
 
-fn of_device(root: &Root, address: &str, name: &str) -> String {
+fn device_attribute(root: &HostRoot, address: &str, name: &str) -> String {
     root.text(format!("sys/bus/pci/devices/{address}/{name}")).unwrap_or_default()
 }
 
 /// From NVIDIA, and a display or 3D controller.
-fn has_gpu(root: &Root) -> bool {
+fn has_gpu(root: &HostRoot) -> bool {
     let is_gpu = |address: &String| {
-        of_device(root, address, "vendor") == "0x10de"
-            && of_device(root, address, "class").starts_with("0x03")
+        device_attribute(root, address, "vendor") == "0x10de"
+            && device_attribute(root, address, "class").starts_with("0x03")
     };
     root.names("sys/bus/pci/devices").iter().any(is_gpu)
 }
 
 /// By one of two ways: DMA-BUF, which the open kernel modules have, or a module of its own (docs.nvidia.com, GPUDirect RDMA).
-fn peer_memory(root: &Root) -> Finding {
+fn check_peer_memory(root: &HostRoot) -> Finding {
     let version = root.text("proc/driver/nvidia/version").unwrap_or_default();
     let module =
         ["nvidia_peermem", "nv_peer_mem"].into_iter().find(|name| root.has(format!("sys/module/{name}")));
     match module {
-        Some(module) => Finding::well(ABOUT, format!("RDMA cards reach memory of GPUs ({module})")),
+        Some(module) => Finding::ok(TOPIC, format!("RDMA cards reach memory of GPUs ({module})")),
         None if version.contains("Open Kernel Module") && root.kernel() >= Some((5, 12)) => {
-            Finding::well(ABOUT, "RDMA cards can reach memory of GPUs (DMA-BUF)")
+            Finding::ok(TOPIC, "RDMA cards can reach memory of GPUs (DMA-BUF)")
         }
         None => Finding::warning(
-            ABOUT,
+            TOPIC,
             "RDMA cards cannot reach memory of this host's GPUs: its driver's module for that is not loaded",
         )
-        .mend("modprobe nvidia-peermem")
-        .mend("echo nvidia-peermem > /etc/modules-load.d/nvidia-peermem.conf"),
+        .with_fix("modprobe nvidia-peermem")
+        .with_fix("echo nvidia-peermem > /etc/modules-load.d/nvidia-peermem.conf"),
     }
 }
 
 /// Bridges that send transfers between a card and a GPU through the processor.
-fn redirects(root: &Root) -> Finding {
-    let (mut bridges, mut unread) = (Vec::new(), false);
+fn check_acs(root: &HostRoot) -> Finding {
+    let (mut bridges, mut is_unreadable) = (Vec::new(), false);
     for address in root.names("sys/bus/pci/devices") {
-        if !of_device(root, &address, "class").starts_with("0x0604") {
+        if !device_attribute(root, &address, "class").starts_with("0x0604") {
             continue;
         }
         let registers =
             fs::read(root.path(format!("sys/bus/pci/devices/{address}/config"))).unwrap_or_default();
         // Others than root see the first 64 bytes.
-        unread |= registers.len() < EXTENDED;
-        if acs_control(&registers).is_some_and(|control| control & REDIRECTS != 0) {
+        is_unreadable |= registers.len() < EXTENDED_CAPABILITIES_OFFSET;
+        if acs_control(&registers).is_some_and(|control| control & ACS_REDIRECT_BITS != 0) {
             bridges.push(address);
         }
     }
     match &bridges[..] {
-        [] if unread => {
-            Finding::unseen(ABOUT, "only root can see whether PCI bridges redirect transfers to GPUs (ACS)")
-        }
-        [] => Finding::well(ABOUT, "no PCI bridge redirects transfers between cards and GPUs (ACS)"),
+        [] if is_unreadable => Finding::unchecked(
+            TOPIC,
+            "only root can see whether PCI bridges redirect transfers to GPUs (ACS)",
+        ),
+        [] => Finding::ok(TOPIC, "no PCI bridge redirects transfers between cards and GPUs (ACS)"),
         _ => {
             let text = format!(
                 "{} PCI bridges send transfers between cards and GPUs through the processor (ACS): switch it off at each boot, unless virtual machines \
@@ -102,20 +103,20 @@ fn redirects(root: &Root) -> Finding {
                 bridges.len()
             );
             let off = |bridge: &String| format!("setpci -s {bridge} ECAP_ACS+0x6.w=0000");
-            bridges.iter().map(off).fold(Finding::warning(ABOUT, text), Finding::mend)
+            bridges.iter().map(off).fold(Finding::warning(TOPIC, text), Finding::with_fix)
         }
     }
 }
 
 fn acs_control(registers: &[u8]) -> Option<u16> {
-    let mut at = EXTENDED;
+    let mut at = EXTENDED_CAPABILITIES_OFFSET;
     for _ in 0..CAPABILITIES_MAX {
         let head = u32::from_le_bytes(*registers.get(at..)?.first_chunk()?);
         if head & 0xffff == ACS {
             return Some(u16::from_le_bytes(*registers.get(at + ACS_CONTROL..)?.first_chunk()?));
         }
         at = (head >> 20) as usize;
-        if at < EXTENDED {
+        if at < EXTENDED_CAPABILITIES_OFFSET {
             return None;
         }
     }
@@ -126,8 +127,8 @@ fn acs_control(registers: &[u8]) -> Option<u16> {
 mod tests {
     use super::*;
     use crate::devices::{HEALTHY, ports};
-    use crate::finding::{Verdict, found};
-    use crate::root::planted;
+    use crate::finding::{Severity, find_by_prefix};
+    use crate::root::fake_host;
 
     const GPU: [(&str, &str); 2] = [
         ("sys/bus/pci/devices/0000:17:00.0/vendor", "0x10de"),
@@ -135,8 +136,8 @@ mod tests {
     ];
     const BRIDGE: &str = "sys/bus/pci/devices/0000:16:00.0";
 
-    fn checked(files: &[(&str, &str)], control: u8) -> Vec<Finding> {
-        let (_folder, root) = planted(&[HEALTHY, files].concat());
+    fn run_checks(files: &[(&str, &str)], control: u8) -> Vec<Finding> {
+        let (_dir, root) = fake_host(&[HEALTHY, files].concat());
         let mut registers = vec![0; 4096];
         // Another capability, and then that of ACS at 0x148.
         registers[0x100..0x104].copy_from_slice(&(0x148 << 20 | 1 << 16 | 1u32).to_le_bytes());
@@ -149,22 +150,25 @@ mod tests {
     }
 
     #[test]
-    fn an_iommu_that_translates_is_told() {
-        assert!(checked(&[], 0).iter().all(|finding| finding.verdict == Verdict::Well));
-        let findings = checked(&[("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA-FQ")], 0);
-        let slow = found(&findings, "the IOMMU translates");
-        assert!(slow.verdict == Verdict::Warning && slow.commands[0].contains("iommu=pt"));
+    fn translating_iommu_is_reported() {
+        assert!(run_checks(&[], 0).iter().all(|finding| finding.verdict == Severity::Well));
+        let findings = run_checks(&[("sys/class/infiniband/mlx5_0/device/iommu_group/type", "DMA-FQ")], 0);
+        let slow = find_by_prefix(&findings, "the IOMMU translates");
+        assert!(slow.verdict == Severity::Warning && slow.commands[0].contains("iommu=pt"));
     }
 
     #[test]
-    fn what_keeps_cards_from_gpus_is_told() {
+    fn gpudirect_obstacles_are_reported() {
         let bridge = (&*format!("{BRIDGE}/class"), "0x060400");
-        let findings = checked(&[&GPU[..], &[bridge]].concat(), 0x1d);
-        let redirected = found(&findings, "1 PCI bridges");
+        let findings = run_checks(&[&GPU[..], &[bridge]].concat(), 0x1d);
+        let redirected = find_by_prefix(&findings, "1 PCI bridges");
         assert_eq!(redirected.commands, ["setpci -s 0000:16:00.0 ECAP_ACS+0x6.w=0000"]);
-        assert_eq!(found(&findings, "RDMA cards cannot reach").commands[0], "modprobe nvidia-peermem");
+        assert_eq!(
+            find_by_prefix(&findings, "RDMA cards cannot reach").commands[0],
+            "modprobe nvidia-peermem"
+        );
         let module = ("sys/module/nvidia_peermem/refcnt", "0");
-        let findings = checked(&[&GPU[..], &[bridge, module]].concat(), 0x01);
-        assert!(findings.iter().all(|finding| finding.verdict == Verdict::Well), "{findings:#?}");
+        let findings = run_checks(&[&GPU[..], &[bridge, module]].concat(), 0x01);
+        assert!(findings.iter().all(|finding| finding.verdict == Severity::Well), "{findings:#?}");
     }
 }

@@ -2,14 +2,14 @@
 
 use super::finding::Finding;
 use super::processes::{Process, owner_of};
-use super::roles::{Configured, Place, Role};
-use super::root::Root;
+use super::roles::{HostConfig, ListenEndpoint, Role};
+use super::root::HostRoot;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use tenfour_types::HostPort;
 
-const ABOUT: &str = "ports";
+const TOPIC: &str = "ports";
 /// `TCP_LISTEN`, as `/proc/net/tcp` writes it.
-const LISTENS: &str = "0A";
+const TCP_LISTEN: &str = "0A";
 
 /// A socket that listens.
 struct Listener {
@@ -19,57 +19,60 @@ struct Listener {
 }
 
 /// All of them.
-pub fn check(root: &Root, configured: &Configured, processes: &[Process]) -> Vec<Finding> {
-    let (listeners, own) = (listeners(root), addresses(root));
-    let places = configured.roles.iter().flat_map(|role| role.places.iter().map(move |place| (role, place)));
-    places.map(|(role, place)| of_place(root, role, place, &listeners, &own, processes)).collect()
+pub fn check(root: &HostRoot, configured: &HostConfig, processes: &[Process]) -> Vec<Finding> {
+    let (listeners, local_addresses) = (listeners(root), addresses(root));
+    let endpoints =
+        configured.roles.iter().flat_map(|role| role.endpoints.iter().map(move |endpoint| (role, endpoint)));
+    endpoints
+        .map(|(role, endpoint)| check_endpoint(root, role, endpoint, &listeners, &local_addresses, processes))
+        .collect()
 }
 
-fn of_place(
-    root: &Root,
+fn check_endpoint(
+    root: &HostRoot,
     role: &Role,
-    place: &Place,
+    endpoint: &ListenEndpoint,
     listeners: &[Listener],
-    own: &[IpAddr],
+    local_addresses: &[IpAddr],
     processes: &[Process],
 ) -> Finding {
-    let (name, address, port) = (role.name, &place.address, place.port());
+    let (name, address, port) = (role.name, &endpoint.address, endpoint.port());
     let ip = match address {
         HostPort::Ip(address) => Some(address.ip()),
         HostPort::Name(_) => None,
     };
-    let is_own = |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || own.contains(ip);
-    if let Some(ip) = ip.filter(|ip| !own.is_empty() && !is_own(ip)) {
+    let is_local = |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || local_addresses.contains(ip);
+    if let Some(ip) = ip.filter(|ip| !local_addresses.is_empty() && !is_local(ip)) {
         let text = format!("the {name} is to listen at {address}, and {ip} is no address of this host");
-        return Finding::stops(ABOUT, text).mend(format!("ip address add {ip}/BITS dev DEVICE"));
+        return Finding::fatal(TOPIC, text).with_fix(format!("ip address add {ip}/BITS dev DEVICE"));
     }
-    let is_there = |listener: &&Listener| {
+    let conflicts = |listener: &&Listener| {
         let overlaps =
             |ip: IpAddr| ip == listener.address || ip.is_unspecified() || listener.address.is_unspecified();
         listener.port == port && ip.is_none_or(overlaps)
     };
-    let Some(taken) = listeners.iter().filter(|_| place.is_tcp).find(is_there) else {
-        return Finding::well(ABOUT, format!("{address} is free for the {name}"));
+    let Some(occupant) = listeners.iter().filter(|_| endpoint.is_tcp).find(conflicts) else {
+        return Finding::ok(TOPIC, format!("{address} is free for the {name}"));
     };
-    match owner_of(root, processes, &taken.inode) {
+    match owner_of(root, processes, &occupant.inode) {
         None => {
             let text =
                 format!("{address}, where the {name} is to listen, is taken; by whom, only root can see");
-            Finding::unseen(ABOUT, text).mend(format!("ss -ltnp 'sport = :{port}'"))
+            Finding::unchecked(TOPIC, text).with_fix(format!("ss -ltnp 'sport = :{port}'"))
         }
         Some(process) if process.role.as_deref() == Some(name) => {
-            Finding::well(ABOUT, format!("the {name} listens at {address} (process {})", process.id))
+            Finding::ok(TOPIC, format!("the {name} listens at {address} (process {})", process.id))
         }
         Some(process) => {
-            let who = match &process.role {
+            let owner = match &process.role {
                 Some(role) => format!("`tenfour {role}`"),
                 None => process.name.clone(),
             };
             let text = format!(
-                "{address}, where the {name} is to listen, is taken by {who} (process {})",
+                "{address}, where the {name} is to listen, is taken by {owner} (process {})",
                 process.id
             );
-            Finding::stops(ABOUT, text).mend(match process.service(root) {
+            Finding::fatal(TOPIC, text).with_fix(match process.service(root) {
                 // It belongs to one container, and its service to all of them.
                 _ if process.name == "docker-proxy" => format!("docker ps --filter publish={port}"),
                 Some(service) => format!("systemctl disable --now {service}"),
@@ -79,7 +82,7 @@ fn of_place(
     }
 }
 
-fn listeners(root: &Root) -> Vec<Listener> {
+fn listeners(root: &HostRoot) -> Vec<Listener> {
     let text = ["proc/net/tcp", "proc/net/tcp6"].map(|file| root.text(file).unwrap_or_default());
     text.iter().flat_map(|text| text.lines().skip(1)).filter_map(listener).collect()
 }
@@ -90,7 +93,7 @@ fn listener(line: &str) -> Option<Listener> {
     let (address, port) = words.get(1)?.split_once(':')?;
     let inode = (*words.get(9)?).to_owned();
     let port = u16::from_str_radix(port, 16).ok()?;
-    (words.get(3) == Some(&LISTENS)).then_some(Listener { address: address_of(address)?, port, inode })
+    (words.get(3) == Some(&TCP_LISTEN)).then_some(Listener { address: address_of(address)?, port, inode })
 }
 
 /// Words of 4 bytes, each as a number of this machine.
@@ -107,13 +110,13 @@ fn address_of(text: &str) -> Option<IpAddr> {
 }
 
 /// Addresses of this host; none, where it does not tell.
-fn addresses(root: &Root) -> Vec<IpAddr> {
+fn addresses(root: &HostRoot) -> Vec<IpAddr> {
     // `|-- 10.0.0.4`, and in the line below it `/32 host LOCAL`.
     let routes = root.text("proc/net/fib_trie").unwrap_or_default();
     let lines: Vec<&str> = routes.lines().map(str::trim).collect();
-    let is_own = |pair: &&[&str]| pair.get(1).is_some_and(|below| below.starts_with("/32 host LOCAL"));
+    let is_local = |pair: &&[&str]| pair.get(1).is_some_and(|below| below.starts_with("/32 host LOCAL"));
     let fourth =
-        lines.windows(2).filter(is_own).filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
+        lines.windows(2).filter(is_local).filter_map(|pair| pair.first()?.strip_prefix("|-- ")?.parse().ok());
     let interfaces = root.text("proc/net/if_inet6").unwrap_or_default();
     let sixth = interfaces.lines().filter_map(|line| {
         let digits = u128::from_str_radix(line.split(' ').next()?, 16).ok()?;
@@ -126,9 +129,9 @@ fn addresses(root: &Root) -> Vec<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::finding::Verdict;
+    use crate::finding::Severity;
     use crate::processes::running;
-    use crate::root::planted;
+    use crate::root::fake_host;
     use std::os::unix::fs::symlink;
 
     const TCP: &str = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n\
@@ -137,8 +140,8 @@ mod tests {
         2: 0400000A:2500 0400000A:2500 01 00000000:00000000 00:00000000 00000000  0  0 999 1 0 100 0 0 10 0\n";
     const ROUTES: &str = "Main:\n  +-- 0.0.0.0/0 3 0 5\n     |-- 10.0.0.0\n        /24 link UNICAST\n     |-- 10.0.0.4\n        /32 host LOCAL\n";
 
-    fn checked(name: &'static str, address: &str) -> Finding {
-        let (_folder, root) = planted(&[
+    fn run_check(name: &'static str, address: &str) -> Finding {
+        let (_dir, root) = fake_host(&[
             ("proc/net/tcp", TCP),
             ("proc/net/fib_trie", ROUTES),
             ("proc/41/comm", "nginx\n"),
@@ -152,34 +155,34 @@ mod tests {
             std::fs::create_dir_all(&files).unwrap();
             symlink(format!("socket:[{inode}]"), files.join("3")).unwrap();
         }
-        let place = Place { address: address.parse().unwrap(), is_tcp: true, is_rdma: false };
-        let role = Role { name, places: vec![place], ..Role::default() };
-        let configured = Configured { roles: vec![role], ..Configured::default() };
+        let endpoint = ListenEndpoint { address: address.parse().unwrap(), is_tcp: true, is_rdma: false };
+        let role = Role { name, endpoints: vec![endpoint], ..Role::default() };
+        let configured = HostConfig { roles: vec![role], ..HostConfig::default() };
         check(&root, &configured, &running(&root)).remove(0)
     }
 
     #[test]
     fn ports_are_free_or_taken_by_the_right_process() {
-        let taken = checked("gateway", "10.0.0.4:9000");
-        assert!(taken.text.contains("is taken by nginx (process 41)"), "{}", taken.text);
+        let occupant = run_check("gateway", "10.0.0.4:9000");
+        assert!(occupant.text.contains("is taken by nginx (process 41)"), "{}", occupant.text);
         assert_eq!(
-            (taken.verdict, &*taken.commands[0]),
-            (Verdict::Stops, "systemctl disable --now nginx.service")
+            (occupant.verdict, &*occupant.commands[0]),
+            (Severity::Stops, "systemctl disable --now nginx.service")
         );
-        let other = checked("meta", "10.0.0.4:9201");
+        let other = run_check("meta", "10.0.0.4:9201");
         assert!(other.text.contains("taken by `tenfour node`") && other.commands == ["kill 42"], "{other:?}");
-        assert!(checked("node", "10.0.0.4:9201").text.starts_with("the node listens at"));
-        assert!(checked("meta", "10.0.0.4:9472").text.contains("is free"), "a connection is no listener");
+        assert!(run_check("node", "10.0.0.4:9201").text.starts_with("the node listens at"));
+        assert!(run_check("meta", "10.0.0.4:9472").text.contains("is free"), "a connection is no listener");
         assert!(
-            checked("meta", "127.0.0.2:9101").text.contains("is free"),
+            run_check("meta", "127.0.0.2:9101").text.contains("is free"),
             "all of 127.0.0.0/8 is this host"
         );
-        let foreign = checked("meta", "10.0.0.5:9101");
-        assert!(foreign.verdict == Verdict::Stops && foreign.text.contains("no address of this host"));
+        let foreign = run_check("meta", "10.0.0.5:9101");
+        assert!(foreign.verdict == Severity::Stops && foreign.text.contains("no address of this host"));
     }
 
     #[test]
-    fn addresses_are_read_as_the_kernel_writes_them() {
+    fn kernel_address_format_is_parsed() {
         assert_eq!(address_of("0100007F"), Some("127.0.0.1".parse().unwrap()));
         assert_eq!(address_of("00000000000000000000000001000000"), Some("::1".parse().unwrap()));
         assert_eq!(address_of("0000000000000000FFFF00000400000A"), Some("10.0.0.4".parse().unwrap()));

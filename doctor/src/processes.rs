@@ -1,6 +1,6 @@
 //! The processes of this host.
 
-use super::root::Root;
+use super::root::HostRoot;
 use std::fs;
 use std::path::Path;
 
@@ -17,7 +17,7 @@ pub struct Process {
 
 impl Process {
     /// The system's service that it belongs to, if systemd started it.
-    pub fn service(&self, root: &Root) -> Option<String> {
+    pub fn service(&self, root: &HostRoot) -> Option<String> {
         let groups = root.text(format!("proc/{}/cgroup", self.id))?;
         let groups = groups.lines().filter(|line| line.contains("/system.slice/"));
         let services = groups.filter_map(|line| line.rsplit('/').next());
@@ -26,7 +26,7 @@ impl Process {
 }
 
 /// All that can be seen.
-pub fn running(root: &Root) -> Vec<Process> {
+pub fn running(root: &HostRoot) -> Vec<Process> {
     let ids = root.names("proc").into_iter().filter_map(|name| name.parse::<u32>().ok());
     let process = |id: u32| {
         let name = root.text(format!("proc/{id}/comm"))?;
@@ -40,12 +40,12 @@ pub fn running(root: &Root) -> Vec<Process> {
 }
 
 /// Which of them has a socket open.
-pub fn owner_of(root: &Root, processes: &[Process], inode: &str) -> Option<Process> {
+pub fn owner_of(root: &HostRoot, processes: &[Process], inode: &str) -> Option<Process> {
     let socket = format!("socket:[{inode}]");
-    let has_it = |process: &&Process| {
+    let owns_socket = |process: &&Process| {
         let files =
             fs::read_dir(root.path(format!("proc/{}/fd", process.id))).into_iter().flatten().flatten();
         files.filter_map(|file| fs::read_link(file.path()).ok()).any(|open| open.as_os_str() == &*socket)
     };
-    processes.iter().find(has_it).cloned()
+    processes.iter().find(owns_socket).cloned()
 }

@@ -3,17 +3,18 @@
 use anyhow::Result;
 use std::path::{Path, PathBuf};
 use tenfour_daemon::config::{
-    self, ClusterSection, GatewayFile, MetaFile, NodeFile, NotHere, ProcessFile, Shared, file_of,
+    self, ClusterSection, GatewayFile, MetaFile, NodeFile, ProcessFile, RoleNotOnHost, SharedConfig,
+    default_config_path,
 };
 use tenfour_daemon::process::node::DESCRIPTORS_PER_TARGET;
-use tenfour_daemon::process::{DESCRIPTORS_BESIDE, meta};
+use tenfour_daemon::process::{CONNECTION_DESCRIPTORS, meta};
 use tenfour_node::RepairConfig;
 use tenfour_rdma::TRAFFIC_CLASS;
 use tenfour_types::HostPort;
 
 /// All of it; nothing, where there is no configuration.
 #[derive(Default)]
-pub struct Configured {
+pub struct HostConfig {
     /// What runs here.
     pub roles: Vec<Role>,
     /// How the cluster is found, and its key.
@@ -28,7 +29,7 @@ pub struct Role {
     /// As in `tenfour node`.
     pub name: &'static str,
     /// Where it listens, but for sockets.
-    pub places: Vec<Place>,
+    pub endpoints: Vec<ListenEndpoint>,
     /// Its folders.
     pub disks: Vec<Disk>,
     /// What it takes of memory by its options.
@@ -41,7 +42,7 @@ pub struct Role {
 
 /// An address that a process listens at.
 #[derive(Clone, Debug)]
-pub struct Place {
+pub struct ListenEndpoint {
     /// The address.
     pub address: HostPort,
     /// Whether connections over TCP come there.
@@ -50,13 +51,13 @@ pub struct Place {
     pub is_rdma: bool,
 }
 
-impl Place {
+impl ListenEndpoint {
     fn tcp(address: &HostPort) -> Self {
         Self { address: address.clone(), is_tcp: true, is_rdma: false }
     }
 
     /// One for shards or RDMA clients; `None` for a socket.
-    fn of_fabric(text: &str, fabric: &str) -> Option<Self> {
+    fn from_fabric(text: &str, fabric: &str) -> Option<Self> {
         let (provider, address) = match text.split_once(':') {
             Some((provider @ ("verbs" | "tcp"), address)) => (provider, address),
             _ => (fabric, text),
@@ -77,12 +78,12 @@ impl Place {
 /// A folder, and what is to fit into it.
 pub struct Disk {
     /// The folder.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// What it may fill, of a node's disk.
     pub capacity: Option<u64>,
 }
 
-impl Configured {
+impl HostConfig {
     /// From a file, or from those in `/etc/tenfour` if none is named. What the host does not run is left out.
     pub fn read(file: Option<&Path>, host: Option<&str>) -> Result<Self> {
         let mut all = Self::default();
@@ -92,17 +93,17 @@ impl Configured {
         Ok(all)
     }
 
-    fn add<T: ProcessFile + Needs>(&mut self, file: Option<&Path>, host: Option<&str>) -> Result<()> {
+    fn add<T: ProcessFile + Requirements>(&mut self, file: Option<&Path>, host: Option<&str>) -> Result<()> {
         let path = match file {
-            Some(file) if is_for::<T>(file)? => file.to_owned(),
+            Some(file) if covers::<T>(file)? => file.to_owned(),
             Some(_) => return Ok(()),
-            None => match file_of(T::ROLE) {
+            None => match default_config_path(T::ROLE) {
                 Ok(file) => file,
                 Err(_) => return Ok(()),
             },
         };
-        let part: T = match config::read_part(&path, host) {
-            Err(error) if error.is::<NotHere>() => return Ok(()),
+        let part: T = match config::read_process_config(&path, host) {
+            Err(error) if error.is::<RoleNotOnHost>() => return Ok(()),
             part => part?,
         };
         self.needs_rdma |= part.needs_rdma();
@@ -118,10 +119,10 @@ impl Configured {
 }
 
 /// Whether a file tells of this kind of process: one for all hosts may tell of each.
-fn is_for<T: ProcessFile>(file: &Path) -> Result<bool> {
+fn covers<T: ProcessFile>(file: &Path) -> Result<bool> {
     let table = config::read_table(file)?;
     let kind = match () {
-        () if Shared::is_one(&table) => T::ROLE,
+        () if SharedConfig::is_shared(&table) => T::ROLE,
         () if table.contains_key("peers") => "meta",
         () if table.contains_key("target") => "node",
         () => "gateway",
@@ -130,27 +131,27 @@ fn is_for<T: ProcessFile>(file: &Path) -> Result<bool> {
 }
 
 /// What a process's file says of its needs.
-trait Needs {
+trait Requirements {
     fn role(&self) -> Role;
     fn cluster(&self) -> &ClusterSection;
     fn needs_rdma(&self) -> bool;
 }
 
 /// Whether one of these places is nowhere without an RDMA device.
-fn asks_for_device(places: &[String]) -> bool {
-    places.iter().any(|place| place.starts_with("verbs:") || place.starts_with("auto:"))
+fn requires_rdma_device(endpoints: &[String]) -> bool {
+    endpoints.iter().any(|place| place.starts_with("verbs:") || place.starts_with("auto:"))
 }
 
-fn disk(folder: &Path, capacity: Option<u64>) -> Disk {
-    Disk { folder: std::path::absolute(folder).unwrap_or_else(|_| folder.to_owned()), capacity }
+fn disk(dir: &Path, capacity: Option<u64>) -> Disk {
+    Disk { dir: std::path::absolute(dir).unwrap_or_else(|_| dir.to_owned()), capacity }
 }
 
-impl Needs for MetaFile {
+impl Requirements for MetaFile {
     fn role(&self) -> Role {
         Role {
-            places: vec![Place::tcp(&self.listen)],
+            endpoints: vec![ListenEndpoint::tcp(&self.listen)],
             disks: vec![disk(&self.folder, None)],
-            descriptors: (meta::descriptors(self) + DESCRIPTORS_BESIDE) as u64,
+            descriptors: (meta::descriptors(self) + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -164,16 +165,20 @@ impl Needs for MetaFile {
     }
 }
 
-impl Needs for NodeFile {
+impl Requirements for NodeFile {
     fn role(&self) -> Role {
         let repair = RepairConfig { memory_bytes: self.repair_memory.as_usize(), ..RepairConfig::default() };
-        let memory = self.staging.0 + repair.memory_of(self.targets.len()) as u64;
+        let memory = self.staging.0 + repair.memory_for(self.targets.len()) as u64;
         Role {
-            places: self.listen.iter().filter_map(|text| Place::of_fabric(text, &self.fabric)).collect(),
+            endpoints: self
+                .listen
+                .iter()
+                .filter_map(|text| ListenEndpoint::from_fabric(text, &self.fabric))
+                .collect(),
             disks: self.targets.iter().map(|each| disk(&each.folder, Some(each.capacity.0))).collect(),
             memory,
             registered: memory,
-            descriptors: (self.targets.len() * DESCRIPTORS_PER_TARGET + DESCRIPTORS_BESIDE) as u64,
+            descriptors: (self.targets.len() * DESCRIPTORS_PER_TARGET + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -183,19 +188,19 @@ impl Needs for NodeFile {
     }
 
     fn needs_rdma(&self) -> bool {
-        self.fabric == "verbs" || asks_for_device(&self.listen)
+        self.fabric == "verbs" || requires_rdma_device(&self.listen)
     }
 }
 
-impl Needs for GatewayFile {
+impl Requirements for GatewayFile {
     fn role(&self) -> Role {
         let clients = if self.rdma_listen.is_empty() { 0 } else { self.rdma_memory.0 };
-        let rdma = self.rdma_listen.iter().filter_map(|text| Place::of_fabric(text, "auto"));
+        let rdma = self.rdma_listen.iter().filter_map(|text| ListenEndpoint::from_fabric(text, "auto"));
         Role {
-            places: [Place::tcp(&self.listen)].into_iter().chain(rdma).collect(),
+            endpoints: [ListenEndpoint::tcp(&self.listen)].into_iter().chain(rdma).collect(),
             memory: self.pool.0 + self.cache.0 + clients,
             registered: self.pool.0 + clients,
-            descriptors: (self.connections_max + DESCRIPTORS_BESIDE) as u64,
+            descriptors: (self.connections_max + CONNECTION_DESCRIPTORS) as u64,
             ..Role::default()
         }
     }
@@ -205,7 +210,7 @@ impl Needs for GatewayFile {
     }
 
     fn needs_rdma(&self) -> bool {
-        self.fabric == "verbs" || asks_for_device(&self.rdma_listen)
+        self.fabric == "verbs" || requires_rdma_device(&self.rdma_listen)
     }
 }
 
@@ -240,30 +245,30 @@ gateway = true
 
     #[test]
     fn a_host_has_its_roles() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cluster.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.toml");
         std::fs::write(&file, FILE).unwrap();
-        let storage = Configured::read(Some(&file), Some("storage-2")).unwrap();
+        let storage = HostConfig::read(Some(&file), Some("storage-2")).unwrap();
         let [meta, node] = &storage.roles[..] else { panic!("{} roles", storage.roles.len()) };
         assert_eq!((meta.name, node.name, storage.traffic_class()), ("meta", "node", 96));
-        assert_eq!((meta.places[0].port(), node.places[0].port()), (9101, 9201));
-        assert!(node.places[0].is_rdma && node.places[0].is_tcp && !storage.needs_rdma);
+        assert_eq!((meta.endpoints[0].port(), node.endpoints[0].port()), (9101, 9201));
+        assert!(node.endpoints[0].is_rdma && node.endpoints[0].is_tcp && !storage.needs_rdma);
         assert_eq!((node.disks.len(), node.disks[1].capacity), (2, Some(1 << 40)));
         assert_eq!(node.registered, (1 << 30) + 2 * (32 << 20), "repair takes some for each disk");
         assert!(node.descriptors > 1300);
-        let edge = Configured::read(Some(&file), Some("edge")).unwrap();
-        let places = &edge.roles[0].places;
-        assert!(edge.needs_rdma && places.len() == 2 && !places[1].is_tcp, "{places:?}");
-        assert!(Configured::read(Some(&file), Some("nobody")).is_err());
+        let edge = HostConfig::read(Some(&file), Some("edge")).unwrap();
+        let endpoints = &edge.roles[0].endpoints;
+        assert!(edge.needs_rdma && endpoints.len() == 2 && !endpoints[1].is_tcp, "{endpoints:?}");
+        assert!(HostConfig::read(Some(&file), Some("nobody")).is_err());
     }
 
     #[test]
-    fn a_file_of_one_process_is_that_ones_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("g.toml");
+    fn single_process_file_yields_one_role() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("g.toml");
         let cluster = "[cluster]\nid = '00'\nkey_file = 'k'\nmetadata = []\n";
         std::fs::write(&file, format!("listen = '10.0.0.7:9000'\n{cluster}")).unwrap();
-        let only = Configured::read(Some(&file), None).unwrap();
+        let only = HostConfig::read(Some(&file), None).unwrap();
         let names: Vec<_> = only.roles.iter().map(|role| role.name).collect();
         assert_eq!((names, only.traffic_class()), (vec!["gateway"], TRAFFIC_CLASS));
     }

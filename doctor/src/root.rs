@@ -6,12 +6,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 /// The folder that holds them.
-pub struct Root(PathBuf);
+pub struct HostRoot(PathBuf);
 
-impl Root {
+impl HostRoot {
     /// `/`, or one that stands for it.
-    pub fn new(folder: impl Into<PathBuf>) -> Self {
-        Self(folder.into())
+    pub fn new(dir: impl Into<PathBuf>) -> Self {
+        Self(dir.into())
     }
 
     /// Where a file of the host is found.
@@ -32,8 +32,8 @@ impl Root {
     }
 
     /// What a folder holds, by name.
-    pub fn names(&self, folder: impl AsRef<Path>) -> Vec<String> {
-        let entries = fs::read_dir(self.path(folder)).into_iter().flatten().flatten();
+    pub fn names(&self, dir: impl AsRef<Path>) -> Vec<String> {
+        let entries = fs::read_dir(self.path(dir)).into_iter().flatten().flatten();
         let mut names: Vec<_> =
             entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
         names.sort();
@@ -46,7 +46,7 @@ impl Root {
     }
 
     /// Whether there surely is no such file or folder: others than root may not look everywhere.
-    pub fn lacks(&self, path: impl AsRef<Path>) -> bool {
+    pub fn is_absent(&self, path: impl AsRef<Path>) -> bool {
         self.path(path).try_exists().is_ok_and(|exists| !exists)
     }
 
@@ -69,15 +69,15 @@ impl Root {
 
 /// A host of these files, for tests.
 #[cfg(test)]
-pub fn planted(files: &[(&str, &str)]) -> (tempfile::TempDir, Root) {
-    let folder = tempfile::tempdir().unwrap();
-    let root = Root::new(folder.path());
+pub fn fake_host(files: &[(&str, &str)]) -> (tempfile::TempDir, HostRoot) {
+    let dir = tempfile::tempdir().unwrap();
+    let root = HostRoot::new(dir.path());
     for (path, text) in files {
         let path = root.path(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, text).unwrap();
     }
-    (folder, root)
+    (dir, root)
 }
 
 #[cfg(test)]
@@ -86,7 +86,7 @@ mod tests {
 
     #[test]
     fn files_are_read_below_the_root() {
-        let (_folder, root) = planted(&[
+        let (_dir, root) = fake_host(&[
             ("proc/sys/kernel/osrelease", "6.12.3-amd64\n"),
             ("proc/meminfo", "MemTotal:       16384 kB\nHugePages_Free:     12\n"),
             ("sys/empty", "\n"),
@@ -95,7 +95,7 @@ mod tests {
         assert_eq!((root.memory("MemTotal"), root.memory("HugePages_Free")), (Some(16 << 20), Some(12)));
         assert_eq!((root.text("/sys/empty"), root.text("/sys/none")), (None, None));
         assert_eq!(root.names("/"), ["proc", "sys"]);
-        assert!(root.lacks("/sys/none") && !root.lacks("/sys/empty"));
-        assert!(!root.lacks("/sys/empty/below"), "nobody can look there");
+        assert!(root.is_absent("/sys/none") && !root.is_absent("/sys/empty"));
+        assert!(!root.is_absent("/sys/empty/below"), "nobody can look there");
     }
 }

@@ -2,24 +2,24 @@
 
 use super::finding::Finding;
 use super::processes::Process;
-use super::root::Root;
+use super::root::HostRoot;
 
 const KERNEL: &str = "kernel";
 const CLOCK: &str = "clock";
 /// What keeps a clock right; the kernel cuts names after 15 letters.
 const TIME_SERVICES: [&str; 6] = ["chronyd", "ntpd", "openntpd", "ptp4l", "phc2sys", "systemd-timesyn"];
-const SOURCES: &str = "sys/devices/system/clocksource/clocksource0";
+const CLOCKSOURCE_DIR: &str = "sys/devices/system/clocksource/clocksource0";
 
 /// Both.
-pub fn check(root: &Root, processes: &[Process]) -> Vec<Finding> {
-    let mut found = vec![version(root)];
-    found.extend(rings(root));
-    found.extend(clock_source(root));
-    found.push(time_service(root, processes));
+pub fn check(root: &HostRoot, processes: &[Process]) -> Vec<Finding> {
+    let mut found = vec![check_version(root)];
+    found.extend(check_io_uring(root));
+    found.extend(check_clock_source(root));
+    found.push(check_time_service(root, processes));
     found
 }
 
-fn version(root: &Root) -> Finding {
+fn check_version(root: &HostRoot) -> Finding {
     match root.kernel() {
         // `IORING_OP_READ` (io_uring_enter(2)).
         Some((major, minor)) if (major, minor) < (5, 6) => {
@@ -33,50 +33,51 @@ fn version(root: &Root) -> Finding {
             let text = format!("Linux {major}.{minor} serves; RDMA clients in programs that fork need 5.12");
             Finding::warning(KERNEL, text)
         }
-        Some((major, minor)) => Finding::well(KERNEL, format!("Linux {major}.{minor}")),
-        None => Finding::unseen(KERNEL, "the kernel's version"),
+        Some((major, minor)) => Finding::ok(KERNEL, format!("Linux {major}.{minor}")),
+        None => Finding::unchecked(KERNEL, "the kernel's version"),
     }
 }
 
 /// Documentation/admin-guide/sysctl/kernel.rst: 1 lets members of `io_uring_group` alone, 2 nobody.
-fn rings(root: &Root) -> Option<Finding> {
+fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     if root.kernel()? < (5, 6) {
         return None;
     }
     let text = "nodes read one block after the other, since io_uring is switched off";
-    let mend = |finding: Finding, command: &str| {
-        finding.mend(command).mend(format!(
+    let with_fix = |finding: Finding, command: &str| {
+        finding.with_fix(command).with_fix(format!(
             "echo \"{}\" > /etc/sysctl.d/90-tenfour.conf",
             command.trim_start_matches("sysctl -w ")
         ))
     };
     Some(match root.number("proc/sys/kernel/io_uring_disabled") {
-        None | Some(0) => Finding::well(KERNEL, "nodes may read by io_uring"),
+        None | Some(0) => Finding::ok(KERNEL, "nodes may read by io_uring"),
         Some(1) => {
             let group = root.number("proc/sys/kernel/io_uring_group");
-            let own = root.text("etc/group").and_then(|groups| {
+            let tenfour_gid = root.text("etc/group").and_then(|groups| {
                 groups.lines().find_map(|line| line.strip_prefix("tenfour:")?.split(':').nth(1)?.parse().ok())
             });
-            if own.is_some() && own == group {
-                return Some(Finding::well(KERNEL, "nodes may read by io_uring"));
+            if tenfour_gid.is_some() && tenfour_gid == group {
+                return Some(Finding::ok(KERNEL, "nodes may read by io_uring"));
             }
             let text = format!("{text} for all groups but one");
-            mend(Finding::warning(KERNEL, text), "sysctl -w kernel.io_uring_group=$(id -g tenfour)")
+            with_fix(Finding::warning(KERNEL, text), "sysctl -w kernel.io_uring_group=$(id -g tenfour)")
         }
-        Some(_) => mend(Finding::warning(KERNEL, text), "sysctl -w kernel.io_uring_disabled=0"),
+        Some(_) => with_fix(Finding::warning(KERNEL, text), "sysctl -w kernel.io_uring_disabled=0"),
     })
 }
 
 /// The others take a system call, or a microsecond of a slow bus, each time that somebody looks at the clock.
-fn clock_source(root: &Root) -> Option<Finding> {
-    let now = root.text(format!("{SOURCES}/current_clocksource"))?;
+fn check_clock_source(root: &HostRoot) -> Option<Finding> {
+    let now = root.text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&now.as_str()) {
-        return Some(Finding::well(CLOCK, format!("the clock is read quickly ({now})")));
+        return Some(Finding::ok(CLOCK, format!("the clock is read quickly ({now})")));
     }
     let text = format!("the clock is read slowly ({now}), and every request reads it often");
-    let known = root.text(format!("{SOURCES}/available_clocksource")).unwrap_or_default();
+    let known = root.text(format!("{CLOCKSOURCE_DIR}/available_clocksource")).unwrap_or_default();
     Some(match known.split(' ').find(|source| *source == "tsc") {
-        Some(_) => Finding::warning(CLOCK, text).mend(format!("echo tsc > /{SOURCES}/current_clocksource")),
+        Some(_) => Finding::warning(CLOCK, text)
+            .with_fix(format!("echo tsc > /{CLOCKSOURCE_DIR}/current_clocksource")),
         None => Finding::warning(
             CLOCK,
             format!("{text}: the kernel found the processor's own unreliable (dmesg | grep -i tsc)"),
@@ -84,7 +85,7 @@ fn clock_source(root: &Root) -> Option<Finding> {
     })
 }
 
-fn time_service(root: &Root, processes: &[Process]) -> Finding {
+fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
     let running = processes.iter().find(|process| TIME_SERVICES.contains(&process.name.as_str()));
     match running {
         // systemd-timesyncd.service(8): the file is there once the clock was set by a server.
@@ -92,18 +93,18 @@ fn time_service(root: &Root, processes: &[Process]) -> Finding {
             if process.name == "systemd-timesyn" && !root.has("run/systemd/timesync/synchronized") =>
         {
             let text = "systemd-timesyncd runs, and has heard of no time server yet";
-            Finding::warning(CLOCK, text).mend("timedatectl timesync-status")
+            Finding::warning(CLOCK, text).with_fix("timedatectl timesync-status")
         }
-        Some(process) => Finding::well(CLOCK, format!("{} keeps the clock right", process.name)),
+        Some(process) => Finding::ok(CLOCK, format!("{} keeps the clock right", process.name)),
         // In a container, and where others' processes are hidden, the kernel's are not seen either.
-        None if root.text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unseen(
+        None if root.text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
             CLOCK,
             "whether something keeps this host's clock right: its processes are hidden here",
         ),
         None => {
             let text =
                 "nothing keeps this host's clock right: requests are refused when it is 15 minutes off";
-            Finding::warning(CLOCK, text).mend("apt-get install -y chrony")
+            Finding::warning(CLOCK, text).with_fix("apt-get install -y chrony")
         }
     }
 }
@@ -111,64 +112,69 @@ fn time_service(root: &Root, processes: &[Process]) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::finding::{Verdict, found};
+    use crate::finding::{Severity, find_by_prefix};
     use crate::processes::running;
-    use crate::root::planted;
+    use crate::root::fake_host;
 
-    fn checked(files: &[(&str, &str)]) -> Vec<Finding> {
-        let (_folder, root) = planted(files);
+    fn run_checks(files: &[(&str, &str)]) -> Vec<Finding> {
+        let (_dir, root) = fake_host(files);
         check(&root, &running(&root))
     }
 
     #[test]
-    fn a_usual_host_is_well() {
-        let findings = checked(&[
+    fn typical_host_passes() {
+        let findings = run_checks(&[
             ("proc/sys/kernel/osrelease", "6.12.3"),
             ("proc/sys/kernel/io_uring_disabled", "0"),
             ("sys/devices/system/clocksource/clocksource0/current_clocksource", "tsc"),
             ("proc/9/comm", "chronyd"),
         ]);
         assert!(
-            findings.len() == 4 && findings.iter().all(|finding| finding.verdict == Verdict::Well),
+            findings.len() == 4 && findings.iter().all(|finding| finding.verdict == Severity::Well),
             "{findings:#?}"
         );
     }
 
     #[test]
-    fn each_mistake_has_its_sentence_and_command() {
-        let findings = checked(&[
+    fn each_misconfiguration_has_message_and_fix() {
+        let findings = run_checks(&[
             ("proc/sys/kernel/osrelease", "5.10.0-8"),
             ("proc/sys/kernel/io_uring_disabled", "2"),
             ("sys/devices/system/clocksource/clocksource0/current_clocksource", "hpet"),
             ("sys/devices/system/clocksource/clocksource0/available_clocksource", "tsc hpet acpi_pm"),
             ("proc/9/comm", "systemd-timesyn"),
         ]);
-        assert!(found(&findings, "Linux 5.10 serves").text.contains("5.12"));
+        assert!(find_by_prefix(&findings, "Linux 5.10 serves").text.contains("5.12"));
         assert_eq!(
-            found(&findings, "nodes read one block").commands[0],
+            find_by_prefix(&findings, "nodes read one block").commands[0],
             "sysctl -w kernel.io_uring_disabled=0"
         );
-        assert!(found(&findings, "the clock is read slowly").commands[0].starts_with("echo tsc > /sys"));
-        assert_eq!(found(&findings, "systemd-timesyncd runs").verdict, Verdict::Warning);
-        let old = checked(&[("proc/sys/kernel/osrelease", "4.19.0"), ("proc/2/comm", "kthreadd")]);
-        assert_eq!(found(&old, "Linux 4.19 cannot read").verdict, Verdict::Warning);
-        assert_eq!(found(&old, "nothing keeps this host's clock").commands, ["apt-get install -y chrony"]);
-        assert_eq!(found(&checked(&[]), "whether something keeps").verdict, Verdict::Unseen);
+        assert!(
+            find_by_prefix(&findings, "the clock is read slowly").commands[0].starts_with("echo tsc > /sys")
+        );
+        assert_eq!(find_by_prefix(&findings, "systemd-timesyncd runs").verdict, Severity::Warning);
+        let old = run_checks(&[("proc/sys/kernel/osrelease", "4.19.0"), ("proc/2/comm", "kthreadd")]);
+        assert_eq!(find_by_prefix(&old, "Linux 4.19 cannot read").verdict, Severity::Warning);
+        assert_eq!(
+            find_by_prefix(&old, "nothing keeps this host's clock").commands,
+            ["apt-get install -y chrony"]
+        );
+        assert_eq!(find_by_prefix(&run_checks(&[]), "whether something keeps").verdict, Severity::Unseen);
     }
 
     #[test]
-    fn rings_for_a_group_are_for_the_cluster_s() {
+    fn io_uring_group_must_be_tenfour() {
         let of_group = |group: &str| {
-            checked(&[
+            run_checks(&[
                 ("proc/sys/kernel/osrelease", "6.12.3"),
                 ("proc/sys/kernel/io_uring_disabled", "1"),
                 ("proc/sys/kernel/io_uring_group", group),
                 ("etc/group", "root:x:0:\ntenfour:x:998:\n"),
             ])
         };
-        assert_eq!(found(&of_group("998"), "nodes may read by io_uring").verdict, Verdict::Well);
+        assert_eq!(find_by_prefix(&of_group("998"), "nodes may read by io_uring").verdict, Severity::Well);
         assert!(
-            found(&of_group("-1"), "nodes read one block").commands[0]
+            find_by_prefix(&of_group("-1"), "nodes read one block").commands[0]
                 .contains("io_uring_group=$(id -g tenfour)")
         );
     }

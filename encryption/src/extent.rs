@@ -1,6 +1,6 @@
 //! The bytes of an object in one stripe: packages of 64 KiB, each with what authenticates it at its end, so that a range is read without the rest.
 //!
-//! The extents of a manifest count the object's own bytes, as if nothing were encrypted. What lies in the stripe is longer by [`SEAL_BYTES`] for
+//! The extents of a manifest count the object's own bytes, as if nothing were encrypted. What lies in the stripe is longer by [`TRAILER_BYTES`] for
 //! each package: [`stored_bytes`].
 //!
 //! A package opens only where it was sealed: its key is of the object, the stripe and the place in it, and its number is authenticated with it, as
@@ -10,7 +10,7 @@
 //! out twice all the same (replicas that were put back by copying old folders, a machine that was resumed twice), the nonces still differ: they
 //! begin at a random number each time that an extent is sealed.
 
-use crate::{Damaged, DataKey};
+use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use std::ops::Range;
@@ -20,26 +20,26 @@ use tenfour_types::{Extent, StripeId};
 /// A package as it is stored; the last one of an extent is shorter.
 pub const PACKAGE_BYTES: usize = 64 << 10;
 /// What stands at its end: the tag that authenticates it, and its nonce.
-pub const SEAL_BYTES: usize = TAG_BYTES + NONCE_LEN;
+pub const TRAILER_BYTES: usize = TAG_BYTES + NONCE_LEN;
 /// The object's bytes in it.
-pub const PLAIN_BYTES: usize = PACKAGE_BYTES - SEAL_BYTES;
+pub const PLAIN_BYTES: usize = PACKAGE_BYTES - TRAILER_BYTES;
 
 const TAG_BYTES: usize = 16;
 const CONTEXT: &[u8] = b"tenfour extent v1";
 
 /// What so many bytes of an object take in a stripe.
 pub const fn stored_bytes(plain: usize) -> usize {
-    plain + plain.div_ceil(PLAIN_BYTES) * SEAL_BYTES
+    plain + plain.div_ceil(PLAIN_BYTES) * TRAILER_BYTES
 }
 
 /// How many bytes of an object so much of a stripe takes, at most.
 pub const fn plain_bytes(stored: usize) -> usize {
-    stored / PACKAGE_BYTES * PLAIN_BYTES + (stored % PACKAGE_BYTES).saturating_sub(SEAL_BYTES)
+    stored / PACKAGE_BYTES * PLAIN_BYTES + (stored % PACKAGE_BYTES).saturating_sub(TRAILER_BYTES)
 }
 
 /// The packages that hold a range of an extent's own bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Covering {
+pub struct PackageRange {
     /// The number of the first.
     pub first: u32,
     /// Where they lie, from the beginning of the extent in its stripe.
@@ -49,11 +49,11 @@ pub struct Covering {
 }
 
 /// Finds the packages that hold `range`, which is not empty, of an extent of `bytes` bytes.
-pub fn covering(range: Range<usize>, bytes: usize) -> Covering {
+pub fn covering_packages(range: Range<usize>, bytes: usize) -> PackageRange {
     let first = range.start / PLAIN_BYTES;
     let end = range.end.div_ceil(PLAIN_BYTES) * PACKAGE_BYTES;
     let stored = first * PACKAGE_BYTES..end.min(stored_bytes(bytes));
-    Covering { first: first as u32, stored, skipped: range.start - first * PLAIN_BYTES }
+    PackageRange { first: first as u32, stored, skipped: range.start - first * PLAIN_BYTES }
 }
 
 /// Encrypts an extent, package after package.
@@ -77,11 +77,11 @@ impl Sealer {
     /// Encrypts the next package, [`PLAIN_BYTES`] or fewer if it is the last one, and puts it behind what is in `stored`.
     pub fn seal(&mut self, plain: &[u8], is_last: bool, stored: &mut Vec<u8>) {
         let start = stored.len();
-        stored.resize(start + plain.len() + SEAL_BYTES, 0);
+        stored.resize(start + plain.len() + TRAILER_BYTES, 0);
         self.seal_into(plain, is_last, stored.split_at_mut(start).1);
     }
 
-    /// The same, into a place that is longer by [`SEAL_BYTES`]: nothing else is ever written there.
+    /// The same, into a place that is longer by [`TRAILER_BYTES`]: nothing else is ever written there.
     ///
     /// # Panics
     /// If the place has another length, or the package more than 64 GiB.
@@ -91,14 +91,14 @@ impl Sealer {
         for (byte, number) in nonce.iter_mut().rev().zip(self.next.to_le_bytes()) {
             *byte ^= number;
         }
-        let place = Aad::from(place(self.next, is_last));
+        let position = Aad::from(aad(self.next, is_last));
         self.next += 1;
         let unique = Nonce::assume_unique_for_key(nonce);
         let (sealed, seal) = stored.split_at_mut(plain.len());
-        let (its_tag, its_nonce) = seal.split_at_mut(TAG_BYTES);
-        its_nonce.copy_from_slice(&nonce);
-        let made = self.key.seal_out_of_place_scatter(unique, place, plain, sealed, &[], its_tag);
-        made.expect("a package is short");
+        let (tag_out, nonce_out) = seal.split_at_mut(TAG_BYTES);
+        nonce_out.copy_from_slice(&nonce);
+        let result = self.key.seal_out_of_place_scatter(unique, position, plain, sealed, &[], tag_out);
+        result.expect("a package is short");
     }
 
     /// All of a short extent, as it is stored.
@@ -129,25 +129,26 @@ impl Opener {
     ///
     /// # Errors
     /// If the package does not open, and then its place is cleared; or if there is no room.
-    pub fn open(&self, number: u32, package: &[u8], plain: &mut [u8]) -> Result<usize, Damaged> {
-        let bytes = package.len().checked_sub(SEAL_BYTES).ok_or(Damaged)?;
-        let plain = plain.get_mut(..bytes).ok_or(Damaged)?;
-        self.open_exactly(number, package, plain).inspect_err(|Damaged| plain.fill(0))?;
+    pub fn open(&self, number: u32, package: &[u8], plain: &mut [u8]) -> Result<usize, DecryptError> {
+        let bytes = package.len().checked_sub(TRAILER_BYTES).ok_or(DecryptError)?;
+        let plain = plain.get_mut(..bytes).ok_or(DecryptError)?;
+        self.open_exact(number, package, plain).inspect_err(|DecryptError| plain.fill(0))?;
         Ok(bytes)
     }
 
-    fn open_exactly(&self, number: u32, package: &[u8], bytes: &mut [u8]) -> Result<(), Damaged> {
+    fn open_exact(&self, number: u32, package: &[u8], bytes: &mut [u8]) -> Result<(), DecryptError> {
         let (sealed, seal) = package.split_at(bytes.len());
         let (tag, nonce) = seal.split_at(TAG_BYTES);
-        let place = Aad::from(place(number, number + 1 == self.packages));
-        let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| Damaged);
-        if is_planted(Bug::SealIgnored) {
+        let position = Aad::from(aad(number, number + 1 == self.packages));
+        let nonce = || Nonce::try_assume_unique_for_key(nonce).map_err(|_| DecryptError);
+        if is_planted(Bug::AuthTagIgnored) {
             // What encrypts also decrypts; it only looks at no tag.
             let ignored = &mut [0; TAG_BYTES];
-            let decrypted = self.key.seal_out_of_place_scatter(nonce()?, place, sealed, bytes, &[], ignored);
-            return decrypted.map_err(|_| Damaged);
+            let decrypted =
+                self.key.seal_out_of_place_scatter(nonce()?, position, sealed, bytes, &[], ignored);
+            return decrypted.map_err(|_| DecryptError);
         }
-        self.key.open_separate_gather(nonce()?, place, sealed, tag, bytes).map_err(|_| Damaged)
+        self.key.open_separate_gather(nonce()?, position, sealed, tag, bytes).map_err(|_| DecryptError)
     }
 }
 
@@ -169,17 +170,17 @@ impl DataKey {
 /// The key of what lies at one place of one stripe.
 #[allow(clippy::expect_used)] // The lengths are constants.
 fn derive(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
-    let id = if is_planted(Bug::StripeNotSealed) { [0; _] } else { stripe.to_bytes() };
-    let place = [&id[..], &offset.to_be_bytes()];
+    let id = if is_planted(Bug::StripeNotAuthenticated) { [0; _] } else { stripe.to_bytes() };
+    let aad = [&id[..], &offset.to_be_bytes()];
     let secret = Salt::new(HKDF_SHA256, CONTEXT).extract(key.bytes());
-    let derived = secret.expand(&place, &AES_256_GCM).expect("a key is shorter than what HKDF gives");
+    let derived = secret.expand(&aad, &AES_256_GCM).expect("a key is shorter than what HKDF gives");
     LessSafeKey::new(UnboundKey::from(derived))
 }
 
 /// What is authenticated with a package, beside its bytes.
-fn place(number: u32, is_last: bool) -> [u8; 5] {
-    let number = if is_planted(Bug::NumberNotSealed) { 0 } else { number };
-    let is_last = is_last && !is_planted(Bug::EndNotSealed);
+fn aad(number: u32, is_last: bool) -> [u8; 5] {
+    let number = if is_planted(Bug::NumberNotAuthenticated) { 0 } else { number };
+    let is_last = is_last && !is_planted(Bug::EndNotAuthenticated);
     let [a, b, c, d] = number.to_be_bytes();
     [a, b, c, d, u8::from(is_last)]
 }
@@ -198,15 +199,20 @@ mod tests {
     }
 
     /// A range of an extent, by the packages that cover it.
-    fn read(key: &DataKey, stored: &[u8], range: Range<usize>, bytes: usize) -> Result<Vec<u8>, Damaged> {
+    fn read(
+        key: &DataKey,
+        stored: &[u8],
+        range: Range<usize>,
+        bytes: usize,
+    ) -> Result<Vec<u8>, DecryptError> {
         let opener = key.opener(&Extent { stripe: STRIPE, offset: OFFSET, bytes: bytes as u32 });
-        let Covering { first, stored: place, skipped } = covering(range.clone(), bytes);
+        let PackageRange { first, stored: aad, skipped } = covering_packages(range.clone(), bytes);
         let mut plain = Vec::new();
-        for (number, package) in (first..).zip(stored[place].chunks(PACKAGE_BYTES)) {
-            let mut place = vec![0; PLAIN_BYTES];
-            let opened = opener.open(number, package, &mut place);
-            assert!(opened.is_ok() || place.iter().all(|byte| *byte == 0), "what does not open is not shown");
-            plain.extend_from_slice(&place[..opened?]);
+        for (number, package) in (first..).zip(stored[aad].chunks(PACKAGE_BYTES)) {
+            let mut aad = vec![0; PLAIN_BYTES];
+            let opened = opener.open(number, package, &mut aad);
+            assert!(opened.is_ok() || aad.iter().all(|byte| *byte == 0), "what does not open is not shown");
+            plain.extend_from_slice(&aad[..opened?]);
         }
         assert!(plain.len() < range.len() + 2 * PLAIN_BYTES, "no package more than it takes");
         Ok(plain[skipped..skipped + range.len()].to_vec())
@@ -219,23 +225,23 @@ mod tests {
     }
 
     #[test]
-    fn lengths_at_the_borders() {
+    fn lengths_at_package_boundaries() {
         for (plain, stored) in [
             (0, 0),
-            (1, 1 + SEAL_BYTES),
+            (1, 1 + TRAILER_BYTES),
             (PLAIN_BYTES - 1, PACKAGE_BYTES - 1),
             (PLAIN_BYTES, PACKAGE_BYTES),
-            (PLAIN_BYTES + 1, PACKAGE_BYTES + 1 + SEAL_BYTES),
+            (PLAIN_BYTES + 1, PACKAGE_BYTES + 1 + TRAILER_BYTES),
             (160 * PLAIN_BYTES, 10 << 20),
         ] {
             assert_eq!((stored_bytes(plain), plain_bytes(stored)), (stored, plain));
         }
-        assert_eq!(plain_bytes(SEAL_BYTES), 0);
+        assert_eq!(plain_bytes(TRAILER_BYTES), 0);
         assert_eq!(plain_bytes(PACKAGE_BYTES + 3), PLAIN_BYTES, "no room for a package of one byte");
     }
 
     #[test]
-    fn nothing_is_sealed_twice_alike() {
+    fn ciphertexts_never_repeat() {
         let (key, plain) = (DataKey::random(), pattern(2 * PLAIN_BYTES));
         let [one, other] = [(); 2].map(|()| key.sealer(STRIPE, OFFSET).seal_all(&plain));
         let nonces = |stored: &[u8]| {
@@ -277,7 +283,7 @@ mod tests {
             let mut stored = key.sealer(STRIPE, OFFSET).seal_all(&pattern(bytes));
             let at = at.index(stored.len());
             stored[at] ^= 1 << bit;
-            prop_assert_eq!(read(&key, &stored, 0..bytes, bytes), Err(Damaged));
+            prop_assert_eq!(read(&key, &stored, 0..bytes, bytes), Err(DecryptError));
         }
 
         #[test]
@@ -286,7 +292,7 @@ mod tests {
             let stored = key.sealer(STRIPE, OFFSET).seal_all(&pattern(bytes));
             let cut = other.min(bytes);
             prop_assume!(cut < bytes);
-            prop_assert_eq!(read(&key, &stored, cut - 1..cut, cut), Err(Damaged));
+            prop_assert_eq!(read(&key, &stored, cut - 1..cut, cut), Err(DecryptError));
         }
     }
 }

@@ -8,11 +8,11 @@ pub mod wrap;
 
 pub use data_key::DataKey;
 pub use extent::{
-    Opener, PACKAGE_BYTES, PLAIN_BYTES, SEAL_BYTES, Sealer, covering, plain_bytes, stored_bytes,
+    Opener, PACKAGE_BYTES, PLAIN_BYTES, Sealer, TRAILER_BYTES, covering_packages, plain_bytes, stored_bytes,
 };
 pub use wrap::WrappingKey;
 
 /// The bytes are not what was encrypted with this key, in this place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("what is encrypted there is damaged, or of another key")]
-pub struct Damaged;
+pub struct DecryptError;

@@ -4,7 +4,7 @@
 //! keys one key wraps. Random nonces of 96 bits alone would end at 2³², which a busy cluster reaches within days.
 
 use crate::data_key::KEY_BYTES;
-use crate::{Damaged, DataKey};
+use crate::{DataKey, DecryptError};
 use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use aws_lc_rs::hkdf::{HKDF_SHA256, Salt};
 use std::fmt;
@@ -28,7 +28,7 @@ impl WrappingKey {
     }
 
     /// The same bytes as a data key, which wraps others.
-    pub fn of(key: DataKey) -> Self {
+    pub fn from_data_key(key: DataKey) -> Self {
         Self(key)
     }
 
@@ -50,18 +50,18 @@ impl WrappingKey {
         let (sealed, tag) = sealed.split_at_mut(KEY_BYTES);
         getrandom::fill(salt).expect("the operating system gives random bytes");
         sealed.copy_from_slice(key.bytes());
-        let made = self.derive(salt).seal_in_place_separate_tag(nonce(), Aad::from(context), sealed);
-        tag.copy_from_slice(made.expect("a key is short").as_ref());
+        let result = self.derive(salt).seal_in_place_separate_tag(nonce(), Aad::from(context), sealed);
+        tag.copy_from_slice(result.expect("a key is short").as_ref());
         wrapped
     }
 
     /// The key that was wrapped.
-    pub fn unwrap(&self, wrapped: &[u8], context: &[u8]) -> Result<DataKey, Damaged> {
-        let (salt, sealed) = wrapped.split_at_checked(SALT_BYTES).ok_or(Damaged)?;
+    pub fn unwrap(&self, wrapped: &[u8], context: &[u8]) -> Result<DataKey, DecryptError> {
+        let (salt, sealed) = wrapped.split_at_checked(SALT_BYTES).ok_or(DecryptError)?;
         let mut sealed = Zeroizing::new(sealed.to_vec());
         let opened = self.derive(salt).open_in_place(nonce(), Aad::from(context), &mut sealed);
-        let opened = opened.map_err(|_| Damaged)?;
-        Ok(DataKey::new(<[u8; KEY_BYTES]>::try_from(&*opened).map_err(|_| Damaged)?))
+        let opened = opened.map_err(|_| DecryptError)?;
+        Ok(DataKey::new(<[u8; KEY_BYTES]>::try_from(&*opened).map_err(|_| DecryptError)?))
     }
 }
 
@@ -97,12 +97,12 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_never_wrapped_alike_nor_shown() {
+    fn wrapping_is_randomized_and_debug_hides_keys() {
         let (wrapping, key) = (WrappingKey::new(&[7; KEY_BYTES]), DataKey::random());
         let (first, second) = (wrapping.wrap(&key, b""), wrapping.wrap(&key, b""));
         assert_ne!(first[..SALT_BYTES], second[..SALT_BYTES]);
         assert_ne!(first[SALT_BYTES..], second[SALT_BYTES..]);
-        let shown = format!("{wrapping:?} {key:?}");
-        assert_eq!(shown, "WrappingKey(…) DataKey(…)");
+        let debug_output = format!("{wrapping:?} {key:?}");
+        assert_eq!(debug_output, "WrappingKey(…) DataKey(…)");
     }
 }

@@ -20,14 +20,14 @@ enum Forgery {
 }
 
 const ALL: [(Forgery, Bug); 4] = [
-    (Forgery::Flipped, Bug::SealIgnored),
-    (Forgery::Replayed, Bug::StripeNotSealed),
-    (Forgery::Swapped, Bug::NumberNotSealed),
-    (Forgery::Truncated, Bug::EndNotSealed),
+    (Forgery::Flipped, Bug::AuthTagIgnored),
+    (Forgery::Replayed, Bug::StripeNotAuthenticated),
+    (Forgery::Swapped, Bug::NumberNotAuthenticated),
+    (Forgery::Truncated, Bug::EndNotAuthenticated),
 ];
 
 /// Whether what was forged opens.
-fn is_taken(forgery: Option<Forgery>) -> bool {
+fn is_accepted(forgery: Option<Forgery>) -> bool {
     let key = DataKey::random();
     let plain: Vec<u8> = (0..PACKAGES * PLAIN_BYTES).map(|at| (at / 1000) as u8).collect();
     let mut stored = key.sealer(STRIPE, 0).seal_all(&plain);
@@ -49,18 +49,18 @@ fn is_taken(forgery: Option<Forgery>) -> bool {
 
 /// One test, since a planted bug is the whole process's.
 #[test]
-fn forged_packages_are_refused_and_each_is_taken_with_its_bug() {
-    assert!(is_taken(None));
+fn forgeries_are_rejected_unless_their_bug_is_planted() {
+    assert!(is_accepted(None));
     for (forgery, _) in ALL {
-        assert!(!is_taken(Some(forgery)), "{forgery:?}");
+        assert!(!is_accepted(Some(forgery)), "{forgery:?}");
     }
     #[cfg(feature = "planted-bugs")]
     for (_, bug) in ALL {
         tenfour_types::bugs::plant(Some(bug));
-        assert!(is_taken(None), "{bug:?}");
-        for (forgery, lets_through) in ALL {
-            let is_expected = lets_through == bug || bug == Bug::SealIgnored;
-            assert_eq!(is_taken(Some(forgery)), is_expected, "{forgery:?} with {bug:?}");
+        assert!(is_accepted(None), "{bug:?}");
+        for (forgery, enabling_bug) in ALL {
+            let is_expected = enabling_bug == bug || bug == Bug::AuthTagIgnored;
+            assert_eq!(is_accepted(Some(forgery)), is_expected, "{forgery:?} with {bug:?}");
         }
         tenfour_types::bugs::plant(None);
     }

@@ -48,27 +48,27 @@ fn main() {
         for (residency, bytes) in [("warm", RUN_BYTES), ("cold", distance)] {
             let streams: Vec<&[u8]> =
                 (0..count).map(|stream| &memory[stream * distance..stream * distance + bytes]).collect();
-            let mut figures = vec![Vec::new(); 2 + kernels.len()];
+            let mut metrics = vec![Vec::new(); 2 + kernels.len()];
             for _ in 0..ROUNDS {
                 let mut reference = vec![Reference::new(); count];
-                figures[0].push(measure(&streams, |runs| {
+                metrics[0].push(measure(&streams, |runs| {
                     reference.iter_mut().zip(runs).for_each(|(md5, run)| md5.update(run));
                 }));
                 black_box(&reference);
-                let mut alone = vec![Md5::new(); count];
-                figures[1].push(measure(&streams, |runs| {
-                    alone.iter_mut().zip(runs).for_each(|(md5, run)| md5.update(run));
+                let mut sequential = vec![Md5::new(); count];
+                metrics[1].push(measure(&streams, |runs| {
+                    sequential.iter_mut().zip(runs).for_each(|(md5, run)| md5.update(run));
                 }));
-                for (kernel, figures) in kernels.iter().zip(&mut figures[2..]) {
-                    let mut together = alone.clone();
-                    figures.push(measure(&streams, |runs| {
-                        let mut both: Vec<_> = together.iter_mut().zip(runs.iter().copied()).collect();
-                        kernel.update(&mut both);
+                for (kernel, metrics) in kernels.iter().zip(&mut metrics[2..]) {
+                    let mut parallel = sequential.clone();
+                    metrics.push(measure(&streams, |runs| {
+                        let mut jobs: Vec<_> = parallel.iter_mut().zip(runs.iter().copied()).collect();
+                        kernel.update(&mut jobs);
                     }));
-                    black_box(&together);
+                    black_box(&parallel);
                 }
             }
-            let medians: Vec<f64> = figures.into_iter().map(median).collect();
+            let medians: Vec<f64> = metrics.into_iter().map(median).collect();
             print!("{count:<8}{residency:>8}{:>12.2}{:>12.2}", medians[0], medians[1]);
             medians[2..].iter().for_each(|figure| print!("{figure:>8.2} ({:>4.1}x)", figure / medians[0]));
             println!();

@@ -23,7 +23,7 @@ pub fn crc64(bytes: &[u8]) -> u64 {
 /// The CRC of `a ++ b` from the CRC of `a`, the CRC of `b` and the length of `b` in bytes.
 #[must_use]
 pub const fn crc64_combine(a: u64, b: u64, b_bytes: u64) -> u64 {
-    if b_bytes == 0 { a ^ b } else { multiply(a, shift_of(b_bytes)) ^ b }
+    if b_bytes == 0 { a ^ b } else { multiply(a, shift_for(b_bytes)) ^ b }
 }
 
 /// The product modulo the polynomial. Bit 63 is the coefficient of `x^0`.
@@ -57,7 +57,7 @@ static POWERS: [[u64; 16]; 16] = {
 };
 
 /// What a CRC is multiplied by when so many bytes follow: `x^(8 · bytes)`.
-const fn shift_of(bytes: u64) -> u64 {
+const fn shift_for(bytes: u64) -> u64 {
     let mut shift = POWERS[0][(bytes & 15) as usize];
     let mut place = 1;
     while place < 16 && bytes >> (4 * place) > 0 {
@@ -100,7 +100,7 @@ pub fn crc64_of_blocks(sums: &[u64], payload_bytes: usize) -> Option<u64> {
     if sums.len() != payload_bytes.div_ceil(CRC_BLOCK_BYTES) {
         return None;
     }
-    const BLOCK: u64 = shift_of(CRC_BLOCK_BYTES as u64);
+    const BLOCK: u64 = shift_for(CRC_BLOCK_BYTES as u64);
     let (blocks, rest) = sums.split_at(payload_bytes / CRC_BLOCK_BYTES);
     let whole = blocks.iter().fold(0, |whole, sum| multiply(whole, BLOCK) ^ sum);
     let rest_bytes = (payload_bytes % CRC_BLOCK_BYTES) as u64;
@@ -176,8 +176,8 @@ impl TryFrom<&[u64]> for BlockSums {
 
     fn try_from(values: &[u64]) -> Result<Self, TooManyBlocks> {
         let mut sums = Self::new();
-        let room = sums.sums.get_mut(..values.len()).ok_or(TooManyBlocks { blocks: values.len() })?;
-        room.copy_from_slice(values);
+        let destination = sums.sums.get_mut(..values.len()).ok_or(TooManyBlocks { blocks: values.len() })?;
+        destination.copy_from_slice(values);
         sums.blocks = values.len();
         Ok(sums)
     }
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn the_check_value_of_the_catalogue() {
+    fn matches_catalogue_check_value() {
         assert_eq!(crc64(b"123456789"), 0xae8b_1486_0a79_9888);
         assert_eq!(crc64_by_definition(b"123456789"), 0xae8b_1486_0a79_9888);
         assert_eq!(crc64(b""), 0);
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn names_the_bad_block() {
+    fn reports_the_bad_block() {
         let mut payload = vec![7_u8; 3 * CRC_BLOCK_BYTES + 640];
         let sums = block_sums(&payload);
         assert_eq!(sums.len(), 4);
@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_has_an_end() {
+    fn block_sums_capacity_is_bounded() {
         let mut sums = BlockSums::new();
         for number in 0..CRC_BLOCKS_MAX as u64 {
             assert!(sums.push(number));

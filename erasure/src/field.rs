@@ -20,7 +20,7 @@ pub const PARITY_MATRIX: [[u8; DATA_SHARDS]; PARITY_SHARDS] = [
 ];
 
 /// Product by definition: shift and reduce.
-const fn multiply_slowly(a: u8, b: u8) -> u8 {
+const fn multiply_naive(a: u8, b: u8) -> u8 {
     let mut product = 0;
     let mut power = a as u16;
     let mut bits = b;
@@ -59,7 +59,7 @@ const fn powers() -> Powers {
         powers.values[exponent] = value;
         powers.values[exponent + ORDER] = value;
         powers.exponents[value as usize] = exponent as u8;
-        value = multiply_slowly(value, 2);
+        value = multiply_naive(value, 2);
         exponent += 1;
     }
     powers
@@ -109,7 +109,7 @@ const fn bit_matrix(constant: u8) -> u64 {
     let mut matrix = 0;
     let mut bit = 0;
     while bit < 8 {
-        let product = multiply_slowly(constant, 1 << bit);
+        let product = multiply_naive(constant, 1 << bit);
         let mut row = 0;
         while row < 8 {
             if product >> row & 1 != 0 {
@@ -127,8 +127,8 @@ const fn nibble_tables(constant: u8) -> [[u8; 16]; 2] {
     let mut tables = [[0; 16]; 2];
     let mut nibble = 0;
     while nibble < 16 {
-        tables[0][nibble] = multiply_slowly(constant, nibble as u8);
-        tables[1][nibble] = multiply_slowly(constant, (nibble as u8) << 4);
+        tables[0][nibble] = multiply_naive(constant, nibble as u8);
+        tables[1][nibble] = multiply_naive(constant, (nibble as u8) << 4);
         nibble += 1;
     }
     tables
@@ -139,17 +139,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_product_and_inverse() {
+    fn all_products_and_inverses_are_correct() {
         for a in 0..=255_u8 {
             for b in 0..=255_u8 {
-                assert_eq!(multiply(a, b), multiply_slowly(a, b));
+                assert_eq!(multiply(a, b), multiply_naive(a, b));
             }
             assert_eq!(multiply(a, invert(a)), u8::from(a != 0), "1/{a}");
         }
     }
 
     #[test]
-    fn the_tables_multiply() {
+    fn tables_match_multiplication() {
         for constant in 0..=255_u8 {
             let [low, high] = NIBBLE_TABLES[usize::from(constant)];
             let matrix = BIT_MATRICES[usize::from(constant)].to_be_bytes();
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn the_matrix_is_that_of_reed_solomon_erasure() {
+    fn matrix_matches_reed_solomon_erasure() {
         let code = reed_solomon_erasure::galois_8::ReedSolomon::new(DATA_SHARDS, PARITY_SHARDS).unwrap();
         for column in 0..DATA_SHARDS {
             let data: Vec<[u8; 1]> = (0..DATA_SHARDS).map(|shard| [u8::from(shard == column)]).collect();

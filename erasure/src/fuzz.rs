@@ -11,13 +11,13 @@ const UNIT_BYTES: usize = 64;
 /// What is found beside a buffer, and in one that nothing was written to.
 const UNTOUCHED: u8 = 0xa5;
 /// Bytes of a case before those that fill its shards.
-const HEAD_BYTES: usize = 12;
+const HEADER_BYTES: usize = 12;
 
 /// One case.
 struct Case {
     present: u16,
     /// In the order asked for; may be nonsense.
-    wanted: Vec<usize>,
+    requested: Vec<usize>,
     shard_bytes: usize,
     /// One shard, and by how many bytes it is longer than the others.
     odd: Option<(usize, usize)>,
@@ -27,14 +27,14 @@ struct Case {
 
 /// Encodes, loses, reconstructs. Whether anything could be reconstructed.
 pub fn reconstruct(bytes: &[u8]) -> bool {
-    let Some((head, fill)) = bytes.split_first_chunk::<HEAD_BYTES>() else { return false };
-    let case = Case::read(head);
+    let Some((header, fill)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return false };
+    let case = Case::read(header);
     let stripe = stripe(&case, fill);
     let codecs = all();
     let Some((reference, others)) = codecs.split_last() else { return false };
     let expected = run(&**reference, &case, &stripe);
     if let Ok(rebuilt) = &expected {
-        for (index, shard) in case.wanted.iter().zip(rebuilt) {
+        for (index, shard) in case.requested.iter().zip(rebuilt) {
             assert_eq!(shard, &stripe[*index], "the reference, shard {index}");
         }
     }
@@ -45,13 +45,13 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
 }
 
 impl Case {
-    fn read(head: &[u8; HEAD_BYTES]) -> Self {
+    fn read(header: &[u8; HEADER_BYTES]) -> Self {
         let [p0, p1, wants, w0, w1, w2, w3, units, rest, odd, input_skew, output_skew] =
-            head.map(usize::from);
+            header.map(usize::from);
         let is_ragged = rest >= 250;
         Self {
             present: (p0 | p1 << 8) as u16,
-            wanted: [w0, w1, w2, w3, w0 ^ w1].into_iter().take(wants % 6).map(|want| want % 16).collect(),
+            requested: [w0, w1, w2, w3, w0 ^ w1].into_iter().take(wants % 6).map(|want| want % 16).collect(),
             shard_bytes: units % UNITS_MAX * UNIT_BYTES + if is_ragged { rest % UNIT_BYTES } else { 0 },
             odd: (odd >= 240).then_some((odd % 14, UNIT_BYTES)),
             input_skew: input_skew % UNIT_BYTES,
@@ -59,7 +59,7 @@ impl Case {
         }
     }
 
-    fn bytes_of(&self, index: usize) -> usize {
+    fn shard_len(&self, index: usize) -> usize {
         self.shard_bytes + self.odd.filter(|(odd, _)| *odd == index).map_or(0, |(_, more)| more)
     }
 
@@ -111,26 +111,26 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
     let skewed = |index: usize| {
         let mut buffer = vec![UNTOUCHED; case.input_skew];
         buffer.extend(stripe.get(index).into_iter().flatten());
-        buffer.resize(case.input_skew + case.bytes_of(index), 0);
+        buffer.resize(case.input_skew + case.shard_len(index), 0);
         buffer
     };
     let inputs: Vec<Vec<u8>> = (0..14).map(skewed).collect();
     let present: [Option<&[u8]>; 14] = std::array::from_fn(|index| {
         inputs.get(index).filter(|_| case.is_present(index)).and_then(|input| input.get(case.input_skew..))
     });
-    let room = |index: &usize| vec![UNTOUCHED; case.output_skew + case.bytes_of(*index) + UNIT_BYTES];
-    let mut buffers: Vec<Vec<u8>> = case.wanted.iter().map(room).collect();
+    let new_buffer = |index: &usize| vec![UNTOUCHED; case.output_skew + case.shard_len(*index) + UNIT_BYTES];
+    let mut buffers: Vec<Vec<u8>> = case.requested.iter().map(new_buffer).collect();
     let mut rebuild: Vec<(usize, &mut [u8])> = Vec::new();
-    for (index, buffer) in case.wanted.iter().zip(&mut buffers) {
+    for (index, buffer) in case.requested.iter().zip(&mut buffers) {
         let (_, place) = buffer.split_at_mut(case.output_skew);
-        let (place, _) = place.split_at_mut(case.bytes_of(*index));
+        let (place, _) = place.split_at_mut(case.shard_len(*index));
         rebuild.push((*index, place));
     }
     let result = codec.reconstruct(&present, &mut rebuild);
     let mut rebuilt = Vec::new();
-    for (index, buffer) in case.wanted.iter().zip(&buffers) {
+    for (index, buffer) in case.requested.iter().zip(&buffers) {
         let (before, rest) = buffer.split_at(case.output_skew);
-        let (shard, after) = rest.split_at(case.bytes_of(*index));
+        let (shard, after) = rest.split_at(case.shard_len(*index));
         let is_untouched = |bytes: &[u8]| bytes.iter().all(|byte| *byte == UNTOUCHED);
         assert!(is_untouched(before) && is_untouched(after), "{} wrote outside", codec.name());
         assert!(result.is_ok() || is_untouched(shard), "{} refused and wrote", codec.name());
@@ -153,13 +153,13 @@ mod tests {
         let present = lost.iter().fold((1_u16 << 14) - 1, |present, index| present & !(1 << index));
         let want = |at: usize| lost.get(at).copied().unwrap_or_default();
         let [low, high] = present.to_le_bytes();
-        let head =
+        let header =
             [low, high, lost.len() as u8, want(0), want(1), want(2), want(3), units, 0, 0, skew, skew * 3];
-        [&head[..], b"some bytes that fill the shards"].concat()
+        [&header[..], b"some bytes that fill the shards"].concat()
     }
 
     #[test]
-    fn any_ten_shards_give_back_the_others() {
+    fn any_ten_shards_rebuild_the_rest() {
         let seeds = [
             ("nothing-lost", case(&[], 3, 0)),
             ("one-data-shard", case(&[4], 1, 1)),
@@ -173,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn too_many_lost_and_nonsense_asked_for_are_refused() {
+    fn too_many_losses_and_invalid_requests_are_rejected() {
         assert!(!reconstruct(&case(&[0, 1, 2, 3, 4], 3, 0)));
         assert!(!reconstruct(&case(&[3, 3], 3, 0)), "asked twice");
         assert!(!reconstruct(&case(&[0], 0, 0)), "no length");

@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_edges_of_a_stripe() {
+    fn stripe_boundaries() {
         assert_eq!(StripeGeometry::new(0), None);
         assert_eq!(StripeGeometry::new(STRIPE_DATA_BYTES_MAX + 1), None);
         let full = StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap();

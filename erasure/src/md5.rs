@@ -33,21 +33,21 @@ impl Md5 {
     pub fn update(&mut self, bytes: &[u8]) {
         let rest = self.fill_tail(bytes);
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
-        kernel::one(&mut self.chain, blocks);
+        kernel::compress(&mut self.chain, blocks);
         self.bytes = self.bytes.wrapping_add(blocks.len() as u64);
-        self.keep(rest);
+        self.buffer_tail(rest);
     }
 
     /// The next bytes, and the CRC-64/NVME of some bytes and these, from that of the former: for little more than the MD5 takes alone.
     #[must_use]
     pub fn update_summed(&mut self, bytes: &[u8], before: u64) -> u64 {
         let rest = self.fill_tail(bytes);
-        let (begun, rest) = bytes.split_at(bytes.len() - rest.len());
+        let (buffered, rest) = bytes.split_at(bytes.len() - rest.len());
         let (blocks, rest) = rest.split_at(rest.len() - rest.len() % BLOCK_BYTES);
-        let sum = crc64_combine(before, crc64(begun), begun.len() as u64);
-        let sum = kernel::one_summed(&mut self.chain, blocks, sum);
+        let sum = crc64_combine(before, crc64(buffered), buffered.len() as u64);
+        let sum = kernel::compress_with_crc(&mut self.chain, blocks, sum);
         self.bytes = self.bytes.wrapping_add(blocks.len() as u64);
-        self.keep(rest);
+        self.buffer_tail(rest);
         crc64_combine(sum, crc64(rest), rest.len() as u64)
     }
 
@@ -76,21 +76,21 @@ impl Md5 {
     /// Completes the block that was begun, if there is one; what is left of the bytes. Afterwards either none are, or no block is
     /// begun.
     fn fill_tail<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
-        let begun = self.tail_bytes();
-        if begun == 0 {
+        let buffered = self.tail_bytes();
+        if buffered == 0 {
             return bytes;
         }
-        let (taken, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - begun));
-        self.tail[begun..begun + taken.len()].copy_from_slice(taken);
-        self.bytes = self.bytes.wrapping_add(taken.len() as u64);
-        if self.tail_bytes() == 0 && !taken.is_empty() {
-            kernel::one(&mut self.chain, &self.tail);
+        let (head, rest) = bytes.split_at(bytes.len().min(BLOCK_BYTES - buffered));
+        self.tail[buffered..buffered + head.len()].copy_from_slice(head);
+        self.bytes = self.bytes.wrapping_add(head.len() as u64);
+        if self.tail_bytes() == 0 && !head.is_empty() {
+            kernel::compress(&mut self.chain, &self.tail);
         }
         rest
     }
 
     /// Keeps less than a block for later, when no block is begun.
-    fn keep(&mut self, rest: &[u8]) {
+    fn buffer_tail(&mut self, rest: &[u8]) {
         if !rest.is_empty() {
             self.tail[..rest.len()].copy_from_slice(rest);
             self.bytes = self.bytes.wrapping_add(rest.len() as u64);
@@ -120,22 +120,22 @@ impl Md5Lanes {
     /// The fastest of this machine that does what one stream does.
     #[must_use]
     pub fn best() -> Self {
-        let right = Self::all().into_iter().find(Self::is_right);
+        let right = Self::all().into_iter().find(Self::passes_self_test);
         right.unwrap_or_else(|| Self { kernel: Box::new(kernel::Portable4) })
     }
 
     /// Looked at where it runs, since a kernel may meet its processor there for the first time, and a wrong one would refuse what
     /// clients send.
-    fn is_right(&self) -> bool {
+    fn passes_self_test(&self) -> bool {
         let bytes: Vec<u8> = (0..=u8::MAX).cycle().map(|byte| byte.wrapping_mul(167)).take(1024).collect();
         let inputs: Vec<&[u8]> =
             (0..self.lanes()).filter_map(|lane| bytes.get(lane * 7..lane * 7 + 640)).collect();
         let mut streams = vec![Md5::new(); inputs.len()];
         self.update(&mut streams.iter_mut().zip(inputs.iter().copied()).collect::<Vec<_>>());
-        streams.into_iter().zip(inputs).all(|(together, input)| {
-            let mut alone = Md5::new();
-            alone.update(input);
-            together.finish() == alone.finish()
+        streams.into_iter().zip(inputs).all(|(parallel, input)| {
+            let mut sequential = Md5::new();
+            sequential.update(input);
+            parallel.finish() == sequential.finish()
         })
     }
 
@@ -173,7 +173,7 @@ impl Md5Lanes {
         }
         while self.step(streams) {}
         for (md5, bytes) in streams {
-            md5.keep(bytes);
+            md5.buffer_tail(bytes);
         }
     }
 
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn the_test_suite_of_the_rfc() {
+    fn rfc_1321_test_suite() {
         let of = |text: &str| {
             let mut md5 = Md5::new();
             md5.update(text.as_bytes());
@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn every_length_around_the_blocks() {
+    fn lengths_around_block_boundaries() {
         for length in 0..300 {
             let bytes = bytes(length, 1);
             let mut md5 = Md5::new();
@@ -252,8 +252,8 @@ mod tests {
     }
 
     #[test]
-    fn the_best_is_the_first_since_all_are_right() {
-        assert!(Md5Lanes::all().iter().all(Md5Lanes::is_right));
+    fn all_kernels_pass_self_test() {
+        assert!(Md5Lanes::all().iter().all(Md5Lanes::passes_self_test));
         assert_eq!(Md5Lanes::best().name(), Md5Lanes::all()[0].name());
     }
 
@@ -263,8 +263,8 @@ mod tests {
             for count in 0..=2 * LANES_MAX + 1 {
                 let inputs: Vec<Vec<u8>> = (0..count).map(|stream| bytes(64 * 7, stream as u64)).collect();
                 let mut streams = vec![Md5::new(); count];
-                let mut both: Vec<_> = streams.iter_mut().zip(inputs.iter().map(Vec::as_slice)).collect();
-                lanes.update(&mut both);
+                let mut jobs: Vec<_> = streams.iter_mut().zip(inputs.iter().map(Vec::as_slice)).collect();
+                lanes.update(&mut jobs);
                 for (md5, input) in streams.into_iter().zip(&inputs) {
                     assert_eq!(md5.finish(), reference(input), "{} with {count}", lanes.name());
                 }

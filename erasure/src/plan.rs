@@ -28,17 +28,17 @@ pub struct Plan {
 impl Plan {
     /// `present` has at least 10 shards; `wanted` are different shards that are not among them.
     #[must_use]
-    pub fn new(present: [bool; TOTAL_SHARDS], wanted: &[usize]) -> Self {
+    pub fn new(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Self {
         let (have_data, have_parity) = present.split_at(DATA_SHARDS);
-        let lost = list((0..DATA_SHARDS).filter(|shard| !have_data[*shard]));
+        let lost = collect_indexes((0..DATA_SHARDS).filter(|shard| !have_data[*shard]));
         let lost = &lost.0[..lost.1];
-        let parity = list((0..PARITY_SHARDS).filter(|row| have_parity[*row]).take(lost.len()));
+        let parity = collect_indexes((0..PARITY_SHARDS).filter(|row| have_parity[*row]).take(lost.len()));
         let parity = &parity.0[..parity.1];
         debug_assert_eq!(parity.len(), lost.len(), "10 shards are present");
 
         let inverse = invert_matrix(lost, parity);
         let mut combine = [[0; PARITY_SHARDS]; PARITY_SHARDS];
-        for (coefficients, want) in combine.iter_mut().zip(wanted) {
+        for (coefficients, want) in combine.iter_mut().zip(requested) {
             *coefficients = combination(*want, lost, parity, &inverse);
         }
         let mut sources = std::array::from_fn(|shard| shard);
@@ -54,24 +54,24 @@ impl Plan {
     /// solves for `n` makes `f` of it, every other one nothing. With `f` added at the end, it is gone. The same holds for a
     /// wanted parity shard, which has its own `T` alone. So wanted shard `n` is `stored[n]`, counted by its place among the
     /// wanted ones, plus the sum of `combine[n][q] · T[q]`, if `stored[n]` is what takes its place.
-    pub(crate) fn filled<'a>(
+    pub(crate) fn syndrome_inputs<'a>(
         &self,
         present: &[Option<&'a [u8]>; TOTAL_SHARDS],
-        wanted: &[usize],
+        requested: &[usize],
     ) -> ([&'a [u8]; DATA_SHARDS], [&'a [u8]; PARITY_SHARDS]) {
         let any = present[self.sources[0]].unwrap_or_default();
         let mut stored: [&[u8]; PARITY_SHARDS] =
             std::array::from_fn(|row| present[DATA_SHARDS + row].unwrap_or(any));
         // A wanted parity's filling may itself be that of another wanted parity, and so on.
         for _ in 0..PARITY_SHARDS {
-            for (place, want) in wanted.iter().enumerate() {
+            for (place, want) in requested.iter().enumerate() {
                 if let Some(row) = want.checked_sub(DATA_SHARDS) {
                     stored[row] = stored[place];
                 }
             }
         }
         let mut data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|shard| present[shard].unwrap_or(any));
-        for (place, want) in wanted.iter().enumerate() {
+        for (place, want) in requested.iter().enumerate() {
             if let Some(slot) = data.get_mut(*want) {
                 *slot = stored[place];
             }
@@ -108,25 +108,25 @@ pub(crate) struct Partners {
 
 impl Plan {
     /// That form, if the plan is one for four shards of different pairs.
-    pub(crate) fn partners(&self, wanted: &[usize]) -> Option<Partners> {
-        let is_whole = |number: &usize| !wanted.iter().any(|shard| PAIRS - shard / 2 == *number);
-        let (whole, 3) = list((1..=PAIRS).filter(is_whole)) else { return None };
+    pub(crate) fn partners(&self, requested: &[usize]) -> Option<Partners> {
+        let is_whole = |number: &usize| !requested.iter().any(|shard| PAIRS - shard / 2 == *number);
+        let (whole, 3) = collect_indexes((1..=PAIRS).filter(is_whole)) else { return None };
         let [a, b, c, _] = whole;
-        let on_a_line = a ^ b == c;
-        let lost = if on_a_line {
-            let first = PAIRS - wanted.first()? / 2;
+        let collinear = a ^ b == c;
+        let lost = if collinear {
+            let first = PAIRS - requested.first()? / 2;
             [first, first ^ a, first ^ b, first ^ c]
         } else {
             [a ^ b, a ^ c, b ^ c, a ^ b ^ c]
         };
-        let mut places = [0; PARITY_SHARDS];
-        for (place, number) in places.iter_mut().zip(lost) {
-            *place = wanted.iter().position(|shard| PAIRS - shard / 2 == number)?;
+        let mut output_indexes = [0; PARITY_SHARDS];
+        for (place, number) in output_indexes.iter_mut().zip(lost) {
+            *place = requested.iter().position(|shard| PAIRS - shard / 2 == number)?;
         }
         let [first_a, first_b, first_c] = [a, b, c].map(|number| 2 * (PAIRS - number));
-        let [w, x, y, z] = places.map(|place| wanted[place] ^ 1);
+        let [w, x, y, z] = output_indexes.map(|place| requested[place] ^ 1);
         let sources = [first_a + 1, first_b + 1, first_c + 1, first_a, first_b, first_c, w, x, y, z];
-        let rows = places.map(|place| {
+        let rows = output_indexes.map(|place| {
             let of = |shard: usize| {
                 self.sources
                     .iter()
@@ -136,8 +136,8 @@ impl Plan {
             let [a, b, c] = [first_a, first_b, first_c].map(of);
             [a, b, c, a ^ of(first_a + 1), b ^ of(first_b + 1)]
         });
-        let third = in_terms_of(weights(a), weights(b), weights(if on_a_line { lost[0] } else { c }));
-        Some(Partners { sources, places, on_a_line, third, rows })
+        let third = decompose(weights(a), weights(b), weights(if collinear { lost[0] } else { c }));
+        Some(Partners { sources, places: output_indexes, on_a_line: collinear, third, rows })
     }
 }
 
@@ -145,20 +145,20 @@ const PAIRS: usize = TOTAL_SHARDS / 2;
 
 /// Both weights of the pair of that number.
 fn weights(number: usize) -> [u8; 2] {
-    const OF_BITS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
-    let bits = OF_BITS.iter().enumerate().filter(|(bit, _)| number >> bit & 1 == 1);
+    const BIT_WEIGHTS: [[u8; 2]; 3] = [[0, 1], [1, 0], [22, 104]];
+    let bits = BIT_WEIGHTS.iter().enumerate().filter(|(bit, _)| number >> bit & 1 == 1);
     bits.fold([0, 0], |sum, (_, weights)| [sum[0] ^ weights[0], sum[1] ^ weights[1]])
 }
 
 /// The two factors with which `a` and `b` make `c`. Those of different pairs are independent.
-fn in_terms_of(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
+fn decompose(a: [u8; 2], b: [u8; 2], c: [u8; 2]) -> [u8; 2] {
     let cross = |x: [u8; 2], y: [u8; 2]| multiply(x[0], y[1]) ^ multiply(x[1], y[0]);
     let scale = invert(cross(a, b));
     [multiply(scale, cross(c, b)), multiply(scale, cross(a, c))]
 }
 
 /// At most four shard numbers.
-fn list(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
+fn collect_indexes(numbers: impl Iterator<Item = usize>) -> ([usize; PARITY_SHARDS], usize) {
     let mut array = [0; PARITY_SHARDS];
     let mut length = 0;
     for (slot, number) in array.iter_mut().zip(numbers) {

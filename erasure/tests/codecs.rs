@@ -31,17 +31,17 @@ fn lost(mask: u32) -> Vec<usize> {
 }
 
 /// Loses the shards of `mask`, rebuilds those of `wanted` into buffers that begin `skew` bytes off, compares.
-fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, wanted: &[usize], skew: usize) {
+fn rebuild(codec: &dyn Codec, stripe: &Stripe, mask: u32, requested: &[usize], skew: usize) {
     let shard_bytes = stripe[0].len();
     let present = std::array::from_fn(|shard| (mask >> shard & 1 == 0).then_some(&stripe[shard][..]));
-    let mut buffers: Vec<Vec<u8>> = wanted.iter().map(|_| vec![0xa5; shard_bytes + skew + 1]).collect();
-    let mut outputs: Vec<(usize, &mut [u8])> = wanted
+    let mut buffers: Vec<Vec<u8>> = requested.iter().map(|_| vec![0xa5; shard_bytes + skew + 1]).collect();
+    let mut outputs: Vec<(usize, &mut [u8])> = requested
         .iter()
         .copied()
         .zip(buffers.iter_mut().map(|buffer| &mut buffer[skew..skew + shard_bytes]))
         .collect();
     codec.reconstruct(&present, &mut outputs).unwrap();
-    for (shard, buffer) in wanted.iter().zip(&buffers) {
+    for (shard, buffer) in requested.iter().zip(&buffers) {
         let name = codec.name();
         assert_eq!(buffer[skew..skew + shard_bytes], stripe[*shard], "{name} lost {mask:014b} shard {shard}");
         assert!(
@@ -86,7 +86,7 @@ fn the_reference_rebuilds_what_we_encode() {
 }
 
 #[test]
-fn some_of_the_lost_shards_alone() {
+fn rebuilds_a_subset_of_lost_shards() {
     let stripe = stripe(64 * 9, 11);
     for codec in all() {
         for mask in (0..1_u32 << 14).filter(|mask| mask.count_ones() == 4) {
@@ -133,7 +133,7 @@ fn verified_reconstruction_of_all_loss_patterns() {
 
 /// Whichever shard is damaged, and wherever: it is named, and without it the others give the right bytes.
 #[test]
-fn verified_reconstruction_names_the_bad_shard() {
+fn verified_reconstruction_reports_the_bad_shard() {
     let shard_bytes = 2 * 16384 + 64 * 7;
     let good = stripe(shard_bytes, 23);
     let sums = good.each_ref().map(|shard| block_sums(shard));
@@ -144,21 +144,25 @@ fn verified_reconstruction_names_the_bad_shard() {
             let lost = (bad + 5) % 14;
             let mut buffer = vec![0; shard_bytes];
             let mut mask = 1 << lost;
-            let mut named = Vec::new();
+            let mut reported = Vec::new();
             loop {
                 let mut rebuild = [Rebuilt { index: lost, bytes: &mut buffer, sums: BlockSums::new() }];
                 match codec.reconstruct_verified(&sources(&damaged, &sums, mask), &mut rebuild) {
                     Ok(()) => break,
                     Err(CodecError::BadShard { index, block }) => {
-                        named.push((index, block));
+                        reported.push((index, block));
                         mask |= 1 << index;
                     }
                     Err(other) => panic!("{}: {other}", codec.name()),
                 }
-                assert!(named.len() < 2, "{} named {named:?}", codec.name());
+                assert!(reported.len() < 2, "{} named {reported:?}", codec.name());
             }
             assert_eq!(buffer, good[lost], "{} shard {bad}", codec.name());
-            assert!(named.is_empty() || named == [(bad, at / 16384)], "{} named {named:?}", codec.name());
+            assert!(
+                reported.is_empty() || reported == [(bad, at / 16384)],
+                "{} named {reported:?}",
+                codec.name()
+            );
             // Ten shards, the bad one among them, all have to be read.
             let others: Vec<usize> =
                 (0..14).filter(|shard| *shard != bad && *shard != lost).take(3).collect();
@@ -183,7 +187,7 @@ fn verified_reconstruction_names_the_bad_shard() {
 }
 
 #[test]
-fn parity_follows_a_changed_data_shard() {
+fn update_adjusts_parity_for_changed_shard() {
     for (shard_bytes, skew) in [(64, 0), (64 * 9, 1), (64 * 131, 37)] {
         let (before, other) = (stripe(shard_bytes, 29), stripe(shard_bytes, 31));
         for codec in all() {
@@ -194,13 +198,13 @@ fn parity_follows_a_changed_data_shard() {
                 let mut parity: [Vec<u8>; 4] = std::array::from_fn(|row| {
                     [&vec![0x3c; skew], &before[10 + row][..], &[0x3c; 3]].concat()
                 });
-                let mut places = parity.each_mut().map(|shard| &mut shard[skew..skew + shard_bytes]);
-                codec.update(index, &before[index], &after[index], &mut places).unwrap();
+                let mut outputs = parity.each_mut().map(|shard| &mut shard[skew..skew + shard_bytes]);
+                codec.update(index, &before[index], &after[index], &mut outputs).unwrap();
                 for (row, shard) in parity.iter().enumerate() {
                     let name = codec.name();
                     assert_eq!(shard[skew..skew + shard_bytes], after[10 + row], "{name} {index} {row}");
-                    let mut around = shard[..skew].iter().chain(&shard[skew + shard_bytes..]);
-                    assert!(around.all(|byte| *byte == 0x3c), "{name} wrote outside");
+                    let mut padding = shard[..skew].iter().chain(&shard[skew + shard_bytes..]);
+                    assert!(padding.all(|byte| *byte == 0x3c), "{name} wrote outside");
                 }
             }
         }
@@ -209,7 +213,7 @@ fn parity_follows_a_changed_data_shard() {
 
 /// Encoding is linear: the 80 unit bits say all that there is to say about it.
 #[test]
-fn the_80_unit_bits() {
+fn encodes_all_80_basis_vectors() {
     for codec in all() {
         for bit in 0..80 {
             let mut data = [[0_u8; 64]; 10];
@@ -265,7 +269,7 @@ fn check_encode(codec: &dyn Codec, stripe: &Stripe, skews: [usize; 14], with_sum
 }
 
 #[test]
-fn lengths_around_blocks_and_around_the_cache() {
+fn lengths_around_block_and_cache_sizes() {
     for shard_bytes in [64, 16384 - 64, 16384, 16384 + 64, 3 * 16384 + 128, 299_584, 299_648, 1 << 20] {
         let stripe = stripe(shard_bytes, 5);
         for codec in all() {
@@ -323,7 +327,7 @@ proptest! {
 }
 
 #[test]
-fn each_error_by_its_name() {
+fn invalid_calls_return_specific_errors() {
     let good = stripe(128, 1);
     let mut output = [0; 128];
     for codec in all() {
@@ -345,7 +349,8 @@ fn each_error_by_its_name() {
         let present: [Option<&[u8]>; 14] =
             std::array::from_fn(|shard| (shard > 3).then_some(&good[shard][..]));
         let mut other = [0; 128];
-        let mut rebuild = |present, wanted| codec.reconstruct(&present, &mut [(wanted, &mut output[..])]);
+        let mut rebuild =
+            |present, requested| codec.reconstruct(&present, &mut [(requested, &mut output[..])]);
         let mut few = present;
         few[5] = None;
         assert_eq!(rebuild(few, 1), Err(CodecError::TooFewShards { present: 9 }));

@@ -4,16 +4,16 @@ use crate::Gateway;
 use crate::commit::{CommitError, QueryError};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_kms::Keys;
+use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::cluster::ClusterDone;
 use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
-use tenfour_metadata_client::api::{ClusterCommand, Config, IndexAnswer, ListPage, ListRequest};
+use tenfour_metadata_client::api::{ClusterCommand, Config, IndexResponse, ListPage, ListRequest};
 use tenfour_ops::NotReady;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::transfer::{
-    Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError,
+    Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored, WriteError,
 };
-use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError, Operated};
+use tenfour_ops::{AdminHandles, Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
 use tenfour_outbound::events::EventTargets;
 use tenfour_types::{ConfigVersion, Level, MetaGroupId, ObjectKey, VersionRef};
 
@@ -27,20 +27,20 @@ impl Backend for Gateway {
         Gateway::readiness(self).await
     }
 
-    fn is_ending(&self) -> bool {
-        Gateway::is_ending(self)
+    fn is_draining(&self) -> bool {
+        Gateway::is_draining(self)
     }
 
-    fn operated(&self) -> Option<Operated<'_>> {
+    fn admin_handles(&self) -> Option<AdminHandles<'_>> {
         let (metadata, gateway) = (self.metadata(), self.shared.name.as_str());
-        Some(Operated { metadata, gateway, counters: self.counters() })
+        Some(AdminHandles { metadata, gateway, counters: self.counters() })
     }
 
     fn event_targets(&self) -> Arc<EventTargets> {
         self.shared.events.clone()
     }
 
-    fn keys(&self) -> Arc<Keys> {
+    fn keys(&self) -> Arc<KeyManager> {
         self.shared.keys.clone()
     }
 
@@ -67,14 +67,14 @@ impl Backend for Gateway {
         metadata.wait_for_time(metadata.group_of(bucket.id, key), at_ms).await
     }
 
-    async fn put(
+    async fn try_update(
         &self,
         who: &dyn Authorise,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         self.admit(who, &to, source.size()).await?;
-        Gateway::put(self, who, to, source).await
+        Gateway::try_update(self, who, to, source).await
     }
 
     async fn get(
@@ -82,9 +82,9 @@ impl Backend for Gateway {
         who: &dyn Authorise,
         key: &ObjectKey,
         version: Option<VersionRef>,
-        wanted: Wanted,
-    ) -> Result<Reading, ReadError> {
-        self.get_version(who, key, version, wanted).await.map(Reading::boxed)
+        requested: ReadRange,
+    ) -> Result<OpenObject, ReadError> {
+        self.get_version(who, key, version, requested).await.map(OpenObject::boxed)
     }
 
     async fn commit(
@@ -101,15 +101,15 @@ impl Backend for Gateway {
         who: &dyn Authorise,
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
-    ) -> Result<IndexAnswer, OpError> {
-        let ask = |bucket: &OpenBucket| {
+    ) -> Result<IndexResponse, OpError> {
+        let make_query = |bucket: &OpenBucket| {
             let group = match group {
-                IndexGroup::OfKey(key) => self.metadata().group_of(bucket.id, key),
+                IndexGroup::ForKey(key) => self.metadata().group_of(bucket.id, key),
                 IndexGroup::Id(group) => group,
             };
             (group, query(bucket))
         };
-        Ok(self.index_query(who, ask).await?)
+        Ok(self.index_query(who, make_query).await?)
     }
 
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError> {
@@ -141,7 +141,7 @@ impl From<QueryError> for OpError {
     fn from(error: QueryError) -> Self {
         match error {
             QueryError::Access(error) => Self::Access(error),
-            QueryError::Metadata(why) => Self::Metadata(why),
+            QueryError::Metadata(reason) => Self::Metadata(reason),
         }
     }
 }
@@ -150,8 +150,8 @@ impl From<CommitError> for OpError {
     fn from(error: CommitError) -> Self {
         match error {
             CommitError::Access(error) => Self::Access(error),
-            CommitError::Refused(refusal) => refusal.into(),
-            CommitError::Metadata(why) => Self::Metadata(why),
+            CommitError::Rejected(rejection) => rejection.into(),
+            CommitError::Metadata(reason) => Self::Metadata(reason),
             CommitError::OutcomeUnknown => Self::OutcomeUnknown,
         }
     }

@@ -2,15 +2,15 @@
 //!
 //! A command runs in a task of its own from the moment it is sent, so that a client that hangs up leaves no command whose
 //! fate nobody asked for. Invariant: a ticket is decided only when the reply was seen. An unknown outcome stays open, and holds
-//! the lease's watermark back, until [`Sent::settle`] has heard it.
+//! the lease's watermark back, until [`PendingCommand::resolve_outcome`] has heard it.
 
+use crate::failpoints;
 use crate::gateway::Gateway;
-use crate::points;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::index::{IndexAnswerAt, IndexDone};
+use tenfour_metadata_client::api::index::{IndexDone, IndexResponseAt};
 use tenfour_metadata_client::api::{
-    Config, Envelope, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, IndexReply,
+    Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse,
 };
 use tenfour_metadata_client::{CommandTicket, MetadataError, ReadTicket, StripeTicket};
 use tenfour_ops::trace;
@@ -23,10 +23,10 @@ use tokio::time::sleep;
 /// Rounds of authorising again before a request is given up: each needs a change of buckets or users in between, or others who take the
 /// room in a bucket with a quota.
 const ROUNDS_MAX: usize = 8;
-/// At [`points::COMMITTING`] the process lives on for so long, so that the commit can reach metadata.
+/// At [`failpoints::COMMITTING`] the process lives on for so long, so that the commit can reach metadata.
 const COMMITTING_PAUSE: Duration = Duration::from_millis(2);
 /// How often metadata is asked what came of a command that it did not answer.
-const SETTLE_PAUSE: Duration = Duration::from_secs(1);
+const RESOLVE_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Why a command was not done. Nothing happened, unless it says that the outcome is unknown.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum CommitError {
@@ -35,7 +35,7 @@ pub enum CommitError {
     Access(#[from] AccessError),
     /// The group refused.
     #[error(transparent)]
-    Refused(IndexRefusal),
+    Rejected(IndexRejection),
     /// Metadata cannot be reached; nothing was changed.
     #[error("metadata cannot be reached: {0}")]
     Metadata(String),
@@ -49,12 +49,12 @@ impl CommitError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Metadata(_) | Self::OutcomeUnknown => true,
-            Self::Refused(refusal) => {
+            Self::Rejected(error) => {
                 matches!(
-                    refusal,
-                    IndexRefusal::StaleEpoch { .. }
-                        | IndexRefusal::StaleConfig { .. }
-                        | IndexRefusal::LeaseEnded
+                    error,
+                    IndexRejection::StaleEpoch { .. }
+                        | IndexRejection::StaleConfig { .. }
+                        | IndexRejection::LeaseEnded
                 )
             }
             Self::Access(_) => false,
@@ -92,24 +92,26 @@ impl Gateway {
     /// turned out to be old.
     pub async fn commit<F>(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         command: F,
     ) -> Result<IndexDone, CommitError>
     where
         F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
     {
-        let authorised = self.authorise(who).await?;
-        self.commit_stripes(who, authorised, key, None, Vec::new(), command).await.map(|(_, done)| done)
+        let authorised = self.authorise(authoriser).await?;
+        self.commit_stripes(authoriser, authorised, key, None, Vec::new(), command)
+            .await
+            .map(|(_, done)| done)
     }
 
     /// The same, for stripes of a bucket's group that were written before: another incarnation of the bucket is another bucket.
     pub(crate) async fn commit_stripes<F>(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         mut authorised: Authorised,
         key: &ObjectKey,
-        written_for: Option<BucketId>,
+        expected_bucket: Option<BucketId>,
         mut stripes: Vec<StripeTicket>,
         command: F,
     ) -> Result<(CommandId, IndexDone), CommitError>
@@ -117,7 +119,7 @@ impl Gateway {
         F: Fn(&OpenBucket, CommandId) -> IndexCommand + Send + Sync,
     {
         for _ in 0..ROUNDS_MAX {
-            if written_for.is_some_and(|bucket| bucket != authorised.bucket.id) {
+            if expected_bucket.is_some_and(|bucket| bucket != authorised.bucket.id) {
                 return Err(AccessError::NoSuchBucket.into());
             }
             let ticket = self.lease().command();
@@ -126,16 +128,16 @@ impl Gateway {
             let group = self.metadata().group_of(authorised.bucket.id, key);
             let envelope = Envelope { id, config: authorised.config, command };
             let place = (authorised.bucket.id, key.clone());
-            let sent = Sent { gateway: self.clone(), group, place, ticket, stripes };
-            match sent.decide(envelope).await {
+            let sent = PendingCommand { gateway: self.clone(), group, object: place, ticket, stripes };
+            match sent.execute(envelope).await {
                 (Ok(done), _) => return Ok((id, done)),
-                (Err(CommitError::Refused(IndexRefusal::StaleConfig { current })), open) => {
+                (Err(CommitError::Rejected(IndexRejection::StaleConfig { current })), open) => {
                     stripes = open;
-                    authorised = self.authorise_again(who, current).await?;
+                    authorised = self.authorise_again(authoriser, current).await?;
                 }
-                (Err(CommitError::Refused(IndexRefusal::QuotaExceeded(more))), open) => {
+                (Err(CommitError::Rejected(IndexRejection::QuotaExceeded(more))), open) => {
                     stripes = open;
-                    self.make_room(&authorised.bucket, group, more).await?;
+                    self.rebalance_quota(&authorised.bucket, group, more).await?;
                 }
                 (Err(error), _) => return Err(error),
             }
@@ -144,87 +146,91 @@ impl Gateway {
     }
 
     /// Asks an index group; the answer was authorised by a version of buckets and users not older than its own.
-    pub async fn index_query<F>(&self, who: &dyn Authorise, query: F) -> Result<IndexAnswer, QueryError>
+    pub async fn index_query<F>(
+        &self,
+        authoriser: &dyn Authorise,
+        query: F,
+    ) -> Result<IndexResponse, QueryError>
     where
         F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
-        self.query_at(who, query).await.map(|(_, answer, _)| answer.answer)
+        self.query_at(authoriser, query).await.map(|(_, response, _)| response.response)
     }
 
     /// The same, with the ticket that keeps what was found readable.
     pub(crate) async fn query_at<F>(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         query: F,
-    ) -> Result<(Authorised, IndexAnswerAt, ReadTicket), QueryError>
+    ) -> Result<(Authorised, IndexResponseAt, ReadTicket), QueryError>
     where
         F: Fn(&OpenBucket) -> (MetaGroupId, IndexQuery) + Send + Sync,
     {
         let unreachable = |error: MetadataError| QueryError::Metadata(error.to_string());
-        let mut authorised = self.authorise(who).await?;
+        let mut authorised = self.authorise(authoriser).await?;
         for _ in 0..ROUNDS_MAX {
-            let (group, question) = query(&authorised.bucket);
-            let asking = self.single_flight.query(&self.lease(), group, question).await;
-            let (answer, ticket) = asking.map_err(unreachable)?;
-            if answer.config <= authorised.config || is_planted(Bug::OldRights) {
-                return Ok((authorised, answer, ticket));
+            let (group, request) = query(&authorised.bucket);
+            let asking = self.single_flight.query(&self.lease(), group, request).await;
+            let (response, ticket) = asking.map_err(unreachable)?;
+            if response.config <= authorised.config || is_planted(Bug::StalePermissions) {
+                return Ok((authorised, response, ticket));
             }
             let bucket = authorised.bucket.id;
-            authorised = self.authorise_again(who, answer.config).await?;
+            authorised = self.authorise_again(authoriser, response.config).await?;
             // The same incarnation of the bucket: what was answered is still the answer.
-            if authorised.bucket.id == bucket && answer.config <= authorised.config {
-                return Ok((authorised, answer, ticket));
+            if authorised.bucket.id == bucket && response.config <= authorised.config {
+                return Ok((authorised, response, ticket));
             }
         }
         Err(QueryError::Metadata("buckets and users change too fast".to_owned()))
     }
 
     /// By the cached version, or, when that one refuses, by the newest.
-    pub(crate) async fn authorise(&self, who: &dyn Authorise) -> Result<Authorised, QueryError> {
-        match check(who, &self.metadata().config()) {
+    pub(crate) async fn authorise(&self, authoriser: &dyn Authorise) -> Result<Authorised, QueryError> {
+        match check(authoriser, &self.metadata().config()) {
             Ok(authorised) => Ok(authorised),
-            Err(_) => self.authorise_again(who, ConfigVersion(0)).await,
+            Err(_) => self.authorise_again(authoriser, ConfigVersion(0)).await,
         }
     }
 
     /// By the newest version, which is at least `known`.
     async fn authorise_again(
         &self,
-        who: &dyn Authorise,
-        known: ConfigVersion,
+        authoriser: &dyn Authorise,
+        min_version: ConfigVersion,
     ) -> Result<Authorised, QueryError> {
         let mut config = self.metadata().config();
-        if known == ConfigVersion(0) || config.version < known {
+        if min_version == ConfigVersion(0) || config.version < min_version {
             let refreshed = self.metadata().refresh_config().await;
             config = refreshed.map_err(|error| QueryError::Metadata(error.to_string()))?;
         }
-        Ok(check(who, &config)?)
+        Ok(check(authoriser, &config)?)
     }
 }
 
-fn check(who: &dyn Authorise, config: &Arc<Config>) -> Result<Authorised, AccessError> {
+fn check(authoriser: &dyn Authorise, config: &Arc<Config>) -> Result<Authorised, AccessError> {
     Ok(Authorised {
         config: config.version,
-        bucket: OpenBucket::new(who.check(config)?, config).asked_by(who, config),
+        bucket: OpenBucket::new(authoriser.check(config)?, config).for_request(authoriser, config),
     })
 }
 
 /// A command on its way, with everything that its fate decides.
-struct Sent {
+struct PendingCommand {
     gateway: Gateway,
     group: MetaGroupId,
-    place: (BucketId, ObjectKey),
+    object: (BucketId, ObjectKey),
     ticket: CommandTicket,
     stripes: Vec<StripeTicket>,
 }
 
-impl Sent {
+impl PendingCommand {
     /// What came of it; and the stripes again, when the command was refused in a way that another one may name them.
-    async fn decide(
+    async fn execute(
         self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
-        match trace::waited("commit", tokio::spawn(self.send(envelope))).await {
+        match trace::timed("commit", tokio::spawn(self.send(envelope))).await {
             Ok(decided) => decided,
             // A panic, or the runtime ends: the tickets went with it, undecided.
             Err(_) => (Err(CommitError::OutcomeUnknown), Vec::new()),
@@ -235,16 +241,19 @@ impl Sent {
         mut self,
         envelope: Envelope<IndexCommand>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
-        self.stripes.iter_mut().for_each(StripeTicket::named);
+        self.stripes.iter_mut().for_each(StripeTicket::mark_commit_sent);
         let gateway = &self.gateway;
         let commit = gateway.counters().commit.measure(gateway.metadata().commit(self.group, envelope));
-        let reply =
-            if points::is_armed(points::COMMITTING) { stop_while(commit).await } else { commit.await };
-        self.end(reply)
+        let reply = if failpoints::is_armed(failpoints::COMMITTING) {
+            failpoint_during(commit).await
+        } else {
+            commit.await
+        };
+        self.handle_reply(reply)
     }
 
     /// What follows from an answer, or from none.
-    fn end(
+    fn handle_reply(
         mut self,
         reply: Result<IndexReply, MetadataError>,
     ) -> (Result<IndexDone, CommitError>, Vec<StripeTicket>) {
@@ -255,28 +264,28 @@ impl Sent {
                 (Ok(done), Vec::new())
             }
             // An earlier sending of it may have happened.
-            Ok(Err(IndexRefusal::LeaseEnded)) => {
+            Ok(Err(IndexRejection::LeaseEnded)) => {
                 self.gateway.shared.renew_lease(self.ticket.id().lease);
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
-            Ok(Err(refusal @ (IndexRefusal::StaleConfig { .. } | IndexRefusal::QuotaExceeded(_)))) => {
+            Ok(Err(rejection @ (IndexRejection::StaleConfig { .. } | IndexRejection::QuotaExceeded(_)))) => {
                 self.ticket.decided();
                 // Here, since who sent it may have gone: then they are dropped, and that gives them up.
-                self.stripes.iter_mut().for_each(StripeTicket::unnamed);
-                (Err(CommitError::Refused(refusal)), self.stripes)
+                self.stripes.iter_mut().for_each(StripeTicket::mark_commit_rejected);
+                (Err(CommitError::Rejected(rejection)), self.stripes)
             }
-            Ok(Err(refusal)) => {
+            Ok(Err(rejection)) => {
                 self.ticket.decided();
-                self.stripes.into_iter().for_each(StripeTicket::given_up);
-                (Err(CommitError::Refused(refusal)), Vec::new())
+                self.stripes.into_iter().for_each(StripeTicket::abandon);
+                (Err(CommitError::Rejected(rejection)), Vec::new())
             }
             Err(MetadataError::OutcomeUnknown) => {
-                tokio::spawn(self.settle());
+                tokio::spawn(self.resolve_outcome());
                 (Err(CommitError::OutcomeUnknown), Vec::new())
             }
             Err(error) => {
                 self.ticket.abandon();
-                self.stripes.into_iter().for_each(StripeTicket::given_up);
+                self.stripes.into_iter().for_each(StripeTicket::abandon);
                 (Err(CommitError::Metadata(error.to_string())), Vec::new())
             }
         }
@@ -286,19 +295,19 @@ impl Sent {
     ///
     /// A command of the same name is sent that changes nothing: it lets go of an upload that nobody began. Metadata answers a name once,
     /// so this is told what came of the first, or takes its place: then the first will not happen any more.
-    async fn settle(self) {
-        let (id, (bucket, key)) = (self.ticket.id(), self.place.clone());
+    async fn resolve_outcome(self) {
+        let (id, (bucket, key)) = (self.ticket.id(), self.object.clone());
         let command = IndexCommand::AbortUpload { bucket, key, upload: UploadId(id) };
         // Whatever buckets and users there are.
         let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
         loop {
-            sleep(SETTLE_PAUSE.scaled()).await;
+            sleep(RESOLVE_RETRY_INTERVAL.scaled()).await;
             let lease = self.gateway.shared.lease.load_full();
             if lease.id() != id.lease || lease.is_ended() {
                 return;
             }
             if let Ok(reply) = self.gateway.metadata().commit(self.group, envelope.clone()).await {
-                drop(self.end(Ok(reply)));
+                drop(self.handle_reply(Ok(reply)));
                 return;
             }
         }
@@ -306,12 +315,12 @@ impl Sent {
 }
 
 /// Lets the commit run for a moment, then counts this as the point reached.
-async fn stop_while<F: Future>(commit: F) -> F::Output {
+async fn failpoint_during<F: Future>(commit: F) -> F::Output {
     let mut commit = std::pin::pin!(commit);
     tokio::select! {
         biased;
-        reply = &mut commit => { points::reached(points::COMMITTING); reply }
-        () = tokio::time::sleep(COMMITTING_PAUSE) => { points::reached(points::COMMITTING); commit.await }
+        reply = &mut commit => { failpoints::reached(failpoints::COMMITTING); reply }
+        () = tokio::time::sleep(COMMITTING_PAUSE) => { failpoints::reached(failpoints::COMMITTING); commit.await }
     }
 }
 

@@ -2,18 +2,18 @@
 //!
 //! All 14 records are posted at one moment, when each of their nodes has a staging slot free. A shard that is refused, whose node
 //! is lost, or whose answer is overdue, is written to a substitute as well; the first durable answer is named,
-//! the other copy is garbage. A node that knows a newer map refuses a shard whose place has moved: the fan-out goes on by that map. The value that says "durable" ([`FullWidth`]) can only be made of 14 answers of nodes.
+//! the other copy is garbage. A node that knows a newer map refuses a shard whose place has moved: the fan-out goes on by that map. The value that says "durable" ([`DurableStripe`]) can only be made of 14 answers of nodes.
 
-mod absent;
+mod availability;
 mod placement;
 mod substitutes;
 
-use crate::memory::{Lent, Spare};
-use crate::nodes::{Credit, Failure, Inbox, StoreAnswer, Stored};
-use crate::points;
+use crate::failpoints;
+use crate::memory::{Spare, SpareGuard};
+use crate::nodes::{Credit, Inbox, NodeError, StoreResponse, Stored};
 use crate::shared::Shared;
-use crate::stripe::{Addressed, Encoded, StripeError};
-use placement::{Placement, Reserved};
+use crate::stripe::{AddressedStripe, EncodedStripe, StripeError};
+use placement::{Placement, Reservation};
 use std::collections::VecDeque;
 use std::future::Future;
 use std::pin::Pin;
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_ops::counters::count;
-use tenfour_ops::trace::{self, Shard};
+use tenfour_ops::trace::{self, ShardLocation};
 use tenfour_ops::transport::Transports;
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_rdma::Frozen;
@@ -55,14 +55,14 @@ impl From<StripeError> for FanoutError {
 }
 
 /// A stripe of which 14 shards are durable, and where.
-pub(crate) struct FullWidth {
+pub(crate) struct DurableStripe {
     row: StripeRow,
     transports: Transports,
 }
 
-impl FullWidth {
+impl DurableStripe {
     fn new(
-        stripe: &Addressed,
+        stripe: &AddressedStripe,
         epoch: Epoch,
         placement: &Placement,
         holders: [(TargetId, Stored); TOTAL_SHARDS],
@@ -98,53 +98,53 @@ impl FullWidth {
 /// Writes a stripe; `begun` sees it, from when on its bytes stay as they are.
 pub(crate) async fn fan_out(
     shared: &Shared,
-    encoded: Encoded,
-    begun: impl FnOnce(&Addressed),
-) -> Result<FullWidth, FanoutError> {
+    encoded: EncodedStripe,
+    on_start: impl FnOnce(&AddressedStripe),
+) -> Result<DurableStripe, FanoutError> {
     let deadline = Instant::now() + shared.write_deadline;
-    let Reserved { map, placement, least, credits } =
+    let Reservation { map, placement, min_tolerance, credits } =
         placement::reserve(shared, encoded.id(), deadline).await?;
-    points::reached(points::CREDITED);
+    failpoints::reached(failpoints::CREDITED);
     let substituted =
-        placement.first.iter().zip(&placement.home).filter(|(first, home)| first != home).count();
+        placement.initial.iter().zip(&placement.home).filter(|(first, home)| first != home).count();
     shared.counters.substitutes.fetch_add(substituted as u64, Ordering::Relaxed);
-    let stripe = encoded.address(&placement.first, map.epoch)?;
-    begun(&stripe);
+    let stripe = encoded.address(&placement.initial, map.epoch)?;
+    on_start(&stripe);
     let mut fanout = Fanout {
         shared,
         map,
         placement,
-        least,
+        min_tolerance,
         stripe: &stripe,
         inbox: Inbox::new(),
         attempts: Vec::with_capacity(TOTAL_SHARDS),
         durable: std::array::from_fn(|_| None),
         standby: std::array::from_fn(|_| None),
-        wanting: VecDeque::new(),
+        needs_target: VecDeque::new(),
         failed: Vec::new(),
         stale: Vec::new(),
         moved: Vec::new(),
         transports: Transports::default(),
     };
-    fanout.post_first(credits);
-    points::reached(points::SENT);
-    let written = fanout.until_durable(deadline).await.and_then(|()| fanout.check_spread());
+    fanout.post_initial(credits);
+    failpoints::reached(failpoints::SENT);
+    let written = fanout.wait_until_durable(deadline).await.and_then(|()| fanout.check_spread());
     fanout.trace_late();
     let Fanout { map, placement, durable, transports, .. } = fanout;
     written?;
     let mut all = durable.into_iter();
     let holders = std::array::from_fn(|_| all.next().flatten());
-    match whole(holders) {
+    match all_present(holders) {
         Some(holders) => {
             count(&shared.counters.stripes);
-            Ok(FullWidth::new(&stripe, map.epoch, &placement, holders, transports))
+            Ok(DurableStripe::new(&stripe, map.epoch, &placement, holders, transports))
         }
         None => Err(FanoutError::Unavailable("fewer than 14 answers".to_owned())),
     }
 }
 
 /// All 14, or nothing.
-fn whole<T>(parts: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]> {
+fn all_present<T>(parts: [Option<T>; TOTAL_SHARDS]) -> Option<[T; TOTAL_SHARDS]> {
     let parts: Vec<T> = parts.into_iter().flatten().collect();
     parts.try_into().ok()
 }
@@ -157,9 +157,9 @@ struct Attempt<'a> {
     epoch: Epoch,
     since: Instant,
     /// Answered, or not even posted.
-    over: bool,
+    finished: bool,
     /// The memory of a copy, until then.
-    lent: Option<Lent<'a>>,
+    spare: Option<SpareGuard<'a>>,
 }
 
 struct Fanout<'a> {
@@ -168,15 +168,15 @@ struct Fanout<'a> {
     map: Arc<ClusterMap>,
     placement: Placement,
     /// No more than this is asked of the placement's spread later on.
-    least: Tolerance,
-    stripe: &'a Addressed,
-    inbox: Arc<Inbox<StoreAnswer>>,
+    min_tolerance: Tolerance,
+    stripe: &'a AddressedStripe,
+    inbox: Arc<Inbox<StoreResponse>>,
     attempts: Vec<Attempt<'a>>,
     durable: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
     /// Durable on a node that holds another shard of this stripe, while the shard's own target may still answer.
     standby: [Option<(TargetId, Stored)>; TOTAL_SHARDS],
     /// Shards that want another target.
-    wanting: VecDeque<ShardIndex>,
+    needs_target: VecDeque<ShardIndex>,
     /// Targets that failed a shard of this stripe.
     failed: Vec<TargetId>,
     /// Shards that were refused since this map is out of date, and wait for a newer one.
@@ -191,19 +191,19 @@ struct Fanout<'a> {
 type Acquired<'a> = (ShardIndex, TargetId, Option<(Credit, Spare<'a>)>);
 type Acquiring<'a> = Pin<Box<dyn Future<Output = Acquired<'a>> + Send + 'a>>;
 /// A newer map, if there is one.
-type Looking<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
+type MapRefresh<'a> = Pin<Box<dyn Future<Output = Option<Arc<ClusterMap>>> + Send + 'a>>;
 
 impl<'a> Fanout<'a> {
     /// Posts what has a slot. The rest, whose node has fewer slots than shards to take, waits for one there before another target is taken: a
     /// stripe with two shards on a disk survives less.
-    fn post_first(&mut self, credits: Vec<Option<Credit>>) {
-        for ((index, target), credit) in ShardIndex::all().zip(self.placement.first).zip(credits) {
-            points::reached(points::SENDING);
+    fn post_initial(&mut self, credits: Vec<Option<Credit>>) {
+        for ((index, target), credit) in ShardIndex::all().zip(self.placement.initial).zip(credits) {
+            failpoints::reached(failpoints::SENDING);
             match (credit, self.stripe.record(index)) {
                 (Some(credit), Some(record)) => self.post(index, target, credit, record, None),
                 _ => {
                     self.moved.push(index);
-                    self.wanting.push_back(index);
+                    self.needs_target.push_back(index);
                 }
             }
         }
@@ -215,87 +215,87 @@ impl<'a> Fanout<'a> {
         target: TargetId,
         credit: Credit,
         record: Frozen,
-        lent: Option<Lent<'a>>,
+        spare: Option<SpareGuard<'a>>,
     ) {
         let (provider, bytes) = (credit.provider(), record.len());
-        let over = credit.post(target, record, &self.inbox, self.attempts.len()).is_err();
-        if !over {
+        let finished = credit.post(target, record, &self.inbox, self.attempts.len()).is_err();
+        if !finished {
             self.transports.insert(provider);
-            self.shared.counters.traffic.stored(provider, bytes);
+            self.shared.counters.traffic.record_store(provider, bytes);
         }
-        let lent = lent.filter(|_| !over);
+        let spare = spare.filter(|_| !finished);
         let (epoch, since) = (self.map.epoch, Instant::now());
-        self.attempts.push(Attempt { index, target, epoch, since, over, lent });
-        if over {
-            self.want_another(index);
+        self.attempts.push(Attempt { index, target, epoch, since, finished, spare });
+        if finished {
+            self.request_substitute(index);
         }
     }
 
     /// Takes answers, hedges what is overdue, replaces what failed.
-    async fn until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
+    async fn wait_until_durable(&mut self, deadline: Instant) -> Result<(), FanoutError> {
         let inbox = self.inbox.clone();
         let mut acquiring: Option<Acquiring<'a>> = None;
-        let mut looking: Option<Looking<'a>> = None;
-        let mut next_look = Instant::now() + self.shared.nodes.store_hedge_delay();
+        let mut map_refresh: Option<MapRefresh<'a>> = None;
+        let mut next_check = Instant::now() + self.shared.nodes.store_hedge_delay();
         while self.durable.iter().any(Option::is_none) {
             if acquiring.is_none() {
                 acquiring = self.acquire_next(deadline)?;
             }
-            if looking.is_none() && !self.stale.is_empty() {
-                looking = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
+            if map_refresh.is_none() && !self.stale.is_empty() {
+                map_refresh = Some(Box::pin(self.shared.newer_map(self.map.epoch)));
             }
             // One wake for all the first answers; later, for each.
-            let open = self.attempts.iter().filter(|attempt| !attempt.over).count();
+            let open = self.attempts.iter().filter(|attempt| !attempt.finished).count();
             let at_least = if self.attempts.len() > TOTAL_SHARDS { 1 } else { open };
             tokio::select! {
                 biased;
-                answers = inbox.take(at_least) => answers.into_iter().for_each(|answer| self.answered(answer)),
+                responses = inbox.take(at_least) => responses.into_iter().for_each(|response| self.handle_response(response)),
                 acquired = next(&mut acquiring) => {
                     acquiring = None;
-                    self.acquired(acquired);
+                    self.handle_acquired(acquired);
                 }
-                newer = next(&mut looking) => {
-                    looking = None;
-                    self.go_on_by(newer);
+                newer = next(&mut map_refresh) => {
+                    map_refresh = None;
+                    self.apply_map(newer);
                 }
-                () = sleep_until(next_look.min(deadline)) => {
+                () = sleep_until(next_check.min(deadline)) => {
                     if Instant::now() >= deadline {
-                        return Err(self.too_late());
+                        return Err(self.timeout_error());
                     }
-                    inbox.take_now().into_iter().for_each(|answer| self.answered(answer));
-                    self.settle();
+                    inbox.take_now().into_iter().for_each(|response| self.handle_response(response));
+                    self.promote_standbys();
                     self.hedge();
-                    next_look = Instant::now() + self.shared.nodes.store_hedge_delay();
+                    next_check = Instant::now() + self.shared.nodes.store_hedge_delay();
                 }
             }
         }
         Ok(())
     }
 
-    fn answered(&mut self, answer: StoreAnswer) {
-        let Some(attempt) = self.attempts.get_mut(answer.tag) else { return };
-        attempt.over = true;
-        attempt.lent = None;
+    fn handle_response(&mut self, response: StoreResponse) {
+        let Some(attempt) = self.attempts.get_mut(response.tag) else { return };
+        attempt.finished = true;
+        attempt.spare = None;
         let (index, target, epoch, since) = (attempt.index, attempt.target, attempt.epoch, attempt.since);
         trace::shard("store shard", since.into_std(), || {
-            let shard = Shard { node: self.map.node_of(target), target, index };
-            (shard, answer.result.as_ref().err().map(ToString::to_string))
+            let shard = ShardLocation { node: self.map.node_of(target), target, index };
+            (shard, response.result.as_ref().err().map(ToString::to_string))
         });
-        match answer.result {
-            Ok(stored) => self.stored(index, target, stored),
-            Err(Failure::Refused(ShardError::StaleEpoch)) => self.refused_as_stale(index, epoch),
+        match response.result {
+            Ok(stored) => self.record_stored(index, target, stored),
+            Err(NodeError::Rejected(ShardError::StaleEpoch)) => self.handle_stale_map(index, epoch),
             Err(failure) => {
                 tracing::debug!(stripe = %self.stripe.id(), %index, %target, %failure, "a shard was not stored");
                 self.failed.push(target);
-                if let Failure::Refused(error) = failure {
+                if let NodeError::Rejected(error) = failure {
                     if error == ShardError::TargetFull {
-                        count(&self.shared.refused_as_full);
+                        count(&self.shared.disk_full_rejections);
                     }
-                    self.shared.nodes.refuses(target, error);
+                    self.shared.nodes.record_rejection(target, error);
                 }
-                self.settle();
+                self.promote_standbys();
                 if self.standby[index.get()].is_none() {
-                    self.want_another(index);
+                    self.request_substitute(index);
                 }
             }
         }
@@ -303,9 +303,9 @@ impl<'a> Fanout<'a> {
 
     /// Those who have not answered when all is durable are most likely why it took long.
     fn trace_late(&self) {
-        for Attempt { index, target, since, .. } in self.attempts.iter().filter(|attempt| !attempt.over) {
+        for Attempt { index, target, since, .. } in self.attempts.iter().filter(|attempt| !attempt.finished) {
             trace::shard("store shard", since.into_std(), || {
-                let shard = Shard { node: self.map.node_of(*target), target: *target, index: *index };
+                let shard = ShardLocation { node: self.map.node_of(*target), target: *target, index: *index };
                 (shard, Some(trace::LATE.to_owned()))
             });
         }
@@ -313,19 +313,19 @@ impl<'a> Fanout<'a> {
 
     /// The first durable answer is named, unless it narrows the stripe's spread and the shard's own target is only late: then
     /// that one has [`HOME_GRACE`] to answer, since a stripe with two shards on a node survives the loss of fewer nodes.
-    fn stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
-        let waits = self.narrows(index, target) && self.may_still_answer(index);
-        let places = if waits { &mut self.standby } else { &mut self.durable };
-        if let Some(place @ None) = places.get_mut(index.get()) {
+    fn record_stored(&mut self, index: ShardIndex, target: TargetId, stored: Stored) {
+        let waits = self.reduces_spread(index, target) && self.is_home_pending(index);
+        let slots = if waits { &mut self.standby } else { &mut self.durable };
+        if let Some(place @ None) = slots.get_mut(index.get()) {
             *place = Some((target, stored));
         }
     }
 
     /// Names the stand-ins whose shard's own target has failed, or had its time.
-    fn settle(&mut self) {
+    fn promote_standbys(&mut self) {
         for index in ShardIndex::all() {
             if self.is_open(index)
-                && !self.may_still_answer(index)
+                && !self.is_home_pending(index)
                 && let Some(standby) = self.standby.get_mut(index.get()).and_then(Option::take)
                 && let Some(place) = self.durable.get_mut(index.get())
             {
@@ -335,19 +335,19 @@ impl<'a> Fanout<'a> {
     }
 
     /// Whether `target` shares its node with another shard of the stripe, and is not the shard's first choice.
-    fn narrows(&self, index: ShardIndex, target: TargetId) -> bool {
+    fn reduces_spread(&self, index: ShardIndex, target: TargetId) -> bool {
         let node = self.map.node_of(target);
-        let others = ShardIndex::all().zip(self.placement.first).filter(|(other, _)| *other != index);
-        self.placement.first[index.get()] != target
+        let others = ShardIndex::all().zip(self.placement.initial).filter(|(other, _)| *other != index);
+        self.placement.initial[index.get()] != target
             && others.map(|(_, first)| self.map.node_of(first)).any(|other| other == node)
     }
 
-    fn may_still_answer(&self, index: ShardIndex) -> bool {
+    fn is_home_pending(&self, index: ShardIndex) -> bool {
         let first =
             self.attempts.iter().rev().find(|attempt| {
-                attempt.index == index && attempt.target == self.placement.first[index.get()]
+                attempt.index == index && attempt.target == self.placement.initial[index.get()]
             });
-        first.is_some_and(|attempt| !attempt.over && attempt.since.elapsed() < HOME_GRACE.scaled())
+        first.is_some_and(|attempt| !attempt.finished && attempt.since.elapsed() < HOME_GRACE.scaled())
     }
 
     /// Every shard whose newest attempt is overdue is written elsewhere too.
@@ -357,10 +357,10 @@ impl<'a> Fanout<'a> {
             let newest = self.attempts.iter().rev().find(|attempt| attempt.index == index);
             if self.is_open(index)
                 && self.standby[index.get()].is_none()
-                && newest.is_some_and(|attempt| !attempt.over && attempt.since.elapsed() >= late_after)
+                && newest.is_some_and(|attempt| !attempt.finished && attempt.since.elapsed() >= late_after)
             {
                 count(&self.shared.counters.write_hedges);
-                self.want_another(index);
+                self.request_substitute(index);
             }
         }
     }
@@ -369,27 +369,30 @@ impl<'a> Fanout<'a> {
         self.durable.get(index.get()).is_some_and(Option::is_none)
     }
 
-    fn want_another(&mut self, index: ShardIndex) {
-        if self.is_open(index) && !self.wanting.contains(&index) {
-            self.wanting.push_back(index);
+    fn request_substitute(&mut self, index: ShardIndex) {
+        if self.is_open(index) && !self.needs_target.contains(&index) {
+            self.needs_target.push_back(index);
         }
     }
 
     /// Begins to take what the next shard needs that wants another target.
     fn acquire_next(&mut self, deadline: Instant) -> Result<Option<Acquiring<'a>>, FanoutError> {
-        while let Some(index) = self.wanting.pop_front() {
+        while let Some(index) = self.needs_target.pop_front() {
             if !self.is_open(index) {
                 continue;
             }
-            let is_pending = self.attempts.iter().any(|attempt| attempt.index == index && !attempt.over);
+            let is_pending = self.attempts.iter().any(|attempt| attempt.index == index && !attempt.finished);
             let home = self.new_home(index);
-            let chosen =
-                if self.tries(index) < ATTEMPTS_MAX { home.or_else(|| self.substitute(index)) } else { None };
+            let chosen = if self.attempt_count(index) < ATTEMPTS_MAX {
+                home.or_else(|| self.substitute(index))
+            } else {
+                None
+            };
             match chosen.and_then(|target| Some((target, self.map.node_of(target)?))) {
                 Some((target, node)) => {
-                    let patience = self.shared.nodes.store_hedge_delay().min(deadline - Instant::now());
+                    let timeout = self.shared.nodes.store_hedge_delay().min(deadline - Instant::now());
                     let bytes = self.stripe.record_bytes();
-                    return Ok(Some(Box::pin(acquire(self.shared, index, target, node, bytes, patience))));
+                    return Ok(Some(Box::pin(acquire(self.shared, index, target, node, bytes, timeout))));
                 }
                 None if is_pending => {}
                 None => return Err(self.out_of_targets()),
@@ -398,9 +401,9 @@ impl<'a> Fanout<'a> {
         Ok(None)
     }
 
-    fn acquired(&mut self, (index, target, acquired): Acquired<'a>) {
+    fn handle_acquired(&mut self, (index, target, acquired): Acquired<'a>) {
         // Nothing in time: another one may be quicker.
-        let Some((credit, mut spare)) = acquired else { return self.want_another(index) };
+        let Some((credit, mut spare)) = acquired else { return self.request_substitute(index) };
         if !self.is_open(index) {
             return;
         }
@@ -414,17 +417,17 @@ impl<'a> Fanout<'a> {
     }
 
     /// A node knows that the shard's place has moved since the map of this epoch.
-    fn refused_as_stale(&mut self, index: ShardIndex, epoch: Epoch) {
+    fn handle_stale_map(&mut self, index: ShardIndex, epoch: Epoch) {
         count(&self.shared.counters.stale_views);
         if self.map.epoch == epoch {
             return self.stale.push(index);
         }
         self.moved.push(index);
-        self.want_another(index);
+        self.request_substitute(index);
     }
 
     /// Goes on by a newer map; without one, shards that were refused want other targets.
-    fn go_on_by(&mut self, newer: Option<Arc<ClusterMap>>) {
+    fn apply_map(&mut self, newer: Option<Arc<ClusterMap>>) {
         let stale = std::mem::take(&mut self.stale);
         if let Some(map) = newer
             && let Some(row) = map.row(self.placement.group)
@@ -433,7 +436,7 @@ impl<'a> Fanout<'a> {
             self.map = map;
             self.moved.extend(&stale);
         }
-        stale.into_iter().for_each(|index| self.want_another(index));
+        stale.into_iter().for_each(|index| self.request_substitute(index));
     }
 }
 
@@ -443,12 +446,12 @@ async fn acquire(
     target: TargetId,
     node: NodeId,
     bytes: usize,
-    patience: Duration,
+    max_wait: Duration,
 ) -> Acquired<'_> {
-    let acquired = timeout(patience, async {
+    let acquired = timeout(max_wait, async {
         // The spare first: a slot that waits for memory would keep others waiting.
         let spare = shared.memory.spare(bytes).await;
-        let credit = shared.nodes.credits().all(&[node]).await.ok()?.pop()?;
+        let credit = shared.nodes.credits().acquire_all(&[node]).await.ok()?.pop()?;
         Some((credit, spare))
     });
     (index, target, acquired.await.ok().flatten())

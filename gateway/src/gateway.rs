@@ -3,15 +3,15 @@
 //! It holds no state that cannot be lost: a lease, caches with their versions, connections. Everything here is cheap to clone.
 
 use crate::cache::Cache;
-use crate::etag::{EtagKind, Etags};
-use crate::latency::Latency;
+use crate::etag::{EtagFactory, EtagKind};
+use crate::latency::LatencyTracker;
 use crate::memory::Memory;
 use crate::nodes::{Nodes, NodesConfig};
 use crate::pack::Packer;
 use crate::readiness::Readiness;
-use crate::shared::{Renewal, Shared};
+use crate::shared::{LeaseRenewal, Shared};
 use crate::single_flight::SingleFlight;
-use crate::usage::KnownUsage;
+use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
 use futures::future::BoxFuture;
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 use tenfour_erasure::Codec;
 use tenfour_kms::service::ServiceConfigError;
-use tenfour_kms::{Keys, KeysConfig};
+use tenfour_kms::{KeyManager, KeysConfig};
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig, MetadataError};
 use tenfour_ops::NotReady;
 use tenfour_ops::counters::Counters;
@@ -29,7 +29,7 @@ use tenfour_ops::lifecycle::DAY;
 use tenfour_outbound::events::{EventTargets, EventsConfig, EventsConfigError};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{
-    Advertised, ChoiceError, ClusterKey, Domain, DomainConfig, Fabric, Pool, Provider, Tunables,
+    Advertised, ClusterKey, Domain, DomainConfig, Fabric, Pool, Provider, SelectionError, Tunables,
 };
 use tenfour_types::limits::NODE_DOWN_AFTER_MS;
 use tenfour_types::{ClusterId, HostPort, Scaled};
@@ -63,7 +63,7 @@ pub struct GatewayConfig {
     /// connection can be had to.
     pub fabric: Fabric,
     /// A node that is reached by less than its best endpoint is tried at the better ones every so often. Default 15 s.
-    pub better_fabric_every: Duration,
+    pub fabric_upgrade_interval: Duration,
     /// Registered memory, bytes: what all requests together may hold. Default 256 MiB.
     pub pool_bytes: usize,
     /// Memory for bytes of objects that are read again and again, bytes; 0: none are kept. Default 256 MiB.
@@ -84,7 +84,7 @@ pub struct GatewayConfig {
     pub read_deadline: Duration,
     /// A read that lasts sees every so often whether its object is still the same: then it holds back nothing that was deleted
     /// before. Default one minute.
-    pub read_renewed_every: Duration,
+    pub read_renewal_interval: Duration,
     /// An object that was replaced or deleted while it was read can be read on for so long. Default 6 h.
     pub replaced_read_max: Duration,
     /// How long a day of lifecycle rules is: shorter than a day only to try rules. The same on all gateways.
@@ -93,7 +93,7 @@ pub struct GatewayConfig {
     pub encryption: EncryptionRules,
     /// A request waits so long for memory before it is refused. Default 15 s: longer than a peer of the fabric that has fallen silent
     /// can hold it.
-    pub memory_wait: Duration,
+    pub memory_timeout: Duration,
     /// Where events can be sent. Nowhere by default.
     pub events: EventsConfig,
     /// What wraps the keys of objects. By default only keys that clients send along.
@@ -116,7 +116,7 @@ impl GatewayConfig {
             metadata_peers: metadata_peers.into_iter().map(Into::into).collect(),
             metadata_deadline: Duration::from_secs(10),
             fabric: Fabric::Auto,
-            better_fabric_every: Duration::from_secs(15),
+            fabric_upgrade_interval: Duration::from_secs(15),
             pool_bytes: POOL_BYTES_DEFAULT,
             cache_bytes: CACHE_BYTES_DEFAULT,
             codec: tenfour_erasure::best(),
@@ -126,11 +126,11 @@ impl GatewayConfig {
             hedge_max: Duration::from_secs(1),
             write_deadline: Duration::from_secs(30),
             read_deadline: Duration::from_secs(20),
-            read_renewed_every: Duration::from_mins(1),
+            read_renewal_interval: Duration::from_mins(1),
             replaced_read_max: Duration::from_hours(6),
             lifecycle_day: DAY,
             encryption: EncryptionRules::default(),
-            memory_wait: Duration::from_secs(15),
+            memory_timeout: Duration::from_secs(15),
             events: EventsConfig::default(),
             keys: KeysConfig::default(),
             tunables: Tunables::default(),
@@ -146,14 +146,14 @@ pub enum StartError {
     Config(&'static str),
     /// The transport that was named cannot be had here.
     #[error(transparent)]
-    Fabric(#[from] ChoiceError),
+    Fabric(#[from] SelectionError),
     /// No node has the transport that was named.
     #[error(
-        "fabric = {named}: no node listens at such an endpoint (registered: {registered}); name what the nodes have, or auto"
+        "fabric = {requested}: no node listens at such an endpoint (registered: {registered}); name what the nodes have, or auto"
     )]
     NotOffered {
         /// What was named.
-        named: Provider,
+        requested: Provider,
         /// What the nodes have registered.
         registered: String,
     },
@@ -193,10 +193,10 @@ pub struct Gateway {
 impl Gateway {
     /// Takes a lease, registers memory, and connects to the nodes; those that are missing are connected to when they come.
     pub fn start(config: GatewayConfig) -> BoxFuture<'static, Result<Self, StartError>> {
-        Box::pin(Self::start_anew(config))
+        Box::pin(Self::start_inner(config))
     }
 
-    async fn start_anew(config: GatewayConfig) -> Result<Self, StartError> {
+    async fn start_inner(config: GatewayConfig) -> Result<Self, StartError> {
         if config.pool_bytes < POOL_BYTES_MIN {
             return Err(StartError::Config("the gateway's pool is too small: 32 MiB or more"));
         }
@@ -206,34 +206,34 @@ impl Gateway {
             ..MetadataConfig::new(config.cluster, config.cluster_key.clone(), config.metadata_peers.clone())
         };
         let metadata = Metadata::connect(settings).await?;
-        check_offers(config.fabric, &metadata.map())?;
-        let keys = Arc::new(Keys::of_cluster(metadata.clone(), config.keys.clone())?);
+        check_fabric_offered(config.fabric, &metadata.map())?;
+        let keys = Arc::new(KeyManager::for_cluster(metadata.clone(), config.keys.clone())?);
         let domain = open_domain(&config)?;
         let counters = Arc::<Counters>::default();
-        let etags = Etags::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
+        let etags = EtagFactory::start(config.etag, counters.clone()).map_err(StartError::Threads)?;
         // After all else that can fail: nobody would end it.
         let lease = metadata.lease(&config.name).await?;
-        let memory = Memory::new(domain.pool().clone(), config.memory_wait.scaled());
+        let memory = Memory::new(domain.pool().clone(), config.memory_timeout.scaled());
         let nodes = Nodes::start(
             NodesConfig {
                 cluster: config.cluster,
-                better_every: config.better_fabric_every.scaled(),
+                upgrade_interval: config.fabric_upgrade_interval.scaled(),
                 down_after: config.node_down_after.scaled(),
-                stores: Latency::new(config.hedge_min.scaled(), config.hedge_max.scaled()),
-                fetches: Latency::new(config.hedge_min.scaled(), config.hedge_max.scaled()),
+                stores: LatencyTracker::new(config.hedge_min.scaled(), config.hedge_max.scaled()),
+                fetches: LatencyTracker::new(config.hedge_min.scaled(), config.hedge_max.scaled()),
             },
             domain,
             metadata.clone(),
         );
-        nodes.first_connections(FIRST_CONNECTIONS_WAIT.scaled()).await;
+        nodes.wait_for_connections(FIRST_CONNECTIONS_WAIT.scaled()).await;
         let shared = Arc::new(Shared {
             name: config.name,
             cluster: config.cluster,
             cluster_key: config.cluster_key,
             metadata,
             lease: ArcSwap::from_pointee(lease),
-            renewal: Renewal::default(),
-            looking: tokio::sync::Mutex::new(()),
+            renewal: LeaseRenewal::default(),
+            map_refresh_lock: tokio::sync::Mutex::new(()),
             nodes,
             memory,
             cache: Cache::new(config.cache_bytes, counters.clone()),
@@ -242,17 +242,17 @@ impl Gateway {
             counters,
             events,
             keys,
-            refused_as_full: AtomicU64::new(0),
+            disk_full_rejections: AtomicU64::new(0),
             write_deadline: config.write_deadline.scaled(),
             read_deadline: config.read_deadline.scaled(),
-            read_renewed_every: config.read_renewed_every.scaled(),
+            read_renewal_interval: config.read_renewal_interval.scaled(),
             replaced_read_max: config.replaced_read_max.scaled(),
             lifecycle_day: config.lifecycle_day,
             encryption: config.encryption,
-            usage: KnownUsage::default(),
+            usage: UsageCache::default(),
         });
-        shared.keys.keep();
-        let packer = Packer::new(shared.clone(), config.memory_wait.scaled());
+        shared.keys.spawn_maintenance();
+        let packer = Packer::new(shared.clone(), config.memory_timeout.scaled());
         let single_flight = SingleFlight::new(shared.counters.clone());
         Ok(Self { shared, packer, single_flight, readiness: Arc::default() })
     }
@@ -269,18 +269,18 @@ impl Gateway {
     }
 
     /// From now on it says that it is not ready. It goes on serving, until load balancers have turned away.
-    pub fn turn_away(&self) {
-        self.readiness.turn_away();
+    pub fn start_draining(&self) {
+        self.readiness.start_draining();
     }
 
     /// Whether it is about to end.
-    pub fn is_ending(&self) -> bool {
-        self.readiness.is_ending()
+    pub fn is_draining(&self) -> bool {
+        self.readiness.is_draining()
     }
 
     /// Whether requests can be served now; else why not.
     pub async fn readiness(&self) -> Result<(), NotReady> {
-        self.readiness.look(&self.shared.metadata, &self.shared.nodes).await
+        self.readiness.check(&self.shared.metadata, &self.shared.nodes).await
     }
 
     /// What it did so far.
@@ -289,7 +289,7 @@ impl Gateway {
     }
 
     /// What wraps the keys of objects.
-    pub fn keys(&self) -> &Keys {
+    pub fn keys(&self) -> &KeyManager {
         &self.shared.keys
     }
 
@@ -315,10 +315,10 @@ impl Gateway {
 
     /// Ends the lease and the connections. To be called when no request is running.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.end())
+        Box::pin(self.shutdown_inner())
     }
 
-    async fn end(self) {
+    async fn shutdown_inner(self) {
         let lease = Lease::clone(&self.lease());
         // Published first: what is decided need not be asked for when the lease is fenced.
         if let Err(error) = lease.publish().await {
@@ -335,26 +335,26 @@ impl Gateway {
 fn open_domain(config: &GatewayConfig) -> Result<Domain, StartError> {
     let providers = config.fabric.providers()?;
     let mut domain =
-        DomainConfig::carrying(providers, "gateway", config.cluster_key.clone(), config.pool_bytes);
+        DomainConfig::with_providers(providers, "gateway", config.cluster_key.clone(), config.pool_bytes);
     domain.tunables = config.tunables.clone();
     let optional: &[Provider] = if config.fabric == Fabric::Auto { &[Provider::Verbs] } else { &[] };
-    Ok(Domain::open_without(domain, optional)?)
+    Ok(Domain::open_with_fallback(domain, optional)?)
 }
 
 /// A transport that was named, and that no node has, is an error now and not a gateway without nodes.
-fn check_offers(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
-    let Fabric::Only(named) = fabric else { return Ok(()) };
+fn check_fabric_offered(fabric: Fabric, map: &ClusterMap) -> Result<(), StartError> {
+    let Fabric::Only(requested) = fabric else { return Ok(()) };
     let offered: BTreeSet<String> = map
         .nodes
         .values()
         .flat_map(|node| &node.endpoints)
         .filter_map(|text| Some(text.parse::<Advertised>().ok()?.endpoint.provider().to_string()))
         .collect();
-    if offered.is_empty() || offered.contains(&named.to_string()) {
+    if offered.is_empty() || offered.contains(&requested.to_string()) {
         return Ok(());
     }
     let registered = offered.into_iter().collect::<Vec<_>>().join(", ");
-    Err(StartError::NotOffered { named, registered })
+    Err(StartError::NotOffered { requested, registered })
 }
 
 /// A name that no other gateway has, in this process or another.

@@ -9,12 +9,12 @@ mod plan;
 mod rebuild;
 
 use crate::memory::Exhausted;
-use crate::nodes::{Failure, FetchAnswer, Inbox, Link, View};
+use crate::nodes::{FetchResponse, HealthView, Inbox, Link, NodeError};
 use crate::shared::Shared;
 use bytes::Bytes;
-use holders::{PassedOver, SecondLooks};
-use plan::{Need, Shard, Step};
-use rebuild::Rebuilt;
+use holders::{FailedHolder, RetryState};
+use plan::{FetchPlan, ShardRange, ShardState};
+use rebuild::RebuiltBlocks;
 use std::ops::Range;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
@@ -50,23 +50,23 @@ impl From<Exhausted> for GatherError {
 pub(crate) struct Gather {
     shared: Arc<Shared>,
     map: Arc<ClusterMap>,
-    view: View,
+    view: HealthView,
     row: Arc<StripeRow>,
-    shards: [Shard; TOTAL_SHARDS],
-    passed_over: Vec<PassedOver>,
+    shards: [ShardState; TOTAL_SHARDS],
+    failed_holders: Vec<FailedHolder>,
     /// Parity shards that are not computed from: one of them may have been wrong when it was stored.
-    left_out: Vec<ShardIndex>,
-    needs: Vec<Need>,
-    pieces: Vec<Piece>,
+    excluded_parity: Vec<ShardIndex>,
+    needs: Vec<ShardRange>,
+    fetched: Vec<FetchedBlocks>,
     fetches: Vec<Fetch>,
-    inbox: Arc<Inbox<FetchAnswer>>,
-    second_looks: SecondLooks,
+    inbox: Arc<Inbox<FetchResponse>>,
+    retry: RetryState,
     /// Begins with the first wait: what was fetched ahead lies here for as long as its reader takes.
     deadline: Option<Instant>,
 }
 
 /// Verified blocks of one shard.
-struct Piece {
+struct FetchedBlocks {
     index: ShardIndex,
     range: Range<usize>,
     bytes: Frozen,
@@ -74,10 +74,10 @@ struct Piece {
 
 /// What came of asking for shards.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Asked {
-    All,
+enum FetchStatus {
+    AllSent,
     /// Some could not be asked for: others have to be.
-    NotAll,
+    SomeFailed,
     /// Nothing was asked.
     NoMemory,
 }
@@ -89,49 +89,49 @@ struct Fetch {
     /// Of the map by which it was asked for.
     epoch: Epoch,
     since: Instant,
-    answered: bool,
+    completed: bool,
 }
 
 impl Fetch {
     /// Whether it is on its way. The same blocks may have been asked of another holder before, which had none.
-    fn is_out(&self, shard: &Shard) -> bool {
-        !self.answered && shard.expected.as_ref() == Some(&self.range)
+    fn is_in_flight(&self, shard: &ShardState) -> bool {
+        !self.completed && shard.in_flight.as_ref() == Some(&self.range)
     }
 }
 
 impl Gather {
     /// Begins to fetch a range of a stripe's object bytes. With `wait`, memory and shards are waited for, and the caller holds no
     /// memory; without, there is no gather when they cannot be had now.
-    pub(crate) async fn begin(
+    pub(crate) async fn start(
         shared: &Arc<Shared>,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         wait: bool,
     ) -> Result<Option<Self>, GatherError> {
-        let unreadable = || GatherError::Unavailable(format!("the row of {:?} makes no sense", row.id));
-        let geometry = StripeGeometry::new(row.data_bytes as usize).ok_or_else(unreadable)?;
+        let invalid_row = || GatherError::Unavailable(format!("the row of {:?} makes no sense", row.id));
+        let geometry = StripeGeometry::new(row.data_bytes as usize).ok_or_else(invalid_row)?;
         let mut gather = Self {
             shared: shared.clone(),
             map: shared.metadata.map(),
             view: shared.nodes.view_for_reading(),
             row: row.clone(),
-            shards: std::array::from_fn(|_| Shard::default()),
-            passed_over: Vec::new(),
-            left_out: Vec::new(),
+            shards: std::array::from_fn(|_| ShardState::default()),
+            failed_holders: Vec::new(),
+            excluded_parity: Vec::new(),
             needs: plan::needs(geometry, range),
-            pieces: Vec::new(),
+            fetched: Vec::new(),
             fetches: Vec::new(),
             inbox: Inbox::new(),
-            second_looks: SecondLooks::default(),
+            retry: RetryState::default(),
             deadline: None,
         };
-        gather.look_for_holders();
+        gather.refresh_holders();
         if wait {
-            gather.ask_from_nothing().await?;
+            gather.restart_fetches().await?;
             return Ok(Some(gather));
         }
         let Some(fetches) = gather.next_fetches() else { return Ok(None) };
-        let has_memory = gather.ask_if_there_is_memory(fetches) != Asked::NoMemory;
+        let has_memory = gather.try_send_fetches(fetches) != FetchStatus::NoMemory;
         Ok(has_memory.then_some(gather))
     }
 
@@ -151,7 +151,7 @@ impl Gather {
     /// Waits for the bytes, in order. May be dropped and called again.
     pub(crate) async fn finish(&mut self) -> Result<Vec<Bytes>, GatherError> {
         loop {
-            self.enough().await?;
+            self.wait_for_enough().await?;
             if let Some(rebuilt) = self.rebuild()? {
                 return self.assemble(&rebuilt);
             }
@@ -159,43 +159,43 @@ impl Gather {
     }
 
     /// Waits until everything needed is here or can be computed.
-    async fn enough(&mut self) -> Result<(), GatherError> {
+    async fn wait_for_enough(&mut self) -> Result<(), GatherError> {
         let deadline = self.deadline();
         while !plan::is_enough(&self.needs, &self.shards) {
-            let fetches = self.fetches_or_look_again().await?;
-            match self.ask_if_there_is_memory(fetches) {
-                Asked::All => {}
-                Asked::NotAll => continue,
-                Asked::NoMemory => {
-                    self.ask_from_nothing().await?;
+            let fetches = self.plan_fetches_with_retry().await?;
+            match self.try_send_fetches(fetches) {
+                FetchStatus::AllSent => {}
+                FetchStatus::SomeFailed => continue,
+                FetchStatus::NoMemory => {
+                    self.restart_fetches().await?;
                     continue;
                 }
             }
             if plan::is_enough(&self.needs, &self.shards) {
                 break;
             }
-            let patience = self.shared.nodes.fetch_hedge_delay();
+            let timeout = self.shared.nodes.fetch_hedge_delay();
             let oldest =
-                self.fetches.iter().filter(|fetch| self.is_waited_for(fetch)).map(|fetch| fetch.since).min();
+                self.fetches.iter().filter(|fetch| self.is_awaited(fetch)).map(|fetch| fetch.since).min();
             let only_late = oldest.is_none();
-            let look =
-                oldest.map_or_else(|| Instant::now() + Self::longest_pause(), |since| since + patience);
-            let look = look.min(deadline);
-            let waited_for = self.fetches.iter().filter(|fetch| self.is_waited_for(fetch)).count();
+            let next_check =
+                oldest.map_or_else(|| Instant::now() + Self::max_backoff(), |since| since + timeout);
+            let next_check = next_check.min(deadline);
+            let waited_for = self.fetches.iter().filter(|fetch| self.is_awaited(fetch)).count();
             let inbox = self.inbox.clone();
             tokio::select! {
                 biased;
-                answers = inbox.take(waited_for) => self.take(answers).await,
-                () = sleep_until(look) => {
-                    let answers = inbox.take_now();
-                    self.take(answers).await;
+                responses = inbox.take(waited_for) => self.handle_responses(responses).await,
+                () = sleep_until(next_check) => {
+                    let responses = inbox.take_now();
+                    self.handle_responses(responses).await;
                     if Instant::now() >= deadline {
                         return Err(self.unavailable());
                     }
                     if only_late {
-                        self.look_at_connections();
+                        self.recheck_connections();
                     }
-                    self.note_late();
+                    self.mark_late_shards();
                 }
             }
         }
@@ -209,64 +209,64 @@ impl Gather {
     /// What is to be asked for now; `None` when fewer than ten shards can be had.
     fn next_fetches(&self) -> Option<Vec<(ShardIndex, Range<usize>)>> {
         match plan::next(&self.needs, &self.shards) {
-            Step::Fetch(fetches) => Some(fetches),
-            Step::Impossible => None,
+            FetchPlan::Fetch(fetches) => Some(fetches),
+            FetchPlan::Impossible => None,
         }
     }
 
     /// The same, and when it is impossible: by the newest map and connections, for as long as there is hope.
-    async fn fetches_or_look_again(&mut self) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
+    async fn plan_fetches_with_retry(&mut self) -> Result<Vec<(ShardIndex, Range<usize>)>, GatherError> {
         loop {
             if let Some(fetches) = self.next_fetches() {
                 return Ok(fetches);
             }
-            if !self.look_again().await {
+            if !self.retry_holders().await {
                 return Err(self.unavailable());
             }
         }
     }
 
-    fn ask_if_there_is_memory(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>) -> Asked {
+    fn try_send_fetches(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>) -> FetchStatus {
         if fetches.is_empty() {
-            return Asked::All;
+            return FetchStatus::AllSent;
         }
         let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
         match self.shared.memory.try_take(&lengths) {
-            Some(memory) => self.ask(fetches, memory),
-            None => Asked::NoMemory,
+            Some(memory) => self.send_fetches(fetches, memory),
+            None => FetchStatus::NoMemory,
         }
     }
 
     /// Lets go of everything and waits for all the memory that is needed, so that nobody waits while holding some.
-    async fn ask_from_nothing(&mut self) -> Result<(), GatherError> {
-        self.pieces.clear();
+    async fn restart_fetches(&mut self) -> Result<(), GatherError> {
+        self.fetched.clear();
         self.fetches.clear();
         self.inbox = Inbox::new();
-        self.shards.iter_mut().for_each(Shard::forget);
-        let fetches = self.fetches_or_look_again().await?;
+        self.shards.iter_mut().for_each(ShardState::clear_blocks);
+        let fetches = self.plan_fetches_with_retry().await?;
         let lengths: Vec<usize> = fetches.iter().map(|(_, range)| range.len()).collect();
         let memory = self.shared.memory.take(&lengths).await?;
-        self.ask(fetches, memory);
+        self.send_fetches(fetches, memory);
         Ok(())
     }
 
-    fn ask(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>, memory: Vec<Buffer>) -> Asked {
-        let mut outcome = Asked::All;
+    fn send_fetches(&mut self, fetches: Vec<(ShardIndex, Range<usize>)>, memory: Vec<Buffer>) -> FetchStatus {
+        let mut outcome = FetchStatus::AllSent;
         for ((index, range), buffer) in fetches.into_iter().zip(memory) {
             if !self.needs.iter().any(|need| need.index == index) {
                 count(&self.shared.counters.read_hedges);
             }
             let Some((target, _)) = self.holder(index) else {
                 self.shards[index.get()].failed = true;
-                outcome = Asked::NotAll;
+                outcome = FetchStatus::SomeFailed;
                 continue;
             };
             match self.fetch(index, target, range.clone(), buffer) {
-                Ok(()) => self.shards[index.get()].expected = Some(range),
+                Ok(()) => self.shards[index.get()].in_flight = Some(range),
                 Err(failure) => {
                     tracing::debug!(%index, %failure, "a shard cannot be asked for");
                     self.fetch_failed(index, target, failure);
-                    outcome = Asked::NotAll;
+                    outcome = FetchStatus::SomeFailed;
                 }
             }
         }
@@ -279,18 +279,21 @@ impl Gather {
         target: TargetId,
         range: Range<usize>,
         buffer: Buffer,
-    ) -> Result<(), Failure> {
-        let link: Arc<Link> =
-            self.map.node_of(target).and_then(|node| self.shared.nodes.link(node)).ok_or(Failure::Lost)?;
+    ) -> Result<(), NodeError> {
+        let link: Arc<Link> = self
+            .map
+            .node_of(target)
+            .and_then(|node| self.shared.nodes.link(node))
+            .ok_or(NodeError::Disconnected)?;
         let tag = self.fetches.len();
-        self.shared.counters.traffic.fetched(link.provider(), range.len());
+        self.shared.counters.traffic.record_fetch(link.provider(), range.len());
         let epoch = self.map.epoch;
-        let (since, answered) = (Instant::now(), false);
-        self.fetches.push(Fetch { index, target, range: range.clone(), epoch, since, answered });
+        let (since, responded) = (Instant::now(), false);
+        self.fetches.push(Fetch { index, target, range: range.clone(), epoch, since, completed: responded });
         let by = (epoch, self.shared.metadata.level());
-        let asked = link.fetch(self.shard_at(index, target), by, range, buffer, &self.inbox, tag);
+        let sent = link.fetch(self.shard_at(index, target), by, range, buffer, &self.inbox, tag);
         // Where nothing was asked no answer comes.
-        asked.inspect_err(|_| self.fetches.truncate(tag))
+        sent.inspect_err(|_| self.fetches.truncate(tag))
     }
 
     fn shard_at(&self, index: ShardIndex, target: TargetId) -> ShardRef {
@@ -298,47 +301,47 @@ impl Gather {
     }
 
     /// Whether a fetch is still out and not given up as late.
-    fn is_waited_for(&self, fetch: &Fetch) -> bool {
+    fn is_awaited(&self, fetch: &Fetch) -> bool {
         let shard = &self.shards[fetch.index.get()];
-        fetch.is_out(shard) && !shard.late && !shard.failed
+        fetch.is_in_flight(shard) && !shard.late && !shard.failed
     }
 
     /// Shards whose answer is overdue are computed from others.
-    fn note_late(&mut self) {
-        let patience = self.shared.nodes.fetch_hedge_delay();
+    fn mark_late_shards(&mut self) {
+        let timeout = self.shared.nodes.fetch_hedge_delay();
         for (tag, fetch) in self.fetches.iter().enumerate() {
             let shard = &mut self.shards[fetch.index.get()];
-            if fetch.is_out(shard) && fetch.since.elapsed() >= patience {
+            if fetch.is_in_flight(shard) && fetch.since.elapsed() >= timeout {
                 if !shard.late {
                     trace::shard("fetch shard", fetch.since.into_std(), || {
                         let (node, target, index) =
                             (self.map.node_of(fetch.target), fetch.target, fetch.index);
-                        (trace::Shard { node, target, index }, Some(trace::LATE.to_owned()))
+                        (trace::ShardLocation { node, target, index }, Some(trace::LATE.to_owned()))
                     });
                 }
                 shard.late = true;
                 if is_planted(Bug::BufferReuse) {
                     let node = self.map.node_of(fetch.target);
                     let link = node.and_then(|node| self.shared.nodes.link(node));
-                    link.inspect(|link| link.let_go_early(&self.inbox, tag));
+                    link.inspect(|link| link.release_fetch_early(&self.inbox, tag));
                 }
             }
         }
     }
 
-    async fn take(&mut self, answers: Vec<FetchAnswer>) {
-        for FetchAnswer { tag, result } in answers {
+    async fn handle_responses(&mut self, responses: Vec<FetchResponse>) {
+        for FetchResponse { tag, result } in responses {
             let Some(fetch) = self.fetches.get_mut(tag) else { continue };
-            fetch.answered = true;
+            fetch.completed = true;
             let Fetch { index, target, ref range, epoch, since, .. } = *fetch;
             let range = range.clone();
             trace::shard("fetch shard", since.into_std(), || {
-                let holder = trace::Shard { node: self.map.node_of(target), target, index };
+                let holder = trace::ShardLocation { node: self.map.node_of(target), target, index };
                 (holder, result.as_ref().err().map(ToString::to_string))
             });
             let checked = match result {
                 Ok((grant, table)) => {
-                    let checked = self.check(index, &range, grant, &table).await;
+                    let checked = self.verify(index, &range, grant, &table).await;
                     if let (Err(_), Some(node)) = (&checked, self.map.node_of(target)) {
                         self.shared.nodes.recheck(node, self.shard_at(index, target));
                     }
@@ -346,16 +349,16 @@ impl Gather {
                 }
                 Err(failure) => Err(failure),
             };
-            if matches!(checked, Err(Failure::Refused(ShardError::StaleEpoch))) {
-                self.look_by_newer_map(epoch).await;
+            if matches!(checked, Err(NodeError::Rejected(ShardError::StaleEpoch))) {
+                self.refresh_map(epoch).await;
             }
             let shard = &mut self.shards[index.get()];
-            shard.expected = None;
+            shard.in_flight = None;
             match checked {
                 Ok(bytes) => {
                     shard.held.push(range.clone());
                     shard.late = false;
-                    self.pieces.push(Piece { index, range, bytes });
+                    self.fetched.push(FetchedBlocks { index, range, bytes });
                 }
                 Err(failure) => self.fetch_failed(index, target, failure),
             }
@@ -363,40 +366,41 @@ impl Gather {
     }
 
     /// Takes the bytes away from the node, and verifies them.
-    async fn check(
+    async fn verify(
         &self,
         index: ShardIndex,
         range: &Range<usize>,
         grant: Grant,
         table: &ShardTable,
-    ) -> Result<Frozen, Failure> {
+    ) -> Result<Frozen, NodeError> {
         let bytes = grant.seal().await.into_buffer().freeze();
-        let ours = self.row.digests.get(index.get());
+        let expected_digest = self.row.digests.get(index.get());
         let digest = shard_digest(self.row.id, index, table.payload_bytes, &table.block_sums);
-        let is_ours = table.payload_bytes as usize == self.row.shard_bytes() && Some(&digest) == ours;
-        let sound = verify_blocks(&bytes, range.start / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
-        let is_good = (is_ours && sound) || is_planted(Bug::DigestIgnored);
-        if is_good { Ok(bytes) } else { Err(Failure::Refused(ShardError::Damaged)) }
+        let matches_row =
+            table.payload_bytes as usize == self.row.shard_bytes() && Some(&digest) == expected_digest;
+        let is_intact = verify_blocks(&bytes, range.start / CRC_BLOCK_BYTES, &table.block_sums).is_ok();
+        let is_good = (matches_row && is_intact) || is_planted(Bug::DigestIgnored);
+        if is_good { Ok(bytes) } else { Err(NodeError::Rejected(ShardError::Damaged)) }
     }
 
     /// The bytes wanted, of pieces and of what was computed from them.
-    fn assemble(&mut self, rebuilt: &[Rebuilt]) -> Result<Vec<Bytes>, GatherError> {
+    fn assemble(&mut self, rebuilt: &[RebuiltBlocks]) -> Result<Vec<Bytes>, GatherError> {
         let mut parts = Vec::with_capacity(self.needs.len());
         for need in &self.needs {
-            let piece = self
-                .pieces
+            let chunk = self
+                .fetched
                 .iter()
-                .find(|piece| piece.index == need.index && plan::covers(&piece.range, &need.blocks));
+                .find(|chunk| chunk.index == need.index && plan::covers(&chunk.range, &need.blocks));
             let computed = || rebuilt.iter().find(|rebuilt| rebuilt.index == need.index);
-            let (start, whole) = match piece {
-                Some(piece) => (piece.range.start, Bytes::from_owner(piece.bytes.clone())),
+            let (start, whole) = match chunk {
+                Some(chunk) => (chunk.range.start, Bytes::from_owner(chunk.bytes.clone())),
                 None => computed()
                     .map(|rebuilt| (rebuilt.range.start, rebuilt.bytes.clone()))
                     .ok_or_else(|| self.unavailable())?,
             };
             parts.push(whole.slice(need.within.start - start..need.within.end - start));
         }
-        self.pieces.clear();
+        self.fetched.clear();
         Ok(parts)
     }
 }

@@ -3,32 +3,32 @@
 //! Invariant: what is yielded is one version, byte for byte, verified against the digests that its commit brought (of a part
 //! of a lost shard: the ten are verified that it is computed from); or the stream ends with an error.
 
+mod buffer;
 mod encrypted;
-mod held;
+mod pin;
 mod range;
-mod stock;
 mod version;
 
 use crate::cache::{self, CACHED_BYTES_MAX};
 use crate::commit::QueryError;
 use crate::gateway::Gateway;
 use crate::gather::{Gather, GatherError};
-use crate::memory::PACKAGES_AT_ONCE;
+use crate::memory::DECRYPT_BATCH_PACKAGES;
 use crate::memory::readahead_pool::Pooled;
+use buffer::{Prefetch, ReadBuffer, ReadStep};
 use bytes::Bytes;
-use encrypted::{Lock, Packages, whole_packages};
-use held::Held;
-use range::{guess, range_of};
+use encrypted::{EncryptedPackages, KeyState, whole_packages};
+use pin::VersionPin;
+use range::{initial_range, resolve_range};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use stock::{Ahead, Step, Stock};
 use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
-use tenfour_metadata_client::api::index::IndexAnswerAt;
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery, ObjectView, Segment};
+use tenfour_metadata_client::api::index::IndexResponseAt;
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ObjectView, Segment};
 use tenfour_ops::counters::count;
 use tenfour_ops::trace;
-use tenfour_ops::transfer::{Authorise, OpenBucket, ReadError, Reading, Sink, Wanted};
+use tenfour_ops::transfer::{Authorise, OpenBucket, OpenObject, ReadError, ReadRange, Sink};
 use tenfour_ops::transport::Transports;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{Body, Extent, ObjectKey, VersionRef};
@@ -37,37 +37,37 @@ use version::ObjectVersion;
 
 /// Bytes that are copied for a client at once: when too much of the pool is on its way to clients, or no more are left. Who has lost what it had
 /// gathered goes on with as many, and then with twice as many each time.
-const COPIED_BYTES: usize = 64 << 10;
+const COPY_CHUNK_BYTES: usize = 64 << 10;
 
 impl Gateway {
     /// Opens an object to read it.
     pub async fn get(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
-        wanted: Wanted,
-    ) -> Result<Reading<ObjectReader>, ReadError> {
-        self.get_version(who, key, None, wanted).await
+        requested: ReadRange,
+    ) -> Result<OpenObject<ObjectReader>, ReadError> {
+        self.get_version(authoriser, key, None, requested).await
     }
 
     /// The same, of one of its versions; `None` for the current one.
     pub async fn get_version(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         version: Option<VersionRef>,
-        wanted: Wanted,
-    ) -> Result<Reading<ObjectReader>, ReadError> {
+        requested: ReadRange,
+    ) -> Result<OpenObject<ObjectReader>, ReadError> {
         // 1. The manifest and where its bytes are: one linearizable read at the leader of the key's group, authorised by a
         //    version of buckets and users that is not older than the answer. What was found stays readable while the ticket lives,
         //    also when the object is replaced meanwhile.
-        let asked_versions = AtomicBool::new(false);
-        let ask = |bucket: &OpenBucket| {
+        let queried_versions = AtomicBool::new(false);
+        let build_query = |bucket: &OpenBucket| {
             let group = self.metadata().group_of(bucket.id, key);
             let (has_versions, bucket, key) = (bucket.has_versions(), bucket.id, key.clone());
-            asked_versions.store(has_versions, Ordering::Relaxed);
-            let part = if let Wanted::Part(number) = wanted { Some(number) } else { None };
-            let range = guess(wanted);
+            queried_versions.store(has_versions, Ordering::Relaxed);
+            let part = if let ReadRange::Part(number) = requested { Some(number) } else { None };
+            let range = initial_range(requested);
             let query = match part {
                 _ if has_versions => IndexQuery::Version { bucket, key, version, range, part },
                 Some(number) => IndexQuery::ObjectPart { bucket, key, number },
@@ -75,61 +75,69 @@ impl Gateway {
             };
             (group, query)
         };
-        let (authorised, answer, ticket) = loop {
-            let asking = self.counters().lookup.measure(self.query_at(who, ask));
-            let found = trace::waited("look up", asking).await?;
+        let (authorised, response, ticket) = loop {
+            let lookup = self.counters().lookup.measure(self.query_at(authoriser, build_query));
+            let found = trace::timed("look up", lookup).await?;
             // It may be told with the answer that the bucket has versions: then it is not known which one that was.
-            if found.0.bucket.has_versions() == asked_versions.load(Ordering::Relaxed) {
+            if found.0.bucket.has_versions() == queried_versions.load(Ordering::Relaxed) {
                 break found;
             }
         };
         let has_versions = authorised.bucket.has_versions();
         // A bucket without versions has the null version alone.
-        let view = view_of(answer)?.filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
+        let view = view_of(response)?.filter(|_| has_versions || !matches!(version, Some(VersionRef::Id(_))));
         let missing = if version.is_some() { ReadError::NoSuchVersion } else { ReadError::NoSuchKey };
         let view = view.ok_or(missing)?;
         let id = view.attributes.id;
         if view.attributes.is_marker {
-            let (modified_ms, is_named) = (view.manifest.modified_ms, version.is_some());
-            return Err(ReadError::Marker { id, modified_ms, is_named });
+            let (modified_ms, has_version_id) = (view.manifest.modified_ms, version.is_some());
+            return Err(ReadError::Marker { id, modified_ms, has_version_id });
         }
 
         // 2. The range, now that the size is known.
-        let range @ (first, end) = range_of(wanted, &view)?;
+        let range @ (first, end) = resolve_range(requested, &view)?;
 
         // 3. The bytes come when they are asked for: stripe by stripe, the next one while the one before goes out.
         let ObjectView { mut manifest, parts, segments, attributes } = view;
         // A read of one part keeps the reference to it, by which its checksum is found.
-        if !matches!((wanted, &manifest.body), (Wanted::Part(_), Body::Parts { .. })) {
+        if !matches!((requested, &manifest.body), (ReadRange::Part(_), Body::Parts { .. })) {
             manifest.body = Body::Extents(Vec::new());
         }
         let mut body = ObjectReader {
             gateway: self.clone(),
-            place: ObjectVersion::of(self, &authorised, key, (manifest.version, id)),
+            object: ObjectVersion::new(self, &authorised, key, (manifest.version, id)),
             segments: segments.into(),
-            passed: first,
+            delivered: first,
             position: first,
             end,
-            lock: if attributes.encryption.is_some() { Lock::Locked } else { Lock::None },
-            is_cached: end - first <= CACHED_BYTES_MAX as u64,
-            most: STRIPE_DATA_BYTES_MAX,
+            key_state: if attributes.encryption.is_some() { KeyState::Locked } else { KeyState::Unencrypted },
+            is_cacheable: end - first <= CACHED_BYTES_MAX as u64,
+            max_step_bytes: STRIPE_DATA_BYTES_MAX,
             copied_until: first,
-            stock: Stock::default(),
-            gathered: Instant::now(),
-            pooled: None,
-            held: Held::new(ticket),
+            buffered: ReadBuffer::default(),
+            ready_at: Instant::now(),
+            parked: None,
+            version_pin: VersionPin::new(ticket),
         };
         count(&self.counters().gets);
         // What is in the cache is there at once: its key is the stripe that the manifest names now.
         let transports = body.open();
         let version_id = has_versions.then_some(id);
-        Ok(Reading { manifest: Arc::new(manifest), attributes, version_id, parts, range, transports, body })
+        Ok(OpenObject {
+            manifest: Arc::new(manifest),
+            attributes,
+            version_id,
+            parts,
+            range,
+            transports,
+            body,
+        })
     }
 }
 
-fn view_of(answer: IndexAnswerAt) -> Result<Option<ObjectView>, ReadError> {
-    match answer.answer {
-        IndexAnswer::Object(view) => Ok(view),
+fn view_of(response: IndexResponseAt) -> Result<Option<ObjectView>, ReadError> {
+    match response.response {
+        IndexResponse::Object(view) => Ok(view),
         _ => Err(unexpected()),
     }
 }
@@ -142,38 +150,38 @@ fn unexpected() -> ReadError {
 /// need while its client pauses.
 pub struct ObjectReader {
     gateway: Gateway,
-    place: ObjectVersion,
+    object: ObjectVersion,
     /// Where the bytes from `position` on are, as far as it is known.
     segments: VecDeque<Segment>,
     /// The first byte that was not handed out.
-    passed: u64,
+    delivered: u64,
     /// The first byte that nothing was begun for.
     position: u64,
     end: u64,
-    lock: Lock,
+    key_state: KeyState,
     /// Whether it is short enough for the cache.
-    is_cached: bool,
+    is_cacheable: bool,
     /// Bytes that are gathered at a time, at most.
-    most: usize,
+    max_step_bytes: usize,
     /// Up to here, what is handed out is copied.
     copied_until: u64,
-    stock: Stock,
+    buffered: ReadBuffer,
     /// When the client came to what is ready now.
-    gathered: Instant,
+    ready_at: Instant,
     /// The stock, while the client takes what it was given.
-    pooled: Option<Pooled<Stock>>,
-    held: Held,
+    parked: Option<Pooled<ReadBuffer>>,
+    version_pin: VersionPin,
 }
 
 #[async_trait::async_trait]
 impl Sink for ObjectReader {
     async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
-        self.go_on();
+        self.resume();
         loop {
-            if let Some(bytes) = self.stock.ready.pop_front() {
-                return Some(Ok(self.hand_out(bytes)));
+            if let Some(bytes) = self.buffered.ready.pop_front() {
+                return Some(Ok(self.deliver(bytes)));
             }
-            let done = match self.stock.packages.pop_front() {
+            let done = match self.buffered.packages.pop_front() {
                 Some(packages) => self.decrypt(packages).map(Some),
                 None => match self.advance().await {
                     Ok(true) => continue,
@@ -182,15 +190,15 @@ impl Sink for ObjectReader {
                 },
             };
             if done.is_err() {
-                (self.position, self.stock) = (self.end, Stock::default());
+                (self.position, self.buffered) = (self.end, ReadBuffer::default());
             }
             return done.transpose();
         }
     }
 
     fn unlock(&mut self, key: DataKey) {
-        if !matches!(self.lock, Lock::None) {
-            self.lock = Lock::Open(key);
+        if !matches!(self.key_state, KeyState::Unencrypted) {
+            self.key_state = KeyState::Unlocked(key);
         }
     }
 }
@@ -198,67 +206,72 @@ impl Sink for ObjectReader {
 impl ObjectReader {
     /// Takes the stock up again. Where others needed its memory, it is gathered again, in steps that grow for as long as the client takes them in
     /// time: who is slow and does not pause would lose most of a stripe each time.
-    fn go_on(&mut self) {
-        if let Some(pooled) = self.pooled.take() {
+    fn resume(&mut self) {
+        if let Some(pooled) = self.parked.take() {
             match pooled.take() {
-                Some(stock) => self.stock = stock,
-                None => (self.position, self.most) = (self.passed, COPIED_BYTES),
+                Some(buffered) => self.buffered = buffered,
+                None => (self.position, self.max_step_bytes) = (self.delivered, COPY_CHUNK_BYTES),
             }
         }
-        if self.most < STRIPE_DATA_BYTES_MAX {
+        if self.max_step_bytes < STRIPE_DATA_BYTES_MAX {
             // What is small may have been stored again elsewhere since: a renewed ticket holds the new place alone.
             self.segments.clear();
         }
     }
 
     /// The first of these bytes, or all. Whoever gets them may take long.
-    fn hand_out(&mut self, mut bytes: Bytes) -> Bytes {
-        let ready = &mut self.stock.ready;
-        let is_last = self.position == self.end && self.stock.ahead.is_none();
-        if is_last && self.end - self.passed <= COPIED_BYTES as u64 && !ready.is_empty() {
+    fn deliver(&mut self, mut bytes: Bytes) -> Bytes {
+        let ready = &mut self.buffered.ready;
+        let is_last = self.position == self.end && self.buffered.prefetch.is_none();
+        if is_last && self.end - self.delivered <= COPY_CHUNK_BYTES as u64 && !ready.is_empty() {
             // Little in many pieces: to copy it costs less than each of them on its way.
             ready.push_front(bytes);
             bytes = ready.make_contiguous().concat().into();
             ready.clear();
         }
         let memory = &self.gateway.shared.memory;
-        let lent = if self.passed < self.copied_until { None } else { memory.lend(&bytes) };
+        let lent = if self.delivered < self.copied_until { None } else { memory.lend(&bytes) };
         let out = lent.unwrap_or_else(|| {
-            self.copied_until = self.passed + bytes.len() as u64;
-            let copy = Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPIED_BYTES)));
+            self.copied_until = self.delivered + bytes.len() as u64;
+            let copy = Bytes::copy_from_slice(&bytes.split_to(bytes.len().min(COPY_CHUNK_BYTES)));
             if !bytes.is_empty() {
                 ready.push_front(bytes);
             }
             copy
         });
-        self.leave(out.len());
+        self.consume(out.len());
         out
     }
 
     /// The first bytes of these packages. They are the client's alone, and count as what is lent to it: where that is too much, it gets one
     /// package at a time.
-    fn decrypt(&mut self, mut packages: Packages) -> Result<Bytes, ReadError> {
+    fn decrypt(&mut self, mut packages: EncryptedPackages) -> Result<Bytes, ReadError> {
         let shared = self.gateway.shared.clone();
-        let at_once = if shared.memory.lends(PACKAGES_AT_ONCE * PLAIN_BYTES) { PACKAGES_AT_ONCE } else { 1 };
-        let opened = packages.open(&self.lock, at_once, &shared.memory.decrypted).inspect_err(|error| {
-            count(&shared.counters.damaged_packages);
-            tracing::error!(%error, key = %self.place.key, "an object is not served");
-        })?;
+        let batch_size = if shared.memory.can_lend(DECRYPT_BATCH_PACKAGES * PLAIN_BYTES) {
+            DECRYPT_BATCH_PACKAGES
+        } else {
+            1
+        };
+        let opened =
+            packages.decrypt(&self.key_state, batch_size, &shared.memory.decrypted).inspect_err(|error| {
+                count(&shared.counters.damaged_packages);
+                tracing::error!(%error, key = %self.object.key, "an object is not served");
+            })?;
         shared.counters.decrypted_bytes.fetch_add(opened.len() as u64, Ordering::Relaxed);
         if !packages.is_empty() {
-            self.stock.packages.push_front(packages);
+            self.buffered.packages.push_front(packages);
         }
-        self.leave(opened.len());
+        self.consume(opened.len());
         Ok(shared.memory.lend(&opened).unwrap_or(opened))
     }
 
     /// So many bytes more leave. What is left is there when the client comes back, unless others need the memory.
-    fn leave(&mut self, bytes: usize) {
-        self.passed += bytes as u64;
-        self.held.keep(&self.gateway, &self.place, self.passed < self.end);
-        if !self.stock.is_empty() {
+    fn consume(&mut self, bytes: usize) {
+        self.delivered += bytes as u64;
+        self.version_pin.start_renewal(&self.gateway, &self.object, self.delivered < self.end);
+        if !self.buffered.is_empty() {
             let readahead = self.gateway.shared.memory.readahead();
-            self.pooled = Some(readahead.put(std::mem::take(&mut self.stock), self.gathered));
+            self.parked = Some(readahead.put(std::mem::take(&mut self.buffered), self.ready_at));
         }
     }
 
@@ -273,71 +286,81 @@ impl ObjectReader {
             None => Transports::default(),
             Some(segment) if self.take_cached(&segment) => Transports::cached(),
             Some(segment) => {
-                Gather::transports_of(&self.gateway.shared, &segment.row, self.step(&segment).stored)
+                Gather::transports_of(&self.gateway.shared, &segment.row, self.next_step(&segment).stored)
             }
         }
     }
 
     /// Makes the bytes of the segment at `position` ready, if the cache has them.
     fn take_cached(&mut self, segment: &Segment) -> bool {
-        let step = self.step(segment);
-        let Some((extent, wanted)) = self.places(segment, &step) else { return false };
-        let Some(bytes) = self.gateway.shared.cache.get(extent, wanted) else { return false };
+        let step = self.next_step(segment);
+        let Some((extent, requested)) = self.cache_ranges(segment, &step) else { return false };
+        let Some(bytes) = self.gateway.shared.cache.get(extent, requested) else { return false };
         self.position += step.bytes as u64;
-        self.stock.add(&step, vec![bytes]);
+        self.buffered.add(&step, vec![bytes]);
         true
     }
 
     /// The segment, and what is wanted of it, as the cache knows them: as they lie in the stripe. `None` when it is not to know them.
-    fn places(&self, segment: &Segment, step: &Step) -> Option<(cache::StripeRange, cache::StripeRange)> {
+    fn cache_ranges(
+        &self,
+        segment: &Segment,
+        step: &ReadStep,
+    ) -> Option<(cache::StripeRange, cache::StripeRange)> {
         let Extent { stripe, offset, bytes } = segment.extent;
         let bytes = if step.packages.is_some() { stored_bytes(bytes as usize) as u32 } else { bytes };
-        let wanted = &step.stored;
+        let requested = &step.stored;
         let digest = *segment.row.digests.last()?;
         let place = |first, end| cache::StripeRange { stripe, digest, first, end };
-        self.is_cached.then(|| (place(offset, offset + bytes), place(wanted.start as u32, wanted.end as u32)))
+        self.is_cacheable
+            .then(|| (place(offset, offset + bytes), place(requested.start as u32, requested.end as u32)))
     }
 
     /// What is to be read next, of a segment that holds `position`.
-    fn step(&self, segment: &Segment) -> Step {
+    fn next_step(&self, segment: &Segment) -> ReadStep {
         let (extent, within) = (segment.extent, self.position - segment.object_offset);
         let end = (u64::from(extent.bytes)).min(within + self.end - self.position);
-        let wanted = within as usize..end as usize;
-        let (wanted, packages) = if let Lock::None = self.lock {
-            (wanted.start..wanted.end.min(wanted.start + self.most), None)
+        let requested = within as usize..end as usize;
+        let (requested, packages) = if let KeyState::Unencrypted = self.key_state {
+            (requested.start..requested.end.min(requested.start + self.max_step_bytes), None)
         } else {
-            let (wanted, covering) = whole_packages(wanted, self.most, &extent);
-            (wanted, Some(covering))
+            let (requested, covering) = whole_packages(requested, self.max_step_bytes, &extent);
+            (requested, Some(covering))
         };
-        let stored = packages.as_ref().map_or(&wanted, |covering| &covering.stored);
+        let stored = packages.as_ref().map_or(&requested, |covering| &covering.stored);
         let start = extent.offset as usize;
-        Step { extent, bytes: wanted.len(), stored: start + stored.start..start + stored.end, packages }
+        ReadStep {
+            extent,
+            bytes: requested.len(),
+            stored: start + stored.start..start + stored.end,
+            packages,
+        }
     }
 
     /// Makes the next stripe's bytes ready, and begins the one after; false at the end. May be dropped and called again.
     async fn advance(&mut self) -> Result<bool, ReadError> {
-        if self.stock.ahead.is_none() && !self.begin(true).await? {
+        if self.buffered.prefetch.is_none() && !self.start_fetch(true).await? {
             return Ok(false);
         }
         // Else they were in the cache.
-        if let Some(ahead) = self.stock.ahead.as_mut() {
+        if let Some(ahead) = self.buffered.prefetch.as_mut() {
             let gathering = self.gateway.shared.counters.gather.measure(ahead.gather.finish());
-            let gathered = trace::waited("read stripe", gathering).await;
-            let ahead = self.stock.ahead.take();
+            let gathered = trace::timed("read stripe", gathering).await;
+            let ahead = self.buffered.prefetch.take();
             let gathered = gathered?;
-            if let Some(Ahead { step, place, .. }) = ahead {
+            if let Some(Prefetch { step, cache_range: place, .. }) = ahead {
                 if let Some(place) = place {
                     self.gateway.shared.cache.offer(place, &gathered);
                 }
-                self.stock.add(&step, gathered);
+                self.buffered.add(&step, gathered);
             }
         }
-        self.gathered = Instant::now();
-        let is_fast = self.most == STRIPE_DATA_BYTES_MAX;
+        self.ready_at = Instant::now();
+        let is_fast = self.max_step_bytes == STRIPE_DATA_BYTES_MAX;
         if is_fast
             && self.position < self.end
-            && self.gateway.shared.memory.is_plenty()
-            && let Err(error) = self.begin(false).await
+            && self.gateway.shared.memory.has_headroom()
+            && let Err(error) = self.start_fetch(false).await
         {
             // What is here goes out all the same. The rest is tried again when it is wanted.
             tracing::debug!(%error, "a stripe is not read ahead");
@@ -347,7 +370,7 @@ impl ObjectReader {
 
     /// Takes the bytes of the stripe at `position` out of the cache, or begins to gather them; false when there are none, or no memory
     /// and no wait.
-    async fn begin(&mut self, wait: bool) -> Result<bool, ReadError> {
+    async fn start_fetch(&mut self, wait: bool) -> Result<bool, ReadError> {
         if self.position >= self.end {
             return Ok(false);
         }
@@ -355,14 +378,14 @@ impl ObjectReader {
         if self.take_cached(&segment) {
             return Ok(true);
         }
-        let step = self.step(&segment);
-        let place = self.places(&segment, &step).map(|(_, wanted)| wanted);
+        let step = self.next_step(&segment);
+        let place = self.cache_ranges(&segment, &step).map(|(_, requested)| requested);
         let Gateway { shared, single_flight, .. } = &self.gateway;
         match single_flight.read(shared, &segment.row, step.stored.clone(), wait).await? {
             Some(gather) => {
                 self.position += step.bytes as u64;
-                self.stock.ahead = Some(Ahead { gather, step, place });
-                self.most = (self.most * 2).min(STRIPE_DATA_BYTES_MAX);
+                self.buffered.prefetch = Some(Prefetch { gather, step, cache_range: place });
+                self.max_step_bytes = (self.max_step_bytes * 2).min(STRIPE_DATA_BYTES_MAX);
                 Ok(true)
             }
             None => Ok(false),
@@ -382,11 +405,11 @@ impl ObjectReader {
                     break;
                 }
             }
-            let query = self.place.segments((self.position, self.end));
-            let answer = self.gateway.metadata().query(self.place.group, query).await;
-            match answer.map_err(|error| ReadError::Metadata(error.to_string()))?.answer {
-                IndexAnswer::Segments(Some(segments)) => self.segments = segments.into(),
-                IndexAnswer::Segments(None) => break,
+            let query = self.object.segments_query((self.position, self.end));
+            let response = self.gateway.metadata().query(self.object.group, query).await;
+            match response.map_err(|error| ReadError::Metadata(error.to_string()))?.response {
+                IndexResponse::Segments(Some(segments)) => self.segments = segments.into(),
+                IndexResponse::Segments(None) => break,
                 _ => return Err(unexpected()),
             }
         }
@@ -398,7 +421,7 @@ impl From<QueryError> for ReadError {
     fn from(error: QueryError) -> Self {
         match error {
             QueryError::Access(error) => error.into(),
-            QueryError::Metadata(why) => Self::Metadata(why),
+            QueryError::Metadata(reason) => Self::Metadata(reason),
         }
     }
 }
@@ -406,7 +429,7 @@ impl From<QueryError> for ReadError {
 impl From<GatherError> for ReadError {
     fn from(error: GatherError) -> Self {
         match error {
-            GatherError::Unavailable(why) => Self::Unavailable(why),
+            GatherError::Unavailable(reason) => Self::Unavailable(reason),
             GatherError::Overloaded => Self::Overloaded,
         }
     }

@@ -9,40 +9,40 @@ use std::time::Duration;
 
 const BUCKETS: usize = 96;
 /// Entries after which all buckets are halved.
-const FADE_EVERY: u32 = 1024;
+const DECAY_EVERY: u32 = 1024;
 /// The delay is recomputed after so many entries.
 const COMPUTE_EVERY: u32 = 32;
 
-pub(crate) struct Latency {
+pub(crate) struct LatencyTracker {
     buckets: [AtomicU32; BUCKETS],
-    entries: AtomicU32,
+    samples: AtomicU32,
     delay_micros: AtomicU64,
-    least: Duration,
-    most: Duration,
+    min_delay: Duration,
+    max_delay: Duration,
 }
 
-impl Latency {
-    pub(crate) fn new(least: Duration, most: Duration) -> Self {
+impl LatencyTracker {
+    pub(crate) fn new(min_delay: Duration, max_delay: Duration) -> Self {
         Self {
             buckets: std::array::from_fn(|_| AtomicU32::new(0)),
-            entries: AtomicU32::new(0),
-            delay_micros: AtomicU64::new(least.as_micros() as u64),
-            least,
-            most: most.max(least),
+            samples: AtomicU32::new(0),
+            delay_micros: AtomicU64::new(min_delay.as_micros() as u64),
+            min_delay,
+            max_delay: max_delay.max(min_delay),
         }
     }
 
     /// An answer took so long.
-    pub(crate) fn record(&self, took: Duration) {
-        if let Some(bucket) = self.buckets.get(bucket_of(took)) {
+    pub(crate) fn record(&self, elapsed: Duration) {
+        if let Some(bucket) = self.buckets.get(bucket_of(elapsed)) {
             bucket.fetch_add(1, Ordering::Relaxed);
         }
-        let entries = self.entries.fetch_add(1, Ordering::Relaxed) + 1;
-        if entries.is_multiple_of(COMPUTE_EVERY) {
+        let samples = self.samples.fetch_add(1, Ordering::Relaxed) + 1;
+        if samples.is_multiple_of(COMPUTE_EVERY) {
             self.compute();
         }
-        if entries >= FADE_EVERY {
-            self.entries.store(0, Ordering::Relaxed);
+        if samples >= DECAY_EVERY {
+            self.samples.store(0, Ordering::Relaxed);
             for bucket in &self.buckets {
                 bucket.store(bucket.load(Ordering::Relaxed) / 2, Ordering::Relaxed);
             }
@@ -67,21 +67,21 @@ impl Latency {
             }
             above -= count;
         }
-        let delay = (end_of(slowest) * 3 / 2).clamp(self.least, self.most);
+        let delay = (bucket_upper_bound(slowest) * 3 / 2).clamp(self.min_delay, self.max_delay);
         self.delay_micros.store(delay.as_micros() as u64, Ordering::Relaxed);
     }
 }
 
 /// Four buckets an octave of microseconds.
-fn bucket_of(took: Duration) -> usize {
-    let micros = (took.as_micros() as u64).max(4);
+fn bucket_of(elapsed: Duration) -> usize {
+    let micros = (elapsed.as_micros() as u64).max(4);
     let octave = micros.ilog2();
     let quarter = (micros >> (octave - 2)) & 3;
     ((octave - 2) as usize * 4 + quarter as usize).min(BUCKETS - 1)
 }
 
 /// The least time above a bucket.
-fn end_of(bucket: usize) -> Duration {
+fn bucket_upper_bound(bucket: usize) -> Duration {
     let (octave, quarter) = (bucket / 4, bucket as u64 % 4);
     Duration::from_micros((5 + quarter) << octave)
 }
@@ -91,25 +91,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_bucket_contains_what_falls_into_it() {
+    fn bucket_bounds_contain_their_samples() {
         for micros in (0..2000).chain([10_000, 1_000_000, 3_333_333]) {
-            let took = Duration::from_micros(micros);
-            let bucket = bucket_of(took);
-            assert!(took < end_of(bucket), "{micros}");
-            assert!(bucket == 0 || took >= end_of(bucket - 1), "{micros}");
+            let elapsed = Duration::from_micros(micros);
+            let bucket = bucket_of(elapsed);
+            assert!(elapsed < bucket_upper_bound(bucket), "{micros}");
+            assert!(bucket == 0 || elapsed >= bucket_upper_bound(bucket - 1), "{micros}");
         }
         assert_eq!(bucket_of(Duration::from_secs(1 << 40)), BUCKETS - 1);
     }
 
     #[test]
-    fn the_delay_follows_the_slowest_of_a_hundred_within_its_bounds() {
-        let (least, most) = (Duration::from_millis(50), Duration::from_secs(1));
-        let latency = Latency::new(least, most);
-        assert_eq!(latency.hedge_delay(), least);
+    fn hedge_delay_tracks_p99_within_bounds() {
+        let (min_delay, max_delay) = (Duration::from_millis(50), Duration::from_secs(1));
+        let latency = LatencyTracker::new(min_delay, max_delay);
+        assert_eq!(latency.hedge_delay(), min_delay);
         for _ in 0..320 {
             latency.record(Duration::from_millis(1));
         }
-        assert_eq!(latency.hedge_delay(), least);
+        assert_eq!(latency.hedge_delay(), min_delay);
         for _ in 0..64 {
             latency.record(Duration::from_millis(200));
         }
@@ -118,10 +118,10 @@ mod tests {
         for _ in 0..64 {
             latency.record(Duration::from_secs(5));
         }
-        assert_eq!(latency.hedge_delay(), most);
+        assert_eq!(latency.hedge_delay(), max_delay);
         for _ in 0..20_000 {
             latency.record(Duration::from_millis(1));
         }
-        assert_eq!(latency.hedge_delay(), least);
+        assert_eq!(latency.hedge_delay(), min_delay);
     }
 }

@@ -7,6 +7,7 @@ mod backend;
 mod cache;
 pub mod commit;
 mod etag;
+pub mod failpoints;
 mod fanout;
 mod gateway;
 mod gather;
@@ -16,7 +17,6 @@ mod latency;
 mod memory;
 mod nodes;
 mod pack;
-pub mod points;
 mod put;
 mod quota;
 mod readiness;
@@ -31,7 +31,7 @@ pub use gateway::{
     CACHE_BYTES_DEFAULT, Gateway, GatewayConfig, POOL_BYTES_DEFAULT, POOL_BYTES_MIN, StartError,
 };
 pub use get::ObjectReader;
-pub use jobs::backup::{BackupError, BackupKeeper};
+pub use jobs::backup::{BackupError, BackupScheduler};
 pub use jobs::delivery::EventDelivery;
-pub use jobs::lifecycle::LifecycleKeeper;
+pub use jobs::lifecycle::LifecycleTask;
 pub use jobs::repack::Repacker;

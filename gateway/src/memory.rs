@@ -28,27 +28,27 @@ use tokio::time::{sleep, timeout};
 
 /// Spares, at most; and the share of the pool that they may take.
 const SPARES_MAX: usize = 12;
-const SPARES_SHARE: usize = 8;
+const SPARES_POOL_DIVISOR: usize = 8;
 /// The part of the pool that may be on its way to clients, who may take it when they please.
-const LENT_SHARE: usize = 4;
+const LENT_POOL_DIVISOR: usize = 4;
 /// Packages that are decrypted for a client at once, when connections do not hold too much already: a shard's, as plain text goes out. Each write
 /// wakes the client, and with a quarter of this a GET takes a fifth more CPU.
-pub(crate) const PACKAGES_AT_ONCE: usize = 16;
+pub(crate) const DECRYPT_BATCH_PACKAGES: usize = 16;
 /// Who waits for memory looks this often whether a client has taken long.
-const PAUSE_LOOK: Duration = Duration::from_millis(100);
+const RECLAIM_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How often a spare is looked for while there is none.
-const SPARE_LOOK: Duration = Duration::from_millis(5);
+const SPARE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 pub(crate) struct Memory {
     pool: Pool,
     turnstile: tokio::sync::Mutex<()>,
-    wait: Duration,
+    acquire_timeout: Duration,
     readahead: Arc<ReadaheadPool>,
     lent_bytes: Arc<AtomicUsize>,
     spares: Mutex<Spares>,
     /// Not registered: for one package that is to be encrypted.
     pub(crate) to_encrypt: BufferPool,
-    /// For [`PACKAGES_AT_ONCE`] that were decrypted.
+    /// For [`DECRYPT_BATCH_PACKAGES`] that were decrypted.
     pub(crate) decrypted: BufferPool,
 }
 
@@ -56,7 +56,7 @@ pub(crate) struct Memory {
 struct Spares {
     free: Vec<Buffer>,
     /// Given back, but an operation may still read them.
-    lingering: Vec<Frozen>,
+    still_in_use: Vec<Frozen>,
 }
 
 /// No memory came in time.
@@ -65,14 +65,15 @@ struct Spares {
 pub(crate) struct Exhausted;
 
 impl Memory {
-    pub(crate) fn new(pool: Pool, wait: Duration) -> Self {
-        let count = (pool.capacity_bytes() / SPARES_SHARE / RECORD_BYTES_MAX).clamp(1, SPARES_MAX);
+    pub(crate) fn new(pool: Pool, acquire_timeout: Duration) -> Self {
+        let count = (pool.capacity_bytes() / SPARES_POOL_DIVISOR / RECORD_BYTES_MAX).clamp(1, SPARES_MAX);
         let free = (0..count).filter_map(|_| pool.try_lease(RECORD_BYTES_MAX)).collect();
-        let spares = Mutex::new(Spares { free, lingering: Vec::new() });
+        let spares = Mutex::new(Spares { free, still_in_use: Vec::new() });
         let (readahead, lent_bytes) = Default::default();
-        let [to_encrypt, decrypted] = [1, PACKAGES_AT_ONCE].map(|count| BufferPool::new(count * PLAIN_BYTES));
+        let [to_encrypt, decrypted] =
+            [1, DECRYPT_BATCH_PACKAGES].map(|count| BufferPool::new(count * PLAIN_BYTES));
         let turnstile = tokio::sync::Mutex::new(());
-        Self { pool, turnstile, wait, readahead, lent_bytes, spares, to_encrypt, decrypted }
+        Self { pool, turnstile, acquire_timeout, readahead, lent_bytes, spares, to_encrypt, decrypted }
     }
 
     /// One buffer of each length. The caller holds no other memory.
@@ -89,13 +90,13 @@ impl Memory {
             }
             Ok(buffers)
         };
-        timeout(self.wait, waiting).await.map_err(|_| Exhausted)?
+        timeout(self.acquire_timeout, waiting).await.map_err(|_| Exhausted)?
     }
 
     async fn lease(&self, bytes: usize) -> Result<Buffer, Exhausted> {
         let mut lease = pin!(self.pool.lease(bytes));
         loop {
-            match timeout(PAUSE_LOOK, lease.as_mut()).await {
+            match timeout(RECLAIM_POLL_INTERVAL, lease.as_mut()).await {
                 Ok(lease) => return lease.map_err(|_| Exhausted),
                 Err(_) => {
                     // One at least: there may be enough, and not in one piece.
@@ -122,15 +123,16 @@ impl Memory {
     }
 
     /// Whether clients' connections hold so little that one of them may have so much more.
-    pub(crate) fn lends(&self, bytes: usize) -> bool {
-        self.lent_bytes.load(Ordering::Relaxed) + bytes <= self.pool.capacity_bytes() / LENT_SHARE
+    pub(crate) fn can_lend(&self, bytes: usize) -> bool {
+        self.lent_bytes.load(Ordering::Relaxed) + bytes <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR
     }
 
     /// The same bytes for a client's connection, which holds them for as long as it takes; `None` when connections hold enough already.
     pub(crate) fn lend(&self, bytes: &Bytes) -> Option<Bytes> {
         let before = self.lent_bytes.fetch_add(bytes.len(), Ordering::Relaxed);
-        let lent = ToClient { bytes: bytes.clone(), lent_bytes: self.lent_bytes.clone() };
-        (before + bytes.len() <= self.pool.capacity_bytes() / LENT_SHARE).then(|| Bytes::from_owner(lent))
+        let lent = LentBytes { bytes: bytes.clone(), lent_bytes: self.lent_bytes.clone() };
+        (before + bytes.len() <= self.pool.capacity_bytes() / LENT_POOL_DIVISOR)
+            .then(|| Bytes::from_owner(lent))
     }
 
     /// The same, if there is so much now and nobody waits.
@@ -139,15 +141,15 @@ impl Memory {
     }
 
     /// Whether more than half of it is free, or can be had from readers whose clients pause: who reads ahead then takes it from nobody.
-    pub(crate) fn is_plenty(&self) -> bool {
+    pub(crate) fn has_headroom(&self) -> bool {
         let half = self.pool.capacity_bytes() / 2;
         self.reclaim(half + 1);
         self.pool.free_bytes() > half
     }
 
     /// Whoever holds memory for a client that sends slowly keeps it for so long, even when others wait: less than they do.
-    pub(crate) fn patience(&self) -> Duration {
-        self.wait / 3
+    pub(crate) fn slow_client_grace(&self) -> Duration {
+        self.acquire_timeout / 3
     }
 
     /// All of it.
@@ -164,29 +166,29 @@ impl Memory {
     pub(crate) async fn spare(&self, bytes: usize) -> Spare<'_> {
         loop {
             if let Some(buffer) = self.pool.try_lease(bytes) {
-                return Spare { home: None, buffer: Some(buffer) };
+                return Spare { owner: None, buffer: Some(buffer) };
             }
             if let Some(buffer) = self.spares.lock().take() {
-                return Spare { home: Some(self), buffer: Some(buffer) };
+                return Spare { owner: Some(self), buffer: Some(buffer) };
             }
-            sleep(SPARE_LOOK).await;
+            sleep(SPARE_POLL_INTERVAL).await;
         }
     }
 }
 
 /// Bytes that a client's connection holds.
-struct ToClient {
+struct LentBytes {
     bytes: Bytes,
     lent_bytes: Arc<AtomicUsize>,
 }
 
-impl AsRef<[u8]> for ToClient {
+impl AsRef<[u8]> for LentBytes {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for ToClient {
+impl Drop for LentBytes {
     fn drop(&mut self) {
         self.lent_bytes.fetch_sub(self.bytes.len(), Ordering::Relaxed);
     }
@@ -195,7 +197,7 @@ impl Drop for ToClient {
 /// Memory for one record, to be written.
 pub(crate) struct Spare<'a> {
     /// Where it goes back to; to the pool otherwise.
-    home: Option<&'a Memory>,
+    owner: Option<&'a Memory>,
     buffer: Option<Buffer>,
 }
 
@@ -206,42 +208,42 @@ impl<'a> Spare<'a> {
     }
 
     /// Shares what was written to its beginning.
-    pub(crate) fn share(mut self, bytes: usize) -> Option<(Lent<'a>, Frozen)> {
+    pub(crate) fn share(mut self, bytes: usize) -> Option<(SpareGuard<'a>, Frozen)> {
         let whole = self.buffer.take()?.freeze();
         let record = whole.slice(0..bytes);
-        let lent = Lent { home: self.home, whole: Some(whole) };
+        let lent = SpareGuard { owner: self.owner, buffer: Some(whole) };
         Some((lent, record?))
     }
 }
 
 impl Drop for Spare<'_> {
     fn drop(&mut self) {
-        if let (Some(home), Some(buffer)) = (self.home, self.buffer.take()) {
-            home.spares.lock().free.push(buffer);
+        if let (Some(owner), Some(buffer)) = (self.owner, self.buffer.take()) {
+            owner.spares.lock().free.push(buffer);
         }
     }
 }
 
 /// Memory of a copy that operations read. A spare is one again when this is dropped and the last of them is done.
-pub(crate) struct Lent<'a> {
-    home: Option<&'a Memory>,
-    whole: Option<Frozen>,
+pub(crate) struct SpareGuard<'a> {
+    owner: Option<&'a Memory>,
+    buffer: Option<Frozen>,
 }
 
-impl Drop for Lent<'_> {
+impl Drop for SpareGuard<'_> {
     fn drop(&mut self) {
-        if let (Some(home), Some(whole)) = (self.home, self.whole.take()) {
-            home.spares.lock().lingering.push(whole);
+        if let (Some(owner), Some(whole)) = (self.owner, self.buffer.take()) {
+            owner.spares.lock().still_in_use.push(whole);
         }
     }
 }
 
 impl Spares {
     fn take(&mut self) -> Option<Buffer> {
-        for spare in std::mem::take(&mut self.lingering) {
+        for spare in std::mem::take(&mut self.still_in_use) {
             match spare.try_unfreeze() {
                 Ok(buffer) => self.free.push(buffer),
-                Err(spare) => self.lingering.push(spare),
+                Err(spare) => self.still_in_use.push(spare),
             }
         }
         self.free.pop()
@@ -259,16 +261,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn all_or_none_and_in_turn() {
+    async fn allocation_is_atomic_and_fifo() {
         let memory = Arc::new(memory(16 << 20));
         let spares = memory.pool.capacity_bytes() - memory.pool.free_bytes();
-        let most = 12 << 20;
+        let large = 12 << 20;
         assert!(spares < 3 << 20);
-        let held = memory.take(&[most]).await.unwrap();
+        let held = memory.take(&[large]).await.unwrap();
         assert!(memory.try_take(&[1 << 20, 1 << 20, 1 << 20]).is_none());
         assert_eq!(
             memory.pool.free_bytes(),
-            (16 << 20) - spares - most,
+            (16 << 20) - spares - large,
             "nothing is kept of what was not enough"
         );
         let waiting = tokio::spawn({
@@ -282,17 +284,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_connections_hold_a_part_of_it_at_most() {
+    async fn memory_lent_to_clients_is_bounded() {
         let memory = memory(16 << 20);
-        let piece = Bytes::from(vec![7; 1 << 20]);
-        let mut lent: Vec<_> = std::iter::from_fn(|| memory.lend(&piece)).collect();
+        let chunk = Bytes::from(vec![7; 1 << 20]);
+        let mut lent: Vec<_> = std::iter::from_fn(|| memory.lend(&chunk)).collect();
         assert_eq!(lent.len(), 4);
-        assert_eq!(lent.pop().unwrap(), piece);
-        assert!(memory.lend(&piece).is_some());
+        assert_eq!(lent.pop().unwrap(), chunk);
+        assert!(memory.lend(&chunk).is_some());
     }
 
     #[tokio::test]
-    async fn a_spare_comes_back_when_its_last_slice_is_gone() {
+    async fn spare_returns_when_last_slice_is_dropped() {
         let memory = memory(16 << 20);
         let rest = memory.take(&[12 << 20, memory.pool.free_bytes() - (12 << 20)]).await.unwrap();
         drop(memory.spare(100).await);

@@ -6,17 +6,17 @@
 //! Only bytes that are here whole and were verified get into a stripe, so no client waits for another's. Each object is then
 //! committed by a command of its own, which brings the stripe's row along; metadata adds up what of it lives.
 //!
-//! Invariant: while anybody waits, a task is [`boarding`](State::boarding), which takes those who wait along.
+//! Invariant: while anybody waits, a task is [`flush_scheduled`](State::flush_scheduled), which takes those who wait along.
 
-mod flights;
+mod batch_timer;
 mod layout;
 
-use crate::fanout::{FanoutError, FullWidth, fan_out};
-use crate::points;
+use crate::failpoints;
+use crate::fanout::{DurableStripe, FanoutError, fan_out};
 use crate::shared::Shared;
-use crate::stripe::{Filling, memory_of};
-use flights::Flights;
-use layout::{Layout, SHORT_BYTES_MAX, lay_out};
+use crate::stripe::{StripeBuilder, buffer_sizes};
+use batch_timer::BatchTimer;
+use layout::{Layout, SHORT_BYTES_MAX, plan_layout};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,9 +38,9 @@ use tokio::time::{Instant, sleep_until, timeout};
 pub(crate) const SMALL_BYTES_MAX: usize = 256 << 10;
 /// Most objects of one stripe.
 const STRIPE_OBJECTS_MAX: usize = 128;
-/// Memory for their bytes, from the first that is received until they lie in a stripe; each counts [`OBJECT_BYTES`] more.
-const ROOM_BYTES: usize = 64 << 20;
-const OBJECT_BYTES: usize = 1 << 10;
+/// Memory for their bytes, from the first that is received until they lie in a stripe; each counts [`OBJECT_OVERHEAD_BYTES`] more.
+const BUFFER_BYTES: usize = 64 << 20;
+const OBJECT_OVERHEAD_BYTES: usize = 1 << 10;
 
 /// The small objects of a gateway that are on their way into a stripe.
 pub(crate) struct Packer {
@@ -48,66 +48,66 @@ pub(crate) struct Packer {
     state: Mutex<State>,
     /// Those who wait may go earlier than was thought.
     changed: Notify,
-    room: Arc<Semaphore>,
-    wait: Duration,
+    reserve: Arc<Semaphore>,
+    buffer_timeout: Duration,
 }
 
 /// The bytes of one object, in memory that is counted.
-pub(crate) struct Small {
+pub(crate) struct SmallObject {
     pub(crate) bytes: Vec<u8>,
     /// By which they are encrypted when it is known where they will lie.
     key: Option<DataKey>,
-    _room: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// Where an object's bytes are durable, before it is committed.
-pub(crate) struct Placed {
+pub(crate) struct PackedObject {
     /// Its share in the stripe's name.
     pub(crate) ticket: StripeTicket,
     pub(crate) row: StripeRow,
     pub(crate) extent: Extent,
     pub(crate) transports: Transports,
     /// To be held until the object is committed, or will not be.
-    pub(crate) flight: Arc<Flight>,
+    pub(crate) batch: Arc<Batch>,
 }
 
 /// Stripes that left together. They have landed when nobody holds it any more.
-pub(crate) struct Flight {
+pub(crate) struct Batch {
     packer: Arc<Packer>,
     number: u64,
-    left: Instant,
+    started: Instant,
     objects: usize,
 }
 
 #[derive(Default)]
 struct State {
-    loads: Loads,
-    flights: Flights,
+    pending: PendingByGroup,
+    timer: BatchTimer,
     /// A task will take along those who wait.
-    boarding: bool,
+    flush_scheduled: bool,
 }
 
 /// Those who wait, by metadata group.
-type Loads = BTreeMap<MetaGroupId, Vec<Waiting>>;
+type PendingByGroup = BTreeMap<MetaGroupId, Vec<PendingObject>>;
 
-struct Waiting {
-    small: Small,
-    placed: oneshot::Sender<Result<Placed, WriteError>>,
+struct PendingObject {
+    small: SmallObject,
+    placed: oneshot::Sender<Result<PackedObject, WriteError>>,
     trace: Option<Arc<Trace>>,
 }
 
 /// An object on its way into a stripe.
-pub(crate) struct Placing(oneshot::Receiver<Result<Placed, WriteError>>);
+pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>);
 
-impl Placing {
+impl PackHandle {
     /// Where it is durable.
-    pub(crate) async fn done(self) -> Result<Placed, WriteError> {
+    pub(crate) async fn done(self) -> Result<PackedObject, WriteError> {
         let lost = || Err(WriteError::Unavailable("the stripe was given up".to_owned()));
         self.0.await.unwrap_or_else(|_| lost())
     }
 }
 
-impl Small {
+impl SmallObject {
     /// What they take in a stripe.
     fn stored_bytes(&self) -> usize {
         if self.key.is_some() { stored_bytes(self.bytes.len()) } else { self.bytes.len() }
@@ -116,97 +116,114 @@ impl Small {
 
 impl Packer {
     /// Who finds no room waits for so long.
-    pub(crate) fn new(shared: Arc<Shared>, wait: Duration) -> Arc<Self> {
-        let room = Arc::new(Semaphore::new(ROOM_BYTES));
-        Arc::new(Self { shared, state: Mutex::default(), changed: Notify::new(), room, wait })
+    pub(crate) fn new(shared: Arc<Shared>, buffer_timeout: Duration) -> Arc<Self> {
+        let budget = Arc::new(Semaphore::new(BUFFER_BYTES));
+        Arc::new(Self {
+            shared,
+            state: Mutex::default(),
+            changed: Notify::new(),
+            reserve: budget,
+            buffer_timeout,
+        })
     }
 
     /// Memory for an object of so many bytes, which are to be encrypted or not; `None` when it is to have a stripe of its own, as a long one
     /// has while there is little: what slow clients hold of it here, short ones would wait for.
-    pub(crate) async fn room(&self, bytes: u64, key: Option<&DataKey>) -> Result<Option<Small>, WriteError> {
+    pub(crate) async fn reserve(
+        &self,
+        bytes: u64,
+        key: Option<&DataKey>,
+    ) -> Result<Option<SmallObject>, WriteError> {
         let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
         if !(1..=SMALL_BYTES_MAX).contains(&bytes) {
             return Ok(None);
         }
-        let (room, units) = (self.room.clone(), bytes + OBJECT_BYTES);
-        let room = if bytes <= SHORT_BYTES_MAX {
-            let room = timeout(self.wait, room.acquire_many_owned(units as u32)).await;
-            Some(room.ok().and_then(Result::ok).ok_or(WriteError::Overloaded)?)
-        } else if room.available_permits() >= ROOM_BYTES / 2 + units {
-            room.try_acquire_many_owned(units as u32).ok()
+        let (reserve, units) = (self.reserve.clone(), bytes + OBJECT_OVERHEAD_BYTES);
+        let reserve = if bytes <= SHORT_BYTES_MAX {
+            let reserve = timeout(self.buffer_timeout, reserve.acquire_many_owned(units as u32)).await;
+            Some(reserve.ok().and_then(Result::ok).ok_or(WriteError::Overloaded)?)
+        } else if reserve.available_permits() >= BUFFER_BYTES / 2 + units {
+            reserve.try_acquire_many_owned(units as u32).ok()
         } else {
             None
         };
-        Ok(room.map(|room| Small { bytes: vec![0; bytes], key: key.cloned(), _room: room }))
+        Ok(reserve.map(|reserve| SmallObject { bytes: vec![0; bytes], key: key.cloned(), _permit: reserve }))
     }
 
     /// Makes a small object's bytes durable, in a stripe of its metadata group.
-    pub(crate) fn write(self: &Arc<Self>, group: MetaGroupId, small: Small) -> Placing {
-        let (waiting, placing) = wait(small);
+    pub(crate) fn write(self: &Arc<Self>, group: MetaGroupId, small: SmallObject) -> PackHandle {
+        let (waiting, placing) = pending_pair(small);
         self.push(group, vec![waiting]);
         placing
     }
 
     /// The same of several, all in one stripe.
-    pub(crate) fn write_together(self: &Arc<Self>, group: MetaGroupId, objects: Vec<Small>) -> Vec<Placing> {
-        let (waiting, placing) = objects.into_iter().map(wait).unzip();
+    pub(crate) fn write_together(
+        self: &Arc<Self>,
+        group: MetaGroupId,
+        objects: Vec<SmallObject>,
+    ) -> Vec<PackHandle> {
+        let (waiting, placing) = objects.into_iter().map(pending_pair).unzip();
         self.push(group, waiting);
         placing
     }
 
-    fn push(self: &Arc<Self>, group: MetaGroupId, waiting: Vec<Waiting>) {
+    fn push(self: &Arc<Self>, group: MetaGroupId, waiting: Vec<PendingObject>) {
         let mut state = self.state.lock();
-        let load = state.loads.entry(group).or_default();
-        load.extend(waiting);
-        if is_full(load.iter().map(|waiting| waiting.small.bytes.len())) {
-            let left = state.leave(self);
+        let objects = state.pending.entry(group).or_default();
+        objects.extend(waiting);
+        if is_full(objects.iter().map(|waiting| waiting.small.bytes.len())) {
+            let left = state.take_batch(self);
             drop(state);
-            tokio::spawn(fly(left));
-        } else if !state.boarding {
-            state.boarding = true;
+            tokio::spawn(write_batch(left));
+        } else if !state.flush_scheduled {
+            state.flush_scheduled = true;
             drop(state);
-            tokio::spawn(board(self.clone()));
+            tokio::spawn(flush_when_due(self.clone()));
         } else if state.wait_until().is_none() {
             self.changed.notify_one();
         }
     }
 
     /// Takes along those who wait, if there are any, unless they wait on; until when.
-    fn leave(self: &Arc<Self>) -> Result<Option<Left>, Instant> {
+    fn try_take_batch(self: &Arc<Self>) -> Result<Option<ReadyBatch>, Instant> {
         let mut state = self.state.lock();
         // Who has hung up takes no place.
-        state.loads.values_mut().for_each(|load| load.retain(|waiting| !waiting.placed.is_closed()));
-        let waits = objects(&state.loads) > 0;
+        state.pending.values_mut().for_each(|load| load.retain(|waiting| !waiting.placed.is_closed()));
+        let waits = objects(&state.pending) > 0;
         if waits && let Some(until) = state.wait_until() {
             return Err(until);
         }
-        state.boarding = false;
-        Ok(waits.then(|| state.leave(self)))
+        state.flush_scheduled = false;
+        Ok(waits.then(|| state.take_batch(self)))
     }
 }
 
-fn wait(small: Small) -> (Waiting, Placing) {
-    let (placed, answer) = oneshot::channel();
-    (Waiting { small, placed, trace: trace::current() }, Placing(answer))
+fn pending_pair(small: SmallObject) -> (PendingObject, PackHandle) {
+    let (placed, response) = oneshot::channel();
+    (PendingObject { small, placed, trace: trace::current() }, PackHandle(response))
 }
 
 /// Those who leave together, none of them left behind: so nobody is passed over.
-type Left = (Arc<Flight>, Loads);
+type ReadyBatch = (Arc<Batch>, PendingByGroup);
 
 impl State {
     fn wait_until(&self) -> Option<Instant> {
-        self.flights.wait_until(objects(&self.loads), Instant::now())
+        self.timer.wait_until(objects(&self.pending), Instant::now())
     }
 
-    fn leave(&mut self, packer: &Arc<Packer>) -> Left {
-        let (loads, left) = (std::mem::take(&mut self.loads), Instant::now());
-        let number = self.flights.leaves(left);
-        (Arc::new(Flight { packer: packer.clone(), number, left, objects: objects(&loads) }), loads)
+    fn take_batch(&mut self, packer: &Arc<Packer>) -> ReadyBatch {
+        let (pending, left) = (std::mem::take(&mut self.pending), Instant::now());
+        let number = self.timer.start_batch(left);
+        (
+            Arc::new(Batch { packer: packer.clone(), number, started: left, objects: objects(&pending) }),
+            pending,
+        )
     }
 }
 
-fn objects(loads: &Loads) -> usize {
-    loads.values().map(Vec::len).sum()
+fn objects(pending: &PendingByGroup) -> usize {
+    pending.values().map(Vec::len).sum()
 }
 
 /// Whether each shard of a stripe with objects of these lengths has room for the longest: with more company, hardly a GET would ask fewer nodes.
@@ -216,11 +233,11 @@ pub(crate) fn is_full(lengths: impl Iterator<Item = usize> + Clone) -> bool {
 }
 
 /// Waits with those who wait, and leaves with them.
-async fn board(packer: Arc<Packer>) {
+async fn flush_when_due(packer: Arc<Packer>) {
     // Who comes in the same moment goes along.
     tokio::task::yield_now().await;
     let left = loop {
-        match packer.leave() {
+        match packer.try_take_batch() {
             Ok(left) => break left,
             Err(until) => tokio::select! {
                 () = packer.changed.notified() => {}
@@ -229,47 +246,47 @@ async fn board(packer: Arc<Packer>) {
         }
     };
     if let Some(left) = left {
-        fly(left).await;
+        write_batch(left).await;
     }
 }
 
 /// Writes a stripe for each group.
-async fn fly((flight, loads): Left) {
-    let mut loads = loads.into_iter().filter(|(_, load)| !load.is_empty());
-    let first = loads.next();
-    for (group, load) in loads {
-        let flight = flight.clone();
-        tokio::spawn(async move { flight.write(group, load).await });
+async fn write_batch((batch, pending): ReadyBatch) {
+    let mut pending = pending.into_iter().filter(|(_, objects)| !objects.is_empty());
+    let first = pending.next();
+    for (group, objects) in pending {
+        let batch = batch.clone();
+        tokio::spawn(async move { batch.write(group, objects).await });
     }
-    if let Some((group, load)) = first {
-        flight.write(group, load).await;
+    if let Some((group, objects)) = first {
+        batch.write(group, objects).await;
     }
 }
 
-impl Flight {
-    async fn write(self: &Arc<Self>, group: MetaGroupId, load: Vec<Waiting>) {
+impl Batch {
+    async fn write(self: &Arc<Self>, group: MetaGroupId, objects: Vec<PendingObject>) {
         // Who is traced among those who share the stripe is told of its disks.
-        let trace = load.iter().find_map(|waiting| waiting.trace.clone());
-        let writing = self.packer.shared.counters.pack.measure(write_stripe(self, group, load));
-        trace::around(trace, writing).await;
+        let trace = objects.iter().find_map(|waiting| waiting.trace.clone());
+        let writing = self.packer.shared.counters.pack.measure(write_stripe(self, group, objects));
+        trace::scope(trace, writing).await;
     }
 }
 
-impl Drop for Flight {
+impl Drop for Batch {
     fn drop(&mut self) {
         let packer = &self.packer;
         let mut state = packer.state.lock();
-        let waiting = objects(&state.loads);
-        state.flights.landed(self.number, self.left, self.objects, waiting, Instant::now());
-        if state.boarding {
+        let waiting = objects(&state.pending);
+        state.timer.finish_batch(self.number, self.started, self.objects, waiting, Instant::now());
+        if state.flush_scheduled {
             packer.changed.notify_one();
         }
     }
 }
 
 /// Writes one stripe, and tells everybody what became of it.
-async fn write_stripe(flight: &Arc<Flight>, group: MetaGroupId, objects: Vec<Waiting>) {
-    let shared = &*flight.packer.shared;
+async fn write_stripe(batch: &Arc<Batch>, group: MetaGroupId, objects: Vec<PendingObject>) {
+    let shared = &*batch.packer.shared;
     let ticket = shared.lease.load().stripe(group);
     let (small, placed): (Vec<_>, Vec<_>) =
         objects.into_iter().map(|waiting| (waiting.small, waiting.placed)).unzip();
@@ -282,10 +299,10 @@ async fn write_stripe(flight: &Arc<Flight>, group: MetaGroupId, objects: Vec<Wai
                 count(&shared.counters.shared_stripes);
                 shared.counters.packed_objects.fetch_add(placed.len() as u64, Ordering::Relaxed);
             }
-            for ((placed, place), bytes) in placed.into_iter().zip(layout.places).zip(lengths) {
+            for ((placed, place), bytes) in placed.into_iter().zip(layout.ranges).zip(lengths) {
                 let extent = Extent { stripe: row.id, offset: place.start as u32, bytes: bytes as u32 };
-                let (ticket, row, flight) = (ticket.share(), row.clone(), flight.clone());
-                let object = Placed { ticket, row, extent, transports, flight };
+                let (ticket, row, batch) = (ticket.share(), row.clone(), batch.clone());
+                let object = PackedObject { ticket, row, extent, transports, batch };
                 // Who has hung up leaves garbage in the stripe.
                 let _ = placed.send(Ok(object));
             }
@@ -301,10 +318,10 @@ fn fill(
     shared: &Shared,
     memory: Vec<Buffer>,
     (id, layout): (StripeId, &Layout),
-    objects: &[Small],
-) -> Option<Filling> {
-    let mut filling = Filling::new(memory, layout.geometry)?;
-    let mut in_order: Vec<_> = layout.places.iter().zip(objects).collect();
+    objects: &[SmallObject],
+) -> Option<StripeBuilder> {
+    let mut filling = StripeBuilder::new(memory, layout.geometry)?;
+    let mut in_order: Vec<_> = layout.ranges.iter().zip(objects).collect();
     in_order.sort_unstable_by_key(|(place, _)| place.start);
     for (place, small) in in_order {
         filling.skip_to(place.start);
@@ -323,23 +340,23 @@ fn fill(
 async fn make_durable(
     shared: &Shared,
     id: StripeId,
-    objects: Vec<Small>,
-) -> Result<(Layout, FullWidth), WriteError> {
-    let lengths: Vec<usize> = objects.iter().map(Small::stored_bytes).collect();
-    let unfit = || WriteError::Unavailable("small objects do not fit a stripe".to_owned());
-    let layout = lay_out(&lengths).ok_or_else(unfit)?;
-    let memory = shared.memory.take(&memory_of(layout.geometry)).await.map_err(|_| {
+    objects: Vec<SmallObject>,
+) -> Result<(Layout, DurableStripe), WriteError> {
+    let lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
+    let too_large = || WriteError::Unavailable("small objects do not fit a stripe".to_owned());
+    let layout = plan_layout(&lengths).ok_or_else(too_large)?;
+    let memory = shared.memory.take(&buffer_sizes(layout.geometry)).await.map_err(|_| {
         count(&shared.counters.overloads);
         WriteError::Overloaded
     })?;
-    points::reached(points::LEASED);
-    let filling = fill(shared, memory, (id, &layout), &objects).ok_or_else(unfit)?;
+    failpoints::reached(failpoints::LEASED);
+    let filling = fill(shared, memory, (id, &layout), &objects).ok_or_else(too_large)?;
     // They lie in the stripe: there is room for others.
     drop(objects);
-    let encoding = shared.counters.encode.measure(filling.encode_in_turns(id, &*shared.codec));
+    let encoding = shared.counters.encode.measure(filling.encode_yielding(id, &*shared.codec));
     let encoded = encoding.await.map_err(FanoutError::from)?;
-    points::reached(points::ENCODED);
+    failpoints::reached(failpoints::ENCODED);
     let stripe = fan_out(shared, encoded, |_| {}).await?;
-    points::reached(points::DURABLE);
+    failpoints::reached(failpoints::DURABLE);
     Ok((layout, stripe))
 }

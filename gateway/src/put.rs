@@ -1,29 +1,29 @@
 //! **The protocol of a PUT**, of an object or of a part, step by step; each step says what a crash there leaves behind.
 //!
 //! Memory is bounded by three stripes, whatever the object's size: while stripe *n* is written to the nodes, *n* + 1 is encoded
-//! and *n* + 2 received. A request that gets no memory for more goes on with one. Slow clients get shorter stripes when memory is not plenty ([`rest`]).
+//! and *n* + 2 received. A request that gets no memory for more goes on with one. Slow clients get shorter stripes when memory is not plenty ([`planner`]).
 //!
 //! What is small goes another way, [`small`]: it shares its stripe with others. What is to be encrypted is so before it lies in a stripe's memory
 //! ([`encrypted`]): parity, nodes and repair see cipher text alone.
 //!
-//! Invariant: nothing is acknowledged that has not 14 durable shards a stripe ([`FullWidth`]) and a commit that was answered.
+//! Invariant: nothing is acknowledged that has not 14 durable shards a stripe ([`DurableStripe`]) and a commit that was answered.
 
 mod encrypted;
-mod rest;
+mod planner;
 mod small;
 
 use crate::commit::{Authorised, CommitError, QueryError};
-use crate::etag::{Taker, Unhashed, Wish};
-use crate::fanout::{FanoutError, FullWidth, fan_out};
+use crate::etag::{EtagOptions, HashError, StripeSubmitter};
+use crate::failpoints;
+use crate::fanout::{DurableStripe, FanoutError, fan_out};
 use crate::gateway::Gateway;
-use crate::pack::Flight;
-use crate::points;
+use crate::pack::Batch;
 use crate::shared::Shared;
-use crate::stripe::{Addressed, Encoded, memory_of};
+use crate::stripe::{AddressedStripe, EncodedStripe, buffer_sizes};
 use futures::StreamExt as _;
 use futures::future::poll_fn;
 use futures::stream::FuturesUnordered;
-use rest::Rest;
+use planner::StripePlanner;
 use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ use tenfour_encryption::plain_bytes;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::StripeTicket;
 use tenfour_metadata_client::api::index::IndexDone;
-use tenfour_metadata_client::api::{IndexCommand, IndexRefusal, Part};
+use tenfour_metadata_client::api::{IndexCommand, IndexRejection, Part};
 use tenfour_ops::attributes::{self, split};
 use tenfour_ops::counters::count;
 use tenfour_ops::now_ms;
@@ -47,26 +47,26 @@ use tenfour_types::limits::{PARTS_MAX, PUT_BYTES_MAX};
 use tenfour_types::{Body, CommandId, Extent, Manifest, MetaGroupId, StripeRow};
 
 /// Stripes of one request that are written to the nodes at once.
-const WRITING_MAX: usize = 2;
+const STRIPES_IN_FLIGHT_MAX: usize = 2;
 
 impl Gateway {
     /// Stores an object or a part. When this returns, it is durable and visible; when it fails, nothing is, unless the error
     /// says that the outcome is unknown. Dropping the future leaves only garbage, which is collected.
-    pub async fn put(
+    pub async fn try_update(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
         check(&to, source.size())?;
         if let Destination::Object { headers, .. } = &to {
             let admitted = attributes::admit(headers, self.metadata().level());
-            admitted.map_err(|error| WriteError::NotYet(error.to_string()))?;
+            admitted.map_err(|error| WriteError::LevelTooLow(error.to_string()))?;
         }
 
         // 0. Who asks may write to this bucket, by buckets and users as this gateway knows them; step 7 is refused when they
         //    have changed since. A crash here leaves nothing.
-        let authorised = self.authorise(who).await?;
+        let authorised = self.authorise(authoriser).await?;
         let group = self.metadata().group_of(authorised.bucket.id, to.key());
 
         let (summary, durable) = self.write_stripes(group, source).await?;
@@ -74,7 +74,7 @@ impl Gateway {
         // 7. Stripe rows and manifest, with the precondition, in one Raft entry: this is the moment at which the PUT happens. A
         //    crash before it was sent leaves what step 6 left; one afterwards leaves an object that is wholly there or wholly
         //    absent, and a client that does not know which.
-        self.commit_put(who, authorised, &to, summary, durable).await
+        self.commit_put(authoriser, authorised, &to, summary, durable).await
     }
 
     /// Steps 1 to 6: makes the bytes durable in stripes of a metadata group, without committing them.
@@ -82,23 +82,23 @@ impl Gateway {
         &self,
         group: MetaGroupId,
         source: &mut dyn Source,
-    ) -> Result<(Summary, Durable), WriteError> {
+    ) -> Result<(Summary, DurableData), WriteError> {
         let shared = &*self.shared;
         let key = source.data_key().cloned();
         if source.is_size_exact()
-            && let Some(small) = self.packer.room(source.size(), key.as_ref()).await?
+            && let Some(small) = self.packer.reserve(source.size(), key.as_ref()).await?
         {
             return self.write_small(group, source, small).await;
         }
         let lease = self.lease();
 
-        let mut etag = shared.etags.begin(source.size(), Wish::of(source));
+        let mut etag = shared.etags.begin(source.size(), EtagOptions::for_source(source));
         let mut writing = FuturesUnordered::new();
-        let mut written = Written::default();
-        let mut rest = Rest::of(source.size(), key.is_some());
+        let mut written = WrittenStripes::default();
+        let mut rest = StripePlanner::new(source.size(), key.is_some());
         for number in 0.. {
             // Who sends nothing holds no memory.
-            alongside(&mut writing, &mut written, trace::waited("receive", source.ready())).await??;
+            while_writing(&mut writing, &mut written, trace::timed("receive", source.ready())).await??;
             rest.shrink_to(source.size());
             let Some(geometry) = rest.next_stripe(&shared.memory) else { break };
             // 1. A stripe id from the lease, and memory for one stripe. A crash leaves an id that nobody uses: it is below the
@@ -106,7 +106,7 @@ impl Gateway {
             let ticket = lease.stripe(group);
             let id = ticket.id();
             let memory = memory_for(shared, geometry, &mut writing, &mut written).await?;
-            points::reached(points::LEASED);
+            failpoints::reached(failpoints::LEASED);
 
             // 2. Fill it, straight from the source into registered memory or through the cipher, while earlier stripes are written. A
             //    crash leaves nothing of this stripe, and shards of earlier ones: garbage, since no manifest names them.
@@ -119,50 +119,51 @@ impl Gateway {
                     }
                 }
             };
-            let filling = trace::waited("receive", shared.counters.receive.measure(filling));
-            let filled = alongside(&mut writing, &mut written, filling).await??;
-            points::reached(points::RECEIVED);
+            let filling = trace::timed("receive", shared.counters.receive.measure(filling));
+            let filled = while_writing(&mut writing, &mut written, filling).await??;
+            failpoints::reached(failpoints::RECEIVED);
 
             // 3. Encode in place, with all checksums in the same pass. A crash leaves what step 2 left.
-            let encoding = shared.counters.encode.measure(filled.encode_in_turns(id, &*shared.codec));
-            let encoded = alongside(&mut writing, &mut written, encoding).await?.map_err(bug)?;
+            let encoding = shared.counters.encode.measure(filled.encode_yielding(id, &*shared.codec));
+            let encoded =
+                while_writing(&mut writing, &mut written, encoding).await?.map_err(internal_error)?;
             // Of what is encrypted, the ETag has seen the bytes already.
-            let taker = if key.is_none() { etag.encoded(&encoded) } else { None };
-            points::reached(points::ENCODED);
+            let submitter = if key.is_none() { etag.add_stripe(&encoded) } else { None };
+            failpoints::reached(failpoints::ENCODED);
 
             // 4. Take a row, whole if there is one, and 14 staging slots or none; write 14 records at once.
             // 5. Each node revokes the slot, verifies, persists, and only then answers.
             //    Meanwhile its bytes are hashed for the ETag, in the memory that they are sent from.
             // 6. Who is absent, fails or is late gets a substitute; the first durable answer is named.
             //    A crash leaves 0 to 14 shards (or copies of shards), durable or not: garbage.
-            while writing.len() >= WRITING_MAX {
-                written.take(writing.next().await)?;
+            while writing.len() >= STRIPES_IN_FLIGHT_MAX {
+                written.push(writing.next().await)?;
             }
-            writing.push(write(shared, number, ticket, encoded, taker));
+            writing.push(write(shared, number, ticket, encoded, submitter));
         }
         // 6, of the last stripes. A crash leaves up to 14 durable shards a stripe: garbage.
         while !writing.is_empty() {
-            written.take(writing.next().await)?;
+            written.push(writing.next().await)?;
         }
         drop(writing);
 
         // The client's word on its bytes (length, checksums, signature) is verified before anything becomes visible. A crash
         // leaves what step 6 left.
-        let digested = etag.finish().await.map_err(bug)?;
+        let digested = etag.finish().await.map_err(internal_error)?;
         let summary = source.finish(digested).await?;
-        points::reached(points::VERIFIED);
-        Ok((summary, written.durable(key.is_some())))
+        failpoints::reached(failpoints::VERIFIED);
+        Ok((summary, written.into_durable(key.is_some())))
     }
 
     async fn commit_put(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         authorised: Authorised,
         to: &Destination,
         summary: Summary,
-        durable: Durable,
+        durable: DurableData,
     ) -> Result<Stored, WriteError> {
-        let Durable { tickets, rows, extents, transports, flight: _held } = durable;
+        let DurableData { tickets, rows, extents, transports, batch: _held } = durable;
         let modified_ms = now_ms();
         let bucket = authorised.bucket.id;
         // Of the bucket by which the command was authorised last.
@@ -171,13 +172,14 @@ impl Gateway {
             has_versions.store(bucket.has_versions(), Ordering::Relaxed);
             commit_command(to, bucket, id, &summary, modified_ms, (extents.clone(), rows.clone()))
         };
-        let committed = self.commit_stripes(who, authorised, to.key(), Some(bucket), tickets, command).await;
+        let committed =
+            self.commit_stripes(authoriser, authorised, to.key(), Some(bucket), tickets, command).await;
         let (version, done) = committed.map_err(write_error)?;
         let version_id = match done {
             IndexDone::Version(id) if has_versions.into_inner() => Some(id),
             _ => None,
         };
-        points::reached(points::COMMITTED);
+        failpoints::reached(failpoints::COMMITTED);
         count(&self.shared.counters.puts);
         Ok(Stored { version, version_id, summary, modified_ms, transports })
     }
@@ -199,12 +201,12 @@ async fn memory_for<F>(
     shared: &Shared,
     geometry: StripeGeometry,
     writing: &mut FuturesUnordered<F>,
-    written: &mut Written,
+    written: &mut WrittenStripes,
 ) -> Result<Vec<Buffer>, WriteError>
 where
-    F: Future<Output = Result<OneWritten, FanoutError>>,
+    F: Future<Output = Result<WrittenStripe, FanoutError>>,
 {
-    let lengths = memory_of(geometry);
+    let lengths = buffer_sizes(geometry);
     loop {
         return match shared.memory.try_take(&lengths) {
             None if writing.is_empty() => shared.memory.take(&lengths).await.map_err(|_| {
@@ -212,7 +214,7 @@ where
                 WriteError::Overloaded
             }),
             None => {
-                written.take(writing.next().await)?;
+                written.push(writing.next().await)?;
                 continue;
             }
             Some(taken) => Ok(taken),
@@ -221,19 +223,19 @@ where
 }
 
 /// Does some work while stripes are being written; fails as soon as one of them does.
-async fn alongside<F, W>(
+async fn while_writing<F, W>(
     writing: &mut FuturesUnordered<F>,
-    written: &mut Written,
+    written: &mut WrittenStripes,
     work: W,
 ) -> Result<W::Output, WriteError>
 where
-    F: Future<Output = Result<OneWritten, FanoutError>>,
+    F: Future<Output = Result<WrittenStripe, FanoutError>>,
     W: Future,
 {
     let mut work = pin!(work);
     poll_fn(|context| {
         while let Poll::Ready(Some(done)) = writing.poll_next_unpin(context) {
-            if let Err(error) = written.take(Some(done)) {
+            if let Err(error) = written.push(Some(done)) {
                 return Poll::Ready(Err(error));
             }
         }
@@ -243,41 +245,42 @@ where
 }
 
 /// One stripe of the object with 14 durable shards.
-struct OneWritten {
+struct WrittenStripe {
     number: usize,
     ticket: StripeTicket,
-    stripe: FullWidth,
+    stripe: DurableStripe,
 }
 
 async fn write(
     shared: &Shared,
     number: usize,
     ticket: StripeTicket,
-    encoded: Encoded,
-    taker: Option<Taker>,
-) -> Result<OneWritten, FanoutError> {
+    encoded: EncodedStripe,
+    submitter: Option<StripeSubmitter>,
+) -> Result<WrittenStripe, FanoutError> {
     let mut hashing = None;
-    let begun = |stripe: &Addressed| hashing = taker.map(|taker| taker.take(number, stripe));
-    let writing = shared.counters.fanout.measure(fan_out(shared, encoded, begun));
-    let stripe = trace::waited("write stripe", writing).await?;
-    points::reached(points::DURABLE);
+    let started =
+        |stripe: &AddressedStripe| hashing = submitter.map(|submitter| submitter.submit(number, stripe));
+    let writing = shared.counters.fanout.measure(fan_out(shared, encoded, started));
+    let stripe = trace::timed("write stripe", writing).await?;
+    failpoints::reached(failpoints::DURABLE);
     // Waited for here, so that a stripe's memory is free when it counts as written.
     if let Some(hashing) = hashing
         && !hashing.done().await
     {
-        return Err(FanoutError::Unavailable(Unhashed.to_string()));
+        return Err(FanoutError::Unavailable(HashError.to_string()));
     }
-    Ok(OneWritten { number, ticket, stripe })
+    Ok(WrittenStripe { number, ticket, stripe })
 }
 
 /// The stripes that are written, in the order in which they were.
 #[derive(Default)]
-struct Written {
-    stripes: Vec<OneWritten>,
+struct WrittenStripes {
+    stripes: Vec<WrittenStripe>,
 }
 
-impl Written {
-    fn take(&mut self, done: Option<Result<OneWritten, FanoutError>>) -> Result<(), WriteError> {
+impl WrittenStripes {
+    fn push(&mut self, done: Option<Result<WrittenStripe, FanoutError>>) -> Result<(), WriteError> {
         match done {
             Some(Ok(stripe)) => self.stripes.push(stripe),
             Some(Err(error)) => return Err(error.into()),
@@ -287,10 +290,10 @@ impl Written {
     }
 
     /// All of it, in the order of the object's bytes. Extents count these, whether they are encrypted or not.
-    fn durable(mut self, is_encrypted: bool) -> Durable {
+    fn into_durable(mut self, is_encrypted: bool) -> DurableData {
         self.stripes.sort_unstable_by_key(|stripe| stripe.number);
-        let mut durable = Durable::default();
-        for OneWritten { ticket, stripe, .. } in self.stripes {
+        let mut durable = DurableData::default();
+        for WrittenStripe { ticket, stripe, .. } in self.stripes {
             durable.transports.extend(stripe.transports());
             let row = stripe.into_row();
             let bytes =
@@ -305,24 +308,24 @@ impl Written {
 
 /// An object's bytes with 14 durable shards each, and nothing committed.
 #[derive(Default)]
-pub(crate) struct Durable {
+pub(crate) struct DurableData {
     pub(crate) tickets: Vec<StripeTicket>,
     pub(crate) rows: Vec<StripeRow>,
     /// Where in them the object is, in its order.
     pub(crate) extents: Vec<Extent>,
     pub(crate) transports: Transports,
     /// Set for a shared stripe; held until the commit, since it paces the next one.
-    pub(crate) flight: Option<Arc<Flight>>,
+    pub(crate) batch: Option<Arc<Batch>>,
 }
 
-impl Durable {
+impl DurableData {
     /// Adds the bytes that follow these.
     pub(crate) fn append(&mut self, next: Self) {
         self.tickets.extend(next.tickets);
         self.rows.extend(next.rows);
         self.extents.extend(next.extents);
         self.transports.extend(next.transports);
-        self.flight = next.flight;
+        self.batch = next.batch;
     }
 }
 
@@ -359,16 +362,16 @@ fn write_error(error: CommitError) -> WriteError {
     match error {
         CommitError::Access(error) => error.into(),
         CommitError::OutcomeUnknown => WriteError::OutcomeUnknown,
-        CommitError::Metadata(why) => WriteError::Metadata(why),
-        CommitError::Refused(refusal) => match refusal {
-            IndexRefusal::PreconditionFailed => WriteError::PreconditionFailed,
-            IndexRefusal::NoSuchKey => WriteError::NoSuchKey,
-            IndexRefusal::NoSuchUpload => WriteError::NoSuchUpload,
-            IndexRefusal::Locked => WriteError::Locked,
-            IndexRefusal::BucketClosed => AccessError::NoSuchBucket.into(),
-            IndexRefusal::StaleEpoch { .. } => WriteError::Unavailable(refusal.to_string()),
+        CommitError::Metadata(reason) => WriteError::Metadata(reason),
+        CommitError::Rejected(rejection) => match rejection {
+            IndexRejection::PreconditionFailed => WriteError::PreconditionFailed,
+            IndexRejection::NoSuchKey => WriteError::NoSuchKey,
+            IndexRejection::NoSuchUpload => WriteError::NoSuchUpload,
+            IndexRejection::Locked => WriteError::Locked,
+            IndexRejection::BucketClosed => AccessError::NoSuchBucket.into(),
+            IndexRejection::StaleEpoch { .. } => WriteError::Unavailable(rejection.to_string()),
             // Its reply is no longer known.
-            IndexRefusal::BelowWatermark => WriteError::OutcomeUnknown,
+            IndexRejection::BelowWatermark => WriteError::OutcomeUnknown,
             other => WriteError::Metadata(other.to_string()),
         },
     }
@@ -377,8 +380,8 @@ fn write_error(error: CommitError) -> WriteError {
 impl From<FanoutError> for WriteError {
     fn from(error: FanoutError) -> Self {
         match error {
-            FanoutError::Full(why) => Self::Full(why),
-            FanoutError::Unavailable(why) => Self::Unavailable(why),
+            FanoutError::Full(reason) => Self::Full(reason),
+            FanoutError::Unavailable(reason) => Self::Unavailable(reason),
         }
     }
 }
@@ -387,12 +390,12 @@ impl From<QueryError> for WriteError {
     fn from(error: QueryError) -> Self {
         match error {
             QueryError::Access(error) => error.into(),
-            QueryError::Metadata(why) => Self::Metadata(why),
+            QueryError::Metadata(reason) => Self::Metadata(reason),
         }
     }
 }
 
-fn bug(error: impl std::error::Error) -> WriteError {
+fn internal_error(error: impl std::error::Error) -> WriteError {
     tracing::error!(%error, "a stripe could not be encoded or hashed");
     WriteError::Unavailable(error.to_string())
 }

@@ -6,12 +6,12 @@
 
 use crate::commit::{CommitError, QueryError};
 use crate::gateway::Gateway;
-use crate::usage::{Scope, Seen};
+use crate::usage::{QuotaScope, UsageSample};
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::Quota;
 use tenfour_metadata_client::api::index::Usage;
-use tenfour_metadata_client::api::{Config, IndexAnswer, IndexQuery};
-use tenfour_metadata_client::{MetadataError, Room};
+use tenfour_metadata_client::api::{Config, IndexQuery, IndexResponse};
+use tenfour_metadata_client::{MetadataError, QuotaCheck};
 use tenfour_ops::transfer::{AccessError, Authorise, Destination, OpenBucket, WriteError};
 use tenfour_types::{
     BucketId, BucketName, MetaGroupId, ObjectKey, Scaled as _, UploadId, VersionRef, Versioning,
@@ -19,24 +19,26 @@ use tenfour_types::{
 use tokio::time::{Instant, timeout};
 
 /// What is stored is looked at so often while there is room.
-const KNOWN_FOR: Duration = Duration::from_secs(1);
+const USAGE_TTL: Duration = Duration::from_secs(1);
 /// And so often at most when there seems to be none: something may have been deleted since.
-const LOOK_AGAIN: Duration = Duration::from_millis(50);
+const USAGE_TTL_WHEN_FULL: Duration = Duration::from_millis(50);
 /// A look may last so long.
-const LOOK_MAX: Duration = Duration::from_secs(2);
+const USAGE_QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Whether there is a limit to what is stored in a bucket, or by its owner. One that is not known yet may have one.
 fn is_limited(config: &Config, bucket: Option<&BucketName>) -> bool {
     bucket.and_then(|name| config.buckets.get(name)).is_none_or(|bucket| {
-        let of_bucket =
-            config.settings.get(&bucket.id).is_some_and(|settings| limits_content(Quota::of(settings)));
+        let of_bucket = config
+            .settings
+            .get(&bucket.id)
+            .is_some_and(|settings| limits_content(Quota::from_settings(settings)));
         of_bucket || limits_content(quota_of_owner(config, &bucket.owner))
     })
 }
 
 fn quota_of_owner(config: &Config, owner: &str) -> Quota {
-    let text = config.identities.documents.get(&Quota::of_user(owner));
-    text.map(|text| Quota::read(text)).unwrap_or_default()
+    let text = config.identities.documents.get(&Quota::user_document(owner));
+    text.map(|text| Quota::parse(text)).unwrap_or_default()
 }
 
 fn limits_content(quota: Quota) -> bool {
@@ -44,8 +46,8 @@ fn limits_content(quota: Quota) -> bool {
 }
 
 /// What is about to be stored.
-struct Wish<'a> {
-    who: &'a dyn Authorise,
+struct Options<'a> {
+    authoriser: &'a dyn Authorise,
     to: &'a Destination,
     bucket: &'a OpenBucket,
     /// A part is of one object, whose number counts when it is completed.
@@ -56,171 +58,187 @@ impl Gateway {
     /// Refuses an object or a part that exceeds a quota: one that is still there.
     pub(crate) async fn admit(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         to: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
         let known = self.metadata().config().version;
-        let decided = self.admit_by_known(who, to, bytes).await;
-        let is_refused = matches!(decided, Err(WriteError::Access(AccessError::QuotaExceeded(_))));
-        if is_refused && self.metadata().refresh_config().await.is_ok_and(|config| config.version > known) {
-            return self.admit_by_known(who, to, bytes).await;
+        let decided = self.admit_cached(authoriser, to, bytes).await;
+        let is_rejected = matches!(decided, Err(WriteError::Access(AccessError::QuotaExceeded(_))));
+        if is_rejected && self.metadata().refresh_config().await.is_ok_and(|config| config.version > known) {
+            return self.admit_cached(authoriser, to, bytes).await;
         }
         decided
     }
 
-    async fn admit_by_known(
+    async fn admit_cached(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         to: &Destination,
         bytes: u64,
     ) -> Result<(), WriteError> {
         // Before anything is decided: most buckets have none, and to decide takes time.
-        if !is_limited(&self.metadata().config(), who.bucket_name()) {
+        if !is_limited(&self.metadata().config(), authoriser.bucket_name()) {
             return Ok(());
         }
-        let bucket = &self.authorise(who).await?.bucket;
-        let wish = Wish { who, to, bucket, needs: Usage::object(bytes) };
-        self.fit(&wish, Scope::Bucket(bucket.id), Quota::of(&bucket.settings)).await?;
+        let bucket = &self.authorise(authoriser).await?.bucket;
+        let check = Options { authoriser, to, bucket, needs: Usage::object(bytes) };
+        self.check_scope(&check, QuotaScope::Bucket(bucket.id), Quota::from_settings(&bucket.settings))
+            .await?;
         let of_owner = quota_of_owner(&self.metadata().config(), &bucket.owner);
-        self.fit(&wish, Scope::Owner(bucket.owner.clone()), of_owner).await
+        self.check_scope(&check, QuotaScope::Owner(bucket.owner.clone()), of_owner).await
     }
 
-    async fn fit(&self, wish: &Wish<'_>, scope: Scope, quota: Quota) -> Result<(), WriteError> {
+    async fn check_scope(
+        &self,
+        check: &Options<'_>,
+        scope: QuotaScope,
+        quota: Quota,
+    ) -> Result<(), WriteError> {
         if !limits_content(quota) {
             return Ok(());
         }
         let called = Instant::now();
-        let known = self.shared.usage.of(scope.clone());
+        let known = self.shared.usage.entry(scope.clone());
         let found = {
             let mut known = known.lock().await;
-            let has_room = |seen: &Seen| fits(quota, seen.found.plus(seen.admitted), wish.needs);
+            let has_space = |seen: &UsageSample| fits(quota, seen.measured.plus(seen.admitted), check.needs);
             // Whoever waited while another one looked goes by what that one saw.
-            let is_new = |seen: &Seen| seen.at >= called || (seen.at.elapsed() < KNOWN_FOR && has_room(seen));
+            let is_new = |seen: &UsageSample| {
+                seen.measured_at >= called || (seen.measured_at.elapsed() < USAGE_TTL && has_space(seen))
+            };
             if !known.as_ref().is_some_and(is_new) {
                 if let Some(seen) = &*known {
-                    tokio::time::sleep_until(seen.at + LOOK_AGAIN).await;
+                    tokio::time::sleep_until(seen.measured_at + USAGE_TTL_WHEN_FULL).await;
                 }
                 let at = Instant::now();
                 // Without an answer, or before all is counted, it is left to the commit.
-                let found = timeout(LOOK_MAX.scaled(), self.look(&scope, quota))
+                let found = timeout(USAGE_QUERY_TIMEOUT.scaled(), self.fetch_usage(&scope, quota))
                     .await
                     .ok()
                     .and_then(Result::ok)
                     .flatten();
-                *known = Some(Seen { at, found: found.unwrap_or_default(), admitted: Usage::default() });
+                *known = Some(UsageSample {
+                    measured_at: at,
+                    measured: found.unwrap_or_default(),
+                    admitted: Usage::default(),
+                });
             }
             let Some(seen) = known.as_mut() else { return Ok(()) };
-            if has_room(seen) {
-                seen.admitted = seen.admitted.plus(wish.counts());
+            if has_space(seen) {
+                seen.admitted = seen.admitted.plus(check.added_usage());
                 return Ok(());
             }
-            seen.found
+            seen.measured
         };
-        if fits(quota, found, wish.needs) {
+        if fits(quota, found, check.needs) {
             return Ok(());
         }
-        let more = wish.needs.minus(self.replaced(wish).await?);
-        if fits(quota, found, more) {
+        let extra = check.needs.minus(self.replaced_usage(check).await?);
+        if fits(quota, found, extra) {
             return Ok(());
         }
-        Err(exceeded(wish.bucket, &scope, quota, found, more).into())
+        Err(exceeded(check.bucket, &scope, quota, found, extra).into())
     }
 
     /// What is in use; `None` as long as that is being counted.
-    async fn look(&self, scope: &Scope, quota: Quota) -> Result<Option<Usage>, MetadataError> {
+    async fn fetch_usage(&self, scope: &QuotaScope, quota: Quota) -> Result<Option<Usage>, MetadataError> {
         let metadata = self.metadata();
         match scope {
             // Shares that are not those of this quota are put right, however long that takes: longer than anybody waits for a look.
-            Scope::Bucket(bucket) => {
+            QuotaScope::Bucket(bucket) => {
                 let (metadata, bucket) = (metadata.clone(), *bucket);
-                let dealing = tokio::spawn(async move { metadata.deal_quota(bucket, quota, None).await });
+                let dealing = tokio::spawn(async move { metadata.allocate_quota(bucket, quota, None).await });
                 Ok(match dealing.await {
-                    Ok(Ok(Room::Has(used) | Room::Full(used))) => Some(used),
+                    Ok(Ok(QuotaCheck::Available(used) | QuotaCheck::Full(used))) => Some(used),
                     Ok(Err(error)) => return Err(error),
                     // When it has panicked, that was reported.
-                    Ok(Ok(Room::NotCounted)) | Err(_) => None,
+                    Ok(Ok(QuotaCheck::NotCounted)) | Err(_) => None,
                 })
             }
-            Scope::Owner(owner) => {
+            QuotaScope::Owner(owner) => {
                 let config = metadata.config();
-                let own = config.buckets_of(owner).into_iter();
-                let own: Vec<BucketId> = own.map(|bucket| bucket.id).collect();
-                let used = metadata.usage(&own).await?;
+                let owned_buckets = config.buckets_of(owner).into_iter();
+                let owned_buckets: Vec<BucketId> = owned_buckets.map(|bucket| bucket.id).collect();
+                let used = metadata.usage(&owned_buckets).await?;
                 Ok(used.map(|used| used.into_iter().fold(Usage::default(), Usage::plus)))
             }
         }
     }
 
     /// What goes when it comes.
-    async fn replaced(&self, wish: &Wish<'_>) -> Result<Usage, QueryError> {
-        let (key, part) = match wish.to {
+    async fn replaced_usage(&self, check: &Options<'_>) -> Result<Usage, QueryError> {
+        let (key, part) = match check.to {
             Destination::Object { key, .. } => (key, None),
             Destination::Part { key, upload, number } => (key, Some((*upload, *number))),
         };
-        let object = match wish.bucket.settings.versioning {
+        let object = match check.bucket.settings.versioning {
             Versioning::Enabled => Usage::default(),
-            Versioning::Off | Versioning::Suspended => self.null_version(wish.who, key).await?,
+            Versioning::Off | Versioning::Suspended => self.null_version_usage(check.authoriser, key).await?,
         };
         let Some((upload, number)) = part else { return Ok(object) };
-        let bytes = self.part(wish.who, key, upload, number).await?;
+        let bytes = self.part_bytes(check.authoriser, key, upload, number).await?;
         Ok(Usage { objects: object.objects, bytes })
     }
 
-    async fn null_version(&self, who: &dyn Authorise, key: &ObjectKey) -> Result<Usage, QueryError> {
-        let answer = self.index_query(who, |bucket| {
+    async fn null_version_usage(
+        &self,
+        authoriser: &dyn Authorise,
+        key: &ObjectKey,
+    ) -> Result<Usage, QueryError> {
+        let response = self.index_query(authoriser, |bucket| {
             let (bucket, version, key) = (bucket.id, Some(VersionRef::Null), key.clone());
             let group = self.metadata().group_of(bucket, &key);
             (group, IndexQuery::Version { bucket, key, version, range: None, part: None })
         });
-        Ok(match answer.await? {
-            IndexAnswer::Object(Some(view)) => Usage::object(view.manifest.size),
+        Ok(match response.await? {
+            IndexResponse::Object(Some(view)) => Usage::object(view.manifest.size),
             _ => Usage::default(),
         })
     }
 
-    async fn part(
+    async fn part_bytes(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         upload: UploadId,
         number: u32,
     ) -> Result<u64, QueryError> {
-        let answer = self.index_query(who, |bucket| {
+        let response = self.index_query(authoriser, |bucket| {
             let (bucket, key) = (bucket.id, key.clone());
             let group = self.metadata().group_of(bucket, &key);
-            (group, IndexQuery::Parts { bucket, key, upload, after: number.saturating_sub(1), most: 1 })
+            (group, IndexQuery::Parts { bucket, key, upload, after: number.saturating_sub(1), limit: 1 })
         });
-        let IndexAnswer::Parts(Some(view)) = answer.await? else { return Ok(0) };
+        let IndexResponse::Parts(Some(view)) = response.await? else { return Ok(0) };
         Ok(view.parts.first().filter(|part| part.number == number).map_or(0, |part| part.size))
     }
 
     /// A metadata group has refused a commit, since its share of the bucket's quota has not room for so much more: it gets that from the others.
-    pub(crate) async fn make_room(
+    pub(crate) async fn rebalance_quota(
         &self,
         bucket: &OpenBucket,
         group: MetaGroupId,
-        more: Usage,
+        extra: Usage,
     ) -> Result<(), CommitError> {
-        let (scope, quota) = (Scope::Bucket(bucket.id), Quota::of(&bucket.settings));
+        let (scope, quota) = (QuotaScope::Bucket(bucket.id), Quota::from_settings(&bucket.settings));
         // One after the other: what one gets may do for those who wait.
-        let known = self.shared.usage.of(scope.clone());
+        let known = self.shared.usage.entry(scope.clone());
         let _turn = known.lock().await;
-        match self.metadata().deal_quota(bucket.id, quota, Some((group, more))).await {
-            Ok(Room::Has(_) | Room::NotCounted) => Ok(()),
-            Ok(Room::Full(used)) => {
+        match self.metadata().allocate_quota(bucket.id, quota, Some((group, extra))).await {
+            Ok(QuotaCheck::Available(_) | QuotaCheck::NotCounted) => Ok(()),
+            Ok(QuotaCheck::Full(used)) => {
                 // It may have been changed meanwhile.
-                let quota = Quota::of(&self.metadata().config().settings_of(bucket.id));
-                Err(exceeded(bucket, &scope, quota, used, more).into())
+                let quota = Quota::from_settings(&self.metadata().config().settings_of(bucket.id));
+                Err(exceeded(bucket, &scope, quota, used, extra).into())
             }
             Err(error) => Err(CommitError::Metadata(error.to_string())),
         }
     }
 }
 
-impl Wish<'_> {
+impl Options<'_> {
     /// What it adds to what is stored.
-    fn counts(&self) -> Usage {
+    fn added_usage(&self) -> Usage {
         match self.to {
             Destination::Object { .. } => self.needs,
             Destination::Part { .. } => Usage::parts(self.needs.bytes),
@@ -228,27 +246,27 @@ impl Wish<'_> {
     }
 }
 
-fn is_beyond(quota: Option<u64>, used: u64, more: u64) -> bool {
-    more > 0 && quota.is_some_and(|quota| used.saturating_add(more) > quota)
+fn exceeds(quota: Option<u64>, used: u64, extra: u64) -> bool {
+    extra > 0 && quota.is_some_and(|quota| used.saturating_add(extra) > quota)
 }
 
 /// Whether there is room for so much more.
-fn fits(quota: Quota, used: Usage, more: Usage) -> bool {
-    !is_beyond(quota.bytes, used.bytes, more.bytes) && !is_beyond(quota.objects, used.objects, more.objects)
+fn fits(quota: Quota, used: Usage, extra: Usage) -> bool {
+    !exceeds(quota.bytes, used.bytes, extra.bytes) && !exceeds(quota.objects, used.objects, extra.objects)
 }
 
-fn exceeded(bucket: &OpenBucket, scope: &Scope, quota: Quota, used: Usage, more: Usage) -> AccessError {
-    let whose = match scope {
-        Scope::Bucket(_) => format!("The quota of the bucket {}", bucket.name),
-        Scope::Owner(owner) => format!("The quota of {owner}, who owns the bucket {},", bucket.name),
+fn exceeded(bucket: &OpenBucket, scope: &QuotaScope, quota: Quota, used: Usage, extra: Usage) -> AccessError {
+    let subject = match scope {
+        QuotaScope::Bucket(_) => format!("The quota of the bucket {}", bucket.name),
+        QuotaScope::Owner(owner) => format!("The quota of {owner}, who owns the bucket {},", bucket.name),
     };
-    let (quota, unit, used, more) = if is_beyond(quota.bytes, used.bytes, more.bytes) {
-        (quota.bytes, "bytes", used.bytes, more.bytes)
+    let (quota, unit, used, extra) = if exceeds(quota.bytes, used.bytes, extra.bytes) {
+        (quota.bytes, "bytes", used.bytes, extra.bytes)
     } else {
-        (quota.objects, "objects", used.objects, more.objects)
+        (quota.objects, "objects", used.objects, extra.objects)
     };
     AccessError::QuotaExceeded(format!(
-        "{whose} is {} {unit}: {used} are in use, and this needs {more} more. Delete objects, or have the quota raised.",
+        "{subject} is {} {unit}: {used} are in use, and this needs {extra} more. Delete objects, or have the quota raised.",
         quota.unwrap_or(0)
     ))
 }
@@ -261,7 +279,7 @@ mod tests {
     use tenfour_metadata_client::api::{Bucket, BucketState};
 
     #[test]
-    fn a_bucket_is_limited_by_its_own_quota_or_its_owner_s_and_by_no_other() {
+    fn only_bucket_and_owner_quotas_apply() {
         let mut config = Config::default();
         for (id, name, owner) in [(1, "photos", "ann"), (2, "films", "ann"), (3, "songs", "bob")] {
             let (id, name, owner) = (BucketId(id), BucketName::new(name).unwrap(), owner.to_owned());
@@ -270,21 +288,21 @@ mod tests {
         }
         let is_limited =
             |config: &Config, name: &str| is_limited(config, Some(&BucketName::new(name).unwrap()));
-        let documents = [(Quota::OF_BUCKET.to_owned(), "bytes=5".to_owned())].into_iter().collect();
+        let documents = [(Quota::BUCKET_DOCUMENT.to_owned(), "bytes=5".to_owned())].into_iter().collect();
         config
             .settings
             .insert(BucketId(1), Arc::new(BucketSettings { documents, ..BucketSettings::default() }));
         assert!(is_limited(&config, "photos") && !is_limited(&config, "films"));
         let of_users = [("ann", "buckets=5"), ("bob", "objects=5")];
         let documents =
-            of_users.map(|(key, text)| (Quota::of_user(key), text.to_owned())).into_iter().collect();
+            of_users.map(|(key, text)| (Quota::user_document(key), text.to_owned())).into_iter().collect();
         config.identities = Arc::new(Identities { documents, ..Identities::default() });
         assert!(is_limited(&config, "songs") && !is_limited(&config, "films"));
         assert!(is_limited(&config, "new"), "whoever decides asks for the newest version");
     }
 
     #[test]
-    fn whoever_is_refused_is_told_of_which_quota_and_how_much_is_in_use() {
+    fn quota_error_names_quota_and_usage() {
         let name = BucketName::new("photos").unwrap();
         let bucket =
             Bucket { id: BucketId(1), name, owner: "ann".into(), created_ms: 0, state: BucketState::Open };
@@ -295,15 +313,15 @@ mod tests {
         assert!(!fits(quota, used, Usage::object(0)));
         let over = Usage { objects: 5, bytes: 500 };
         assert!(fits(quota, over, Usage::default()), "what is replaced by no more");
-        let text = |scope, more| match exceeded(&bucket, &scope, quota, used, more) {
+        let text = |scope, extra| match exceeded(&bucket, &scope, quota, used, extra) {
             AccessError::QuotaExceeded(text) => text,
             other => panic!("{other}"),
         };
-        let bytes = text(Scope::Bucket(BucketId(1)), Usage::object(61));
+        let bytes = text(QuotaScope::Bucket(BucketId(1)), Usage::object(61));
         assert!(bytes.starts_with(
             "The quota of the bucket photos is 100 bytes: 40 are in use, and this needs 61 more."
         ));
-        let objects = text(Scope::Owner("ann".into()), Usage::object(5));
+        let objects = text(QuotaScope::Owner("ann".into()), Usage::object(5));
         assert!(
             objects.starts_with("The quota of ann, who owns the bucket photos, is 3 objects: 3 are in use")
         );

@@ -2,7 +2,7 @@
 //!
 //! That the process lives is another question: one that cannot reach the metadata service is no better for being started again.
 
-use crate::nodes::{Nodes, View};
+use crate::nodes::{HealthView, Nodes};
 use futures::future::join_all;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -16,52 +16,52 @@ use tokio::sync::Mutex;
 use tokio::time::timeout;
 
 /// What was found counts for so long, however many ask.
-const FRESH_FOR: Duration = Duration::from_secs(1);
+const RESULT_TTL: Duration = Duration::from_secs(1);
 /// Each group of the metadata answers within this: long enough to pass over a replica that vanished without a word.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// What is known of it.
 #[derive(Default)]
 pub(crate) struct Readiness {
-    ending: AtomicBool,
+    draining: AtomicBool,
     /// Held by whoever looks; others wait for what he finds.
-    found: Mutex<Option<(Instant, Result<(), NotReady>)>>,
+    cached: Mutex<Option<(Instant, Result<(), NotReady>)>>,
 }
 
 impl Readiness {
     /// From now on the gateway is not ready.
-    pub(crate) fn turn_away(&self) {
-        self.ending.store(true, Ordering::Relaxed);
+    pub(crate) fn start_draining(&self) {
+        self.draining.store(true, Ordering::Relaxed);
     }
 
     /// Whether the gateway is about to end.
-    pub(crate) fn is_ending(&self) -> bool {
-        self.ending.load(Ordering::Relaxed)
+    pub(crate) fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Relaxed)
     }
 
     /// Whether requests can be served now; else why not.
-    pub(crate) async fn look(&self, metadata: &Metadata, nodes: &Nodes) -> Result<(), NotReady> {
-        if self.is_ending() {
+    pub(crate) async fn check(&self, metadata: &Metadata, nodes: &Nodes) -> Result<(), NotReady> {
+        if self.is_draining() {
             return Err(NotReady::Stopping);
         }
-        let mut found = self.found.lock().await;
-        if let Some((when, known)) = &*found
-            && when.elapsed() < FRESH_FOR
+        let mut cached = self.cached.lock().await;
+        if let Some((when, known)) = &*cached
+            && when.elapsed() < RESULT_TTL
         {
             return known.clone();
         }
-        let was_ready = found.as_ref().is_none_or(|(_, known)| known.is_ok());
-        let now = match metadata_answers(metadata).await {
+        let was_ready = cached.as_ref().is_none_or(|(_, known)| known.is_ok());
+        let now = match probe_metadata(metadata).await {
             Ok(()) => can_read(&metadata.map(), &nodes.view()),
-            Err((group, why)) => {
+            Err((group, reason)) => {
                 // Addresses are for who reads the log, not for everybody who asks.
                 if was_ready {
-                    tracing::warn!(%group, why = why.to_string(), "this gateway is not ready: a group of the metadata does not answer");
+                    tracing::warn!(%group, why = reason.to_string(), "this gateway is not ready: a group of the metadata does not answer");
                 }
                 Err(NotReady::Metadata(group))
             }
         };
-        *found = Some((Instant::now(), now.clone()));
+        *cached = Some((Instant::now(), now.clone()));
         now
     }
 }
@@ -75,37 +75,37 @@ enum ProbeError {
 }
 
 /// Else which group does not, and why.
-async fn metadata_answers(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
+async fn probe_metadata(metadata: &Metadata) -> Result<(), (MetaGroupId, ProbeError)> {
     let buckets_and_users = async { metadata.refresh_config().await.map(drop) };
-    let is_answered = async |group: MetaGroupId| {
-        let question = IndexQuery::IsEmpty { bucket: BucketId(0) };
-        in_time(group, async { metadata.query(group, question).await.map(drop) }).await
+    let is_responded = async |group: MetaGroupId| {
+        let query = IndexQuery::IsEmpty { bucket: BucketId(0) };
+        with_timeout(group, async { metadata.query(group, query).await.map(drop) }).await
     };
-    let groups = join_all(metadata.index_groups().into_iter().map(is_answered));
-    let (first, others) = tokio::join!(in_time(MetaGroupId(0), buckets_and_users), groups);
+    let groups = join_all(metadata.index_groups().into_iter().map(is_responded));
+    let (first, others) = tokio::join!(with_timeout(MetaGroupId(0), buckets_and_users), groups);
     first.and_then(|()| others.into_iter().collect())
 }
 
-async fn in_time(
+async fn with_timeout(
     group: MetaGroupId,
-    answer: impl Future<Output = Result<(), MetadataError>>,
+    response: impl Future<Output = Result<(), MetadataError>>,
 ) -> Result<(), (MetaGroupId, ProbeError)> {
-    match timeout(ANSWER_WITHIN.scaled(), answer).await {
-        Ok(answer) => answer.map_err(|error| (group, error.into())),
+    match timeout(PROBE_TIMEOUT.scaled(), response).await {
+        Ok(response) => response.map_err(|error| (group, error.into())),
         Err(_) => Err((group, ProbeError::Timeout)),
     }
 }
 
 /// Whether the nodes that are connected hold enough of any placement group to read from it.
-fn can_read(map: &ClusterMap, nodes: &View) -> Result<(), NotReady> {
+fn can_read(map: &ClusterMap, nodes: &HealthView) -> Result<(), NotReady> {
     if map.groups.is_empty() {
         return Err(NotReady::NoPlacementGroups);
     }
-    let is_there = |slot: &&Slot| {
-        let mut places = std::iter::once(&slot.target).chain(&slot.sources);
-        places.any(|target| map.node_of(*target).is_some_and(|node| nodes.is_connected(node)))
+    let is_reachable = |slot: &&Slot| {
+        let mut targets = std::iter::once(&slot.target).chain(&slot.sources);
+        targets.any(|target| map.node_of(*target).is_some_and(|node| nodes.is_connected(node)))
     };
-    if map.groups.iter().any(|row| row.slots.iter().filter(is_there).count() >= DATA_SHARDS) {
+    if map.groups.iter().any(|row| row.slots.iter().filter(is_reachable).count() >= DATA_SHARDS) {
         return Ok(());
     }
     let connected = map.nodes.keys().filter(|node| nodes.is_connected(**node)).count();
@@ -119,7 +119,7 @@ mod tests {
     use tenfour_types::{NodeId, TargetId};
 
     #[test]
-    fn ten_of_fourteen_shards_have_to_be_in_reach() {
+    fn ten_of_fourteen_shards_must_be_reachable() {
         let node = |_| Node { endpoints: Vec::new(), rack: String::new(), state: NodeState::Up };
         let target = |id| Target { node: NodeId(id), weight: 1, state: TargetState::Up };
         let slot = |at: usize| Slot { target: TargetId(at as u32), sources: Vec::new() };
@@ -128,12 +128,18 @@ mod tests {
             targets: (0..14).map(|id| (TargetId(id), target(id))).collect(),
             ..ClusterMap::default()
         };
-        assert!(can_read(&map, &View::of_connected(14)).unwrap_err().to_string().contains("lay-groups"));
+        assert!(
+            can_read(&map, &HealthView::all_connected(14)).unwrap_err().to_string().contains("lay-groups")
+        );
         map.groups = vec![PlacementGroup { slots: std::array::from_fn(slot) }];
-        assert_eq!(can_read(&map, &View::of_connected(10)), Ok(()));
-        let why = can_read(&map, &View::of_connected(9)).unwrap_err().to_string();
-        assert!(why.starts_with("only 9 of 14 nodes can be reached"), "{why}");
+        assert_eq!(can_read(&map, &HealthView::all_connected(10)), Ok(()));
+        let reason = can_read(&map, &HealthView::all_connected(9)).unwrap_err().to_string();
+        assert!(reason.starts_with("only 9 of 14 nodes can be reached"), "{reason}");
         map.groups[0].slots[13].sources = vec![TargetId(0)];
-        assert_eq!(can_read(&map, &View::of_connected(9)), Ok(()), "what moves may still be where it was");
+        assert_eq!(
+            can_read(&map, &HealthView::all_connected(9)),
+            Ok(()),
+            "what moves may still be where it was"
+        );
     }
 }

@@ -1,17 +1,17 @@
 //! What the pipelines of a gateway share: the handle of the metadata service and the lease, connections to the nodes, memory, the cache, counters.
 
 use crate::cache::Cache;
-use crate::etag::Etags;
+use crate::etag::EtagFactory;
 use crate::memory::Memory;
 use crate::nodes::Nodes;
-use crate::usage::KnownUsage;
+use crate::usage::UsageCache;
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_erasure::Codec;
-use tenfour_kms::Keys;
+use tenfour_kms::KeyManager;
 use tenfour_metadata_client::{Lease, Metadata};
 use tenfour_ops::counters::Counters;
 use tenfour_ops::encryption::EncryptionRules;
@@ -21,7 +21,7 @@ use tenfour_rdma::ClusterKey;
 use tenfour_types::{ClusterId, Epoch, LeaseId, Scaled};
 
 /// A second lease that is lost within this was taken away by somebody.
-const LOST_AGAIN: Duration = Duration::from_mins(5);
+const REPEATED_LOSS_WINDOW: Duration = Duration::from_mins(5);
 
 /// What all requests of a gateway have in common.
 pub(crate) struct Shared {
@@ -30,31 +30,31 @@ pub(crate) struct Shared {
     pub(crate) cluster_key: ClusterKey,
     pub(crate) metadata: Metadata,
     pub(crate) lease: ArcSwap<Lease>,
-    pub(crate) renewal: Renewal,
+    pub(crate) renewal: LeaseRenewal,
     /// Held by the request that reads the map because a node knows a newer one.
-    pub(crate) looking: tokio::sync::Mutex<()>,
+    pub(crate) map_refresh_lock: tokio::sync::Mutex<()>,
     pub(crate) nodes: Nodes,
     pub(crate) memory: Memory,
     pub(crate) cache: Cache,
     pub(crate) codec: Arc<dyn Codec>,
-    pub(crate) etags: Etags,
+    pub(crate) etags: EtagFactory,
     pub(crate) counters: Arc<Counters>,
     pub(crate) events: Arc<EventTargets>,
-    pub(crate) keys: Arc<Keys>,
+    pub(crate) keys: Arc<KeyManager>,
     /// Shards that targets refused because they are full.
-    pub(crate) refused_as_full: AtomicU64,
+    pub(crate) disk_full_rejections: AtomicU64,
     pub(crate) write_deadline: Duration,
     pub(crate) read_deadline: Duration,
-    pub(crate) read_renewed_every: Duration,
+    pub(crate) read_renewal_interval: Duration,
     pub(crate) replaced_read_max: Duration,
     pub(crate) lifecycle_day: Duration,
     pub(crate) encryption: EncryptionRules,
-    pub(crate) usage: KnownUsage,
+    pub(crate) usage: UsageCache,
 }
 
 /// How a lease is replaced that the cluster has ended.
 #[derive(Default)]
-pub(crate) struct Renewal {
+pub(crate) struct LeaseRenewal {
     is_running: AtomicBool,
     /// The last lease that was ended, and when that was noticed.
     lost: Mutex<Option<(LeaseId, Instant)>>,
@@ -82,7 +82,7 @@ impl Shared {
         }
         let this = self.clone();
         tokio::spawn(async move {
-            this.tell_of_lost_lease(ended);
+            this.log_lost_lease(ended);
             match this.metadata.lease(&this.name).await {
                 Ok(lease) => this.lease.store(Arc::new(lease)),
                 Err(error) => tracing::warn!(%error, "no lease yet"),
@@ -92,10 +92,11 @@ impl Shared {
     }
 
     /// One is lost after a long sleep, or by an operator's word. Who takes one after the other away has the same name.
-    fn tell_of_lost_lease(&self, lease: LeaseId) {
+    fn log_lost_lease(&self, lease: LeaseId) {
         let name = &self.name;
         let before = self.renewal.lost.lock().replace((lease, Instant::now()));
-        if before.is_some_and(|(before, at)| before != lease && at.elapsed() < LOST_AGAIN.scaled()) {
+        if before.is_some_and(|(before, at)| before != lease && at.elapsed() < REPEATED_LOSS_WINDOW.scaled())
+        {
             tracing::error!(
                 name,
                 %lease,
@@ -108,13 +109,13 @@ impl Shared {
     }
 
     /// The newest map, when it is newer than the one by which a node refused a request. `None`: metadata does not answer.
-    pub(crate) async fn newer_map(&self, than: Epoch) -> Option<Arc<ClusterMap>> {
-        let _turn = self.looking.lock().await;
+    pub(crate) async fn newer_map(&self, stale_epoch: Epoch) -> Option<Arc<ClusterMap>> {
+        let _turn = self.map_refresh_lock.lock().await;
         let known = self.metadata.map();
-        if known.epoch > than {
+        if known.epoch > stale_epoch {
             return Some(known);
         }
         // A node knows only epochs that are committed, and this read is linearizable: it finds at least the node's.
-        self.metadata.refresh_map().await.ok().filter(|newest| newest.epoch > than)
+        self.metadata.refresh_map().await.ok().filter(|newest| newest.epoch > stale_epoch)
     }
 }

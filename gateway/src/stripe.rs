@@ -23,7 +23,7 @@ const STAGGERED_FROM_BYTES: usize = 32 << 10;
 
 /// Bytes are copied so many at a time. For more, glibc has the processor copy them (`rep movsb`), and where it is AMD's, what was just encrypted takes
 /// twice as long as encrypting it.
-const COPIED_BYTES: usize = 1 << 10;
+const COPY_CHUNK_BYTES: usize = 1 << 10;
 
 /// Where a shard's record begins in its buffer.
 fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
@@ -31,20 +31,20 @@ fn record_start(geometry: StripeGeometry, shard: usize) -> usize {
 }
 
 /// The memory that a stripe takes: one buffer for each shard.
-pub(crate) fn memory_of(geometry: StripeGeometry) -> [usize; TOTAL_SHARDS] {
+pub(crate) fn buffer_sizes(geometry: StripeGeometry) -> [usize; TOTAL_SHARDS] {
     let record_bytes = header_bytes(geometry.shard_bytes) + geometry.shard_bytes;
     array::from_fn(|shard| record_start(geometry, shard) + record_bytes)
 }
 
 /// Memory that takes the stripe's bytes.
-pub(crate) struct Filling {
+pub(crate) struct StripeBuilder {
     shards: [Buffer; TOTAL_SHARDS],
     geometry: StripeGeometry,
     filled: usize,
 }
 
 /// All 14 shards, without their headers.
-pub(crate) struct Encoded {
+pub(crate) struct EncodedStripe {
     shards: [Buffer; TOTAL_SHARDS],
     geometry: StripeGeometry,
     sums: Box<[BlockSums; TOTAL_SHARDS]>,
@@ -53,7 +53,7 @@ pub(crate) struct Encoded {
 }
 
 /// All 14 records as they are sent, each with the header of its first target. Immutable.
-pub(crate) struct Addressed {
+pub(crate) struct AddressedStripe {
     records: [Option<Frozen>; TOTAL_SHARDS],
     geometry: StripeGeometry,
     sums: Box<[BlockSums; TOTAL_SHARDS]>,
@@ -71,13 +71,13 @@ pub(crate) enum StripeError {
 }
 
 fn copy(from: &[u8], to: &mut [u8]) {
-    for (to, from) in to.chunks_mut(COPIED_BYTES).zip(from.chunks(COPIED_BYTES)) {
+    for (to, from) in to.chunks_mut(COPY_CHUNK_BYTES).zip(from.chunks(COPY_CHUNK_BYTES)) {
         to.copy_from_slice(from);
     }
 }
 
-impl Filling {
-    /// The buffers are of the lengths that [`memory_of`] says; `None` when they are too few.
+impl StripeBuilder {
+    /// The buffers are of the lengths that [`buffer_sizes`] says; `None` when they are too few.
     pub(crate) fn new(buffers: Vec<Buffer>, geometry: StripeGeometry) -> Option<Self> {
         Some(Self { shards: buffers.try_into().ok()?, geometry, filled: 0 })
     }
@@ -113,9 +113,9 @@ impl Filling {
     }
 
     /// Puts zeros there, up to a place among the stripe's data.
-    pub(crate) fn skip_to(&mut self, place: usize) {
-        while self.filled < place {
-            let missing = place - self.filled;
+    pub(crate) fn skip_to(&mut self, offset: usize) {
+        while self.filled < offset {
+            let missing = offset - self.filled;
             let space = self.space();
             let zeros = missing.min(space.len());
             let Some(space) = space.get_mut(..zeros).filter(|space| !space.is_empty()) else { return };
@@ -125,7 +125,7 @@ impl Filling {
     }
 
     /// The stripe ends with what has come: the same bytes, where they lie in a shorter one.
-    pub(crate) fn cut(mut self) -> Option<Self> {
+    pub(crate) fn truncate(mut self) -> Option<Self> {
         let geometry = StripeGeometry::new(self.filled)?;
         let mut bytes = Vec::with_capacity(self.filled);
         for (shard, buffer) in self.shards.iter_mut().enumerate().take(DATA_SHARDS) {
@@ -133,9 +133,9 @@ impl Filling {
             let filled = payload.len().min(self.filled - bytes.len());
             bytes.extend_from_slice(payload.get(..filled)?);
         }
-        let mut cut = Self { geometry, filled: 0, ..self };
-        cut.put(&bytes);
-        Some(cut)
+        let mut truncate = Self { geometry, filled: 0, ..self };
+        truncate.put(&bytes);
+        Some(truncate)
     }
 
     pub(crate) fn is_full(&self) -> bool {
@@ -144,7 +144,7 @@ impl Filling {
 }
 
 /// Where a shard's part of the object lies in its buffer.
-fn object_place(geometry: StripeGeometry, shard: usize) -> Range<usize> {
+fn object_range(geometry: StripeGeometry, shard: usize) -> Range<usize> {
     let start = record_start(geometry, shard) + header_bytes(geometry.shard_bytes);
     start..start + geometry.shard_data(shard).len()
 }
@@ -155,7 +155,7 @@ fn payload(geometry: StripeGeometry, shard: usize, buffer: &mut Buffer) -> &mut 
     buffer.get_mut(start..start + geometry.shard_bytes).unwrap_or_default()
 }
 
-impl Encoded {
+impl EncodedStripe {
     pub(crate) fn id(&self) -> StripeId {
         self.id
     }
@@ -163,7 +163,7 @@ impl Encoded {
     /// The object's bytes, in order.
     fn object_bytes(&self) -> impl Iterator<Item = &[u8]> {
         self.shards.iter().enumerate().take(DATA_SHARDS).map(|(shard, buffer)| {
-            let place = object_place(self.geometry, shard);
+            let place = object_range(self.geometry, shard);
             buffer.get(place).unwrap_or_default()
         })
     }
@@ -192,25 +192,25 @@ impl Encoded {
         self,
         targets: &[TargetId; TOTAL_SHARDS],
         epoch: Epoch,
-    ) -> Result<Addressed, StripeError> {
+    ) -> Result<AddressedStripe, StripeError> {
         let Self { shards, geometry, sums, id, digests } = self;
         let header_bytes = header_bytes(geometry.shard_bytes);
         let mut records = [const { None }; TOTAL_SHARDS];
         let parts = ShardIndex::all().zip(shards).zip(targets).zip(sums.iter()).zip(&mut records);
         for ((((index, mut buffer), target), sums), record) in parts {
             let start = record_start(geometry, index.get());
-            let header = header_of(id, geometry, &digests, epoch, index, *target);
+            let header = shard_header(id, geometry, &digests, epoch, index, *target);
             let place = buffer.get_mut(start..start + header_bytes).ok_or(StripeError::Memory)?;
             if !header.write(sums, crc64, place) {
                 return Err(StripeError::Memory);
             }
             *record = buffer.freeze().slice(start..start + header_bytes + geometry.shard_bytes);
         }
-        Ok(Addressed { records, geometry, sums, id, digests })
+        Ok(AddressedStripe { records, geometry, sums, id, digests })
     }
 }
 
-impl Addressed {
+impl AddressedStripe {
     pub(crate) fn id(&self) -> StripeId {
         self.id
     }
@@ -230,7 +230,7 @@ impl Addressed {
     }
 
     /// The object's bytes, in order, for who reads them later.
-    pub(crate) fn object_pieces(&self) -> impl Iterator<Item = Frozen> {
+    pub(crate) fn object_chunks(&self) -> impl Iterator<Item = Frozen> {
         let header_bytes = header_bytes(self.geometry.shard_bytes);
         self.records.iter().enumerate().take(DATA_SHARDS).filter_map(move |(shard, record)| {
             let bytes = self.geometry.shard_data(shard).len();
@@ -244,17 +244,17 @@ impl Addressed {
         index: ShardIndex,
         target: TargetId,
         epoch: Epoch,
-        place: &mut [u8],
+        buffer: &mut [u8],
     ) -> Option<usize> {
         let record = self.record(index)?;
-        place.get_mut(..record.len())?.copy_from_slice(&record);
-        let header = header_of(self.id, self.geometry, &self.digests, epoch, index, target);
-        let place = place.get_mut(..header_bytes(self.geometry.shard_bytes))?;
-        header.write(self.sums.get(index.get())?, crc64, place).then_some(record.len())
+        buffer.get_mut(..record.len())?.copy_from_slice(&record);
+        let header = shard_header(self.id, self.geometry, &self.digests, epoch, index, target);
+        let buffer = buffer.get_mut(..header_bytes(self.geometry.shard_bytes))?;
+        header.write(self.sums.get(index.get())?, crc64, buffer).then_some(record.len())
     }
 }
 
-fn header_of(
+fn shard_header(
     stripe: StripeId,
     geometry: StripeGeometry,
     digests: &[Digest; TOTAL_SHARDS],
@@ -276,7 +276,7 @@ mod tests {
     const ID: StripeId = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
 
     /// A stripe of counted bytes, encoded for targets 0 to 13.
-    fn stripe(data_bytes: usize) -> Addressed {
+    fn stripe(data_bytes: usize) -> AddressedStripe {
         let config = DomainConfig::new(Provider::Shm, "stripe-test", ClusterKey::generate(), 16 << 20);
         let domain = Domain::open(config).unwrap();
         let geometry = StripeGeometry::new(data_bytes).unwrap();
@@ -285,7 +285,8 @@ mod tests {
             buffer.fill(0xa5);
             buffer
         };
-        let mut filling = Filling::new(memory_of(geometry).iter().map(lease).collect(), geometry).unwrap();
+        let mut filling =
+            StripeBuilder::new(buffer_sizes(geometry).iter().map(lease).collect(), geometry).unwrap();
         let mut next = 0usize;
         while !filling.is_full() {
             let space = filling.space();
@@ -306,12 +307,12 @@ mod tests {
     }
 
     #[test]
-    fn every_record_is_what_a_node_expects_and_the_data_shards_are_the_object() {
+    fn records_are_valid_and_data_shards_hold_the_object() {
         for data_bytes in [1, 3904, 3905, 39_040, 400_000, 10 << 20] {
             let stripe = stripe(data_bytes);
-            let pieces: Vec<u8> = stripe.object_pieces().flat_map(|piece| piece.to_vec()).collect();
+            let chunks: Vec<u8> = stripe.object_chunks().flat_map(|chunk| chunk.to_vec()).collect();
             assert!(
-                pieces.iter().enumerate().all(|(at, byte)| *byte == at as u8) && pieces.len() == data_bytes
+                chunks.iter().enumerate().all(|(at, byte)| *byte == at as u8) && chunks.len() == data_bytes
             );
             let mut object = Vec::new();
             for index in ShardIndex::all() {
@@ -334,61 +335,61 @@ mod tests {
         }
     }
 
-    fn empty(domain: &Domain, data_bytes: usize) -> Filling {
+    fn empty(domain: &Domain, data_bytes: usize) -> StripeBuilder {
         let geometry = StripeGeometry::new(data_bytes).unwrap();
-        let memory = memory_of(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
-        Filling::new(memory.into(), geometry).unwrap()
+        let memory = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
+        StripeBuilder::new(memory.into(), geometry).unwrap()
     }
 
     #[test]
-    fn others_have_their_turns_while_a_long_stripe_is_encoded() {
+    fn encoding_a_long_stripe_yields() {
         let config = DomainConfig::new(Provider::Shm, "turns-test", ClusterKey::generate(), 16 << 20);
         let domain = Domain::open(config).unwrap();
         let codec = tenfour_erasure::best();
-        let is_one_turn = |data_bytes| {
-            let encoding = empty(&domain, data_bytes).encode_in_turns(ID, &*codec);
+        let completes_in_one_poll = |data_bytes| {
+            let encoding = empty(&domain, data_bytes).encode_yielding(ID, &*codec);
             encoding.now_or_never().is_some_and(|encoded| encoded.is_ok())
         };
-        assert!(is_one_turn(1 << 20) && !is_one_turn(10 << 20));
+        assert!(completes_in_one_poll(1 << 20) && !completes_in_one_poll(10 << 20));
     }
 
     #[test]
-    fn a_stripe_that_was_cut_is_the_same_as_one_that_was_planned() {
+    fn truncated_stripe_equals_planned_stripe() {
         let config = DomainConfig::new(Provider::Shm, "cut-test", ClusterKey::generate(), 32 << 20);
         let domain = Domain::open(config).unwrap();
         let filling = |data_bytes| empty(&domain, data_bytes);
         for data_bytes in [1, 39_041, 1 << 20, (3 << 20) + 7, (10 << 20) - 1] {
             let bytes: Vec<u8> = (0..data_bytes).map(|at| (at * 7 % 251) as u8).collect();
-            let (mut planned, mut cut) = (filling(data_bytes), filling(10 << 20));
+            let (mut planned, mut truncate) = (filling(data_bytes), filling(10 << 20));
             planned.put(&bytes);
-            cut.put(&bytes);
-            let cut = cut.cut().unwrap();
-            assert!(cut.is_full());
-            let [planned, cut] = [planned, cut].map(|filling| {
+            truncate.put(&bytes);
+            let truncate = truncate.truncate().unwrap();
+            assert!(truncate.is_full());
+            let [planned, truncate] = [planned, truncate].map(|filling| {
                 let encoded = filling.encode(ID, &*tenfour_erasure::best()).unwrap();
                 encoded.address(&std::array::from_fn(|index| TargetId(index as u32)), Epoch(9)).unwrap()
             });
-            assert_eq!(cut.data_bytes() as usize, data_bytes);
+            assert_eq!(truncate.data_bytes() as usize, data_bytes);
             for index in ShardIndex::all() {
-                assert!(planned.record(index).unwrap()[..] == cut.record(index).unwrap()[..], "{index}");
+                assert!(planned.record(index).unwrap()[..] == truncate.record(index).unwrap()[..], "{index}");
             }
         }
-        assert!(filling(10).cut().is_none());
+        assert!(filling(10).truncate().is_none());
     }
 
     #[test]
-    fn a_copy_differs_in_its_target_and_epoch_alone() {
+    fn copy_differs_only_in_target_and_epoch() {
         let stripe = stripe(50_000);
         let index = ShardIndex::new(11).unwrap();
         let mut place = vec![0xee; 1 << 20];
         assert_eq!(stripe.copy_for(index, TargetId(77), Epoch(10), &mut place[..100]), None);
         let bytes = stripe.copy_for(index, TargetId(77), Epoch(10), &mut place).unwrap();
         let copy = &place[..bytes];
-        let (was, is) = (
+        let (original, copied) = (
             ShardHeader::read(&stripe.record(index).unwrap(), crc64).unwrap(),
             ShardHeader::read(copy, crc64).unwrap(),
         );
-        assert_eq!(is, ShardHeader { target: TargetId(77), epoch: Epoch(10), ..was });
+        assert_eq!(copied, ShardHeader { target: TargetId(77), epoch: Epoch(10), ..original });
         assert_eq!(copy[128..], stripe.record(index).unwrap()[128..]);
     }
 }

@@ -11,28 +11,28 @@ use tenfour_types::{NodeId, ShardIndex, StripeRow};
 use tokio::time::timeout;
 
 /// Shards of one question; a node takes at most 256.
-const SHARDS_AT_ONCE: usize = 200;
+const SHARDS_PER_REQUEST: usize = 200;
 /// A question is given up after so long: every shard of it may be 1 MiB on a busy disk.
-const ANSWER_WAIT: Duration = Duration::from_secs(60);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl Gateway {
     /// How many of the 14 shards of each stripe are whole on a disk now, in the order of the rows.
     pub async fn verify(&self, rows: &[StripeRow]) -> Vec<usize> {
         let map = self.metadata().map();
-        let mut questions: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
+        let mut by_node: BTreeMap<NodeId, Vec<(usize, ShardRef)>> = BTreeMap::new();
         for (position, row) in rows.iter().enumerate() {
             for index in ShardIndex::all() {
                 for target in map.holders(row, index) {
                     let shard = ShardRef { stripe: row.id, index, target, digest: row.digests[index.get()] };
                     if let Some(node) = map.node_of(target) {
-                        questions.entry(node).or_default().push((position, shard));
+                        by_node.entry(node).or_default().push((position, shard));
                     }
                 }
             }
         }
-        let asked = questions.iter().map(|(node, shards)| ask(&self.shared.nodes, *node, shards));
+        let requests = by_node.iter().map(|(node, shards)| intact_shards(&self.shared.nodes, *node, shards));
         let mut whole = vec![[false; 14]; rows.len()];
-        for (position, index) in join_all(asked).await.into_iter().flatten() {
+        for (position, index) in join_all(requests).await.into_iter().flatten() {
             if let Some(place) = whole.get_mut(position) {
                 place[index.get()] = true;
             }
@@ -42,13 +42,18 @@ impl Gateway {
 }
 
 /// Those of a node's shards that are whole; none of a node that does not answer.
-async fn ask(nodes: &Nodes, node: NodeId, shards: &[(usize, ShardRef)]) -> Vec<(usize, ShardIndex)> {
+async fn intact_shards(
+    nodes: &Nodes,
+    node: NodeId,
+    shards: &[(usize, ShardRef)],
+) -> Vec<(usize, ShardIndex)> {
     let mut whole = Vec::new();
-    for shards in shards.chunks(SHARDS_AT_ONCE) {
+    for shards in shards.chunks(SHARDS_PER_REQUEST) {
         let Some(link) = nodes.link(node) else { return whole };
         let refs: Vec<ShardRef> = shards.iter().map(|(_, shard)| *shard).collect();
-        let answer = link.ask(|request| ToNode::Verify { request, shards: refs });
-        if let Ok(Ok(FromNode::Verified { results, .. })) = timeout(ANSWER_WAIT.scaled(), answer).await {
+        let response = link.call(|request| ToNode::Verify { request, shards: refs });
+        if let Ok(Ok(FromNode::Verified { results, .. })) = timeout(RESPONSE_TIMEOUT.scaled(), response).await
+        {
             let good = shards.iter().zip(results).filter(|(_, result)| result.is_ok());
             whole.extend(good.map(|((position, shard), _)| (*position, shard.index)));
         }

@@ -42,20 +42,20 @@ impl<D: Device> DeviceCodec<D> {
     }
 
     /// Whether the device reads these bytes where they are.
-    pub(crate) fn reaches(&self, bytes: &[u8]) -> bool {
+    pub(crate) fn is_registered(&self, bytes: &[u8]) -> bool {
         self.engine.registrations().find(bytes).is_some()
     }
 
     /// Hands the device a stripe's work, if it has room for it.
-    fn begin<'a>(&self, work: Work, shard: impl Fn(usize) -> &'a [u8]) -> Option<Pending<D::Slot>> {
+    fn submit<'a>(&self, work: Work, shard: impl Fn(usize) -> &'a [u8]) -> Option<Pending<D::Slot>> {
         let Some(mut slot) = self.engine.take_slot() else {
             self.counters.declined.fetch_add(1, Ordering::Relaxed);
             return None;
         };
         let shard_bytes = shard(work.sources[0]).len();
         let mut inputs = [Input::Staged; DATA_SHARDS];
-        let places = slot.inputs().chunks_exact_mut(shard_bytes);
-        for ((input, place), source) in inputs.iter_mut().zip(places).zip(work.sources) {
+        let buffers = slot.inputs().chunks_exact_mut(shard_bytes);
+        for ((input, place), source) in inputs.iter_mut().zip(buffers).zip(work.sources) {
             match self.engine.registrations().find(shard(source)) {
                 Some(registered) => *input = Input::Registered(registered),
                 None => place.copy_from_slice(shard(source)),
@@ -74,7 +74,7 @@ impl<D: Device> DeviceCodec<D> {
         sums: Option<&mut [BlockSums]>,
     ) -> bool {
         let Some(job) = self.engine.wait(pending) else {
-            self.counters.taken_over.fetch_add(1, Ordering::Relaxed);
+            self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
             return false;
         };
         let computed = || job.slot.outputs().chunks_exact(job.shard_bytes);
@@ -89,10 +89,10 @@ impl<D: Device> DeviceCodec<D> {
             self.counters.bytes.fetch_add((job.shard_bytes * DATA_SHARDS) as u64, Ordering::Relaxed);
         } else {
             let (kernel, shard_bytes) = (job.work.kernel.name(), job.shard_bytes);
-            self.engine.lose(DeviceError::Wrong { kernel, shard_bytes });
-            self.counters.taken_over.fetch_add(1, Ordering::Relaxed);
+            self.engine.disable(DeviceError::Wrong { kernel, shard_bytes });
+            self.counters.cpu_fallbacks.fetch_add(1, Ordering::Relaxed);
         }
-        self.engine.give_back(job.slot);
+        self.engine.release_slot(job.slot);
         is_right
     }
 }
@@ -105,17 +105,17 @@ fn fits(shard_bytes: usize, lengths: impl IntoIterator<Item = usize>) -> bool {
 }
 
 /// What is to be rebuilt from what, if that is as [`Codec::reconstruct`] wants it and fits a slot.
-fn rebuilding(present: &[Option<&[u8]>; TOTAL_SHARDS], rebuild: &[(usize, &mut [u8])]) -> Option<Work> {
+fn rebuild_work(present: &[Option<&[u8]>; TOTAL_SHARDS], rebuild: &[(usize, &mut [u8])]) -> Option<Work> {
     let lengths = || present.iter().flatten().map(|shard| shard.len());
     let shard_bytes = lengths().next()?;
-    let wanted: Vec<usize> = rebuild.iter().map(|(index, _)| *index).collect();
-    let is_wanted_once = |(position, index): (usize, &usize)| {
-        present.get(*index).is_some_and(Option::is_none) && !wanted[..position].contains(index)
+    let requested: Vec<usize> = rebuild.iter().map(|(index, _)| *index).collect();
+    let is_unique = |(position, index): (usize, &usize)| {
+        present.get(*index).is_some_and(Option::is_none) && !requested[..position].contains(index)
     };
     let is_well_formed = lengths().count() >= DATA_SHARDS
         && fits(shard_bytes, lengths().chain(rebuild.iter().map(|(_, buffer)| buffer.len())))
-        && wanted.iter().enumerate().all(is_wanted_once);
-    is_well_formed.then(|| Work::rebuild(present.each_ref().map(Option::is_some), &wanted)).flatten()
+        && requested.iter().enumerate().all(is_unique);
+    is_well_formed.then(|| Work::rebuild(present.each_ref().map(Option::is_some), &requested)).flatten()
 }
 
 impl<D: Device> Codec for DeviceCodec<D> {
@@ -135,11 +135,11 @@ impl<D: Device> Codec for DeviceCodec<D> {
         sums: Option<&mut [BlockSums; TOTAL_SHARDS]>,
     ) -> Result<(), CodecError> {
         let lengths = data.iter().map(|shard| shard.len()).chain(parity.iter().map(|shard| shard.len()));
-        let begun = match fits(data[0].len(), lengths) {
-            true => self.begin(Work::encode(), |shard| data[shard]),
+        let started = match fits(data[0].len(), lengths) {
+            true => self.submit(Work::encode(), |shard| data[shard]),
             false => None,
         };
-        let Some(pending) = begun else { return self.cpu.encode(data, parity, sums) };
+        let Some(pending) = started else { return self.cpu.encode(data, parity, sums) };
         let mut sums = sums;
         let (of_data, of_parity) = sums.as_deref_mut().map(|sums| sums.split_at_mut(DATA_SHARDS)).unzip();
         let mut of_data = of_data.into_iter().flatten();
@@ -159,9 +159,11 @@ impl<D: Device> Codec for DeviceCodec<D> {
         present: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let Some(work) = rebuilding(present, rebuild) else { return self.cpu.reconstruct(present, rebuild) };
+        let Some(work) = rebuild_work(present, rebuild) else {
+            return self.cpu.reconstruct(present, rebuild);
+        };
         let sources = work.sources;
-        let Some(pending) = self.begin(work, |shard| present[shard].unwrap_or_default()) else {
+        let Some(pending) = self.submit(work, |shard| present[shard].unwrap_or_default()) else {
             return self.cpu.reconstruct(present, rebuild);
         };
         let mut lines = [None; TOTAL_SHARDS];
@@ -169,11 +171,11 @@ impl<D: Device> Codec for DeviceCodec<D> {
             lines[source] = present[source].map(|shard| folded(shard, None));
         }
         let mut expected = vec![[0; SHARD_ALIGN_BYTES]; rebuild.len()];
-        let places = rebuild.iter().zip(&mut expected);
-        let mut places: Vec<(usize, &mut [u8])> =
-            places.map(|((index, _), line)| (*index, &mut line[..])).collect();
+        let buffers = rebuild.iter().zip(&mut expected);
+        let mut buffers: Vec<(usize, &mut [u8])> =
+            buffers.map(|((index, _), line)| (*index, &mut line[..])).collect();
         self.cpu
-            .reconstruct(&lines.each_ref().map(|line| line.as_ref().map(|line| &line[..])), &mut places)?;
+            .reconstruct(&lines.each_ref().map(|line| line.as_ref().map(|line| &line[..])), &mut buffers)?;
         let outputs = rebuild.iter_mut().map(|(_, buffer)| &mut **buffer);
         if self.finish(&pending, outputs, &expected, None) {
             return Ok(());

@@ -12,7 +12,7 @@ pub(crate) struct Counters {
     /// Stripes that were meant for the device, and found no room there or no device any more.
     pub(crate) declined: AtomicU64,
     /// Stripes that the processor took over from a device that failed with them.
-    pub(crate) taken_over: AtomicU64,
+    pub(crate) cpu_fallbacks: AtomicU64,
     /// Stripes that were not meant for the device.
     pub(crate) on_cpu: AtomicU64,
 }
@@ -25,7 +25,7 @@ impl Counters {
             ("gpu_stripes", of(&self.stripes)),
             ("gpu_bytes", of(&self.bytes)),
             ("gpu_declined", of(&self.declined)),
-            ("gpu_taken_over", of(&self.taken_over)),
+            ("gpu_taken_over", of(&self.cpu_fallbacks)),
             ("gpu_not_chosen", of(&self.on_cpu)),
         ]
     }

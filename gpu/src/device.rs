@@ -33,7 +33,7 @@ pub(crate) trait Device: Sized + Debug + 'static {
     fn registrations(&self) -> Registrations;
 
     /// Begins to copy in, compute and copy out, and returns without waiting for it. The lane is below [`LANES`], and idle.
-    fn begin(&mut self, lane: usize, jobs: &mut [Job<Self::Slot>]) -> Result<(), DeviceError>;
+    fn launch(&mut self, lane: usize, jobs: &mut [Job<Self::Slot>]) -> Result<(), DeviceError>;
 
     /// Whether all that was begun in the lane is done.
     fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError>;
@@ -67,7 +67,7 @@ pub(crate) enum Input {
 }
 
 /// The stripes of each different work, in the order of its first; `base` is where the memory of that job's slot begins.
-pub(crate) fn by_work<S>(jobs: &[Job<S>], base: impl Fn(usize, &S) -> u64) -> Vec<(Work, Vec<Stripe>)> {
+pub(crate) fn group_by_work<S>(jobs: &[Job<S>], base: impl Fn(usize, &S) -> u64) -> Vec<(Work, Vec<Stripe>)> {
     let mut groups: Vec<(Work, Vec<Stripe>)> = Vec::new();
     for (number, job) in jobs.iter().enumerate() {
         let stripe = Stripe::at(base(number, &job.slot), job.shard_bytes, &job.work);
@@ -121,7 +121,7 @@ pub enum DeviceError {
 
 impl DeviceError {
     /// In words for who waits for a device to start: one that needs longer than it gets may only want its driver to stay loaded.
-    pub(crate) fn at_start(&self) -> String {
+    pub(crate) fn startup_message(&self) -> String {
         match self {
             Self::Hung(_) => format!(
                 "{self}. Without its persistence daemon the driver starts all GPUs anew for each first program: systemctl enable --now \
@@ -133,8 +133,8 @@ impl DeviceError {
 }
 
 /// The bindings panic when a driver lacks a symbol; that is a driver that cannot be used, not an end of the process.
-pub(crate) fn guarded<T>(ask: impl FnOnce() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
-    catch_unwind(AssertUnwindSafe(ask)).unwrap_or_else(|panic| {
+pub(crate) fn catch_driver_panic<T>(call: impl FnOnce() -> Result<T, DeviceError>) -> Result<T, DeviceError> {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         let text =
             panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
         Err(DeviceError::Missing(text.unwrap_or("no further word").to_owned()))
@@ -142,16 +142,16 @@ pub(crate) fn guarded<T>(ask: impl FnOnce() -> Result<T, DeviceError>) -> Result
 }
 
 /// Asks the driver on a thread of its own and waits so long at most: a call may never return.
-pub(crate) fn within<T: Send + 'static>(
+pub(crate) fn call_with_timeout<T: Send + 'static>(
     limit: Duration,
-    ask: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
+    call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
 ) -> Result<T, DeviceError> {
-    let (told, answer) = sync_channel(1);
+    let (sender, receiver) = sync_channel(1);
     thread::Builder::new()
         .name("tenfour-gpu-ask".to_owned())
-        .spawn(move || drop(told.send(guarded(ask))))
+        .spawn(move || drop(sender.send(catch_driver_panic(call))))
         .map_err(|error| DeviceError::Thread(error.to_string()))?;
-    answer.recv_timeout(limit).unwrap_or(Err(DeviceError::Hung(limit)))
+    receiver.recv_timeout(limit).unwrap_or(Err(DeviceError::Hung(limit)))
 }
 
 #[cfg(test)]
@@ -159,19 +159,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_driver_that_starts_slowly_is_waited_for_and_told_how_to_be_faster() {
+    fn slow_driver_start_is_awaited_and_timeout_has_hint() {
         let (gpus, each) = (16, Duration::from_secs(3));
-        assert!(crate::choice::STARTS_WITHIN > each * gpus);
-        assert!(DeviceError::Hung(each).at_start().contains("enable --now nvidia-persistenced"));
-        assert_eq!(DeviceError::Missing("cuFoo".into()).at_start(), "the driver lacks what is needed: cuFoo");
+        assert!(crate::selector::STARTUP_TIMEOUT > each * gpus);
+        assert!(DeviceError::Hung(each).startup_message().contains("enable --now nvidia-persistenced"));
+        assert_eq!(
+            DeviceError::Missing("cuFoo".into()).startup_message(),
+            "the driver lacks what is needed: cuFoo"
+        );
     }
 
     #[test]
-    fn a_missing_symbol_is_an_answer() {
+    fn missing_symbol_is_an_error() {
         let loud = std::panic::take_hook();
         std::panic::set_hook(Box::new(|_| ()));
-        let literal: Result<(), _> = guarded(|| panic!("no cuFoo"));
-        let formatted: Result<(), _> = guarded(|| panic!("no {}", "cuBar"));
+        let literal: Result<(), _> = catch_driver_panic(|| panic!("no cuFoo"));
+        let formatted: Result<(), _> = catch_driver_panic(|| panic!("no {}", "cuBar"));
         std::panic::set_hook(loud);
         assert_eq!(literal, Err(DeviceError::Missing("no cuFoo".into())));
         assert_eq!(formatted.unwrap_err().to_string(), "the driver lacks what is needed: no cuBar");

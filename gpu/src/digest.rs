@@ -1,4 +1,4 @@
-//! BLAKE3 of bytes in a device's memory. The device computes the chaining values of whole pieces ([`PIECE_BYTES`]), the processor the last piece
+//! BLAKE3 of bytes in a device's memory. The device computes the chaining values of whole pieces ([`SUBTREE_BYTES`]), the processor the last piece
 //! and what is above them, so that no more than that piece has to be copied.
 //!
 //! Invariant: the last piece is the processor's, however long it is: so no piece is the root of the tree, which has a value of its own kind.
@@ -8,11 +8,11 @@ use blake3::hazmat::{ChainingValue, HasherExt as _, Mode, merge_subtrees_non_roo
 /// Levels of the tree that the device computes above a chunk's.
 pub(crate) const LEVELS: u32 = 8;
 /// What one chaining value of the device is of.
-pub(crate) const PIECE_BYTES: usize = blake3::CHUNK_LEN << LEVELS;
+pub(crate) const SUBTREE_BYTES: usize = blake3::CHUNK_LEN << LEVELS;
 
 /// How many pieces the device computes of so many bytes.
-pub(crate) fn pieces(bytes: usize) -> usize {
-    bytes.saturating_sub(1) / PIECE_BYTES
+pub(crate) fn subtree_count(bytes: usize) -> usize {
+    bytes.saturating_sub(1) / SUBTREE_BYTES
 }
 
 /// The digest, of the values of all pieces but the last, and of the last.
@@ -20,25 +20,25 @@ pub(crate) fn digest(mut values: Vec<ChainingValue>, last: &[u8]) -> [u8; 32] {
     if values.is_empty() {
         return *blake3::hash(last).as_bytes();
     }
-    let begin = (values.len() * PIECE_BYTES) as u64;
+    let begin = (values.len() * SUBTREE_BYTES) as u64;
     values.push(blake3::Hasher::new().set_input_offset(begin).update(last).finalize_non_root());
-    let (left, right) = values.split_at(left(values.len()));
-    *merge_subtrees_root(&merged(left), &merged(right), Mode::Hash).as_bytes()
+    let (left, right) = values.split_at(left_len(values.len()));
+    *merge_subtrees_root(&merge(left), &merge(right), Mode::Hash).as_bytes()
 }
 
-fn merged(values: &[ChainingValue]) -> ChainingValue {
+fn merge(values: &[ChainingValue]) -> ChainingValue {
     match values {
         [] => [0; 32],
         [only] => *only,
         _ => {
-            let (left, right) = values.split_at(left(values.len()));
-            merge_subtrees_non_root(&merged(left), &merged(right), Mode::Hash)
+            let (left, right) = values.split_at(left_len(values.len()));
+            merge_subtrees_non_root(&merge(left), &merge(right), Mode::Hash)
         }
     }
 }
 
 /// How many of several subtrees are on the left: the largest power of two that leaves some for the right.
-fn left(count: usize) -> usize {
+fn left_len(count: usize) -> usize {
     count.div_ceil(2).next_power_of_two()
 }
 
@@ -47,18 +47,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_make_the_digest_of_the_whole() {
-        let bytes: Vec<u8> = (0..9 * PIECE_BYTES + 1).map(|index| ((index * 31) >> 3) as u8).collect();
-        for length in (0..=9).flat_map(|count| [count * PIECE_BYTES, count * PIECE_BYTES + 1]) {
+    fn subtrees_combine_to_the_full_digest() {
+        let bytes: Vec<u8> = (0..9 * SUBTREE_BYTES + 1).map(|index| ((index * 31) >> 3) as u8).collect();
+        for length in (0..=9).flat_map(|count| [count * SUBTREE_BYTES, count * SUBTREE_BYTES + 1]) {
             let bytes = &bytes[..length];
-            let (whole, last) = bytes.split_at(pieces(length) * PIECE_BYTES);
-            let value = |(number, piece)| {
+            let (whole, last) = bytes.split_at(subtree_count(length) * SUBTREE_BYTES);
+            let value = |(number, chunk)| {
                 blake3::Hasher::new()
-                    .set_input_offset((number * PIECE_BYTES) as u64)
-                    .update(piece)
+                    .set_input_offset((number * SUBTREE_BYTES) as u64)
+                    .update(chunk)
                     .finalize_non_root()
             };
-            let values = whole.chunks(PIECE_BYTES).enumerate().map(value).collect();
+            let values = whole.chunks(SUBTREE_BYTES).enumerate().map(value).collect();
             assert_eq!(digest(values, last), *blake3::hash(bytes).as_bytes(), "{length} bytes");
         }
     }

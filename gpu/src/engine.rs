@@ -17,15 +17,15 @@ use std::time::{Duration, Instant};
 use parking_lot::{Condvar, Mutex};
 use tenfour_types::Scaled;
 
-use crate::device::{Device, DeviceError, Job, LANES, guarded};
+use crate::device::{Device, DeviceError, Job, LANES, catch_driver_panic};
 use crate::host_memory::Registrations;
 
 /// Stripes that may be on their way at once: each takes 14 MiB of pinned and as much of the device's memory.
 pub(crate) const SLOTS: usize = 8;
 /// A batch is done after so long, or the device is given up. The longest takes a few milliseconds.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(1);
+pub(crate) const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often a batch that is under way is looked at.
-const LOOK_EVERY: Duration = Duration::from_micros(20);
+const POLL_INTERVAL: Duration = Duration::from_micros(20);
 
 /// A device with its thread.
 pub(crate) struct Engine<D: Device> {
@@ -37,15 +37,15 @@ pub(crate) struct Engine<D: Device> {
 struct Shared<S> {
     state: Mutex<State<S>>,
     changed: Condvar,
-    patience: Duration,
+    timeout: Duration,
     batches: AtomicU64,
 }
 
 struct State<S> {
     queue: VecDeque<Queued<S>>,
     free: Vec<S>,
-    lost: Option<DeviceError>,
-    ending: bool,
+    failure: Option<DeviceError>,
+    stopping: bool,
 }
 
 struct Queued<S> {
@@ -60,18 +60,23 @@ impl<D: Device> Engine<D> {
     /// Opens the device on a thread of its own, which keeps it. One that is not open `within` that time is taken for none.
     pub(crate) fn start(
         open: impl FnOnce() -> Result<D, DeviceError> + Send + 'static,
-        patience: Duration,
-        within: Duration,
+        timeout: Duration,
+        open_timeout: Duration,
     ) -> Result<Self, DeviceError> {
         let shared = Arc::new(Shared {
-            state: Mutex::new(State { queue: VecDeque::new(), free: Vec::new(), lost: None, ending: false }),
+            state: Mutex::new(State {
+                queue: VecDeque::new(),
+                free: Vec::new(),
+                failure: None,
+                stopping: false,
+            }),
             changed: Condvar::new(),
-            patience: patience.scaled(),
+            timeout: timeout.scaled(),
             batches: AtomicU64::new(0),
         });
-        let (opened, answer) = sync_channel(1);
+        let (opened, response) = sync_channel(1);
         let of_thread = shared.clone();
-        let body = move || match guarded(|| with_slots(open()?)) {
+        let body = move || match catch_driver_panic(|| with_slots(open()?)) {
             Err(error) => drop(opened.send(Err(error))),
             Ok((device, slots)) => {
                 of_thread.state.lock().free = slots;
@@ -85,8 +90,9 @@ impl<D: Device> Engine<D> {
             .name("tenfour-gpu".to_owned())
             .spawn(body)
             .map_err(|error| DeviceError::Thread(error.to_string()))?;
-        let within = within.scaled();
-        let (name, registrations) = answer.recv_timeout(within).unwrap_or(Err(DeviceError::Hung(within)))?;
+        let open_timeout = open_timeout.scaled();
+        let (name, registrations) =
+            response.recv_timeout(open_timeout).unwrap_or(Err(DeviceError::Hung(open_timeout)))?;
         Ok(Self { shared, name, registrations })
     }
 
@@ -104,83 +110,83 @@ impl<D: Device> Engine<D> {
     }
 
     /// Whether a slot could be had now.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_free_slot(&self) -> bool {
         !self.shared.state.lock().free.is_empty()
     }
 
     /// Why the device was given up, if it was.
-    pub(crate) fn lost(&self) -> Option<DeviceError> {
-        self.shared.state.lock().lost.clone()
+    pub(crate) fn failure(&self) -> Option<DeviceError> {
+        self.shared.state.lock().failure.clone()
     }
 
     /// Memory for a stripe; `None` when all is taken, or the device was given up or is no longer wanted.
     pub(crate) fn take_slot(&self) -> Option<D::Slot> {
         let mut state = self.shared.state.lock();
-        if state.ending { None } else { state.free.pop() }
+        if state.stopping { None } else { state.free.pop() }
     }
 
     /// What was taken comes back.
-    pub(crate) fn give_back(&self, slot: D::Slot) {
-        self.shared.give_back(slot);
+    pub(crate) fn release_slot(&self, slot: D::Slot) {
+        self.shared.release_slot(slot);
     }
 
     /// Hands a job over.
     pub(crate) fn submit(&self, job: Job<D::Slot>) -> Pending<D::Slot> {
-        let (done, answer) = sync_channel(1);
+        let (done, response) = sync_channel(1);
         let mut state = self.shared.state.lock();
-        if state.lost.is_some() {
+        if state.failure.is_some() {
             forget(job);
         } else {
             state.queue.push_back(Queued { job, done });
             self.shared.changed.notify_one();
         }
-        Pending(answer)
+        Pending(response)
     }
 
     /// The job, done; `None` when the device was given up meanwhile, or is now.
     pub(crate) fn wait(&self, pending: &Pending<D::Slot>) -> Option<Job<D::Slot>> {
-        let patience = self.shared.patience;
+        let timeout = self.shared.timeout;
         // As long in the queue as under way, at worst; then even the thread that looks at the device hangs. Or the process was stopped
         // that long, and the thread as well: it gets its chance.
-        let answer = pending.0.recv_timeout(patience * 3).or_else(|error| match error {
-            RecvTimeoutError::Timeout => pending.0.recv_timeout(patience),
+        let response = pending.0.recv_timeout(timeout * 3).or_else(|error| match error {
+            RecvTimeoutError::Timeout => pending.0.recv_timeout(timeout),
             RecvTimeoutError::Disconnected => Err(error),
         });
-        match answer {
-            Ok(job) if self.lost().is_some() => {
-                self.give_back(job.slot);
+        match response {
+            Ok(job) if self.failure().is_some() => {
+                self.release_slot(job.slot);
                 None
             }
             Ok(job) => Some(job),
             Err(RecvTimeoutError::Disconnected) => None,
             Err(RecvTimeoutError::Timeout) => {
-                self.lose(DeviceError::Hung(patience * 4));
+                self.disable(DeviceError::Hung(timeout * 4));
                 None
             }
         }
     }
 
     /// The device is no longer wanted: when its thread has back what was taken, it frees all that it has of it.
-    pub(crate) fn end(&self) {
-        self.shared.state.lock().ending = true;
+    pub(crate) fn shutdown(&self) {
+        self.shared.state.lock().stopping = true;
         self.shared.changed.notify_one();
     }
 
     /// Gives the device up, for good.
-    pub(crate) fn lose(&self, why: DeviceError) {
-        self.shared.lose(why);
+    pub(crate) fn disable(&self, reason: DeviceError) {
+        self.shared.disable(reason);
     }
 }
 
 impl<D: Device> Drop for Engine<D> {
     fn drop(&mut self) {
-        self.end();
+        self.shutdown();
     }
 }
 
 impl<D: Device> fmt::Debug for Engine<D> {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("Engine").field("name", &self.name).field("lost", &self.lost()).finish()
+        formatter.debug_struct("Engine").field("name", &self.name).field("lost", &self.failure()).finish()
     }
 }
 
@@ -190,26 +196,26 @@ fn with_slots<D: Device>(mut device: D) -> Result<(D, Vec<D::Slot>), DeviceError
 }
 
 impl<S> Shared<S> {
-    fn give_back(&self, slot: S) {
+    fn release_slot(&self, slot: S) {
         let mut state = self.state.lock();
-        if state.lost.is_some() {
+        if state.failure.is_some() {
             forget(slot);
         } else {
             state.free.push(slot);
-            if state.ending {
+            if state.stopping {
                 self.changed.notify_one();
             }
         }
     }
 
     /// The first reason stays. Whoever waits in the queue goes on without; slots are kept from everybody, their memory too.
-    fn lose(&self, why: DeviceError) {
+    fn disable(&self, reason: DeviceError) {
         let mut state = self.state.lock();
-        if state.lost.is_some() {
+        if state.failure.is_some() {
             return;
         }
-        tracing::error!(%why, "the GPU was given up: all encoding is on the CPU until the next start");
-        state.lost = Some(why);
+        tracing::error!(why = %reason, "the GPU was given up: all encoding is on the CPU until the next start");
+        state.failure = Some(reason);
         for Queued { job, done } in state.queue.drain(..) {
             forget(job);
             drop(done);
@@ -223,7 +229,7 @@ impl<S> Shared<S> {
 struct RunningBatch<S> {
     jobs: Vec<Job<S>>,
     done: Vec<SyncSender<Job<S>>>,
-    since: Instant,
+    started: Instant,
 }
 
 struct Driver<D: Device> {
@@ -234,12 +240,12 @@ struct Driver<D: Device> {
 
 impl<D: Device> Driver<D> {
     fn run(mut self) {
-        let Err(why) = guarded(|| self.turns()) else {
+        let Err(reason) = catch_driver_panic(|| self.run_loop()) else {
             let slots = std::mem::take(&mut self.shared.state.lock().free);
             drop(slots);
             return self.device.registrations().clear();
         };
-        self.shared.lose(why);
+        self.shared.disable(reason);
         for RunningBatch { jobs, done, .. } in self.lanes.iter_mut().filter_map(Option::take) {
             forget(jobs);
             drop(done);
@@ -248,49 +254,49 @@ impl<D: Device> Driver<D> {
         forget(self.device);
     }
 
-    fn turns(&mut self) -> Result<(), DeviceError> {
+    fn run_loop(&mut self) -> Result<(), DeviceError> {
         loop {
-            let progress = self.finish()? | self.begin()?;
+            let progress = self.complete_batches()? | self.launch_batch()?;
             let mut state = self.shared.state.lock();
-            if let Some(why) = &state.lost {
-                return Err(why.clone());
+            if let Some(reason) = &state.failure {
+                return Err(reason.clone());
             }
-            if state.ending && state.free.len() == SLOTS {
+            if state.stopping && state.free.len() == SLOTS {
                 return Ok(());
             }
             let is_idle = self.lanes.iter().all(Option::is_none);
             if is_idle && state.queue.is_empty() {
                 self.shared.changed.wait(&mut state);
             } else if !progress {
-                self.shared.changed.wait_for(&mut state, LOOK_EVERY);
+                self.shared.changed.wait_for(&mut state, POLL_INTERVAL);
             }
         }
     }
 
     /// Answers for the batches that are done.
-    fn finish(&mut self) -> Result<bool, DeviceError> {
+    fn complete_batches(&mut self) -> Result<bool, DeviceError> {
         let mut progress = false;
         for lane in 0..LANES {
             let Some(batch) = &self.lanes[lane] else { continue };
             // Before the look: between the two the process may have been stopped.
-            let is_overdue = batch.since.elapsed() > self.shared.patience;
+            let is_overdue = batch.started.elapsed() > self.shared.timeout;
             if self.device.is_done(lane)? {
                 let Some(RunningBatch { jobs, done, .. }) = self.lanes[lane].take() else { continue };
                 for (job, done) in jobs.into_iter().zip(done) {
                     if let Err(unwanted) = done.send(job) {
-                        self.shared.give_back(unwanted.0.slot);
+                        self.shared.release_slot(unwanted.0.slot);
                     }
                 }
                 progress = true;
             } else if is_overdue {
-                return Err(DeviceError::Hung(self.shared.patience));
+                return Err(DeviceError::Hung(self.shared.timeout));
             }
         }
         Ok(progress)
     }
 
     /// Begins what is queued, all of it as one batch, where a lane is idle.
-    fn begin(&mut self) -> Result<bool, DeviceError> {
+    fn launch_batch(&mut self) -> Result<bool, DeviceError> {
         let Some(lane) = self.lanes.iter().position(Option::is_none) else { return Ok(false) };
         let queued = std::mem::take(&mut self.shared.state.lock().queue);
         if queued.is_empty() {
@@ -298,9 +304,9 @@ impl<D: Device> Driver<D> {
         }
         let (jobs, done) = queued.into_iter().map(|Queued { job, done }| (job, done)).unzip();
         // In its lane before the device knows of it: if that fails half-way, the memory is in its hands.
-        let batch = self.lanes[lane].insert(RunningBatch { jobs, done, since: Instant::now() });
-        self.device.begin(lane, &mut batch.jobs)?;
-        batch.since = Instant::now();
+        let batch = self.lanes[lane].insert(RunningBatch { jobs, done, started: Instant::now() });
+        self.device.launch(lane, &mut batch.jobs)?;
+        batch.started = Instant::now();
         self.shared.batches.fetch_add(1, Ordering::Relaxed);
         Ok(true)
     }

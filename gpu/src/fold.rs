@@ -46,7 +46,7 @@ mod tests {
     use tenfour_erasure::{best, block_sums};
 
     #[test]
-    fn the_parity_of_folded_data_is_the_folded_parity() {
+    fn folding_commutes_with_encoding() {
         for shard_bytes in [64, 16_384, 16_384 + 128, 300 * 64] {
             let shards = stripe(shard_bytes, 3);
             let lines = data(&shards).map(|shard| folded(shard, None));

@@ -10,21 +10,21 @@ use tenfour_erasure::{Codec, CodecError};
 use tenfour_types::Scaled;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
-use crate::choice::{Choice, Costs, STARTS_WITHIN, When};
 use crate::codec::DeviceCodec;
 use crate::counters::Counters;
-use crate::device::{DeviceError, guarded, within};
-use crate::engine::{Engine, PATIENCE, SLOTS};
+use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
+use crate::engine::{BATCH_TIMEOUT, Engine, SLOTS};
 use crate::ffi::{self, Cuda, DeviceMemory, Module, Pinned};
 use crate::measure::{self, Row, STRIPE_BYTES};
-use crate::probe::{LOOKED_FOR, Probe, probe, probe_within};
+use crate::probe::{LOOKED_FOR, Probe, probe, probe_with_timeout};
+use crate::selector::{CodecSelector, Costs, STARTUP_TIMEOUT, When};
 use crate::work::Work;
 
 /// Memory that a kernel alone is measured on, bytes: more than any cache of a device.
 const BENCH_BYTES: usize = 512 << 20;
 
 /// What the driver may take longer for each GiB that the device is to read where it is.
-const SHOWN_PER_GIB: Duration = Duration::from_secs(1);
+const REGISTER_TIME_PER_GIB: Duration = Duration::from_secs(1);
 
 /// No GPU can be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -39,7 +39,7 @@ pub struct OpenError {
 /// The device, and the codec that gives it stripes.
 #[derive(Debug)]
 pub struct Gpu {
-    choice: Arc<Choice<Cuda>>,
+    selector: Arc<CodecSelector<Cuda>>,
     module: Arc<Module>,
     counters: Arc<Counters>,
 }
@@ -47,10 +47,10 @@ pub struct Gpu {
 impl Gpu {
     /// What there is on this machine, if a device is among it. Opens none.
     pub fn look() -> Result<Probe, OpenError> {
-        Self::with_a_device(probe())
+        Self::require_device(probe())
     }
 
-    fn with_a_device(found: Probe) -> Result<Probe, OpenError> {
+    fn require_device(found: Probe) -> Result<Probe, OpenError> {
         let reason = match &found {
             Probe { driver: Err(reason), .. } => reason.clone(),
             Probe { devices, .. } if devices.is_empty() => "the driver shows no device".to_owned(),
@@ -62,7 +62,7 @@ impl Gpu {
     /// Opens the first device (`CUDA_VISIBLE_DEVICES` says which that is). `cpu` is the processor's codec, `processors` how many
     /// calls run at once at full speed. Nothing goes to the device before [`Gpu::measure`], unless `when` says always.
     pub fn open(cpu: Arc<dyn Codec>, when: When, processors: usize) -> Result<Self, OpenError> {
-        let found = Self::with_a_device(probe_within(STARTS_WITHIN))?;
+        let found = Self::require_device(probe_with_timeout(STARTUP_TIMEOUT))?;
         let (opened, module) = sync_channel(1);
         let open = move || {
             let module = Module::open(0)?;
@@ -70,32 +70,32 @@ impl Gpu {
             let _ = opened.send(module);
             Ok(device)
         };
-        let engine = Engine::start(open, PATIENCE, STARTS_WITHIN)
-            .map_err(|error| OpenError { reason: error.at_start(), found: found.clone() })?;
+        let engine = Engine::start(open, BATCH_TIMEOUT, STARTUP_TIMEOUT)
+            .map_err(|error| OpenError { reason: error.startup_message(), found: found.clone() })?;
         let module =
             module.recv().map_err(|_| OpenError { reason: "its thread has ended".to_owned(), found })?;
         let counters = Arc::<Counters>::default();
         let codec = DeviceCodec::new(engine, cpu, counters.clone());
-        let choice = Arc::new(Choice::new(codec, when, processors, counters.clone()));
-        Ok(Self { choice, module, counters })
+        let selector = Arc::new(CodecSelector::new(codec, when, processors, counters.clone()));
+        Ok(Self { selector, module, counters })
     }
 
     /// The codec that gives a stripe to the device where that costs less, and to the processor otherwise and when the device fails.
     #[must_use]
     pub fn codec(&self) -> Arc<dyn Codec> {
-        self.choice.clone()
+        self.selector.clone()
     }
 
     /// The device's name.
     #[must_use]
     pub fn device_name(&self) -> &str {
-        self.choice.codec().engine().name()
+        self.selector.codec().engine().name()
     }
 
     /// Why the device is used no longer, if it is not.
     #[must_use]
     pub fn lost(&self) -> Option<DeviceError> {
-        self.choice.codec().engine().lost()
+        self.selector.codec().engine().failure()
     }
 
     /// Lets the device read memory of this process where it is, instead of from a copy: whole pages from address `start` on, that
@@ -106,43 +106,43 @@ impl Gpu {
         start: usize,
         bytes: usize,
     ) -> Result<(), DeviceError> {
-        let (module, list) = (self.module.clone(), self.choice.codec().engine().registrations().clone());
+        let (module, list) = (self.module.clone(), self.selector.codec().engine().registrations().clone());
         // Every page is made resident.
-        let longer = SHOWN_PER_GIB * (bytes >> 30) as u32;
-        self.ask(longer, move || ffi::register(&module, &list, Box::new(owner), start, bytes))
+        let extra_time = REGISTER_TIME_PER_GIB * (bytes >> 30) as u32;
+        self.call_driver(extra_time, move || ffi::register(&module, &list, Box::new(owner), start, bytes))
     }
 
     /// Calls the driver without waiting for ever: one that does not answer is given up. `longer` is what this call may take beyond others.
-    fn ask<T: Send + 'static>(
+    fn call_driver<T: Send + 'static>(
         &self,
-        longer: Duration,
+        extra_time: Duration,
         call: impl FnOnce() -> Result<T, DeviceError> + Send + 'static,
     ) -> Result<T, DeviceError> {
-        self.not_lost()?;
-        let answer = within((STARTS_WITHIN + longer).scaled(), call);
-        if let Err(why @ DeviceError::Hung(_)) = &answer {
-            self.choice.codec().engine().lose(why.clone());
+        self.check_enabled()?;
+        let response = call_with_timeout((STARTUP_TIMEOUT + extra_time).scaled(), call);
+        if let Err(reason @ DeviceError::Hung(_)) = &response {
+            self.selector.codec().engine().disable(reason.clone());
         }
-        answer
+        response
     }
 
-    fn not_lost(&self) -> Result<(), DeviceError> {
+    fn check_enabled(&self) -> Result<(), DeviceError> {
         self.lost().map_or(Ok(()), Err)
     }
 
     /// Whether any stripe goes to the device, by what was measured or because all do.
     #[must_use]
     pub fn is_of_use(&self) -> bool {
-        self.choice.is_device_of_use()
+        self.selector.is_device_useful()
     }
 
     /// Lets go of the device: of its memory, of what was registered and of its context, on a thread that nobody waits for. The codec
     /// goes on, on the processor.
     pub fn release(self) {
-        let Self { choice, module, .. } = self;
+        let Self { selector, module, .. } = self;
         // First, so that it is the thread that has it last.
         drop(module);
-        choice.codec().engine().end();
+        selector.codec().engine().shutdown();
     }
 
     /// Measures both sides, for memory that is registered and memory that is not, and chooses by it from now on.
@@ -150,29 +150,29 @@ impl Gpu {
         let mut costs = self.costs(&mut vec![0xa5; STRIPE_BYTES])?;
         let mut pinned = self.pinned(1)?;
         costs.0.extend(self.costs(pinned.memory(0))?.0);
-        self.choice.set_costs(costs.clone());
+        self.selector.set_costs(costs.clone());
         Ok(costs)
     }
 
     fn costs(&self, memory: &mut [u8]) -> Result<Costs, DeviceError> {
-        let costs = measure::costs(self.choice.codec(), memory).map_err(bug)?;
-        self.not_lost().map(|()| costs)
+        let costs = measure::costs(self.selector.codec(), memory).map_err(measurement_error)?;
+        self.check_enabled().map(|()| costs)
     }
 
     /// Each counter with its name.
     #[must_use]
     pub fn counted(&self) -> Vec<(&'static str, u64)> {
-        let engine = self.choice.codec().engine();
+        let engine = self.selector.codec().engine();
         let mut all = self.counters.all().to_vec();
         all.push(("gpu_batches", engine.batches()));
-        all.push(("gpu_lost", u64::from(engine.lost().is_some())));
+        all.push(("gpu_lost", u64::from(engine.failure().is_some())));
         all
     }
 
     /// Memory of the device, to encode in where the bytes are there already.
     pub fn device_memory(&self, bytes: usize) -> Result<DeviceMemory, DeviceError> {
         let module = self.module.clone();
-        self.ask(Duration::ZERO, move || DeviceMemory::new(&module, bytes))
+        self.call_driver(Duration::ZERO, move || DeviceMemory::new(&module, bytes))
     }
 
     /// The kernels, in their context.
@@ -186,21 +186,21 @@ impl Gpu {
     pub fn bench(&self, shards: &[usize], duration: Duration) -> Result<Vec<Row>, DeviceError> {
         let mut rows = Vec::new();
         for shard_bytes in shards.iter().copied() {
-            rows.extend(guarded(|| self.bench_kernels(shard_bytes, duration))?);
+            rows.extend(catch_driver_panic(|| self.bench_kernels(shard_bytes, duration))?);
             if shard_bytes > SHARD_BYTES_MAX {
                 continue; // No slot takes them.
             }
             let mut pinned = self.pinned(SLOTS)?;
             let mut host = vec![vec![0xa5; STRIPE_BYTES]; SLOTS];
             for callers in [1, SLOTS] {
-                let mut registered: Vec<&mut [u8]> = pinned.memories().take(callers).collect();
+                let mut registered: Vec<&mut [u8]> = pinned.buffers().take(callers).collect();
                 let mut host: Vec<&mut [u8]> =
                     host.iter_mut().take(callers).map(|memory| &mut memory[..]).collect();
-                for (residency, memories) in [("registered", &mut registered), ("host", &mut host)] {
+                for (residency, buffers) in [("registered", &mut registered), ("host", &mut host)] {
                     for (op, with_sums) in [("encode", false), ("encode+crc", true)] {
-                        let codec = self.choice.codec();
-                        let gb_per_s =
-                            measure::rate(codec, memories, shard_bytes, with_sums, duration).map_err(bug)?;
+                        let codec = self.selector.codec();
+                        let gb_per_s = measure::rate(codec, buffers, shard_bytes, with_sums, duration)
+                            .map_err(measurement_error)?;
                         rows.push(Row {
                             op,
                             shard_bytes,
@@ -219,7 +219,7 @@ impl Gpu {
     fn bench_kernels(&self, shard_bytes: usize, duration: Duration) -> Result<Vec<Row>, DeviceError> {
         let mut memory = DeviceMemory::new(&self.module, BENCH_BYTES)?;
         let half = BENCH_BYTES / 2;
-        let (copies, time) = repeat(&mut memory, duration, |memory| memory.begin_copy(half))?;
+        let (copies, time) = repeat(&mut memory, duration, |memory| memory.launch_copy(half))?;
         let copied_gb_per_s = 2.0 * half as f64 * copies as f64 / 1e9 / time.as_secs_f64();
         let stripes = (BENCH_BYTES / TOTAL_SHARDS / shard_bytes.max(1)).max(1);
         let lost = |count: usize| std::array::from_fn(|shard| shard >= count);
@@ -232,7 +232,7 @@ impl Gpu {
         for (op, work, moved_shards) in ops {
             let Some(work) = work else { continue };
             let (launches, time) =
-                repeat(&mut memory, duration, |memory| memory.begin(stripes, shard_bytes, &work))?;
+                repeat(&mut memory, duration, |memory| memory.launch(stripes, shard_bytes, &work))?;
             let gb_per_s = measure::gb_per_s(launches * stripes as u64, shard_bytes, time);
             let share = gb_per_s * moved_shards as f64 / DATA_SHARDS as f64 / copied_gb_per_s;
             rows.push(Row {
@@ -252,9 +252,10 @@ impl Gpu {
         let mut all = PinnedStripes { gpu: self, stripes: Vec::new() };
         for _ in 0..stripes {
             let module = self.module.clone();
-            let mut memory = self.ask(Duration::ZERO, move || Pinned::new(module.context(), STRIPE_BYTES))?;
+            let mut memory =
+                self.call_driver(Duration::ZERO, move || Pinned::new(module.context(), STRIPE_BYTES))?;
             memory.fill(0xa5);
-            self.choice.codec().engine().registrations().add(memory.as_ptr().addr(), STRIPE_BYTES, ());
+            self.selector.codec().engine().registrations().add(memory.as_ptr().addr(), STRIPE_BYTES, ());
             all.stripes.push(memory);
         }
         Ok(all)
@@ -265,24 +266,24 @@ impl Gpu {
 fn repeat(
     memory: &mut DeviceMemory,
     duration: Duration,
-    begin: impl Fn(&mut DeviceMemory) -> Result<(), DeviceError>,
+    launch: impl Fn(&mut DeviceMemory) -> Result<(), DeviceError>,
 ) -> Result<(u64, Duration), DeviceError> {
-    const AT_ONCE: u64 = 16;
-    begin(memory)?;
+    const BATCH_SIZE: u64 = 16;
+    launch(memory)?;
     memory.finish()?;
-    let (began, mut times) = (Instant::now(), 0);
-    while began.elapsed() < duration {
-        for _ in 0..AT_ONCE {
-            begin(memory)?;
+    let (started, mut times) = (Instant::now(), 0);
+    while started.elapsed() < duration {
+        for _ in 0..BATCH_SIZE {
+            launch(memory)?;
         }
         memory.finish()?;
-        times += AT_ONCE;
+        times += BATCH_SIZE;
     }
-    Ok((times, began.elapsed()))
+    Ok((times, started.elapsed()))
 }
 
 /// A stripe of our own making that a codec refuses.
-fn bug(error: CodecError) -> DeviceError {
+fn measurement_error(error: CodecError) -> DeviceError {
     DeviceError::Driver { call: "the measurement", reason: error.to_string() }
 }
 
@@ -296,17 +297,17 @@ impl PinnedStripes<'_> {
         self.stripes.get_mut(number).map(|memory| &mut **memory).unwrap_or_default()
     }
 
-    fn memories(&mut self) -> impl Iterator<Item = &mut [u8]> {
+    fn buffers(&mut self) -> impl Iterator<Item = &mut [u8]> {
         self.stripes.iter_mut().map(|memory| &mut **memory)
     }
 }
 
 impl Drop for PinnedStripes<'_> {
     fn drop(&mut self) {
-        let engine = self.gpu.choice.codec().engine();
+        let engine = self.gpu.selector.codec().engine();
         for memory in self.stripes.drain(..) {
             engine.registrations().remove(memory.as_ptr().addr());
-            if engine.lost().is_some() {
+            if engine.failure().is_some() {
                 // A device that hangs may still read it, and to free it would wait for that.
                 std::mem::forget(memory);
             }
@@ -316,6 +317,6 @@ impl Drop for PinnedStripes<'_> {
 
 impl fmt::Display for Gpu {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(formatter, "{} and the CPU ({})", self.device_name(), self.choice.codec().cpu().name())
+        write!(formatter, "{} and the CPU ({})", self.device_name(), self.selector.codec().cpu().name())
     }
 }

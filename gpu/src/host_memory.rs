@@ -16,7 +16,7 @@ pub(crate) struct Registrations(Arc<RwLock<Vec<Range>>>);
 struct Range {
     start: usize,
     bytes: usize,
-    _held: Box<dyn Any + Send + Sync>,
+    _owner: Box<dyn Any + Send + Sync>,
 }
 
 /// Where a source lies in registered memory.
@@ -28,8 +28,8 @@ pub(crate) struct RegisteredSlice {
 
 impl Registrations {
     /// Lists a range; `held` keeps it registered.
-    pub(crate) fn add(&self, start: usize, bytes: usize, held: impl Any + Send + Sync) {
-        self.0.write().push(Range { start, bytes, _held: Box::new(held) });
+    pub(crate) fn add(&self, start: usize, bytes: usize, owner: impl Any + Send + Sync) {
+        self.0.write().push(Range { start, bytes, _owner: Box::new(owner) });
     }
 
     /// Ends the listing of the range that begins there.
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lends_what_is_registered_and_nothing_beside_it() {
+    fn finds_only_registered_ranges() {
         let memory = [0_u8; 100];
         let registrations = Registrations::default();
         assert!(registrations.find(&memory[10..20]).is_none());

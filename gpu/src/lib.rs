@@ -13,7 +13,6 @@
 //! Invariant: no caller waits for a device without a limit, and gets bytes of it that nobody checked.
 #![warn(missing_docs)]
 
-mod choice;
 mod codec;
 mod counters;
 mod device;
@@ -25,14 +24,15 @@ mod gpu;
 mod host_memory;
 pub mod measure;
 mod probe;
+mod selector;
 #[cfg(test)]
 mod tests;
 mod work;
 
-pub use choice::{Cost, Costs, Operation, When};
 pub use device::DeviceError;
 pub use ffi::{
     CudaDevices, CudaMemory, CudaRegion, DeviceMemory, DmaBuf, FoundDevice, Module, NotShared, PointerError,
 };
 pub use gpu::{Gpu, OpenError};
 pub use probe::{LOOKED_FOR, Probe, probe};
+pub use selector::{Cost, Costs, Operation, When};

@@ -8,16 +8,16 @@ use rustix::time::{ClockId, clock_gettime};
 use tenfour_erasure::{BlockSums, Codec, CodecError};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
-use crate::choice::{Cost, Costs, Operation};
 use crate::codec::DeviceCodec;
 use crate::device::Device;
+use crate::selector::{Cost, Costs, Operation};
 
 /// Sizes of shards that are measured, bytes; between them the next smaller one counts.
 const SHARD_BYTES: [usize; 5] = [4 << 10, 16 << 10, 64 << 10, 256 << 10, SHARD_BYTES_MAX];
 /// Rounds of which the median counts.
 const ROUNDS: usize = 5;
 /// A round is at least so long.
-const ROUND: Duration = Duration::from_micros(300);
+const ROUND_DURATION: Duration = Duration::from_micros(300);
 /// What a measured stripe takes at most.
 pub(crate) const STRIPE_BYTES: usize = TOTAL_SHARDS * SHARD_BYTES_MAX;
 
@@ -54,19 +54,19 @@ impl<'a> Stripe<'a> {
 
     fn encode(&mut self, codec: &dyn Codec, with_sums: bool) -> Result<(), CodecError> {
         let (data, parity) = self.memory.split_at_mut(DATA_SHARDS * self.shard_bytes);
-        let mut places = data.chunks_exact(self.shard_bytes);
-        let data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|_| places.next().unwrap_or_default());
-        let mut places = parity.chunks_exact_mut(self.shard_bytes);
+        let mut shards = data.chunks_exact(self.shard_bytes);
+        let data: [&[u8]; DATA_SHARDS] = std::array::from_fn(|_| shards.next().unwrap_or_default());
+        let mut shards = parity.chunks_exact_mut(self.shard_bytes);
         let mut parity: [&mut [u8]; PARITY_SHARDS] =
-            std::array::from_fn(|_| places.next().unwrap_or_default());
+            std::array::from_fn(|_| shards.next().unwrap_or_default());
         codec.encode(&data, &mut parity, with_sums.then_some(&mut *self.sums))
     }
 
     /// The first shard, from the others.
     fn rebuild(&mut self, codec: &dyn Codec) -> Result<(), CodecError> {
         let (first, others) = self.memory.split_at_mut(self.shard_bytes);
-        let mut places = others.chunks_exact(self.shard_bytes);
-        let present = std::array::from_fn(|shard| if shard == 0 { None } else { places.next() });
+        let mut shards = others.chunks_exact(self.shard_bytes);
+        let present = std::array::from_fn(|shard| if shard == 0 { None } else { shards.next() });
         codec.reconstruct(&present, &mut [(0, first)])
     }
 
@@ -79,20 +79,20 @@ impl<'a> Stripe<'a> {
 
     /// A round of calls: the time of one, and the processor's part of it.
     fn round(&mut self, codec: &dyn Codec, operation: Operation) -> Result<(Duration, Duration), CodecError> {
-        let (began, busy) = (Instant::now(), busy_time());
+        let (started, busy) = (Instant::now(), thread_cpu_time());
         let mut calls = 0;
         loop {
             self.run(codec, operation)?;
             calls += 1;
-            if began.elapsed() >= ROUND {
-                return Ok((began.elapsed() / calls, busy_time().saturating_sub(busy) / calls));
+            if started.elapsed() >= ROUND_DURATION {
+                return Ok((started.elapsed() / calls, thread_cpu_time().saturating_sub(busy) / calls));
             }
         }
     }
 }
 
 /// How long this thread has run, not waited.
-fn busy_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32)
 }
@@ -105,7 +105,7 @@ fn median<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
 /// The costs of stripes in that memory, of [`STRIPE_BYTES`], which the device can read in place or not. Well under a second.
 pub(crate) fn costs<D: Device>(codec: &DeviceCodec<D>, memory: &mut [u8]) -> Result<Costs, CodecError> {
     let mut costs = Vec::new();
-    let in_place = codec.reaches(memory);
+    let in_place = codec.is_registered(memory);
     for operation in [Operation::Encode, Operation::Rebuild] {
         for shard_bytes in SHARD_BYTES {
             let mut stripe = Stripe::new(memory, shard_bytes);
@@ -126,14 +126,14 @@ pub(crate) fn costs<D: Device>(codec: &DeviceCodec<D>, memory: &mut [u8]) -> Res
 /// The rate of so many callers at once, each with a stripe of its own, 10^9 bytes of data a second.
 pub(crate) fn rate(
     codec: &dyn Codec,
-    memories: &mut [&mut [u8]],
+    buffers: &mut [&mut [u8]],
     shard_bytes: usize,
     with_sums: bool,
     duration: Duration,
 ) -> Result<f64, CodecError> {
-    let began = Instant::now();
+    let started = Instant::now();
     let stripes = std::thread::scope(|scope| {
-        let callers: Vec<_> = memories
+        let callers: Vec<_> = buffers
             .iter_mut()
             .map(|memory| {
                 scope.spawn(|| {
@@ -142,7 +142,7 @@ pub(crate) fn rate(
                     loop {
                         stripe.encode(codec, with_sums)?;
                         stripes += 1;
-                        if began.elapsed() >= duration {
+                        if started.elapsed() >= duration {
                             return Ok(stripes);
                         }
                     }
@@ -151,7 +151,7 @@ pub(crate) fn rate(
             .collect();
         callers.into_iter().map(|caller| caller.join().unwrap_or(Ok(0))).sum::<Result<u64, CodecError>>()
     })?;
-    Ok(gb_per_s(stripes, shard_bytes, began.elapsed()))
+    Ok(gb_per_s(stripes, shard_bytes, started.elapsed()))
 }
 
 /// 10^9 bytes of data a second.

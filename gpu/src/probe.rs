@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use tenfour_types::Scaled;
 
-use crate::choice::STARTS_WITHIN;
-use crate::device::{DeviceError, guarded, within};
+use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
 use crate::ffi::{self, FoundDevice};
+use crate::selector::STARTUP_TIMEOUT;
 
 /// The libraries that [`probe`] asks the dynamic loader for, as they are called on Linux.
 pub const LOOKED_FOR: [&str; 2] = ["libcuda.so (the NVIDIA driver)", "libnvrtc.so (the run-time compiler)"];
@@ -29,22 +29,25 @@ pub struct Probe {
 /// on any device.
 #[must_use]
 pub fn probe() -> Probe {
-    probe_within(STARTS_WITHIN)
+    probe_with_timeout(STARTUP_TIMEOUT)
 }
 
-pub(crate) fn probe_within(limit: Duration) -> Probe {
-    let none =
-        |reason: DeviceError| Probe { driver: Err(reason.at_start()), compiler: false, devices: Vec::new() };
-    within(limit.scaled(), || Ok(found())).unwrap_or_else(none)
+pub(crate) fn probe_with_timeout(limit: Duration) -> Probe {
+    let none = |reason: DeviceError| Probe {
+        driver: Err(reason.startup_message()),
+        compiler: false,
+        devices: Vec::new(),
+    };
+    call_with_timeout(limit.scaled(), || Ok(detect())).unwrap_or_else(none)
 }
 
-fn found() -> Probe {
-    let compiler = guarded(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
-    if !guarded(|| Ok(ffi::probe::driver_is_present())).unwrap_or(false) {
+fn detect() -> Probe {
+    let compiler = catch_driver_panic(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
+    if !catch_driver_panic(|| Ok(ffi::probe::driver_is_present())).unwrap_or(false) {
         let reason = format!("the dynamic loader found no {}", LOOKED_FOR[0]);
         return Probe { driver: Err(reason), compiler, devices: Vec::new() };
     }
-    match guarded(|| Ok((ffi::probe::driver_version()?, ffi::probe::devices()?))) {
+    match catch_driver_panic(|| Ok((ffi::probe::driver_version()?, ffi::probe::devices()?))) {
         Ok((version, devices)) => Probe { driver: Ok(version), compiler, devices },
         Err(reason) => Probe { driver: Err(reason.to_string()), compiler, devices: Vec::new() },
     }
@@ -69,10 +72,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tells_what_it_found() {
+    fn display_lists_findings() {
         let device =
             FoundDevice { ordinal: 0, name: "H".into(), compute_capability: (9, 0), memory_bytes: 80 << 30 };
-        let found = Probe { driver: Ok((13, 0)), compiler: true, devices: vec![device] };
-        assert!(found.to_string().contains("device 0: H, sm_90, 81920 MiB"));
+        let detect = Probe { driver: Ok((13, 0)), compiler: true, devices: vec![device] };
+        assert!(detect.to_string().contains("device 0: H, sm_90, 81920 MiB"));
     }
 }

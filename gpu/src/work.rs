@@ -47,7 +47,7 @@ pub(crate) struct Work {
     /// The shards that are read.
     pub(crate) sources: [usize; DATA_SHARDS],
     /// The shards that are written.
-    wanted: [usize; PARITY_SHARDS],
+    requested: [usize; PARITY_SHARDS],
     rows: usize,
     /// A row for each wanted shard: over the sources, or over the four syndromes.
     coefficients: [[u8; DATA_SHARDS]; PARITY_SHARDS],
@@ -59,37 +59,37 @@ impl Work {
         Self {
             kernel: Kernel::Encode,
             sources: std::array::from_fn(|shard| shard),
-            wanted: std::array::from_fn(|row| DATA_SHARDS + row),
+            requested: std::array::from_fn(|row| DATA_SHARDS + row),
             rows: PARITY_SHARDS,
             coefficients: [[0; DATA_SHARDS]; PARITY_SHARDS],
         }
     }
 
-    /// One to four `wanted` shards from those that are present, at least ten; `None` for any other number of them.
-    pub(crate) fn rebuild(present: [bool; TOTAL_SHARDS], wanted: &[usize]) -> Option<Self> {
-        let kernel = match wanted.len() {
+    /// One to four `requested` shards from those that are present, at least ten; `None` for any other number of them.
+    pub(crate) fn rebuild(present: [bool; TOTAL_SHARDS], requested: &[usize]) -> Option<Self> {
+        let kernel = match requested.len() {
             1 => Kernel::Product1,
             2 => Kernel::Product2,
             3 => Kernel::Syndrome3,
             4 => Kernel::Syndrome4,
             _ => return None,
         };
-        let plan = Plan::new(present, wanted);
+        let plan = Plan::new(present, requested);
         let mut coefficients = plan.rows;
-        if wanted.len() > PLAIN_PRODUCT_ROWS {
+        if requested.len() > PLAIN_PRODUCT_ROWS {
             for (row, combine) in coefficients.iter_mut().zip(plan.combine) {
                 *row = [0; DATA_SHARDS];
                 row[..PARITY_SHARDS].copy_from_slice(&combine);
             }
         }
-        let mut places = [0; PARITY_SHARDS];
-        places[..wanted.len()].copy_from_slice(wanted);
-        Some(Self { kernel, sources: plan.sources, wanted: places, rows: wanted.len(), coefficients })
+        let mut indexes = [0; PARITY_SHARDS];
+        indexes[..requested.len()].copy_from_slice(requested);
+        Some(Self { kernel, sources: plan.sources, requested: indexes, rows: requested.len(), coefficients })
     }
 
     /// The shards that are written, in the order in which they lie behind the sources.
-    pub(crate) fn wanted(&self) -> &[usize] {
-        &self.wanted[..self.rows]
+    pub(crate) fn requested(&self) -> &[usize] {
+        &self.requested[..self.rows]
     }
 
     /// The kernel's second parameter. `Product` and `Syndrome` have no member but 32-bit words, so neither has a gap.
@@ -106,11 +106,11 @@ impl Work {
                 words.extend(row[..terms].iter().map(mask));
             }
         }
-        let wanted = self.wanted().iter().map(|shard| *shard as u32);
+        let requested = self.requested().iter().map(|shard| *shard as u32);
         if terms == DATA_SHARDS {
-            words.extend(self.sources.iter().map(|shard| *shard as u32).chain(wanted));
+            words.extend(self.sources.iter().map(|shard| *shard as u32).chain(requested));
         } else {
-            words.extend(wanted);
+            words.extend(requested);
             words.push(self.sources.iter().fold(0, |used, shard| used | 1 << shard));
         }
         words
@@ -129,7 +129,7 @@ impl Stripe {
     /// The places of a stripe's memory that begins at `base`.
     pub(crate) fn at(base: u64, shard_bytes: usize, work: &Work) -> Self {
         let mut shards = [0; TOTAL_SHARDS];
-        for (place, shard) in work.sources.iter().chain(work.wanted()).enumerate() {
+        for (place, shard) in work.sources.iter().chain(work.requested()).enumerate() {
             shards[*shard] = base + (place * shard_bytes) as u64;
         }
         Self { shards, vectors: (shard_bytes / VECTOR_BYTES) as u64 }
@@ -171,12 +171,12 @@ pub(crate) struct Launch {
 
 /// As few launches as the stripes need.
 pub(crate) fn launches(stripes: &[Stripe]) -> impl Iterator<Item = Launch> {
-    stripes.chunks(STRIPES_MAX).map(|some| {
+    stripes.chunks(STRIPES_MAX).map(|group| {
         let mut batch = Box::new(Batch([Stripe::default(); STRIPES_MAX]));
-        batch.0[..some.len()].copy_from_slice(some);
+        batch.0[..group.len()].copy_from_slice(group);
         Launch {
-            blocks: some.iter().map(Stripe::blocks).max().unwrap_or(0),
-            stripes: some.len() as u32,
+            blocks: group.iter().map(Stripe::blocks).max().unwrap_or(0),
+            stripes: group.len() as u32,
             batch,
         }
     })
@@ -190,17 +190,17 @@ mod tests {
     #[test]
     fn the_parameters_fit_a_launch() {
         let present = std::array::from_fn(|shard| shard >= 4);
-        for wanted in 1..=4 {
-            let lost: Vec<usize> = (0..wanted).collect();
+        for requested in 1..=4 {
+            let lost: Vec<usize> = (0..requested).collect();
             let work = Work::rebuild(present, &lost).unwrap();
-            assert!(size_of::<Batch>() + 4 * work.plan().len() <= 4096, "{wanted}");
+            assert!(size_of::<Batch>() + 4 * work.plan().len() <= 4096, "{requested}");
         }
         assert_eq!(Work::rebuild(present, &[]), None);
         assert_eq!(Work::rebuild(present, &[0, 1, 2, 3, 4]), None);
     }
 
     #[test]
-    fn a_launch_is_as_wide_as_its_longest_stripe() {
+    fn grid_width_follows_longest_stripe() {
         let work = Work::encode();
         let stripes: Vec<Stripe> =
             (1..=30).map(|number| Stripe::at(4096, number * 64 * 100, &work)).collect();

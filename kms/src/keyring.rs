@@ -16,7 +16,7 @@ use tenfour_types::SharedMap;
 /// The key that wraps the data keys of SSE-S3, and of SSE-KMS where a request names none. It is made when it is first needed.
 pub const DEFAULT_KEY: &str = "default";
 /// In the place of the time at which a key goes for good: its waiting time has yet to begin.
-pub const NOT_YET: u64 = u64::MAX;
+pub const DELETION_TIME_UNSET: u64 = u64::MAX;
 /// Longest id of a key.
 const ID_BYTES_MAX: usize = 128;
 /// Longest description, characters.
@@ -80,25 +80,25 @@ pub struct KeyVersion {
 pub struct Keyring {
     keys: BTreeMap<String, RingKey>,
     /// Keys whose documents nobody here can read.
-    unread: BTreeSet<String>,
+    unreadable: BTreeSet<String>,
 }
 
 /// A change of the documents: by name, with `None` for one that goes.
-pub type Documents = Vec<(String, Option<String>)>;
+pub type DocumentChanges = Vec<(String, Option<String>)>;
 
 impl Keyring {
     /// Those that this version of the documents has; read once for each.
-    pub fn of(config: &Config) -> Arc<Self> {
-        config.memo.of(|| Self::read(&config.identities.documents))
+    pub fn from_config(config: &Config) -> Arc<Self> {
+        config.memo.get_or_init(|| Self::from_documents(&config.identities.documents))
     }
 
-    fn read(documents: &SharedMap<String, String>) -> Self {
+    fn from_documents(documents: &SharedMap<String, String>) -> Self {
         let mut ring = Self::default();
         for (name, text) in documents.range(PREFIX.to_owned()..) {
             let Some(id) = name.strip_prefix(PREFIX) else { break };
             match serde_json::from_str::<RingKey>(text) {
                 Ok(key) if key.id == id => drop(ring.keys.insert(id.to_owned(), key)),
-                _ => drop(ring.unread.insert(id.to_owned())),
+                _ => drop(ring.unreadable.insert(id.to_owned())),
             }
         }
         ring
@@ -112,22 +112,22 @@ impl Keyring {
     /// What operators may see of them.
     pub fn as_json(&self) -> Value {
         let key = |key: &RingKey| {
-            let delete_at_s = key.delete_at_s.filter(|at| *at != NOT_YET);
+            let delete_at_s = key.delete_at_s.filter(|at| *at != DELETION_TIME_UNSET);
             json!({ "id": key.id, "state": key.state, "restricted": key.restricted, "created_s": key.created_s, "delete_at_s": delete_at_s, "versions": key.versions.len() })
         };
         self.keys().map(key).collect()
     }
 
     /// Ids whose documents cannot be read: those of a newer version, perhaps.
-    pub fn unread(&self) -> impl Iterator<Item = &str> {
-        self.unread.iter().map(String::as_str)
+    pub fn unreadable(&self) -> impl Iterator<Item = &str> {
+        self.unreadable.iter().map(String::as_str)
     }
 
     /// The one of this id.
     pub fn find(&self, id: &str) -> Result<&RingKey, KeyError> {
-        if self.unread.contains(id) {
-            let why = format!("the document of the key {id} cannot be read by this version of tenfour");
-            return Err(KeyError::Unavailable(why));
+        if self.unreadable.contains(id) {
+            let reason = format!("the document of the key {id} cannot be read by this version of tenfour");
+            return Err(KeyError::Unavailable(reason));
         }
         self.keys.get(id).ok_or_else(|| KeyError::NoSuchKey(id.to_owned()))
     }
@@ -149,10 +149,12 @@ impl Keyring {
 
     /// The master key that seals new key material: the one that sealed the newest there is. So a master key that some gateways do not have yet seals
     /// nothing before the ring is sealed anew.
-    fn sealer<'a>(&self, masters: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
+    fn sealing_key<'a>(&self, masters: &'a MasterKeys) -> Result<&'a MasterKey, KeyError> {
         let newest = self.versions().max_by_key(|version| version.created_s);
         match newest {
-            Some(version) => masters.find(&version.master).ok_or_else(|| missing(masters, &version.master)),
+            Some(version) => {
+                masters.find(&version.master).ok_or_else(|| missing_master_error(masters, &version.master))
+            }
             None => masters.iter().next().ok_or(KeyError::NoMasterKey),
         }
     }
@@ -164,41 +166,41 @@ impl Keyring {
         id: &str,
         description: &str,
         now_s: u64,
-    ) -> Result<Documents, KeyError> {
-        if !is_id(id) {
-            let why = format!(
+    ) -> Result<DocumentChanges, KeyError> {
+        if !is_valid_id(id) {
+            let reason = format!(
                 "{id:?} cannot be the id of a key: 1 to {ID_BYTES_MAX} letters, digits, `-`, `_` and `.`"
             );
-            return Err(KeyError::Refused(why));
+            return Err(KeyError::Rejected(reason));
         }
-        if self.keys.contains_key(id) || self.unread.contains(id) {
-            return Err(KeyError::Refused(format!("there is a key {id} already")));
+        if self.keys.contains_key(id) || self.unreadable.contains(id) {
+            return Err(KeyError::Rejected(format!("there is a key {id} already")));
         }
         let mut key = RingKey { id: id.to_owned(), created_s: now_s, ..RingKey::default() };
-        key.describe(description)?;
-        key.add_version(self.sealer(masters)?, now_s)?;
+        key.set_description(description)?;
+        key.add_version(self.sealing_key(masters)?, now_s)?;
         Ok(vec![key.document()])
     }
 
     /// New material for a key: it wraps from now on, and what older material wrapped is still unwrapped.
-    pub fn rotate(&self, masters: &MasterKeys, id: &str, now_s: u64) -> Result<Documents, KeyError> {
+    pub fn rotate(&self, masters: &MasterKeys, id: &str, now_s: u64) -> Result<DocumentChanges, KeyError> {
         let mut key = self.usable(id)?.clone();
-        key.add_version(self.sealer(masters)?, now_s)?;
+        key.add_version(self.sealing_key(masters)?, now_s)?;
         Ok(vec![key.document()])
     }
 
     /// Seals all key material by one of the master keys that is not sealed by it yet. The others have to be at hand.
-    pub fn reseal(&self, masters: &MasterKeys, by: &MasterKey) -> Result<Documents, KeyError> {
-        if let Some(id) = self.unread().next() {
+    pub fn reseal(&self, masters: &MasterKeys, new_master: &MasterKey) -> Result<DocumentChanges, KeyError> {
+        if let Some(id) = self.unreadable().next() {
             return self.find(id).map(|_| Vec::new());
         }
         let mut changed = Vec::new();
         for key in self.keys.values() {
             let mut key = key.clone();
             let id = key.id.clone();
-            for version in key.versions.iter_mut().filter(|version| version.master != by.name()) {
+            for version in key.versions.iter_mut().filter(|version| version.master != new_master.name()) {
                 let material = version.open(&id, masters)?;
-                version.seal(&id, &material, by);
+                version.seal(&id, &material, new_master);
             }
             if self.keys.get(&id) != Some(&key) {
                 changed.push(key.document());
@@ -208,55 +210,55 @@ impl Keyring {
     }
 
     /// The same key with another state, description or end.
-    pub fn put(&self, key: &RingKey) -> Documents {
+    pub fn put(&self, key: &RingKey) -> DocumentChanges {
         vec![key.document()]
     }
 
     /// Removes the keys whose time has come.
-    pub fn overdue(&self, now_s: u64) -> Documents {
-        let is_over = |key: &&RingKey| {
+    pub fn remove_overdue(&self, now_s: u64) -> DocumentChanges {
+        let is_due = |key: &&RingKey| {
             key.state == KeyState::PendingDeletion
-                && key.delete_at_s.is_some_and(|at| at <= now_s && at != NOT_YET)
+                && key.delete_at_s.is_some_and(|at| at <= now_s && at != DELETION_TIME_UNSET)
         };
-        self.keys.values().filter(is_over).map(|key| (name(&key.id), None)).collect()
+        self.keys.values().filter(is_due).map(|key| (name(&key.id), None)).collect()
     }
 }
 
 impl RingKey {
     /// Changes what it says to people.
-    pub fn describe(&mut self, description: &str) -> Result<(), KeyError> {
+    pub fn set_description(&mut self, description: &str) -> Result<(), KeyError> {
         if description.chars().count() > DESCRIPTION_CHARS_MAX {
-            let why = format!("a description has up to {DESCRIPTION_CHARS_MAX} characters");
-            return Err(KeyError::Refused(why));
+            let reason = format!("a description has up to {DESCRIPTION_CHARS_MAX} characters");
+            return Err(KeyError::Rejected(reason));
         }
         self.description = description.to_owned();
         Ok(())
     }
 
-    fn in_state(&self, state: KeyState, delete_at_s: Option<u64>) -> Self {
+    fn with_state(&self, state: KeyState, delete_at_s: Option<u64>) -> Self {
         Self { state, delete_at_s, ..self.clone() }
     }
 
     /// The key as one that is refused until somebody enables it.
     pub fn disabled(&self) -> Result<Self, KeyError> {
-        self.is_staying().map(|()| self.in_state(KeyState::Disabled, None))
+        self.check_not_pending_deletion().map(|()| self.with_state(KeyState::Disabled, None))
     }
 
     /// The key as one that may be used.
     pub fn enabled(&self) -> Result<Self, KeyError> {
-        self.is_staying().map(|()| self.in_state(KeyState::Enabled, None))
+        self.check_not_pending_deletion().map(|()| self.with_state(KeyState::Enabled, None))
     }
 
     /// The key as one that goes for good at that time, seconds since 1970.
-    pub fn doomed(&self, at_s: u64) -> Result<Self, KeyError> {
-        Ok(self.in_state(KeyState::PendingDeletion, Some(at_s)))
+    pub fn scheduled_for_deletion(&self, at_s: u64) -> Result<Self, KeyError> {
+        Ok(self.with_state(KeyState::PendingDeletion, Some(at_s)))
     }
 
     /// The key as one that was to go and stays, disabled.
-    pub fn kept(&self) -> Result<Self, KeyError> {
+    pub fn deletion_cancelled(&self) -> Result<Self, KeyError> {
         match self.state {
-            KeyState::PendingDeletion => Ok(self.in_state(KeyState::Disabled, None)),
-            _ => Err(KeyError::Refused(format!("the key {} is not about to be deleted", self.id))),
+            KeyState::PendingDeletion => Ok(self.with_state(KeyState::Disabled, None)),
+            _ => Err(KeyError::Rejected(format!("the key {} is not about to be deleted", self.id))),
         }
     }
 
@@ -265,9 +267,9 @@ impl RingKey {
         Self { restricted, ..self.clone() }
     }
 
-    fn is_staying(&self) -> Result<(), KeyError> {
+    fn check_not_pending_deletion(&self) -> Result<(), KeyError> {
         match self.state {
-            KeyState::PendingDeletion => Err(KeyError::Refused(format!(
+            KeyState::PendingDeletion => Err(KeyError::Rejected(format!(
                 "the key {0} is about to be deleted: `tenfour admin kms cancel-deletion {0}` keeps it",
                 self.id
             ))),
@@ -282,7 +284,7 @@ impl RingKey {
 
     fn add_version(&mut self, master: &MasterKey, now_s: u64) -> Result<(), KeyError> {
         if self.versions.len() >= VERSIONS_MAX {
-            return Err(KeyError::Refused(format!(
+            return Err(KeyError::Rejected(format!(
                 "the key {} was rotated {VERSIONS_MAX} times: create another one",
                 self.id
             )));
@@ -298,14 +300,14 @@ impl RingKey {
     /// What wraps data keys now, and its number.
     pub(super) fn newest(&self, masters: &MasterKeys) -> Result<(u32, WrappingKey), KeyError> {
         let version = self.versions.last().ok_or(KeyError::Damaged)?;
-        Ok((version.id, WrappingKey::of(version.open(&self.id, masters)?)))
+        Ok((version.id, WrappingKey::from_data_key(version.open(&self.id, masters)?)))
     }
 
     /// What wrapped data keys under this number.
     pub(super) fn version(&self, id: u32, masters: &MasterKeys) -> Result<WrappingKey, KeyError> {
         let version = self.versions.iter().find(|version| version.id == id);
         let version = version.ok_or_else(|| KeyError::NoSuchKey(self.id.clone()))?;
-        Ok(WrappingKey::of(version.open(&self.id, masters)?))
+        Ok(WrappingKey::from_data_key(version.open(&self.id, masters)?))
     }
 
     fn document(&self) -> (String, Option<String>) {
@@ -324,13 +326,13 @@ impl KeyVersion {
     }
 
     fn open(&self, key: &str, masters: &MasterKeys) -> Result<DataKey, KeyError> {
-        let master = masters.find(&self.master).ok_or_else(|| missing(masters, &self.master))?;
+        let master = masters.find(&self.master).ok_or_else(|| missing_master_error(masters, &self.master))?;
         let sealed = hex::decode(&self.sealed).map_err(|_| KeyError::Damaged)?;
         master.key().unwrap(&sealed, &self.context(key)).map_err(|_| KeyError::Damaged)
     }
 }
 
-fn missing(masters: &MasterKeys, name: &str) -> KeyError {
+fn missing_master_error(masters: &MasterKeys, name: &str) -> KeyError {
     if masters.is_empty() { KeyError::NoMasterKey } else { KeyError::WrongMasterKey(name.to_owned()) }
 }
 
@@ -338,7 +340,7 @@ fn name(id: &str) -> String {
     format!("{PREFIX}{id}")
 }
 
-fn is_id(id: &str) -> bool {
+fn is_valid_id(id: &str) -> bool {
     let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     (1..=ID_BYTES_MAX).contains(&id.len()) && id.bytes().all(is_known)
 }

@@ -1,4 +1,4 @@
-//! Key management. Start with [`Keys`].
+//! Key management. Start with [`KeyManager`].
 //!
 //! Data keys of objects: made when one is stored, wrapped by who has the key for that, and unwrapped when it is read.
 //!
@@ -7,21 +7,21 @@
 //! others are a [`service`]'s.
 
 pub mod deletion;
-pub mod home;
 pub mod keyring;
+mod maintenance;
 pub mod master;
 pub mod service;
+pub mod store;
 #[cfg(test)]
 mod tests;
-mod upkeep;
 
-use home::{Home, Transient};
 use keyring::{DEFAULT_KEY, Keyring};
 use master::MasterKeys;
-use service::{Held, ServiceConfig, ServiceConfigError, Services};
+use service::{ServiceConfig, ServiceConfigError, ServiceKey, Services};
 use std::fmt;
 use std::sync::Arc;
 use std::time::SystemTime;
+use store::{KeyringStore, MemoryStore};
 use tenfour_access::ACCOUNT;
 use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_metadata_client::Metadata;
@@ -30,9 +30,9 @@ use tenfour_types::{Encryption, EncryptionKind};
 use thiserror::Error;
 
 /// Begins what the keyring has wrapped; the number of the key material follows.
-const BY_KEYRING: u8 = 1;
+const KEYRING_TAG: u8 = 1;
 /// Begins what a key that a service wraps has wrapped.
-const BY_SERVICE: u8 = 2;
+const SERVICE_TAG: u8 = 2;
 
 /// The keys that a gateway is given, and where others are.
 #[derive(Clone, Debug)]
@@ -54,7 +54,7 @@ impl Default for KeysConfig {
 
 /// How an object is to be encrypted, by its request or its bucket.
 #[derive(Debug, Clone)]
-pub enum Asked {
+pub enum EncryptionRequest {
     /// By the cluster's own key (SSE-S3).
     S3,
     /// By a key that is named, or the default one (SSE-KMS).
@@ -116,58 +116,58 @@ pub enum KeyError {
     Damaged,
     /// A change of keys that cannot be made.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 /// What wraps data keys. By default there is no master key: only clients' own keys can be used.
-pub struct Keys {
+pub struct KeyManager {
     masters: MasterKeys,
     services: Services,
     region: String,
-    home: Arc<dyn Home>,
+    store: Arc<dyn KeyringStore>,
 }
 
-impl Default for Keys {
+impl Default for KeyManager {
     fn default() -> Self {
         let KeysConfig { masters, region, .. } = KeysConfig::default();
-        Self { masters, services: Services::default(), region, home: Arc::<Transient>::default() }
+        Self { masters, services: Services::default(), region, store: Arc::<MemoryStore>::default() }
     }
 }
 
-impl Keys {
+impl KeyManager {
     /// By a master key, with a keyring of its own that is gone with this: for tests.
     pub fn new(master: &DataKey) -> Self {
-        Self { masters: MasterKeys::one(master), ..Self::default() }
+        Self { masters: MasterKeys::single(master), ..Self::default() }
     }
 
     /// Those of a cluster.
-    pub fn of_cluster(metadata: Metadata, config: KeysConfig) -> Result<Self, ServiceConfigError> {
+    pub fn for_cluster(metadata: Metadata, config: KeysConfig) -> Result<Self, ServiceConfigError> {
         let KeysConfig { masters, services, region } = config;
-        Ok(Self { masters, services: Services::new(&services)?, region, home: Arc::new(metadata) })
+        Ok(Self { masters, services: Services::new(&services)?, region, store: Arc::new(metadata) })
     }
 
     /// What policies call the key that wraps an object's, where that is for those alone whom they let use it.
-    pub fn restricted(&self, config: &Config, encryption: &Encryption) -> Option<String> {
+    pub fn restricted_key_arn(&self, config: &Config, encryption: &Encryption) -> Option<String> {
         let Encryption { kind, data_key, key_id, .. } = encryption;
-        if *kind != EncryptionKind::Kms || data_key.first() != Some(&BY_KEYRING) {
+        if *kind != EncryptionKind::Kms || data_key.first() != Some(&KEYRING_TAG) {
             return None;
         }
-        let ring = self.known_ring(config);
+        let ring = self.cached_ring(config);
         let key = ring.find(key_id).ok().filter(|key| key.restricted)?;
         Some(format!("arn:aws:kms:{}:{ACCOUNT}:key/{}", self.region, key.id))
     }
 
     /// Whether the key that wraps an object's is disabled, or about to be deleted.
-    pub fn is_refused(&self, config: &Config, encryption: &Encryption) -> bool {
-        matches!(self.check_known(config, encryption), Err(KeyError::Disabled(_)))
+    pub fn is_key_unusable(&self, config: &Config, encryption: &Encryption) -> bool {
+        matches!(self.check_cached(config, encryption), Err(KeyError::Disabled(_)))
     }
 
-    /// Refuses a key of the keyring as [`Keys::open`] does, and opens nothing: neither a master key is needed, nor a service asked.
+    /// Refuses a key of the keyring as [`KeyManager::unwrap_data_key`] does, and opens nothing: neither a master key is needed, nor a service asked.
     pub async fn check(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
-        match self.check_known(config, encryption) {
+        match self.check_cached(config, encryption) {
             // It may be newer than what is known here.
             Err(KeyError::NoSuchKey(_)) => {
-                Keyring::of(&*self.home.newest().await?).usable(&encryption.key_id)?;
+                Keyring::from_config(&*self.store.latest().await?).usable(&encryption.key_id)?;
                 Ok(())
             }
             checked => checked,
@@ -175,26 +175,31 @@ impl Keys {
     }
 
     /// The same, by what is known here.
-    pub fn check_known(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
+    pub fn check_cached(&self, config: &Config, encryption: &Encryption) -> Result<(), KeyError> {
         let Encryption { kind, data_key, key_id, .. } = encryption;
-        if *kind != EncryptionKind::Customer && data_key.first() == Some(&BY_KEYRING) {
-            self.known_ring(config).usable(key_id)?;
+        if *kind != EncryptionKind::Customer && data_key.first() == Some(&KEYRING_TAG) {
+            self.cached_ring(config).usable(key_id)?;
         }
         Ok(())
     }
 
     /// A new data key, and what an object keeps of it.
-    pub async fn make(&self, config: &Config, asked: &Asked) -> Result<(DataKey, Encryption), KeyError> {
+    pub async fn generate_data_key(
+        &self,
+        config: &Config,
+        request: &EncryptionRequest,
+    ) -> Result<(DataKey, Encryption), KeyError> {
         let key = DataKey::random();
-        let encryption = match asked {
-            Asked::S3 => self.wrap(config, &key, EncryptionKind::S3, None, None, true).await?,
-            Asked::Kms { key_id, context, bucket_key } => {
+        let encryption = match request {
+            EncryptionRequest::S3 => self.wrap(config, &key, EncryptionKind::S3, None, None, true).await?,
+            EncryptionRequest::Kms { key_id, context, bucket_key } => {
                 let (key_id, context) = (key_id.as_deref(), context.as_deref());
                 self.wrap(config, &key, EncryptionKind::Kms, key_id, context, *bucket_key).await?
             }
-            Asked::Customer(customer) => {
+            EncryptionRequest::Customer(customer) => {
                 let kind = EncryptionKind::Customer;
-                let data_key = WrappingKey::of(customer.0.clone()).wrap(&key, &bound_to(kind, "", None));
+                let data_key =
+                    WrappingKey::from_data_key(customer.0.clone()).wrap(&key, &bound_to(kind, "", None));
                 Encryption { kind, data_key, key_id: String::new(), context: None, bucket_key: false }
             }
         };
@@ -202,7 +207,7 @@ impl Keys {
     }
 
     /// The data key of an object that is there.
-    pub async fn open(
+    pub async fn unwrap_data_key(
         &self,
         config: &Config,
         encryption: &Encryption,
@@ -212,21 +217,23 @@ impl Keys {
         let context = context.as_deref();
         let bound_to = bound_to(*kind, key_id, context);
         if *kind == EncryptionKind::Customer {
-            let customer = WrappingKey::of(customer.ok_or(KeyError::CustomerKeyNeeded)?.0.clone());
+            let customer = WrappingKey::from_data_key(customer.ok_or(KeyError::CustomerKeyNeeded)?.0.clone());
             return customer.unwrap(data_key, &bound_to).map_err(|_| KeyError::WrongCustomerKey);
         }
         match data_key.split_first().ok_or(KeyError::Damaged)? {
-            (&BY_KEYRING, wrapped) => {
+            (&KEYRING_TAG, wrapped) => {
                 let (version, wrapped) = wrapped.split_first_chunk().ok_or(KeyError::Damaged)?;
                 let version = self.version(config, key_id, u32::from_be_bytes(*version)).await?;
                 version.unwrap(wrapped, &bound_to).map_err(|_| KeyError::Damaged)
             }
-            (&BY_SERVICE, wrapped) => {
-                let named = self.services.named(key_id, id_of(key_id));
-                let held = named.or_else(|| self.services.other(key_id, id_of(key_id))).ok_or_else(|| {
-                    KeyError::Unavailable(format!("no `[[kms]]` of this gateway has the key {key_id}"))
-                })?;
-                held.unwrap(wrapped, &bound_to, context).await
+            (&SERVICE_TAG, wrapped) => {
+                let key_name = self.services.find(key_id, id_of(key_id));
+                let service_key = key_name
+                    .or_else(|| self.services.find_wildcard(key_id, id_of(key_id)))
+                    .ok_or_else(|| {
+                        KeyError::Unavailable(format!("no `[[kms]]` of this gateway has the key {key_id}"))
+                    })?;
+                service_key.unwrap(wrapped, &bound_to, context).await
             }
             _ => Err(KeyError::Damaged),
         }
@@ -237,24 +244,24 @@ impl Keys {
         config: &Config,
         key: &DataKey,
         kind: EncryptionKind,
-        named: Option<&str>,
+        key_name: Option<&str>,
         context: Option<&str>,
         is_shared: bool,
     ) -> Result<Encryption, KeyError> {
-        let (id, held) = match named {
-            None => match self.services.for_unnamed() {
-                Some(held) => (held.id, Some(held)),
+        let (id, service_key) = match key_name {
+            None => match self.services.default_key() {
+                Some(service_key) => (service_key.id, Some(service_key)),
                 None => (DEFAULT_KEY, None),
             },
-            Some(named) => self.who_has(config, named),
+            Some(key_name) => self.resolve_key(config, key_name),
         };
         let bound_to = bound_to(kind, id, context);
-        let data_key = match held {
-            Some(held) => {
-                let wrapped = held.wrap(key, &bound_to, context, is_shared).await?;
-                [&[BY_SERVICE][..], &wrapped].concat()
+        let data_key = match service_key {
+            Some(service_key) => {
+                let wrapped = service_key.wrap(key, &bound_to, context, is_shared).await?;
+                [&[SERVICE_TAG][..], &wrapped].concat()
             }
-            None => self.wrap_by_ring(config, id, key, &bound_to).await?,
+            None => self.wrap_with_keyring(config, id, key, &bound_to).await?,
         };
         let (key_id, context) = (id.to_owned(), context.map(str::to_owned));
         // Of SSE-S3, clients are told nothing.
@@ -269,19 +276,19 @@ impl Keys {
 
     /// The key that a request names, and its service unless the keyring has it. What is known here of the keyring decides: a new key is known
     /// everywhere before its maker hears of it, and each write would ask the metadata service else.
-    fn who_has<'a>(&'a self, config: &Config, named: &'a str) -> (&'a str, Option<Held<'a>>) {
-        let id = id_of(named);
-        if let Some(held) = self.services.named(named, id) {
-            return (held.id, Some(held));
+    fn resolve_key<'a>(&'a self, config: &Config, key_name: &'a str) -> (&'a str, Option<ServiceKey<'a>>) {
+        let id = id_of(key_name);
+        if let Some(service_key) = self.services.find(key_name, id) {
+            return (service_key.id, Some(service_key));
         }
-        let is_foreign = matches!(self.known_ring(config).find(id), Err(KeyError::NoSuchKey(_)));
-        match self.services.other(named, id).filter(|_| is_foreign) {
-            Some(held) => (held.id, Some(held)),
+        let is_foreign = matches!(self.cached_ring(config).find(id), Err(KeyError::NoSuchKey(_)));
+        match self.services.find_wildcard(key_name, id).filter(|_| is_foreign) {
+            Some(service_key) => (service_key.id, Some(service_key)),
             None => (id, None),
         }
     }
 
-    async fn wrap_by_ring(
+    async fn wrap_with_keyring(
         &self,
         config: &Config,
         id: &str,
@@ -293,7 +300,7 @@ impl Keys {
             found => found?,
         };
         let (version, wrapping) = ring.usable(id)?.newest(&self.masters)?;
-        Ok([&[BY_KEYRING][..], &version.to_be_bytes(), &wrapping.wrap(key, bound_to)].concat())
+        Ok([&[KEYRING_TAG][..], &version.to_be_bytes(), &wrapping.wrap(key, bound_to)].concat())
     }
 
     /// The key material of this number, which may be newer than what is known here.
@@ -303,23 +310,23 @@ impl Keys {
             Err(KeyError::NoSuchKey(_)) => {}
             found => return found,
         }
-        Keyring::of(&*self.home.newest().await?).usable(id)?.version(number, &self.masters)
+        Keyring::from_config(&*self.store.latest().await?).usable(id)?.version(number, &self.masters)
     }
 
     /// That of the request, or one that is newer.
-    fn known_ring(&self, config: &Config) -> Arc<Keyring> {
-        let known = self.home.known();
-        Keyring::of(if known.version > config.version { &known } else { config })
+    fn cached_ring(&self, config: &Config) -> Arc<Keyring> {
+        let known = self.store.cached();
+        Keyring::from_config(if known.version > config.version { &known } else { config })
     }
 
     /// A keyring that has this key: one that is known here, or the newest.
     async fn ring_with(&self, config: &Config, id: &str) -> Result<Arc<Keyring>, KeyError> {
-        let ring = self.known_ring(config);
+        let ring = self.cached_ring(config);
         match ring.find(id) {
             Err(KeyError::NoSuchKey(_)) => {}
             found => return found.map(|_| ring.clone()),
         }
-        let ring = Keyring::of(&*self.home.newest().await?);
+        let ring = Keyring::from_config(&*self.store.latest().await?);
         ring.find(id)?;
         Ok(ring)
     }
@@ -330,9 +337,9 @@ impl Keys {
             Err(KeyError::NoSuchKey(_)) => ring.create(&self.masters, DEFAULT_KEY, description, now_s()),
             found => found.map(|_| Vec::new()),
         };
-        let config = home::change(&*self.home, make).await?;
+        let config = store::change(&*self.store, make).await?;
         tracing::info!(key = DEFAULT_KEY, "the cluster's first encryption key is made");
-        Ok(Keyring::of(&config))
+        Ok(Keyring::from_config(&config))
     }
 }
 
@@ -342,17 +349,18 @@ pub fn now_s() -> u64 {
 }
 
 /// The id that a request means: it may name the key by an ARN.
-pub fn id_of(named: &str) -> &str {
-    let last = if named.starts_with("arn:") { named.rsplit(':').next().unwrap_or(named) } else { named };
+pub fn id_of(key_name: &str) -> &str {
+    let last =
+        if key_name.starts_with("arn:") { key_name.rsplit(':').next().unwrap_or(key_name) } else { key_name };
     last.strip_prefix("key/").or_else(|| last.strip_prefix("alias/")).unwrap_or(last)
 }
 
 /// What a wrapped key is bound to, so that it opens for nothing else.
-fn bound_to(kind: EncryptionKind, key_id: &str, given: Option<&str>) -> Vec<u8> {
+fn bound_to(kind: EncryptionKind, key_id: &str, client_context: Option<&str>) -> Vec<u8> {
     let kind = match kind {
         EncryptionKind::S3 => "s3",
         EncryptionKind::Kms => "kms",
         EncryptionKind::Customer => "customer",
     };
-    format!("tenfour data key v1\0{kind}\0{key_id}\0{}", given.unwrap_or_default()).into_bytes()
+    format!("tenfour data key v1\0{kind}\0{key_id}\0{}", client_context.unwrap_or_default()).into_bytes()
 }

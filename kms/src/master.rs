@@ -55,7 +55,7 @@ impl MasterKeys {
     }
 
     /// Just this one.
-    pub fn one(key: &DataKey) -> Self {
+    pub fn single(key: &DataKey) -> Self {
         Self(vec![MasterKey::new(key)])
     }
 
@@ -78,7 +78,7 @@ impl MasterKeys {
 impl MasterKey {
     fn new(key: &DataKey) -> Self {
         let digest = blake3::derive_key(NAME_CONTEXT, key.bytes());
-        Self { name: hex::encode(&digest[..NAME_BYTES]), key: WrappingKey::of(key.clone()) }
+        Self { name: hex::encode(&digest[..NAME_BYTES]), key: WrappingKey::from_data_key(key.clone()) }
     }
 
     /// By which the keyring and people know it; it says nothing of the key.
@@ -103,20 +103,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_read_however_they_are_parted_and_never_shown() {
+    fn keys_parse_with_any_separator_and_are_redacted() {
         let (old, new) = ("1f".repeat(32), "A0".repeat(32));
         for text in [format!("{old}\n{new}\n"), format!("\u{feff}{old},{new}"), format!(" {old} {new} ")] {
             let keys = MasterKeys::parse(&text).unwrap();
             assert_eq!(keys.iter().count(), 2);
-            let shown = format!("{keys:?}").to_lowercase();
-            assert!(!shown.contains("1f1f") && !shown.contains("a0a0"), "{shown}");
+            let debug_output = format!("{keys:?}").to_lowercase();
+            assert!(!debug_output.contains("1f1f") && !debug_output.contains("a0a0"), "{debug_output}");
             let names: Vec<_> = keys.iter().map(MasterKey::name).collect();
             assert!(names[0] != names[1] && keys.find(names[1]).is_some() && keys.find("").is_none());
         }
     }
 
     #[test]
-    fn what_is_no_key_is_named_by_its_place() {
+    fn invalid_key_is_reported_by_position() {
         let parse = |text: &str| MasterKeys::parse(text).unwrap_err();
         assert_eq!(parse(" \n"), MasterKeyError::Empty);
         assert_eq!(parse(&format!("{}\n{}", "00".repeat(32), "00".repeat(31))), MasterKeyError::NotAKey(2));

@@ -17,7 +17,7 @@ use tenfour_types::{
     Manifest, ObjectKey, StripeRow,
 };
 
-const SECONDS: Duration = Duration::from_secs(3);
+const RUN_DURATION: Duration = Duration::from_secs(3);
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -25,7 +25,7 @@ fn main() {
 }
 
 async fn run() {
-    let folder = tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
+    let dir = tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
         .expect("a folder");
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
     let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
@@ -37,7 +37,7 @@ async fn run() {
         root: true,
     };
     let servers = (1..=3).map(|id| {
-        let place = folder.path().join(id.to_string());
+        let place = dir.path().join(id.to_string());
         let mut config =
             MetadataServerConfig::new(id, cluster, key.clone(), peers.clone(), peers[&id], place);
         (config.bootstrap, config.root_user) = (id == 1, Some(root.clone()));
@@ -75,7 +75,7 @@ async fn run() {
     }
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let peak = status.lines().find(|line| line.starts_with("VmHWM")).unwrap_or("VmHWM: unknown").to_owned();
-    let log = std::fs::metadata(folder.path().join("1/log/db")).map_or(0, |file| file.len());
+    let log = std::fs::metadata(dir.path().join("1/log/db")).map_or(0, |file| file.len());
     println!(
         "{} for everything together; the log of a replica takes {} MiB of disk",
         peak.replace('\t', ""),
@@ -113,7 +113,7 @@ impl Caller {
         };
         let command = put(self.bucket, key, ticket.id(), row);
         let envelope = Envelope { id: ticket.id(), config: self.metadata.config().version, command };
-        stripe.named();
+        stripe.mark_commit_sent();
         self.metadata.commit(group, envelope).await.expect("an answer").expect("a commit");
         ticket.decided();
         stripe.committed();
@@ -123,8 +123,8 @@ impl Caller {
         let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 8)).expect("a key");
         let group = self.metadata.group_of(self.bucket, &key);
         let query = IndexQuery::Object { bucket: self.bucket, key, range: Some((0, 4096)) };
-        let (answer, ticket) = self.lease.query(group, query).await.expect("an answer");
-        drop((answer, ticket));
+        let (response, ticket) = self.lease.query(group, query).await.expect("an answer");
+        drop((response, ticket));
     }
 }
 
@@ -141,7 +141,7 @@ fn put(bucket: BucketId, key: ObjectKey, id: CommandId, row: StripeRow) -> Index
     IndexCommand::PutObject { bucket, key, precondition: Precondition::None, manifest, stripes: vec![row] }
 }
 
-async fn measure<F, R>(what: &str, callers: usize, caller: &Arc<Caller>, operation: F)
+async fn measure<F, R>(label: &str, callers: usize, caller: &Arc<Caller>, operation: F)
 where
     F: Fn(Arc<Caller>, usize, u64) -> R + Copy + Send + 'static,
     R: Future<Output = ()> + Send,
@@ -151,10 +151,10 @@ where
         let caller = Arc::clone(caller);
         tokio::spawn(async move {
             let mut latencies = Vec::new();
-            while started.elapsed() < SECONDS {
-                let begun = Instant::now();
+            while started.elapsed() < RUN_DURATION {
+                let initiated = Instant::now();
                 operation(Arc::clone(&caller), number, latencies.len() as u64).await;
-                latencies.push(begun.elapsed());
+                latencies.push(initiated.elapsed());
             }
             latencies
         })
@@ -165,7 +165,7 @@ where
     latencies.sort_unstable();
     let count = latencies.len().max(1);
     println!(
-        "{what:>8} {callers:>8} {:>12.0} {:>10} {:>12.0}",
+        "{label:>8} {callers:>8} {:>12.0} {:>10} {:>12.0}",
         count as f64 / elapsed.as_secs_f64(),
         latencies.get(count / 2).map_or(0, Duration::as_micros),
         cpu.as_secs_f64() * 1e6 / count as f64,

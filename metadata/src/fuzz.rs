@@ -9,16 +9,16 @@ pub use crate::state::fuzz::{cluster_commands, index_commands, rows};
 use crate::raft::SnapshotBegin;
 use crate::raft_types::{Batch, BatchBuilder, Entry, Replica, StoredMembership, TypeConfig, Vote};
 use crate::store::mark;
-use crate::table::change_log::read_notes;
+use crate::table::change_log::read_records;
 use crate::table::{MemoryStore, Scan, Space, Store, Table, read_increment, write_snapshot};
 use bytes::BytesMut;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
 use serde::{Serialize, de::DeserializeOwned};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::{
-    ClusterAnswer, ClusterEnvelope, ClusterQuery, ClusterReply, Envelope, IndexQuery, IndexReply,
+    ClusterEnvelope, ClusterQuery, ClusterReply, ClusterResponse, Envelope, IndexQuery, IndexReply,
     cluster::Heartbeat,
-    index::{IndexAnswerAt, IndexCommand},
+    index::{IndexCommand, IndexResponseAt},
 };
 use tenfour_metadata_client::backup::{Backup, Chains};
 use tenfour_metadata_client::client::ReplicaStatus;
@@ -44,13 +44,13 @@ fn take_frames(stream: &[u8], cut: usize) -> (Vec<Vec<u8>>, usize) {
     let mut frames = Vec::new();
     let mut buffer = BytesMut::new();
     let (first, second) = stream.split_at(cut);
-    let mut pieces = [first, second].into_iter();
+    let mut chunks = [first, second].into_iter();
     loop {
         match take_frame(&mut buffer, MESSAGE_BYTES_MAX) {
             // A stream ends with the first frame that is none.
             Err(_) => break,
-            Ok(None) => match pieces.next() {
-                Some(piece) => buffer.extend_from_slice(piece),
+            Ok(None) => match chunks.next() {
+                Some(chunk) => buffer.extend_from_slice(chunk),
                 None => break,
             },
             Ok(Some(Frame { id, kind, group, body })) => {
@@ -80,25 +80,25 @@ pub fn hello(bytes: &[u8]) -> bool {
 /// Bodies of frames, rows of the log, and what a log entry carries; the first byte says which.
 pub fn messages(bytes: &[u8]) -> bool {
     let kinds: [fn(&[u8]) -> bool; 20] = [
-        survives::<Envelope<IndexCommand>>,
-        survives::<ClusterEnvelope>,
-        survives::<IndexQuery>,
-        survives::<ClusterQuery>,
-        survives::<IndexAnswerAt>,
-        survives::<ClusterAnswer>,
-        survives::<IndexReply>,
-        survives::<ClusterReply>,
-        survives::<Heartbeat>,
-        survives::<(Epoch, ConfigVersion)>,
-        survives::<Option<(u64, String)>>,
-        survives::<ReplicaStatus>,
-        survives::<BTreeMap<u64, Replica>>,
-        survives::<AppendEntriesRequest<TypeConfig>>,
-        survives::<AppendEntriesResponse<u64>>,
-        |bytes| survives::<VoteRequest<u64>>(bytes) | survives::<Vote>(bytes),
-        survives::<VoteResponse<u64>>,
-        survives::<SnapshotBegin>,
-        |bytes| survives::<Entry>(bytes) | survives::<StoredMembership>(bytes),
+        round_trips::<Envelope<IndexCommand>>,
+        round_trips::<ClusterEnvelope>,
+        round_trips::<IndexQuery>,
+        round_trips::<ClusterQuery>,
+        round_trips::<IndexResponseAt>,
+        round_trips::<ClusterResponse>,
+        round_trips::<IndexReply>,
+        round_trips::<ClusterReply>,
+        round_trips::<Heartbeat>,
+        round_trips::<(Epoch, ConfigVersion)>,
+        round_trips::<Option<(u64, String)>>,
+        round_trips::<ReplicaStatus>,
+        round_trips::<BTreeMap<u64, Replica>>,
+        round_trips::<AppendEntriesRequest<TypeConfig>>,
+        round_trips::<AppendEntriesResponse<u64>>,
+        |bytes| round_trips::<VoteRequest<u64>>(bytes) | round_trips::<Vote>(bytes),
+        round_trips::<VoteResponse<u64>>,
+        round_trips::<SnapshotBegin>,
+        |bytes| round_trips::<Entry>(bytes) | round_trips::<StoredMembership>(bytes),
         batch,
     ];
     let Some((kind, body)) = bytes.split_first() else { return false };
@@ -106,7 +106,7 @@ pub fn messages(bytes: &[u8]) -> bool {
 }
 
 /// What decodes encodes, in no more bytes, and to the same again.
-fn survives<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
+fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let Ok((value, [])) = postcard::take_from_bytes::<T>(bytes) else { return false };
     let name = std::any::type_name::<T>();
     let encode = |value: &T| postcard::to_stdvec(value).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -138,7 +138,7 @@ pub fn marks(bytes: &[u8]) -> bool {
             true
         })
     };
-    read(&mark::sealed(bytes)) | read(bytes)
+    read(&mark::with_checksum(bytes)) | read(bytes)
 }
 
 /// fjall's journal: what is cut off begins at a batch, and nothing more is cut off what was kept.
@@ -178,7 +178,7 @@ pub fn increments(bytes: &[u8]) -> bool {
     let Some((&which, bytes)) = bytes.split_first() else { return false };
     match which % 3 {
         0 => {
-            let (notes, keys) = read_notes(bytes);
+            let (notes, keys) = read_records(bytes);
             assert!(keys <= bytes.len(), "{notes} notes with {keys} keys");
             notes > 0
         }
@@ -194,7 +194,7 @@ pub fn increments(bytes: &[u8]) -> bool {
         _ => {
             let Ok(backup) = Backup::from_bytes(bytes) else { return false };
             assert_eq!(Backup::from_bytes(&backup.to_bytes()).as_ref(), Ok(&backup));
-            assert_eq!(Chains::of([&backup]).to(backup.catalogue.number).is_ok(), backup.is_full());
+            assert_eq!(Chains::new([&backup]).chain_to(backup.catalogue.number).is_ok(), backup.is_full());
             true
         }
     }
@@ -273,19 +273,19 @@ mod tests {
     use openraft::{EntryPayload, LeaderId, Membership};
     use std::sync::Arc;
     use tenfour_metadata_client::api::cluster::{
-        BucketChange, BucketSettings, CollectProgress, DefaultRetention, DiskOut, Founding, ObjectLock,
-        RepairProgress, ScrubProgress,
+        BucketChange, BucketSettings, DefaultRetention, GcProgress, ObjectLock, OfflineDisk, RepairProgress,
+        ScrubProgress, StateMark,
     };
     use tenfour_metadata_client::api::index::{
-        Backlog, Conditions, Event, EventKind, EventPage, IndexAnswer, IndexDone, IndexRefusal, ListPage,
-        NewVersion, Notice, ObjectView, Precondition, VersionEntry, VersionListEntry, VersionPage,
-        VersionsRequest,
+        Backlog, Conditions, Event, EventKind, EventNotification, EventPage, IndexDone, IndexRejection,
+        IndexResponse, ListPage, NewVersion, ObjectView, Precondition, VersionEntry, VersionListEntry,
+        VersionPage, VersionsRequest,
     };
     use tenfour_metadata_client::api::{ClusterCommand, Config};
-    use tenfour_metadata_client::backup::{Catalogue, Part};
+    use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot};
     use tenfour_metadata_client::client::GroupStatus;
     use tenfour_metadata_client::net::Kind;
-    use tenfour_types::figures::DiskFigures;
+    use tenfour_types::metrics::DiskMetrics;
     use tenfour_types::{
         Attributes, Body, BucketId, CommandId, ETag, Headers, LeaseId, Manifest, MetaGroupId, NodeId,
         ObjectKey, Retention, RetentionMode, TargetId, VersionId, VersionRef, Versioning,
@@ -322,17 +322,17 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_the_same_however_they_are_cut() {
+    fn frames_parse_identically_at_any_split() {
         let mut stream = vec![20];
         Frame::write(&mut stream, 300, Kind::Commit, 1, &envelope()).unwrap();
         Frame::write(&mut stream, u64::MAX, Kind::Busy, 0, &()).unwrap();
         let mut one = vec![0];
-        Frame::write(&mut one, 1, Kind::Refused, u16::MAX, &"why").unwrap();
+        Frame::write(&mut one, 1, Kind::Rejected, u16::MAX, &"why").unwrap();
         replay("metadata_frames", frames, &[("two", stream), ("one", one)]);
     }
 
     #[test]
-    fn hellos_survive() {
+    fn hello_corpus_passes() {
         let hello_of = |role| Hello::new(ClusterId([9; 16]), role).to_bytes();
         let replica = Role::Replica { id: 3, incarnation: u128::MAX };
         replay(
@@ -342,12 +342,12 @@ mod tests {
         );
     }
 
-    fn of<T: Serialize>(kind: u8, value: &T) -> Vec<u8> {
+    fn encode_with_kind<T: Serialize>(kind: u8, value: &T) -> Vec<u8> {
         postcard::to_extend(value, vec![kind]).unwrap()
     }
 
     /// What is said of versions of objects.
-    fn of_versions() -> Vec<(&'static str, Vec<u8>)> {
+    fn version_messages() -> Vec<(&'static str, Vec<u8>)> {
         let Envelope { id, config, .. } = envelope();
         let (bucket, key) = (BucketId(3), ObjectKey::new("photos/ä").unwrap());
         let version = VersionId { order: 300, nonce: 1 << 40 };
@@ -356,7 +356,7 @@ mod tests {
         let kind = EventKind::Deleted;
         let [user, address, request, name, owner, rule, target] =
             ["root", "::1", "R1", "photos", "root", "all", "queue"].map(str::to_owned);
-        let notice = Notice {
+        let notice = EventNotification {
             kind,
             user,
             address,
@@ -371,7 +371,7 @@ mod tests {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
             attributes: attributes.clone(),
-            notice: Some(notice.clone()),
+            notification: Some(notice.clone()),
             is_retained_by_default: true,
         };
         let object = Precondition::Match(vec![ETag { md5: [7; 16], parts: Some(3) }]);
@@ -379,8 +379,8 @@ mod tests {
             object,
             modified_s: Some(300),
             size: Some(5),
-            is_alone: true,
-            is_replaced: true,
+            is_only_version: true,
+            is_noncurrent: true,
             tags: Some(attributes.tags.clone()),
         };
         let command = IndexCommand::DeleteVersion {
@@ -395,8 +395,10 @@ mod tests {
         let backlog = Backlog { waiting: 300, dropped: 1, delivered_below: 2, error: "away".to_owned() };
         let after = Some(("photos/ä".to_owned(), Some(VersionRef::Null)));
         let (prefix, delimiter) = ("photos/".to_owned(), Some("/".to_owned()));
-        let list = VersionsRequest { bucket, prefix, delimiter, after, most: 300, with_tags: true };
-        let answer = |answer| of(4, &IndexAnswerAt { config, applied: 300, answer, grouped: config });
+        let list = VersionsRequest { bucket, prefix, delimiter, after, limit: 300, with_tags: true };
+        let response = |response| {
+            encode_with_kind(4, &IndexResponseAt { config, applied: 300, response, grouping_version: config })
+        };
         let manifest = Manifest {
             version: id,
             size: 0,
@@ -418,7 +420,7 @@ mod tests {
         });
         let entries = vec![entry, VersionListEntry::CommonPrefix("photos/2026/".to_owned())];
         let view = ObjectView { manifest, parts: None, segments: Vec::new(), attributes };
-        let event = Event { number: 300, bucket, key, version, size: 5, etag: None, notice };
+        let event = Event { number: 300, bucket, key, version, size: 5, etag: None, notification: notice };
         let gone: IndexReply = Ok(IndexDone::VersionDeleted { id: Some(version), is_marker: true });
         let lock = BucketChange::ObjectLock(ObjectLock {
             default: Some(DefaultRetention { mode: RetentionMode::Compliance, count: 7, is_years: true }),
@@ -431,10 +433,10 @@ mod tests {
         };
         let config = Config { settings: [(bucket, Arc::new(settings))].into(), ..Config::default() };
         vec![
-            ("delete-version", of(0, &Envelope { id, config: ConfigVersion(300), command })),
+            ("delete-version", encode_with_kind(0, &Envelope { id, config: ConfigVersion(300), command })),
             (
                 "change-bucket",
-                of(
+                encode_with_kind(
                     1,
                     &ClusterEnvelope {
                         id: None,
@@ -442,23 +444,26 @@ mod tests {
                     },
                 ),
             ),
-            ("versions", of(2, &IndexQuery::Versions(list))),
-            ("object-answer", answer(IndexAnswer::Object(Some(view)))),
-            ("versions-answer", answer(IndexAnswer::Versions(VersionPage { entries, more: true }))),
+            ("versions", encode_with_kind(2, &IndexQuery::Versions(list))),
+            ("object-answer", response(IndexResponse::Object(Some(view)))),
+            (
+                "versions-answer",
+                response(IndexResponse::Versions(VersionPage { entries, is_truncated: true })),
+            ),
             (
                 "events-answer",
-                answer(IndexAnswer::Events(EventPage {
+                response(IndexResponse::Events(EventPage {
                     events: vec![event],
                     backlogs: [(target, backlog)].into(),
                 })),
             ),
-            ("config", of(5, &ClusterAnswer::Config(Arc::new(config)))),
-            ("version-deleted", of(6, &gone)),
+            ("config", encode_with_kind(5, &ClusterResponse::Config(Arc::new(config)))),
+            ("version-deleted", encode_with_kind(6, &gone)),
         ]
     }
 
     #[test]
-    fn messages_survive() {
+    fn message_corpus_passes() {
         let vote = Vote::new_committed(4, 2);
         let entry = |payload| Entry { log_id: log_id(9), payload };
         let append = AppendEntriesRequest::<TypeConfig> {
@@ -482,9 +487,13 @@ mod tests {
             last_membership: membership(),
             snapshot_id: "9".into(),
         };
-        let page = IndexAnswer::List(ListPage { entries: Vec::new(), more: true });
-        let answer =
-            IndexAnswerAt { config: ConfigVersion(3), applied: 300, answer: page, grouped: ConfigVersion(2) };
+        let page = IndexResponse::List(ListPage { entries: Vec::new(), has_more: true });
+        let response = IndexResponseAt {
+            config: ConfigVersion(3),
+            applied: 300,
+            response: page,
+            grouping_version: ConfigVersion(2),
+        };
         let register = tenfour_metadata_client::api::ClusterCommand::RegisterNode {
             node: NodeId(3),
             endpoints: vec!["tcp:127.0.0.1:7001".into()],
@@ -492,7 +501,7 @@ mod tests {
             targets: vec![(TargetId(7), 300)],
         };
         let repair = RepairProgress { shards_left: 300, bytes_rebuilt: 1 << 33, ..RepairProgress::default() };
-        let collect = CollectProgress { copies_buried: 300, targets_barred: 1, ..CollectProgress::default() };
+        let collect = GcProgress { copies_buried: 300, targets_barred: 1, ..GcProgress::default() };
         let scrub = ScrubProgress { running: 1, ended_seconds_ago: Some(300), ..ScrubProgress::default() };
         let (node, epoch, poisoned) = (NodeId(3), Epoch(8), vec![TargetId(7)]);
         let targets = vec![TargetStatus {
@@ -503,8 +512,8 @@ mod tests {
             capacity_bytes: 1 << 40,
             flushes: 5,
         }];
-        let (folder, why) = ("/mnt/7".to_owned(), "it is being opened".to_owned());
-        let disks_out = vec![DiskOut { target: TargetId(7), folder, is_late: true, why }];
+        let (dir, reason) = ("/mnt/7".to_owned(), "it is being opened".to_owned());
+        let disks_out = vec![OfflineDisk { target: TargetId(7), folder: dir, is_late: true, why: reason }];
         let (is_opening, clock_ms) = (true, 1_767_225_600_000);
         let heartbeat = Heartbeat {
             node,
@@ -517,60 +526,78 @@ mod tests {
             targets,
             disks_out,
             clock_ms,
-            figures: vec![DiskFigures { target: TargetId(7), waiting: 300, ..DiskFigures::default() }],
+            metrics: vec![DiskMetrics { target: TargetId(7), waiting: 300, ..DiskMetrics::default() }],
         };
         let nodes: BTreeMap<u64, Replica> = [(1, Replica { address: "a:1".into(), incarnation: 5 })].into();
         let reply: IndexReply = Ok(IndexDone::Deleted { existed: true });
-        let refused: IndexReply = Err(IndexRefusal::Malformed("what".into()));
+        let rejected: IndexReply = Err(IndexRejection::Malformed("what".into()));
         let seeds = [
-            ("envelope", of(0, &envelope())),
-            ("cluster-envelope", of(1, &ClusterEnvelope { id: None, command: register })),
-            ("query", of(2, &IndexQuery::IsEmpty { bucket: BucketId(3) })),
-            ("cluster-query", of(3, &ClusterQuery::Map { known: Epoch(8) })),
-            ("fates", of(2, &IndexQuery::Fates { stripes: Vec::new() })),
-            ("founding", of(5, &ClusterAnswer::Founding(Some(Founding { mark: 7 << 99, adopts_all: true })))),
-            ("cluster-query-since", of(3, &ClusterQuery::ConfigSince { known: ConfigVersion(5) })),
-            ("answer", of(4, &answer)),
-            ("cluster-answer", of(5, &ClusterAnswer::Map(None))),
-            ("cluster-answer-newest", of(5, &ClusterAnswer::ConfigIsNewest)),
-            ("reply", of(6, &reply)),
-            ("refusal", of(6, &refused)),
+            ("envelope", encode_with_kind(0, &envelope())),
+            ("cluster-envelope", encode_with_kind(1, &ClusterEnvelope { id: None, command: register })),
+            ("query", encode_with_kind(2, &IndexQuery::IsEmpty { bucket: BucketId(3) })),
+            ("cluster-query", encode_with_kind(3, &ClusterQuery::Map { known: Epoch(8) })),
+            ("fates", encode_with_kind(2, &IndexQuery::StripeStates { stripes: Vec::new() })),
+            (
+                "founding",
+                encode_with_kind(
+                    5,
+                    &ClusterResponse::StateMark(Some(StateMark { mark: 7 << 99, adopts_all: true })),
+                ),
+            ),
+            (
+                "cluster-query-since",
+                encode_with_kind(3, &ClusterQuery::ConfigSince { known: ConfigVersion(5) }),
+            ),
+            ("answer", encode_with_kind(4, &response)),
+            ("cluster-answer", encode_with_kind(5, &ClusterResponse::Map(None))),
+            ("cluster-answer-newest", encode_with_kind(5, &ClusterResponse::ConfigUpToDate)),
+            ("reply", encode_with_kind(6, &reply)),
+            ("refusal", encode_with_kind(6, &rejected)),
             (
                 "cluster-reply",
-                of(7, &ClusterReply::Ok(tenfour_metadata_client::api::cluster::ClusterDone::Epoch(Epoch(9)))),
+                encode_with_kind(
+                    7,
+                    &ClusterReply::Ok(tenfour_metadata_client::api::cluster::ClusterDone::Epoch(Epoch(9))),
+                ),
             ),
-            ("heartbeat", of(8, &heartbeat)),
-            ("watch", of(9, &(Epoch(8), ConfigVersion(3)))),
-            ("not-leader", of(10, &Some((2u64, "127.0.0.1:7102")))),
-            ("status", of(11, &ReplicaStatus { replica: 1, groups: vec![group] })),
-            ("plan", of(12, &nodes)),
-            ("append", of(13, &append)),
-            ("appended", of(14, &AppendEntriesResponse::<u64>::PartialSuccess(Some(log_id(9))))),
-            ("ask-vote", of(15, &VoteRequest::new(vote, Some(log_id(9))))),
-            ("vote", of(15, &vote)),
-            ("voted", of(16, &VoteResponse::new(vote, Some(log_id(9)), true))),
-            ("snapshot", of(17, &SnapshotBegin { vote, meta })),
-            ("entry", of(18, &entry(EntryPayload::Membership(membership().membership().clone())))),
-            ("membership", of(18, &membership())),
-            ("batch", of(19, &batch_of(3))),
+            ("heartbeat", encode_with_kind(8, &heartbeat)),
+            ("watch", encode_with_kind(9, &(Epoch(8), ConfigVersion(3)))),
+            ("not-leader", encode_with_kind(10, &Some((2u64, "127.0.0.1:7102")))),
+            ("status", encode_with_kind(11, &ReplicaStatus { replica: 1, groups: vec![group] })),
+            ("plan", encode_with_kind(12, &nodes)),
+            ("append", encode_with_kind(13, &append)),
+            (
+                "appended",
+                encode_with_kind(14, &AppendEntriesResponse::<u64>::PartialSuccess(Some(log_id(9)))),
+            ),
+            ("ask-vote", encode_with_kind(15, &VoteRequest::new(vote, Some(log_id(9))))),
+            ("vote", encode_with_kind(15, &vote)),
+            ("voted", encode_with_kind(16, &VoteResponse::new(vote, Some(log_id(9)), true))),
+            ("snapshot", encode_with_kind(17, &SnapshotBegin { vote, meta })),
+            (
+                "entry",
+                encode_with_kind(18, &entry(EntryPayload::Membership(membership().membership().clone()))),
+            ),
+            ("membership", encode_with_kind(18, &membership())),
+            ("batch", encode_with_kind(19, &batch_of(3))),
         ];
-        let seeds: Vec<_> = seeds.into_iter().chain(of_versions()).collect();
+        let seeds: Vec<_> = seeds.into_iter().chain(version_messages()).collect();
         replay("metadata_messages", messages, &seeds);
     }
 
     #[test]
-    fn marks_survive() {
+    fn mark_corpus_passes() {
         let groups: BTreeMap<u16, mark::Mark> = [
             (0, mark::Mark { vote: Some(Vote::new(4, 2)), last: Some(300) }),
             (7, mark::Mark { vote: None, last: None }),
         ]
         .into();
-        let block = mark::sealed(&postcard::to_extend(&groups, vec![0; 4]).unwrap());
+        let block = mark::with_checksum(&postcard::to_extend(&groups, vec![0; 4]).unwrap());
         replay("metadata_marks", marks, &[("two-groups", block)]);
     }
 
     #[test]
-    fn a_journal_is_cut_behind_its_last_intact_batch() {
+    fn journal_is_truncated_after_last_intact_batch() {
         let batch = |items: &[Vec<u8>]| {
             let body = items.concat();
             let mut out = vec![1];
@@ -601,38 +628,43 @@ mod tests {
     }
 
     #[test]
-    fn increments_survive() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = FjallStore::open(folder.path()).unwrap();
+    fn incremental_corpus_passes() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FjallStore::open(dir.path()).unwrap();
         let mut changes = Changes::default();
         changes.set(Space::Objects, b"photos/1".to_vec(), Some(b"one".to_vec()));
         changes.set(Space::Objects, b"photos/2".to_vec(), None);
         store.commit_entries(&(5..=6), changes).unwrap();
-        let notes = std::fs::read(folder.path().join("changed/0000000000000005")).unwrap();
+        let notes = std::fs::read(dir.path().join("changed/0000000000000005")).unwrap();
         let (changed, mut stream) = (store.changed(4, 6).unwrap().unwrap(), Vec::new());
         write_increment(&*store.freeze().unwrap(), &changed, &mut stream).unwrap();
-        let part =
-            |(group, applied)| Part { group: MetaGroupId(group), applied, first: 1, pieces: 2, bytes: 300 };
+        let part = |(group, applied)| GroupSnapshot {
+            group: MetaGroupId(group),
+            applied,
+            first_chunk: 1,
+            chunks: 2,
+            bytes: 300,
+        };
         let parts = [(0, 7), (1, 300)].map(part).to_vec();
         let catalogue = Catalogue { cluster: ClusterId([9; 16]), number: 3, taken_ms: 1 << 40, parts };
         let increment = Backup {
             series: 7 << 99,
-            after: 2,
+            parent: 2,
             since: vec![(MetaGroupId(1), 200)],
             ..Backup::from(catalogue.clone())
         };
-        let of = |which: u8, bytes: Vec<u8>| [vec![which], bytes].concat();
+        let encode_with_kind = |which: u8, bytes: Vec<u8>| [vec![which], bytes].concat();
         let seeds = [
-            ("notes", of(0, notes)),
-            ("increment", of(1, stream)),
-            ("first-catalogue", of(2, catalogue.to_bytes())),
-            ("catalogue", of(2, increment.to_bytes())),
+            ("notes", encode_with_kind(0, notes)),
+            ("increment", encode_with_kind(1, stream)),
+            ("first-catalogue", encode_with_kind(2, catalogue.to_bytes())),
+            ("catalogue", encode_with_kind(2, increment.to_bytes())),
         ];
         replay("metadata_increments", increments, &seeds);
     }
 
     #[test]
-    fn snapshots_survive() {
+    fn snapshot_corpus_passes() {
         let mut table = MemoryTable::default();
         table.put(Space::State, b"a".to_vec(), b"one".to_vec());
         table.put(Space::Objects, b"b".to_vec(), Vec::new());

@@ -15,6 +15,6 @@ mod table;
 
 pub use raft::{RaftTiming, index_groups};
 pub use server::{
-    HandOut, HandOutError, Joiner, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer, MetadataServerConfig,
+    HandOutError, JoinHandler, JoinRequest, LOG_ARCHIVE_BYTES_DEFAULT, MetadataServer, MetadataServerConfig,
     StartError,
 };

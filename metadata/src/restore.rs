@@ -9,43 +9,43 @@
 //! The cluster keeps its id. The replicas are other lives of their ids, so that none of the old ones, should it turn up, is let in.
 
 mod compare;
-mod draft;
-mod fill;
-mod place;
+mod load;
+mod replica_dir;
+mod staging;
 mod survivor;
 #[cfg(test)]
 mod tests;
 
-pub use compare::{Comparison, Notable};
-pub use fill::OpenPart;
-pub use survivor::{Survivor, answering};
+pub use compare::{Comparison, Mismatch};
+pub use load::OpenPart;
+pub use survivor::{Survivor, running_replicas};
 
 use crate::raft_types::Replica;
 use crate::store::{Database, Identity, IdentityError, StoreError};
 use crate::table::TableError;
-use draft::Draft;
-use place::{Place, marked_ms, read_mark, write_mark};
+use replica_dir::{ReplicaDir, marker_time_ms, read_marker, write_marker};
+use staging::StagedReplica;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
-use tenfour_metadata_client::backup::{Chain, HeldShard, InUse};
+use tenfour_metadata_client::backup::{Chain, StoredShard, UsedIds};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 use thiserror::Error;
 
 /// In the mark of what was not restored from a backup.
-const OF_REPLICA: &str = " of a replica";
+const FROM_REPLICA_SUFFIX: &str = " of a replica";
 /// Said of a place where there is neither the replica nor what was built for it: in a mount point it is built inside, else beside the folder.
-const OUT_OF_SIGHT: &str = "what was built for it is out of sight: was a disk mounted or unmounted there meanwhile? Nothing was put into place. Run the \
+const STAGING_MISSING: &str = "what was built for it is out of sight: was a disk mounted or unmounted there meanwhile? Nothing was put into place. Run the \
                             command again";
 
 /// Where a replica is to be.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ReplicaPlace {
+pub struct ReplicaLocation {
     /// Where it will listen.
     pub address: HostPort,
     /// Its folder: there is none, or it is empty.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
 }
 
 /// Why nothing was restored.
@@ -85,17 +85,17 @@ pub enum RestoreError {
     #[error(transparent)]
     Identity(#[from] IdentityError),
     /// The folders.
-    #[error("{}: {error}", folder.display())]
-    Folder {
+    #[error("{}: {error}", dir.display())]
+    Directory {
         /// Which.
-        folder: PathBuf,
+        dir: PathBuf,
         /// What happened.
         error: io::Error,
     },
 }
 
 /// The state that the replicas are founded with.
-pub enum State<'a> {
+pub enum RestoreFrom<'a> {
     /// A backup's.
     Backup {
         /// It, and those that it follows on.
@@ -107,7 +107,7 @@ pub enum State<'a> {
     Replica(&'a Survivor),
 }
 
-impl State<'_> {
+impl RestoreFrom<'_> {
     fn cluster(&self) -> ClusterId {
         match self {
             Self::Backup { chain, .. } => chain.newest().catalogue.cluster,
@@ -125,93 +125,93 @@ impl State<'_> {
 }
 
 /// What a restoration is made of.
-pub struct Source<'a, 's> {
+pub struct RestoreInput<'a, 's> {
     /// The state.
-    pub state: State<'s>,
+    pub state: RestoreFrom<'s>,
     /// The other replicas, by number, which join when they start with empty folders.
     pub others: &'a BTreeMap<u64, HostPort>,
     /// What was in use when everything stopped.
-    pub in_use: &'a InUse,
+    pub in_use: &'a UsedIds,
     /// All shards that the disks hold, in the order of their stripes; `None`: the state is not held against them.
-    pub shards: Option<&'a mut dyn Iterator<Item = HeldShard>>,
+    pub shards: Option<&'a mut dyn Iterator<Item = StoredShard>>,
     /// Told of each stripe that the restored table and the disks do not agree on.
-    pub tell: &'a mut dyn FnMut(Notable),
+    pub on_mismatch: &'a mut dyn FnMut(Mismatch),
 }
 
 /// Replicas that are whole, beside their places.
 #[must_use]
 #[derive(Debug)]
 pub struct Restored {
-    places: BTreeMap<u64, ReplicaPlace>,
-    mark: String,
+    locations: BTreeMap<u64, ReplicaLocation>,
+    marker: String,
 }
 
 impl Restored {
     /// Whether they were made from the replica that was left, not from a backup.
-    pub fn is_of_replica(&self) -> bool {
-        self.mark.contains(OF_REPLICA)
+    pub fn is_from_replica(&self) -> bool {
+        self.marker.contains(FROM_REPLICA_SUFFIX)
     }
 
     /// When all of them were whole, milliseconds since 1970: what the cluster has done since, if it went on without them, they do not know.
-    pub fn whole_ms(&self) -> Result<u64, RestoreError> {
-        let left = self.left()?;
-        left.first().map_or(Ok(0), |place| marked_ms(&draft(&place.folder)))
+    pub fn completed_ms(&self) -> Result<u64, RestoreError> {
+        let unpublished = self.unpublished()?;
+        unpublished.first().map_or(Ok(0), |place| marker_time_ms(&staging_dir(&place.dir)))
     }
 
     /// Folders in which something is that has to be moved away first.
-    pub fn in_the_way(&self) -> Result<Vec<&Path>, RestoreError> {
+    pub fn occupied_dirs(&self) -> Result<Vec<&Path>, RestoreError> {
         let mut found = Vec::new();
-        for ReplicaPlace { folder, .. } in self.left()? {
-            if Place::of(folder).is_occupied()? {
-                found.push(&**folder);
+        for ReplicaLocation { dir, .. } in self.unpublished()? {
+            if ReplicaDir::new(dir).is_occupied()? {
+                found.push(&**dir);
             }
         }
         Ok(found)
     }
 
     /// Moves that away, under a name with this time, and says where it is now.
-    pub fn set_aside(&self, folder: &Path, seconds: u64) -> Result<PathBuf, RestoreError> {
-        Place::of(folder).set_aside(seconds)
+    pub fn move_aside(&self, dir: &Path, seconds: u64) -> Result<PathBuf, RestoreError> {
+        ReplicaDir::new(dir).move_aside(seconds)
     }
 
     /// Puts the replicas into their places, one after the other.
     pub fn publish(self) -> Result<(), RestoreError> {
-        self.left()?.into_iter().try_for_each(|place| Place::of(&place.folder).put())
+        self.unpublished()?.into_iter().try_for_each(|place| ReplicaDir::new(&place.dir).install())
     }
 
     /// The places of those that are not there yet.
-    fn left(&self) -> Result<Vec<&ReplicaPlace>, RestoreError> {
-        let mut left = Vec::new();
-        for place in self.places.values() {
-            if read_mark(&draft(&place.folder))?.as_ref() == Some(&self.mark) {
-                left.push(place);
-            } else if read_mark(&place.folder)?.as_ref() != Some(&self.mark) {
-                return Err(at(&place.folder, io::Error::other(OUT_OF_SIGHT)));
+    fn unpublished(&self) -> Result<Vec<&ReplicaLocation>, RestoreError> {
+        let mut unpublished = Vec::new();
+        for place in self.locations.values() {
+            if read_marker(&staging_dir(&place.dir))?.as_ref() == Some(&self.marker) {
+                unpublished.push(place);
+            } else if read_marker(&place.dir)?.as_ref() != Some(&self.marker) {
+                return Err(dir_error(&place.dir, io::Error::other(STAGING_MISSING)));
             }
         }
-        Ok(left)
+        Ok(unpublished)
     }
 }
 
 /// A restoration that was cut off when all replicas were whole.
-pub fn resume(places: &BTreeMap<u64, ReplicaPlace>) -> Result<Option<Restored>, RestoreError> {
-    Ok(unfinished(places)?.map(|mark| Restored { places: places.clone(), mark }))
+pub fn resume(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Option<Restored>, RestoreError> {
+    Ok(unfinished_marker(locations)?.map(|marker| Restored { locations: locations.clone(), marker }))
 }
 
 /// Builds all replicas beside their places. Blocks; to be called on a thread of a tokio runtime that may.
 pub fn restore(
-    places: &BTreeMap<u64, ReplicaPlace>,
-    source: Source<'_, '_>,
+    locations: &BTreeMap<u64, ReplicaLocation>,
+    source: RestoreInput<'_, '_>,
 ) -> Result<(Restored, Comparison), RestoreError> {
-    let Source { mut state, others, in_use, shards, tell } = source;
+    let RestoreInput { mut state, others, in_use, shards, on_mismatch } = source;
     // Each is finished where it was begun, whatever is mounted meanwhile.
-    let drafts: Vec<PathBuf> = places.values().map(|place| draft(&place.folder)).collect();
-    for (ReplicaPlace { folder, .. }, draft) in places.values().zip(&drafts) {
+    let drafts: Vec<PathBuf> = locations.values().map(|place| staging_dir(&place.dir)).collect();
+    for (ReplicaLocation { dir, .. }, draft) in locations.values().zip(&drafts) {
         remove(draft)?;
-        let parent = draft.parent().unwrap_or(folder);
-        tenfour_metadata_client::folder::create(parent).map_err(|error| at(parent, error))?;
+        let parent = draft.parent().unwrap_or(dir);
+        tenfour_metadata_client::dir::create(parent).map_err(|error| dir_error(parent, error))?;
     }
-    let built = places.iter().map(|(id, place)| (id, &place.address));
+    let built = locations.iter().map(|(id, place)| (id, &place.address));
     let members: BTreeMap<u64, Replica> = others
         .iter()
         .chain(built)
@@ -221,83 +221,84 @@ pub fn restore(
             (*id, replica)
         })
         .collect();
-    let (mut first, mut comparison, mut shards): (Option<Draft>, _, _) =
+    let (mut first, mut comparison, mut shards): (Option<StagedReplica>, _, _) =
         (None, Comparison::default(), shards);
-    for (id, folder) in places.keys().zip(&drafts) {
-        let mut draft = Draft::begin(folder, *id, &members, &state)?;
+    for (id, dir) in locations.keys().zip(&drafts) {
+        let mut draft = StagedReplica::create(dir, *id, &members, &state)?;
         match &first {
             None => {
-                draft.fill(&mut state)?;
-                draft.go_on_from(&state, in_use, places, &members)?;
-                comparison = draft.compare(shards.take(), tell)?;
+                draft.load(&mut state)?;
+                draft.prepare_state(&state, in_use, locations, &members)?;
+                comparison = draft.compare(shards.take(), on_mismatch)?;
             }
-            Some(first) => draft.copy(first)?,
+            Some(first) => draft.copy_from(first)?,
         }
-        draft.begin_logs()?;
+        draft.init_logs()?;
         first.get_or_insert(draft);
     }
     drop(first);
-    let origin = if matches!(state, State::Replica(_)) { OF_REPLICA } else { "" };
-    let mark = format!("restoration {:032x}{origin}\n", rand::random::<u128>());
+    let origin = if matches!(state, RestoreFrom::Replica(_)) { FROM_REPLICA_SUFFIX } else { "" };
+    let marker = format!("restoration {:032x}{origin}\n", rand::random::<u128>());
     for draft in &drafts {
-        write_mark(draft, &mark)?;
+        write_marker(draft, &marker)?;
     }
-    Ok((Restored { places: places.clone(), mark }, comparison))
+    Ok((Restored { locations: locations.clone(), marker }, comparison))
 }
 
 /// The mark of a restoration that had all replicas whole and was cut off while it put them into their places.
-fn unfinished(places: &BTreeMap<u64, ReplicaPlace>) -> Result<Option<String>, RestoreError> {
+fn unfinished_marker(locations: &BTreeMap<u64, ReplicaLocation>) -> Result<Option<String>, RestoreError> {
     let (mut marks, mut is_left) = (Vec::new(), false);
-    for place in places.values() {
-        let left = read_mark(&draft(&place.folder))?;
-        is_left |= left.is_some();
-        match left {
-            Some(mark) => marks.push(mark),
-            None => marks.extend(read_mark(&place.folder)?),
+    for place in locations.values() {
+        let unpublished = read_marker(&staging_dir(&place.dir))?;
+        is_left |= unpublished.is_some();
+        match unpublished {
+            Some(marker) => marks.push(marker),
+            None => marks.extend(read_marker(&place.dir)?),
         }
     }
-    let is_one = marks.len() == places.len() && marks.windows(2).all(|pair| matches!(pair, [a, b] if a == b));
+    let is_one =
+        marks.len() == locations.len() && marks.windows(2).all(|pair| matches!(pair, [a, b] if a == b));
     Ok(marks.pop().filter(|_| is_left && is_one))
 }
 
-fn draft(folder: &Path) -> PathBuf {
-    Place::of(folder).draft()
+fn staging_dir(dir: &Path) -> PathBuf {
+    ReplicaDir::new(dir).staging_dir()
 }
 
 /// Whether the folder of a replica waits for the rest of a restoration that was cut off.
-pub fn is_unfinished(folder: &Path) -> bool {
-    draft(folder).exists()
+pub fn is_unfinished(dir: &Path) -> bool {
+    staging_dir(dir).exists()
 }
 
 /// Whether a replica can be put there: there is no such folder, or an empty one.
-pub fn is_vacant(folder: &Path) -> Result<bool, RestoreError> {
-    Place::of(folder).is_vacant()
+pub fn is_vacant(dir: &Path) -> Result<bool, RestoreError> {
+    ReplicaDir::new(dir).is_vacant()
 }
 
 /// Whether a replica's folder is vacant, or holds a store in which no group ever began: replicas that were started after all of them had lost
 /// theirs leave such ones behind. Blocks.
-pub fn is_unfounded(folder: &Path) -> Result<bool, RestoreError> {
-    let log = folder.join("log");
-    let Some(identity) = Identity::found(folder).filter(|_| log.join("db").exists()) else {
-        return is_vacant(folder);
+pub fn is_uninitialised(dir: &Path) -> Result<bool, RestoreError> {
+    let log = dir.join("log");
+    let Some(identity) = Identity::peek(dir).filter(|_| log.join("db").exists()) else {
+        return is_vacant(dir);
     };
     let database = Database::open(&log)?;
     // One that is damaged may look unused.
-    identity.check_store(folder, &database)?;
+    identity.check_store(dir, &database)?;
     Ok(database.is_unused()?)
 }
 
-fn remove(folder: &Path) -> Result<(), RestoreError> {
-    match fs::remove_dir_all(folder) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(at(folder, error)),
+fn remove(dir: &Path) -> Result<(), RestoreError> {
+    match fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(dir_error(dir, error)),
         _ => Ok(()),
     }
 }
 
-fn at(folder: &Path, error: io::Error) -> RestoreError {
-    RestoreError::Folder { folder: folder.to_owned(), error }
+fn dir_error(dir: &Path, error: io::Error) -> RestoreError {
+    RestoreError::Directory { dir: dir.to_owned(), error }
 }
 
-fn of_group(group: u16, error: TableError) -> RestoreError {
+fn group_error(group: u16, error: TableError) -> RestoreError {
     RestoreError::Backup { group, error }
 }

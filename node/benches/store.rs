@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, RealDisk};
 use tenfour_node::store::{
-    ShardKey, StoreOutcome, Target, TargetSettings, Verified, Wanted, fetch_buffer_bytes,
+    FetchRange, ShardKey, StoreOutcome, Target, TargetSettings, Verified, fetch_buffer_bytes,
 };
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
 use tenfour_types::{ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, StripeId, TargetId};
@@ -20,11 +20,11 @@ use tenfour_types::{ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, ShardIndex, 
 const TARGET: TargetId = TargetId(1);
 
 fn main() {
-    let folder = std::env::args()
+    let dir = std::env::args()
         .skip(1)
         .find(|argument| !argument.starts_with("--"))
         .map_or_else(std::env::temp_dir, PathBuf::from);
-    println!("folder {}", folder.display());
+    println!("folder {}", dir.display());
     println!(
         "{:>9} {:>6} {:>11} {:>9} {:>10} {:>9} {:>12} {:>10}",
         "payload", "depth", "appends/s", "MB/s", "per flush", "us/op", "CPU us/op", "CPU s/GiB"
@@ -37,7 +37,7 @@ fn main() {
         (1 << 20, 1_000, 8),
         (1 << 20, 1_000, 16),
     ] {
-        let home = tempfile::tempdir_in(&folder).unwrap();
+        let home = tempfile::tempdir_in(&dir).unwrap();
         let settings = TargetSettings {
             cluster: ClusterId([1; 16]),
             node: NodeId(1),
@@ -67,11 +67,11 @@ fn appends(target: &Target<AlignedBuffer>, payload_bytes: usize, count: u64, dep
         let mut memory = AlignedBuffer::zeroed(record_bytes(payload_bytes));
         memory[header_bytes(payload_bytes)..header_bytes(payload_bytes) + payload_bytes]
             .copy_from_slice(&payload);
-        done.send(StoreOutcomeOrNew(memory)).unwrap();
+        done.send(FreeBuffer(memory)).unwrap();
     }
     let (flushes, cpu, start) = (target.status().flushes, cpu_time(), Instant::now());
     for number in 0..count {
-        let StoreOutcomeOrNew(memory) = finished.recv().unwrap();
+        let FreeBuffer(memory) = finished.recv().unwrap();
         keys.push(append(target, memory, number, &sums, payload_bytes, &done));
     }
     for _ in 0..depth {
@@ -83,7 +83,7 @@ fn appends(target: &Target<AlignedBuffer>, payload_bytes: usize, count: u64, dep
 }
 
 /// Memory that can be used for another record.
-struct StoreOutcomeOrNew(AlignedBuffer);
+struct FreeBuffer(AlignedBuffer);
 
 fn append(
     target: &Target<AlignedBuffer>,
@@ -91,7 +91,7 @@ fn append(
     number: u64,
     sums: &[u64],
     bytes: usize,
-    done: &Sender<StoreOutcomeOrNew>,
+    done: &Sender<FreeBuffer>,
 ) -> ShardKey {
     let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: number };
     let index = ShardIndex::new(0).unwrap();
@@ -105,7 +105,7 @@ fn append(
         record,
         Box::new(move |StoreOutcome { memory, result }| {
             result.unwrap();
-            let _ = done.send(StoreOutcomeOrNew(memory));
+            let _ = done.send(FreeBuffer(memory));
         }),
     );
     ShardKey::from(&header)
@@ -124,7 +124,7 @@ fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth:
         // A stride that is prime to every count: not the order in which they were written.
         let key = keys[(number as usize * 7919) % keys.len()];
         target.fetch(
-            Wanted { key, offset: 0, bytes: bytes as u32 },
+            FetchRange { key, offset: 0, bytes: bytes as u32 },
             memory,
             Box::new(move |result| {
                 let Ok(fetched) = result else { panic!("a stored shard") };
@@ -144,10 +144,10 @@ fn report(
     depth: usize,
     count: u64,
     flushes: Option<u64>,
-    took: Duration,
+    elapsed: Duration,
     cpu: Duration,
 ) {
-    let (seconds, ops) = (took.as_secs_f64(), count as f64);
+    let (seconds, ops) = (elapsed.as_secs_f64(), count as f64);
     let total = ops * bytes as f64;
     let per_flush = flushes.map_or(what.to_owned(), |flushes| format!("{:.1}", ops / flushes as f64));
     println!(

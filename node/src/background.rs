@@ -4,24 +4,24 @@ use std::future::Future;
 use tokio::task::{JoinError, JoinHandle};
 
 /// A task that is held.
-pub(crate) struct Background<T = ()>(JoinHandle<T>);
+pub(crate) struct BackgroundTask<T = ()>(JoinHandle<T>);
 
-impl<T: Send + 'static> Background<T> {
-    pub(crate) fn start(work: impl Future<Output = T> + Send + 'static) -> Self {
+impl<T: Send + 'static> BackgroundTask<T> {
+    pub(crate) fn spawn(work: impl Future<Output = T> + Send + 'static) -> Self {
         Self(tokio::spawn(work))
     }
 
     /// What came of it; asked for once.
-    pub(crate) async fn ended(&mut self) -> Result<T, JoinError> {
+    pub(crate) async fn join(&mut self) -> Result<T, JoinError> {
         (&mut self.0).await
     }
 
-    pub(crate) fn has_ended(&self) -> bool {
+    pub(crate) fn is_finished(&self) -> bool {
         self.0.is_finished()
     }
 }
 
-impl<T> Drop for Background<T> {
+impl<T> Drop for BackgroundTask<T> {
     fn drop(&mut self) {
         self.0.abort();
     }

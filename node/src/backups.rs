@@ -4,13 +4,13 @@
 //! deleted here because something is not known. Of a state that was restored, and that no operator has confirmed yet, only what it began itself goes.
 
 use crate::Targets;
-use crate::background::Background;
+use crate::background::BackgroundTask;
 use crate::store::{Page, RecordMemory, ShardKey, Target};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::{BackupSeries, ClusterAnswer, ClusterQuery};
-use tenfour_metadata_client::backup::piece;
+use tenfour_metadata_client::api::{BackupSeries, ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::backup::chunk_stripe_id;
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::limits::DIGEST_BYTES;
 use tenfour_types::{Digest, Scaled, ShardIndex, TargetId};
@@ -18,30 +18,30 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// How often a node looks.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Copies that are looked at, and buried, together.
-const COPIES_AT_ONCE: usize = 1024;
+const BATCH_COPIES: usize = 1024;
 
 /// Removes old backups for as long as it is held.
 pub struct BackupRetention {
-    _task: Background,
+    _task: BackgroundTask,
 }
 
 impl BackupRetention {
     pub(crate) fn start(opened: watch::Receiver<Targets>, metadata: Metadata) -> Self {
-        let _task = Background::start(async move {
+        let _task = BackgroundTask::spawn(async move {
             let mut removals = Removals::new();
             loop {
-                sleep(LOOK_EVERY.scaled()).await;
+                sleep(POLL_INTERVAL.scaled()).await;
                 let Some(backups) = known_backups(&metadata).await else { continue };
                 let before = match metadata.cluster_query(ClusterQuery::BackupsBefore).await {
-                    Ok(ClusterAnswer::BackupsBefore(before)) => before,
+                    Ok(ClusterResponse::BackupsBefore(before)) => before,
                     _ => None,
                 };
-                if let Ok(ClusterAnswer::Founding(Some(founding))) =
-                    metadata.cluster_query(ClusterQuery::Founding).await
+                if let Ok(ClusterResponse::StateMark(Some(bootstrap))) =
+                    metadata.cluster_query(ClusterQuery::StateMark).await
                 {
-                    remove_everywhere(&opened.borrow(), &mut removals, backups, founding.mark, before);
+                    start_removals(&opened.borrow(), &mut removals, backups, bootstrap.mark, before);
                 }
             }
         });
@@ -52,9 +52,11 @@ impl BackupRetention {
 /// The backups as group 0 knows them now. Below level 3 all are full, and one is taken at a time.
 async fn known_backups(metadata: &Metadata) -> Option<BackupSeries> {
     match metadata.cluster_query(ClusterQuery::BackupSeries).await {
-        Ok(ClusterAnswer::BackupSeries(series)) => Some(series),
+        Ok(ClusterResponse::BackupSeries(series)) => Some(series),
         Err(MetadataError::Level { .. }) => match metadata.cluster_query(ClusterQuery::Backups).await {
-            Ok(ClusterAnswer::Backups(backups)) => Some(BackupSeries { backups, ..BackupSeries::default() }),
+            Ok(ClusterResponse::Backups(backups)) => {
+                Some(BackupSeries { backups, ..BackupSeries::default() })
+            }
             _ => None,
         },
         _ => None,
@@ -62,22 +64,22 @@ async fn known_backups(metadata: &Metadata) -> Option<BackupSeries> {
 }
 
 /// What is under way, on each target for itself: a disk that hangs keeps no other from it.
-type Removals = HashMap<TargetId, Background<usize>>;
+type Removals = HashMap<TargetId, BackgroundTask<usize>>;
 
 /// Begins to remove them from each target on which that is not still under way.
-fn remove_everywhere<M: RecordMemory>(
+fn start_removals<M: RecordMemory>(
     targets: &HashMap<TargetId, Arc<Target<M>>>,
     removals: &mut Removals,
     backups: BackupSeries,
     mark: u128,
     before: Option<u64>,
 ) {
-    removals.retain(|_, removal| !removal.has_ended());
+    removals.retain(|_, removal| !removal.is_finished());
     let backups = Arc::new(backups);
     for (id, target) in targets {
         let (target, backups) = (Arc::clone(target), Arc::clone(&backups));
         let remove = async move { remove_obsolete(&target, &backups, mark, before).await };
-        removals.entry(*id).or_insert_with(|| Background::start(remove));
+        removals.entry(*id).or_insert_with(|| BackgroundTask::spawn(remove));
     }
 }
 
@@ -90,22 +92,22 @@ async fn remove_obsolete<M: RecordMemory>(
     mark: u128,
     before: Option<u64>,
 ) -> usize {
-    let known = target.look(Target::metadata_incarnation).await;
+    let known = target.run_blocking(Target::metadata_incarnation).await;
     let is_known = matches!(known, Ok(Ok(Some(known))) if known.mark == mark);
     let Some(spared) = (if is_known { Some(0) } else { before }) else { return 0 };
     let is_obsolete = |backup| backup > spared && backups.is_obsolete(backup);
-    let lowest = |index| ShardKey { stripe: piece(0, 0), index, digest: Digest([0; DIGEST_BYTES]) };
+    let lowest = |index| ShardKey { stripe: chunk_stripe_id(0, 0), index, digest: Digest([0; DIGEST_BYTES]) };
     let mut after = ShardIndex::new(0).map(lowest);
     let mut removed = 0;
     loop {
-        let page = target.look(move |target| target.copies(after, COPIES_AT_ONCE)).await;
+        let page = target.run_blocking(move |target| target.copies(after, BATCH_COPIES)).await;
         let Ok(Ok(Page { copies, next })) = page else { break };
         let keys = copies.into_iter().map(|held| held.key);
         let obsolete = keys.filter(|key| key.stripe.is_backup() && is_obsolete(key.stripe.lease.0));
         let obsolete: Vec<ShardKey> = obsolete.collect();
         if !obsolete.is_empty() {
             let count = obsolete.len();
-            if let Err(error) = target.deleted(obsolete).await {
+            if let Err(error) = target.delete_async(obsolete).await {
                 tracing::warn!(target_id = %target.id(), %error, "an old backup is not removed yet");
                 break;
             }
@@ -132,7 +134,7 @@ mod tests {
 
     /// A shard of a backup's catalogue.
     fn record(backup: u64) -> Verified<AlignedBuffer> {
-        let (payload, stripe) = ([7; 4096], piece(backup, 0));
+        let (payload, stripe) = ([7; 4096], chunk_stripe_id(backup, 0));
         let (sums, index) = (block_sums(&payload), ShardIndex::new(3).unwrap());
         let digest = shard_digest(stripe, index, 4096, &sums);
         let header =
@@ -155,7 +157,7 @@ mod tests {
         };
         let target = Arc::new(Target::create(disk, settings, Arc::new(|_| {})).unwrap());
         for backup in [2, 3, 4, 5] {
-            target.stored(record(backup)).await.unwrap();
+            target.store_async(record(backup)).await.unwrap();
         }
         target
     }
@@ -163,44 +165,44 @@ mod tests {
     /// Of which the last one is kept.
     fn backups() -> BackupSeries {
         let newest = BackupInfo { number: 5, taken_ms: 0, bytes: 0, applied: Vec::new() };
-        BackupSeries { backups: Backups { begun: 5, kept: vec![newest] }, ..BackupSeries::default() }
+        BackupSeries { backups: Backups { last_started: 5, kept: vec![newest] }, ..BackupSeries::default() }
     }
 
     #[tokio::test]
-    async fn a_disk_that_hangs_keeps_old_backups_on_no_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let [hangs, free] = ["hangs", "free"].map(|name| FaultyDisk::new(&folder.path().join(name)));
+    async fn hung_disk_does_not_block_removal_on_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let [hangs, free] = ["hangs", "free"].map(|name| FaultyDisk::new(&dir.path().join(name)));
         let targets: HashMap<_, _> =
             [(TargetId(1), target(hangs.clone()).await), (TargetId(2), target(free).await)].into();
         hangs.set_faults(Faults { flush_delay: Duration::from_secs(100), ..Faults::default() });
         let mut removals = Removals::new();
         for _ in 0..2 {
-            remove_everywhere(&targets, &mut removals, backups(), 1, Some(0));
-            while !removals[&TargetId(2)].has_ended() {
+            start_removals(&targets, &mut removals, backups(), 1, Some(0));
+            while !removals[&TargetId(2)].is_finished() {
                 sleep(Duration::from_millis(10)).await;
             }
         }
         let left = [1, 2].map(|id| targets[&TargetId(id)].status().shards);
-        assert_eq!((left, removals[&TargetId(1)].has_ended()), ([4, 1], false));
+        assert_eq!((left, removals[&TargetId(1)].is_finished()), ([4, 1], false));
         hangs.set_faults(Faults::default());
-        assert_eq!(removals.get_mut(&TargetId(1)).unwrap().ended().await.unwrap(), 3);
+        assert_eq!(removals.get_mut(&TargetId(1)).unwrap().join().await.unwrap(), 3);
     }
 
     #[tokio::test]
-    async fn backups_go_only_on_the_word_of_the_metadata_that_the_target_knows() {
-        let folder = tempfile::tempdir().unwrap();
-        let (target, mut backups) = (target(FaultyDisk::new(folder.path())).await, backups());
+    async fn backups_are_removed_only_for_trusted_metadata() {
+        let dir = tempfile::tempdir().unwrap();
+        let (target, mut backups) = (target(FaultyDisk::new(dir.path())).await, backups());
         assert_eq!(remove_obsolete(&target, &backups, 1, None).await, 0, "it never met any");
-        target.remember(&MetadataIncarnation { mark: 2, applied: BTreeMap::new() }).unwrap();
+        target.save_incarnation(&MetadataIncarnation { mark: 2, applied: BTreeMap::new() }).unwrap();
         assert_eq!(remove_obsolete(&target, &backups, 1, None).await, 0, "it knows another");
         assert_eq!(
             remove_obsolete(&target, &backups, 1, Some(3)).await,
             1,
             "what a restored one began is its own"
         );
-        backups.full.begun = 3;
+        backups.full.last_started = 3;
         assert_eq!(remove_obsolete(&target, &backups, 2, Some(3)).await, 1, "a full one is under way");
-        backups.full.begun = 6;
+        backups.full.last_started = 6;
         assert_eq!(remove_obsolete(&target, &backups, 2, Some(3)).await, 1);
         assert_eq!(remove_obsolete(&target, &backups, 2, Some(3)).await, 0);
     }

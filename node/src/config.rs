@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_placement::ClusterMap;
-use tenfour_rdma::{ClusterKey, ListenAt, Tunables};
+use tenfour_rdma::{ClusterKey, ListenEndpoint, Tunables};
 use tenfour_types::limits::{NODE_OUT_AFTER_MS, SLOTS_PER_PEER};
 use tenfour_types::{ClusterId, NodeId, TargetId};
 
@@ -18,7 +18,7 @@ pub const REPAIR_BYTES_MIN: usize = 32 << 20;
 /// Registered memory for repair, unless said otherwise: by the number of disks.
 pub const REPAIR_BYTES_DEFAULT: usize = 0;
 /// The most of it that is taken unasked.
-const REPAIR_BYTES_MOST: usize = 512 << 20;
+const REPAIR_BYTES_AUTO_MAX: usize = 512 << 20;
 /// Bytes a second that repair reads, unless said otherwise: as many as disks and links have left.
 pub const REPAIR_BYTES_PER_SECOND_DEFAULT: u64 = 0;
 /// Bytes a second that are read to move shards which are not lost, unless said otherwise.
@@ -47,9 +47,9 @@ impl Default for RepairConfig {
 
 impl RepairConfig {
     /// Registered memory of a node with so many disks.
-    pub fn memory_of(&self, disks: usize) -> usize {
+    pub fn memory_for(&self, disks: usize) -> usize {
         match self.memory_bytes {
-            0 => disks.saturating_mul(REPAIR_BYTES_MIN).clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_MOST),
+            0 => disks.saturating_mul(REPAIR_BYTES_MIN).clamp(REPAIR_BYTES_MIN, REPAIR_BYTES_AUTO_MAX),
             set => set,
         }
     }
@@ -65,7 +65,7 @@ pub const COLLECT_PAUSE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// What garbage collection may use.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct CollectConfig {
+pub struct GcConfig {
     /// Copies a second, of all targets together, that metadata is asked about; 0 for as many as it can.
     pub copies_per_second: u64,
     /// Bytes a second that each target moves to make space out of what is dead, while it is not nearly full; 0 for as many as it can.
@@ -74,7 +74,7 @@ pub struct CollectConfig {
     pub pause: Duration,
 }
 
-impl Default for CollectConfig {
+impl Default for GcConfig {
     fn default() -> Self {
         Self {
             copies_per_second: COLLECT_COPIES_PER_SECOND_DEFAULT,
@@ -117,10 +117,10 @@ pub struct NodeConfig {
     /// Its id.
     pub node: NodeId,
     /// Where the shard service listens, in order of preference; connections of every provider share the registered memory.
-    pub fabric: Vec<ListenAt>,
+    pub fabric: Vec<ListenEndpoint>,
     /// Its disks.
     pub targets: Vec<TargetConfig>,
-    /// The newest map that is known: followed from before the first peer is served ([`crate::Node::follow`] tells of later ones).
+    /// The newest map that is known: followed from before the first peer is served ([`crate::Node::set_map`] tells of later ones).
     pub map: Arc<ClusterMap>,
     /// Registered memory: three quarters for staging slots, the rest for reads.
     pub staging_bytes: usize,
@@ -134,13 +134,13 @@ pub struct NodeConfig {
     /// For how long a disk may not answer while it is opened until its target is lost. One that answers may take as long as it likes.
     pub hung_after: Duration,
     /// Metadata does not answer: nobody is served but who restores it, with the backups of it ([`crate::offline_recovery`]).
-    pub only_backups: bool,
+    pub backups_only: bool,
     /// Times of the fabric.
     pub tunables: Tunables,
     /// What repair may use.
     pub repair: RepairConfig,
     /// What garbage collection may use.
-    pub collect: CollectConfig,
+    pub collect: GcConfig,
     /// How its shards are read and verified.
     pub scrub: ScrubConfig,
 }
@@ -151,7 +151,7 @@ pub struct TargetConfig {
     /// Its id.
     pub id: TargetId,
     /// Its folder, which must exist.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// What its segments may take together.
     pub capacity_bytes: u64,
     /// The id was never in use: an empty folder may become this target. Without it an empty folder is refused, since it could be a
@@ -174,10 +174,10 @@ impl NodeConfig {
             segment_bytes: SEGMENT_BYTES_DEFAULT,
             missing_for: Duration::from_millis(NODE_OUT_AFTER_MS),
             hung_after: HUNG_AFTER_DEFAULT,
-            only_backups: false,
+            backups_only: false,
             tunables: Tunables::default(),
             repair: RepairConfig::default(),
-            collect: CollectConfig::default(),
+            collect: GcConfig::default(),
             scrub: ScrubConfig::default(),
         }
     }

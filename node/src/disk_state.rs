@@ -11,9 +11,9 @@ pub(crate) enum DiskState {
     /// It is being read.
     Opening(Arc<Progress>),
     /// As `Opening`, and it has not answered for so long that the target counts as lost.
-    Hanging,
+    Hung,
     /// It may not be mounted yet, or somebody has to mend something.
-    Unopened(String),
+    OpenFailed(String),
     /// Its folder holds another target of this node, or of another.
     Misplaced(TargetId, String),
 }
@@ -21,7 +21,7 @@ pub(crate) enum DiskState {
 impl DiskState {
     /// Whether it may be open one day without anybody's doing.
     pub(crate) fn is_opening(&self) -> bool {
-        matches!(self, Self::Opening(_) | Self::Hanging)
+        matches!(self, Self::Opening(_) | Self::Hung)
     }
 }
 

@@ -8,8 +8,8 @@ use crate::StartError;
 use crate::config::{NodeConfig, TargetConfig};
 use crate::disk::Disk;
 use crate::disk_state::{DiskState, DiskStates};
-use crate::missing::{is_missing, one_comes};
-use crate::service::Inner;
+use crate::missing::{is_missing, wait_for_any_disk};
+use crate::service::NodeState;
 use crate::store::{OnPoison, OpenError, Progress, SUPERBLOCK, Target, TargetSettings};
 use std::collections::BTreeMap;
 use std::future::pending;
@@ -17,7 +17,7 @@ use std::io;
 use std::slice::from_ref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::cluster::DiskOut;
+use tenfour_metadata_client::api::cluster::OfflineDisk;
 use tenfour_rdma::Buffer;
 use tenfour_types::{Scaled, TargetId};
 use tokio::sync::oneshot;
@@ -25,44 +25,46 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 /// For how long a target is tried again that somebody else has open: an earlier life of the node may not have let go of it yet.
-const IN_USE_FOR: Duration = Duration::from_secs(5);
-const TRY_AGAIN: Duration = Duration::from_millis(50);
+const IN_USE_TIMEOUT: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// And after that from time to time: a process that was killed ends, and lets go of its disks, only when the last of them has answered.
-const OPEN_AGAIN: Duration = Duration::from_secs(10);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 /// Targets open together, or nearly. Where one takes so much longer than the first, the others are served before it.
-const OPEN_TOGETHER: Duration = Duration::from_secs(5);
+const STRAGGLER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Where none is open after so long, the node is there without one. One that cannot start, and is started again and again, has ended before.
-pub(crate) const ALL_LATE: Duration = Duration::from_secs(60);
+pub(crate) const FIRST_DISK_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// What another disk's folder holds is known within this, however long that disk takes to open.
-const FOUND_ELSEWHERE_WITHIN: Duration = Duration::from_secs(5);
+const MISPLACED_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Where the index lacks more segments than these, the disk is served while they are read: a crash leaves fewer.
-const SEGMENTS_READ_FIRST: usize = 64;
+const FOREGROUND_REPLAY_SEGMENTS_MAX: usize = 64;
 /// A heartbeat says no more of a disk.
-const WHY_CHARS_MAX: usize = 300;
+const REASON_CHARS_MAX: usize = 300;
 
-type OpenOne = dyn Fn(&TargetConfig, &Progress) -> Result<Target<Buffer>, OpenError> + Send + Sync;
+type OpenFn = dyn Fn(&TargetConfig, &Progress) -> Result<Target<Buffer>, OpenError> + Send + Sync;
 
 /// The configured disks that are not in service now, or not with all that they hold, and why.
-pub(crate) fn out(config: &NodeConfig, inner: &Inner) -> Vec<DiskOut> {
+pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<OfflineDisk> {
     let (targets, disk_states) = (inner.targets(), inner.disk_states.borrow().clone());
     let out = |target: &TargetConfig| {
-        let (is_late, why) = match (targets.get(&target.id), disk_states.get(&target.id)?) {
-            (None, DiskState::Opening(progress)) => (true, told("it is being opened", progress)),
-            (None, DiskState::Hanging) => (false, "the disk does not answer".to_owned()),
-            (None, DiskState::Unopened(why) | DiskState::Misplaced(_, why)) => (false, why.clone()),
+        let (is_opening, reason) = match (targets.get(&target.id), disk_states.get(&target.id)?) {
+            (None, DiskState::Opening(progress)) => (true, describe_progress("it is being opened", progress)),
+            (None, DiskState::Hung) => (false, "the disk does not answer".to_owned()),
+            (None, DiskState::OpenFailed(reason) | DiskState::Misplaced(_, reason)) => {
+                (false, reason.clone())
+            }
             _ => return None,
         };
-        Some(named(target, is_late, why))
+        Some(offline_disk(target, is_opening, reason))
     };
     let closed = config.targets.iter().filter_map(out);
     let open = config.targets.iter().filter_map(|target| {
         let open = targets.get(&target.id)?;
-        match (open.poison_reason(), open.rebuilding()) {
-            (Some(why), _) => Some(named(target, false, why.to_owned())),
+        match (open.poison_reason(), open.rebuild_progress()) {
+            (Some(reason), _) => Some(offline_disk(target, false, reason.to_owned())),
             (None, Some(progress)) => {
                 let what = "its index is rebuilt, and a part of its shards served meanwhile";
-                Some(named(target, true, told(what, progress)))
+                Some(offline_disk(target, true, describe_progress(what, progress)))
             }
             (None, None) => None,
         }
@@ -70,12 +72,17 @@ pub(crate) fn out(config: &NodeConfig, inner: &Inner) -> Vec<DiskOut> {
     closed.chain(open).collect()
 }
 
-fn named(target: &TargetConfig, is_late: bool, why: String) -> DiskOut {
-    let folder = target.folder.display().to_string();
-    DiskOut { target: target.id, folder, is_late, why: why.chars().take(WHY_CHARS_MAX).collect() }
+fn offline_disk(target: &TargetConfig, is_opening: bool, reason: String) -> OfflineDisk {
+    let dir = target.dir.display().to_string();
+    OfflineDisk {
+        target: target.id,
+        folder: dir,
+        is_late: is_opening,
+        why: reason.chars().take(REASON_CHARS_MAX).collect(),
+    }
 }
 
-fn told(what: &str, progress: &Progress) -> String {
+fn describe_progress(what: &str, progress: &Progress) -> String {
     match progress.segments() {
         (_, 0) => what.to_owned(),
         (read, all) => format!("{what}: {read} of {all} segments are read"),
@@ -83,26 +90,26 @@ fn told(what: &str, progress: &Progress) -> String {
 }
 
 /// Who opens the disks of a node. Dropping it ends that.
-pub(crate) struct Disks {
+pub(crate) struct DiskOpener {
     shared: Arc<Shared>,
     tasks: JoinSet<()>,
 }
 
 struct Shared {
-    inner: Arc<Inner>,
+    inner: Arc<NodeState>,
     /// Why targets are not open, by their position in the configuration: for a node that has none.
     errors: parking_lot::Mutex<BTreeMap<usize, StartError>>,
-    open: Box<OpenOne>,
+    open: Box<OpenFn>,
     on_poison: OnPoison,
     missing_for: Duration,
     hung_after: Duration,
 }
 
-impl Disks {
+impl DiskOpener {
     /// Begins to open all targets, side by side.
     pub(crate) fn open<D: Disk>(
         config: &NodeConfig,
-        inner: &Arc<Inner>,
+        inner: &Arc<NodeState>,
         disk: impl Fn(&TargetConfig) -> io::Result<D> + Send + Sync + 'static,
         on_poison: OnPoison,
     ) -> Self {
@@ -120,25 +127,25 @@ impl Disks {
         });
         let mut tasks = JoinSet::new();
         for (position, target) in config.targets.iter().cloned().enumerate() {
-            tasks.spawn(Arc::clone(&shared).attend(position, target));
+            tasks.spawn(Arc::clone(&shared).open_with_retries(position, target));
         }
         Self { shared, tasks }
     }
 
     /// Resolves when the node can serve: when all disks are open that can be, or one is and the others take long, or none is after `all_late`.
-    pub(crate) async fn ready(&self, all_late: Duration) -> Result<(), StartError> {
+    pub(crate) async fn ready(&self, first_disk_timeout: Duration) -> Result<(), StartError> {
         let one_is_open = async {
-            self.shared.inner.one_opened().await;
-            sleep(OPEN_TOGETHER.scaled()).await;
+            self.shared.inner.wait_for_any_target().await;
+            sleep(STRAGGLER_TIMEOUT.scaled()).await;
         };
         tokio::select! {
             biased;
-            () = self.shared.settled() => self.shared.why_none().map_or(Ok(()), Err),
+            () = self.shared.wait_until_settled() => self.shared.startup_error().map_or(Ok(()), Err),
             () = one_is_open => {
                 tracing::warn!(disks = ?self.opening(), "some disks take long to open: the others are served");
                 Ok(())
             }
-            () = sleep(all_late) => {
+            () = sleep(first_disk_timeout) => {
                 tracing::warn!(disks = ?self.opening(), "no disk is open yet: the node serves each when it is");
                 Ok(())
             }
@@ -146,9 +153,9 @@ impl Disks {
     }
 
     /// Resolves when it turns out that none of them can be opened.
-    pub(crate) async fn none_opens(&self) -> StartError {
-        self.shared.settled().await;
-        match self.shared.why_none() {
+    pub(crate) async fn all_failed(&self) -> StartError {
+        self.shared.wait_until_settled().await;
+        match self.shared.startup_error() {
             Some(error) => error,
             None => pending().await,
         }
@@ -161,14 +168,14 @@ impl Disks {
     }
 
     /// Opens no more.
-    pub(crate) async fn end(mut self) {
+    pub(crate) async fn stop(mut self) {
         self.tasks.shutdown().await;
     }
 }
 
 impl Shared {
     /// Why no target is open, if none is.
-    fn why_none(&self) -> Option<StartError> {
+    fn startup_error(&self) -> Option<StartError> {
         if !self.inner.targets().is_empty() {
             return None;
         }
@@ -179,49 +186,49 @@ impl Shared {
     }
 
     /// Resolves when none is being opened.
-    async fn settled(&self) {
+    async fn wait_until_settled(&self) {
         let is_settled = |all: &DiskStates| !all.values().any(DiskState::is_opening);
         // The sender is held here, so that the wait ends with that and nothing else.
         let _ = self.inner.disk_states.subscribe().wait_for(is_settled).await;
     }
 
     /// Opens a target, and waits for its disk when that is missing, read-only, or in use.
-    async fn attend(self: Arc<Self>, position: usize, target: TargetConfig) {
-        let (mut read_only_since, mut can_pass) = (None, false);
+    async fn open_with_retries(self: Arc<Self>, position: usize, target: TargetConfig) {
+        let (mut read_only_since, mut is_transient) = (None, false);
         loop {
-            let error = match self.opened(&target, can_pass).await {
+            let error = match self.open_in_thread(&target, is_transient).await {
                 Ok(opened) => {
-                    return self.inner.opened(opened);
+                    return self.inner.add_target(opened);
                 }
                 Err(error) => error,
             };
             let is_missing = !target.create && error.is_missing();
             // It may only be mounted wrongly: it has as long as one that is missing.
-            let may_be_mended = error.is_read_only()
+            let is_fixable = error.is_read_only()
                 && read_only_since.get_or_insert_with(Instant::now).elapsed() < self.missing_for;
-            can_pass = may_be_mended || error.is_retryable();
-            let is_lost = !target.create && !is_missing && !can_pass && error.is_loss();
+            is_transient = is_fixable || error.is_retryable();
+            let is_lost = !target.create && !is_missing && !is_transient && error.is_loss();
             tracing::error!(target_id = %target.id, %error, missing = is_missing, lost = is_lost, "a target is not served");
             let state = match &error {
                 StartError::Target { source: source @ OpenError::WrongTarget { found, .. }, .. } => {
                     DiskState::Misplaced(found.1, source.to_string())
                 }
-                StartError::Target { source, .. } => DiskState::Unopened(source.to_string()),
-                _ => DiskState::Unopened(error.to_string()),
+                StartError::Target { source, .. } => DiskState::OpenFailed(source.to_string()),
+                _ => DiskState::OpenFailed(error.to_string()),
             };
             self.errors.lock().insert(position, error);
             self.set_state(&target, state);
             if is_lost {
-                self.give_up(&target).await;
+                self.mark_lost(&target).await;
             }
-            if can_pass {
-                sleep(OPEN_AGAIN.scaled()).await;
+            if is_transient {
+                sleep(REOPEN_INTERVAL.scaled()).await;
                 continue;
             }
-            if !is_missing || !self.comes(&target).await {
+            if !is_missing || !self.wait_for_disk(&target).await {
                 return;
             }
-            tracing::info!(target_id = %target.id, folder = %target.folder.display(), "a disk that was missing is there");
+            tracing::info!(target_id = %target.id, folder = %target.dir.display(), "a disk that was missing is there");
         }
     }
 
@@ -230,64 +237,64 @@ impl Shared {
     }
 
     /// Whether a missing disk is there in time; else the target is lost, unless it lies in the folder of another.
-    async fn comes(&self, target: &TargetConfig) -> bool {
-        if timeout(self.missing_for, one_comes(from_ref(target))).await.is_ok() {
+    async fn wait_for_disk(&self, target: &TargetConfig) -> bool {
+        if timeout(self.missing_for, wait_for_any_disk(from_ref(target))).await.is_ok() {
             return true;
         }
-        self.give_up(target).await;
+        self.mark_lost(target).await;
         false
     }
 
     /// Calls a target lost, unless it lies in the folder of another: whoever opens that one may be about to find it there.
-    async fn give_up(&self, target: &TargetConfig) {
-        let _ = timeout(FOUND_ELSEWHERE_WITHIN.scaled(), self.settled()).await;
-        let is_elsewhere =
+    async fn mark_lost(&self, target: &TargetConfig) {
+        let _ = timeout(MISPLACED_CHECK_TIMEOUT.scaled(), self.wait_until_settled()).await;
+        let is_misplaced =
             |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
-        if !self.inner.disk_states.borrow().values().any(is_elsewhere) {
-            tracing::error!(target_id = %target.id, folder = %target.folder.display(), "the target is lost: its disk is not here");
+        if !self.inner.disk_states.borrow().values().any(is_misplaced) {
+            tracing::error!(target_id = %target.id, folder = %target.dir.display(), "the target is lost: its disk is not here");
             (self.on_poison)(target.id);
         }
     }
 
     /// Opens a target on a thread of its own. While its disk answers it may take as long as it likes; one that has not for long is lost, and
     /// served nevertheless if it is open one day: it may have the last good copy of something.
-    async fn opened(
+    async fn open_in_thread(
         self: &Arc<Self>,
         target: &TargetConfig,
         was_in_use: bool,
     ) -> Result<Target<Buffer>, StartError> {
         let progress = Arc::<Progress>::default();
-        let _stopped = Stopped(Arc::clone(&progress));
-        let (tell, mut told) = oneshot::channel();
-        let (this, here, read) = (Arc::clone(self), target.clone(), Arc::clone(&progress));
-        let open = move || drop(tell.send((this.open)(&here, &read)));
+        let _stopped = CancelOnDrop(Arc::clone(&progress));
+        let (sender, mut receiver) = oneshot::channel();
+        let (this, target_config, read) = (Arc::clone(self), target.clone(), Arc::clone(&progress));
+        let open = move || drop(sender.send((this.open)(&target_config, &read)));
         let failed = |source: OpenError| {
-            let (target, folder) = (target.id, target.folder.clone());
-            StartError::Target { target, folder, source }
+            let (target, dir) = (target.id, target.dir.clone());
+            StartError::Target { target, dir, source }
         };
         std::thread::Builder::new()
             .name(format!("open-{}", target.id))
             .spawn(open)
             .map_err(|error| failed(error.into()))?;
         // One that was in use is out of service, and not late, until its disk answers: the alert would else never last long enough.
-        let until = Instant::now() + if was_in_use { OPEN_AGAIN.scaled() } else { Duration::ZERO };
+        let until = Instant::now() + if was_in_use { REOPEN_INTERVAL.scaled() } else { Duration::ZERO };
         while progress.steps() == 0 && Instant::now() < until {
-            if let Ok(opened) = timeout(TRY_AGAIN, &mut told).await {
+            if let Ok(opened) = timeout(RETRY_INTERVAL, &mut receiver).await {
                 return opened.map_err(|_| StartError::Panicked)?.map_err(failed);
             }
         }
         self.set_state(target, DiskState::Opening(Arc::clone(&progress)));
         let (mut steps, mut is_lost) = (progress.steps(), false);
         loop {
-            match timeout(self.hung_after, &mut told).await {
+            match timeout(self.hung_after, &mut receiver).await {
                 Ok(opened) => return opened.map_err(|_| StartError::Panicked)?.map_err(failed),
                 Err(_) if !is_lost && progress.steps() == steps => {
                     tracing::error!(
-                        target_id = %target.id, folder = %target.folder.display(), silent_for = ?self.hung_after,
+                        target_id = %target.id, folder = %target.dir.display(), silent_for = ?self.hung_after,
                         "the disk does not answer while it is opened: the target is lost"
                     );
                     is_lost = true;
-                    self.set_state(target, DiskState::Hanging);
+                    self.set_state(target, DiskState::Hung);
                     (self.on_poison)(target.id);
                 }
                 Err(_) => steps = progress.steps(),
@@ -297,9 +304,9 @@ impl Shared {
 }
 
 /// Stops the reading when nobody waits for it any more.
-struct Stopped(Arc<Progress>);
+struct CancelOnDrop(Arc<Progress>);
 
-impl Drop for Stopped {
+impl Drop for CancelOnDrop {
     fn drop(&mut self) {
         self.0.stop();
     }
@@ -312,18 +319,18 @@ fn open_one<D: Disk>(
     on_poison: &OnPoison,
     progress: &Progress,
 ) -> Result<Target<Buffer>, OpenError> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        match try_one(config, target, disk, on_poison, progress) {
-            Err(error) if error.is_retryable() && began.elapsed() < IN_USE_FOR.scaled() => {
-                std::thread::sleep(TRY_AGAIN);
+        match try_open(config, target, disk, on_poison, progress) {
+            Err(error) if error.is_retryable() && started.elapsed() < IN_USE_TIMEOUT.scaled() => {
+                std::thread::sleep(RETRY_INTERVAL);
             }
             opened => return opened,
         }
     }
 }
 
-fn try_one<D: Disk>(
+fn try_open<D: Disk>(
     config: &NodeConfig,
     target: &TargetConfig,
     disk: &impl Fn(&TargetConfig) -> io::Result<D>,
@@ -341,12 +348,18 @@ fn try_one<D: Disk>(
         true => OpenError::Missing,
         false => error.into(),
     })?;
-    let is_there = disk.list()?.iter().any(|name| name == SUPERBLOCK);
-    let opened = match target.create && !is_there {
+    let has_superblock = disk.list()?.iter().any(|name| name == SUPERBLOCK);
+    let opened = match target.create && !has_superblock {
         true => Target::create(disk, settings, Arc::clone(on_poison)),
-        false => Target::open_telling(disk, settings, Arc::clone(on_poison), progress, SEGMENTS_READ_FIRST),
+        false => Target::open_with_progress(
+            disk,
+            settings,
+            Arc::clone(on_poison),
+            progress,
+            FOREGROUND_REPLAY_SEGMENTS_MAX,
+        ),
     }?;
-    opened.move_at_most(config.collect.moved_bytes_per_second);
+    opened.set_compaction_rate(config.collect.moved_bytes_per_second);
     Ok(opened)
 }
 
@@ -359,25 +372,28 @@ mod tests {
     use tenfour_types::{ClusterId, NodeId};
 
     #[tokio::test]
-    async fn a_node_whose_only_disk_takes_long_is_there_without_it_and_serves_it_when_it_is_open() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn node_starts_without_its_slow_disk_and_serves_it_once_open() {
+        let dir = tempfile::tempdir().unwrap();
         let mut config = NodeConfig::new(ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]), NodeId(1));
-        let (id, path) = (TargetId(1), folder.path().to_owned());
-        config.targets = vec![TargetConfig { id, folder: path, capacity_bytes: 256 << 20, create: true }];
-        let inner = Arc::new(Inner::new(&config));
+        let (id, path) = (TargetId(1), dir.path().to_owned());
+        config.targets = vec![TargetConfig { id, dir: path, capacity_bytes: 256 << 20, create: true }];
+        let inner = Arc::new(NodeState::new(&config));
         let (open, held) = mpsc::channel::<()>();
         let held = parking_lot::Mutex::new(held);
         let disk = move |target: &TargetConfig| {
             held.lock().recv().map_err(io::Error::other)?;
-            RealDisk::open(&target.folder)
+            RealDisk::open(&target.dir)
         };
-        let disks = Disks::open(&config, &inner, disk, Arc::new(|_| {}));
+        let disks = DiskOpener::open(&config, &inner, disk, Arc::new(|_| {}));
         disks.ready(Duration::from_millis(50)).await.unwrap();
-        let told = out(&config, &inner);
-        assert!(told.len() == 1 && told[0].is_late && told[0].target == id, "{told:?}");
+        let describe_progress = offline_disks(&config, &inner);
+        assert!(
+            describe_progress.len() == 1 && describe_progress[0].is_late && describe_progress[0].target == id,
+            "{describe_progress:?}"
+        );
         open.send(()).unwrap();
-        inner.one_opened().await;
-        assert_eq!(out(&config, &inner), []);
-        disks.end().await;
+        inner.wait_for_any_target().await;
+        assert_eq!(offline_disks(&config, &inner), []);
+        disks.stop().await;
     }
 }

@@ -7,19 +7,19 @@ use std::time::Duration;
 use tenfour_types::Scaled;
 use tokio::time::sleep;
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Resolves when the disk of one of these targets is there.
-pub async fn one_comes(targets: &[TargetConfig]) {
-    while !is_one_there(targets.to_vec()).await {
-        sleep(LOOK_EVERY.scaled()).await;
+pub async fn wait_for_any_disk(targets: &[TargetConfig]) {
+    while !is_any_present(targets.to_vec()).await {
+        sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
 /// Looks without writing anything: the folder may be a mount point that is about to be hidden.
-async fn is_one_there(targets: Vec<TargetConfig>) -> bool {
-    let is_there = |target: &TargetConfig| target.folder.join(SUPERBLOCK).exists();
-    tokio::task::spawn_blocking(move || targets.iter().any(is_there)).await.unwrap_or(false)
+async fn is_any_present(targets: Vec<TargetConfig>) -> bool {
+    let is_present = |target: &TargetConfig| target.dir.join(SUPERBLOCK).exists();
+    tokio::task::spawn_blocking(move || targets.iter().any(is_present)).await.unwrap_or(false)
 }
 
 /// Whether a disk is not there: there is no folder, or there is a bare mount point that is kept from being written to.
@@ -27,7 +27,7 @@ pub(crate) fn is_missing(target: &TargetConfig, error: &io::Error) -> bool {
     match error.kind() {
         ErrorKind::NotFound => true,
         ErrorKind::PermissionDenied | ErrorKind::ReadOnlyFilesystem => {
-            matches!(target.folder.join(SUPERBLOCK).try_exists(), Ok(false))
+            matches!(target.dir.join(SUPERBLOCK).try_exists(), Ok(false))
         }
         _ => false,
     }

@@ -8,16 +8,18 @@ mod discovery;
 mod nodes;
 
 pub use discovery::{Discovered, discover};
-pub use nodes::NodePlace;
+pub use nodes::NodeAddress;
 
 use crate::peer::FetchError;
-use crate::store::{Held, OfflineTarget, OpenError, Page, ShardKey};
+use crate::store::{OfflineTarget, OpenError, Page, ShardKey, StoredCopy};
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
-use tenfour_metadata_client::backup::{Backup, HeldShard, InUse, Part, SealError, open, piece};
+use tenfour_metadata_client::backup::{
+    Backup, GroupSnapshot, SealError, StoredShard, UsedIds, chunk_stripe_id, open,
+};
 use tenfour_rdma::ClusterKey;
 use tenfour_types::limits::{DATA_SHARDS, DIGEST_BYTES, TOTAL_SHARDS};
 use tenfour_types::shard_service::ShardError;
@@ -25,7 +27,7 @@ use tenfour_types::{ClusterId, Digest, MetaGroupId, NodeId, ShardIndex, StripeId
 use thiserror::Error;
 
 /// Names that are looked up at once where many follow.
-const COPIES_AT_ONCE: usize = 4096;
+const BATCH_COPIES: usize = 4096;
 
 /// Why a local or remote target cannot be read.
 #[derive(Debug, thiserror::Error)]
@@ -39,32 +41,32 @@ enum TargetError {
 }
 
 /// A target that can be read without metadata. All of it blocks.
-trait Readable: Send + Sync {
+trait RecoverySource: Send + Sync {
     /// Whose it is.
     fn id(&self) -> (NodeId, TargetId);
     /// The copies after a name, in order, about `most` of them.
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, TargetError>;
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError>;
     /// A shard's payload, verified.
-    fn read(&self, held: &Held) -> Result<Vec<u8>, TargetError>;
+    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError>;
 }
 
-impl Readable for OfflineTarget {
+impl RecoverySource for OfflineTarget {
     fn id(&self) -> (NodeId, TargetId) {
         (self.superblock().node, self.superblock().target)
     }
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, TargetError> {
-        Self::copies(self, after, most).map_err(TargetError::Index)
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError> {
+        Self::copies(self, after, limit).map_err(TargetError::Index)
     }
-    fn read(&self, held: &Held) -> Result<Vec<u8>, TargetError> {
-        Self::read(self, &held.key).map_err(TargetError::Shard)
+    fn read(&self, copy: &StoredCopy) -> Result<Vec<u8>, TargetError> {
+        Self::read(self, &copy.key).map_err(TargetError::Shard)
     }
 }
 
 /// The disks of a cluster without metadata.
-pub struct Disks {
+pub struct RecoveryDisks {
     cluster: ClusterId,
     key: ClusterKey,
-    targets: Vec<Box<dyn Readable>>,
+    targets: Vec<Box<dyn RecoverySource>>,
 }
 
 /// Why a stripe cannot be read.
@@ -72,7 +74,7 @@ pub struct Disks {
 pub enum RecoveryError {
     /// Too few of its shards can be read.
     #[error("{found} of its 14 shards can be read, and it takes 10")]
-    Lost {
+    TooFewShards {
         /// How many can be read.
         found: usize,
     },
@@ -81,21 +83,21 @@ pub enum RecoveryError {
     Seal(#[from] SealError),
     /// The shards contradict each other: a bug, or malice.
     #[error("its shards do not fit each other")]
-    Contradiction,
+    InconsistentShards,
 }
 
 /// A backup that was found.
 #[derive(Debug)]
-pub struct Found {
+pub struct FoundBackup {
     /// Its number: the newest has the highest.
     pub number: u64,
     /// What it consists of, when it is whole. An increment also needs others.
-    pub backup: Result<Backup, NotWhole>,
+    pub backup: Result<Backup, IncompleteBackup>,
 }
 
 /// Why a backup cannot be restored.
 #[derive(Debug, Error)]
-pub enum NotWhole {
+pub enum IncompleteBackup {
     /// It was under way when everything stopped, or is being removed.
     #[error("it was never finished, or is partly removed")]
     Unfinished,
@@ -103,25 +105,21 @@ pub enum NotWhole {
     #[error("its catalogue: {0}")]
     Catalogue(#[from] RecoveryError),
     /// Some pieces have fewer than ten shards on the disks that are there.
-    #[error("{pieces} of its pieces have fewer than 10 shards on these disks")]
+    #[error("{chunks} of its pieces have fewer than 10 shards on these disks")]
     Missing {
         /// How many pieces.
-        pieces: usize,
+        chunks: usize,
     },
 }
 
-impl Disks {
+impl RecoveryDisks {
     /// Opens the targets in these folders, and says which cannot be. Blocks.
-    pub fn open(
-        cluster: ClusterId,
-        key: ClusterKey,
-        folders: &[PathBuf],
-    ) -> (Self, Vec<(PathBuf, OpenError)>) {
-        let (mut targets, mut failed) = (Vec::<Box<dyn Readable>>::new(), Vec::new());
-        for folder in folders {
-            match OfflineTarget::open(folder, cluster) {
+    pub fn open(cluster: ClusterId, key: ClusterKey, dirs: &[PathBuf]) -> (Self, Vec<(PathBuf, OpenError)>) {
+        let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
+        for dir in dirs {
+            match OfflineTarget::open(dir, cluster) {
                 Ok(target) => targets.push(Box::new(target)),
-                Err(error) => failed.push((folder.clone(), error)),
+                Err(error) => failed.push((dir.clone(), error)),
             }
         }
         (Self { cluster, key, targets }, failed)
@@ -133,10 +131,10 @@ impl Disks {
     }
 
     /// All backups, the newest first. Blocks.
-    pub fn backups(&self) -> Vec<Found> {
+    pub fn backups(&self) -> Vec<FoundBackup> {
         let mut widths: BTreeMap<StripeId, u16> = BTreeMap::new();
         for target in &self.targets {
-            for Held { key, .. } in copies_from(&**target, piece(0, 0), COPIES_AT_ONCE) {
+            for StoredCopy { key, .. } in copies_from(&**target, chunk_stripe_id(0, 0), BATCH_COPIES) {
                 *widths.entry(key.stripe).or_default() |= 1 << key.index.get();
             }
         }
@@ -144,58 +142,58 @@ impl Disks {
         numbers.dedup();
         let found = numbers.into_iter().rev().map(|number| {
             let backup = self.backup(number, &widths);
-            Found { number, backup }
+            FoundBackup { number, backup }
         });
         found.collect()
     }
 
-    fn backup(&self, number: u64, widths: &BTreeMap<StripeId, u16>) -> Result<Backup, NotWhole> {
-        let first = piece(number, 0);
+    fn backup(&self, number: u64, widths: &BTreeMap<StripeId, u16>) -> Result<Backup, IncompleteBackup> {
+        let first = chunk_stripe_id(number, 0);
         if !widths.contains_key(&first) {
-            return Err(NotWhole::Unfinished);
+            return Err(IncompleteBackup::Unfinished);
         }
-        let backup = Backup::from_bytes(&self.piece(first)?).map_err(|_| SealError::Unknown);
+        let backup = Backup::from_bytes(&self.read_chunk(first)?).map_err(|_| SealError::UnknownFormat);
         let backup = backup.map_err(RecoveryError::Seal)?;
         let is_lost = |stripe: &StripeId| {
             widths.get(stripe).is_none_or(|shards| (shards.count_ones() as usize) < DATA_SHARDS)
         };
-        match backup.catalogue.pieces().filter(is_lost).count() {
+        match backup.catalogue.chunks().filter(is_lost).count() {
             0 => Ok(backup),
-            pieces => Err(NotWhole::Missing { pieces }),
+            chunks => Err(IncompleteBackup::Missing { chunks }),
         }
     }
 
     /// The snapshot of one group, from its beginning.
-    pub fn snapshot(self: &Arc<Self>, backup: u64, part: &Part) -> Box<dyn Read + Send> {
-        let pieces = part.first..part.first.saturating_add(part.pieces);
-        Box::new(Snapshot { disks: Arc::clone(self), backup, pieces, current: io::Cursor::default() })
+    pub fn snapshot(self: &Arc<Self>, backup: u64, part: &GroupSnapshot) -> Box<dyn Read + Send> {
+        let chunks = part.first_chunk..part.first_chunk.saturating_add(part.chunks);
+        Box::new(SnapshotReader { disks: Arc::clone(self), backup, chunks, current: io::Cursor::default() })
     }
 
     /// What numbers were in use, as far as these disks know. Blocks.
-    pub fn in_use(&self) -> InUse {
-        let mut in_use = InUse::default();
+    pub fn used_ids(&self) -> UsedIds {
+        let mut used_ids = UsedIds::default();
         for target in &self.targets {
-            in_use.targets.push(target.id());
+            used_ids.targets.push(target.id());
             let mut next = Some(StripeId::from_bytes([0; StripeId::BYTES]));
             // From lease to lease, and from backup to backup: each may have millions of stripes.
             while let Some(from) = next.take()
-                && let Some(Held { key: ShardKey { stripe, .. }, .. }) =
+                && let Some(StoredCopy { key: ShardKey { stripe, .. }, .. }) =
                     copies_from(&**target, from, 1).next()
             {
                 match stripe.meta_group {
-                    MetaGroupId::BACKUPS => in_use.backup = in_use.backup.max(stripe.lease.0),
-                    _ => in_use.lease = in_use.lease.max(stripe.lease),
+                    MetaGroupId::BACKUPS => used_ids.backup = used_ids.backup.max(stripe.lease.0),
+                    _ => used_ids.lease = used_ids.lease.max(stripe.lease),
                 }
                 let last = u128::from_be_bytes(StripeId { counter: u64::MAX, ..stripe }.to_bytes());
                 next = last.checked_add(1).map(|first| StripeId::from_bytes(first.to_be_bytes()));
             }
         }
-        in_use
+        used_ids
     }
 
     /// Every shard that is not a backup's, in the order of the stripes. What an index cannot say is told and left out.
-    pub fn shards(&self) -> impl Iterator<Item = HeldShard> + '_ {
-        let mut lists: Vec<_> = self.targets.iter().map(|target| held(&**target).peekable()).collect();
+    pub fn shards(&self) -> impl Iterator<Item = StoredShard> + '_ {
+        let mut lists: Vec<_> = self.targets.iter().map(|target| copy(&**target).peekable()).collect();
         std::iter::from_fn(move || {
             let first = lists.iter_mut().filter_map(|list| list.peek().map(|shard| shard.stripe)).min()?;
             lists.iter_mut().find_map(|list| list.next_if(|shard| shard.stripe == first))
@@ -203,54 +201,58 @@ impl Disks {
     }
 
     /// A piece of a backup, decrypted.
-    fn piece(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
-        Ok(open(&self.key, self.cluster, stripe, &self.stripe(stripe)?)?)
+    fn read_chunk(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
+        Ok(open(&self.key, self.cluster, stripe, &self.read_stripe(stripe)?)?)
     }
 
     /// The data of a stripe with its padding, from whichever ten shards can be read.
-    fn stripe(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
+    fn read_stripe(&self, stripe: StripeId) -> Result<Vec<u8>, RecoveryError> {
         let mut shards: [Option<Vec<u8>>; TOTAL_SHARDS] = [const { None }; TOTAL_SHARDS];
         let mut found = 0;
         for target in &self.targets {
-            for held in copies_from(&**target, stripe, TOTAL_SHARDS) {
-                if held.key.stripe != stripe || found == DATA_SHARDS {
+            for copy in copies_from(&**target, stripe, TOTAL_SHARDS) {
+                if copy.key.stripe != stripe || found == DATA_SHARDS {
                     break;
                 }
-                let Some(place @ None) = shards.get_mut(held.key.index.get()) else { continue };
-                match target.read(&held) {
+                let Some(place @ None) = shards.get_mut(copy.key.index.get()) else { continue };
+                match target.read(&copy) {
                     Ok(payload) => {
                         *place = Some(payload);
                         found += 1;
                     }
                     Err(error) => {
-                        let (index, target_id) = (held.key.index, target.id().1);
+                        let (index, target_id) = (copy.key.index, target.id().1);
                         tracing::warn!(%stripe, %index, %target_id, %error, "a shard cannot be read");
                     }
                 }
             }
         }
         if found < DATA_SHARDS {
-            return Err(RecoveryError::Lost { found });
+            return Err(RecoveryError::TooFewShards { found });
         }
-        whole(&shards).ok_or(RecoveryError::Contradiction)
+        decode_data(&shards).ok_or(RecoveryError::InconsistentShards)
     }
 }
 
 /// The copies that a target holds from this stripe on, in order, looked up so many at a time. Where its index breaks off, so does this, and the log
 /// says so. Blocks.
-fn copies_from(target: &dyn Readable, from: StripeId, at_once: usize) -> impl Iterator<Item = Held> + '_ {
+fn copies_from(
+    target: &dyn RecoverySource,
+    from: StripeId,
+    batch_size: usize,
+) -> impl Iterator<Item = StoredCopy> + '_ {
     let before = |index| ShardKey { stripe: from, index, digest: Digest([0; DIGEST_BYTES]) };
     let (mut after, mut is_last) = (ShardIndex::new(0).map(before), false);
     let mut page = Vec::new().into_iter();
     std::iter::from_fn(move || {
         loop {
-            if let Some(held) = page.next() {
-                return Some(held);
+            if let Some(copy) = page.next() {
+                return Some(copy);
             }
             if is_last {
                 return None;
             }
-            let Page { copies, next } = target.copies(after, at_once).unwrap_or_else(|error| {
+            let Page { copies, next } = target.copies(after, batch_size).unwrap_or_else(|error| {
                 tracing::error!(target_id = %target.id().1, %error, "what else this disk holds is left out");
                 Page::default()
             });
@@ -260,17 +262,18 @@ fn copies_from(target: &dyn Readable, from: StripeId, at_once: usize) -> impl It
 }
 
 /// What a target holds of objects, in the order of their stripes.
-fn held(target: &dyn Readable) -> impl Iterator<Item = HeldShard> + '_ {
+fn copy(target: &dyn RecoverySource) -> impl Iterator<Item = StoredShard> + '_ {
     let (_, id) = target.id();
-    let copies = copies_from(target, StripeId::from_bytes([0; StripeId::BYTES]), COPIES_AT_ONCE);
-    let held = copies.map(move |Held { key: ShardKey { stripe, index, digest }, record_bytes, .. }| {
-        HeldShard { stripe, index, digest, target: id, bytes: record_bytes as u32 }
-    });
-    held.take_while(|shard| !shard.stripe.is_backup())
+    let copies = copies_from(target, StripeId::from_bytes([0; StripeId::BYTES]), BATCH_COPIES);
+    let stored =
+        copies.map(move |StoredCopy { key: ShardKey { stripe, index, digest }, record_bytes, .. }| {
+            StoredShard { stripe, index, digest, target: id, bytes: record_bytes as u32 }
+        });
+    stored.take_while(|shard| !shard.stripe.is_backup())
 }
 
 /// The data shards one after the other, those that are missing computed from the others.
-fn whole(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
+fn decode_data(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
     let bytes = shards.iter().flatten().map(Vec::len).max()?;
     if shards.iter().flatten().any(|shard| shard.len() != bytes) {
         return None;
@@ -289,22 +292,22 @@ fn whole(shards: &[Option<Vec<u8>>; TOTAL_SHARDS]) -> Option<Vec<u8>> {
 }
 
 /// Reads the pieces of a part one after the other; one of them is in memory.
-struct Snapshot {
-    disks: Arc<Disks>,
+struct SnapshotReader {
+    disks: Arc<RecoveryDisks>,
     backup: u64,
-    pieces: Range<u64>,
+    chunks: Range<u64>,
     current: io::Cursor<Vec<u8>>,
 }
 
-impl Read for Snapshot {
+impl Read for SnapshotReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         loop {
             let read = self.current.read(out)?;
             if read > 0 || out.is_empty() {
                 return Ok(read);
             }
-            let Some(number) = self.pieces.next() else { return Ok(0) };
-            let content = self.disks.piece(piece(self.backup, number)).map_err(|error| {
+            let Some(number) = self.chunks.next() else { return Ok(0) };
+            let content = self.disks.read_chunk(chunk_stripe_id(self.backup, number)).map_err(|error| {
                 io::Error::other(format!("piece {number} of backup {}: {error}", self.backup))
             })?;
             self.current = io::Cursor::new(content);

@@ -16,23 +16,23 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// A connection stands, with its first message, after so long.
-const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// What takes no longer than a disk does is answered within this, or the connection is given up.
-pub(crate) const ANSWER_DEADLINE: Duration = Duration::from_secs(15);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// A grant ends by itself after so long.
-const GRANT_EXPIRES: Duration = Duration::from_secs(120);
+const GRANT_TTL: Duration = Duration::from_secs(120);
 
 /// Why a question came to nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FetchError {
     #[error("the connection to the node broke, or cannot be had")]
-    Lost,
+    ConnectionLost,
     #[error("the node: {0}")]
-    Refused(#[from] ShardError),
+    Rejected(#[from] ShardError),
     #[error("what came is not the shard that was meant")]
-    Wrong,
+    WrongShard,
     #[error("no memory came in time")]
-    Memory,
+    MemoryTimeout,
 }
 
 /// Why a connection to another node failed.
@@ -49,15 +49,15 @@ pub(crate) enum PeerError {
 pub(crate) struct Peer {
     node: NodeId,
     connection: Connection,
-    waiting: Arc<Mutex<Waiting>>,
-    listening: JoinHandle<()>,
+    pending: Arc<Mutex<PendingRequests>>,
+    receiver_task: JoinHandle<()>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingRequests {
     last: u32,
     /// `None` once the connection has ended.
-    answers: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
+    responses: Option<HashMap<u32, oneshot::Sender<FromNode>>>,
 }
 
 impl Peer {
@@ -67,21 +67,21 @@ impl Peer {
         endpoint: &Endpoint,
         hello: &Hello,
     ) -> Result<Self, PeerError> {
-        let options = ConnectOptions { private_data: hello.to_bytes(), deadline: CONNECT_DEADLINE };
+        let options = ConnectOptions { private_data: hello.to_bytes(), deadline: CONNECT_TIMEOUT };
         let connection = domain.connect(endpoint, options).await?;
-        let is_meant = |answer: &Hello| {
-            answer.cluster == hello.cluster && (answer.node == hello.node || hello.is_to_whoever_answers())
+        let is_expected = |response: &Hello| {
+            response.cluster == hello.cluster && (response.node == hello.node || hello.accepts_any_node())
         };
-        let answer = Hello::from_bytes(connection.peer_private_data()).ok().filter(is_meant);
-        let node = answer.ok_or(PeerError::WrongNode)?.node;
-        match timeout(CONNECT_DEADLINE.scaled(), connection.recv()).await {
+        let response = Hello::from_bytes(connection.peer_private_data()).ok().filter(is_expected);
+        let node = response.ok_or(PeerError::WrongNode)?.node;
+        match timeout(CONNECT_TIMEOUT.scaled(), connection.recv()).await {
             Ok(Ok(Received::Message(message)))
                 if matches!(FromNode::from_bytes(&message), Ok(FromNode::Slots { .. })) => {}
             _ => return Err(PeerError::UnexpectedMessage),
         }
-        let waiting = Arc::new(Mutex::new(Waiting { last: 0, answers: Some(HashMap::new()) }));
-        let listening = tokio::spawn(listen(connection.clone(), Arc::clone(&waiting)));
-        Ok(Self { node, connection, waiting, listening })
+        let pending = Arc::new(Mutex::new(PendingRequests { last: 0, responses: Some(HashMap::new()) }));
+        let receiver_task = tokio::spawn(receive_responses(connection.clone(), Arc::clone(&pending)));
+        Ok(Self { node, connection, pending, receiver_task })
     }
 
     /// Which node it is.
@@ -90,7 +90,7 @@ impl Peer {
     }
 
     pub(crate) fn is_alive(&self) -> bool {
-        self.waiting.lock().answers.is_some()
+        self.pending.lock().responses.is_some()
     }
 
     /// The whole payload of a shard, in this range of a buffer. `message` is made with the number that it has to carry, and with where the payload is
@@ -102,63 +102,63 @@ impl Peer {
         deadline: Duration,
         message: impl FnOnce(u32, Remote) -> ToNode,
     ) -> Result<(Buffer, ShardTable), FetchError> {
-        let grant = self.connection.grant_write(buffer, range, GRANT_EXPIRES.scaled());
-        let grant = grant.map_err(|_| FetchError::Lost)?;
+        let grant = self.connection.grant_write(buffer, range, GRANT_TTL.scaled());
+        let grant = grant.map_err(|_| FetchError::ConnectionLost)?;
         let into = grant.remote();
-        match self.ask(deadline, |request| message(request, into)).await? {
+        match self.request(deadline, |request| message(request, into)).await? {
             FromNode::Fetched { result, .. } => Ok((grant.seal().await.into_buffer(), result?)),
-            _ => Err(FetchError::Wrong),
+            _ => Err(FetchError::WrongShard),
         }
     }
 
     /// The answer to a message, which is made with the number that it has to carry. Without one by the deadline the connection is given up.
-    pub(crate) async fn ask(
+    pub(crate) async fn request(
         &self,
         deadline: Duration,
         message: impl FnOnce(u32) -> ToNode,
     ) -> Result<FromNode, FetchError> {
-        let (answer, answered) = oneshot::channel();
-        let request = self.expect(answer).ok_or(FetchError::Lost)?;
-        let asked = async {
+        let (response, responded) = oneshot::channel();
+        let request = self.register(response).ok_or(FetchError::ConnectionLost)?;
+        let exchange = async {
             let sent = self.connection.post_send(Bytes::from(message(request).to_bytes())).await;
-            drop(sent.map_err(|_| FetchError::Lost)?);
-            answered.await.map_err(|_| FetchError::Lost)
+            drop(sent.map_err(|_| FetchError::ConnectionLost)?);
+            responded.await.map_err(|_| FetchError::ConnectionLost)
         };
-        timeout(deadline.scaled(), asked).await.unwrap_or_else(|_| {
-            self.waiting.lock().answers = None;
-            Err(FetchError::Lost)
+        timeout(deadline.scaled(), exchange).await.unwrap_or_else(|_| {
+            self.pending.lock().responses = None;
+            Err(FetchError::ConnectionLost)
         })
     }
 
-    fn expect(&self, answer: oneshot::Sender<FromNode>) -> Option<u32> {
-        let mut waiting = self.waiting.lock();
-        waiting.last = waiting.last.wrapping_add(1);
-        let request = waiting.last;
-        waiting.answers.as_mut()?.insert(request, answer);
+    fn register(&self, response: oneshot::Sender<FromNode>) -> Option<u32> {
+        let mut pending = self.pending.lock();
+        pending.last = pending.last.wrapping_add(1);
+        let request = pending.last;
+        pending.responses.as_mut()?.insert(request, response);
         Some(request)
     }
 
     /// Ends the connection, and what is still asked over it.
     pub(crate) async fn close(&self) {
-        self.waiting.lock().answers = None;
+        self.pending.lock().responses = None;
         self.connection.close().await;
     }
 }
 
 impl Drop for Peer {
     fn drop(&mut self) {
-        self.listening.abort();
+        self.receiver_task.abort();
     }
 }
 
 /// Passes answers on until the connection ends, or the node says what was not asked.
-async fn listen(connection: Connection, waiting: Arc<Mutex<Waiting>>) {
+async fn receive_responses(connection: Connection, pending: Arc<Mutex<PendingRequests>>) {
     while let Ok(Received::Message(message)) = connection.recv().await {
-        let Ok(answer) = FromNode::from_bytes(&message) else { break };
-        let Some(request) = answer.request() else { break };
-        let asked = waiting.lock().answers.as_mut().and_then(|answers| answers.remove(&request));
+        let Ok(response) = FromNode::from_bytes(&message) else { break };
+        let Some(request) = response.request() else { break };
+        let exchange = pending.lock().responses.as_mut().and_then(|responses| responses.remove(&request));
         // Whoever asked may have gone.
-        asked.map(|asked| asked.send(answer));
+        exchange.map(|exchange| exchange.send(response));
     }
-    waiting.lock().answers = None;
+    pending.lock().responses = None;
 }

@@ -1,14 +1,14 @@
 //! The stripe table, page by page, over all index groups: the rows that concern this node.
 
-use tenfour_metadata_client::api::index::{Found, StripeSelector};
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::index::{StripePage, StripeSelector};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{Level, MetaGroupId, StripeId, StripeRow};
 
 /// Rows of one page.
 const PAGE_ROWS: u32 = 512;
 /// Of so many placement groups a page by selector is cheap, whatever part of all they are.
-const GROUPS_FEW: usize = 256;
+const SELECTOR_GROUPS_CHEAP: usize = 256;
 
 /// Why rows cannot be had now.
 #[derive(Debug, thiserror::Error)]
@@ -16,11 +16,11 @@ pub(crate) enum RowsError {
     #[error("metadata: {0}")]
     Metadata(#[from] MetadataError),
     #[error("metadata answered something else than was asked")]
-    Answer,
+    UnexpectedResponse,
 }
 
 /// After which id a stripe is the first that can come.
-pub(crate) fn before(stripe: StripeId) -> Option<StripeId> {
+pub(crate) fn predecessor(stripe: StripeId) -> Option<StripeId> {
     let before = u128::from_be_bytes(stripe.to_bytes()).checked_sub(1);
     before.map(|id| StripeId::from_bytes(id.to_be_bytes()))
 }
@@ -29,9 +29,9 @@ pub(crate) fn before(stripe: StripeId) -> Option<StripeId> {
 pub(crate) async fn row_of(metadata: &Metadata, stripe: StripeId) -> Result<Option<StripeRow>, RowsError> {
     // It may hold objects of a group that came out of the one that it is named by.
     for group in metadata.groups_of_stripes(stripe.meta_group) {
-        let query = IndexQuery::Stripes { after: before(stripe), most: 1 };
-        let IndexAnswer::Stripes(page) = metadata.query(group, query).await?.answer else {
-            return Err(RowsError::Answer);
+        let query = IndexQuery::Stripes { after: predecessor(stripe), limit: 1 };
+        let IndexResponse::Stripes(page) = metadata.query(group, query).await?.response else {
+            return Err(RowsError::UnexpectedResponse);
         };
         if let Some(row) = page.into_iter().next().filter(|row| row.id == stripe) {
             return Ok(Some(row));
@@ -42,9 +42,10 @@ pub(crate) async fn row_of(metadata: &Metadata, stripe: StripeId) -> Result<Opti
 
 /// Whether a walk over the whole table costs metadata less: for each page by selector it looks into every group, and finds
 /// thousands of stripes too many.
-fn are_too_many(selectors: &[StripeSelector], groups: usize) -> bool {
-    let asked = selectors.iter().filter(|selector| matches!(selector, StripeSelector::Group(_))).count();
-    asked > GROUPS_FEW && 8 * asked > groups
+fn prefers_full_scan(selectors: &[StripeSelector], groups: usize) -> bool {
+    let selected_groups =
+        selectors.iter().filter(|selector| matches!(selector, StripeSelector::Group(_))).count();
+    selected_groups > SELECTOR_GROUPS_CHEAP && 8 * selected_groups > groups
 }
 
 /// What is walked where metadata is not asked by selector. Rows that are not selected come too.
@@ -52,11 +53,11 @@ fn are_too_many(selectors: &[StripeSelector], groups: usize) -> bool {
 pub(crate) enum Fallback {
     All,
     /// Rows with overrides.
-    Away,
+    Overridden,
 }
 
 /// A walk over the rows of some selectors in the order of their ids. Each page is a linearizable read of its own.
-pub(crate) struct Rows {
+pub(crate) struct RowScan {
     metadata: Metadata,
     selectors: Vec<StripeSelector>,
     fallback: Fallback,
@@ -66,8 +67,8 @@ pub(crate) struct Rows {
     after: Option<StripeId>,
 }
 
-impl Rows {
-    pub(crate) fn at(metadata: &Metadata, selectors: Vec<StripeSelector>, fallback: Fallback) -> Self {
+impl RowScan {
+    pub(crate) fn new(metadata: &Metadata, selectors: Vec<StripeSelector>, fallback: Fallback) -> Self {
         let all = if selectors.is_empty() { Vec::new() } else { metadata.index_groups() };
         let groups = all.iter().rev().copied().collect();
         Self { metadata: metadata.clone(), selectors, fallback, groups, all, after: None }
@@ -80,12 +81,12 @@ impl Rows {
                 Some(page) => page,
                 None => self.walk(group).await?,
             };
-            self.after = page.upto;
-            if page.upto.is_none() {
+            self.after = page.up_to;
+            if page.up_to.is_none() {
                 self.groups.pop();
             }
-            if !page.found.is_empty() {
-                return Ok(Some(page.found));
+            if !page.items.is_empty() {
+                return Ok(Some(page.items));
             }
         }
         Ok(None)
@@ -104,30 +105,30 @@ impl Rows {
 
     /// `None` while the cluster is upgraded to the level at which tables have a secondary index, and until that is complete; and for too many
     /// placement groups.
-    async fn by_selectors(&self, group: MetaGroupId) -> Result<Option<Found<StripeRow>>, RowsError> {
+    async fn by_selectors(&self, group: MetaGroupId) -> Result<Option<StripePage<StripeRow>>, RowsError> {
         if self.metadata.level() == Level::FIRST
-            || are_too_many(&self.selectors, self.metadata.map().groups.len())
+            || prefers_full_scan(&self.selectors, self.metadata.map().groups.len())
         {
             return Ok(None);
         }
-        let (selectors, after, most) = (self.selectors.clone(), self.after, PAGE_ROWS);
-        match self.metadata.query(group, IndexQuery::StripesAt { selectors, after, most }).await?.answer {
-            IndexAnswer::StripesAt(page) => Ok(page),
-            _ => Err(RowsError::Answer),
+        let (selectors, after, limit) = (self.selectors.clone(), self.after, PAGE_ROWS);
+        match self.metadata.query(group, IndexQuery::StripesAt { selectors, after, limit }).await?.response {
+            IndexResponse::StripesAt(page) => Ok(page),
+            _ => Err(RowsError::UnexpectedResponse),
         }
     }
 
-    async fn walk(&self, group: MetaGroupId) -> Result<Found<StripeRow>, RowsError> {
-        let (after, most) = (self.after, PAGE_ROWS);
+    async fn walk(&self, group: MetaGroupId) -> Result<StripePage<StripeRow>, RowsError> {
+        let (after, limit) = (self.after, PAGE_ROWS);
         let query = match self.fallback {
-            Fallback::All => IndexQuery::Stripes { after, most },
-            Fallback::Away => IndexQuery::StripesAway { after, most },
+            Fallback::All => IndexQuery::Stripes { after, limit },
+            Fallback::Overridden => IndexQuery::StripesWithOverrides { after, limit },
         };
-        let IndexAnswer::Stripes(found) = self.metadata.query(group, query).await?.answer else {
-            return Err(RowsError::Answer);
+        let IndexResponse::Stripes(found) = self.metadata.query(group, query).await?.response else {
+            return Err(RowsError::UnexpectedResponse);
         };
         let upto = found.last().map(|row| row.id).filter(|_| found.len() == PAGE_ROWS as usize);
-        Ok(Found { found, upto })
+        Ok(StripePage { items: found, up_to: upto })
     }
 }
 
@@ -145,9 +146,9 @@ mod tests {
         Override, ShardIndex, TargetId,
     };
 
-    const WITHIN: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
-    async fn served(folder: &std::path::Path) -> (MetadataServer, Metadata) {
+    async fn start_metadata(dir: &std::path::Path) -> (MetadataServer, Metadata) {
         let listen = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([3; 32]));
         let root = User {
@@ -158,13 +159,13 @@ mod tests {
             root: true,
         };
         let replicas = [(1, listen)].into();
-        let config = MetadataServerConfig::new(1, cluster, key.clone(), replicas, listen, folder.to_owned());
+        let config = MetadataServerConfig::new(1, cluster, key.clone(), replicas, listen, dir.to_owned());
         let config = MetadataServerConfig { bootstrap: true, root_user: Some(root), ..config };
-        let (server, began) = (MetadataServer::start(config).await.unwrap(), Instant::now());
+        let (server, started) = (MetadataServer::start(config).await.unwrap(), Instant::now());
         loop {
             match Metadata::connect(MetadataConfig::new(cluster, key.clone(), vec![listen])).await {
                 Ok(metadata) if !metadata.index_groups().is_empty() => return (server, metadata),
-                other => assert!(began.elapsed() < WITHIN, "{:?}", other.err()),
+                other => assert!(started.elapsed() < TIMEOUT, "{:?}", other.err()),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -181,7 +182,7 @@ mod tests {
             let key = ObjectKey::new(&format!("object-{group}")).unwrap();
             let meta_group = metadata.group_of(bucket.id, &key);
             let (mut ticket, command) = (lease.stripe(meta_group), lease.command());
-            let away = Override { index: ShardIndex::new(3).unwrap(), target: TargetId(77) };
+            let shard_override = Override { index: ShardIndex::new(3).unwrap(), target: TargetId(77) };
             let row = StripeRow {
                 id: ticket.id(),
                 group: GroupId(group),
@@ -189,7 +190,7 @@ mod tests {
                 data_bytes: 5,
                 live_bytes: 0,
                 digests: [Digest([7; 16]); 14],
-                overrides: if group % 2 == 0 { vec![away] } else { Vec::new() },
+                overrides: if group % 2 == 0 { vec![shard_override] } else { Vec::new() },
             };
             let manifest = Manifest {
                 version: command.id(),
@@ -202,7 +203,7 @@ mod tests {
             };
             let (bucket, precondition, stripes) = (bucket.id, Precondition::None, vec![row]);
             let put = IndexCommand::PutObject { bucket, key, precondition, manifest, stripes };
-            ticket.named();
+            ticket.mark_commit_sent();
             let envelope = Envelope { id: command.id(), config, command: put };
             metadata.commit(meta_group, envelope).await.unwrap().unwrap();
             command.decided();
@@ -211,12 +212,12 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn only_the_rows_of_the_places_come() {
-        let folder = tempfile::tempdir().unwrap();
-        let (server, metadata) = served(folder.path()).await;
+    async fn scan_returns_only_selected_rows() {
+        let dir = tempfile::tempdir().unwrap();
+        let (server, metadata) = start_metadata(dir.path()).await;
         put_into(&metadata, 40).await;
         let groups_at = async |selectors: &[StripeSelector]| {
-            let mut rows = Rows::at(&metadata, selectors.to_vec(), Fallback::All);
+            let mut rows = RowScan::new(&metadata, selectors.to_vec(), Fallback::All);
             let mut groups = Vec::new();
             while let Some(page) = rows.next().await.unwrap() {
                 groups.extend(page.iter().map(|row| row.group.0));
@@ -225,11 +226,12 @@ mod tests {
             groups
         };
         let [three, five] = [3, 5].map(|index| ShardIndex::new(index).unwrap());
-        let away = [StripeSelector::AwayFrom(GroupId(8), three), StripeSelector::AwayFrom(GroupId(8), five)];
-        let began = Instant::now();
+        let shard_override =
+            [StripeSelector::OverrideFrom(GroupId(8), three), StripeSelector::OverrideFrom(GroupId(8), five)];
+        let started = Instant::now();
         // Until the table is listed, which takes a moment, all of them come.
-        while groups_at(&away).await != [8] {
-            assert!(began.elapsed() < WITHIN);
+        while groups_at(&shard_override).await != [8] {
+            assert!(started.elapsed() < TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(
@@ -237,7 +239,7 @@ mod tests {
             [7, 30]
         );
         assert_eq!(
-            groups_at(&[StripeSelector::AwayOn(TargetId(77))]).await,
+            groups_at(&[StripeSelector::OverrideOn(TargetId(77))]).await,
             (0..40).step_by(2).collect::<Vec<_>>()
         );
         assert_eq!(groups_at(&[]).await, []);
@@ -252,12 +254,12 @@ mod tests {
     #[test]
     fn a_wiped_node_of_a_small_cluster_walks_the_whole_table() {
         let groups = |count| (0..count).map(GroupId).map(StripeSelector::Group).collect::<Vec<_>>();
-        assert!(are_too_many(&groups(1433), 2048), "20 nodes with ten disks each");
-        assert!(!are_too_many(&groups(143), 2048), "one disk of them");
-        assert!(!are_too_many(&groups(573), 8192), "200 nodes");
+        assert!(prefers_full_scan(&groups(1433), 2048), "20 nodes with ten disks each");
+        assert!(!prefers_full_scan(&groups(143), 2048), "one disk of them");
+        assert!(!prefers_full_scan(&groups(573), 8192), "200 nodes");
         let index = ShardIndex::new(3).unwrap();
-        let away: Vec<StripeSelector> =
-            (0..1433).map(|group| StripeSelector::AwayFrom(GroupId(group), index)).collect();
-        assert!(!are_too_many(&away, 2048), "nearly all of these are empty");
+        let shard_override: Vec<StripeSelector> =
+            (0..1433).map(|group| StripeSelector::OverrideFrom(GroupId(group), index)).collect();
+        assert!(!prefers_full_scan(&shard_override, 2048), "nearly all of these are empty");
     }
 }

@@ -1,7 +1,7 @@
 //! Keeps the addresses of all nodes and metadata replicas on each of the node's disks, so that they outlive the metadata.
 
-use crate::background::Background;
-use crate::service::Inner;
+use crate::background::BackgroundTask;
+use crate::service::NodeState;
 use crate::store::Target;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -20,22 +20,22 @@ const RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// Records the cluster topology until dropped.
 pub struct TopologyRecorder {
-    _task: Background,
+    _task: BackgroundTask,
 }
 
 impl TopologyRecorder {
-    pub(crate) fn start(inner: Arc<Inner>, metadata: Metadata) -> Self {
-        let _task = Background::start(async move {
+    pub(crate) fn start(inner: Arc<NodeState>, metadata: Metadata) -> Self {
+        let _task = BackgroundTask::spawn(async move {
             // One task per disk, so that a hung disk does not delay the others.
-            let mut writes: HashMap<_, Background> = HashMap::new();
+            let mut writes: HashMap<_, BackgroundTask> = HashMap::new();
             loop {
                 let current = current(&metadata, inner.topology());
                 inner.set_topology(Arc::clone(&current));
-                writes.retain(|_, write| !write.has_ended());
+                writes.retain(|_, write| !write.is_finished());
                 for (id, target) in inner.targets() {
                     let is_stale = target.topology().as_ref() != Some(&current);
                     if is_stale && !target.is_poisoned() && metadata.level() >= STORED_TOPOLOGY {
-                        let start = || Background::start(store(target, Arc::clone(&current)));
+                        let start = || BackgroundTask::spawn(store(target, Arc::clone(&current)));
                         writes.entry(id).or_insert_with(start);
                     }
                 }
@@ -63,7 +63,7 @@ fn current(metadata: &Metadata, known: Option<Arc<Topology>>) -> Arc<Topology> {
 }
 
 async fn store(target: Arc<Target<Buffer>>, topology: Arc<Topology>) {
-    if let Ok(Err(error)) = target.look(move |target| target.store_topology(topology)).await {
+    if let Ok(Err(error)) = target.run_blocking(move |target| target.store_topology(topology)).await {
         tracing::warn!(target_id = %target.id(), %error, "failed to store the cluster topology; will retry");
         sleep(RETRY_DELAY.scaled()).await;
     }

@@ -48,7 +48,7 @@ mod tests {
     }
 
     #[test]
-    fn malformed_escapes_are_refused() {
+    fn malformed_escapes_are_rejected() {
         for bad in ["%", "%4", "%zz", "%+1", "%ff"] {
             assert_eq!(percent_decode(bad, false), None, "{bad}");
         }

@@ -36,10 +36,10 @@ impl ClusterMap {
 
     /// The shards that have to go elsewhere for a stripe on these targets to be spread as evenly over the nodes with room as can be: some, while slots are
     /// still on their way to nodes that came.
-    pub fn crowded(
+    pub fn overcrowded_shards(
         &self,
         targets: &[TargetId; TOTAL_SHARDS],
-        has_room: impl Fn(TargetId) -> bool,
+        has_space: impl Fn(TargetId) -> bool,
     ) -> Vec<ShardIndex> {
         let mut on: BTreeMap<Option<NodeId>, Vec<ShardIndex>> = BTreeMap::new();
         for (index, target) in ShardIndex::all().zip(targets) {
@@ -48,15 +48,15 @@ impl ClusterMap {
         if on.len() == TOTAL_SHARDS {
             return Vec::new();
         }
-        let open = self.targets.iter().filter(|(id, _)| self.is_open(**id) && has_room(**id));
+        let open = self.targets.iter().filter(|(id, _)| self.accepts_shards(**id) && has_space(**id));
         let nodes = open.map(|(_, target)| target.node).collect::<BTreeSet<_>>().len().clamp(1, TOTAL_SHARDS);
         let mut fullest: Vec<Vec<ShardIndex>> = on.into_values().collect();
         fullest.sort_by_key(|shards| Reverse(shards.len()));
-        let even = |place: usize| TOTAL_SHARDS / nodes + usize::from(place < TOTAL_SHARDS % nodes);
+        let even = |location: usize| TOTAL_SHARDS / nodes + usize::from(location < TOTAL_SHARDS % nodes);
         fullest
             .into_iter()
             .enumerate()
-            .flat_map(|(place, shards)| shards.into_iter().skip(even(place)))
+            .flat_map(|(location, shards)| shards.into_iter().skip(even(location)))
             .collect()
     }
 
@@ -70,30 +70,30 @@ impl ClusterMap {
         &self,
         others: &[TargetId],
         absent: &[ShardIndex],
-        room: impl Fn(TargetId) -> u64,
+        space: impl Fn(TargetId) -> u64,
         seed: u64,
     ) -> Option<Vec<(ShardIndex, TargetId)>> {
-        let place = |id: TargetId, target: &Target| {
+        let location = |id: TargetId, target: &Target| {
             let node = self.nodes.get(&target.node).filter(|node| node.state == NodeState::Up)?;
-            (target.state == TargetState::Up).then_some(Place {
+            (target.state == TargetState::Up).then_some(Location {
                 target: id,
                 node: target.node,
                 rack: &node.rack,
             })
         };
         let shares = self.targets.iter().filter_map(|(&id, target)| {
-            let place = place(id, target)?;
-            let share = u64::from(target.weight.max(1)).saturating_mul(room(id));
-            (share > 0).then_some((place, share))
+            let location = location(id, target)?;
+            let share = u64::from(target.weight.max(1)).saturating_mul(space(id));
+            (share > 0).then_some((location, share))
         });
-        let shares: Vec<(Place<'_>, u64)> = shares.collect();
-        let taken = others.iter().filter_map(|other| place(*other, self.targets.get(other)?));
-        let mut taken: Vec<Place<'_>> = taken.collect();
+        let shares: Vec<(Location<'_>, u64)> = shares.collect();
+        let used = others.iter().filter_map(|other| location(*other, self.targets.get(other)?));
+        let mut used: Vec<Location<'_>> = used.collect();
         absent
             .iter()
             .map(|&index| {
-                let chosen = widest(&shares, &taken, mix(&[seed, index.get() as u64]))?;
-                taken.push(chosen);
+                let chosen = pick_least_crowded(&shares, &used, mix(&[seed, index.get() as u64]))?;
+                used.push(chosen);
                 Some((index, chosen.target))
             })
             .collect()
@@ -102,16 +102,16 @@ impl ClusterMap {
 
 /// A target, and its failure domains.
 #[derive(Clone, Copy)]
-struct Place<'a> {
+struct Location<'a> {
     target: TargetId,
     node: NodeId,
     rack: &'a str,
 }
 
-impl Place<'_> {
+impl Location<'_> {
     /// Shards of a stripe that are on the node, in the rack and on the target. They are counted here, since a stripe has few and a map many targets.
-    fn crowding(&self, taken: &[Place<'_>]) -> Crowding {
-        let in_rack = taken.iter().filter(|other| other.rack == self.rack);
+    fn crowding(&self, used: &[Location<'_>]) -> Crowding {
+        let in_rack = used.iter().filter(|other| other.rack == self.rack);
         in_rack.fold((0, 0, 0), |(on_node, in_rack, on_target), other| {
             let (same_node, same_target) = (other.node == self.node, other.target == self.target);
             (on_node + u16::from(same_node), in_rack + 1, on_target + u16::from(same_target))
@@ -120,11 +120,15 @@ impl Place<'_> {
 }
 
 /// The least crowded of some targets with shares; among equals by chance, in proportion to their shares.
-fn widest<'a>(shares: &[(Place<'a>, u64)], taken: &[Place<'_>], salt: u64) -> Option<Place<'a>> {
-    let mut equals: Vec<(Place<'a>, u64)> = Vec::new();
+fn pick_least_crowded<'a>(
+    shares: &[(Location<'a>, u64)],
+    used: &[Location<'_>],
+    salt: u64,
+) -> Option<Location<'a>> {
+    let mut equals: Vec<(Location<'a>, u64)> = Vec::new();
     let mut least = None;
-    for &(place, share) in shares {
-        let crowding = place.crowding(taken);
+    for &(location, share) in shares {
+        let crowding = location.crowding(used);
         if least.is_some_and(|least| crowding > least) {
             continue;
         }
@@ -132,13 +136,13 @@ fn widest<'a>(shares: &[(Place<'a>, u64)], taken: &[Place<'_>], salt: u64) -> Op
             least = Some(crowding);
             equals.clear();
         }
-        equals.push((place, share));
+        equals.push((location, share));
     }
     let total = equals.iter().fold(0, |total: u64, (_, share)| total.saturating_add(*share));
     let mut draw = salt.checked_rem(total)?;
-    for (place, share) in equals {
+    for (location, share) in equals {
         if draw < share {
-            return Some(place);
+            return Some(location);
         }
         draw -= share;
     }

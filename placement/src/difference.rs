@@ -1,6 +1,6 @@
 //! What changed from one cluster map to a later one: little, mostly, beside a map of thousands of disks.
 //!
-//! Invariant: [`MapDifference::apply`] gives exactly the later map, byte for byte, or an error. It says so itself: who has another map under
+//! Invariant: [`MapDelta::apply`] gives exactly the later map, byte for byte, or an error. It says so itself: who has another map under
 //! the same epoch, as after metadata was restored, is told by the checksum.
 
 use crate::map::{ClusterMap, Node, PlacementGroup, Slot, Target};
@@ -12,9 +12,9 @@ use tenfour_types::{Epoch, GroupId, NodeId, ShardIndex, TargetId, Wire};
 
 /// The step from one map to a later one.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct MapDifference {
-    from: Epoch,
-    to: Epoch,
+pub struct MapDelta {
+    from_epoch: Epoch,
+    to_epoch: Epoch,
     /// Nodes that came or changed; `None` for those that went.
     nodes: BTreeMap<NodeId, Option<Node>>,
     /// The same of targets.
@@ -37,14 +37,14 @@ struct ChangedSlot {
 
 /// Why a difference does not lead on from a map: the whole map is needed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DifferenceError {
+pub enum DeltaError {
     /// It begins at another epoch.
-    OtherEpoch,
+    EpochMismatch,
     /// What comes out is not the later map: it was made from another one.
-    OtherMap,
+    ChecksumMismatch,
 }
 
-impl MapDifference {
+impl MapDelta {
     /// The step from `old` to `new`.
     pub fn between(old: &ClusterMap, new: &ClusterMap) -> Self {
         let mut slots: Vec<ChangedSlot> = Vec::new();
@@ -61,10 +61,10 @@ impl MapDifference {
             }
         }
         Self {
-            from: old.epoch,
-            to: new.epoch,
-            nodes: changes(&old.nodes, &new.nodes),
-            targets: changes(&old.targets, &new.targets),
+            from_epoch: old.epoch,
+            to_epoch: new.epoch,
+            nodes: diff_entries(&old.nodes, &new.nodes),
+            targets: diff_entries(&old.targets, &new.targets),
             groups: new.groups.len() as u32,
             slots,
             checksum: checksum(new),
@@ -72,17 +72,17 @@ impl MapDifference {
     }
 
     /// The epoch of the map that it leads on from.
-    pub fn from(&self) -> Epoch {
-        self.from
+    pub fn from_epoch(&self) -> Epoch {
+        self.from_epoch
     }
 
     /// The epoch that it leads to.
-    pub fn to(&self) -> Epoch {
-        self.to
+    pub fn to_epoch(&self) -> Epoch {
+        self.to_epoch
     }
 
     /// The later map.
-    pub fn apply(&self, old: &ClusterMap) -> Result<ClusterMap, DifferenceError> {
+    pub fn apply(&self, old: &ClusterMap) -> Result<ClusterMap, DeltaError> {
         Self::apply_all([self], old)
     }
 
@@ -91,51 +91,51 @@ impl MapDifference {
     pub fn apply_all<'a>(
         steps: impl IntoIterator<Item = &'a Self>,
         old: &ClusterMap,
-    ) -> Result<ClusterMap, DifferenceError> {
+    ) -> Result<ClusterMap, DeltaError> {
         let (mut map, mut expected): (ClusterMap, Option<u64>) = (old.clone(), None);
         for step in steps {
-            step.change(&mut map)?;
+            step.apply_changes(&mut map)?;
             expected = Some(step.checksum);
         }
         match expected {
-            Some(expected) if checksum(&map) != expected => Err(DifferenceError::OtherMap),
+            Some(expected) if checksum(&map) != expected => Err(DeltaError::ChecksumMismatch),
             _ => Ok(map),
         }
     }
 
-    fn change(&self, map: &mut ClusterMap) -> Result<(), DifferenceError> {
-        if map.epoch != self.from {
-            return Err(DifferenceError::OtherEpoch);
+    fn apply_changes(&self, map: &mut ClusterMap) -> Result<(), DeltaError> {
+        if map.epoch != self.from_epoch {
+            return Err(DeltaError::EpochMismatch);
         }
         // All slots of a new row are named: no number alone makes a large table.
         let groups: usize = self.groups as usize;
         if groups.saturating_sub(map.groups.len()) > self.slots.len() / TOTAL_SHARDS {
-            return Err(DifferenceError::OtherMap);
+            return Err(DeltaError::ChecksumMismatch);
         }
         let vacant = || Slot { target: TargetId(0), sources: Vec::new() };
         map.groups.resize_with(groups, || PlacementGroup { slots: std::array::from_fn(|_| vacant()) });
         for ChangedSlot { group, index, slot } in &self.slots {
             let row: Option<&mut PlacementGroup> = map.groups.get_mut(group.0 as usize);
-            row.ok_or(DifferenceError::OtherMap)?.slots[index.get()].clone_from(slot);
+            row.ok_or(DeltaError::ChecksumMismatch)?.slots[index.get()].clone_from(slot);
         }
-        change(&mut map.nodes, &self.nodes);
-        change(&mut map.targets, &self.targets);
-        map.epoch = self.to;
+        apply_changes(&mut map.nodes, &self.nodes);
+        apply_changes(&mut map.targets, &self.targets);
+        map.epoch = self.to_epoch;
         Ok(())
     }
 }
 
-fn changes<K: Ord + Copy, V: PartialEq + Clone>(
+fn diff_entries<K: Ord + Copy, V: PartialEq + Clone>(
     old: &BTreeMap<K, V>,
     new: &BTreeMap<K, V>,
 ) -> BTreeMap<K, Option<V>> {
-    let gone = old.keys().filter(|key| !new.contains_key(key)).map(|key| (*key, None));
+    let removed = old.keys().filter(|key| !new.contains_key(key)).map(|key| (*key, None));
     let changed = new.iter().filter(|(key, value)| old.get(key) != Some(value));
-    gone.chain(changed.map(|(key, value)| (*key, Some(value.clone())))).collect()
+    removed.chain(changed.map(|(key, value)| (*key, Some(value.clone())))).collect()
 }
 
-fn change<K: Ord + Copy, V: Clone>(map: &mut BTreeMap<K, V>, changes: &BTreeMap<K, Option<V>>) {
-    for (key, value) in changes {
+fn apply_changes<K: Ord + Copy, V: Clone>(map: &mut BTreeMap<K, V>, diff_entries: &BTreeMap<K, Option<V>>) {
+    for (key, value) in diff_entries {
         match value {
             Some(value) => map.insert(*key, value.clone()),
             None => map.remove(key),
@@ -170,35 +170,35 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_goes_down_is_told_in_a_few_bytes() {
+    fn node_down_delta_is_small() {
         let old = cluster(40);
         let mut new = ClusterMap { epoch: Epoch(6), ..old.clone() };
         new.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down;
-        let step = MapDifference::between(&old, &new);
+        let step = MapDelta::between(&old, &new);
         assert_eq!(step.apply(&old).as_ref(), Ok(&new));
         assert!(step.slots.is_empty() && step.targets.is_empty() && step.nodes.len() == 1);
         let mut later = ClusterMap { epoch: Epoch(9), ..new.clone() };
         later.groups[3].slots[2] = Slot { target: TargetId(9), sources: vec![TargetId(1)] };
-        let next = MapDifference::between(&new, &later);
+        let next = MapDelta::between(&new, &later);
         assert_eq!(next.slots.len(), 1);
-        assert_eq!(MapDifference::apply_all([&step, &next], &old), Ok(later));
-        assert_eq!((next.from(), next.to()), (Epoch(6), Epoch(9)));
+        assert_eq!(MapDelta::apply_all([&step, &next], &old), Ok(later));
+        assert_eq!((next.from_epoch(), next.to_epoch()), (Epoch(6), Epoch(9)));
     }
 
     #[test]
-    fn another_map_is_noticed() {
+    fn wrong_base_map_is_detected() {
         let old = cluster(20);
         let mut new = ClusterMap { epoch: Epoch(6), ..old.clone() };
         new.nodes.remove(&NodeId(3));
-        let step = MapDifference::between(&old, &new);
-        assert_eq!(step.apply(&new), Err(DifferenceError::OtherEpoch));
+        let step = MapDelta::between(&old, &new);
+        assert_eq!(step.apply(&new), Err(DeltaError::EpochMismatch));
         let mut other = old.clone();
         other.targets.get_mut(&TargetId(4)).unwrap().weight += 1;
-        assert_eq!(step.apply(&other), Err(DifferenceError::OtherMap));
+        assert_eq!(step.apply(&other), Err(DeltaError::ChecksumMismatch));
         let mut other = old.clone();
         other.groups.truncate(10);
-        assert_eq!(step.apply(&other), Err(DifferenceError::OtherMap));
-        let endless = MapDifference { groups: u32::MAX, ..step };
-        assert_eq!(endless.apply(&old), Err(DifferenceError::OtherMap));
+        assert_eq!(step.apply(&other), Err(DeltaError::ChecksumMismatch));
+        let endless = MapDelta { groups: u32::MAX, ..step };
+        assert_eq!(endless.apply(&old), Err(DeltaError::ChecksumMismatch));
     }
 }

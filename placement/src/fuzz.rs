@@ -16,14 +16,14 @@ pub fn map(bytes: &[u8]) -> bool {
     let encoded = map.to_bytes();
     assert!(encoded.len() <= bytes.len(), "the map grew: {map:?}");
     assert_eq!(ClusterMap::from_bytes(&encoded).as_ref(), Ok(&map));
-    ask(&map, bytes.len() as u64);
+    exercise_queries(&map, bytes.len() as u64);
     if map.groups.len() <= ROWS_MAX && map.targets.len() <= TARGETS_MAX {
-        plan_again(&map);
+        check_replan(&map);
     }
     true
 }
 
-fn ask(map: &ClusterMap, seed: u64) {
+fn exercise_queries(map: &ClusterMap, seed: u64) {
     assert!(map.groups_at_full_width() <= map.groups.len());
     let Some(group) = map.choose_group(seed) else { return assert!(map.groups.is_empty()) };
     assert!(map.row(group).is_some());
@@ -43,7 +43,7 @@ fn ask(map: &ClusterMap, seed: u64) {
         let chain = slot.into_iter().flat_map(|slot| std::iter::once(&slot.target).chain(&slot.sources));
         assert_eq!(map.holders(&row, all[0]).count(), chain.count());
         let standing = map.redundancy(&row);
-        assert!(standing.missing <= all.len() && standing.away == row.overrides.len());
+        assert!(standing.missing <= all.len() && standing.misplaced == row.overrides.len());
     }
 }
 
@@ -57,7 +57,7 @@ fn stripe(map: &ClusterMap, group: GroupId) -> StripeRow {
 }
 
 /// Every slot goes to a target that may have slots, if there is one, and what was there before is on its chain or poisoned.
-fn plan_again(map: &ClusterMap) {
+fn check_replan(map: &ClusterMap) {
     let rows = rebalance(&map.groups, map);
     assert_eq!(rows.len(), map.groups.len());
     let moved = crate::diff(&map.groups, &rows);
@@ -70,7 +70,7 @@ fn plan_again(map: &ClusterMap) {
     let refilled = crate::diff(&map.groups, &crate::refill(&map.groups, map));
     assert!(refilled.iter().all(|step| is_home(&step.to)), "{refilled:?}");
     let rest = crate::next_moves(map, 5);
-    assert!(rest.left == moved.len() && rest.next.iter().all(|step| moved.contains(step)));
+    assert!(rest.remaining == moved.len() && rest.next.iter().all(|step| moved.contains(step)));
     assert!(homeless || rows.iter().flat_map(|row| &row.slots).all(|slot| is_home(&slot.target)));
 }
 
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_survive_and_are_planned_for() {
+    fn maps_round_trip_and_can_be_planned() {
         let mut moving = cluster(16, 4);
         moving.targets.get_mut(&TargetId(3)).unwrap().state = TargetState::Poisoned;
         moving.nodes.get_mut(&NodeId(5)).unwrap().state = NodeState::Out;

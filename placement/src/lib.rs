@@ -3,7 +3,7 @@
 //! A stripe's placement group is a row of 14 targets; shard *i* lives on target *i*. This crate says which rows there are
 //! ([`plan`]), how they change when targets are lost ([`refill`]) or come and go ([`rebalance`], and [`next_moves`] step by step), which row a new stripe takes
 //! ([`ClusterMap::choose_group`]), which target replaces an absent one ([`ClusterMap::substitutes`]) and where a shard is
-//! to be read ([`ClusterMap::holders`]). Maps travel as [`MapDifference`]s.
+//! to be read ([`ClusterMap::holders`]). Maps travel as [`MapDelta`]s.
 //!
 //! It knows no network, no Raft and no time: the same map gives the same rows on every machine, so there is no floating
 //! point in it and no ambient randomness. Chance comes in as a `seed`.
@@ -13,7 +13,7 @@
 //! one small rack and one large one, even racks would pile shards on the small rack's nodes, and one lost node could take more
 //! than the four shards that a stripe can lose.
 
-mod away;
+mod capacity;
 mod choose;
 mod count;
 mod difference;
@@ -21,22 +21,22 @@ mod difference;
 pub mod fuzz;
 mod growth;
 mod map;
+mod misplaced;
 mod moves;
 mod plan;
 mod ranking;
 mod redundancy;
-mod room;
 mod spread;
 mod tolerance;
 
-pub use count::{default_group_count, group_count_max, group_count_to_ask_for};
-pub use difference::{DifferenceError, MapDifference};
-pub use growth::{PendingMoves, moves_aside, next_moves, recall, succeed};
+pub use capacity::{FreeCapacity, free_capacity, free_capacity_by_disk};
+pub use count::{default_group_count, group_count_max, recommended_group_count};
+pub use difference::{DeltaError, MapDelta};
+pub use growth::{PendingMoves, extra_moves, next_moves, replace_node, return_slots};
 pub use map::{ClusterMap, Node, NodeState, PlacementGroup, Slot, Target, TargetState};
 pub use moves::{Move, diff};
 pub use plan::{plan, rebalance, refill};
-pub use redundancy::{Redundancy, nodes_to_lose, nodes_to_lose_at_least, nodes_to_lose_of};
-pub use room::{Room, room, room_on_disks};
+pub use redundancy::{Redundancy, even_node_tolerance, min_node_tolerance, node_tolerance};
 pub use tolerance::Tolerance;
 
 /// A well mixed number of a few others (the finalizer of `SplitMix64`), the same on every machine.

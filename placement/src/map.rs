@@ -114,13 +114,13 @@ impl ClusterMap {
     }
 
     /// Whether a target can be given shards that belong elsewhere.
-    pub fn is_open(&self, target: TargetId) -> bool {
+    pub fn accepts_shards(&self, target: TargetId) -> bool {
         self.is_usable(target)
             && self.targets.get(&target).is_some_and(|target| target.state == TargetState::Up)
     }
 
     /// How many slots name one of these targets, as their target or as one of their sources.
-    pub fn slots_named(&self, targets: &[TargetId]) -> usize {
+    pub fn slots_referencing(&self, targets: &[TargetId]) -> usize {
         let names =
             |slot: &&Slot| std::iter::once(&slot.target).chain(&slot.sources).any(|id| targets.contains(id));
         self.groups.iter().flat_map(|row| &row.slots).filter(names).count()
@@ -139,7 +139,7 @@ impl ClusterMap {
     /// The targets on which a shard may be found, best first: the stripe's override alone, if it has one, else its
     /// slot's target and then the earlier ones while the slot moves. They need not be usable; poisoned ones come last.
     pub fn holders(&self, row: &StripeRow, index: ShardIndex) -> impl Iterator<Item = TargetId> {
-        let overridden = row.override_of(index);
+        let overridden = row.override_for(index);
         let slot = if overridden.is_none() { self.row(row.group).map(|row| row.slot(index)) } else { None };
         let at_home = slot
             .into_iter()
@@ -161,7 +161,7 @@ impl ClusterMap {
 
     /// A target in service that holds a slot's shards, as far as the map can know. While the slot is not whole, those written since it
     /// moved are on its target alone, and the others on any of its sources: all of them have to be in service.
-    pub fn certain_holder(&self, slot: &Slot) -> Option<TargetId> {
+    pub fn guaranteed_holder(&self, slot: &Slot) -> Option<TargetId> {
         let mut all = std::iter::once(&slot.target).chain(&slot.sources);
         let first = slot.sources.first().unwrap_or(&slot.target);
         all.all(|target| self.is_usable(*target)).then_some(*first)
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_is_looked_for_at_its_override_else_at_home_and_then_along_the_chain() {
+    fn holders_are_override_or_home_then_sources() {
         let mut map = map();
         map.groups[0].slots[2].sources = vec![TargetId(14), TargetId(9)];
         let two = ShardIndex::new(2).unwrap();
@@ -221,13 +221,13 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_that_moves_needs_its_target_and_all_that_it_had_before() {
+    fn moving_slot_needs_target_and_all_sources() {
         let mut map = map();
         let slot = |sources: &[u32]| Slot {
             target: TargetId(2),
             sources: sources.iter().copied().map(TargetId).collect(),
         };
-        let holder = |map: &ClusterMap, sources| map.certain_holder(&slot(sources)).map(|target| target.0);
+        let holder = |map: &ClusterMap, sources| map.guaranteed_holder(&slot(sources)).map(|target| target.0);
         assert_eq!((holder(&map, &[]), holder(&map, &[14, 9])), (Some(2), Some(14)));
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         assert_eq!((holder(&map, &[14]), holder(&map, &[14, 9])), (Some(14), None));
@@ -236,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_is_at_full_width_when_all_its_targets_are_usable_and_none_of_its_slots_moves() {
+    fn full_width_needs_usable_targets_and_no_moves() {
         let mut map = map();
         assert_eq!(map.groups_at_full_width(), 1);
         map.groups[0].slots[0].sources = vec![TargetId(14)];
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn the_map_survives_its_codec_and_no_cut_of_it_panics() {
+    fn map_round_trips_and_truncation_does_not_panic() {
         let map = map();
         let bytes = map.to_bytes();
         assert_eq!(ClusterMap::from_bytes(&bytes), Ok(map));

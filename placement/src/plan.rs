@@ -22,7 +22,7 @@ use tenfour_types::limits::TOTAL_SHARDS;
 const CHAIN_MAX: usize = 4;
 /// Loads that differ by less than this part (a sixteenth) are balanced. Evening out the rest could move nearly half as much
 /// again as has to be moved, where racks of unequal size bound who may take whose slots.
-const TOLERANCE_PART: u64 = 16;
+const BALANCE_TOLERANCE_DIVISOR: u64 = 16;
 /// Targets on the way of one balancing exchange.
 const PATH_MAX: usize = 3;
 /// Rounds of balancing; the second finds little, the last nothing.
@@ -34,7 +34,7 @@ const VACANT: u32 = u32::MAX;
 /// For any number of nodes from one up, every row is as wide as can be, and targets have slots in proportion to their
 /// weights as far as the width allows.
 pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
-    let domains = Domains::of_residents(map);
+    let domains = Domains::for_eligible_targets(map);
     if domains.targets.is_empty() {
         return Vec::new();
     }
@@ -54,7 +54,7 @@ pub fn plan(map: &ClusterMap, group_count: usize) -> Vec<PlacementGroup> {
 ///
 /// Without any target that shards may live on, the rows stay as they are.
 pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
-    let domains = Domains::of_residents(map);
+    let domains = Domains::for_eligible_targets(map);
     if domains.targets.is_empty() {
         return old.to_vec();
     }
@@ -70,7 +70,7 @@ pub fn rebalance(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup
 ///
 /// Without any target that may be given slots, the rows stay as they are.
 pub fn refill(old: &[PlacementGroup], map: &ClusterMap) -> Vec<PlacementGroup> {
-    let domains = Domains::of_holders(map);
+    let domains = Domains::for_holding_targets(map);
     if !domains.targets.iter().any(|place| place.is_open) {
         return old.to_vec();
     }
@@ -113,7 +113,7 @@ struct Table<'a> {
 }
 
 /// A slot of the table: row and position.
-type At = (usize, usize);
+type SlotPosition = (usize, usize);
 
 impl<'a> Table<'a> {
     fn settled(
@@ -172,7 +172,7 @@ impl<'a> Table<'a> {
         let mut counts = Counts::new(self.domains);
         for group in 0..self.rows.len() {
             self.count(group, &mut counts);
-            while let Some((position, target)) = self.widening(group, &mut counts) {
+            while let Some((position, target)) = self.best_widening_swap(group, &mut counts) {
                 counts.remove(self.rows[group][position] as usize);
                 counts.add(target);
                 self.put((group, position), target);
@@ -182,11 +182,11 @@ impl<'a> Table<'a> {
     }
 
     /// The exchange that makes a row wider by the most; among equals it moves what moves anyway, then from the most loaded target.
-    fn widening(&self, group: usize, counts: &mut Counts<'_>) -> Option<(usize, usize)> {
+    fn best_widening_swap(&self, group: usize, counts: &mut Counts<'_>) -> Option<(usize, usize)> {
         let exchange = |position: usize| {
             let from = self.rows[group][position] as usize;
             counts.remove(from);
-            let gain = counts.least().map(|least| gain(counts.crowding(from), least));
+            let gain = counts.min_crowding().map(|least| spread_gain(counts.crowding(from), least));
             counts.add(from);
             let gain = gain.filter(|&gain| gain > (0, 0, 0))?;
             Some((position, from, (gain, self.is_moving((group, position)))))
@@ -203,7 +203,7 @@ impl<'a> Table<'a> {
 
     fn balance(&mut self) {
         let most_loaded = self.most_loaded(&vec![false; self.load.len()]);
-        if !most_loaded.is_some_and(|source| self.may_be_relieved(source)) {
+        if !most_loaded.is_some_and(|source| self.can_unload(source)) {
             return;
         }
         let mut slots_of = vec![BTreeSet::new(); self.load.len()];
@@ -216,12 +216,12 @@ impl<'a> Table<'a> {
             let mut stuck = vec![false; self.load.len()];
             let mut moved = false;
             while let Some(source) = self.most_loaded(&stuck) {
-                if !self.may_be_relieved(source) {
+                if !self.can_unload(source) {
                     // Nor can those that have less.
                     stuck[source] = true;
                     break;
                 }
-                let path = self.relief(source, &slots_of);
+                let path = self.find_unload_path(source, &slots_of);
                 stuck[source] = path.is_empty();
                 moved |= !path.is_empty();
                 for (at, to) in path {
@@ -244,8 +244,12 @@ impl<'a> Table<'a> {
 
     /// The shortest way to take one slot off a target so that the balance gets better and no row gets narrower: the
     /// exchanges, in different rows; none when there is no way.
-    fn relief(&self, source: usize, slots_of: &[BTreeSet<At>]) -> Vec<(At, usize)> {
-        let mut reached: Vec<Option<(usize, At)>> = vec![None; self.load.len()];
+    fn find_unload_path(
+        &self,
+        source: usize,
+        slots_of: &[BTreeSet<SlotPosition>],
+    ) -> Vec<(SlotPosition, usize)> {
+        let mut reached: Vec<Option<(usize, SlotPosition)>> = vec![None; self.load.len()];
         let mut others = self.domains.targets_of_racks();
         others.retain_mut(|(_, others)| {
             others.retain(|target| *target != source);
@@ -264,8 +268,10 @@ impl<'a> Table<'a> {
             let by_load = |&&a: &&usize, &&b: &&usize| {
                 self.cmp_load((a, self.load[a]), (b, self.load[b])).then(a.cmp(&b))
             };
-            if let Some(&best) = next.iter().min_by(by_load).filter(|&&best| self.is_relieved(source, best)) {
-                return trace(source, best, &reached);
+            if let Some(&best) =
+                next.iter().min_by(by_load).filter(|&&best| self.improves_balance(source, best))
+            {
+                return trace_path(source, best, &reached);
             }
             front = next;
         }
@@ -277,10 +283,10 @@ impl<'a> Table<'a> {
     fn exchanges(
         &self,
         from: usize,
-        slots_of: &[BTreeSet<At>],
+        slots_of: &[BTreeSet<SlotPosition>],
         counts: &mut Counts<'_>,
         others: &mut Vec<(usize, Vec<usize>)>,
-        mut visit: impl FnMut(usize, At),
+        mut visit: impl FnMut(usize, SlotPosition),
     ) {
         let mut found = Vec::new();
         for moving in [true, false] {
@@ -311,14 +317,14 @@ impl<'a> Table<'a> {
     }
 
     /// Whether a slot of a target would be better off on any other.
-    fn may_be_relieved(&self, source: usize) -> bool {
-        (0..self.load.len()).any(|target| self.is_relieved(source, target))
+    fn can_unload(&self, source: usize) -> bool {
+        (0..self.load.len()).any(|target| self.improves_balance(source, target))
     }
 
     /// Whether a slot going from one target to another lowers the worse of the two loads by more than the tolerance.
-    fn is_relieved(&self, from: usize, to: usize) -> bool {
+    fn improves_balance(&self, from: usize, to: usize) -> bool {
         let then = self.load[to] + 1;
-        self.cmp_load((to, then + then / TOLERANCE_PART), (from, self.load[from])).is_lt()
+        self.cmp_load((to, then + then / BALANCE_TOLERANCE_DIVISOR), (from, self.load[from])).is_lt()
     }
 
     /// Compares slots per weight.
@@ -326,12 +332,12 @@ impl<'a> Table<'a> {
         (slots_a * self.domains.targets[b].weight).cmp(&(slots_b * self.domains.targets[a].weight))
     }
 
-    fn is_moving(&self, (group, position): At) -> bool {
+    fn is_moving(&self, (group, position): SlotPosition) -> bool {
         self.rows[group][position] != self.origin[group][position]
     }
 
     /// Puts a target in a slot and returns the one that was there (the new one, if none).
-    fn put(&mut self, (group, position): At, target: usize) -> usize {
+    fn put(&mut self, (group, position): SlotPosition, target: usize) -> usize {
         let before = std::mem::replace(&mut self.rows[group][position], target as u32);
         self.load[target] += 1;
         if before == VACANT {
@@ -355,13 +361,17 @@ impl<'a> Table<'a> {
 }
 
 /// How much wider a row gets when a shard goes from one crowd to another: nodes, then racks, then targets.
-fn gain(now: Crowding, then: Crowding) -> (i32, i32, i32) {
+fn spread_gain(now: Crowding, then: Crowding) -> (i32, i32, i32) {
     let less = |now: u16, then: u16| i32::from(now) - i32::from(then);
     (less(now.0, then.0), less(now.1, then.1), less(now.2, then.2))
 }
 
 /// The exchanges that lead from `source` to `end`; none when two of them are in one row, since each was checked on its own.
-fn trace(source: usize, end: usize, reached: &[Option<(usize, At)>]) -> Vec<(At, usize)> {
+fn trace_path(
+    source: usize,
+    end: usize,
+    reached: &[Option<(usize, SlotPosition)>],
+) -> Vec<(SlotPosition, usize)> {
     let mut path = Vec::new();
     let mut rows = BTreeSet::new();
     let mut to = end;

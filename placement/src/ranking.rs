@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use tenfour_types::TargetId;
 
 /// Targets that are drawn for a row, about: so many that racks from which it has enough already seldom have all of them.
-const DRAWN: usize = 64;
+const CANDIDATES_PER_ROW: usize = 64;
 
 /// The open targets of a table, and the best of them for one row after the other.
 pub(crate) struct Ranking<'a> {
@@ -17,17 +17,21 @@ pub(crate) struct Ranking<'a> {
     /// Each with its number, by slots per weight.
     by_load: BTreeMap<u128, Vec<(TargetId, u32)>>,
     /// Where each target is in the list of its load.
-    places: Vec<usize>,
+    positions: Vec<usize>,
     /// The first of all for the row, in order: place of the load among all loads, draw, number.
-    first: Vec<(u32, u64, u32)>,
+    candidates: Vec<(u32, u64, u32)>,
 }
 
 impl<'a> Ranking<'a> {
     /// Of targets with so many slots each.
     pub(crate) fn new(domains: &'a Domains, slots: &[u64]) -> Self {
-        let places = vec![0; domains.targets.len()];
-        let mut ranking =
-            Self { domains, by_load: BTreeMap::new(), places, first: Vec::with_capacity(2 * DRAWN) };
+        let positions = vec![0; domains.targets.len()];
+        let mut ranking = Self {
+            domains,
+            by_load: BTreeMap::new(),
+            positions,
+            candidates: Vec::with_capacity(2 * CANDIDATES_PER_ROW),
+        };
         for (number, slots) in slots.iter().enumerate().filter(|(number, _)| domains.targets[*number].is_open)
         {
             ranking.insert(number, *slots);
@@ -38,7 +42,7 @@ impl<'a> Ranking<'a> {
     fn insert(&mut self, number: usize, slots: u64) {
         let target = &self.domains.targets[number];
         let equals = self.by_load.entry(load(slots, target.weight)).or_default();
-        self.places[number] = equals.len();
+        self.positions[number] = equals.len();
         equals.push((target.id, number as u32));
     }
 
@@ -46,10 +50,10 @@ impl<'a> Ranking<'a> {
     pub(crate) fn add_slot(&mut self, number: usize, slots: u64) {
         let before = load(slots, self.domains.targets[number].weight);
         if let Some(equals) = self.by_load.get_mut(&before) {
-            let place = self.places[number];
+            let place = self.positions[number];
             equals.swap_remove(place);
             if let Some((_, moved)) = equals.get(place) {
-                self.places[*moved as usize] = place;
+                self.positions[*moved as usize] = place;
             }
             if equals.is_empty() {
                 self.by_load.remove(&before);
@@ -60,28 +64,28 @@ impl<'a> Ranking<'a> {
 
     /// Begins with a row.
     pub(crate) fn draw(&mut self, group: usize) {
-        self.first.clear();
+        self.candidates.clear();
         let row = mix(&[group as u64]);
         for (load, equals) in (0..).zip(self.by_load.values()) {
-            let missing = DRAWN.saturating_sub(self.first.len());
+            let missing = CANDIDATES_PER_ROW.saturating_sub(self.candidates.len());
             // Draws are spread evenly: about as many as are missing are below this.
-            let most = match equals.len() > missing {
+            let max_draw = match equals.len() > missing {
                 true => u64::MAX / equals.len() as u64 * missing as u64,
                 false => u64::MAX,
             };
             let drawn = equals.iter().map(|&(id, number)| (load, mix_in(row, id.0.into()), number));
-            self.first.extend(drawn.filter(|(_, draw, _)| *draw <= most));
+            self.candidates.extend(drawn.filter(|(_, draw, _)| *draw <= max_draw));
             if equals.len() >= missing {
                 break;
             }
         }
-        self.first.sort_unstable();
+        self.candidates.sort_unstable();
     }
 
     /// The next target of the row whose other shards are counted, on a node that has none of them; `None` when it has to be looked for among all.
     pub(crate) fn next(&self, counts: &Counts<'_>) -> Option<usize> {
-        let least = counts.least_unused()?;
-        let mut numbers = self.first.iter().map(|(_, _, number)| *number as usize);
+        let least = counts.min_crowding_on_unused()?;
+        let mut numbers = self.candidates.iter().map(|(_, _, number)| *number as usize);
         numbers.find(|number| counts.crowding(*number) == least)
     }
 }

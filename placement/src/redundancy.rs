@@ -9,7 +9,7 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
 
 /// Nodes, and disks, that a new stripe survives the loss of, however many disks are full; fewer only where there are too few for it.
-pub(crate) const LOST_WHERE_FULL: usize = 2;
+pub(crate) const MIN_TOLERANCE_WHEN_FULL: usize = 2;
 
 /// The redundancy of one stripe.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -17,7 +17,7 @@ pub struct Redundancy {
     /// Shards that no target in service is certain to hold.
     pub missing: usize,
     /// Shards that are on another target than their slot's.
-    pub away: usize,
+    pub misplaced: usize,
     /// Further nodes, whichever they are, that may be lost; `None` when the stripe cannot be read now.
     pub survives: Option<usize>,
 }
@@ -25,31 +25,32 @@ pub struct Redundancy {
 impl Redundancy {
     /// Whether all 14 shards are there, each on its slot's target.
     pub fn is_full(&self) -> bool {
-        (self.missing, self.away) == (0, 0)
+        (self.missing, self.misplaced) == (0, 0)
     }
 }
 
 impl ClusterMap {
     /// The redundancy of a stripe.
     pub fn redundancy(&self, row: &StripeRow) -> Redundancy {
-        let found: Vec<TargetId> = ShardIndex::all().filter_map(|index| self.certain(row, index)).collect();
+        let found: Vec<TargetId> =
+            ShardIndex::all().filter_map(|index| self.shard_holder(row, index)).collect();
         let missing = ShardIndex::all().count() - found.len();
         let nodes = found.into_iter().filter_map(|target| self.node_of(target));
-        Redundancy { missing, away: row.overrides.len(), survives: nodes_to_lose(nodes) }
+        Redundancy { missing, misplaced: row.overrides.len(), survives: node_tolerance(nodes) }
     }
 
     /// A target in service that holds a shard, as far as the map can know.
-    fn certain(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
-        match row.override_of(index) {
-            Some(away) => Some(away).filter(|target| self.is_usable(*target)),
-            None => self.certain_holder(self.row(row.group)?.slot(index)),
+    fn shard_holder(&self, row: &StripeRow, index: ShardIndex) -> Option<TargetId> {
+        match row.override_for(index) {
+            Some(misplaced) => Some(misplaced).filter(|target| self.is_usable(*target)),
+            None => self.guaranteed_holder(self.row(row.group)?.slot(index)),
         }
     }
 }
 
 /// How many more nodes, whichever they are, may be lost of those that hold a stripe's shards (each named once for each
 /// shard); `None` when there are fewer than 10 shards.
-pub fn nodes_to_lose(holders: impl Iterator<Item = NodeId>) -> Option<usize> {
+pub fn node_tolerance(holders: impl Iterator<Item = NodeId>) -> Option<usize> {
     losses_survived(holders)
 }
 
@@ -67,14 +68,14 @@ pub(crate) fn losses_survived<D: Ord>(holders: impl Iterator<Item = D>) -> Optio
 }
 
 /// How many nodes, whichever they are, may be lost of so many that a stripe is spread over as evenly as can be.
-pub fn nodes_to_lose_of(nodes: usize) -> usize {
+pub fn even_node_tolerance(nodes: usize) -> usize {
     let holders = (0..TOTAL_SHARDS).filter_map(|shard| shard.checked_rem(nodes));
-    nodes_to_lose(holders.map(|node| NodeId(node as u32))).unwrap_or(0)
+    node_tolerance(holders.map(|node| NodeId(node as u32))).unwrap_or(0)
 }
 
 /// How many nodes a new stripe has to survive at least, where so many are up, full or not: disks that are full narrow it to that, and no further.
-pub fn nodes_to_lose_at_least(nodes_up: usize) -> usize {
-    nodes_to_lose_of(nodes_up).min(LOST_WHERE_FULL)
+pub fn min_node_tolerance(nodes_up: usize) -> usize {
+    even_node_tolerance(nodes_up).min(MIN_TOLERANCE_WHEN_FULL)
 }
 
 #[cfg(test)]
@@ -109,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_lost_counts_nodes_not_targets() {
+    fn tolerance_counts_nodes_not_targets() {
         assert_eq!(redundancy(&cluster(14)), (0, Some(4)));
         assert_eq!(redundancy(&cluster(7)), (0, Some(2)));
         assert_eq!(redundancy(&cluster(3)), (0, Some(0)), "five of the fourteen shards are on one node");
@@ -121,18 +122,18 @@ mod tests {
     }
 
     #[test]
-    fn what_a_stripe_survives_depends_on_the_nodes_that_it_can_use() {
+    fn tolerance_depends_on_usable_nodes() {
         let survives =
-            |nodes: std::ops::RangeInclusive<usize>| nodes.map(nodes_to_lose_of).collect::<Vec<_>>();
+            |nodes: std::ops::RangeInclusive<usize>| nodes.map(even_node_tolerance).collect::<Vec<_>>();
         assert_eq!(survives(0..=3), [0; 4]);
         assert_eq!(survives(4..=6), [1; 3]);
         assert_eq!(survives(7..=12), [2; 6]);
         assert_eq!(survives(13..=15), [3, 4, 4]);
-        assert_eq!([3, 6, 7, 14, 40].map(nodes_to_lose_at_least), [0, 1, 2, 2, 2]);
+        assert_eq!([3, 6, 7, 14, 40].map(min_node_tolerance), [0, 1, 2, 2, 2]);
     }
 
     #[test]
-    fn a_lost_target_is_missed_until_the_slot_that_took_its_place_is_whole() {
+    fn lost_shard_is_missing_until_slot_is_repaired() {
         let mut map = cluster(14);
         map.targets.get_mut(&TargetId(5)).unwrap().state = TargetState::Poisoned;
         let replaced = Target { node: NodeId(5), weight: 1, state: TargetState::Up };
@@ -145,14 +146,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_away_is_there_but_two_shards_on_one_node_are_lost_together() {
+    fn misplaced_shards_count_but_colocation_reduces_tolerance() {
         let map = cluster(14);
         let home = map.home(&stripe(), ShardIndex::new(3).unwrap()).unwrap();
-        let beside = map.home(&stripe(), ShardIndex::new(4).unwrap()).unwrap();
-        assert_ne!(home, beside);
-        let overrides = vec![Override { index: ShardIndex::new(3).unwrap(), target: beside }];
+        let neighbor = map.home(&stripe(), ShardIndex::new(4).unwrap()).unwrap();
+        assert_ne!(home, neighbor);
+        let overrides = vec![Override { index: ShardIndex::new(3).unwrap(), target: neighbor }];
         let standing = map.redundancy(&StripeRow { overrides, ..stripe() });
-        assert_eq!((standing.missing, standing.away, standing.survives), (0, 1, Some(3)));
+        assert_eq!((standing.missing, standing.misplaced, standing.survives), (0, 1, Some(3)));
         assert!(!standing.is_full());
     }
 }

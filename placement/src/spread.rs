@@ -35,8 +35,8 @@ pub(crate) struct DomainTarget {
 
 impl Domains {
     /// The targets of a map that shards may live on: not those being replaced, but those of a silent node, which is expected back.
-    pub(crate) fn of_residents(map: &ClusterMap) -> Self {
-        Self::of(map, |id| {
+    pub(crate) fn for_eligible_targets(map: &ClusterMap) -> Self {
+        Self::new(map, |id| {
             map.targets.get(&id).is_some_and(|target| {
                 target.state == TargetState::Up
                     && map.nodes.get(&target.node).is_some_and(|node| node.state != NodeState::Out)
@@ -45,8 +45,8 @@ impl Domains {
     }
 
     /// The same, and those that are being emptied or were not let in yet: their slots count, and they get no more.
-    pub(crate) fn of_holders(map: &ClusterMap) -> Self {
-        Self::of(map, |id| {
+    pub(crate) fn for_holding_targets(map: &ClusterMap) -> Self {
+        Self::new(map, |id| {
             map.targets.get(&id).is_some_and(|target| {
                 target.state.is_in_service()
                     && map.nodes.get(&target.node).is_some_and(|node| node.state != NodeState::Out)
@@ -55,7 +55,7 @@ impl Domains {
     }
 
     /// The targets of a map that pass a filter, in the order of their ids.
-    pub(crate) fn of(map: &ClusterMap, accept: impl Fn(TargetId) -> bool) -> Self {
+    pub(crate) fn new(map: &ClusterMap, accept: impl Fn(TargetId) -> bool) -> Self {
         let mut node_numbers = BTreeMap::new();
         let mut rack_numbers = BTreeMap::new();
         let mut targets = Vec::new();
@@ -157,12 +157,12 @@ impl<'a> Counts<'a> {
     }
 
     /// How much one more shard crowds the open targets that it crowds the least; none when no target is open.
-    pub(crate) fn least(&self) -> Option<Crowding> {
-        self.least_unused().or_else(|| self.least_crowded().map(|(least, _)| least))
+    pub(crate) fn min_crowding(&self) -> Option<Crowding> {
+        self.min_crowding_on_unused().or_else(|| self.least_crowded().map(|(least, _)| least))
     }
 
     /// The same of targets on nodes without a shard; none when every open node has one. Found without a look at all nodes: a row touches few racks.
-    pub(crate) fn least_unused(&self) -> Option<Crowding> {
+    pub(crate) fn min_crowding_on_unused(&self) -> Option<Crowding> {
         let mut least = None;
         for (&in_rack, _) in self.rack.iter().zip(&self.unused).filter(|(_, unused)| **unused > 0) {
             if in_rack == 0 {
@@ -197,7 +197,7 @@ mod tests {
     use tenfour_types::NodeId;
 
     #[test]
-    fn what_is_found_without_a_look_at_all_nodes_is_what_that_look_finds() {
+    fn fast_path_matches_full_scan() {
         for (nodes, racks) in [(1, 1), (5, 2), (14, 1), (16, 3), (40, 1), (40, 7), (40, 40)] {
             let mut map = ClusterMap::default();
             for id in 0..3 * nodes {
@@ -206,7 +206,7 @@ mod tests {
                 let state = if node.0 % 5 == 4 { TargetState::Draining } else { TargetState::Up };
                 map.targets.insert(TargetId(id), Target { node, weight: 1, state });
             }
-            let domains = Domains::of_holders(&map);
+            let domains = Domains::for_holding_targets(&map);
             for row in 0..50 {
                 let (mut counts, mut shards) = (Counts::new(&domains), Vec::new());
                 for step in 0..28 {
@@ -218,8 +218,8 @@ mod tests {
                         counts.add(drawn % domains.targets.len());
                     }
                     let (least, targets) = counts.least_crowded().unwrap();
-                    assert_eq!(counts.least(), Some(least), "{nodes} nodes in {racks} racks");
-                    assert_eq!(counts.least_unused(), Some(least).filter(|least| least.0 == 0));
+                    assert_eq!(counts.min_crowding(), Some(least), "{nodes} nodes in {racks} racks");
+                    assert_eq!(counts.min_crowding_on_unused(), Some(least).filter(|least| least.0 == 0));
                     let is_least = |number: &usize| {
                         domains.targets[*number].is_open && counts.crowding(*number) == least
                     };

@@ -1,7 +1,7 @@
 //! Fault tolerance: how many nodes, and how many disks, a stripe or a whole cluster can lose.
 
 use crate::map::{ClusterMap, PlacementGroup, Slot};
-use crate::redundancy::{LOST_WHERE_FULL, losses_survived};
+use crate::redundancy::{MIN_TOLERANCE_WHEN_FULL, losses_survived};
 use tenfour_types::limits::{PARITY_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
 
@@ -18,16 +18,16 @@ impl Tolerance {
     /// One shard on each of 14 nodes.
     pub const MAX: Self = Self { nodes: PARITY_SHARDS, disks: PARITY_SHARDS };
     /// This many nodes satisfy every [floor](Self::floor), however few disks they have.
-    pub const NODES_FOR_ANY_FLOOR: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / LOST_WHERE_FULL);
+    pub const NODES_FOR_ANY_FLOOR: usize = TOTAL_SHARDS.div_ceil(PARITY_SHARDS / MIN_TOLERANCE_WHEN_FULL);
 
     /// The tolerance of a stripe, given the location of each shard; `None` with fewer than ten shards.
-    pub fn of(shards: &[(NodeId, TargetId)]) -> Option<Self> {
+    pub fn for_shards(shards: &[(NodeId, TargetId)]) -> Option<Self> {
         let nodes = losses_survived(shards.iter().map(|(node, _)| node))?;
         Some(Self { nodes, disks: losses_survived(shards.iter())? })
     }
 
     /// The tolerance of a stripe that is spread as placement does it: evenly over nodes, and then over each node's disks.
-    pub fn of_layout(disks_per_node: &[usize]) -> Self {
+    pub fn for_layout(disks_per_node: &[usize]) -> Self {
         let usable = disks_per_node.iter().filter(|disks| **disks > 0).take(TOTAL_SHARDS);
         let mut nodes: Vec<(usize, usize)> = usable.map(|disks| (0, *disks)).collect();
         let mut place = |_| {
@@ -38,7 +38,7 @@ impl Tolerance {
             Some((NodeId(node as u32), TargetId(disk as u32)))
         };
         let shards: Vec<_> = (0..TOTAL_SHARDS).filter_map(&mut place).collect();
-        Self::of(&shards).unwrap_or_default()
+        Self::for_shards(&shards).unwrap_or_default()
     }
 
     /// The lower number of nodes, and the lower number of disks.
@@ -53,7 +53,7 @@ impl Tolerance {
 
     /// What a new stripe must keep of this tolerance when disks are full. A write that cannot keep it is rejected.
     pub fn floor(self) -> Self {
-        self.lowest(Self { nodes: LOST_WHERE_FULL, disks: LOST_WHERE_FULL })
+        self.lowest(Self { nodes: MIN_TOLERANCE_WHEN_FULL, disks: MIN_TOLERANCE_WHEN_FULL })
     }
 
     /// The most shards of one stripe that a node may hold to keep this tolerance.
@@ -81,16 +81,19 @@ impl ClusterMap {
 
     /// The current tolerance of all stripes without overrides; `None` if some cannot be read, or if there are no placement groups.
     pub fn tolerance(&self) -> Option<Tolerance> {
-        self.lowest_of(|group| self.group_tolerance(group, &[]))
+        self.min_over_groups(|group| self.group_tolerance(group, &[]))
     }
 
     /// The tolerance of the placement groups once all their disks are in service and no slot is moving.
     pub fn planned_tolerance(&self) -> Option<Tolerance> {
-        self.lowest_of(|group| self.tolerance_on(group.slots.iter().map(|slot| slot.target)))
+        self.min_over_groups(|group| self.tolerance_on(group.slots.iter().map(|slot| slot.target)))
     }
 
-    fn lowest_of(&self, of: impl Fn(&PlacementGroup) -> Option<Tolerance>) -> Option<Tolerance> {
-        self.groups.iter().map(of).reduce(|a, b| Some(a?.lowest(b?)))?
+    fn min_over_groups(
+        &self,
+        tolerance_fn: impl Fn(&PlacementGroup) -> Option<Tolerance>,
+    ) -> Option<Tolerance> {
+        self.groups.iter().map(tolerance_fn).reduce(|a, b| Some(a?.lowest(b?)))?
     }
 
     /// While slots move, older stripes are on their sources and newer ones on their targets, so the worse of the two counts.
@@ -103,16 +106,16 @@ impl ClusterMap {
                 }
             }))
         };
-        let older = with(&|slot| self.certain_holder(slot))?;
+        let older = with(&|slot| self.guaranteed_holder(slot))?;
         if group.slots.iter().all(|slot| slot.sources.is_empty()) {
             return Some(older);
         }
-        Some(older.lowest(with(&|slot| self.certain_holder(slot).map(|_| slot.target))?))
+        Some(older.lowest(with(&|slot| self.guaranteed_holder(slot).map(|_| slot.target))?))
     }
 
     fn tolerance_on(&self, targets: impl Iterator<Item = TargetId>) -> Option<Tolerance> {
         let shards: Vec<_> = targets.filter_map(|target| Some((self.node_of(target)?, target))).collect();
-        Tolerance::of(&shards)
+        Tolerance::for_shards(&shards)
     }
 }
 
@@ -151,12 +154,12 @@ mod tests {
         ];
         for (layout, nodes, disks) in cases {
             let expected = Tolerance { nodes, disks };
-            assert_eq!(Tolerance::of_layout(layout), expected, "{layout:?}");
+            assert_eq!(Tolerance::for_layout(layout), expected, "{layout:?}");
             assert_eq!(cluster(layout).tolerance(), Some(expected), "{layout:?}");
             assert!(expected.floor().fits(layout), "{layout:?}");
         }
         assert_eq!(
-            (Tolerance::of_layout(&[]), ClusterMap::default().tolerance()),
+            (Tolerance::for_layout(&[]), ClusterMap::default().tolerance()),
             (Tolerance::default(), None)
         );
     }

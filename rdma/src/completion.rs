@@ -43,7 +43,7 @@ impl<T> Future for Completion<T> {
         if polled.is_pending()
             && let Some(interest) = self.interest.take()
         {
-            interest.connection.link.want(interest.sequence);
+            interest.connection.link.request_completion(interest.sequence);
             polled = Pin::new(&mut self.receiver).poll(context);
         }
         polled.map(|received| {

@@ -48,11 +48,11 @@ pub struct DomainConfig {
 impl DomainConfig {
     /// For one provider, with default tunables.
     pub fn new(provider: Provider, name: &str, cluster_key: ClusterKey, pool_bytes: usize) -> Self {
-        Self::carrying(vec![provider], name, cluster_key, pool_bytes)
+        Self::with_providers(vec![provider], name, cluster_key, pool_bytes)
     }
 
     /// For several providers, with default tunables.
-    pub fn carrying(
+    pub fn with_providers(
         providers: Vec<Provider>,
         name: &str,
         cluster_key: ClusterKey,
@@ -90,13 +90,13 @@ pub const TRAFFIC_CLASS: u8 = 26 << 2 | 2;
 /// Service levels of InfiniBand are smaller.
 pub const SERVICE_LEVELS: u8 = 16;
 
-static CLASS_OF_PROCESS: AtomicU8 = AtomicU8::new(TRAFFIC_CLASS);
-static LEVEL_OF_PROCESS: AtomicU8 = AtomicU8::new(0);
+static PROCESS_TRAFFIC_CLASS: AtomicU8 = AtomicU8::new(TRAFFIC_CLASS);
+static PROCESS_SERVICE_LEVEL: AtomicU8 = AtomicU8::new(0);
 
 /// What [`Tunables::default`] has from now on, in this process.
 pub fn set_class_for_process(traffic_class: u8, service_level: u8) {
-    CLASS_OF_PROCESS.store(traffic_class, Ordering::Relaxed);
-    LEVEL_OF_PROCESS.store(service_level, Ordering::Relaxed);
+    PROCESS_TRAFFIC_CLASS.store(traffic_class, Ordering::Relaxed);
+    PROCESS_SERVICE_LEVEL.store(service_level, Ordering::Relaxed);
 }
 
 impl Tunables {
@@ -116,8 +116,8 @@ impl Default for Tunables {
             receiver_not_ready_timer: Duration::from_millis(100),
             receiver_not_ready_retries: 20,
             spin: Duration::ZERO,
-            traffic_class: CLASS_OF_PROCESS.load(Ordering::Relaxed),
-            service_level: LEVEL_OF_PROCESS.load(Ordering::Relaxed),
+            traffic_class: PROCESS_TRAFFIC_CLASS.load(Ordering::Relaxed),
+            service_level: PROCESS_SERVICE_LEVEL.load(Ordering::Relaxed),
         }
     }
 }

@@ -15,11 +15,10 @@ impl Domain {
     /// How a peer that told of these endpoints can be connected to from here, in the order in which that is to be tried: the peer's own, but of several
     /// endpoints of one provider, which lead over different links, those come first that this host's ports suit. Peers with different numbers
     /// `turn` are spread over what is equally good.
-    pub fn ways_to(&self, advertised: &[String], turn: usize) -> Vec<Endpoint> {
+    pub fn candidate_endpoints(&self, advertised: &[String], rotation: usize) -> Vec<Endpoint> {
         let parsed = advertised.iter().filter_map(|text| text.parse::<Advertised>().ok());
-        let usable =
-            parsed.filter(|each| each.is_reachable_from_here() && self.carries(each.endpoint.provider()));
-        spread(usable.map(|each| each.endpoint).collect(), turn)
+        let usable = parsed.filter(|each| each.is_reachable() && self.supports(each.endpoint.provider()));
+        spread(usable.map(|each| each.endpoint).collect(), rotation)
     }
 
     /// Connects, proves the key, and waits for the peer's decision.
@@ -27,7 +26,7 @@ impl Domain {
         if options.private_data.len() > PRIVATE_DATA_BYTES_MAX {
             return Err(ConnectError::PrivateDataTooLong);
         }
-        if !self.carries(to.provider()) {
+        if !self.supports(to.provider()) {
             return Err(ConnectError::WrongProvider { endpoint: to.provider() });
         }
         let deadline = options.deadline.scaled();

@@ -8,7 +8,7 @@ use crate::engine::grants::{
     DeviceGrant, Grant, Open, ReadGrant, Right, grant_device, grant_read, grant_write,
 };
 use crate::engine::receive_queue::Received;
-use crate::engine::send_queue::{Done, Operation};
+use crate::engine::send_queue::{Completer, Operation};
 use crate::link::Link;
 use crate::sealed;
 use crate::{
@@ -51,14 +51,14 @@ impl Connection {
         range: Range<usize>,
         expires: Duration,
     ) -> Result<Grant<Open>, NotGranted> {
-        let pair = self.pair();
-        if !pair.pool.owns(&buffer) {
+        let queue_pair = self.queue_pair();
+        if !queue_pair.pool.owns(&buffer) {
             return Err(NotGranted { error: GrantError::OtherDomain, buffer });
         }
         let link = &self.handle.link;
-        let keys = link.keys(buffer.host().cloned());
-        let granted = grant_write(&pair.grants, buffer, range, expires, keys)?;
-        link.granted(expires);
+        let keys = link.key_allocator(buffer.host().cloned());
+        let granted = grant_write(&queue_pair.grants, buffer, range, expires, keys)?;
+        link.schedule_expiry(expires);
         Ok(granted)
     }
 
@@ -70,17 +70,17 @@ impl Connection {
         range: Range<usize>,
         expires: Duration,
     ) -> Result<ReadGrant, GrantError> {
-        let pair = self.pair();
-        if !pair.pool.owns_frozen(&source) {
+        let queue_pair = self.queue_pair();
+        if !queue_pair.pool.owns_frozen(&source) {
             return Err(GrantError::OtherDomain);
         }
-        if self.is_out_of_reach(&source) || pair.payloads().is_some() {
+        if self.is_inaccessible(&source) || queue_pair.payload_cipher().is_some() {
             return Err(GrantError::NotShared);
         }
         let link = &self.handle.link;
-        let keys = link.keys(source.host().cloned());
-        let granted = grant_read(&pair.grants, &source, range, expires, keys)?;
-        link.granted(expires);
+        let keys = link.key_allocator(source.host().cloned());
+        let granted = grant_read(&queue_pair.grants, &source, range, expires, keys)?;
+        link.schedule_expiry(expires);
         Ok(granted)
     }
 
@@ -112,33 +112,33 @@ impl Connection {
         &self,
         region: &DeviceRegion,
         range: &Range<usize>,
-        right: Right,
+        access: Right,
         expires: Duration,
     ) -> Result<DeviceGrant, GrantError> {
-        let pair = self.pair();
-        if !pair.pool.owns_region(region) {
+        let queue_pair = self.queue_pair();
+        if !queue_pair.pool.owns_region(region) {
             return Err(GrantError::OtherDomain);
         }
-        if self.provider() != Provider::Verbs || pair.payloads().is_some() {
+        if self.provider() != Provider::Verbs || queue_pair.payload_cipher().is_some() {
             return Err(GrantError::NotShared);
         }
         let link = &self.handle.link;
-        let keys = link.keys(Some(region.host().clone()));
-        let granted = grant_device(&pair.grants, region, range, right, expires, keys)?;
-        link.granted(expires);
+        let keys = link.key_allocator(Some(region.host().clone()));
+        let granted = grant_device(&queue_pair.grants, region, range, access, expires, keys)?;
+        link.schedule_expiry(expires);
         Ok(granted)
     }
 
     /// Whether a WRITE can be made of these bytes, without a copy in the pool: those of the pool always; memory of others not over
     /// shared memory, and over a device if it takes it. On a connection that encrypts payloads: whole buffers that nobody else holds.
     pub fn can_send(&self, source: &Frozen) -> bool {
-        !self.is_out_of_reach(source) && self.handle.link.prepare(source.host()).is_ok()
+        !self.is_inaccessible(source) && self.handle.link.prepare(source.host()).is_ok()
     }
 
     /// Peers that share memory map the pool and nothing else; and nobody else's bytes are encrypted where they lie.
-    fn is_out_of_reach(&self, source: &Frozen) -> bool {
+    fn is_inaccessible(&self, source: &Frozen) -> bool {
         (source.is_host() && matches!(self.handle.link, Link::Shm(_)))
-            || (self.pair().payloads().is_some() && !source.is_alone())
+            || (self.queue_pair().payload_cipher().is_some() && !source.is_unique())
     }
 
     /// Waits for a place in the send queue and posts a one-sided WRITE of all of `source` to the beginning of `to`; with
@@ -156,15 +156,15 @@ impl Connection {
     /// Waits for a place and posts a one-sided READ of all of `from` into the beginning of `into`, which comes back with the
     /// completion.
     pub async fn post_read(&self, into: Buffer, from: Remote) -> Result<Completion<Buffer>, OperationError> {
-        if !self.pair().pool.owns(&into) || into.len() < from.bytes as usize {
+        if !self.queue_pair().pool.owns(&into) || into.len() < from.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
-        if self.pair().payloads().is_some() {
+        if self.queue_pair().payload_cipher().is_some() {
             return Err(OperationError::LocalProtection);
         }
         self.handle.link.prepare(into.host())?;
         let (done, receiver) = oneshot::channel();
-        let operations = [(Operation::Read { into, from }, Done::Buffer(done))];
+        let operations = [(Operation::Read { into, from }, Completer::Buffer(done))];
         let sequence = self.post(operations).await?;
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
@@ -184,7 +184,7 @@ impl Connection {
     ) -> Result<Completion<()>, OperationError> {
         self.check_write(&source, to)?;
         check_message(&message)?;
-        let write = (Operation::Write { source, to, immediate: None }, Done::ByNext);
+        let write = (Operation::Write { source, to, immediate: None }, Completer::ByNext);
         self.post_unit([write], Operation::Send { message }).await
     }
 
@@ -211,26 +211,28 @@ impl Connection {
     /// The next message or immediate, in the order of the peer's posts. What arrived before the connection failed is still
     /// delivered. Meant for one consumer: two would share what arrives. Dropping the future loses nothing.
     pub async fn recv(&self) -> Result<Received, ConnectionError> {
-        let pair = self.pair();
+        let queue_pair = self.queue_pair();
         loop {
-            let received = pair.receives.receive().await?;
-            let Some(payloads) = pair.payloads() else { return Ok(received) };
-            match sealed::open(pair, payloads, &received) {
+            let received = queue_pair.receives.receive().await?;
+            let Some(payloads) = queue_pair.payload_cipher() else { return Ok(received) };
+            match sealed::open(queue_pair, payloads, &received) {
                 Ok(Some(received)) => return Ok(received),
                 Ok(None) => {}
-                Err(error) => self.handle.link.fail(ConnectionError::Refused(error), OperationError::Flushed),
+                Err(error) => {
+                    self.handle.link.fail(ConnectionError::Rejected(error), OperationError::Flushed)
+                }
             }
         }
     }
 
     /// The domain's memory. Of several NUMA nodes, what is near the device of this connection is given out first.
     pub fn pool(&self) -> &Pool {
-        &self.pair().pool
+        &self.queue_pair().pool
     }
 
     /// What the peer said when it connected or accepted.
     pub fn peer_private_data(&self) -> &[u8] {
-        self.pair().peer_private_data.get().map_or(&[], Vec::as_slice)
+        self.queue_pair().peer_private_data.get().map_or(&[], Vec::as_slice)
     }
 
     /// What carries it.
@@ -241,7 +243,7 @@ impl Connection {
     /// Of an encrypted connection: a value that only its two ends have, and of no other one. Two that prove something over it to each
     /// other know that nobody is between them, also where everybody has the cluster key. None of a connection in plain text.
     pub fn channel_binding(&self) -> Option<[u8; 32]> {
-        self.pair().protection.get()?.binding
+        self.queue_pair().protection.get()?.binding
     }
 
     /// Whether all that goes over it is encrypted.
@@ -252,33 +254,33 @@ impl Connection {
     /// Whether this end wanted the connection to be encrypted. With a peer that can encrypt, it is then, unless somebody between them
     /// changed what they said.
     pub fn wanted_encryption(&self) -> bool {
-        self.pair().protection.get().is_some_and(|protection| protection.is_wanted)
+        self.queue_pair().protection.get().is_some_and(|protection| protection.is_preferred)
     }
 
     /// Closed by the system when this process is gone, which tells the peer. A child after a fork has a copy: while it is open there, a
     /// parent that was killed seems to live.
-    pub fn lifeline(&self) -> BorrowedFd<'_> {
-        self.handle.link.lifeline()
+    pub fn liveness_fd(&self) -> BorrowedFd<'_> {
+        self.handle.link.liveness_fd()
     }
 
     /// Unique in this process.
     pub fn id(&self) -> u64 {
-        self.pair().id
+        self.queue_pair().id
     }
 
     /// Whether it is not in its error state. Knows only what the peer, its death or a failed operation has told.
     pub fn is_connected(&self) -> bool {
-        self.pair().error().is_none()
+        self.queue_pair().error().is_none()
     }
 
     /// Why it is in its error state, if it is.
     pub fn error(&self) -> Option<ConnectionError> {
-        self.pair().error()
+        self.queue_pair().error()
     }
 
     /// Waits until it is in its error state.
     pub async fn closed(&self) {
-        self.pair().failed().await;
+        self.queue_pair().failed().await;
     }
 
     /// Moves to the error state: everything outstanding is flushed, the peer is told. Waits a moment for the peer to let go
@@ -287,11 +289,11 @@ impl Connection {
         let link = &self.handle.link;
         link.fail(ConnectionError::Closed, OperationError::Flushed);
         // Elapsed: the quarantine goes on without us.
-        let _ = timeout(CLOSE_WAIT.scaled(), link.ended()).await;
+        let _ = timeout(CLOSE_WAIT.scaled(), link.wait_for_shutdown()).await;
     }
 
-    fn pair(&self) -> &QueuePair {
-        self.handle.link.pair()
+    fn queue_pair(&self) -> &QueuePair {
+        self.handle.link.queue_pair()
     }
 
     fn interest(&self, sequence: u64) -> Option<Interest> {
@@ -304,8 +306,8 @@ impl Connection {
     }
 
     fn check_write(&self, source: &Frozen, to: Remote) -> Result<(), OperationError> {
-        let is_ours = self.pair().pool.owns_frozen(source) && !self.is_out_of_reach(source);
-        if !is_ours || source.len() > to.bytes as usize {
+        let is_local = self.queue_pair().pool.owns_frozen(source) && !self.is_inaccessible(source);
+        if !is_local || source.len() > to.bytes as usize {
             return Err(OperationError::LocalProtection);
         }
         self.handle.link.prepare(source.host())
@@ -313,41 +315,41 @@ impl Connection {
 
     async fn post_unit<const N: usize>(
         &self,
-        chain: [(Operation, Done); N],
+        chain: [(Operation, Completer); N],
         last: Operation,
     ) -> Result<Completion<()>, OperationError> {
         let (done, receiver) = oneshot::channel();
-        let sequence = self.post(chain.into_iter().chain([(last, Done::Unit(done))])).await?;
+        let sequence = self.post(chain.into_iter().chain([(last, Completer::Unit(done))])).await?;
         Ok(Completion::new(receiver, self.interest(sequence)))
     }
 
     /// Posts a chain as one: nothing comes between, and the peer is notified once.
     async fn post(
         &self,
-        chain: impl IntoIterator<Item = (Operation, Done), IntoIter: ExactSizeChain>,
+        chain: impl IntoIterator<Item = (Operation, Completer), IntoIter: ExactSizeChain>,
     ) -> Result<u64, OperationError> {
         let chain = chain.into_iter();
-        let (link, sends) = (&self.handle.link, &self.pair().sends);
-        if let Some(payloads) = self.pair().payloads() {
+        let (link, sends) = (&self.handle.link, &self.queue_pair().sends);
+        if let Some(payloads) = self.queue_pair().payload_cipher() {
             let chain: Vec<_> = chain.collect();
-            let places = sealed::places(&chain);
-            if !sends.has_places(places) {
-                link.want(u64::MAX);
+            let queue_entries = sealed::queue_entries(&chain);
+            if !sends.has_capacity(queue_entries) {
+                link.request_completion(u64::MAX);
             }
-            let reserved = sends.reserve(places).await?;
+            let reserved = sends.reserve(queue_entries).await?;
             // Posted in the order in which it is sealed.
             let mut sealing = payloads.seal();
             let posted = link.post(sealed::seal(&mut sealing, chain)?.into_iter())?;
-            reserved.used();
+            reserved.commit();
             return Ok(posted);
         }
-        let places = chain.places();
-        if !sends.try_reserve(places)? {
+        let queue_entries = chain.queue_entries();
+        if !sends.try_reserve(queue_entries)? {
             // Whoever waits for a place wants the oldest completions noticed.
-            link.want(u64::MAX);
-            let reserved = sends.reserve(places).await?;
+            link.request_completion(u64::MAX);
+            let reserved = sends.reserve(queue_entries).await?;
             let posted = link.post(chain)?;
-            reserved.used();
+            reserved.commit();
             return Ok(posted);
         }
         link.post(chain)
@@ -365,12 +367,12 @@ impl fmt::Debug for Connection {
 }
 
 /// A chain of operations that knows its length.
-trait ExactSizeChain: Iterator<Item = (Operation, Done)> {
-    fn places(&self) -> u32;
+trait ExactSizeChain: Iterator<Item = (Operation, Completer)> {
+    fn queue_entries(&self) -> u32;
 }
 
-impl<I: Iterator<Item = (Operation, Done)>> ExactSizeChain for I {
-    fn places(&self) -> u32 {
+impl<I: Iterator<Item = (Operation, Completer)>> ExactSizeChain for I {
+    fn queue_entries(&self) -> u32 {
         self.size_hint().0 as u32
     }
 }

@@ -62,13 +62,13 @@ impl Domain {
             let links =
                 shared.map(|shared| shared.links.lock().all.iter().flat_map(WeakLink::upgrade).collect());
             let links: Vec<Link> = links.unwrap_or_default();
-            links.iter().for_each(|link| link.want(u64::MAX));
+            links.iter().for_each(|link| link.request_completion(u64::MAX));
         });
         Ok(Self { shared })
     }
 
     /// As [`Domain::open`]; when that fails, without the providers that are `optional`, which is logged.
-    pub fn open_without(config: DomainConfig, optional: &[Provider]) -> Result<Domain, OpenError> {
+    pub fn open_with_fallback(config: DomainConfig, optional: &[Provider]) -> Result<Domain, OpenError> {
         let mut rest = config.clone();
         rest.providers.retain(|provider| !optional.contains(provider));
         match Self::open(config) {
@@ -91,7 +91,7 @@ impl Domain {
     }
 
     /// Whether it can listen at, and connect to, endpoints of this provider.
-    pub fn carries(&self, provider: Provider) -> bool {
+    pub fn supports(&self, provider: Provider) -> bool {
         self.providers().contains(&provider)
     }
 
@@ -125,7 +125,7 @@ fn pool(config: &DomainConfig) -> std::io::Result<Pool> {
     let name = format!("tenfour-{}", config.name);
     #[cfg(feature = "verbs")]
     if config.providers.contains(&Provider::Verbs) {
-        let nodes = Rails::of_this_host().numa_nodes();
+        let nodes = Rails::discover().numa_nodes();
         return match config.providers.contains(&Provider::Shm) {
             true => Pool::create_near(&name, config.pool_bytes, nodes),
             false => Pool::create_for_devices(&name, config.pool_bytes, nodes),
@@ -156,8 +156,8 @@ impl Reservation {
         let mut links = shared.links.lock();
         links.all.push(link.downgrade());
         if !std::mem::replace(&mut links.watched, true) {
-            let every = WATCH_INTERVAL.min(shared.local.config.tunables.operation_timeout / 2);
-            tokio::spawn(watch(Arc::downgrade(shared), every.max(Duration::from_millis(10))));
+            let interval = WATCH_INTERVAL.min(shared.local.config.tunables.operation_timeout / 2);
+            tokio::spawn(watchdog(Arc::downgrade(shared), interval.max(Duration::from_millis(10))));
         }
         OpenLink::new(link, self.domain.clone())
     }
@@ -189,9 +189,9 @@ impl Drop for OpenLink {
 }
 
 /// Fails connections whose peer does not execute operations any more; ends when there are none to watch.
-async fn watch(shared: Weak<Shared>, every: Duration) {
+async fn watchdog(shared: Weak<Shared>, interval: Duration) {
     loop {
-        tokio::time::sleep(every).await;
+        tokio::time::sleep(interval).await;
         let Some(shared) = shared.upgrade() else { return };
         let mut late = Vec::new();
         {
@@ -199,8 +199,9 @@ async fn watch(shared: Weak<Shared>, every: Duration) {
             links.all.retain(|weak| {
                 let Some(link) = weak.upgrade() else { return false };
                 // Looks for completions that nobody has noticed yet, so that none of them counts as late.
-                link.want(0);
-                if link.pair().sends.oldest_age() > Some(shared.local.config.tunables.operation_timeout) {
+                link.request_completion(0);
+                if link.queue_pair().sends.oldest_age() > Some(shared.local.config.tunables.operation_timeout)
+                {
                     late.push(link);
                 }
                 true

@@ -4,7 +4,7 @@
 pub(crate) mod advertised;
 pub(crate) mod resolve;
 
-use resolve::{resolve, to_listen_as, to_listen_at};
+use resolve::{listen_addresses_for_name, reachable_addresses, resolve};
 use std::fmt;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -124,19 +124,19 @@ impl Endpoint {
     }
 
     /// The same, of those at which it can be listened. A name for an RDMA device has to be that of its address.
-    pub(crate) async fn to_listen(&self) -> io::Result<Vec<Self>> {
-        let places = self.resolved().await?;
-        let found = places.iter().filter_map(Self::ip).collect();
+    pub(crate) async fn resolve_for_listen(&self) -> io::Result<Vec<Self>> {
+        let endpoints = self.resolved().await?;
+        let found = endpoints.iter().filter_map(Self::ip).collect();
         Ok(match self {
             Self::TcpHost(name) => {
-                let places = to_listen_as(name.name(), found)?.into_iter();
-                places.map(|address| Self::Tcp(SocketAddr::new(address, name.port()))).collect()
+                let endpoints = listen_addresses_for_name(name.name(), found)?.into_iter();
+                endpoints.map(|address| Self::Tcp(SocketAddr::new(address, name.port()))).collect()
             }
             Self::VerbsHost(name) => {
-                let places = to_listen_at(name.name(), found)?.into_iter();
-                places.map(|address| Self::Verbs(SocketAddr::new(address, name.port()))).collect()
+                let endpoints = reachable_addresses(name.name(), found)?.into_iter();
+                endpoints.map(|address| Self::Verbs(SocketAddr::new(address, name.port()))).collect()
             }
-            Self::Shm(_) | Self::Tcp(_) | Self::Verbs(_) => places,
+            Self::Shm(_) | Self::Tcp(_) | Self::Verbs(_) => endpoints,
         })
     }
 
@@ -189,18 +189,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_build_without_verbs_says_what_it_needs() {
+    fn build_without_verbs_reports_requirements() {
         if cfg!(feature = "verbs") {
             return;
         }
         let config =
             crate::DomainConfig::new(Provider::Verbs, "test", crate::ClusterKey::generate(), 1 << 20);
-        let refused = crate::Domain::open(config).unwrap_err();
-        assert!(refused.to_string().contains("build with --features verbs"), "{refused}");
+        let rejected = crate::Domain::open(config).unwrap_err();
+        assert!(rejected.to_string().contains("build with --features verbs"), "{rejected}");
     }
 
     #[test]
-    fn endpoints_survive_their_text() {
+    fn endpoints_round_trip() {
         for text in [
             "shm:/run/tenfour/fabric.sock",
             "tcp:127.0.0.1:7001",

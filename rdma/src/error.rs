@@ -1,6 +1,6 @@
 //! What can go wrong, one enum for each thing one can ask of the fabric. Each says whether asking again can help.
 
-use crate::wire::PlainTextRefused;
+use crate::wire::PlainTextRejected;
 use crate::{Buffer, HandshakeError, Provider, Unavailable};
 use std::io;
 use thiserror::Error;
@@ -81,7 +81,7 @@ pub enum ConnectionError {
     Operation(OperationError),
     /// One of the peer's operations was refused here.
     #[error("an operation of the peer was refused: {0}")]
-    Refused(OperationError),
+    Rejected(OperationError),
 }
 
 impl ConnectionError {
@@ -201,7 +201,7 @@ pub enum ListenError {
 
 impl ListenError {
     /// Whether it is no address of this host now.
-    pub(crate) fn lacks_address(&self) -> bool {
+    pub(crate) fn is_address_unavailable(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::AddrNotAvailable)
     }
 
@@ -243,9 +243,9 @@ pub enum ConnectError {
     TooMany,
 }
 
-impl From<PlainTextRefused> for ConnectError {
-    fn from(_: PlainTextRefused) -> Self {
-        Self::Setup(PlainTextRefused::TEXT)
+impl From<PlainTextRejected> for ConnectError {
+    fn from(_: PlainTextRejected) -> Self {
+        Self::Setup(PlainTextRejected::TEXT)
     }
 }
 

@@ -6,7 +6,7 @@
 use crate::handshake::{HELLO_BYTES_MAX, accept_session, initiate_session, read_opening};
 use crate::setup::{Role, SETUP_BYTES, SIGNED_BYTES, Setup, mac};
 use crate::shm::descriptor::{DESCRIPTOR_BYTES, Descriptor};
-use crate::tcp::frame::{Frame, HEAD_BYTES};
+use crate::tcp::frame::{Frame, HEADER_BYTES};
 use crate::{Advertised, ClusterKey, Endpoint};
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
@@ -19,7 +19,7 @@ mod message;
 
 /// SENDs and greetings of connections over RDMA devices: one form each.
 pub fn message(bytes: &[u8]) -> bool {
-    let head = message::Head::decode(bytes).is_some_and(|(head, payload)| {
+    let head = message::Header::decode(bytes).is_some_and(|(head, payload)| {
         assert_eq!([&head.encode()[..], payload].concat(), bytes, "{head:?}");
         true
     });
@@ -32,7 +32,7 @@ pub fn message(bytes: &[u8]) -> bool {
 
 /// Heads of TCP frames: one form each.
 pub fn frame(bytes: &[u8]) -> bool {
-    let Some(head) = bytes.first_chunk::<HEAD_BYTES>() else { return false };
+    let Some(head) = bytes.first_chunk::<HEADER_BYTES>() else { return false };
     let Some(frame) = Frame::decode(head) else { return false };
     assert_eq!(frame.encode(), *head, "{frame:?}");
     true
@@ -43,8 +43,10 @@ pub fn descriptor(bytes: &[u8]) -> bool {
     let Some(encoded) = bytes.first_chunk::<DESCRIPTOR_BYTES>() else { return false };
     let Some(descriptor) = Descriptor::decode(encoded) else { return false };
     assert_eq!(descriptor.encode(), *encoded, "{descriptor:?}");
-    let taken = descriptor.ring_bytes();
-    assert!(taken >= DESCRIPTOR_BYTES as u64 && taken.is_multiple_of(8) && taken <= (1 << 32) + 48);
+    let ring_bytes = descriptor.ring_bytes();
+    assert!(
+        ring_bytes >= DESCRIPTOR_BYTES as u64 && ring_bytes.is_multiple_of(8) && ring_bytes <= (1 << 32) + 48
+    );
     true
 }
 
@@ -52,20 +54,20 @@ pub fn descriptor(bytes: &[u8]) -> bool {
 pub fn setup(bytes: &[u8]) -> bool {
     let Some(signed) = bytes.first_chunk::<SIGNED_BYTES>() else { return false };
     let key = ClusterKey::from_bytes([3; 32]);
-    let as_sent = bytes.first_chunk::<SETUP_BYTES>().is_some_and(|whole| understood(whole, &key));
+    let as_sent = bytes.first_chunk::<SETUP_BYTES>().is_some_and(|whole| decodes(whole, &key));
     let mut sealed = [0; SETUP_BYTES];
     let mac = mac(&key, Role::Initiator, signed);
     sealed.iter_mut().zip(signed.iter().chain(mac.as_bytes())).for_each(|(place, byte)| *place = *byte);
-    understood(&sealed, &key) | as_sent
+    decodes(&sealed, &key) | as_sent
 }
 
-fn understood(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
-    let heard = [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
-    assert!(heard.iter().filter(|(_, setup)| setup.is_some()).count() <= 1, "one's words come back to it");
-    heard.into_iter().any(|(role, setup)| {
+fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
+    let decoded = [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
+    assert!(decoded.iter().filter(|(_, setup)| setup.is_some()).count() <= 1, "one's words come back to it");
+    decoded.into_iter().any(|(role, setup)| {
         let Some(setup) = setup else { return false };
-        let again = setup.encode(key, role).and_then(|bytes| Setup::decode(&bytes, key, role));
-        assert_eq!(again.as_ref(), Some(&setup));
+        let reencoded = setup.encode(key, role).and_then(|bytes| Setup::decode(&bytes, key, role));
+        assert_eq!(reencoded.as_ref(), Some(&setup));
         true
     })
 }
@@ -74,7 +76,7 @@ fn understood(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
 pub fn opening(bytes: &[u8]) -> bool {
     let key = ClusterKey::from_bytes([3; 32]);
     let mut input = bytes;
-    let opening = now(read_opening(&mut input)).is_some_and(|opened| match opened {
+    let opening = poll_once(read_opening(&mut input)).is_some_and(|opened| match opened {
         Ok((opening, hello)) => {
             assert!(hello.len() <= HELLO_BYTES_MAX && opening.ends_with(&hello));
             assert_eq!([&opening, input].concat(), bytes, "an opening is read whole, and nothing behind it");
@@ -84,14 +86,14 @@ pub fn opening(bytes: &[u8]) -> bool {
     });
     // Our nonce is new each time, so that no recorded proof fits.
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
-    assert!(now(accept_session(&mut stream, &key, b"ours")).is_some_and(|session| session.is_err()));
+    assert!(poll_once(accept_session(&mut stream, &key, b"ours")).is_some_and(|session| session.is_err()));
     let mut stream = tokio::io::join(bytes, tokio::io::sink());
-    assert!(now(initiate_session(&mut stream, &key, b"ours")).is_some_and(|session| session.is_err()));
+    assert!(poll_once(initiate_session(&mut stream, &key, b"ours")).is_some_and(|session| session.is_err()));
     opening
 }
 
 /// What becomes of a future that never has to wait.
-fn now<F: Future>(future: F) -> Option<F::Output> {
+fn poll_once<F: Future>(future: F) -> Option<F::Output> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(output) => Some(output),
         Poll::Pending => None,
@@ -122,10 +124,10 @@ mod tests {
     use super::*;
     use crate::Provider;
     use crate::setup::Kind;
-    use crate::wire::Offer;
+    use crate::wire::EncryptionOffer;
 
     #[test]
-    fn frames_have_one_form() {
+    fn frames_are_canonical() {
         let (sequence, key, address, bytes) = (300, u64::MAX, 1 << 40, 1 << 20);
         let frames = [
             ("write", Frame::Write { sequence, key, address, bytes, immediate: None }),
@@ -134,31 +136,32 @@ mod tests {
             ("send", Frame::Send { sequence, bytes }),
             ("ack", Frame::Ack { sequence }),
             ("read-data", Frame::ReadData { sequence, bytes }),
-            ("refuse", Frame::Refuse { sequence, code: 13 }),
+            ("refuse", Frame::Reject { sequence, code: 13 }),
             ("bye", Frame::Bye),
         ];
         replay("rdma_frame", frame, &frames.map(|(name, frame)| (name, frame.encode().to_vec())));
     }
 
     #[test]
-    fn words_over_a_device_have_one_form() {
-        use super::message::{Bye, Greeting, Head, Kind};
-        let said = |kind, payload: &[u8]| [&Head { kind, credits: 300 }.encode()[..], payload].concat();
-        let (mine, yours) = (crate::OperationError::RemoteAccess, crate::OperationError::ReceiverNotReady);
+    fn verbs_messages_are_canonical() {
+        use super::message::{Bye, Greeting, Header, Kind};
+        let encode = |kind, payload: &[u8]| [&Header { kind, credits: 300 }.encode()[..], payload].concat();
+        let (local_error, remote_error) =
+            (crate::OperationError::RemoteAccess, crate::OperationError::ReceiverNotReady);
         let seeds = [
-            ("fragment", said(Kind::Fragment { last: false }, b"part")),
-            ("last-fragment", said(Kind::Fragment { last: true }, b"")),
-            ("credits", said(Kind::Credits, b"")),
-            ("closed", said(Kind::Bye(Bye::Closed), b"")),
-            ("mine", said(Kind::Bye(Bye::Mine(mine)), b"")),
-            ("yours", said(Kind::Bye(Bye::Yours(yours)), b"")),
+            ("fragment", encode(Kind::Fragment { last: false }, b"part")),
+            ("last-fragment", encode(Kind::Fragment { last: true }, b"")),
+            ("credits", encode(Kind::Credits, b"")),
+            ("closed", encode(Kind::Bye(Bye::Closed), b"")),
+            ("mine", encode(Kind::Bye(Bye::SenderError(local_error)), b"")),
+            ("yours", encode(Kind::Bye(Bye::ReceiverError(remote_error)), b"")),
             ("greeting", [&Greeting { receives: 64 }.encode()[..], &[0; 44]].concat()),
         ];
         replay("rdma_message", message, &seeds);
     }
 
     #[test]
-    fn descriptors_have_one_form() {
+    fn descriptors_are_canonical() {
         let (key, address, bytes, offset) = (u64::MAX, 1 << 40, 1 << 20, 4096);
         let descriptors = [
             ("write", Descriptor::Write { key, address, bytes, offset, immediate: None }),
@@ -171,9 +174,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_set_up_is_understood() {
+    fn setup_messages_round_trip() {
         let setup_of = |kind, provider, private_data: &[u8], role| {
-            let (private_data, encryption) = (private_data.to_vec(), Offer::PlainText);
+            let (private_data, encryption) = (private_data.to_vec(), EncryptionOffer::PlainText);
             let setup = Setup { kind, provider, private_data, encryption, pool_bytes: 1 << 30 };
             setup.encode(&ClusterKey::from_bytes([3; 32]), role).unwrap().to_vec()
         };
@@ -187,22 +190,22 @@ mod tests {
     }
 
     #[test]
-    fn openings_are_read_whole_and_believed_by_nobody() {
+    fn openings_parse_but_never_authenticate() {
         // As `handshake::opening` writes it, with a nonce that is the same in each run.
-        let said = |hello: &[u8], after: &[u8]| {
+        let encode = |hello: &[u8], after: &[u8]| {
             let bytes = u16::try_from(hello.len()).unwrap().to_le_bytes();
             [b"10-4 v1\n", &[9; 32][..], &bytes, hello, after].concat()
         };
         let seeds = [
-            ("no-hello", said(b"", b"")),
-            ("hello-and-proof", said(b"hello", &[5; 32])),
-            ("longest", said(&[7; HELLO_BYTES_MAX], &[5; 64])),
+            ("no-hello", encode(b"", b"")),
+            ("hello-and-proof", encode(b"hello", &[5; 32])),
+            ("longest", encode(&[7; HELLO_BYTES_MAX], &[5; 64])),
         ];
         replay("rdma_opening", opening, &seeds);
     }
 
     #[test]
-    fn endpoints_survive() {
+    fn endpoints_round_trip() {
         let named = [
             ("shm", "shm:/run/tenfour/fabric.sock"),
             ("tcp", "tcp:127.0.0.1:7001"),

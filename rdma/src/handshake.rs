@@ -16,11 +16,11 @@
 pub(crate) mod key;
 pub(crate) mod unauthenticated_peers;
 
-use crate::wire::legacy::{Ephemeral, PUBLIC_BYTES};
-use crate::wire::payload::Payloads;
+use crate::wire::legacy::{EphemeralKeyPair, PUBLIC_BYTES};
+use crate::wire::payload::PayloadCipher;
 use crate::wire::stream::{Channel, KeyExchange, Opener, Sealer};
 use crate::wire::tls::Tls;
-use crate::wire::{Offer, Protection};
+use crate::wire::{EncryptionOffer, Protection};
 use aws_lc_rs::error::Unspecified;
 use key::ClusterKey;
 use std::io;
@@ -87,7 +87,7 @@ where
 pub struct Session {
     pub(crate) peer_hello: Vec<u8>,
     pub(crate) key: ClusterKey,
-    ephemeral: Ephemeral,
+    ephemeral: EphemeralKeyPair,
     peer_nonce: [u8; NONCE_BYTES],
     is_initiator: bool,
 }
@@ -120,22 +120,22 @@ impl Session {
     pub(crate) async fn protection<S>(
         self,
         stream: &mut S,
-        offer: Offer,
+        offer: EncryptionOffer,
         encrypts: bool,
     ) -> Result<Protection, HandshakeError>
     where
         S: AsyncRead + AsyncWrite + Unpin,
     {
-        let is_wanted = offer >= Offer::Wanted;
+        let is_requested = offer >= EncryptionOffer::Preferred;
         if !encrypts {
-            return Ok(Protection { is_wanted, ..Protection::default() });
+            return Ok(Protection { is_preferred: is_requested, ..Protection::default() });
         }
         let is_initiator = self.is_initiator;
         let exchange = self.exchange_keys(stream).await?;
         let payloads =
-            Payloads::derive(exchange.secret(), is_initiator).map_err(|_| HandshakeError::Protocol)?;
+            PayloadCipher::derive(exchange.secret(), is_initiator).map_err(|_| HandshakeError::Protocol)?;
         let binding = exchange.secret().bytes("binding").map_err(|_| HandshakeError::Protocol)?;
-        Ok(Protection { binding: Some(binding), is_wanted, payloads: Some(payloads) })
+        Ok(Protection { binding: Some(binding), is_preferred: is_requested, payloads: Some(payloads) })
     }
 
     /// There is no fallback: the authenticated openings alone select the protocol.
@@ -169,10 +169,10 @@ where
     let proofs = Proofs::new(key, &ours, &theirs);
     let mut proof = [0; 32];
     stream.read_exact(&mut proof).await?;
-    if blake3::Hash::from_bytes(proof) != proofs.of("acceptor") {
+    if blake3::Hash::from_bytes(proof) != proofs.derive("acceptor") {
         return Err(HandshakeError::WrongKey);
     }
-    stream.write_all(proofs.of("initiator").as_bytes()).await?;
+    stream.write_all(proofs.derive("initiator").as_bytes()).await?;
     let peer_nonce = nonce_of(&theirs)?;
     Ok(Session { peer_hello, key: proofs.session_key(), ephemeral, peer_nonce, is_initiator: true })
 }
@@ -186,13 +186,13 @@ pub async fn accept_session<S>(
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    accept_session_by(stream, |_| key.clone(), hello).await
+    accept_session_with(stream, |_| key.clone(), hello).await
 }
 
 /// As [`accept_session`], with the key that is to be proved by who says this of itself.
-pub async fn accept_session_by<S>(
+pub async fn accept_session_with<S>(
     stream: &mut S,
-    key_of: impl FnOnce(&[u8]) -> ClusterKey,
+    key_for: impl FnOnce(&[u8]) -> ClusterKey,
     hello: &[u8],
 ) -> Result<Session, HandshakeError>
 where
@@ -200,12 +200,12 @@ where
 {
     let (mut ours, ephemeral) = opening(hello)?;
     let (theirs, peer_hello) = read_opening(stream).await?;
-    let proofs = Proofs::new(&key_of(&peer_hello), &theirs, &ours);
-    ours.extend_from_slice(proofs.of("acceptor").as_bytes());
+    let proofs = Proofs::new(&key_for(&peer_hello), &theirs, &ours);
+    ours.extend_from_slice(proofs.derive("acceptor").as_bytes());
     stream.write_all(&ours).await?;
     let mut proof = [0; 32];
     stream.read_exact(&mut proof).await?;
-    if blake3::Hash::from_bytes(proof) != proofs.of("initiator") {
+    if blake3::Hash::from_bytes(proof) != proofs.derive("initiator") {
         return Err(HandshakeError::WrongKey);
     }
     let peer_nonce = nonce_of(&theirs)?;
@@ -217,14 +217,14 @@ fn nonce_of(opening: &[u8]) -> Result<[u8; NONCE_BYTES], HandshakeError> {
     nonce.copied().ok_or(HandshakeError::Protocol)
 }
 
-fn opening(hello: &[u8]) -> Result<(Vec<u8>, Ephemeral), HandshakeError> {
+fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> {
     if hello.len() > HELLO_BYTES_MAX {
         return Err(HandshakeError::HelloTooLong);
     }
     let mut bytes = Vec::with_capacity(OPENING_BYTES + hello.len() + 32);
     bytes.extend_from_slice(&MAGIC);
-    let no_numbers = |_: Unspecified| io::Error::other("the operating system gives no random numbers");
-    let ephemeral = Ephemeral::generate().map_err(no_numbers)?;
+    let rng_error = |_: Unspecified| io::Error::other("the operating system gives no random numbers");
+    let ephemeral = EphemeralKeyPair::generate().map_err(rng_error)?;
     bytes.extend_from_slice(&ephemeral.public);
     bytes[MAGIC.len() + NONCE_BYTES - 1] |= SPEAKS_TLS;
     bytes.extend_from_slice(&(hello.len() as u16).to_le_bytes());
@@ -266,7 +266,7 @@ impl Proofs {
         Self { key: key.clone(), transcript }
     }
 
-    fn of(&self, label: &str) -> blake3::Hash {
+    fn derive(&self, label: &str) -> blake3::Hash {
         blake3::Hasher::new_keyed(self.key.expose())
             .update(self.transcript.as_bytes())
             .update(label.as_bytes())
@@ -274,39 +274,39 @@ impl Proofs {
     }
 
     fn session_key(&self) -> ClusterKey {
-        ClusterKey::from_bytes(*self.of("session").as_bytes())
+        ClusterKey::from_bytes(*self.derive("session").as_bytes())
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::is_documented;
+    use crate::document::assert_documented;
     use tokio::io::{DuplexStream, duplex};
 
     /// As at the door for clients from outside.
     #[test]
-    fn the_handshake_is_the_documented_one() {
+    fn handshake_matches_documented_vectors() {
         let opening = |nonce: u8| {
             let (mut opening, _) = opening(b"fabric").unwrap();
             opening[MAGIC.len()..MAGIC.len() + NONCE_BYTES].fill(nonce);
             opening
         };
         let (initiator, acceptor) = (opening(1), opening(2));
-        let key = ClusterKey::from_bytes(tenfour_types::native::OPEN_DOOR_KEY_IS_PUBLIC);
+        let key = ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
         let proofs = Proofs::new(&key, &initiator, &acceptor);
-        is_documented(&[
+        assert_documented(&[
             ("initiator's opening", &initiator),
             ("acceptor's opening", &acceptor),
             ("transcript", proofs.transcript.as_bytes()),
-            ("acceptor", proofs.of("acceptor").as_bytes()),
-            ("initiator", proofs.of("initiator").as_bytes()),
+            ("acceptor", proofs.derive("acceptor").as_bytes()),
+            ("initiator", proofs.derive("initiator").as_bytes()),
             ("session", proofs.session_key().expose()),
         ]);
     }
 
     #[tokio::test]
-    async fn both_ends_learn_the_hello_and_one_session_key() {
+    async fn both_ends_get_hello_and_same_session_key() {
         let key = ClusterKey::generate();
         let (mut left, mut right) = duplex(4096);
         let (initiator, acceptor) = tokio::join!(
@@ -325,7 +325,7 @@ mod tests {
         sealer.seal([&b"only for the right"[..]], usize::MAX, &mut record);
         assert!(record.starts_with(&[23, 3, 3]), "a TLS application data record");
         let mut heard = [0; 18];
-        let received = opener.read(&mut heard, |into| {
+        let received = opener.fetch_keys(&mut heard, |into| {
             into[..record.len()].copy_from_slice(&record);
             Ok(record.len())
         });
@@ -334,7 +334,7 @@ mod tests {
 
     /// The handshake of release be64bb09, which neither sets nor reads the TLS flag.
     async fn legacy_peer(stream: &mut DuplexStream, key: &ClusterKey, is_initiator: bool) -> Channel {
-        let ephemeral = Ephemeral::generate().unwrap();
+        let ephemeral = EphemeralKeyPair::generate().unwrap();
         let ours = [&MAGIC[..], &ephemeral.public, &[0, 0]].concat();
         stream.write_all(&ours).await.unwrap();
         let theirs = read_opening(stream).await.unwrap().0;
@@ -342,7 +342,7 @@ mod tests {
             true => (Proofs::new(key, &ours, &theirs), "initiator"),
             false => (Proofs::new(key, &theirs, &ours), "acceptor"),
         };
-        stream.write_all(proofs.of(role).as_bytes()).await.unwrap();
+        stream.write_all(proofs.derive(role).as_bytes()).await.unwrap();
         stream.read_exact(&mut [0; 32]).await.unwrap();
         let secret = ephemeral.agree(&nonce_of(&theirs).unwrap(), proofs.session_key().expose()).unwrap();
         KeyExchange::Legacy(Box::new(secret)).into_channel(is_initiator).unwrap()
@@ -366,7 +366,7 @@ mod tests {
                 let (mut record, mut plaintext) = (Vec::new(), [0; 4]);
                 sealer.seal([&b"10-4"[..]], usize::MAX, &mut record);
                 assert!(record.starts_with(&4u32.to_le_bytes()));
-                opener.read(&mut plaintext, |into| io::Read::read(&mut &record[..], into)).unwrap();
+                opener.fetch_keys(&mut plaintext, |into| io::Read::read(&mut &record[..], into)).unwrap();
                 assert_eq!(&plaintext, b"10-4");
             }
         }
@@ -395,7 +395,7 @@ mod tests {
     /// then fails, because it covers the binding.
     #[tokio::test]
     async fn a_relay_that_knows_the_key_leaves_the_ends_with_different_bindings() {
-        let key = &ClusterKey::from_bytes(tenfour_types::native::OPEN_DOOR_KEY_IS_PUBLIC);
+        let key = &ClusterKey::from_bytes(tenfour_types::native::PUBLIC_HANDSHAKE_KEY);
         let ((left, relay_left), (relay_right, right)) = (duplex(4096), duplex(4096));
         let binding = |mut stream: DuplexStream, is_initiator| async move {
             let session = match is_initiator {
@@ -414,7 +414,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn another_key_is_noticed_on_both_ends() {
+    async fn wrong_key_fails_on_both_ends() {
         let (mut left, mut right) = duplex(4096);
         let initiator = async {
             let result = initiate(&mut left, &ClusterKey::generate(), b"").await;
@@ -428,7 +428,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_changed_hello_or_a_reflected_proof_is_noticed() {
+    async fn tampered_hello_or_reflected_proof_is_rejected() {
         let key = ClusterKey::generate();
         let (mut left, mut wire) = duplex(4096);
         let attack = async {
@@ -441,12 +441,12 @@ mod tests {
         let (result, ()) = tokio::join!(initiate(&mut left, &key, b""), attack);
         assert!(matches!(result, Err(HandshakeError::WrongKey)));
         let proofs = Proofs::new(&key, b"a", b"b");
-        assert_ne!(proofs.of("initiator"), proofs.of("acceptor"));
-        assert_ne!(proofs.of("initiator"), Proofs::new(&key, b"a", b"c").of("initiator"));
+        assert_ne!(proofs.derive("initiator"), proofs.derive("acceptor"));
+        assert_ne!(proofs.derive("initiator"), Proofs::new(&key, b"a", b"c").derive("initiator"));
     }
 
     #[tokio::test]
-    async fn a_stranger_is_told_apart_and_bounds_hold() {
+    async fn wrong_protocol_and_oversized_hello_are_rejected() {
         let key = ClusterKey::generate();
         let (mut left, mut right) = duplex(4096);
         left.write_all(b"GET / HTTP/1.1\r\nHost: example.org\r\nUser-Agent: none\r\n").await.unwrap();

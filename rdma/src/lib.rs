@@ -14,7 +14,6 @@
 //!
 //! This crate knows nothing of objects, shards or S3, and never retries an operation: who posted it decides.
 
-mod choice;
 mod completion;
 mod config;
 mod connect;
@@ -37,6 +36,7 @@ mod numa;
 mod port;
 mod rails;
 mod sealed;
+mod selection;
 mod setup;
 mod shm;
 mod tcp;
@@ -44,7 +44,6 @@ mod tcp;
 mod verbs;
 mod wire;
 
-pub use choice::{ChoiceError, Fabric, ListenAt, providers_of};
 pub use completion::Completion;
 pub use config::{
     ConnectOptions, DomainConfig, MESSAGE_BYTES_MAX, PRIVATE_DATA_BYTES_MAX, SERVICE_LEVELS, TRAFFIC_CLASS,
@@ -53,7 +52,7 @@ pub use config::{
 pub use connection::Connection;
 pub use domain::Domain;
 pub use endpoint::advertised::{Advertised, HostId};
-pub use endpoint::resolve::{connect_stream, resolve, to_listen_as, to_listen_at};
+pub use endpoint::resolve::{connect_stream, listen_addresses_for_name, reachable_addresses, resolve};
 pub use endpoint::{Endpoint, EndpointError, Provider, Unavailable};
 pub use engine::grants::{DeviceGrant, Grant, Open, ReadGrant, Sealed};
 pub use engine::receive_queue::Received;
@@ -73,9 +72,10 @@ pub use memory::{
 };
 pub use port::{Port, PortKind, ports};
 pub use rails::nearest_first;
-pub use tcp::prepare as prepare_stream;
+pub use selection::{Fabric, ListenEndpoint, SelectionError, providers_of};
+pub use tcp::configure_socket as prepare_stream;
 pub use tenfour_types::Remote;
 #[cfg(feature = "verbs")]
 pub use verbs::foreign::{Exposed, ForeignCompletion, ForeignDomain, ForeignPair};
 pub use wire::stream::{Opener, Sealer};
-pub use wire::{Offer, PlainTextRefused};
+pub use wire::{EncryptionOffer, PlainTextRejected};

@@ -1,9 +1,9 @@
 //! One end of a connection, whichever provider carries it.
 
 use crate::engine::QueuePair;
-use crate::engine::grants::{Key, Right, random_key};
-use crate::engine::send_queue::{Done, Operation};
-use crate::memory::Host;
+use crate::engine::grants::{GrantKey, Right, random_key};
+use crate::engine::send_queue::{Completer, Operation};
+use crate::memory::AdoptedMemory;
 use crate::shm::ShmLink;
 use crate::tcp::TcpLink;
 #[cfg(feature = "verbs")]
@@ -33,28 +33,28 @@ impl Link {
     }
 
     /// Closed by the system when this process is gone.
-    pub(crate) fn lifeline(&self) -> BorrowedFd<'_> {
+    pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         match self {
-            Self::Shm(link) => link.lifeline(),
-            Self::Tcp(link) => link.lifeline(),
+            Self::Shm(link) => link.liveness_fd(),
+            Self::Tcp(link) => link.liveness_fd(),
             #[cfg(feature = "verbs")]
-            Self::Verbs(link) => link.lifeline(),
+            Self::Verbs(link) => link.liveness_fd(),
         }
     }
 
-    pub(crate) fn pair(&self) -> &QueuePair {
+    pub(crate) fn queue_pair(&self) -> &QueuePair {
         match self {
-            Self::Shm(link) => &link.pair,
-            Self::Tcp(link) => &link.pair,
+            Self::Shm(link) => &link.queue_pair,
+            Self::Tcp(link) => &link.queue_pair,
             #[cfg(feature = "verbs")]
             Self::Verbs(link) => &link.pair,
         }
     }
 
     /// Someone waits for the completion of the operation with this sequence (or of as many as there are).
-    pub(crate) fn want(&self, sequence: u64) {
+    pub(crate) fn request_completion(&self, sequence: u64) {
         match self {
-            Self::Shm(link) => link.want(sequence),
+            Self::Shm(link) => link.request_completion(sequence),
             // Completions on a stream come by themselves.
             Self::Tcp(_) => {}
             // So they do from a device.
@@ -63,7 +63,10 @@ impl Link {
         }
     }
 
-    pub(crate) fn post(&self, chain: impl Iterator<Item = (Operation, Done)>) -> Result<u64, OperationError> {
+    pub(crate) fn post(
+        &self,
+        chain: impl Iterator<Item = (Operation, Completer)>,
+    ) -> Result<u64, OperationError> {
         match self {
             Self::Shm(link) => link.post(chain),
             Self::Tcp(link) => link.post(chain),
@@ -83,10 +86,10 @@ impl Link {
 
     /// Who gives a grant its key. `host` has the memory, if it is not the pool's.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables, clippy::needless_pass_by_value))]
-    pub(crate) fn keys(
+    pub(crate) fn key_allocator(
         &self,
-        host: Option<Arc<Host>>,
-    ) -> impl FnOnce(u64, u32, Right) -> Result<Key, GrantError> {
+        host: Option<Arc<AdoptedMemory>>,
+    ) -> impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError> {
         move |address, bytes, right| match self {
             #[cfg(feature = "verbs")]
             Self::Verbs(link) => link.open_window(address, bytes, right, host),
@@ -96,7 +99,7 @@ impl Link {
 
     /// Memory that is not the pool's is going to be worked in: a device has to know it.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables, clippy::unnecessary_wraps))]
-    pub(crate) fn prepare(&self, host: Option<&Arc<Host>>) -> Result<(), OperationError> {
+    pub(crate) fn prepare(&self, host: Option<&Arc<AdoptedMemory>>) -> Result<(), OperationError> {
         #[cfg(feature = "verbs")]
         if let (Self::Verbs(link), Some(host)) = (self, host) {
             return link.prepare(host);
@@ -107,19 +110,19 @@ impl Link {
     /// A grant expires after so long: where a device checks accesses, somebody here must end it. The others look at the time
     /// themselves at each access.
     #[cfg_attr(not(feature = "verbs"), allow(unused_variables))]
-    pub(crate) fn granted(&self, expires: Duration) {
+    pub(crate) fn schedule_expiry(&self, expires: Duration) {
         #[cfg(feature = "verbs")]
         if let Self::Verbs(link) = self {
-            link.granted(expires);
+            link.schedule_expiry(expires);
         }
     }
 
-    pub(crate) async fn ended(&self) {
+    pub(crate) async fn wait_for_shutdown(&self) {
         match self {
-            Self::Shm(link) => link.ended.wait().await,
-            Self::Tcp(link) => link.ended.wait().await,
+            Self::Shm(link) => link.shutdown.wait().await,
+            Self::Tcp(link) => link.shutdown.wait().await,
             #[cfg(feature = "verbs")]
-            Self::Verbs(link) => link.ended.wait().await,
+            Self::Verbs(link) => link.shutdown.wait().await,
         }
     }
 

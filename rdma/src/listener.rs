@@ -13,8 +13,8 @@ use crate::setup::{Kind, Setup};
 #[cfg(feature = "verbs")]
 use crate::verbs;
 use crate::{
-    AcceptError, ClusterKey, ConnectError, Endpoint, HandshakeError, ListenAt, ListenError, Provider, shm,
-    tcp,
+    AcceptError, ClusterKey, ConnectError, Endpoint, HandshakeError, ListenEndpoint, ListenError, Provider,
+    shm, tcp,
 };
 use parking_lot::Mutex;
 use std::fmt;
@@ -29,7 +29,7 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 /// After a failed `accept(2)` (no descriptors left), so long until the next.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 impl Domain {
     /// Accepts connections there.
@@ -39,17 +39,20 @@ impl Domain {
 
     /// Accepts connections at all of these places. It goes on without those that are not required, and without addresses that this host lacks as long
     /// as it listens at another one of their provider: a port may be down. Both are logged. The error has the place.
-    pub async fn listen_at(&self, places: &[ListenAt]) -> Result<Vec<Listener>, (Endpoint, ListenError)> {
-        let (mut listeners, mut lacking) = (Vec::<Listener>::new(), Vec::new());
-        for ListenAt { endpoint, required } in places {
+    pub async fn listen_all(
+        &self,
+        endpoints: &[ListenEndpoint],
+    ) -> Result<Vec<Listener>, (Endpoint, ListenError)> {
+        let (mut listeners, mut unavailable) = (Vec::<Listener>::new(), Vec::new());
+        for ListenEndpoint { endpoint, required } in endpoints {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
                 Err(error) if !required => tracing::info!(%endpoint, %error, "not listened at"),
-                Err(error) if error.lacks_address() => lacking.push((endpoint.clone(), error)),
+                Err(error) if error.is_address_unavailable() => unavailable.push((endpoint.clone(), error)),
                 Err(error) => return Err((endpoint.clone(), error)),
             }
         }
-        for (endpoint, error) in lacking {
+        for (endpoint, error) in unavailable {
             if !listeners.iter().any(|listener| listener.endpoint.provider() == endpoint.provider()) {
                 return Err((endpoint, error));
             }
@@ -72,20 +75,20 @@ impl Listener {
             io::ErrorKind::AddrInUse => ListenError::InUse { endpoint: at.to_string() },
             _ => ListenError::Io { endpoint: at.to_string(), source },
         };
-        if !domain.carries(at.provider()) {
+        if !domain.supports(at.provider()) {
             return Err(ListenError::WrongProvider { endpoint: at.provider() });
         }
-        let (mut socket, mut refused) = (None, io::Error::from(io::ErrorKind::AddrNotAvailable));
-        for endpoint in at.to_listen().await.map_err(failed)? {
+        let (mut socket, mut rejected) = (None, io::Error::from(io::ErrorKind::AddrNotAvailable));
+        for endpoint in at.resolve_for_listen().await.map_err(failed)? {
             match Socket::bind(&domain, &endpoint).await {
                 Ok(bound) => {
                     socket = Some(bound);
                     break;
                 }
-                Err(error) => refused = error,
+                Err(error) => rejected = error,
             }
         }
-        let socket = socket.ok_or_else(|| failed(refused))?;
+        let socket = socket.ok_or_else(|| failed(rejected))?;
         let endpoint = at.with_port_of(match &socket {
             Socket::Tcp(listener) => Endpoint::Tcp(listener.local_addr().map_err(failed)?),
             Socket::Shm(..) => at.clone(),
@@ -159,7 +162,7 @@ enum Stream {
     Shm(UnixStream),
     Tcp(TcpStream),
     #[cfg(feature = "verbs")]
-    Verbs(verbs::Request),
+    Verbs(verbs::ConnectRequest),
 }
 
 impl Stream {
@@ -184,7 +187,7 @@ impl Stream {
 }
 
 async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<Incoming>) {
-    let (unauthenticated, told) =
+    let (unauthenticated, limiter) =
         (UnauthenticatedPeers::new(INCOMING_MAX), Arc::<Mutex<LogLimiter>>::default());
     loop {
         let accepted = match &mut socket {
@@ -197,17 +200,17 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
             Ok(stream) => stream,
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a fabric connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
-        let (domain, deliver, peer) = (domain.clone(), deliver.clone(), unauthenticated.enter());
-        let told = Arc::clone(&told);
+        let (domain, deliver, peer) = (domain.clone(), deliver.clone(), unauthenticated.admit());
+        let limiter = Arc::clone(&limiter);
         tokio::spawn(async move {
             let greeted = timeout(HANDSHAKE_DEADLINE.scaled(), async {
-                if stream.is_probe().await { Ok(None) } else { greet(domain, stream).await.map(Some) }
+                if stream.is_probe().await { Ok(None) } else { handshake(domain, stream).await.map(Some) }
             });
-            let delivered = peer.stays_for(async {
+            let delivered = peer.unless_evicted(async {
                 match greeted.await {
                     Ok(Ok(Some(incoming))) => {
                         drop(deliver.send(incoming).await);
@@ -222,34 +225,34 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
                 }
             });
             let too_many = || Some("it had not proved the cluster key yet, and too many came".to_owned());
-            if let Some(why) = delivered.await.unwrap_or_else(too_many)
-                && let Some(left_out) = told.lock().admit(&why, Instant::now())
+            if let Some(reason) = delivered.await.unwrap_or_else(too_many)
+                && let Some(left_out) = limiter.lock().admit(&reason, Instant::now())
             {
-                tracing::warn!(why, left_out, "refused a fabric connection");
+                tracing::warn!(why = reason, left_out, "refused a fabric connection");
             }
         });
     }
 }
 
 /// The handshake, and what the initiator asks for.
-async fn greet(domain: Domain, stream: Stream) -> Result<Incoming, ConnectError> {
+async fn handshake(domain: Domain, stream: Stream) -> Result<Incoming, ConnectError> {
     let key = domain.local().config.cluster_key.clone();
     let provider = stream.provider();
     let (session, request, stream) = match stream {
         Stream::Tcp(stream) => {
-            let (session, request, pending) = tcp::greet(domain.local(), stream, &key).await?;
-            (session, request, Proved::Tcp(pending))
+            let (session, request, pending) = tcp::handshake(domain.local(), stream, &key).await?;
+            (session, request, AuthenticatedStream::Tcp(pending))
         }
         Stream::Shm(mut stream) => {
             let session = accept_session(&mut stream, &key, b"fabric").await?;
             let (request, exports) = shm::read_request(&stream, &session.key).await?;
-            (session, request, Proved::Shm(stream, exports))
+            (session, request, AuthenticatedStream::Shm(stream, exports))
         }
         #[cfg(feature = "verbs")]
         Stream::Verbs(request) => {
             let (session, request, pending) =
-                verbs::greet(domain.local(), domain.devices()?, request, &key).await?;
-            (session, request, Proved::Verbs(pending))
+                verbs::handshake(domain.local(), domain.devices()?, request, &key).await?;
+            (session, request, AuthenticatedStream::Verbs(pending))
         }
     };
     if session.peer_hello != b"fabric" {
@@ -261,14 +264,14 @@ async fn greet(domain: Domain, stream: Stream) -> Result<Incoming, ConnectError>
     Ok(Incoming { domain, session, request, stream })
 }
 
-enum Proved {
+enum AuthenticatedStream {
     Shm(UnixStream, shm::Exports),
     Tcp(tcp::PendingConnection),
     #[cfg(feature = "verbs")]
     Verbs(verbs::PendingConnection),
 }
 
-impl Proved {
+impl AuthenticatedStream {
     /// Tells the peer that it gets no connection.
     async fn reject(self, local: &LocalEnd, key: &ClusterKey) -> Result<(), ConnectError> {
         let setup = |provider| local.setup(Kind::Reject, provider, Vec::new());
@@ -286,7 +289,7 @@ pub struct Incoming {
     domain: Domain,
     session: Session,
     request: Setup,
-    stream: Proved,
+    stream: AuthenticatedStream,
 }
 
 impl Incoming {
@@ -317,7 +320,7 @@ impl Incoming {
         if private_data.len() > PRIVATE_DATA_BYTES_MAX {
             return Err(ConnectError::PrivateDataTooLong);
         }
-        if !domain.carries(self.provider()) {
+        if !domain.supports(self.provider()) {
             return Err(ConnectError::WrongProvider { endpoint: self.provider() });
         }
         let Self { session, request, stream, .. } = self;
@@ -331,14 +334,14 @@ impl Incoming {
                 }
             };
             let link = match stream {
-                Proved::Tcp(pending) => {
+                AuthenticatedStream::Tcp(pending) => {
                     Link::Tcp(pending.accept(local, session, request, private_data).await?)
                 }
-                Proved::Shm(stream, exports) => {
+                AuthenticatedStream::Shm(stream, exports) => {
                     Link::Shm(shm::accept(local, stream, exports, session, request, private_data).await?)
                 }
                 #[cfg(feature = "verbs")]
-                Proved::Verbs(pending) => {
+                AuthenticatedStream::Verbs(pending) => {
                     Link::Verbs(verbs::accept(local, pending, session, request, private_data).await?)
                 }
             };
@@ -350,8 +353,8 @@ impl Incoming {
     /// Says no.
     pub async fn reject(self) {
         let rejected = self.stream.reject(self.domain.local(), &self.session.key);
-        let told = timeout(HANDSHAKE_DEADLINE.scaled(), rejected);
-        if let Ok(Err(error)) = told.await {
+        let limiter = timeout(HANDSHAKE_DEADLINE.scaled(), rejected);
+        if let Ok(Err(error)) = limiter.await {
             tracing::debug!(%error, "could not tell a peer that it was rejected");
         }
     }
@@ -369,30 +372,30 @@ mod tests {
     use tokio::io::AsyncWriteExt;
 
     #[tokio::test]
-    async fn who_connects_and_says_nothing_only_looks_whether_somebody_listens() {
+    async fn connection_without_data_is_a_probe() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        for said in [&b""[..], b"x"] {
-            let mut near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-            let (far, _) = listener.accept().await.unwrap();
-            near.write_all(said).await.unwrap();
-            drop(near);
-            assert_eq!(Stream::Tcp(far).is_probe().await, said.is_empty());
+        for payload in [&b""[..], b"x"] {
+            let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+            let (server, _) = listener.accept().await.unwrap();
+            client.write_all(payload).await.unwrap();
+            drop(client);
+            assert_eq!(Stream::Tcp(server).is_probe().await, payload.is_empty());
         }
     }
 
     #[tokio::test]
-    async fn one_address_of_several_may_be_lacking() {
+    async fn one_of_several_addresses_may_be_unavailable() {
         let config = crate::DomainConfig::new(Provider::Tcp, "test", ClusterKey::generate(), 1 << 20);
         let domain = Domain::open(config).unwrap();
         // Of a network for documentation (RFC 5737).
-        let [first, lacking, second] = ["127.0.0.2", "192.0.2.1", "127.0.0.3"]
-            .map(|address| ListenAt::from(format!("tcp:{address}:0").parse::<Endpoint>().unwrap()));
-        let listeners = domain.listen_at(&[first.clone(), lacking.clone(), second]).await.unwrap();
+        let [first, unavailable, second] = ["127.0.0.2", "192.0.2.1", "127.0.0.3"]
+            .map(|address| ListenEndpoint::from(format!("tcp:{address}:0").parse::<Endpoint>().unwrap()));
+        let listeners = domain.listen_all(&[first.clone(), unavailable.clone(), second]).await.unwrap();
         let found: Vec<_> =
             listeners.iter().map(|listener| listener.endpoint.ip().unwrap().to_string()).collect();
         assert_eq!(found, ["127.0.0.2", "127.0.0.3"]);
-        assert!(domain.listen_at(&[lacking]).await.is_err());
-        let taken = ListenAt::from(listeners[0].local_endpoint());
-        assert!(matches!(domain.listen_at(&[first, taken]).await, Err((_, ListenError::InUse { .. }))));
+        assert!(domain.listen_all(&[unavailable]).await.is_err());
+        let in_use = ListenEndpoint::from(listeners[0].local_endpoint());
+        assert!(matches!(domain.listen_all(&[first, in_use]).await, Err((_, ListenError::InUse { .. }))));
     }
 }

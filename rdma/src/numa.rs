@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::OnceLock;
 
 /// From a node to itself, as the kernel counts.
-const LOCAL: u32 = 10;
+const LOCAL_DISTANCE: u32 = 10;
 /// Larger numbers of processors and nodes are none.
 const NUMBER_MAX: usize = 1 << 16;
 
@@ -31,9 +31,9 @@ struct Node {
 
 impl Numa {
     /// Of this process, as it was started.
-    pub(crate) fn of_this_process() -> &'static Self {
-        static OF_THIS_PROCESS: OnceLock<Numa> = OnceLock::new();
-        OF_THIS_PROCESS.get_or_init(|| {
+    pub(crate) fn for_process() -> &'static Self {
+        static TOPOLOGY: OnceLock<Numa> = OnceLock::new();
+        TOPOLOGY.get_or_init(|| {
             // That of the first thread: others may be pinned. Machines with more processors than fit the set do not tell.
             let allowed = sched_getaffinity(Some(getpid())).ok();
             Self::read(Path::new("/"), |processor| {
@@ -46,11 +46,11 @@ impl Numa {
 
     /// Of a machine, and a process that may run on some of its processors.
     pub(crate) fn read(root: &Path, may_run_on: impl Fn(usize) -> bool) -> Self {
-        let folder = root.join("sys/devices/system/node");
-        let text = |name: &str| read_to_string(folder.join(name)).unwrap_or_default();
-        let online = numbers(&text("online"));
+        let dir = root.join("sys/devices/system/node");
+        let text = |name: &str| read_to_string(dir.join(name)).unwrap_or_default();
+        let online = parse_list(&text("online"));
         let node = |number: usize| {
-            let mut processors = numbers(&text(&format!("node{number}/cpulist")));
+            let mut processors = parse_list(&text(&format!("node{number}/cpulist")));
             processors.retain(|processor| may_run_on(*processor));
             let distances = text(&format!("node{number}/distance"));
             let distances = distances.split_whitespace().filter_map(|distance| distance.parse().ok());
@@ -61,9 +61,11 @@ impl Numa {
     }
 
     /// From the nearest processor of the process to a card; the least there is where the card's node is not known.
-    pub(crate) fn distance_to(&self, card: Option<usize>) -> u32 {
-        let from = |node: &Node| node.distances.iter().find(|(to, _)| Some(*to) == card).map(|(_, far)| *far);
-        self.nodes.iter().filter_map(from).min().unwrap_or(LOCAL)
+    pub(crate) fn distance_to(&self, device_node: Option<usize>) -> u32 {
+        let from = |node: &Node| {
+            node.distances.iter().find(|(to, _)| Some(*to) == device_node).map(|(_, distance)| *distance)
+        };
+        self.nodes.iter().filter_map(from).min().unwrap_or(LOCAL_DISTANCE)
     }
 
     /// The node that the calling thread runs on now; `None` where that is always the same one.
@@ -84,7 +86,7 @@ impl Numa {
 }
 
 /// `0-3,8` as the kernel writes lists.
-fn numbers(list: &str) -> Vec<usize> {
+fn parse_list(list: &str) -> Vec<usize> {
     let range = |part: &str| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
         let (first, last) = (first.parse::<usize>().ok()?, last.parse::<usize>().ok()?);
@@ -96,25 +98,28 @@ fn numbers(list: &str) -> Vec<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::port::{TWO_CARDS, plant};
+    use crate::port::{TWO_CARDS, mock_sysfs};
 
     #[test]
-    fn a_process_is_as_near_to_a_card_as_its_nearest_processor() {
-        let root = plant(TWO_CARDS);
+    fn distance_is_that_of_nearest_cpu() {
+        let root = mock_sysfs(TWO_CARDS);
         let bound_to = |processors: &'static [usize]| {
             Numa::read(root.path(), move |processor| processors.contains(&processor))
         };
         let near_both = bound_to(&[0, 1, 2, 3]);
-        assert_eq!([Some(0), Some(1), None].map(|card| near_both.distance_to(card)), [10, 10, 10]);
+        assert_eq!(
+            [Some(0), Some(1), None].map(|device_node| near_both.distance_to(device_node)),
+            [10, 10, 10]
+        );
         let near_the_second = bound_to(&[3]);
-        assert_eq!([Some(0), Some(1)].map(|card| near_the_second.distance_to(card)), [21, 10]);
+        assert_eq!([Some(0), Some(1)].map(|device_node| near_the_second.distance_to(device_node)), [21, 10]);
         assert_eq!(near_the_second.current(), None, "there is nothing to choose");
     }
 
     #[test]
-    fn lists_are_read_as_the_kernel_writes_them() {
-        assert_eq!(numbers("0-2,8,10-11\n"), [0, 1, 2, 8, 10, 11]);
-        assert_eq!(numbers("\n"), [0; 0]);
-        assert_eq!(numbers("0-99999999999"), [0; 0]);
+    fn parses_kernel_cpu_lists() {
+        assert_eq!(parse_list("0-2,8,10-11\n"), [0, 1, 2, 8, 10, 11]);
+        assert_eq!(parse_list("\n"), [0; 0]);
+        assert_eq!(parse_list("0-99999999999"), [0; 0]);
     }
 }

@@ -39,29 +39,30 @@ pub struct Port {
 
 impl Port {
     fn read(root: &Path, device: &str, number: &str) -> Self {
-        let folder = root.join("sys/class/infiniband").join(device);
-        let text = |name: &str| text(&folder.join(name));
-        let of_port = |name: &str| text(&format!("ports/{number}/{name}"));
+        let dir = root.join("sys/class/infiniband").join(device);
+        let text = |name: &str| read_trimmed(&dir.join(name));
+        let read_attribute = |name: &str| text(&format!("ports/{number}/{name}"));
         let kind = match () {
             // RDMA_NODE_RNIC
             () if text("node_type").starts_with('4') => PortKind::Iwarp,
-            () if of_port("link_layer") == "InfiniBand" => PortKind::InfiniBand,
+            () if read_attribute("link_layer") == "InfiniBand" => PortKind::InfiniBand,
             () => PortKind::Roce,
         };
-        let places = names(&folder.join("ports").join(number).join("gids"));
-        let gids = places.iter().filter_map(|place| {
-            let gid: Ipv6Addr = of_port(&format!("gids/{place}")).parse().ok()?;
-            (!gid.is_unspecified()).then(|| (gid, of_port(&format!("gid_attrs/types/{place}"))))
+        let gid_indexes = list_dir(&dir.join("ports").join(number).join("gids"));
+        let gids = gid_indexes.iter().filter_map(|index| {
+            let gid: Ipv6Addr = read_attribute(&format!("gids/{index}")).parse().ok()?;
+            (!gid.is_unspecified()).then(|| (gid, read_attribute(&format!("gid_attrs/types/{index}"))))
         });
-        let of_gid =
-            |place: &String| Some(of_port(&format!("gid_attrs/ndevs/{place}"))).filter(|it| !it.is_empty());
+        let of_gid = |index: &String| {
+            Some(read_attribute(&format!("gid_attrs/ndevs/{index}"))).filter(|it| !it.is_empty())
+        };
         // A card with several ports has an interface for each, which counts them from 0.
         let is_of_port = |interface: &&String| {
             let counted = text(&format!("device/net/{interface}/dev_port")).parse::<u32>();
             counted.is_ok_and(|counted| number.parse() == Ok(counted + 1))
         };
         let of_card = || {
-            let interfaces = names(&folder.join("device/net"));
+            let interfaces = list_dir(&dir.join("device/net"));
             interfaces.iter().find(is_of_port).or(interfaces.first()).cloned()
         };
         Self {
@@ -69,11 +70,11 @@ impl Port {
             number: number.to_owned(),
             kind,
             // As the provider tells them apart (verbs/device.rs).
-            is_software: !folder.join("device").exists(),
-            is_active: of_port("state").ends_with("ACTIVE"),
+            is_software: !dir.join("device").exists(),
+            is_active: read_attribute("state").ends_with("ACTIVE"),
             // -1: there is only one.
             numa_node: text("device/numa_node").parse().ok(),
-            interface: places.iter().find_map(of_gid).or_else(of_card),
+            interface: gid_indexes.iter().find_map(of_gid).or_else(of_card),
             gids: gids.collect(),
         }
     }
@@ -84,12 +85,12 @@ impl Port {
     }
 
     /// A file of the port, from the root.
-    pub fn file(&self, name: &str) -> String {
+    pub fn sysfs_path(&self, name: &str) -> String {
         format!("sys/class/infiniband/{}/ports/{}/{name}", self.device, self.number)
     }
 
     /// A file of the card in its slot, from the root.
-    pub fn card(&self, name: &str) -> String {
+    pub fn device_sysfs_path(&self, name: &str) -> String {
         format!("sys/class/infiniband/{}/device/{name}", self.device)
     }
 
@@ -111,20 +112,20 @@ impl Port {
 /// All ports of a host, whose files are below `root`.
 pub fn ports(root: &Path) -> Vec<Port> {
     let (devices, mut ports) = (root.join("sys/class/infiniband"), Vec::new());
-    for device in names(&devices) {
-        let numbers = names(&devices.join(&device).join("ports"));
+    for device in list_dir(&devices) {
+        let numbers = list_dir(&devices.join(&device).join("ports"));
         ports.extend(numbers.iter().map(|number| Port::read(root, &device, number)));
     }
     ports
 }
 
 /// Without white space around it; empty where there is no such file, or it cannot be read.
-fn text(path: &Path) -> String {
+fn read_trimmed(path: &Path) -> String {
     fs::read(path).map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()).unwrap_or_default()
 }
 
-fn names(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn list_dir(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut names: Vec<_> = entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
     names.sort();
     names
@@ -132,12 +133,12 @@ fn names(folder: &Path) -> Vec<String> {
 
 /// A host of these files.
 #[cfg(test)]
-pub(crate) fn plant(files: &[(&str, &str)]) -> tempfile::TempDir {
+pub(crate) fn mock_sysfs(files: &[(&str, &str)]) -> tempfile::TempDir {
     let root = tempfile::tempdir().unwrap();
-    for (path, text) in files {
+    for (path, read_trimmed) in files {
         let path = root.path().join(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
-        fs::write(path, text).unwrap();
+        fs::write(path, read_trimmed).unwrap();
     }
     root
 }
@@ -173,8 +174,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_read_with_their_state_their_interface_and_their_node() {
-        let root = plant(TWO_CARDS);
+    fn reads_port_state_interface_and_numa_node() {
+        let root = mock_sysfs(TWO_CARDS);
         let found = ports(root.path());
         let seen: Vec<_> = found
             .iter()

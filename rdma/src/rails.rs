@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// To read all ports takes hundreds of small files, and many peers may be looked for at once.
-const READ_EVERY: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Nothing is sent there.
 const ANY_PORT: u16 = 9;
 
@@ -23,7 +23,7 @@ const ANY_PORT: u16 = 9;
 pub(crate) struct Rails {
     all: Vec<Rail>,
     /// The address that packets to another one leave by.
-    source_to: fn(IpAddr) -> Option<IpAddr>,
+    source_address_for: fn(IpAddr) -> Option<IpAddr>,
 }
 
 struct Rail {
@@ -37,7 +37,7 @@ struct Rail {
 
 /// How a connection would go, the best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-enum Way {
+enum Route {
     /// By a port so far from this process.
     Rail(u32),
     /// By none that is known.
@@ -47,20 +47,20 @@ enum Way {
 }
 
 impl Rails {
-    pub(crate) fn of_this_host() -> Self {
-        Self::read(Path::new("/"), addresses_of, source_to, Numa::of_this_process())
+    pub(crate) fn discover() -> Self {
+        Self::read(Path::new("/"), addresses_of, source_address_for, Numa::for_process())
     }
 
     /// The same, as they were a moment ago.
-    fn lately() -> Arc<Self> {
+    fn cached() -> Arc<Self> {
         static LAST: Mutex<Option<(Instant, Arc<Rails>)>> = Mutex::new(None);
         let mut last = LAST.lock();
         if let Some((read_at, rails)) = &*last
-            && read_at.elapsed() < READ_EVERY
+            && read_at.elapsed() < REFRESH_INTERVAL
         {
             return rails.clone();
         }
-        let rails = Arc::new(Self::of_this_host());
+        let rails = Arc::new(Self::discover());
         *last = Some((Instant::now(), rails.clone()));
         rails
     }
@@ -68,7 +68,7 @@ impl Rails {
     fn read(
         root: &Path,
         addresses_of: impl Fn(&str) -> Vec<IpAddr>,
-        source_to: fn(IpAddr) -> Option<IpAddr>,
+        source_address_for: fn(IpAddr) -> Option<IpAddr>,
         numa: &Numa,
     ) -> Self {
         let rail = |port: Port| {
@@ -81,7 +81,7 @@ impl Rails {
             let (name, is_active, numa_node) = (port.name(), port.is_active, port.numa_node);
             Rail { name, addresses, is_active, numa_node, distance: numa.distance_to(numa_node) }
         };
-        Self { all: ports(root).into_iter().map(rail).collect(), source_to }
+        Self { all: ports(root).into_iter().map(rail).collect(), source_address_for }
     }
 
     /// Where to listen to be reached by every port that works: an address of each.
@@ -111,25 +111,25 @@ impl Rails {
         nodes
     }
 
-    fn way_to(&self, endpoint: &Endpoint) -> Way {
-        let source = endpoint.ip().filter(|_| !self.all.is_empty()).and_then(self.source_to);
+    fn route_to(&self, endpoint: &Endpoint) -> Route {
+        let source = endpoint.ip().filter(|_| !self.all.is_empty()).and_then(self.source_address_for);
         let rail = source.and_then(|source| self.all.iter().find(|rail| rail.addresses.contains(&source)));
         match rail {
-            Some(Rail { is_active: true, distance, .. }) => Way::Rail(*distance),
-            Some(_) => Way::Down,
-            None => Way::Other,
+            Some(Rail { is_active: true, distance, .. }) => Route::Rail(*distance),
+            Some(_) => Route::Down,
+            None => Route::Other,
         }
     }
 }
 
 /// The endpoints of one peer in the order in which they are to be tried. Those of one provider that stand side by side are alternatives: each number
 /// `turn` begins at another one of the best.
-pub(crate) fn spread(endpoints: Vec<Endpoint>, turn: usize) -> Vec<Endpoint> {
+pub(crate) fn spread(endpoints: Vec<Endpoint>, rotation: usize) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
     }
-    let rails = Rails::lately();
-    in_order(endpoints, turn, |endpoint| rails.way_to(endpoint))
+    let rails = Rails::cached();
+    sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint))
 }
 
 /// Endpoints in their order, but of those over RDMA devices that stand side by side the ones first that the nearest ports of this host lead to, and
@@ -138,10 +138,10 @@ pub fn nearest_first(endpoints: Vec<Endpoint>) -> Vec<Endpoint> {
     if !has_alternatives(&endpoints) {
         return endpoints;
     }
-    let rails = Rails::of_this_host();
-    in_order(endpoints, 0, |endpoint| match endpoint.provider() {
-        Provider::Verbs => rails.way_to(endpoint),
-        Provider::Shm | Provider::Tcp => Way::Other,
+    let rails = Rails::discover();
+    sort_by_route(endpoints, 0, |endpoint| match endpoint.provider() {
+        Provider::Verbs => rails.route_to(endpoint),
+        Provider::Shm | Provider::Tcp => Route::Other,
     })
 }
 
@@ -149,12 +149,16 @@ fn has_alternatives(endpoints: &[Endpoint]) -> bool {
     endpoints.windows(2).any(|pair| matches!(pair, [a, b] if a.provider() == b.provider()))
 }
 
-fn in_order(endpoints: Vec<Endpoint>, turn: usize, way_to: impl Fn(&Endpoint) -> Way) -> Vec<Endpoint> {
-    let mut known: Vec<_> = endpoints.into_iter().map(|endpoint| (way_to(&endpoint), endpoint)).collect();
+fn sort_by_route(
+    endpoints: Vec<Endpoint>,
+    rotation: usize,
+    route_to: impl Fn(&Endpoint) -> Route,
+) -> Vec<Endpoint> {
+    let mut known: Vec<_> = endpoints.into_iter().map(|endpoint| (route_to(&endpoint), endpoint)).collect();
     for alternatives in known.chunk_by_mut(|(_, a), (_, b)| a.provider() == b.provider()) {
-        alternatives.sort_by_key(|(way, _)| *way);
+        alternatives.sort_by_key(|(route, _)| *route);
         for equals in alternatives.chunk_by_mut(|(a, _), (b, _)| a == b) {
-            equals.rotate_left(turn % equals.len());
+            equals.rotate_left(rotation % equals.len());
         }
     }
     known.into_iter().map(|(_, endpoint)| endpoint).collect()
@@ -162,12 +166,12 @@ fn in_order(endpoints: Vec<Endpoint>, turn: usize, way_to: impl Fn(&Endpoint) ->
 
 fn addresses_of(interface: &str) -> Vec<IpAddr> {
     let all = get_if_addrs().unwrap_or_default().into_iter();
-    let own = all.filter(|each| each.name == interface && !each.is_link_local());
-    own.map(|each| each.ip()).collect()
+    let own = all.filter(|entry| entry.name == interface && !entry.is_link_local());
+    own.map(|entry| entry.ip()).collect()
 }
 
 /// Asks for a route, and sends nothing.
-fn source_to(address: IpAddr) -> Option<IpAddr> {
+fn source_address_for(address: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = match address {
         IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
@@ -180,32 +184,32 @@ fn source_to(address: IpAddr) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::port::{TWO_CARDS, plant};
+    use crate::port::{TWO_CARDS, mock_sysfs};
 
     /// The networks 10.0.1, 10.0.3 (whose port is down) and 10.0.2 are those of the ports, and 10.0.9 that of another interface.
     fn rails(processors: &[usize]) -> Rails {
-        let root = plant(TWO_CARDS);
+        let root = mock_sysfs(TWO_CARDS);
         let numa = Numa::read(root.path(), |processor| processors.contains(&processor));
         let addresses_of = |interface: &str| match interface {
             "ib0" => vec!["2001:db8::4".parse().unwrap(), "10.0.1.4".parse().unwrap()],
             "ib1" => vec!["10.0.3.4".parse().unwrap()],
             other => panic!("{other} has GIDs with addresses"),
         };
-        let source_to = |to: IpAddr| match to {
+        let source_address_for = |to: IpAddr| match to {
             IpAddr::V4(to) => Some(Ipv4Addr::new(10, 0, to.octets()[2], 4).into()),
             IpAddr::V6(_) => None,
         };
-        Rails::read(root.path(), addresses_of, source_to, &numa)
+        Rails::read(root.path(), addresses_of, source_address_for, &numa)
     }
 
-    fn arranged(rails: &Rails, endpoints: &[&str], turn: usize) -> Vec<String> {
+    fn arranged(rails: &Rails, endpoints: &[&str], rotation: usize) -> Vec<String> {
         let endpoints = endpoints.iter().map(|text| text.parse().unwrap()).collect();
-        let arranged = in_order(endpoints, turn, |endpoint| rails.way_to(endpoint));
+        let arranged = sort_by_route(endpoints, rotation, |endpoint| rails.route_to(endpoint));
         arranged.iter().map(ToString::to_string).collect()
     }
 
     #[test]
-    fn peers_are_spread_over_the_ports_that_work() {
+    fn peers_are_spread_over_active_ports() {
         let rails = rails(&[0, 1, 2, 3]);
         let expected: Vec<IpAddr> = vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
         assert_eq!(rails.addresses(), expected);
@@ -217,11 +221,11 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_is_bound_to_a_node_takes_its_card_and_the_other_one_after_it() {
+    fn numa_bound_process_prefers_local_device() {
         let peer = ["verbs:10.0.1.7:1", "verbs:10.0.2.7:1"];
-        for turn in 0..2 {
-            assert_eq!(arranged(&rails(&[0]), &peer, turn), peer);
-            assert_eq!(arranged(&rails(&[2, 3]), &peer, turn), [peer[1], peer[0]]);
+        for rotation in 0..2 {
+            assert_eq!(arranged(&rails(&[0]), &peer, rotation), peer);
+            assert_eq!(arranged(&rails(&[2, 3]), &peer, rotation), [peer[1], peer[0]]);
         }
         #[cfg(feature = "verbs")]
         assert_eq!(
@@ -231,9 +235,9 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_knows_by_which_address_packets_leave() {
+    fn source_address_comes_from_kernel_route() {
         let local = "127.0.0.2".parse().unwrap();
-        assert!(source_to(local).is_some_and(|source| source.is_loopback()));
+        assert!(source_address_for(local).is_some_and(|source| source.is_loopback()));
         assert!(addresses_of("lo").contains(&"127.0.0.1".parse().unwrap()));
     }
 }

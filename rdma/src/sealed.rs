@@ -4,77 +4,79 @@
 use crate::OperationError;
 use crate::engine::QueuePair;
 use crate::engine::receive_queue::Received;
-use crate::engine::send_queue::{Done, Operation};
-use crate::wire::payload::{Payloads, Said, Sealing, Written};
+use crate::engine::send_queue::{Completer, Operation};
+use crate::wire::payload::{MessageBody, PayloadCipher, SealGuard, WriteNotice};
 
 /// Places in the send queue that a chain takes: a WRITE at its end is followed by a message.
-pub(crate) fn places(chain: &[(Operation, Done)]) -> u32 {
+pub(crate) fn queue_entries(chain: &[(Operation, Completer)]) -> u32 {
     let is_write = matches!(chain.last(), Some((Operation::Write { .. }, _)));
     chain.len() as u32 + u32::from(is_write)
 }
 
 /// The same chain, encrypted. To be posted before the next one is sealed.
 pub(crate) fn seal(
-    sealing: &mut Sealing<'_>,
-    chain: Vec<(Operation, Done)>,
-) -> Result<Vec<(Operation, Done)>, OperationError> {
+    sealing: &mut SealGuard<'_>,
+    chain: Vec<(Operation, Completer)>,
+) -> Result<Vec<(Operation, Completer)>, OperationError> {
     let mut sealed = Vec::with_capacity(chain.len() + 1);
     // A WRITE of which no message has told yet.
-    let mut untold: Option<(Written, Said, Done)> = None;
+    let mut pending_notice: Option<(WriteNotice, MessageBody, Completer)> = None;
     for (operation, done) in chain {
         match operation {
             Operation::Write { source, to, immediate } => {
-                tell(sealing, &mut sealed, untold.take());
+                push_write_notice(sealing, &mut sealed, pending_notice.take());
                 let mut buffer = source.try_unfreeze().map_err(|_| OperationError::LocalProtection)?;
-                let written = sealing.write(&mut buffer, to.key, to.address);
+                let written = sealing.seal_write(&mut buffer, to.key, to.address);
                 let write = Operation::Write { source: buffer.freeze(), to, immediate: None };
-                sealed.push((write, Done::ByNext));
-                untold = Some((written, immediate.map_or(Said::Nothing, Said::Immediate), done));
+                sealed.push((write, Completer::ByNext));
+                pending_notice =
+                    Some((written, immediate.map_or(MessageBody::Empty, MessageBody::Immediate), done));
             }
             Operation::Send { message } => {
-                let written = match untold.take() {
-                    Some((written, Said::Nothing, Done::ByNext)) => Some(written),
+                let written = match pending_notice.take() {
+                    Some((written, MessageBody::Empty, Completer::ByNext)) => Some(written),
                     other => {
-                        tell(sealing, &mut sealed, other);
+                        push_write_notice(sealing, &mut sealed, other);
                         None
                     }
                 };
-                let message = sealing.say(written.as_ref(), &Said::Message(message.to_vec())).into();
+                let message =
+                    sealing.seal_message(written.as_ref(), &MessageBody::Message(message.to_vec())).into();
                 sealed.push((Operation::Send { message }, done));
             }
             Operation::Read { .. } => return Err(OperationError::LocalProtection),
         }
     }
-    tell(sealing, &mut sealed, untold);
+    push_write_notice(sealing, &mut sealed, pending_notice);
     Ok(sealed)
 }
 
-fn tell(
-    sealing: &mut Sealing<'_>,
-    sealed: &mut Vec<(Operation, Done)>,
-    untold: Option<(Written, Said, Done)>,
+fn push_write_notice(
+    sealing: &mut SealGuard<'_>,
+    sealed: &mut Vec<(Operation, Completer)>,
+    pending_notice: Option<(WriteNotice, MessageBody, Completer)>,
 ) {
-    if let Some((written, said, done)) = untold {
-        let message = sealing.say(Some(&written), &said).into();
+    if let Some((written, notice, done)) = pending_notice {
+        let message = sealing.seal_message(Some(&written), &notice).into();
         sealed.push((Operation::Send { message }, done));
     }
 }
 
 /// What arrived says to the connection's user; `Ok(None)` if that is nothing, and an error if it is not the next thing that the peer said.
 pub(crate) fn open(
-    pair: &QueuePair,
-    payloads: &Payloads,
+    queue_pair: &QueuePair,
+    payloads: &PayloadCipher,
     received: &Received,
 ) -> Result<Option<Received>, OperationError> {
     let Received::Message(message) = received else { return Err(OperationError::RemoteOperation) };
-    let (written, said) = payloads.open(message).ok_or(OperationError::RemoteOperation)?;
+    let (written, notice) = payloads.open(message).ok_or(OperationError::RemoteOperation)?;
     let bytes = written.as_ref().map_or(0, |(written, _)| written.bytes);
     if let Some((written, landing)) = written {
-        pair.grants.landed(&written, landing)?;
+        queue_pair.grants.record_encrypted_write(&written, landing)?;
     }
-    Ok(match said {
-        Said::Message(message) => Some(Received::Message(message.into())),
-        Said::Immediate(value) => Some(Received::Immediate { value, bytes }),
-        Said::Nothing => None,
+    Ok(match notice {
+        MessageBody::Message(message) => Some(Received::Message(message.into())),
+        MessageBody::Immediate(value) => Some(Received::Immediate { value, bytes }),
+        MessageBody::Empty => None,
     })
 }

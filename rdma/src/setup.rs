@@ -6,17 +6,17 @@
 //! 64..72 bytes of the pool (shm)   72..96 zero   96..128 MAC over label and 0..96
 //! ```
 //!
-//! Encryption is what the initiator offers ([`Offer`]), and in an accept whether everything behind it is encrypted (0 or 2). In a reject, a 3
+//! Encryption is what the initiator offers ([`EncryptionOffer`]), and in an accept whether everything behind it is encrypted (0 or 2). In a reject, a 3
 //! says that plain text is refused. Older versions write a zero there and do not look.
 
 use crate::config::PRIVATE_DATA_BYTES_MAX;
-use crate::wire::{Offer, PlainTextRefused};
+use crate::wire::{EncryptionOffer, PlainTextRejected};
 use crate::{ClusterKey, ConnectError, Provider};
 
 /// Bytes of an encoded set-up.
 pub(crate) const SETUP_BYTES: usize = 128;
 pub(crate) const SIGNED_BYTES: usize = 96;
-const ENCRYPTION_AT: usize = 59;
+const ENCRYPTION_OFFSET: usize = 59;
 
 /// Which end speaks; keeps one's words from being returned to it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -37,21 +37,23 @@ pub(crate) struct Setup {
     pub(crate) kind: Kind,
     pub(crate) provider: Provider,
     pub(crate) private_data: Vec<u8>,
-    pub(crate) encryption: Offer,
+    pub(crate) encryption: EncryptionOffer,
     pub(crate) pool_bytes: u64,
 }
 
 impl Setup {
     /// Of an answer to a request that offered this: whether what follows is encrypted.
-    pub(crate) fn encrypts(&self, offer: Offer) -> Result<bool, ConnectError> {
+    pub(crate) fn encrypts(&self, offer: EncryptionOffer) -> Result<bool, ConnectError> {
         match self.kind {
             Kind::Accept => {}
-            Kind::Reject if self.encryption == Offer::Demanded => return Err(PlainTextRefused.into()),
+            Kind::Reject if self.encryption == EncryptionOffer::Required => {
+                return Err(PlainTextRejected.into());
+            }
             Kind::Reject => return Err(ConnectError::Rejected),
             Kind::Request => return Err(ConnectError::Setup("a request in answer to a request")),
         }
-        let encrypts = offer.agrees(self.encryption)?;
-        if encrypts != (self.encryption > Offer::PlainText) {
+        let encrypts = offer.negotiate(self.encryption)?;
+        if encrypts != (self.encryption > EncryptionOffer::PlainText) {
             return Err(ConnectError::Setup("it encrypts where this end did not offer to"));
         }
         Ok(encrypts)
@@ -76,7 +78,7 @@ impl Setup {
         };
         bytes[..3].copy_from_slice(&[kind, provider, length as u8]);
         bytes[3..3 + length].copy_from_slice(&self.private_data);
-        bytes[ENCRYPTION_AT] = self.encryption.code();
+        bytes[ENCRYPTION_OFFSET] = self.encryption.code();
         bytes[64..72].copy_from_slice(&self.pool_bytes.to_le_bytes());
         let mac = mac(key, role, bytes.first_chunk()?);
         bytes[SIGNED_BYTES..].copy_from_slice(mac.as_bytes());
@@ -104,7 +106,7 @@ impl Setup {
         };
         let private_data = signed.get(3..59)?.get(..usize::from(length))?.to_vec();
         let pool_bytes = u64::from_le_bytes(*signed.get(64..72)?.first_chunk()?);
-        let encryption = Offer::from_code(signed[ENCRYPTION_AT]);
+        let encryption = EncryptionOffer::from_code(signed[ENCRYPTION_OFFSET]);
         Some(Self { kind, provider, private_data, encryption, pool_bytes })
     }
 }
@@ -120,20 +122,20 @@ pub(crate) fn mac(key: &ClusterKey, role: Role, signed: &[u8; SIGNED_BYTES]) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::{is_documented, vector};
+    use crate::document::{assert_documented, vector};
     use proptest::prelude::*;
     use tenfour_types::native::Greeting;
 
     #[test]
-    fn the_set_up_is_the_documented_one() {
+    fn setup_matches_documented_vectors() {
         let key = ClusterKey::from_hex(&vector("session")).unwrap();
         let encoded = |kind, nonce, pool_bytes, role| {
             let private_data = Greeting::new([nonce; 32]).encode().to_vec();
-            let encryption = Offer::PlainText;
+            let encryption = EncryptionOffer::PlainText;
             let setup = Setup { kind, provider: Provider::Tcp, private_data, encryption, pool_bytes };
             setup.encode(&key, role).unwrap()
         };
-        is_documented(&[
+        assert_documented(&[
             ("request", &encoded(Kind::Request, 3, 1 << 20, Role::Initiator)),
             ("accept", &encoded(Kind::Accept, 4, 1 << 24, Role::Acceptor)),
         ]);
@@ -144,7 +146,7 @@ mod tests {
         fn what_is_said_is_understood_and_nothing_else(
             private_data in prop::collection::vec(any::<u8>(), 0..=PRIVATE_DATA_BYTES_MAX),
             pool_bytes in any::<u64>(),
-            encryption in (0u8..4).prop_map(Offer::from_code),
+            encryption in (0u8..4).prop_map(EncryptionOffer::from_code),
             flip in 0usize..SETUP_BYTES * 8,
         ) {
             let key = ClusterKey::from_bytes([3; 32]);

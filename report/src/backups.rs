@@ -3,18 +3,18 @@
 use crate::units::{ByteSize, age};
 use serde_json::{Value, json};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{Backups, ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::{Backups, ClusterQuery, ClusterResponse};
 
 /// The backups that the cluster has. None are known while it is being upgraded from a version without them.
-pub async fn of(metadata: &Metadata) -> Backups {
+pub async fn fetch(metadata: &Metadata) -> Backups {
     match metadata.cluster_query(ClusterQuery::Backups).await {
-        Ok(ClusterAnswer::Backups(backups)) => backups,
+        Ok(ClusterResponse::Backups(backups)) => backups,
         _ => Backups::default(),
     }
 }
 
 /// A line of `tenfour status`.
-pub fn in_words(backups: &Backups) -> String {
+pub fn to_text(backups: &Backups) -> String {
     match backups.newest() {
         None => "metadata backup: NONE yet".to_owned(),
         Some(newest) => {

@@ -1,7 +1,7 @@
 //! Disks that are out of service: which, where, and why.
 
 use std::time::Duration;
-use tenfour_metadata_client::api::cluster::{ClusterStatus, DiskOut};
+use tenfour_metadata_client::api::cluster::{ClusterStatus, OfflineDisk};
 use tenfour_placement::{NodeState, TargetState};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, Scaled, TargetId};
@@ -13,7 +13,7 @@ const HUNG_AFTER: Duration = Duration::from_secs(30);
 ///
 /// A failed disk stays in the report until it is replaced or removed from its node's configuration, even after its shards were rebuilt.
 pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
-    let ClusterStatus { map, targets, disks_out, figures, .. } = &mut status;
+    let ClusterStatus { map, targets, disks_out: offline_disks, figures: metrics, .. } = &mut status;
     // A node reports all of its disks or none. It omits one whose directory is unreadable if that disk had replaced another.
     for (id, target) in &map.targets {
         let holds_shards = matches!(target.state, TargetState::Up | TargetState::Draining);
@@ -33,50 +33,52 @@ pub fn reconcile(mut status: ClusterStatus) -> ClusterStatus {
         }
     }
     for (node, reported) in targets {
-        let reasons = disks_out.entry(*node).or_default();
+        let reasons = offline_disks.entry(*node).or_default();
         // Nodes give no directory for a disk that is no longer in their configuration.
         let is_retired = |id: TargetId| {
             let is_unconfigured = reasons.iter().any(|disk| disk.target == id && disk.folder.is_empty());
-            is_unconfigured && map.is_lost(id) && map.slots_named(&[id]) == 0
+            is_unconfigured && map.is_lost(id) && map.slots_referencing(&[id]) == 0
         };
         reported.retain(|disk| !is_retired(disk.target));
         reasons.retain(|reason| reported.iter().any(|disk| disk.target == reason.target));
         for disk in reported {
             // When other files fill the file system, shards occupy segments that the node no longer counts as capacity.
             disk.capacity_bytes = disk.capacity_bytes.max(disk.used_bytes);
-            let timing = figures.get(node).into_iter().flatten().find(|timing| timing.target == disk.target);
+            let timing = metrics.get(node).into_iter().flatten().find(|timing| timing.target == disk.target);
             let busy = Duration::from_millis(timing.map_or(0, |timing| timing.busy_ms));
-            let why = match () {
+            let cause = match () {
                 () if !disk.healthy => continue,
                 () if map.is_lost(disk.target) => "it was declared lost and must be replaced".to_owned(),
                 () if busy > HUNG_AFTER.scaled() => format!("an operation has hung for {} s", busy.as_secs()),
                 () => continue,
             };
             disk.healthy = false;
-            reasons.push(DiskOut { target: disk.target, why, ..DiskOut::default() });
+            reasons.push(OfflineDisk { target: disk.target, why: cause, ..OfflineDisk::default() });
         }
     }
     status
 }
 
 /// One line for each disk that is out of service. Disks of nodes that were taken out are reported with their node instead.
-pub fn disks_out(status: &ClusterStatus) -> Vec<String> {
+pub fn offline_disks(status: &ClusterStatus) -> Vec<String> {
     let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
-        let told = status.disks_out.get(node).map(Vec::as_slice).unwrap_or_default();
+        let reported = status.disks_out.get(node).map(Vec::as_slice).unwrap_or_default();
         let is_member = status.map.nodes.get(node).is_some_and(|node| node.state != NodeState::Out);
         let out = targets.iter().filter(|target| is_member && !target.healthy);
-        out.map(|target| in_words(*node, target.target, told)).collect::<Vec<_>>()
+        out.map(|target| describe(*node, target.target, reported)).collect::<Vec<_>>()
     };
     status.targets.iter().flat_map(of_node).collect()
 }
 
 /// Nodes of earlier versions do not say why.
-fn in_words(node: NodeId, target: TargetId, told: &[DiskOut]) -> String {
-    let Some(DiskOut { folder, is_late, why, .. }) = told.iter().find(|disk| disk.target == target) else {
+fn describe(node: NodeId, target: TargetId, reported: &[OfflineDisk]) -> String {
+    let Some(OfflineDisk { folder: dir, is_late: is_opening, why: reason, .. }) =
+        reported.iter().find(|disk| disk.target == target)
+    else {
         return format!("{target} of {node}");
     };
-    let place = if folder.is_empty() { String::new() } else { format!(" in {folder}") };
-    format!("{target} of {node}{place} ({}{why})", if *is_late { "late: " } else { "" })
+    let location = if dir.is_empty() { String::new() } else { format!(" in {dir}") };
+    format!("{target} of {node}{location} ({}{reason})", if *is_opening { "late: " } else { "" })
 }
 
 #[cfg(test)]
@@ -86,7 +88,7 @@ mod tests {
     use tenfour_placement::{ClusterMap, Node, Target, plan};
 
     #[test]
-    fn a_disk_that_is_out_of_service_is_told_of_with_its_folder_and_the_reason() {
+    fn offline_disk_is_reported_with_directory_and_reason() {
         let mut map = ClusterMap::default();
         for id in 1..=14 {
             let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
@@ -104,8 +106,13 @@ mod tests {
             capacity_bytes: 1,
             flushes: 0,
         };
-        let out = |id, is_late, why: &str| {
-            vec![DiskOut { target: TargetId(id), folder: format!("/mnt/{id}"), is_late, why: why.to_owned() }]
+        let out = |id, is_opening, reason: &str| {
+            vec![OfflineDisk {
+                target: TargetId(id),
+                folder: format!("/mnt/{id}"),
+                is_late: is_opening,
+                why: reason.to_owned(),
+            }]
         };
         let status = ClusterStatus {
             map: Arc::new(map),
@@ -123,12 +130,12 @@ mod tests {
             .into(),
             ..ClusterStatus::default()
         };
-        let told = [
+        let reported = [
             "t1 of n1 in /mnt/1 (Permission denied)",
             "t99 of n1",
             "t2 of n2 in /mnt/2 (late: it is being opened)",
             "t3 of n3",
         ];
-        assert_eq!(disks_out(&status), told);
+        assert_eq!(offline_disks(&status), reported);
     }
 }

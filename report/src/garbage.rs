@@ -1,11 +1,11 @@
 //! What garbage collection has done.
 
 use serde_json::json;
-use tenfour_metadata_client::api::cluster::{ClusterStatus, CollectProgress};
+use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress};
 
 /// All nodes together.
-fn of(status: &ClusterStatus) -> CollectProgress {
-    let mut all = CollectProgress { rounds: u64::MAX, ..CollectProgress::default() };
+fn sum(status: &ClusterStatus) -> GcProgress {
+    let mut all = GcProgress { rounds: u64::MAX, ..GcProgress::default() };
     for each in status.collect.values() {
         all.rounds = all.rounds.min(each.rounds);
         all.copies_buried += each.copies_buried;
@@ -16,12 +16,12 @@ fn of(status: &ClusterStatus) -> CollectProgress {
         all.bytes_dead += each.bytes_dead;
         all.bytes_moved += each.bytes_moved;
     }
-    CollectProgress { rounds: if status.collect.is_empty() { 0 } else { all.rounds }, ..all }
+    GcProgress { rounds: if status.collect.is_empty() { 0 } else { all.rounds }, ..all }
 }
 
 /// A line of `tenfour status`, and one more when something is wrong.
-pub fn in_words(status: &ClusterStatus) -> String {
-    let all = of(status);
+pub fn to_text(status: &ClusterStatus) -> String {
+    let all = sum(status);
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
     let mut text = format!(
         "garbage: {} copies collected since the nodes started, {:.1} MiB; {:.1} MiB of it not used again yet",
@@ -47,7 +47,7 @@ pub fn in_words(status: &ClusterStatus) -> String {
 
 /// The same for programs.
 pub fn as_json(status: &ClusterStatus) -> serde_json::Value {
-    let all = of(status);
+    let all = sum(status);
     json!({
         "rounds": all.rounds, "copies_buried": all.copies_buried, "bytes_buried": all.bytes_buried, "copies_open": all.copies_open,
         "copies_unknown": all.copies_unknown, "targets_barred": all.targets_barred, "bytes_dead": all.bytes_dead, "bytes_moved": all.bytes_moved,

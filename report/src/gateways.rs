@@ -1,6 +1,6 @@
 //! The gateways that the cluster knows, and when each was heard of.
 
-use crate::units::passed;
+use crate::units::format_elapsed;
 use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
@@ -35,13 +35,13 @@ pub fn leases(status: &ClusterStatus) -> impl Iterator<Item = GatewayLease<'_>> 
 }
 
 /// A line of `tenfour status` for each gateway that seems to be gone.
-pub fn gone_in_words(status: &ClusterStatus) -> Vec<String> {
-    let gone = leases(status).filter(GatewayLease::is_silent);
-    gone.map(|lease| {
+pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
+    let silent_leases = leases(status).filter(GatewayLease::is_silent);
+    silent_leases.map(|lease| {
         format!(
             "gateway {0:?} has been silent for {1}: what is deleted keeps its space until it is back, or for `tenfour admin gateway forget {0:?}`",
             lease.name,
-            passed(lease.silent.unwrap_or_default().as_secs())
+            format_elapsed(lease.silent.unwrap_or_default().as_secs())
         )
     })
     .collect()
@@ -60,15 +60,15 @@ mod tests {
     use std::collections::BTreeMap;
 
     #[test]
-    fn who_was_heard_is_not_gone_nor_who_is_not_known_to_be() {
+    fn only_gateways_known_to_be_silent_are_reported() {
         let leases = ["alive", "gone", "new"].map(str::to_owned);
         let status = ClusterStatus {
             leases: (1..).map(LeaseId).zip(leases).collect(),
             holders_silent_ms: BTreeMap::from([(LeaseId(1), 11_000), (LeaseId(2), 7_200_000)]),
             ..ClusterStatus::default()
         };
-        let told = gone_in_words(&status);
-        assert_eq!(told.len(), 1, "{told:?}");
-        assert!(told[0].contains("gateway \"gone\" has been silent for 2 h"), "{told:?}");
+        let lines = describe_silent(&status);
+        assert_eq!(lines.len(), 1, "{lines:?}");
+        assert!(lines[0].contains("gateway \"gone\" has been silent for 2 h"), "{lines:?}");
     }
 }

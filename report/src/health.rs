@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_placement::{ClusterMap, NodeState, PlacementGroup, TargetState, nodes_to_lose, rebalance};
+use tenfour_placement::{ClusterMap, NodeState, PlacementGroup, TargetState, node_tolerance, rebalance};
 use tenfour_types::{NodeId, TargetId};
 
 /// The map without the disks that their nodes do not serve now. It calls them lost only when that is certain.
-pub fn as_served(status: &ClusterStatus) -> ClusterMap {
+pub fn effective_map(status: &ClusterStatus) -> ClusterMap {
     let mut map = ClusterMap::clone(&status.map);
     for disk in status.targets.values().flatten().filter(|disk| !disk.healthy) {
         if let Some(known) = map.targets.get_mut(&disk.target) {
@@ -18,22 +18,23 @@ pub fn as_served(status: &ClusterStatus) -> ClusterMap {
 }
 
 /// The disks of a node that may have shards.
-fn held_by(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = TargetId> {
+fn disks_with_shards(map: &ClusterMap, node: NodeId) -> impl Iterator<Item = TargetId> {
     let holds = |state| matches!(state, TargetState::Up | TargetState::Draining);
-    let its = map.targets.iter().filter(move |(_, target)| target.node == node && holds(target.state));
-    its.map(|(id, _)| *id)
+    let targets = map.targets.iter().filter(move |(_, target)| target.node == node && holds(target.state));
+    targets.map(|(id, _)| *id)
 }
 
 /// The nodes that the map calls up, though nothing was heard of them within this time. A node that has just died is among them, and all are while the leader of the
 /// metadata is new. With `tells_disks` so is one that has told nothing of its disks: nodes of the first level never do.
-pub fn unheard(status: &ClusterStatus, within: Duration, tells_disks: bool) -> BTreeSet<NodeId> {
-    let is_heard = |id: &NodeId| {
+pub fn silent_nodes(status: &ClusterStatus, within: Duration, reports_disks: bool) -> BTreeSet<NodeId> {
+    let is_recent = |id: &NodeId| {
         status.silent_ms.get(id).is_some_and(|silent| u128::from(*silent) <= within.as_millis())
     };
     let up = status.map.nodes.iter().filter(|(_, node)| node.state == NodeState::Up).map(|(id, _)| *id);
     up.filter(|id| {
-        let has_told = status.targets.get(id).is_some_and(|told| !told.is_empty());
-        held_by(&status.map, *id).next().is_some() && !(is_heard(id) && (has_told || !tells_disks))
+        let has_reported = status.targets.get(id).is_some_and(|reported| !reported.is_empty());
+        disks_with_shards(&status.map, *id).next().is_some()
+            && !(is_recent(id) && (has_reported || !reports_disks))
     })
     .collect()
 }
@@ -44,26 +45,26 @@ pub fn is_unreadable(map: &ClusterMap) -> bool {
 }
 
 /// How many nodes, whichever they are, may be lost once everything is where it belongs and every node is there.
-pub fn survives_when_settled(map: &ClusterMap) -> Option<usize> {
+pub fn planned_node_tolerance(map: &ClusterMap) -> Option<usize> {
     let groups = rebalance(&map.groups, map);
     let survives = |group: &PlacementGroup| {
-        nodes_to_lose(group.slots.iter().filter_map(|slot| map.node_of(slot.target)))
+        node_tolerance(group.slots.iter().filter_map(|slot| map.node_of(slot.target)))
     };
     groups.iter().map(survives).min().flatten()
 }
 
 /// A node's state as an operator thinks of it.
 pub fn state_of(map: &ClusterMap, id: NodeId) -> &'static str {
-    let its = || map.targets.iter().filter(|(_, target)| target.node == id);
+    let targets = || map.targets.iter().filter(|(_, target)| target.node == id);
     let all = |state| {
-        let mut alive = its().filter(|(_, target)| target.state != TargetState::Poisoned).peekable();
+        let mut alive = targets().filter(|(_, target)| target.state != TargetState::Poisoned).peekable();
         alive.peek().is_some() && alive.all(|(_, target)| target.state == state)
     };
     match map.nodes.get(&id).map(|node| node.state) {
         Some(NodeState::Up) if all(TargetState::Held) => "waiting",
         Some(NodeState::Up) if all(TargetState::Draining) => {
-            let ids: Vec<_> = its().map(|(id, _)| *id).collect();
-            if map.slots_named(&ids) == 0 { "empty" } else { "draining" }
+            let ids: Vec<_> = targets().map(|(id, _)| *id).collect();
+            if map.slots_referencing(&ids) == 0 { "empty" } else { "draining" }
         }
         Some(NodeState::Up) => "up",
         Some(NodeState::Down) => "DOWN",
@@ -74,13 +75,13 @@ pub fn state_of(map: &ClusterMap, id: NodeId) -> &'static str {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disks::{disks_out, reconcile};
+    use crate::disks::{offline_disks, reconcile};
     use std::sync::Arc;
     use tenfour_placement::{Node, Target};
     use tenfour_types::shard_service::TargetStatus;
 
     #[test]
-    fn who_was_not_heard_of_lately_or_says_nothing_of_its_disks_is_not_known_to_serve() {
+    fn node_without_recent_heartbeat_or_disk_report_is_silent() {
         let mut map = ClusterMap::default();
         for (id, state) in (1..=6).zip([NodeState::Up; 4].into_iter().chain([NodeState::Down, NodeState::Up]))
         {
@@ -102,18 +103,18 @@ mod tests {
             targets: [(NodeId(1), vec![target(1)]), (NodeId(2), vec![target(2)])].into(),
             ..ClusterStatus::default()
         };
-        let unheard = |ms, tells_disks| {
-            let found = unheard(&status, Duration::from_millis(ms), tells_disks);
+        let unheard = |ms, reports_disks| {
+            let found = silent_nodes(&status, Duration::from_millis(ms), reports_disks);
             found.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
         assert_eq!(unheard(500, true), [2, 3, 4]);
         assert_eq!(unheard(500, false), [2, 4]);
         assert_eq!(unheard(1000, true), [3, 4]);
-        assert!(disks_out(&reconcile(status.clone())).is_empty());
+        assert!(offline_disks(&reconcile(status.clone())).is_empty());
     }
 
     #[test]
-    fn a_disk_that_its_node_leaves_out_is_not_served_and_the_others_are() {
+    fn only_unreported_disk_is_out_of_service() {
         let mut map = ClusterMap::default();
         map.nodes
             .insert(NodeId(1), Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up });
@@ -136,8 +137,11 @@ mod tests {
             ..ClusterStatus::default()
         };
         let status = reconcile(status);
-        assert_eq!(disks_out(&status), ["t2 of n1", "t4 of n1"]);
-        assert!(as_served(&status).is_open(TargetId(1)) && !as_served(&status).is_open(TargetId(4)));
-        assert!(unheard(&status, Duration::from_secs(1), true).is_empty(), "it has told of its disks");
+        assert_eq!(offline_disks(&status), ["t2 of n1", "t4 of n1"]);
+        assert!(
+            effective_map(&status).accepts_shards(TargetId(1))
+                && !effective_map(&status).accepts_shards(TargetId(4))
+        );
+        assert!(silent_nodes(&status, Duration::from_secs(1), true).is_empty(), "it has told of its disks");
     }
 }

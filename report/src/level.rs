@@ -3,7 +3,7 @@
 use tenfour_metadata_client::api::LevelStatus;
 
 /// In a few words.
-pub fn in_words(status: &LevelStatus) -> String {
+pub fn to_text(status: &LevelStatus) -> String {
     match status.newest > status.level {
         true => format!("level {} of {}, being upgraded", status.level, status.newest),
         false => format!("level {}", status.level),

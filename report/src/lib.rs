@@ -12,7 +12,7 @@ pub mod lifecycle;
 pub mod locations;
 pub mod metadata_groups;
 pub mod model;
-pub mod orders;
+pub mod node_actions;
 pub mod overview;
 pub mod rebalancing;
 pub mod repair;
@@ -26,7 +26,7 @@ pub mod usage;
 pub mod verdict;
 
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use thiserror::Error;
 
@@ -44,7 +44,7 @@ pub enum ReportError {
 /// What the metadata service knows of all nodes, targets and gateways, with the disks [reconciled](disks::reconcile).
 pub async fn cluster_status(metadata: &Metadata) -> Result<ClusterStatus, ReportError> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
-        ClusterAnswer::Status(status) => Ok(disks::reconcile(status)),
+        ClusterResponse::Status(status) => Ok(disks::reconcile(status)),
         _ => Err(ReportError::Unexpected("the metadata service".to_owned())),
     }
 }

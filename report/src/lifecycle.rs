@@ -5,11 +5,11 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::LifecycleRound;
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tokio::time::timeout;
 
 /// A group without a leader does not answer: the rest is told all the same.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The last round of each metadata group that has had one.
 #[derive(Default)]
@@ -19,15 +19,15 @@ pub struct Lifecycle {
 
 impl Lifecycle {
     /// Of the groups that answer soon. None know of any while the cluster is being upgraded from a version without rules.
-    pub async fn of(metadata: &Metadata) -> Self {
-        let asked = metadata.index_groups().into_iter().map(async |group| {
-            let answer = timeout(ANSWER_WITHIN, metadata.query(group, IndexQuery::Lifecycle)).await;
-            match answer.ok()?.ok()?.answer {
-                IndexAnswer::Lifecycle(round) => Some(round).filter(|round| round.midnight_ms > 0),
+    pub async fn fetch(metadata: &Metadata) -> Self {
+        let queries = metadata.index_groups().into_iter().map(async |group| {
+            let response = timeout(QUERY_TIMEOUT, metadata.query(group, IndexQuery::Lifecycle)).await;
+            match response.ok()?.ok()?.response {
+                IndexResponse::Lifecycle(round) => Some(round).filter(|round| round.midnight_ms > 0),
                 _ => None,
             }
         });
-        Self { rounds: join_all(asked).await.into_iter().flatten().collect() }
+        Self { rounds: join_all(queries).await.into_iter().flatten().collect() }
     }
 
     /// When the last round began, milliseconds since 1970.
@@ -41,18 +41,18 @@ impl Lifecycle {
         self.rounds.iter().filter(|round| round.is_done && Some(round.midnight_ms) == last).count()
     }
 
-    fn sum(&self, of: impl Fn(&LifecycleRound) -> u64) -> u64 {
+    fn sum(&self, field: impl Fn(&LifecycleRound) -> u64) -> u64 {
         let last = self.midnight_ms();
-        self.rounds.iter().filter(|round| Some(round.midnight_ms) == last).map(of).sum()
+        self.rounds.iter().filter(|round| Some(round.midnight_ms) == last).map(field).sum()
     }
 
     /// A line of `tenfour status`, once there was a round. `date` writes milliseconds since 1970.
-    pub fn in_words(&self, date: impl Fn(u64) -> String) -> Option<String> {
+    pub fn to_text(&self, date: impl Fn(u64) -> String) -> Option<String> {
         let midnight = date(self.midnight_ms()?);
         let (done, all) = (self.groups_done(), self.rounds.len());
-        let how_far = if done == all { "done".to_owned() } else { format!("{done} of {all} groups done") };
+        let progress = if done == all { "done".to_owned() } else { format!("{done} of {all} groups done") };
         Some(format!(
-            "lifecycle: round of {midnight} {how_far}, {} versions and uploads looked at, {} removed",
+            "lifecycle: round of {midnight} {progress}, {} versions and uploads looked at, {} removed",
             self.sum(|round| round.rows),
             self.sum(|round| round.removed)
         ))
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_last_round_is_told_of() {
+    fn only_the_last_round_is_reported() {
         let round = |midnight_ms, is_done, rows, removed| LifecycleRound {
             midnight_ms,
             is_done,
@@ -82,16 +82,16 @@ mod tests {
         };
         let day = 86_400_000;
         let date = |ms: u64| format!("day {}", ms / day);
-        let told = |rounds: &[LifecycleRound]| Lifecycle { rounds: rounds.to_vec() }.in_words(date);
-        assert_eq!(told(&[]), None);
+        let text = |rounds: &[LifecycleRound]| Lifecycle { rounds: rounds.to_vec() }.to_text(date);
+        assert_eq!(text(&[]), None);
         assert_eq!(
-            told(&[round(2 * day, true, 7, 1), round(2 * day, false, 5, 2), round(day, true, 100, 100)])
+            text(&[round(2 * day, true, 7, 1), round(2 * day, false, 5, 2), round(day, true, 100, 100)])
                 .as_deref(),
             Some(
                 "lifecycle: round of day 2 1 of 3 groups done, 12 versions and uploads looked at, 3 removed"
             )
         );
-        let done = told(&[round(day, true, 7, 0)]).expect("a line");
+        let done = text(&[round(day, true, 7, 0)]).expect("a line");
         assert!(done.contains("day 1 done, 7 "), "{done}");
     }
 }

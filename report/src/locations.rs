@@ -6,13 +6,13 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{GroupMove, Locations};
 
 /// Where the groups are; `None`: every replica has all.
-pub async fn of(metadata: &Metadata) -> Result<Option<Locations>, ReportError> {
+pub async fn fetch(metadata: &Metadata) -> Result<Option<Locations>, ReportError> {
     Ok(metadata.locations().await?)
 }
 
 /// A line of `tenfour status` while a group moves.
-pub fn in_words(locations: Option<&Locations>) -> Option<String> {
-    let GroupMove { group, from, to, is_given_up } = locations?.current.as_ref()?;
+pub fn to_text(locations: Option<&Locations>) -> Option<String> {
+    let GroupMove { group, from, to, is_cancelled: is_given_up } = locations?.current.as_ref()?;
     Some(if *is_given_up {
         format!("metadata group {group} stays where it is: replica {to} is taken out of it again")
     } else {
@@ -24,7 +24,7 @@ pub fn in_words(locations: Option<&Locations>) -> Option<String> {
 pub fn as_json(locations: Option<&Locations>) -> Value {
     let current = locations.and_then(|locations| locations.current.as_ref());
     current.map_or(Value::Null, |current| {
-        json!({ "group": current.group.0, "from": current.from, "to": current.to, "given_up": current.is_given_up })
+        json!({ "group": current.group.0, "from": current.from, "to": current.to, "given_up": current.is_cancelled })
     })
 }
 
@@ -34,16 +34,16 @@ mod tests {
     use tenfour_types::MetaGroupId;
 
     #[test]
-    fn a_move_is_told_while_it_lasts() {
-        assert_eq!((in_words(None), as_json(None)), (None, Value::Null));
+    fn move_is_reported_while_in_progress() {
+        assert_eq!((to_text(None), as_json(None)), (None, Value::Null));
         let current = |is_given_up| {
-            let current = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_given_up };
+            let current = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_cancelled: is_given_up };
             Locations { current: Some(current), ..Locations::default() }
         };
-        let told = in_words(Some(&current(false))).unwrap();
-        assert_eq!(told, "metadata group mg2 moves to replica 4, which takes the place of replica 1");
-        let told = in_words(Some(&current(true))).unwrap();
-        assert_eq!(told, "metadata group mg2 stays where it is: replica 4 is taken out of it again");
+        let text = to_text(Some(&current(false))).unwrap();
+        assert_eq!(text, "metadata group mg2 moves to replica 4, which takes the place of replica 1");
+        let text = to_text(Some(&current(true))).unwrap();
+        assert_eq!(text, "metadata group mg2 stays where it is: replica 4 is taken out of it again");
         let expected = json!({ "group": 2, "from": 1, "to": 4, "given_up": false });
         assert_eq!(as_json(Some(&current(false))), expected);
     }

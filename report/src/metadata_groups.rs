@@ -18,51 +18,51 @@ pub struct MetadataGroup {
     /// Replicas that vote.
     pub voters: usize,
     /// Of these, those that answer and have all of the log.
-    pub voters_there: usize,
+    pub voters_current: usize,
     /// Of these, those that answer and have not.
     pub voters_behind: usize,
 }
 
 impl MetadataGroup {
-    fn of(status: &MetadataStatus, group: &GroupStatus) -> Self {
-        let (voters_there, voters_behind) = status.voters(group);
+    fn new(status: &MetadataStatus, group: &GroupStatus) -> Self {
+        let (voters_current, voters_behind) = status.voters(group);
         Self {
             group: group.group,
             leader: status.leader(group.group),
             term: group.term,
             applied: group.applied_index,
             voters: group.voters.len(),
-            voters_there,
+            voters_current,
             voters_behind,
         }
     }
 
     /// How many more of its replicas may be lost.
-    pub fn may_lose(&self) -> usize {
-        self.voters_there.saturating_sub(self.voters / 2 + 1)
+    pub fn tolerated_failures(&self) -> usize {
+        self.voters_current.saturating_sub(self.voters / 2 + 1)
     }
 
     /// The name of its leader's process.
-    pub fn leader_in_words(&self) -> String {
+    pub fn leader_text(&self) -> String {
         self.leader.map_or("NONE".to_owned(), |leader| format!("meta-{leader}"))
     }
 
     /// How many of its voters are there.
-    pub fn voters_in_words(&self) -> String {
+    pub fn voters_text(&self) -> String {
         let behind = match self.voters_behind {
             0 => String::new(),
             behind => format!(", {behind} catching up"),
         };
-        format!("{} of {}{behind}", self.voters_there, self.voters)
+        format!("{} of {}{behind}", self.voters_current, self.voters)
     }
 
     /// For programs.
     pub fn as_json(&self) -> Value {
         json!({
-            "group": self.group.to_string(), "leader": self.leader_in_words(), "term": self.term, "applied": self.applied,
-            "voters": self.voters_in_words(), "may_lose": self.may_lose(),
+            "group": self.group.to_string(), "leader": self.leader_text(), "term": self.term, "applied": self.applied,
+            "voters": self.voters_text(), "may_lose": self.tolerated_failures(),
             // What the words above say, for programs.
-            "group_id": self.group.0, "leader_id": self.leader, "voters_total": self.voters, "voters_there": self.voters_there,
+            "group_id": self.group.0, "leader_id": self.leader, "voters_total": self.voters, "voters_there": self.voters_current,
             "voters_behind": self.voters_behind,
         })
     }
@@ -70,7 +70,7 @@ impl MetadataGroup {
 
 /// All groups.
 pub fn groups(status: &MetadataStatus) -> impl Iterator<Item = MetadataGroup> {
-    status.groups().map(|group| MetadataGroup::of(status, group))
+    status.groups().map(|group| MetadataGroup::new(status, group))
 }
 
 #[cfg(test)]
@@ -79,7 +79,7 @@ mod tests {
     use tenfour_metadata_client::ReplicaStatus;
 
     #[test]
-    fn a_replica_that_was_replaced_as_leader_is_not_shown_as_one() {
+    fn deposed_leader_is_not_shown_as_leader() {
         let view = |leader, term| GroupStatus {
             group: MetaGroupId(0),
             leader: Some(leader),
@@ -95,23 +95,23 @@ mod tests {
         };
         let shown = |replicas: &[(u64, u64, u64)]| {
             let replicas = replicas.iter().copied().map(replica).collect();
-            let status = MetadataStatus { replicas, silent: Vec::new() };
-            let told = |group: MetadataGroup| format!("{} {}", group.leader_in_words(), group.term);
-            groups(&status).map(told).collect::<Vec<_>>()
+            let status = MetadataStatus { replicas, unreachable: Vec::new() };
+            let describe = |group: MetadataGroup| format!("{} {}", group.leader_text(), group.term);
+            groups(&status).map(describe).collect::<Vec<_>>()
         };
         assert_eq!(shown(&[(1, 2, 7), (2, 2, 7), (3, 3, 6)]), ["meta-2 7"]);
         assert_eq!(shown(&[(1, 2, 7), (3, 2, 7)]), ["NONE 7"], "the leader does not answer");
     }
 
     #[test]
-    fn programs_get_numbers_beside_the_words_they_had() {
+    fn json_has_numbers_alongside_text() {
         let group = MetadataGroup {
             group: MetaGroupId(2),
             leader: Some(3),
             term: 7,
             applied: 9,
             voters: 3,
-            voters_there: 2,
+            voters_current: 2,
             voters_behind: 1,
         };
         let words = json!({

@@ -3,7 +3,7 @@
 //! It counts only what is confirmed. A node without a recent heartbeat counts as down before the failure detector says so, and a metadata
 //! group counts as available only after it has served a linearizable read.
 
-use crate::health::{as_served, unheard};
+use crate::health::{effective_map, silent_nodes};
 use crate::stripes::{StripeRedundancy, responds};
 use crate::{ReportError, cluster_status, events};
 use futures::future::join_all;
@@ -66,10 +66,10 @@ pub struct Health {
     /// What group 0 knows of nodes, disks and gateways.
     pub status: ClusterStatus,
     /// Nodes that the map calls up, but that sent no heartbeat in time.
-    pub unheard: BTreeSet<NodeId>,
+    pub silent_nodes: BTreeSet<NodeId>,
     /// The map without those nodes, and without the disks that are out of service.
-    pub served: ClusterMap,
-    /// Stripes with missing or misplaced shards, according to `served`.
+    pub effective_map: ClusterMap,
+    /// Stripes with missing or misplaced shards, according to `effective_map`.
     pub stripes: StripeRedundancy,
     /// How many more nodes or disks may be lost; `None` if some objects cannot be read, or if there are no placement groups.
     pub tolerance: Option<Tolerance>,
@@ -85,14 +85,14 @@ impl Health {
     /// Queries the cluster. Fails if group 0 is unavailable.
     pub async fn collect(metadata: &Metadata, budget: Budget) -> Result<Self, ReportError> {
         let groups = metadata.index_groups();
-        let (heard, replicas, responding, events) = futures::join!(
+        let (heartbeats, replicas, responding, events) = futures::join!(
             await_heartbeats(metadata, budget),
             metadata.status(),
             join_all(groups.iter().map(|group| responds(metadata, *group, budget.responses))),
             timeout(budget.responses, events::backlogs(metadata)),
         );
-        let (status, unheard) = heard?;
-        let mut health = Self::new(status, unheard, replicas?);
+        let (status, silent_nodes) = heartbeats?;
+        let mut health = Self::new(status, silent_nodes, replicas?);
         health.events = events.unwrap_or_default();
         let mut available = Vec::new();
         for (group, responded) in groups.into_iter().zip(responding) {
@@ -100,7 +100,8 @@ impl Health {
             list.push(group);
         }
         let (misplaced, all) = (budget.misplaced_stripes, budget.all_stripes);
-        let mut stripes = StripeRedundancy::scan(metadata, &health.served, &available, misplaced, all).await;
+        let mut stripes =
+            StripeRedundancy::scan(metadata, &health.effective_map, &available, misplaced, all).await;
         if !health.unavailable_groups.is_empty() {
             (stripes.complete, stripes.counts_exact) = (false, false);
         }
@@ -108,9 +109,9 @@ impl Health {
     }
 
     /// The health of a cluster whose stripes are all where their placement groups say.
-    pub fn new(status: ClusterStatus, unheard: BTreeSet<NodeId>, metadata: MetadataStatus) -> Self {
-        let mut served = as_served(&status);
-        let silent = served.nodes.iter_mut().filter(|(id, _)| unheard.contains(id));
+    pub fn new(status: ClusterStatus, silent_nodes: BTreeSet<NodeId>, metadata: MetadataStatus) -> Self {
+        let mut served = effective_map(&status);
+        let silent = served.nodes.iter_mut().filter(|(id, _)| silent_nodes.contains(id));
         silent.for_each(|(_, node)| node.state = NodeState::Down);
         Self {
             tolerance: served.tolerance(),
@@ -118,8 +119,8 @@ impl Health {
             unavailable_groups: Vec::new(),
             events: BTreeMap::new(),
             status,
-            unheard,
-            served,
+            silent_nodes,
+            effective_map: served,
             metadata,
         }
     }
@@ -133,18 +134,18 @@ impl Health {
 
     /// Whether a node that the map calls up has been silent for too long.
     pub fn is_suspected(&self, node: NodeId) -> bool {
-        self.unheard.contains(&node) || self.status.suspected.contains(&node)
+        self.silent_nodes.contains(&node) || self.status.suspected.contains(&node)
     }
 
     /// How many more metadata replicas may be lost; `None` if a group is unavailable.
-    pub fn replicas_that_may_be_lost(&self) -> Option<usize> {
-        self.metadata.losses_survived().filter(|_| self.unavailable_groups.is_empty())
+    pub fn tolerated_replica_failures(&self) -> Option<usize> {
+        self.metadata.tolerated_failures().filter(|_| self.unavailable_groups.is_empty())
     }
 
     /// Whether every voter of every metadata group responds and has caught up.
     pub fn has_all_replicas(&self) -> bool {
         let Self { metadata, .. } = self;
-        metadata.silent.is_empty()
+        metadata.unreachable.is_empty()
             && metadata.groups().all(|group| metadata.voters(group).0 == group.voters.len())
     }
 }
@@ -159,7 +160,7 @@ async fn await_heartbeats(
         // Measured before the query, so that a slow response cannot make an old heartbeat count.
         let waited = start.elapsed();
         let status = cluster_status(metadata).await?;
-        let unheard = unheard(&status, waited + budget.heartbeat_age, metadata.level() > Level::FIRST);
+        let unheard = silent_nodes(&status, waited + budget.heartbeat_age, metadata.level() > Level::FIRST);
         if unheard.is_empty() || waited > budget.responses {
             return Ok((status, unheard));
         }

@@ -1,11 +1,11 @@
 //! All that `tenfour status` and the console's first page show of a cluster.
 
-use crate::disks::disks_out;
+use crate::disks::offline_disks;
 use crate::health::state_of;
 use crate::lifecycle::Lifecycle;
 use crate::metadata_groups::groups;
 use crate::model::{Budget, Health};
-use crate::rebalancing::{RemainingMoves, waiting};
+use crate::rebalancing::{RemainingMoves, pending_nodes};
 use crate::space::SpaceUsage;
 use crate::verdict::Verdict;
 use crate::{ReportError, backups, events, garbage, gateways, locations, repair, scrub, space, splitting};
@@ -19,9 +19,9 @@ use tenfour_types::{NodeId, TargetId};
 
 /// How closely the stripes are looked at.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Look {
+pub enum ScanDepth {
     /// With [`Budget::thorough`].
-    Whole,
+    Thorough,
     /// With [`Budget::polling`].
     Quick,
 }
@@ -37,7 +37,7 @@ pub struct Overview {
     /// What has expired.
     pub lifecycle: Lifecycle,
     /// What moves while the cluster grows or shrinks.
-    pub left: RemainingMoves,
+    pub remaining_moves: RemainingMoves,
     /// Which metadata group is being split.
     pub splits: Splits,
     /// Which replicas have each metadata group; `None`: every replica has all.
@@ -46,35 +46,35 @@ pub struct Overview {
 
 impl Overview {
     /// Asks the cluster.
-    pub fn of(metadata: &Metadata, look: Look) -> BoxFuture<'_, Result<Self, ReportError>> {
+    pub fn collect(metadata: &Metadata, depth: ScanDepth) -> BoxFuture<'_, Result<Self, ReportError>> {
         Box::pin(async move {
-            let budget = if look == Look::Whole { Budget::thorough() } else { Budget::polling() };
+            let budget = if depth == ScanDepth::Thorough { Budget::thorough() } else { Budget::polling() };
             let (health, level, backups, lifecycle, splits, locations) = futures::join!(
                 Health::collect(metadata, budget),
                 metadata.refresh_level(),
-                backups::of(metadata),
-                Lifecycle::of(metadata),
-                splitting::of(metadata),
-                locations::of(metadata),
+                backups::fetch(metadata),
+                Lifecycle::fetch(metadata),
+                splitting::fetch(metadata),
+                locations::fetch(metadata),
             );
             let (health, level, splits, locations) = (health?, level?, splits?, locations?);
             let status = &health.status;
-            let left = if look == Look::Whole && health.unavailable_groups.is_empty() {
-                RemainingMoves::of(metadata, &status.map).await?
+            let remaining_moves = if depth == ScanDepth::Thorough && health.unavailable_groups.is_empty() {
+                RemainingMoves::fetch(metadata, &status.map).await?
             } else {
                 // Also what is dead and not yet removed: it is told as "about".
                 let stored = status.targets.values().flatten().map(|target| target.used_bytes).sum();
                 RemainingMoves::estimated(metadata, &status.map, stored).await?
             };
-            Ok(Self { health, level, backups, lifecycle, left, splits, locations })
+            Ok(Self { health, level, backups, lifecycle, remaining_moves, splits, locations })
         })
     }
 
     /// For programs.
     pub fn as_json(&self) -> Value {
-        let Health { status, served, stripes, tolerance, .. } = &self.health;
+        let Health { status, effective_map: served, stripes, tolerance, .. } = &self.health;
         let map = &status.map;
-        let mut verdict = Verdict::of(&self.health);
+        let mut verdict = Verdict::new(&self.health);
         if self.backups.newest().is_none() {
             verdict.details.push("there is no backup of the metadata yet".to_owned());
         }
@@ -89,7 +89,7 @@ impl Overview {
             "groups_at_full_width": served.groups_at_full_width(),
             "nodes_that_may_be_lost": tolerance.map(|tolerance| tolerance.nodes),
             "disks_that_may_be_lost": tolerance.map(|tolerance| tolerance.disks),
-            "metadata_replicas_that_may_be_lost": self.health.replicas_that_may_be_lost(),
+            "metadata_replicas_that_may_be_lost": self.health.tolerated_replica_failures(),
             "stripes_below_full_width": stripes.below,
             "stripes_unreadable": stripes.unreadable,
             "worst_stripe_survives": stripes.worst.map(|worst| worst.nodes),
@@ -99,8 +99,8 @@ impl Overview {
             "repair": repair,
             "garbage": garbage::as_json(status),
             "scrub": scrub::as_json(&scrub::sum(status)),
-            "rebalancing": self.left.as_json(),
-            "waiting": waiting(map),
+            "rebalancing": self.remaining_moves.as_json(),
+            "waiting": pending_nodes(map),
             "leases": gateways::as_json(status),
             "metadata_backup": backups::as_json(&self.backups),
             "lifecycle": self.lifecycle.as_json(),
@@ -108,26 +108,32 @@ impl Overview {
             "metadata_split": splitting::as_json(&self.splits),
             "metadata_move": locations::as_json(self.locations.as_ref()),
             "metadata_groups": groups(&self.health.metadata).map(|group| group.as_json()).collect::<Vec<_>>(),
-            "disks_out": disks_out(status),
+            "disks_out": offline_disks(status),
             "nodes": map.nodes.iter().map(|(id, node)| self.node(*id, node)).collect::<Vec<_>>(),
         })
     }
 
     fn node(&self, id: NodeId, node: &Node) -> Value {
         let (status, map) = (&self.health.status, &self.health.status.map);
-        let its = map.targets.iter().filter(|(_, target)| target.node == id);
+        let targets = map.targets.iter().filter(|(_, target)| target.node == id);
         json!({
             "id": id.0, "state": state_of(map, id), "suspected": self.health.is_suspected(id), "rack": node.rack,
-            "silent_ms": status.silent_ms.get(&id), "used_percent": SpaceUsage::of_node(status, id).used_percent(),
+            "silent_ms": status.silent_ms.get(&id), "used_percent": SpaceUsage::for_node(status, id).used_percent(),
             "endpoints": node.endpoints, "shards_left": status.repair.get(&id).map_or(0, |repair| repair.shards_left),
-            "targets": its.map(|(id, target)| self.target(*id, target)).collect::<Vec<_>>(),
+            "targets": targets.map(|(id, target)| self.target(*id, target)).collect::<Vec<_>>(),
         })
     }
 
     /// What its node has told of it is missing until it is heard.
     fn target(&self, id: TargetId, target: &Target) -> Value {
-        let told =
-            self.health.status.targets.get(&target.node).into_iter().flatten().find(|told| told.target == id);
+        let reported = self
+            .health
+            .status
+            .targets
+            .get(&target.node)
+            .into_iter()
+            .flatten()
+            .find(|reported| reported.target == id);
         let out =
             self.health.status.disks_out.get(&target.node).into_iter().flatten().find(|out| out.target == id);
         let state = match target.state {
@@ -138,10 +144,10 @@ impl Overview {
             TargetState::Poisoned => "lost",
         };
         json!({
-            "id": id.0, "state": state, "healthy": told.map(|told| told.healthy), "late": out.is_some_and(|out| out.is_late),
-            "folder": out.map(|out| &out.folder).filter(|folder| !folder.is_empty()), "why": out.map(|out| &out.why),
-            "used_bytes": told.map(|told| told.used_bytes), "capacity_bytes": told.map(|told| told.capacity_bytes),
-            "shards": told.map(|told| told.shards),
+            "id": id.0, "state": state, "healthy": reported.map(|reported| reported.healthy), "late": out.is_some_and(|out| out.is_late),
+            "folder": out.map(|out| &out.folder).filter(|dir| !dir.is_empty()), "why": out.map(|out| &out.why),
+            "used_bytes": reported.map(|reported| reported.used_bytes), "capacity_bytes": reported.map(|reported| reported.capacity_bytes),
+            "shards": reported.map(|reported| reported.shards),
         })
     }
 }

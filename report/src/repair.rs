@@ -25,17 +25,17 @@ pub fn seconds_left(status: &ClusterStatus) -> Option<u64> {
     }
     let shard_bytes = all.bytes_rebuilt.checked_div(all.shards_rebuilt)?;
     let paces = status.repair.values().filter(|each| each.shards_left > 0 && each.bytes_per_second > 0);
-    let usual = all.bytes_per_second.checked_div(paces.count() as u64)?;
+    let average_rate = all.bytes_per_second.checked_div(paces.count() as u64)?;
     let seconds = |each: &RepairProgress| {
         // One that is between two rounds will do as the others do.
-        let pace = if each.bytes_per_second > 0 { each.bytes_per_second } else { usual };
-        each.shards_left.saturating_mul(shard_bytes).checked_div(pace)
+        let rate = if each.bytes_per_second > 0 { each.bytes_per_second } else { average_rate };
+        each.shards_left.saturating_mul(shard_bytes).checked_div(rate)
     };
     status.repair.values().filter(|each| each.shards_left > 0).filter_map(seconds).max()
 }
 
 /// A line of `tenfour status`.
-pub fn in_words(status: &ClusterStatus) -> String {
+pub fn to_text(status: &ClusterStatus) -> String {
     let all = sum(status);
     let nodes = status.repair.values().filter(|each| each.shards_left > 0).count();
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
@@ -64,7 +64,7 @@ mod tests {
     use tenfour_types::NodeId;
 
     #[test]
-    fn the_slowest_node_says_how_long_it_takes() {
+    fn slowest_node_determines_remaining_time() {
         let node = |shards_left, bytes_per_second| RepairProgress {
             shards_left,
             shards_rebuilt: 10,

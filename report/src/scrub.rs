@@ -24,12 +24,12 @@ pub fn sum(status: &ClusterStatus) -> ScrubProgress {
 }
 
 /// Shards that were damaged, unreadable or missing since the nodes started.
-pub fn bad(all: &ScrubProgress) -> u64 {
+pub fn bad_shards(all: &ScrubProgress) -> u64 {
     all.damaged + all.unreadable + all.missing
 }
 
 /// The line of `tenfour status`.
-pub fn in_words(all: &ScrubProgress) -> String {
+pub fn to_text(all: &ScrubProgress) -> String {
     let now = match all.running {
         0 => "resting".to_owned(),
         disks => {
@@ -39,12 +39,16 @@ pub fn in_words(all: &ScrubProgress) -> String {
     };
     let last = match all.ended_seconds_ago {
         None => "not every disk has been read yet".to_owned(),
-        Some(ago) => format!("every disk was read to its end within the last {}", ago_in_words(ago)),
+        Some(ago) => format!("every disk was read to its end within the last {}", format_age(ago)),
     };
-    format!("scrub: {now}; {last}; bad since the nodes started: {}, to be made anew: {}", bad(all), all.left)
+    format!(
+        "scrub: {now}; {last}; bad since the nodes started: {}, to be made anew: {}",
+        bad_shards(all),
+        all.left
+    )
 }
 
-fn ago_in_words(seconds: u64) -> String {
+fn format_age(seconds: u64) -> String {
     match seconds {
         0..=119 => format!("{} s", seconds.max(1)),
         120..=7_199 => format!("{} minutes", seconds.div_ceil(60)),
@@ -67,18 +71,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_line_says_what_runs_what_was_read_and_what_is_bad() {
+    fn line_shows_progress_last_cycle_and_bad_shards() {
         let quiet = ScrubProgress { ended_seconds_ago: Some(200_000), ..ScrubProgress::default() };
         assert_eq!(
-            in_words(&quiet),
+            to_text(&quiet),
             "scrub: resting; every disk was read to its end within the last 3 days; bad since the nodes started: 0, to be made anew: 0"
         );
         let (bytes_read, bytes_to_read) = (50, 200);
         let busy =
             ScrubProgress { running: 2, bytes_read, bytes_to_read, damaged: 2, missing: 1, left: 1, ..quiet };
-        let told = in_words(&ScrubProgress { ended_seconds_ago: None, ..busy });
+        let text = to_text(&ScrubProgress { ended_seconds_ago: None, ..busy });
         assert_eq!(
-            told,
+            text,
             "scrub: reading 2 disks, 25 % of them done; not every disk has been read yet; bad since the nodes started: 3, to be made anew: 1"
         );
     }

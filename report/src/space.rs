@@ -6,13 +6,13 @@
 use crate::units::ByteSize;
 use serde_json::{Value, json};
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_placement::{ClusterMap, NodeState, TargetState, room_on_disks};
+use tenfour_placement::{ClusterMap, NodeState, TargetState, free_capacity_by_disk};
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{NodeId, TargetId};
 
 /// A record that does not fit a segment's end goes to the next one: so much of a disk stays empty, one part of so many.
-const UNUSABLE_PART: u64 = 64;
+const UNUSABLE_DIVISOR: u64 = 64;
 
 /// Some targets together, without those that their node has out of service.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,25 +27,25 @@ pub struct SpaceUsage<'a> {
 
 impl<'a> SpaceUsage<'a> {
     /// All that are given shards: not those that are being emptied, were taken out, or are not let in yet.
-    pub fn of_cluster(status: &'a ClusterStatus) -> Self {
-        Self::sum(status, |node, target| is_given_shards(&status.map, node, target))
+    pub fn for_cluster(status: &'a ClusterStatus) -> Self {
+        Self::sum(status, |node, target| accepts_shards(&status.map, node, target))
     }
 
     /// Those of a node.
-    pub fn of_node(status: &'a ClusterStatus, node: NodeId) -> Self {
-        Self::sum(status, |told, _| told == node)
+    pub fn for_node(status: &'a ClusterStatus, node: NodeId) -> Self {
+        Self::sum(status, |reported, _| reported == node)
     }
 
     /// By what the nodes have told last.
-    fn sum(status: &'a ClusterStatus, counts: impl Fn(NodeId, TargetId) -> bool) -> Self {
-        let told = status.targets.iter();
-        let targets = told.flat_map(|(node, targets)| targets.iter().map(|target| (*node, target)));
+    fn sum(status: &'a ClusterStatus, include: impl Fn(NodeId, TargetId) -> bool) -> Self {
+        let reported = status.targets.iter();
+        let targets = reported.flat_map(|(node, targets)| targets.iter().map(|target| (*node, target)));
         let mut all = Self::default();
-        for (node, target) in targets.filter(|(node, target)| target.healthy && counts(*node, target.target))
+        for (node, target) in targets.filter(|(node, target)| target.healthy && include(*node, target.target))
         {
             all.used_bytes += target.used_bytes;
             all.capacity_bytes += target.capacity_bytes;
-            if all.fullest.is_none_or(|(_, fullest)| share(target) > share(fullest)) {
+            if all.fullest.is_none_or(|(_, fullest)| fill_ratio(target) > fill_ratio(fullest)) {
                 all.fullest = Some((node, target));
             }
         }
@@ -58,7 +58,7 @@ impl<'a> SpaceUsage<'a> {
     }
 }
 
-fn is_given_shards(map: &ClusterMap, node: NodeId, target: TargetId) -> bool {
+fn accepts_shards(map: &ClusterMap, node: NodeId, target: TargetId) -> bool {
     map.nodes.get(&node).is_some_and(|node| node.state != NodeState::Out)
         && map.targets.get(&target).is_some_and(|target| target.state == TargetState::Up)
 }
@@ -75,25 +75,25 @@ pub struct ObjectSpace {
 /// What can still be stored, by what each disk has free.
 pub fn object_bytes_left(status: &ClusterStatus) -> ObjectSpace {
     let of_node = |(node, targets): (&NodeId, &Vec<TargetStatus>)| {
-        let given = targets
+        let writable = targets
             .iter()
-            .filter(|target| target.healthy && is_given_shards(&status.map, *node, target.target));
-        Some(given.map(free).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
+            .filter(|target| target.healthy && accepts_shards(&status.map, *node, target.target));
+        Some(writable.map(free).collect::<Vec<_>>()).filter(|disks| !disks.is_empty())
     };
-    let room = room_on_disks(&status.targets.iter().filter_map(of_node).collect::<Vec<_>>());
+    let space = free_capacity_by_disk(&status.targets.iter().filter_map(of_node).collect::<Vec<_>>());
     // Ten of fourteen shards are data.
     let objects = |shard_bytes: u64| shard_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
-    ObjectSpace { all: objects(room.shard_bytes), at_full_width: objects(room.widest_bytes) }
+    ObjectSpace { all: objects(space.shard_bytes), at_full_width: objects(space.widest_bytes) }
 }
 
 /// What a target has free, without what the ends of its segments are too short for.
 fn free(target: &TargetStatus) -> u64 {
-    let unusable = target.capacity_bytes / UNUSABLE_PART;
+    let unusable = target.capacity_bytes / UNUSABLE_DIVISOR;
     target.capacity_bytes.saturating_sub(target.used_bytes).saturating_sub(unusable)
 }
 
 /// How full a target is, from 0 to 1: one without room is full.
-fn share(target: &TargetStatus) -> f64 {
+fn fill_ratio(target: &TargetStatus) -> f64 {
     used_share(target.used_bytes, target.capacity_bytes)
 }
 
@@ -102,9 +102,9 @@ fn used_share(used: u64, capacity: u64) -> f64 {
 }
 
 /// A line of `tenfour status`.
-pub fn in_words(status: &ClusterStatus) -> String {
-    let room = SpaceUsage::of_cluster(status);
-    let (Some(percent), Some((node, target))) = (room.used_percent(), room.fullest) else {
+pub fn to_text(status: &ClusterStatus) -> String {
+    let space = SpaceUsage::for_cluster(status);
+    let (Some(percent), Some((node, target))) = (space.used_percent(), space.fullest) else {
         return "space: no disk in service has been heard of yet".to_owned();
     };
     let left = object_bytes_left(status);
@@ -117,20 +117,20 @@ pub fn in_words(status: &ClusterStatus) -> String {
     };
     format!(
         "space: {percent:.1} % of {} used, {objects}; the fullest disk, {} of {node}: {:.1} %",
-        ByteSize(room.capacity_bytes),
+        ByteSize(space.capacity_bytes),
         target.target,
-        share(target) * 100.0
+        fill_ratio(target) * 100.0
     )
 }
 
 /// The same for programs.
 pub fn as_json(status: &ClusterStatus) -> Value {
-    let (room, left) = (SpaceUsage::of_cluster(status), object_bytes_left(status));
+    let (space, left) = (SpaceUsage::for_cluster(status), object_bytes_left(status));
     json!({
-        "used_bytes": room.used_bytes, "capacity_bytes": room.capacity_bytes,
+        "used_bytes": space.used_bytes, "capacity_bytes": space.capacity_bytes,
         "object_bytes_left": left.all, "object_bytes_left_at_full_width": left.at_full_width,
-        "fullest": room.fullest.map(|(node, target)| json!({
-            "node": node.0, "target": target.target.0, "used_percent": share(target) * 100.0,
+        "fullest": space.fullest.map(|(node, target)| json!({
+            "node": node.0, "target": target.target.0, "used_percent": fill_ratio(target) * 100.0,
         })),
     })
 }
@@ -142,9 +142,9 @@ mod tests {
     use tenfour_placement::{Node, Target};
 
     #[test]
-    fn disks_that_are_given_nothing_have_no_room_and_the_fullest_is_named() {
+    fn ineligible_disks_add_no_capacity_and_fullest_is_named() {
         let gib = 1 << 30;
-        let told = |id, capacity_gib: u64, healthy| TargetStatus {
+        let reported = |id, capacity_gib: u64, healthy| TargetStatus {
             target: TargetId(id),
             healthy,
             shards: 1,
@@ -170,24 +170,24 @@ mod tests {
             ..ClusterMap::default()
         };
         let targets = [
-            (NodeId(1), vec![told(1, 10, true), told(2, 100, false)]),
-            (NodeId(2), vec![told(3, 4, true), told(4, 100, true)]),
-            (NodeId(3), vec![told(5, 100, true)]),
+            (NodeId(1), vec![reported(1, 10, true), reported(2, 100, false)]),
+            (NodeId(2), vec![reported(3, 4, true), reported(4, 100, true)]),
+            (NodeId(3), vec![reported(5, 100, true)]),
         ];
         let status =
             ClusterStatus { map: Arc::new(map), targets: targets.into(), ..ClusterStatus::default() };
-        let words = in_words(&status);
+        let words = to_text(&status);
         assert!(
             words.starts_with("space: 7.1 % of 14GiB used, room for about 9.1GiB of objects;"),
             "{words}"
         );
         assert!(words.ends_with(", t3 of n2: 12.5 %"), "{words}");
-        assert_eq!(SpaceUsage::of_node(&status, NodeId(2)).capacity_bytes, 104 * gib);
-        assert!(in_words(&ClusterStatus::default()).contains("no disk"));
+        assert_eq!(SpaceUsage::for_node(&status, NodeId(2)).capacity_bytes, 104 * gib);
+        assert!(to_text(&ClusterStatus::default()).contains("no disk"));
     }
 
     #[test]
-    fn what_is_free_on_a_few_large_disks_is_no_room() {
+    fn free_space_on_too_few_disks_is_unusable() {
         let mut map = ClusterMap::default();
         let status = |map: &ClusterMap, used: [u64; 14]| {
             let target = |(id, used_bytes): (u32, u64)| TargetStatus {
@@ -198,8 +198,12 @@ mod tests {
                 capacity_bytes: if id <= 11 { 640 << 20 } else { 3 << 30 },
                 flushes: 0,
             };
-            let told = (1..).zip(used).map(|told| (NodeId(told.0), vec![target(told)]));
-            ClusterStatus { map: Arc::new(map.clone()), targets: told.collect(), ..ClusterStatus::default() }
+            let reported = (1..).zip(used).map(|reported| (NodeId(reported.0), vec![target(reported)]));
+            ClusterStatus {
+                map: Arc::new(map.clone()),
+                targets: reported.collect(),
+                ..ClusterStatus::default()
+            }
         };
         for id in 1..=14 {
             let node = Node { state: NodeState::Up, rack: "r".to_owned(), endpoints: Vec::new() };
@@ -214,9 +218,9 @@ mod tests {
         );
         let full = status(&map, [635; 14]);
         assert_eq!(object_bytes_left(&full), ObjectSpace { all: 0, at_full_width: 0 });
-        assert!(in_words(&full).contains("NO room for objects"), "{}", in_words(&full));
+        assert!(to_text(&full).contains("NO room for objects"), "{}", to_text(&full));
         let five_full = std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
-        let words = in_words(&status(&map, five_full));
+        let words = to_text(&status(&map, five_full));
         assert!(words.contains("of objects, 0B of it at full width"), "{words}");
     }
 }

@@ -4,29 +4,29 @@ use crate::ReportError;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
-use tenfour_metadata_client::api::index::USAGE_MAX;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery, IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::index::USAGE_BUCKETS_MAX;
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::{BucketId, MetaGroupId};
 
 /// Which group is split, and when one is: none until the whole cluster has the level that can.
-pub async fn of(metadata: &Metadata) -> Result<Splits, ReportError> {
+pub async fn fetch(metadata: &Metadata) -> Result<Splits, ReportError> {
     match metadata.cluster_query(ClusterQuery::Splits).await {
-        Ok(ClusterAnswer::Splits(splits)) => Ok(splits),
+        Ok(ClusterResponse::Splits(splits)) => Ok(splits),
         Ok(_) | Err(MetadataError::Level { .. }) => Ok(Splits::default()),
         Err(error) => Err(error.into()),
     }
 }
 
 /// A line of `tenfour status` while one is split.
-pub fn in_words(splits: &Splits) -> Option<String> {
+pub fn to_text(splits: &Splits) -> Option<String> {
     let Split { parent, child, phase, copied } = splits.current.as_ref()?;
-    let how_far = match phase {
+    let progress = match phase {
         SplitPhase::Copying => format!("{} replicas have a copy", copied.len()),
-        SplitPhase::Founding => format!("{child} has half of its keys, and begins"),
+        SplitPhase::Bootstrapping => format!("{child} has half of its keys, and begins"),
         SplitPhase::Trimming => format!("{child} has half of its keys; each removes the other's rows"),
     };
-    Some(format!("metadata group {parent} is being split: {how_far}"))
+    Some(format!("metadata group {parent} is being split: {progress}"))
 }
 
 /// For programs.
@@ -34,7 +34,7 @@ pub fn as_json(splits: &Splits) -> Value {
     let current = splits.current.as_ref().map(|split| {
         let phase = match split.phase {
             SplitPhase::Copying => "copying",
-            SplitPhase::Founding => "founding",
+            SplitPhase::Bootstrapping => "founding",
             SplitPhase::Trimming => "trimming",
         };
         json!({ "parent": split.parent.0, "child": split.child.0, "phase": phase, "copied": split.copied })
@@ -48,9 +48,9 @@ pub async fn objects(metadata: &Metadata) -> Result<BTreeMap<MetaGroupId, u64>, 
     let buckets: Vec<BucketId> = config.buckets.values().map(|bucket| bucket.id).collect();
     let mut objects: BTreeMap<MetaGroupId, u64> =
         metadata.index_groups().into_iter().map(|group| (group, 0)).collect();
-    for some in buckets.chunks(USAGE_MAX) {
-        for (group, answer) in metadata.query_all(&IndexQuery::Usage { buckets: some.to_vec() }).await? {
-            let IndexAnswer::Usage(Some(usage)) = answer.answer else { return Ok(BTreeMap::new()) };
+    for batch in buckets.chunks(USAGE_BUCKETS_MAX) {
+        for (group, response) in metadata.query_all(&IndexQuery::Usage { buckets: batch.to_vec() }).await? {
+            let IndexResponse::Usage(Some(usage)) = response.response else { return Ok(BTreeMap::new()) };
             *objects.entry(group).or_default() += usage.iter().map(|usage| usage.used.objects).sum::<u64>();
         }
     }
@@ -62,16 +62,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_split_is_told_while_it_lasts() {
-        assert_eq!(in_words(&Splits::default()), None);
+    fn split_is_reported_while_in_progress() {
+        assert_eq!(to_text(&Splits::default()), None);
         let (parent, child, copied) = (MetaGroupId(2), MetaGroupId(3), [1, 3].into());
         let current = Some(Split { parent, child, phase: SplitPhase::Copying, copied });
         let splits = Splits { current, objects_max: Some(5) };
         assert_eq!(
-            in_words(&splits).unwrap(),
+            to_text(&splits).unwrap(),
             format!("metadata group {parent} is being split: 2 replicas have a copy")
         );
-        let told = json!({ "parent": 2, "child": 3, "phase": "copying", "copied": [1, 3] });
-        assert_eq!(as_json(&splits), json!({ "current": told, "objects_max": 5 }));
+        let expected = json!({ "parent": 2, "child": 3, "phase": "copying", "copied": [1, 3] });
+        assert_eq!(as_json(&splits), json!({ "current": expected, "objects_max": 5 }));
     }
 }

@@ -3,7 +3,7 @@
 use crate::ReportError;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::STRIPES_MAX;
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_placement::{ClusterMap, Tolerance};
 use tenfour_types::limits::TOTAL_SHARDS;
@@ -14,7 +14,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 /// Rows asked for at once: as many as one answer has. They take some 1.5 MB at most, of the 4 MiB of a message.
 const ROWS_PER_QUERY: u32 = STRIPES_MAX as u32;
 /// A count ends after this, with the stripes that it got to.
-const COUNT_DEADLINE: Duration = Duration::from_secs(20);
+const COUNT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Every stripe that metadata knows, in order, each once: where a metadata group was split, both have a row of what they share.
 pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportError> {
@@ -22,7 +22,7 @@ pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportEr
     for group in metadata.index_groups() {
         let mut after = None;
         while let Some(page) =
-            page(metadata, group, IndexQuery::Stripes { after, most: ROWS_PER_QUERY }).await?
+            page(metadata, group, IndexQuery::Stripes { after, limit: ROWS_PER_QUERY }).await?
         {
             after = page.last().map(|row| row.id);
             rows.extend(page);
@@ -42,11 +42,11 @@ pub async fn all_stripes(metadata: &Metadata) -> Result<Vec<StripeRow>, ReportEr
 /// Bytes that the stripes take on all targets together, as far as they could be counted in time.
 pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
     let mut bytes = 0;
-    let deadline = Instant::now() + COUNT_DEADLINE.scaled();
+    let deadline = Instant::now() + COUNT_TIMEOUT.scaled();
     for group in metadata.index_groups() {
         let mut after = None;
         while let Some(rows) =
-            page(metadata, group, IndexQuery::Stripes { after, most: ROWS_PER_QUERY }).await?
+            page(metadata, group, IndexQuery::Stripes { after, limit: ROWS_PER_QUERY }).await?
         {
             after = rows.last().map(|row| row.id);
             bytes +=
@@ -60,13 +60,14 @@ pub async fn stored_bytes(metadata: &Metadata) -> Result<u64, ReportError> {
 }
 
 /// How many misplaced shards are on one of these targets.
-pub async fn away_on(metadata: &Metadata, targets: &[TargetId]) -> Result<usize, ReportError> {
+pub async fn misplaced_on(metadata: &Metadata, targets: &[TargetId]) -> Result<usize, ReportError> {
     loop {
         let (mut found, groups) = (0, metadata.index_groups());
         for group in &groups {
             let mut after = None;
             while let Some(rows) =
-                page(metadata, *group, IndexQuery::StripesAway { after, most: ROWS_PER_QUERY }).await?
+                page(metadata, *group, IndexQuery::StripesWithOverrides { after, limit: ROWS_PER_QUERY })
+                    .await?
             {
                 after = rows.last().map(|row| row.id);
                 let overrides = rows.iter().flat_map(|row| &row.overrides);
@@ -86,7 +87,7 @@ pub async fn page(
     group: MetaGroupId,
     query: IndexQuery,
 ) -> Result<Option<Vec<StripeRow>>, ReportError> {
-    let IndexAnswer::Stripes(page) = metadata.query(group, query).await?.answer else {
+    let IndexResponse::Stripes(page) = metadata.query(group, query).await?.response else {
         return Err(ReportError::Unexpected(group.to_string()));
     };
     Ok(Some(page).filter(|page| !page.is_empty()))
@@ -94,8 +95,8 @@ pub async fn page(
 
 /// Whether a metadata group serves a linearizable read in time, which takes a working leader and a majority.
 pub(crate) async fn responds(metadata: &Metadata, group: MetaGroupId, within: Duration) -> bool {
-    let read = metadata.query(group, IndexQuery::StripesAway { after: None, most: 1 });
-    matches!(timeout(within, read).await, Ok(Ok(_) | Err(MetadataError::Regrouped)))
+    let read = metadata.query(group, IndexQuery::StripesWithOverrides { after: None, limit: 1 });
+    matches!(timeout(within, read).await, Ok(Ok(_) | Err(MetadataError::GroupSplit)))
 }
 
 /// How redundant the stripes of a cluster are.
@@ -121,17 +122,17 @@ impl StripeRedundancy {
         metadata: &Metadata,
         map: &ClusterMap,
         groups: &[MetaGroupId],
-        misplaced_within: Duration,
-        all_within: Duration,
+        misplaced_timeout: Duration,
+        full_scan_timeout: Duration,
     ) -> Self {
-        let query = |after| IndexQuery::StripesAway { after, most: ROWS_PER_QUERY };
-        let misplaced = Self::count(metadata, map, groups, query, misplaced_within).await;
+        let query = |after| IndexQuery::StripesWithOverrides { after, limit: ROWS_PER_QUERY };
+        let misplaced = Self::count(metadata, map, groups, query, misplaced_timeout).await;
         let is_whole = map.groups_at_full_width() == map.groups.len();
-        if is_whole || all_within.is_zero() {
+        if is_whole || full_scan_timeout.is_zero() {
             return Self { stripes: None, counts_exact: is_whole && misplaced.complete, ..misplaced };
         }
-        let query = |after| IndexQuery::Stripes { after, most: ROWS_PER_QUERY };
-        let all = Self::count(metadata, map, groups, query, all_within).await;
+        let query = |after| IndexQuery::Stripes { after, limit: ROWS_PER_QUERY };
+        let all = Self::count(metadata, map, groups, query, full_scan_timeout).await;
         if all.complete {
             return Self { counts_exact: true, ..all };
         }
@@ -150,10 +151,10 @@ impl StripeRedundancy {
         map: &ClusterMap,
         groups: &[MetaGroupId],
         query: fn(Option<StripeId>) -> IndexQuery,
-        within: Duration,
+        timeout: Duration,
     ) -> Self {
         let mut found = Self::default();
-        let deadline = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         for group in groups {
             let mut after = None;
             loop {
@@ -182,8 +183,8 @@ impl StripeRedundancy {
 }
 
 /// A line of `tenfour status`.
-pub fn in_words(width: &StripeRedundancy) -> String {
-    let of = width.stripes.map_or(String::new(), |stripes| format!(" of {stripes}"));
+pub fn to_text(width: &StripeRedundancy) -> String {
+    let total = width.stripes.map_or(String::new(), |stripes| format!(" of {stripes}"));
     let worst = match (width.below, width.unreadable, width.worst) {
         (0, ..) => String::new(),
         (_, 0, Some(Tolerance { nodes, disks })) => {
@@ -192,7 +193,7 @@ pub fn in_words(width: &StripeRedundancy) -> String {
         (_, unreadable, _) => format!("; {unreadable} of them cannot be read now"),
     };
     let rest = if width.counts_exact { "" } else { " (there are more stripes than were counted)" };
-    format!("stripes below full width: {}{of}{worst}{rest}", width.below)
+    format!("stripes below full width: {}{total}{worst}{rest}", width.below)
 }
 
 #[cfg(test)]
@@ -200,7 +201,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_below_full_width_is_said_with_what_it_survives() {
+    fn degraded_stripes_are_reported_with_tolerance() {
         let width = |below, unreadable, worst: Option<usize>| StripeRedundancy {
             stripes: Some(9),
             below,
@@ -209,15 +210,15 @@ mod tests {
             complete: true,
             counts_exact: true,
         };
-        assert_eq!(in_words(&width(0, 0, None)), "stripes below full width: 0 of 9");
-        let told = in_words(&width(4, 0, Some(1)));
+        assert_eq!(to_text(&width(0, 0, None)), "stripes below full width: 0 of 9");
+        let text = to_text(&width(4, 0, Some(1)));
         assert_eq!(
-            told,
+            text,
             "stripes below full width: 4 of 9; the worst survives the loss of 1 more nodes or 2 more disks"
         );
-        let told = in_words(&width(4, 3, Some(0)));
-        assert_eq!(told, "stripes below full width: 4 of 9; 3 of them cannot be read now");
+        let text = to_text(&width(4, 3, Some(0)));
+        assert_eq!(text, "stripes below full width: 4 of 9; 3 of them cannot be read now");
         let cut = StripeRedundancy { stripes: None, counts_exact: false, ..width(0, 0, None) };
-        assert!(in_words(&cut).ends_with("(there are more stripes than were counted)"));
+        assert!(to_text(&cut).ends_with("(there are more stripes than were counted)"));
     }
 }

@@ -75,16 +75,16 @@ impl Serialize for ByteSize {
 /// A value as TOML has it.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Form {
+enum TomlValue {
     Number(u64),
     Text(String),
 }
 
 impl<'de> Deserialize<'de> for ByteSize {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        match Form::deserialize(deserializer)? {
-            Form::Number(bytes) => Ok(Self(bytes)),
-            Form::Text(text) => text.parse().map_err(serde::de::Error::custom),
+        match TomlValue::deserialize(deserializer)? {
+            TomlValue::Number(bytes) => Ok(Self(bytes)),
+            TomlValue::Text(text) => text.parse().map_err(serde::de::Error::custom),
         }
     }
 }
@@ -138,9 +138,9 @@ impl Serialize for Period {
 
 impl<'de> Deserialize<'de> for Period {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = match Form::deserialize(deserializer)? {
-            Form::Number(number) => number.to_string(),
-            Form::Text(text) => text,
+        let text = match TomlValue::deserialize(deserializer)? {
+            TomlValue::Number(number) => number.to_string(),
+            TomlValue::Text(text) => text,
         };
         text.parse().map_err(serde::de::Error::custom)
     }
@@ -148,7 +148,7 @@ impl<'de> Deserialize<'de> for Period {
 
 /// How long ago a moment was, roughly, as people say it; it is given in milliseconds since 1970.
 pub fn age(moment_ms: u64) -> String {
-    passed(now_ms().saturating_sub(moment_ms) / 1000)
+    format_elapsed(now_ms().saturating_sub(moment_ms) / 1000)
 }
 
 /// What this machine's clock shows, milliseconds since 1970.
@@ -157,7 +157,7 @@ pub fn now_ms() -> u64 {
 }
 
 /// So many seconds that have passed, roughly.
-pub fn passed(seconds: u64) -> String {
+pub fn format_elapsed(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),
@@ -181,7 +181,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lengths_of_time_are_read_as_written() {
+    fn durations_parse() {
         for (text, ms) in [
             ("0", 0),
             ("10min", 600_000),
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_read_as_written() {
+    fn sizes_parse() {
         for (text, bytes) in
             [("0", 0), ("512", 512), ("4KiB", 4096), ("1.5GiB", 3 << 29), (" 2 TiB ", 2 << 40)]
         {

@@ -11,7 +11,7 @@ use tenfour_types::{BucketId, BucketName};
 
 /// A bucket, what it holds, and what it may.
 #[derive(Clone, Debug)]
-pub struct Held {
+pub struct BucketUsageReport {
     /// The bucket.
     pub bucket: Bucket,
     /// What it holds.
@@ -21,13 +21,13 @@ pub struct Held {
 }
 
 /// Of all buckets, or of one, by their names; `None` while that is being counted.
-pub async fn of_buckets(
+pub async fn fetch(
     metadata: &Metadata,
     config: &Arc<Config>,
     only: Option<&BucketName>,
-) -> Result<Option<Vec<Held>>, ReportError> {
+) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
     let buckets = config.buckets.values().filter(|bucket| only.is_none_or(|name| bucket.name == *name));
-    of_these(metadata, config, buckets.collect()).await
+    fetch_for(metadata, config, buckets.collect()).await
 }
 
 /// Of so many buckets at most, by their names, behind one.
@@ -35,22 +35,22 @@ pub async fn page(
     metadata: &Metadata,
     config: &Config,
     after: Option<&BucketName>,
-    most: usize,
-) -> Result<Option<Vec<Held>>, ReportError> {
+    limit: usize,
+) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
     let from = after.map_or(Bound::Unbounded, Bound::Excluded);
     let buckets = config.buckets.range::<BucketName, _>((from, Bound::Unbounded)).map(|(_, bucket)| bucket);
-    of_these(metadata, config, buckets.take(most).collect()).await
+    fetch_for(metadata, config, buckets.take(limit).collect()).await
 }
 
-async fn of_these(
+async fn fetch_for(
     metadata: &Metadata,
     config: &Config,
     buckets: Vec<&Bucket>,
-) -> Result<Option<Vec<Held>>, ReportError> {
+) -> Result<Option<Vec<BucketUsageReport>>, ReportError> {
     let ids: Vec<BucketId> = buckets.iter().map(|bucket| bucket.id).collect();
     let held = |(bucket, used): (&Bucket, Usage)| {
-        let quota = Quota::of(&config.settings_of(bucket.id));
-        Held { bucket: bucket.clone(), used, quota }
+        let quota = Quota::from_settings(&config.settings_of(bucket.id));
+        BucketUsageReport { bucket: bucket.clone(), used, quota }
     };
     let used = metadata.usage(&ids).await?;
     Ok(used.map(|used| buckets.into_iter().zip(used).map(held).collect()))

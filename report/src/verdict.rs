@@ -1,10 +1,10 @@
 //! Rates a [`Health`]: a state, a one-sentence summary, and whatever else needs attention.
 
-use crate::disks::disks_out;
-use crate::gateways::{GatewayLease, gone_in_words, leases};
+use crate::disks::offline_disks;
+use crate::gateways::{GatewayLease, describe_silent, leases};
 use crate::health::state_of;
 use crate::model::Health;
-use crate::rebalancing::waiting_in_words;
+use crate::rebalancing::describe_pending_nodes;
 use crate::space::{SpaceUsage, object_bytes_left};
 use crate::units::remaining;
 use crate::{events, repair};
@@ -14,9 +14,9 @@ use tenfour_types::NodeId;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 
 /// With less of the room for objects left, percent, somebody should add disks.
-const ROOM_SCARCE: u64 = 20;
+const LOW_SPACE_PERCENT: u64 = 20;
 /// And with less than this, at once.
-const ROOM_NEARLY_GONE: u64 = 10;
+const CRITICAL_SPACE_PERCENT: u64 = 10;
 
 /// How urgent it is. The numbers are the values of the metric `tenfour_health_state`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -57,18 +57,18 @@ pub struct Verdict {
 
 impl Verdict {
     /// Rates a cluster.
-    pub fn of(health: &Health) -> Self {
-        let others: [fn(&Health) -> Option<Finding>; 6] =
-            [of_metadata, of_room, of_gateways, of_stripes, of_garbage, of_events];
-        let mut found: Vec<Finding> = vec![of_nodes(health)];
-        found.extend(others.iter().filter_map(|finding| finding(health)));
+    pub fn new(health: &Health) -> Self {
+        let checks: [fn(&Health) -> Option<Finding>; 6] =
+            [check_metadata, check_space, check_gateways, check_stripes, check_garbage, check_events];
+        let mut found: Vec<Finding> = vec![check_nodes(health)];
+        found.extend(checks.iter().filter_map(|finding| finding(health)));
         // The sort is stable, so the finding about nodes leads among equals.
         found.sort_by_key(|(state, _)| std::cmp::Reverse(*state));
         let (state, sentence) = found.remove(0);
         let (status, map) = (&health.status, &health.status.map);
-        let disks = disks_out(status).into_iter().map(|disk| format!("disk out of service: {disk}"));
-        let details = disks.chain(taken_out_in_words(map)).chain(waiting_in_words(map));
-        let details = details.chain(gone_in_words(status)).chain(events::in_words(&health.events)).collect();
+        let disks = offline_disks(status).into_iter().map(|disk| format!("disk out of service: {disk}"));
+        let details = disks.chain(describe_taken_out(map)).chain(describe_pending_nodes(map));
+        let details = details.chain(describe_silent(status)).chain(events::to_text(&health.events)).collect();
         Self { state, sentence, findings: found.into_iter().map(|(_, text)| text).collect(), details }
     }
 
@@ -94,7 +94,7 @@ fn taken_out(map: &ClusterMap) -> Vec<NodeId> {
     map.nodes.iter().filter(|(_, node)| node.state == NodeState::Out).map(|(id, _)| *id).collect()
 }
 
-fn taken_out_in_words(map: &ClusterMap) -> Vec<String> {
+fn describe_taken_out(map: &ClusterMap) -> Vec<String> {
     let line = |NodeId(number): NodeId| {
         format!(
             "node {number} was taken out, and its shards are rebuilt on the others: `tenfour admin node return {number}` if its disks are sound, \
@@ -104,8 +104,8 @@ fn taken_out_in_words(map: &ClusterMap) -> Vec<String> {
     taken_out(map).into_iter().map(line).collect()
 }
 
-fn of_nodes(health: &Health) -> Finding {
-    let Health { status, served, tolerance, .. } = health;
+fn check_nodes(health: &Health) -> Finding {
+    let Health { status, effective_map: served, tolerance, .. } = health;
     let map = &status.map;
     if map.groups.is_empty() {
         let text = "No placement groups are laid yet: when all nodes have registered, `tenfour admin lay-groups` lays them.";
@@ -115,45 +115,47 @@ fn of_nodes(health: &Health) -> Finding {
     let members: Vec<NodeId> = map.nodes.keys().copied().filter(is_member).collect();
     let is_down = |id: &NodeId| served.nodes.get(id).is_some_and(|node| node.state == NodeState::Down);
     let down: Vec<NodeId> = members.iter().copied().filter(is_down).collect();
-    let (out, gone) = (disks_out(status).len(), taken_out(map));
+    let (out, removed) = (offline_disks(status).len(), taken_out(map));
     let planned = map.planned_tolerance().unwrap_or_default();
-    let is_there = down.is_empty() && out == 0 && gone.is_empty();
+    let is_all_up = down.is_empty() && out == 0 && removed.is_empty();
     let state = match tolerance {
         None => State::Critical,
         Some(Tolerance { nodes: 0, .. }) if planned.nodes > 0 => State::Critical,
-        Some(Tolerance { disks: 0, .. }) if planned.disks > 0 || !is_there => State::Critical,
-        Some(now) if !is_there || !now.covers(planned) => State::Warning,
+        Some(Tolerance { disks: 0, .. }) if planned.disks > 0 || !is_all_up => State::Critical,
+        Some(now) if !is_all_up || !now.covers(planned) => State::Warning,
         Some(_) => State::Ok,
     };
     let count = members.len();
-    let who = match (&down[..], out, &gone[..]) {
+    let subject = match (&down[..], out, &removed[..]) {
         ([], 0, []) if count == 1 => "The only node serves".to_owned(),
         ([], 0, []) => format!("All {count} nodes serve"),
         ([], 0, [one]) => format!("{count} nodes serve, and {one} is out"),
-        ([], 0, some) => format!("{count} nodes serve, and {} are out ({})", some.len(), joined(some)),
+        ([], 0, several) => {
+            format!("{count} nodes serve, and {} are out ({})", several.len(), joined(several))
+        }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], out, _) => format!("{out} disks are out of service"),
         ([one], ..) => format!("Of {count} nodes, {one} does not answer"),
-        (some, ..) => format!("Of {count} nodes, {} do not answer ({})", some.len(), joined(some)),
+        (several, ..) => format!("Of {count} nodes, {} do not answer ({})", several.len(), joined(several)),
     };
     let may_be_lost = match tolerance {
-        None if is_there => "some objects cannot be read: too few of their shards are there".to_owned(),
+        None if is_all_up => "some objects cannot be read: too few of their shards are there".to_owned(),
         None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
-        Some(now) => tolerance_in_words(*now, planned, is_there),
+        Some(now) => describe_tolerance(*now, planned, is_all_up),
     };
     let repair = match (state, repair::sum(status).shards_left, repair::seconds_left(status)) {
         (State::Ok, ..) | (_, 0, _) => String::new(),
         (_, _, Some(seconds)) => format!("; repair takes about {} more", remaining(seconds)),
         (_, left, None) => format!("; repair has {left} shards left"),
     };
-    (state, format!("{who}; {may_be_lost}{repair}."))
+    (state, format!("{subject}; {may_be_lost}{repair}."))
 }
 
-fn tolerance_in_words(now: Tolerance, planned: Tolerance, is_there: bool) -> String {
-    let more = if is_there { "" } else { " more" };
+fn describe_tolerance(now: Tolerance, planned: Tolerance, is_all_up: bool) -> String {
+    let more = if is_all_up { "" } else { " more" };
     let any = |count, unit| format!("any {count}{more} {unit}{}", if count == 1 { "" } else { "s" });
     match (now.nodes, now.disks) {
-        (0, 0) if is_there && planned.disks == 0 => "no node or disk may be lost".to_owned(),
+        (0, 0) if is_all_up && planned.disks == 0 => "no node or disk may be lost".to_owned(),
         (0, 0) => "no further node or disk may be lost".to_owned(),
         (0, disks) => format!("{} may be lost, but no node", any(disks, "disk")),
         (nodes, disks) if nodes == disks => format!("any {nodes}{more} may be lost"),
@@ -161,9 +163,9 @@ fn tolerance_in_words(now: Tolerance, planned: Tolerance, is_there: bool) -> Str
     }
 }
 
-fn of_metadata(health: &Health) -> Option<Finding> {
-    let silent = joined(&health.metadata.silent);
-    Some(match (health.metadata.losses_survived(), silent.is_empty()) {
+fn check_metadata(health: &Health) -> Option<Finding> {
+    let silent = joined(&health.metadata.unreachable);
+    Some(match (health.metadata.tolerated_failures(), silent.is_empty()) {
         (None, _) => {
             let text = "A metadata group has no majority of its replicas: start those that are down.";
             (State::Critical, text.to_owned())
@@ -190,19 +192,19 @@ fn of_metadata(health: &Health) -> Option<Finding> {
     })
 }
 
-fn of_room(Health { status, .. }: &Health) -> Option<Finding> {
-    let room = SpaceUsage::of_cluster(status);
-    room.fullest?;
+fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
+    let usage = SpaceUsage::for_cluster(status);
+    usage.fullest?;
     let left = object_bytes_left(status);
-    let stored = room.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
+    let stored = usage.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
     let percent = (u128::from(left.all) * 100 / u128::from(left.all + stored).max(1)) as u64;
-    let scarce = || format!("{percent} % of the room for objects is left");
+    let low_space = || format!("{percent} % of the room for objects is left");
     let (state, text) = match percent {
         _ if left.all == 0 => {
             (State::Critical, "There is no room for objects, and PUTs are refused".to_owned())
         }
-        ..ROOM_NEARLY_GONE => (State::Critical, scarce()),
-        ROOM_NEARLY_GONE..ROOM_SCARCE => (State::Warning, scarce()),
+        ..CRITICAL_SPACE_PERCENT => (State::Critical, low_space()),
+        CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, low_space()),
         _ if left.at_full_width == 0 => {
             (State::Warning, "Some disks are full, so new objects survive fewer losses".to_owned())
         }
@@ -211,7 +213,7 @@ fn of_room(Health { status, .. }: &Health) -> Option<Finding> {
     Some((state, format!("{text}: add disks or nodes, or delete objects.")))
 }
 
-fn of_gateways(health: &Health) -> Option<Finding> {
+fn check_gateways(health: &Health) -> Option<Finding> {
     let (silent, running): (Vec<_>, Vec<_>) = leases(&health.status).partition(GatewayLease::is_silent);
     let (state, text) = match (silent.len(), running.len()) {
         (0, 0) => (State::Warning, "No gateway is running, so no requests are served.".to_owned()),
@@ -225,15 +227,15 @@ fn of_gateways(health: &Health) -> Option<Finding> {
 }
 
 /// Reasons why the reported tolerance may be too high.
-fn of_stripes(health: &Health) -> Option<Finding> {
+fn check_stripes(health: &Health) -> Option<Finding> {
     if !health.stripes.complete {
         let text =
             "Not all stripes could be checked in time, so fewer losses may be survived than is reported.";
         return Some((State::Warning, text.to_owned()));
     }
     // Repair also counts the shards that it merely moves.
-    let is_settled =
-        health.stripes.below == 0 && health.served.groups_at_full_width() == health.served.groups.len();
+    let is_settled = health.stripes.below == 0
+        && health.effective_map.groups_at_full_width() == health.effective_map.groups.len();
     let left = repair::sum(&health.status).shards_left;
     let text = format!(
         "{left} missing or damaged shards are being rebuilt; until then their objects survive fewer losses."
@@ -241,7 +243,7 @@ fn of_stripes(health: &Health) -> Option<Finding> {
     (is_settled && left > 0).then_some((State::Warning, text))
 }
 
-fn of_garbage(health: &Health) -> Option<Finding> {
+fn check_garbage(health: &Health) -> Option<Finding> {
     let text = "Garbage is not collected: if this is the right metadata, run `tenfour admin collect resume`.";
     health
         .status
@@ -251,7 +253,7 @@ fn of_garbage(health: &Health) -> Option<Finding> {
         .then(|| (State::Warning, text.to_owned()))
 }
 
-fn of_events(health: &Health) -> Option<Finding> {
+fn check_events(health: &Health) -> Option<Finding> {
     let is_failing = health.events.values().any(|backlog| !backlog.error.is_empty());
     is_failing.then(|| (State::Warning, "An event target does not accept its events.".to_owned()))
 }
@@ -263,11 +265,11 @@ mod tests {
     use crate::stripes::StripeRedundancy;
     use std::collections::BTreeSet;
     use std::sync::Arc;
-    use tenfour_metadata_client::api::cluster::{ClusterStatus, CollectProgress, DiskOut, RepairProgress};
+    use tenfour_metadata_client::api::cluster::{ClusterStatus, GcProgress, OfflineDisk, RepairProgress};
     use tenfour_metadata_client::api::index::Backlog;
     use tenfour_metadata_client::{GroupStatus, MetadataStatus, ReplicaStatus};
     use tenfour_placement::{Node, Target, TargetState, plan};
-    use tenfour_types::figures::DiskFigures;
+    use tenfour_types::metrics::DiskMetrics;
     use tenfour_types::shard_service::TargetStatus;
     use tenfour_types::{LeaseId, MetaGroupId, TargetId};
 
@@ -307,7 +309,7 @@ mod tests {
         &mut status.targets.get_mut(&NodeId(1)).unwrap()[0]
     }
 
-    fn replicas(there: u64) -> MetadataStatus {
+    fn replicas(reachable: u64) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
             leader: Some(1),
@@ -322,8 +324,8 @@ mod tests {
             let address = ([127, 0, 0, 1], replica as u16).into();
             (address, ReplicaStatus { replica, groups: vec![group.clone()] })
         };
-        let silent = (there + 1..=3).map(|replica| ([127, 0, 0, 1], replica as u16).into()).collect();
-        MetadataStatus { replicas: (1..=there).map(one).collect(), silent }
+        let silent = (reachable + 1..=3).map(|replica| ([127, 0, 0, 1], replica as u16).into()).collect();
+        MetadataStatus { replicas: (1..=reachable).map(one).collect(), unreachable: silent }
     }
 
     fn health(status: ClusterStatus) -> Health {
@@ -331,7 +333,7 @@ mod tests {
     }
 
     fn rated(status: ClusterStatus) -> (State, String) {
-        let verdict = Verdict::of(&health(status));
+        let verdict = Verdict::new(&health(status));
         (verdict.state, verdict.sentence)
     }
 
@@ -374,19 +376,20 @@ mod tests {
         map.groups = plan(map, 4);
         assert_eq!(rated(status.clone()).0, State::Warning, "even if its node still calls it healthy");
         first_disk(&mut status).healthy = false;
-        let in_folder = |folder: &str| {
-            let reason = DiskOut { target: TargetId(1), folder: folder.to_owned(), ..DiskOut::default() };
+        let in_dir = |dir: &str| {
+            let reason =
+                OfflineDisk { target: TargetId(1), folder: dir.to_owned(), ..OfflineDisk::default() };
             health(ClusterStatus { disks_out: [(NodeId(1), vec![reason])].into(), ..status.clone() })
         };
-        let (dead, replaced) = (in_folder("/mnt/1"), in_folder(""));
-        assert_eq!((Verdict::of(&dead).state, disks_out(&dead.status).len()), (State::Warning, 1));
-        assert_eq!((Verdict::of(&replaced).state, disks_out(&replaced.status).len()), (State::Ok, 0));
+        let (dead, replaced) = (in_dir("/mnt/1"), in_dir(""));
+        assert_eq!((Verdict::new(&dead).state, offline_disks(&dead.status).len()), (State::Warning, 1));
+        assert_eq!((Verdict::new(&replaced).state, offline_disks(&replaced.status).len()), (State::Ok, 0));
     }
 
     #[test]
     fn hung_disk_counts_as_lost() {
         let mut status = cluster(14, 14, GIB);
-        let timing = DiskFigures { target: TargetId(1), busy_ms: 3_600_000, ..DiskFigures::default() };
+        let timing = DiskMetrics { target: TargetId(1), busy_ms: 3_600_000, ..DiskMetrics::default() };
         status.figures.insert(NodeId(1), vec![timing]);
         assert_eq!(health(status).tolerance, Some(Tolerance { nodes: 3, disks: 3 }));
     }
@@ -397,9 +400,9 @@ mod tests {
         first_disk(&mut status).capacity_bytes = GIB / 2;
         let one_full = health(status.clone());
         assert_eq!(object_bytes_left(&one_full.status).all, 0);
-        assert_eq!(Verdict::of(&one_full).state, State::Critical);
+        assert_eq!(Verdict::new(&one_full).state, State::Critical);
         status.targets.values_mut().flatten().for_each(|disk| disk.capacity_bytes = GIB / 2);
-        assert_eq!(SpaceUsage::of_node(&health(status).status, NodeId(1)).used_percent(), Some(100.0));
+        assert_eq!(SpaceUsage::for_node(&health(status).status, NodeId(1)).used_percent(), Some(100.0));
     }
 
     #[test]
@@ -421,7 +424,7 @@ mod tests {
                 health
                     .status
                     .collect
-                    .insert(NodeId(1), CollectProgress { targets_barred: 1, ..CollectProgress::default() });
+                    .insert(NodeId(1), GcProgress { targets_barred: 1, ..GcProgress::default() });
             }),
             (State::Warning, |health| {
                 health
@@ -432,22 +435,22 @@ mod tests {
         for (number, (expected, fault)) in faults.into_iter().enumerate() {
             let mut health = health(cluster(14, 14, GIB));
             fault(&mut health);
-            assert_eq!(Verdict::of(&health).state, expected, "fault {number}");
+            assert_eq!(Verdict::new(&health).state, expected, "fault {number}");
         }
         let silent = Health::new(cluster(14, 14, GIB), [NodeId(2)].into(), replicas(3));
-        assert_eq!(Verdict::of(&silent).state, State::Warning);
+        assert_eq!(Verdict::new(&silent).state, State::Warning);
     }
 
     #[test]
     fn node_that_was_taken_out_is_reported_until_an_operator_decides() {
-        let verdict = Verdict::of(&health(with_nodes(cluster(14, 14, GIB), 1, NodeState::Out)));
+        let verdict = Verdict::new(&health(with_nodes(cluster(14, 14, GIB), 1, NodeState::Out)));
         assert_eq!(verdict.state, State::Warning);
         assert_eq!(verdict.sentence, "13 nodes serve, and n1 is out; any 3 more may be lost.");
         assert!(verdict.details[0].contains("`tenfour admin node return 1`"), "{verdict:?}");
     }
 
     #[test]
-    fn repair_says_how_long_it_takes() {
+    fn verdict_includes_repair_time() {
         let mut status = with_nodes(cluster(14, 14, GIB), 1, NodeState::Down);
         let progress = RepairProgress {
             shards_left: 600,
@@ -463,7 +466,7 @@ mod tests {
 
     #[test]
     fn worst_finding_comes_first() {
-        let verdict = Verdict::of(&health(cluster(14, 14, 99 * GIB)));
+        let verdict = Verdict::new(&health(cluster(14, 14, 99 * GIB)));
         assert_eq!(verdict.state, State::Critical);
         assert!(verdict.sentence.contains("room for objects"), "{verdict:?}");
         assert_eq!(verdict.findings, ["All 14 nodes serve; any 4 may be lost."]);

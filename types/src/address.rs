@@ -119,7 +119,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_and_names_survive_their_text() {
+    fn addresses_and_names_round_trip() {
         for text in
             ["10.0.0.1:9101", "[::1]:9101", "[2001:db8::1]:9101", "meta-1.lan:9101", "tenfour_meta_1:9101"]
         {
@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_neither_is_refused_and_not_looked_up() {
+    fn malformed_addresses_are_rejected() {
         for text in [
             "",
             "meta-1",

@@ -7,33 +7,33 @@ use std::time::Duration;
 /// The pauses of one who tries again and again.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Backoff {
-    first: Duration,
-    most: Duration,
+    initial: Duration,
+    max: Duration,
     next: Duration,
 }
 
 impl Backoff {
     /// Pauses that double from the first to the longest.
-    pub const fn new(first: Duration, most: Duration) -> Self {
-        Self { first, most, next: first }
+    pub const fn new(initial: Duration, max: Duration) -> Self {
+        Self { initial, max, next: initial }
     }
 
     /// The next pause: at least half of what it can be, and the rest by chance, which is any number.
-    pub fn pause(&mut self, chance: u32) -> Duration {
+    pub fn next_delay(&mut self, random: u32) -> Duration {
         let longest: Duration = self.next;
-        self.next = (longest * 2).min(self.most);
-        longest / 2 + spread(longest / 2, chance)
+        self.next = (longest * 2).min(self.max);
+        longest / 2 + jitter(longest / 2, random)
     }
 
     /// An attempt succeeded: the next pause is the first again.
     pub fn reset(&mut self) {
-        self.next = self.first;
+        self.next = self.initial;
     }
 }
 
 /// A part of this time, by chance, which is any number.
-pub fn spread(time: Duration, chance: u32) -> Duration {
-    time.mul_f64(f64::from(chance) / f64::from(u32::MAX))
+pub fn jitter(time: Duration, random: u32) -> Duration {
+    time.mul_f64(f64::from(random) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]
@@ -41,20 +41,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_double_up_to_the_longest_and_begin_anew() {
+    fn delay_doubles_up_to_max_and_resets() {
         let millis = Duration::from_millis;
         let mut backoff = Backoff::new(millis(20), millis(100));
-        assert_eq!([(); 4].map(|()| backoff.pause(u32::MAX)), [20, 40, 80, 100].map(millis));
-        assert_eq!(backoff.pause(0), millis(50));
+        assert_eq!([(); 4].map(|()| backoff.next_delay(u32::MAX)), [20, 40, 80, 100].map(millis));
+        assert_eq!(backoff.next_delay(0), millis(50));
         backoff.reset();
-        assert_eq!(backoff.pause(0), millis(10));
+        assert_eq!(backoff.next_delay(0), millis(10));
     }
 
     #[test]
-    fn who_began_together_is_spread_over_the_time() {
+    fn jitter_spreads_simultaneous_retries() {
         let second = Duration::from_secs(1);
-        let half = spread(second, u32::MAX / 2);
+        let half = jitter(second, u32::MAX / 2);
         assert!(half > second * 49 / 100 && half < second * 51 / 100, "{half:?}");
-        assert_eq!((spread(second, 0), spread(second, u32::MAX)), (Duration::ZERO, second));
+        assert_eq!((jitter(second, 0), jitter(second, u32::MAX)), (Duration::ZERO, second));
     }
 }

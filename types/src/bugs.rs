@@ -4,9 +4,9 @@
 //! build [`is_planted`] is the constant `false`, and what hangs on it is not compiled in.
 
 /// Whether this build has any.
-pub const ARE_COMPILED_IN: bool = cfg!(feature = "planted-bugs");
+pub const COMPILED_IN: bool = cfg!(feature = "planted-bugs");
 /// The variable of the environment that chooses one.
-pub const VARIABLE: &str = "TENFOUR_PLANTED_BUG";
+pub const ENV_VAR: &str = "TENFOUR_PLANTED_BUG";
 /// In a build with planted bugs, a metadata replica that finds this file in its directory removes it and makes its Raft cores panic.
 pub const RAFT_PANIC_FILE: &str = "inject-raft-panic";
 
@@ -17,7 +17,7 @@ pub enum Bug {
     /// A node answers before its group commit was flushed.
     AckBeforeFsync = 1,
     /// A new segment's name is not made durable.
-    FolderNotFsynced,
+    DirectoryNotFsynced,
     /// Nodes and gateways take bytes that are not those of their digest.
     DigestIgnored,
     /// A metadata replica answers reads from its table, whoever leads.
@@ -41,17 +41,17 @@ pub enum Bug {
     /// Lifecycle deletes whatever has the name of what expired.
     ExpireByName,
     /// A gateway goes on deciding by the buckets and users that it knows, although it learned that there are newer ones.
-    OldRights,
+    StalePermissions,
     /// A gateway goes on deciding by the first policy that it read of a bucket.
-    PolicyKept,
+    StalePolicy,
     /// What is encrypted is decrypted, whatever its tag says.
-    SealIgnored,
+    AuthTagIgnored,
     /// The stripe in which a package lies is not authenticated with it.
-    StripeNotSealed,
+    StripeNotAuthenticated,
     /// Nor is its number there.
-    NumberNotSealed,
+    NumberNotAuthenticated,
     /// Nor whether it is the last one.
-    EndNotSealed,
+    EndNotAuthenticated,
     /// A metadata replica stays in service after a task of one of its Raft groups has died.
     DeadCoreIgnored,
 }
@@ -65,7 +65,7 @@ impl Bug {
     /// All of them.
     pub const ALL: [Self; 20] = [
         Self::AckBeforeFsync,
-        Self::FolderNotFsynced,
+        Self::DirectoryNotFsynced,
         Self::DigestIgnored,
         Self::FollowerRead,
         Self::NoReplyCache,
@@ -77,17 +77,17 @@ impl Bug {
         Self::NoObjectLock,
         Self::MarkerLost,
         Self::ExpireByName,
-        Self::OldRights,
-        Self::PolicyKept,
-        Self::SealIgnored,
-        Self::StripeNotSealed,
-        Self::NumberNotSealed,
-        Self::EndNotSealed,
+        Self::StalePermissions,
+        Self::StalePolicy,
+        Self::AuthTagIgnored,
+        Self::StripeNotAuthenticated,
+        Self::NumberNotAuthenticated,
+        Self::EndNotAuthenticated,
         Self::DeadCoreIgnored,
     ];
 
     /// The one of that name.
-    pub fn named(name: &str) -> Result<Self, UnknownBug> {
+    pub fn from_name(name: &str) -> Result<Self, UnknownBug> {
         Self::ALL.into_iter().find(|bug| bug.name() == name).ok_or(UnknownBug)
     }
 
@@ -95,7 +95,7 @@ impl Bug {
     pub fn name(self) -> &'static str {
         match self {
             Self::AckBeforeFsync => "ack-before-fsync",
-            Self::FolderNotFsynced => "folder-not-fsynced",
+            Self::DirectoryNotFsynced => "folder-not-fsynced",
             Self::DigestIgnored => "digest-ignored",
             Self::FollowerRead => "follower-read",
             Self::NoReplyCache => "no-reply-cache",
@@ -107,12 +107,12 @@ impl Bug {
             Self::NoObjectLock => "no-object-lock",
             Self::MarkerLost => "marker-lost",
             Self::ExpireByName => "expire-by-name",
-            Self::OldRights => "old-rights",
-            Self::PolicyKept => "policy-kept",
-            Self::SealIgnored => "seal-ignored",
-            Self::StripeNotSealed => "stripe-not-sealed",
-            Self::NumberNotSealed => "number-not-sealed",
-            Self::EndNotSealed => "end-not-sealed",
+            Self::StalePermissions => "old-rights",
+            Self::StalePolicy => "policy-kept",
+            Self::AuthTagIgnored => "seal-ignored",
+            Self::StripeNotAuthenticated => "stripe-not-sealed",
+            Self::NumberNotAuthenticated => "number-not-sealed",
+            Self::EndNotAuthenticated => "end-not-sealed",
             Self::DeadCoreIgnored => "dead-core-ignored",
         }
     }
@@ -130,7 +130,7 @@ pub const fn is_planted(_: Bug) -> bool {
 
 #[cfg(feature = "planted-bugs")]
 mod planted {
-    use super::{Bug, VARIABLE};
+    use super::{Bug, ENV_VAR};
     use std::sync::atomic::{AtomicU8, Ordering};
 
     const NONE: u8 = 0;
@@ -141,7 +141,7 @@ mod planted {
     pub fn is_planted(bug: Bug) -> bool {
         let mut planted = PLANTED.load(Ordering::Relaxed);
         if planted == NOT_READ {
-            let found = std::env::var(VARIABLE).ok().and_then(|name| Bug::named(&name).ok());
+            let found = std::env::var(ENV_VAR).ok().and_then(|name| Bug::from_name(&name).ok());
             plant(found);
             planted = found.map_or(NONE, |bug| bug as u8);
         }

@@ -56,9 +56,9 @@ pub trait Wire: Serialize + DeserializeOwned {
 }
 
 /// Fixed-layout fields: reads little-endian numbers and byte arrays off a slice, never past its end.
-pub(crate) struct Fields<'a>(pub &'a [u8]);
+pub(crate) struct FieldReader<'a>(pub &'a [u8]);
 
-impl Fields<'_> {
+impl FieldReader<'_> {
     pub(crate) fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (head, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;

@@ -4,8 +4,8 @@
 //! is not here: what its checksums are computed with is `node`'s to know, and so is its target.
 
 use crate::native::frame::{self, Opener, Sealer};
-use crate::native::login::{date_of, day_number};
-use crate::native::{Greeting, HEAD_BYTES, Login, LoginAnswer, ToClient, ToGateway};
+use crate::native::login::{day_number, format_date};
+use crate::native::{Greeting, HEADER_BYTES, Login, LoginResponse, ToClient, ToGateway};
 use crate::rdma_token::Token;
 use crate::rdma_token::control::{Connect, Connected, Prepare, Ready};
 use crate::shard_service::{FromNode, Hello, ToNode};
@@ -14,39 +14,44 @@ use std::fmt::Debug;
 
 /// Messages between a gateway and a node.
 pub fn messages(bytes: &[u8]) -> bool {
-    survives::<Hello>(bytes) | survives::<ToNode>(bytes) | survives::<FromNode>(bytes)
+    round_trips::<Hello>(bytes) | round_trips::<ToNode>(bytes) | round_trips::<FromNode>(bytes)
 }
 
 /// S3 over RDMA: greetings, logins, frames (as they are, and with a good MAC around any message), requests and answers.
 pub fn native(bytes: &[u8]) -> bool {
     let greeting = Greeting::decode(bytes).is_ok_and(|greeting| greeting.encode() == bytes);
     let login = Login::from_bytes(bytes).is_ok_and(|login| {
-        let day = day_number(&login.date).filter(|_| login.is_plausible());
-        assert!(day.is_none_or(|day| day_number(&date_of(day)) == Some(day)));
-        survives::<Login>(bytes)
+        let day = day_number(&login.date).filter(|_| login.is_well_formed());
+        assert!(day.is_none_or(|day| day_number(&format_date(day)) == Some(day)));
+        round_trips::<Login>(bytes)
     });
-    let answer = survives::<LoginAnswer>(bytes);
-    greeting | login | answer | framed(bytes) | survives::<ToGateway>(bytes) | survives::<ToClient>(bytes)
+    let response = round_trips::<LoginResponse>(bytes);
+    greeting
+        | login
+        | response
+        | check_frame(bytes)
+        | round_trips::<ToGateway>(bytes)
+        | round_trips::<ToClient>(bytes)
 }
 
 /// A frame opens once, with its own number, and under its own key.
-fn framed(bytes: &[u8]) -> bool {
+fn check_frame(bytes: &[u8]) -> bool {
     const KEYS: [[u8; 32]; 2] = [[3; 32], [4; 32]];
     let [key, other] = KEYS;
     let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
-    sealer.sent();
+    sealer.advance();
     assert!(opener.open(&sealed(&sealer, bytes)).is_err(), "a frame out of order");
     let sealed = sealed(&Sealer::new(key), bytes);
     assert_eq!(opener.open(&sealed), Ok((bytes, &[][..])));
     assert!(opener.open(&sealed).is_err() && frame::open(&other, 0, &sealed).is_err());
     frame::open(&key, 0, bytes).is_ok_and(|(message, after)| {
-        assert_eq!(bytes.len(), HEAD_BYTES + message.len() + after.len());
+        assert_eq!(bytes.len(), HEADER_BYTES + message.len() + after.len());
         true
     })
 }
 
 fn sealed(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
-    sealer.head(message).map(|head| [&head[..], message].concat()).unwrap_or_default()
+    sealer.header(message).map(|head| [&head[..], message].concat()).unwrap_or_default()
 }
 
 /// Descriptors of clients' memory, and the words of control requests: lines of `name: value`.
@@ -58,20 +63,20 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
     });
     let lines = text.lines().filter_map(|line| line.split_once(": "));
     let words: Vec<(&str, String)> = lines.map(|(name, value)| (name, value.to_owned())).collect();
-    let connect = Connect::read(&words[..]).is_ok_and(|read| {
-        assert_eq!(Connect::read(&read.words()[..]), Ok(read));
+    let connect = Connect::from_headers(&words[..]).is_ok_and(|read| {
+        assert_eq!(Connect::from_headers(&read.to_headers()[..]), Ok(read));
         true
     });
-    let connected = Connected::read(&words[..]).is_ok_and(|read| {
-        assert_eq!(Connected::read(&read.prepared_words()[..]), Ok(read));
+    let connected = Connected::from_headers(&words[..]).is_ok_and(|read| {
+        assert_eq!(Connected::from_headers(&read.to_prepare_headers()[..]), Ok(read));
         true
     });
-    let prepare = Prepare::read(&words[..]).is_ok_and(|read| {
-        assert_eq!(Prepare::read(&read.words()[..]), Ok(read));
+    let prepare = Prepare::from_headers(&words[..]).is_ok_and(|read| {
+        assert_eq!(Prepare::from_headers(&read.to_headers()[..]), Ok(read));
         true
     });
-    let ready = Ready::read(&words[..]).is_ok_and(|read| {
-        assert_eq!(Ready::read(&read.words()[..]), Ok(read));
+    let ready = Ready::from_headers(&words[..]).is_ok_and(|read| {
+        assert_eq!(Ready::from_headers(&read.to_headers()[..]), Ok(read));
         true
     });
     is_token | connect | connected | prepare | ready
@@ -79,7 +84,7 @@ pub fn rdma_token(bytes: &[u8]) -> bool {
 
 /// What metadata stores of objects.
 pub fn rows(bytes: &[u8]) -> bool {
-    survives::<Manifest>(bytes) | survives::<StripeRow>(bytes)
+    round_trips::<Manifest>(bytes) | round_trips::<StripeRow>(bytes)
 }
 
 /// Names and ids that come as text, and stripe ids that come as bytes.
@@ -99,7 +104,7 @@ pub fn names(bytes: &[u8]) -> bool {
 
 /// What decodes encodes, in no more bytes, and decodes to the same again. (Postcard also reads numbers that are written longer
 /// than they need be, so the bytes may differ.)
-fn survives<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
+fn round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(value) = T::from_bytes(bytes) else { return false };
     let encoded = value.to_bytes();
     assert!(encoded.len() <= bytes.len(), "{} grew: {value:?}", T::NAME);
@@ -115,7 +120,7 @@ mod replay;
 mod tests {
     use super::replay::replay;
     use super::*;
-    use crate::shard_service::{Copies, CopyName, ShardError, ShardRef, ShardTable, TargetStatus};
+    use crate::shard_service::{Copies, CopyKey, ShardError, ShardRef, ShardTable, TargetStatus};
     use crate::{
         Body, Checksum, ChecksumKind, ClusterId, CommandId, Digest, ETag, Epoch, Extent, GroupId, Headers,
         LeaseId, MetaGroupId, NodeId, Override, PartRef, Remote, ShardIndex, TargetId,
@@ -131,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_survive() {
+    fn messages_round_trip() {
         let remote = Remote { address: 0x7f00_0000_1000, bytes: 1 << 20, key: u64::MAX };
         let status = TargetStatus {
             target: TargetId(7),
@@ -142,12 +147,18 @@ mod tests {
             flushes: 12,
         };
         let table = ShardTable { payload_bytes: 32 << 10, block_sums: vec![1, u64::MAX] };
-        let hello = Hello { cluster: ClusterId([9; 16]), node: NodeId(3), stores: true };
-        let fetcher = Hello { stores: false, ..hello.clone() };
+        let hello = Hello { cluster: ClusterId([9; 16]), node: NodeId(3), will_store: true };
+        let fetcher = Hello { will_store: false, ..hello.clone() };
         let (request, shards) = (4, vec![shard(0), shard(13)]);
         let fetch = ToNode::Fetch { request, shard: shard(2), offset: 16 << 10, bytes: 5000, into: remote };
-        let by =
-            ToNode::FetchBy { epoch: Epoch(9), request, shard: shard(2), offset: 0, bytes: 64, into: remote };
+        let by = ToNode::FetchAtEpoch {
+            epoch: Epoch(9),
+            request,
+            shard: shard(2),
+            offset: 0,
+            bytes: 64,
+            into: remote,
+        };
         let (epoch, offset, bytes) = (Epoch(9), 0, 64);
         let unverified =
             ToNode::FetchUnverified { epoch, request, shard: shard(2), offset, bytes, into: remote };
@@ -161,11 +172,11 @@ mod tests {
             overrides: vec![Override { index: ShardIndex::new(3).unwrap(), target: TargetId(7) }],
         };
         let (row, index) = (Box::new(row), ShardIndex::new(2).unwrap());
-        let compute = ToNode::Compute { request, row, index, into: remote };
-        let refused = Err(ShardError::StaleEpoch);
+        let compute = ToNode::Reconstruct { request, row, index, into: remote };
+        let rejected = Err(ShardError::StaleEpoch);
         let ShardRef { stripe, index, digest, .. } = shard(13);
-        let name = CopyName { stripe, index, digest };
-        let copies = Copies { held: vec![(name, 4096); 2], next: Some(name) };
+        let name = CopyKey { stripe, index, digest };
+        let copies = Copies { entries: vec![(name, 4096); 2], next: Some(name) };
         let seeds = [
             ("hello", hello.to_bytes()),
             ("hello-of-a-fetcher", fetcher.to_bytes()),
@@ -177,29 +188,29 @@ mod tests {
             ("ask-status", ToNode::Status { request }.to_bytes()),
             (
                 "ask-copies",
-                ToNode::Copies { request, target: TargetId(7), after: Some(name), most: 9 }.to_bytes(),
+                ToNode::ListCopies { request, target: TargetId(7), after: Some(name), limit: 9 }.to_bytes(),
             ),
             ("copies", FromNode::Copies { request, result: Ok(copies) }.to_bytes()),
             ("slots", FromNode::Slots { slots: vec![remote; 3], epoch: Epoch(8) }.to_bytes()),
             ("stored", FromNode::Stored { slot: 2, result: Ok(()), next: remote }.to_bytes()),
-            ("refused", FromNode::Stored { slot: 300, result: refused, next: remote }.to_bytes()),
+            ("refused", FromNode::Stored { slot: 300, result: rejected, next: remote }.to_bytes()),
             ("fetched", FromNode::Fetched { request, result: Ok(table) }.to_bytes()),
             ("not-fetched", FromNode::Fetched { request, result: Err(ShardError::NotFound) }.to_bytes()),
-            ("verified", FromNode::Verified { request, results: vec![Ok(()), refused] }.to_bytes()),
+            ("verified", FromNode::Verified { request, results: vec![Ok(()), rejected] }.to_bytes()),
             ("status", FromNode::Status { request, targets: vec![status] }.to_bytes()),
         ];
         replay("types_messages", messages, &seeds);
     }
 
     #[test]
-    fn the_native_protocol_survives() {
+    fn native_protocol_round_trips() {
         use crate::native::{
-            Answer, Content, Entry, How, Operation, Precondition, Read, Refusal, Request, Retry, Slot,
-            Welcome,
+            Content, Entry, Operation, Precondition, Read, Refusal, Request, Response, Retry, Slot,
+            TransferMode, Welcome,
         };
         let remote = Remote { address: 0x7f00_0000_1000, bytes: 1 << 20, key: u64::MAX };
         let checksum = Checksum { kind: ChecksumKind::Crc32c, value: vec![1; 4], parts: None };
-        let ask = |operation| {
+        let encode_request = |operation| {
             let request =
                 Request { bucket: "b".into(), key: "photos/ä".into(), expected_owner: None, operation };
             ToGateway::Request { id: 7, request }.to_bytes()
@@ -209,27 +220,27 @@ mod tests {
             digest: [9; 32],
             md5: Some([1; 16]),
             checksum: Some(checksum),
-            keep: Some(ChecksumKind::Sha256),
-            how: How::Pull(vec![remote; 2]),
+            checksum_kind: Some(ChecksumKind::Sha256),
+            mode: TransferMode::Pull(vec![remote; 2]),
         };
         let headers = Headers(vec![("content-type".into(), "text/plain".into())]);
         let put = Operation::Put { headers, precondition: Precondition::Absent, content };
         let (access_key, region, proof) = ("AK".to_owned(), "us-east-1".to_owned(), [5; 32]);
         let login = Login { access_key, date: "20261123".into(), region, proof };
-        let refusal = || Refusal { code: "SlowDown".into(), message: "later".into(), retry: Retry::Later };
+        let error = || Refusal { code: "SlowDown".into(), message: "later".into(), retry: Retry::Later };
         let slots = vec![Slot { index: 1, remote }];
         let entries = vec![Entry::CommonPrefix("photos/".into())];
         let sealer = Sealer::new([3; 32]);
         let reply =
-            ToClient::Reply { id: 7, slot: None, fabric: "shm".into(), result: Err::<Answer, _>(refusal()) };
+            ToClient::Reply { id: 7, slot: None, fabric: "shm".into(), result: Err::<Response, _>(error()) };
         let seeds = [
             ("greeting", Greeting::new([7; 32]).encode().to_vec()),
             ("login", login.to_bytes()),
-            ("proved", LoginAnswer::Proved([5; 32]).to_bytes()),
-            ("not-believed", LoginAnswer::Refused(refusal()).to_bytes()),
-            ("frame", sealed(&sealer, &ask(Operation::Head(Read::default())))),
-            ("get", ask(Operation::Get { read: Read::default(), into: Some(remote) })),
-            ("put", ask(put)),
+            ("proved", LoginResponse::Accepted([5; 32]).to_bytes()),
+            ("not-believed", LoginResponse::Rejected(error()).to_bytes()),
+            ("frame", sealed(&sealer, &encode_request(Operation::Head(Read::default())))),
+            ("get", encode_request(Operation::Get { read: Read::default(), into: Some(remote) })),
+            ("put", encode_request(put)),
             ("written", ToGateway::Written { id: 7, chunk: 300 }.to_bytes()),
             (
                 "welcome",
@@ -238,47 +249,47 @@ mod tests {
             ("write-here", ToClient::WriteHere { id: 7, chunk: 1, remote }.to_bytes()),
             ("entries", ToClient::Entries { id: 7, entries }.to_bytes()),
             ("reply", reply.to_bytes()),
-            ("closing", ToClient::Closing(refusal()).to_bytes()),
+            ("closing", ToClient::Closing(error()).to_bytes()),
         ];
         replay("types_native", native, &seeds);
     }
 
     #[test]
-    fn rdma_tokens_survive() {
-        use crate::rdma_token::control::{Op, Words};
+    fn rdma_tokens_round_trip() {
+        use crate::rdma_token::control::{HeaderList, Op};
         use crate::rdma_token::{DcDescriptor, Psn, QueuePairToken, RcToken, SessionId};
-        let (session, psn) = (SessionId([0xab; 16]), Psn::of(0xa1_b2c3));
+        let (session, psn) = (SessionId([0xab; 16]), Psn::new(0xa1_b2c3));
         let mut gid = [0; 16];
         gid[10..].copy_from_slice(&[0xff, 0xff, 10, 0, 0, 7]);
-        let pair = QueuePairToken::of(0x3344, gid, 1, 0);
+        let pair = QueuePairToken::new(0x3344, gid, 1, 0);
         let staging = QueuePairToken { key: 77, address: 1 << 40, bytes: 4096, ..pair };
         let (address, bytes, key) = (0x7f12_a400_0000, 1 << 20, 77);
         let dc = DcDescriptor { address, bytes, key, lid: 0, target: 0x12ab, gid: Some(gid), appended: None };
         let longer = DcDescriptor { appended: Some((address, 1 << 20)), ..dc };
         let rc = RcToken { session, address, bytes: 1 << 20, key };
-        let lines = |words: Words| {
+        let lines = |words: HeaderList| {
             let lines = words.iter().map(|(name, value)| format!("{name}: {value}\n"));
             lines.collect::<String>().into_bytes()
         };
         let (cookie, op, target) = (0xdead_beef, Op::Put, "/bucket/a%20key".to_owned());
-        let prepare = Prepare { pair, psn, cookie, op, target, bytes: 4096, offset: 0 };
+        let prepare = Prepare { queue_pair: pair, psn, cookie, op, target, bytes: 4096, offset: 0 };
         let seeds = [
             ("dc", dc.to_string().into_bytes()),
             ("dc-with-buffer", format!("{longer};").into_bytes()),
             ("rc", rc.to_string().into_bytes()),
             ("queue-pair", pair.to_string().into_bytes()),
             ("queue-pair-with-buffer", format!("{pair}:7f12a4000000:100000").into_bytes()),
-            ("connect", lines(Connect { pair, psn }.words())),
-            ("connected", lines(Connected { session, pair, psn }.words())),
-            ("prepare", lines(prepare.words())),
-            ("prepared", lines(Connected { session, pair: staging, psn }.prepared_words())),
-            ("ready", lines(Ready { session, cookie, pair: Some(0x3344), address, key }.words())),
+            ("connect", lines(Connect { queue_pair: pair, psn }.to_headers())),
+            ("connected", lines(Connected { session, queue_pair: pair, psn }.to_headers())),
+            ("prepare", lines(prepare.to_headers())),
+            ("prepared", lines(Connected { session, queue_pair: staging, psn }.to_prepare_headers())),
+            ("ready", lines(Ready { session, cookie, queue_pair: Some(0x3344), address, key }.to_headers())),
         ];
         replay("types_rdma_token", rdma_token, &seeds);
     }
 
     #[test]
-    fn rows_survive() {
+    fn rows_round_trip() {
         let version = CommandId { lease: LeaseId(70_000), sequence: 12 };
         let manifest = |body| Manifest {
             version,
@@ -313,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn names_have_one_form() {
+    fn names_are_canonical() {
         let upload = UploadId(CommandId { lease: LeaseId(70_000), sequence: 0xfeed });
         let seeds = [
             ("upload", upload.to_string().into_bytes()),

@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_index_is_below_fourteen() {
+    fn shard_index_is_below_14() {
         assert!(ShardIndex::new(14).is_none());
         assert_eq!(ShardIndex::all().count(), 14);
         assert_eq!(ShardIndex::all().filter(|index| index.is_data()).count(), 10);

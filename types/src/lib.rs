@@ -6,7 +6,6 @@ mod address;
 pub mod backoff;
 pub mod bugs;
 pub mod codec;
-pub mod figures;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
 mod ids;
@@ -14,6 +13,7 @@ pub mod level;
 pub mod limits;
 mod log_limiter;
 mod manifest;
+pub mod metrics;
 pub mod native;
 mod object;
 pub mod rdma_token;
@@ -35,7 +35,7 @@ pub use ids::{
     ShardIndex, StripeId, TargetId, UploadId,
 };
 pub use level::Level;
-pub use log_limiter::{LogLimiter, SAID_AGAIN_AFTER};
+pub use log_limiter::{LogLimiter, REPEAT_INTERVAL};
 pub use manifest::{Body, Extent, Manifest, PartRef};
 pub use object::{BucketName, Checksum, ChecksumKind, ETag, Headers, NameError, ObjectKey};
 pub use remote::Remote;

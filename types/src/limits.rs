@@ -74,8 +74,8 @@ pub const SLED_VALUE_BYTES_MAX: usize = 16 << 10;
 pub const KEY_SLOTS: u16 = 1024;
 /// Largest message of the metadata service, bytes. One of the shard service is a SEND of the fabric, which carries 16 KiB.
 pub const MESSAGE_BYTES_MAX: usize = 4 << 20;
-/// Largest answer to a read of group 0, bytes, for who speaks [`LARGE_ANSWERS`](crate::level::LARGE_ANSWERS): map and status grow with the cluster.
-pub const ANSWER_BYTES_MAX: usize = 64 << 20;
+/// Largest answer to a read of group 0, bytes, for who speaks [`LARGE_RESPONSES`](crate::level::LARGE_RESPONSES): map and status grow with the cluster.
+pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Staging slots that a node grants each peer, unless it is told otherwise or has too little memory.
 pub const SLOTS_PER_PEER: u16 = 16;

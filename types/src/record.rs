@@ -18,7 +18,7 @@
 //! The digest is over the stripe's id, the index, the length and the block table, so it stays when a shard is copied to
 //! another target; header and stamp say where *this* copy belongs, so a misdirected or stale one gives itself away.
 
-use crate::codec::{DecodeError, Fields};
+use crate::codec::{DecodeError, FieldReader};
 use crate::limits::{
     CRC_BLOCK_BYTES, CRC_BLOCKS_MAX, RECORD_ALIGN_BYTES, SHARD_ALIGN_BYTES, SHARD_BYTES_MAX,
 };
@@ -33,7 +33,7 @@ pub const RECORD_BYTES_MAX: usize = record_bytes(SHARD_BYTES_MAX);
 
 const STAMP_MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
-const CRC_AT: usize = 56;
+const CRC_OFFSET: usize = 56;
 const DIGEST_CONTEXT: &str = "tenfour 2026 shard digest v1";
 
 /// Where the payload of a shard of so many bytes begins in its record.
@@ -107,7 +107,7 @@ impl ShardHeader {
         put(&mut header, 24, &self.epoch.0.to_le_bytes());
         put(&mut header, 32, &self.target.0.to_le_bytes());
         put(&mut header, 40, &self.digest.0);
-        close(&mut header, crc64);
+        write_crc(&mut header, crc64);
         put(out, STAMP_BYTES, &header);
         let (_, table) = out.split_at_mut(TABLE_OFFSET);
         for (entry, sum) in table.as_chunks_mut::<8>().0.iter_mut().zip(block_sums) {
@@ -120,8 +120,8 @@ impl ShardHeader {
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard header";
         let malformed = DecodeError::Malformed { name: NAME };
-        let header = open(record.get(STAMP_BYTES..TABLE_OFFSET), crc64).ok_or(malformed.clone())?;
-        let mut fields = Fields(header);
+        let header = verify_crc(record.get(STAMP_BYTES..TABLE_OFFSET), crc64).ok_or(malformed.clone())?;
+        let mut fields = FieldReader(header);
         let mut parse = || {
             let stripe = StripeId::from_bytes(fields.take()?);
             let index = ShardIndex::new(usize::from(fields.u8()?))?;
@@ -173,7 +173,7 @@ impl Stamp {
         put(&mut stamp, 16, &self.sequence.to_le_bytes());
         put(&mut stamp, 24, &self.record_bytes.to_le_bytes());
         put(&mut stamp, 28, &self.offset.to_le_bytes());
-        close(&mut stamp, crc64);
+        write_crc(&mut stamp, crc64);
         *place = stamp;
         true
     }
@@ -182,8 +182,8 @@ impl Stamp {
     pub fn read(record: &[u8], crc64: impl Fn(&[u8]) -> u64) -> Result<Self, DecodeError> {
         const NAME: &str = "shard stamp";
         let malformed = DecodeError::Malformed { name: NAME };
-        let stamp = open(record.get(..STAMP_BYTES), crc64).ok_or(malformed.clone())?;
-        let mut fields = Fields(stamp);
+        let stamp = verify_crc(record.get(..STAMP_BYTES), crc64).ok_or(malformed.clone())?;
+        let mut fields = FieldReader(stamp);
         let mut parse = || {
             let magic: [u8; 4] = fields.take()?;
             let version = fields.u16()?;
@@ -215,12 +215,12 @@ fn put(out: &mut [u8], at: usize, bytes: &[u8]) {
     }
 }
 
-fn close(block: &mut [u8; 64], crc64: impl Fn(&[u8]) -> u64) {
-    let (body, crc) = block.split_at_mut(CRC_AT);
+fn write_crc(block: &mut [u8; 64], crc64: impl Fn(&[u8]) -> u64) {
+    let (body, crc) = block.split_at_mut(CRC_OFFSET);
     crc.copy_from_slice(&crc64(body).to_le_bytes());
 }
 
-fn open(block: Option<&[u8]>, crc64: impl Fn(&[u8]) -> u64) -> Option<&[u8]> {
-    let (body, crc) = block?.split_at_checked(CRC_AT)?;
+fn verify_crc(block: Option<&[u8]>, crc64: impl Fn(&[u8]) -> u64) -> Option<&[u8]> {
+    let (body, crc) = block?.split_at_checked(CRC_OFFSET)?;
     (crc64(body).to_le_bytes() == crc).then_some(body)
 }

@@ -6,10 +6,10 @@
 //!
 //! **Fetching** is one message: the node RDMA-WRITEs the blocks asked for into the range that the request grants, then
 //! answers [`FromNode::Fetched`] with the shard's block table, so that the client verifies against the digest it knows. What it asks for with
-//! [`ToNode::FetchUnverified`] only the client verifies. A shard that is lost is asked for with [`ToNode::Compute`], and comes in the same way.
+//! [`ToNode::FetchUnverified`] only the client verifies. A shard that is lost is asked for with [`ToNode::Reconstruct`], and comes in the same way.
 //!
-//! **Listing** ([`ToNode::Copies`]) and fetching are all that is left when the metadata is lost: who restores it from the backups on the nodes' disks
-//! knows neither which node is where nor what it holds, and asks each for both ([`Hello::to_whoever_answers`]). One node is enough to find the
+//! **Listing** ([`ToNode::ListCopies`]) and fetching are all that is left when the metadata is lost: who restores it from the backups on the nodes' disks
+//! knows neither which node is where nor what it holds, and asks each for both ([`Hello::to_any_node`]). One node is enough to find the
 //! others ([`ToNode::Topology`]).
 //!
 //! The connection's private data is [`Hello`]; both directions are bounded by the fabric's largest SEND
@@ -36,18 +36,18 @@ pub struct Hello {
     /// The node it wants to speak to; a wrong one is refused, so that a reused address is noticed.
     pub node: NodeId,
     /// Whether it will store shards. Who only fetches, as a repairing node does, is granted no slots and takes no staging memory.
-    pub stores: bool,
+    pub will_store: bool,
 }
 
 impl Hello {
     /// Of who restores the metadata, and no longer knows which node is where. The answer names the node.
-    pub fn to_whoever_answers(cluster: ClusterId) -> Self {
-        Self { cluster, node: NO_NODE, stores: false }
+    pub fn to_any_node(cluster: ClusterId) -> Self {
+        Self { cluster, node: NO_NODE, will_store: false }
     }
 
     /// Whether any node of the cluster may answer.
-    pub fn is_to_whoever_answers(&self) -> bool {
-        self.node == NO_NODE && !self.stores
+    pub fn accepts_any_node(&self) -> bool {
+        self.node == NO_NODE && !self.will_store
     }
 }
 
@@ -57,13 +57,13 @@ impl Wire for Hello {
 
     /// Version 1 is the hello of those who store, version 2 the same of those who do not.
     fn to_bytes(&self) -> Vec<u8> {
-        let version = if self.stores { 1 } else { 2 };
+        let version = if self.will_store { 1 } else { 2 };
         postcard::to_extend(&(self.cluster, self.node), vec![version]).unwrap_or_default()
     }
 
     fn from_body(version: u8, body: &[u8]) -> Option<Self> {
         match postcard::take_from_bytes(body) {
-            Ok(((cluster, node), [])) => Some(Self { cluster, node, stores: version == 1 }),
+            Ok(((cluster, node), [])) => Some(Self { cluster, node, will_store: version == 1 }),
             _ => None,
         }
     }
@@ -111,7 +111,7 @@ pub enum ToNode {
         request: u32,
     },
     /// As `Fetch`, of a sender that says by which map it asks: a shard that has gone elsewhere since is told from one that is missing.
-    FetchBy {
+    FetchAtEpoch {
         /// Of the sender's map.
         epoch: Epoch,
         /// Echoed in the answer.
@@ -125,7 +125,7 @@ pub enum ToNode {
         /// Where to WRITE them: exactly `bytes` long.
         into: Remote,
     },
-    /// As `FetchBy`, of a sender that verifies the blocks: the node checks header and block table, and blocks only of a copy that it knows to be
+    /// As `FetchAtEpoch`, of a sender that verifies the blocks: the node checks header and block table, and blocks only of a copy that it knows to be
     /// damaged. Whose check fails has the node look at its copy with `Verify`.
     FetchUnverified {
         /// Of the sender's map.
@@ -142,19 +142,19 @@ pub enum ToNode {
         into: Remote,
     },
     /// Which copies does a target hold? Asked when no metadata says so any more; nodes of earlier levels do not know it.
-    Copies {
+    ListCopies {
         /// Echoed in the answer.
         request: u32,
         /// The target.
         target: TargetId,
         /// Those behind this one in the order of their names; `None`: from the first one on.
-        after: Option<CopyName>,
+        after: Option<CopyKey>,
         /// How many, at most; never more than [`COPIES_MAX`].
-        most: u16,
+        limit: u16,
     },
     /// Compute a lost shard from ten others, and send it to me, whose target stores it. Answered as a fetch of the whole shard; a node that has no
     /// memory for it now is `Overloaded`, and asked for others later.
-    Compute {
+    Reconstruct {
         /// Echoed in the answer.
         request: u32,
         /// The stripe, as its index group has it.
@@ -269,7 +269,7 @@ impl Wire for Topology {
 
 /// The name of a copy: copies are put in order by it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CopyName {
+pub struct CopyKey {
     /// The stripe.
     pub stripe: StripeId,
     /// Which of the 14.
@@ -282,9 +282,9 @@ pub struct CopyName {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Copies {
     /// Their names, in order, and the lengths of their payloads. There may be none though others follow.
-    pub held: Vec<(CopyName, u32)>,
+    pub entries: Vec<(CopyKey, u32)>,
     /// Behind which name others follow; `None` when these are the last.
-    pub next: Option<CopyName>,
+    pub next: Option<CopyKey>,
 }
 
 /// What a fetched range is verified against.
@@ -355,24 +355,25 @@ mod tests {
     use crate::{LeaseId, MetaGroupId};
 
     #[test]
-    fn the_longest_list_of_copies_fits_into_a_message() {
+    fn largest_copy_list_fits_in_a_message() {
         let stripe =
             StripeId { meta_group: MetaGroupId(u16::MAX), lease: LeaseId((1 << 48) - 1), counter: u64::MAX };
         let index = ShardIndex::all().last().unwrap();
-        let name = CopyName { stripe, index, digest: Digest([255; DIGEST_BYTES]) };
+        let name = CopyKey { stripe, index, digest: Digest([255; DIGEST_BYTES]) };
         let held = vec![(name, u32::MAX); usize::from(COPIES_MAX)];
-        let answer = FromNode::Copies { request: u32::MAX, result: Ok(Copies { held, next: Some(name) }) };
-        assert!(answer.to_bytes().len() <= 16 << 10);
-        assert_eq!(FromNode::from_bytes(&answer.to_bytes()), Ok(answer));
+        let response =
+            FromNode::Copies { request: u32::MAX, result: Ok(Copies { entries: held, next: Some(name) }) };
+        assert!(response.to_bytes().len() <= 16 << 10);
+        assert_eq!(FromNode::from_bytes(&response.to_bytes()), Ok(response));
     }
 
     #[test]
-    fn who_knows_no_node_is_told_from_who_wants_a_certain_one() {
+    fn hello_to_any_node_is_distinguishable() {
         let cluster = ClusterId([1; 16]);
-        let hello = Hello::to_whoever_answers(cluster);
+        let hello = Hello::to_any_node(cluster);
         assert_eq!(Hello::from_bytes(&hello.to_bytes()), Ok(hello.clone()));
-        assert!(hello.is_to_whoever_answers());
-        assert!(!Hello { node: NodeId(1), ..hello.clone() }.is_to_whoever_answers());
-        assert!(!Hello { stores: true, ..hello }.is_to_whoever_answers());
+        assert!(hello.accepts_any_node());
+        assert!(!Hello { node: NodeId(1), ..hello.clone() }.accepts_any_node());
+        assert!(!Hello { will_store: true, ..hello }.accepts_any_node());
     }
 }

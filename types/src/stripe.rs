@@ -38,7 +38,7 @@ impl StripeRow {
         shard_bytes(self.data_bytes as usize)
     }
     /// Where an override puts a shard.
-    pub fn override_of(&self, index: ShardIndex) -> Option<TargetId> {
+    pub fn override_for(&self, index: ShardIndex) -> Option<TargetId> {
         self.overrides.iter().find(|entry| entry.index == index).map(|entry| entry.target)
     }
 }

@@ -24,10 +24,10 @@ pub struct TimeScale(f64);
 /// A factor that no machine needs.
 #[derive(Clone, PartialEq, Debug, Error)]
 #[error(
-    "timeout scale {given}: it is a number between 0.1 and 1000; 1 for an ordinary machine, more for a slow one"
+    "timeout scale {input}: it is a number between 0.1 and 1000; 1 for an ordinary machine, more for a slow one"
 )]
 pub struct TimeScaleError {
-    given: String,
+    input: String,
 }
 
 impl TimeScale {
@@ -37,7 +37,7 @@ impl TimeScale {
     }
 
     /// What this process multiplies its times by.
-    pub fn of_process() -> Self {
+    pub fn current() -> Self {
         Self(f64::from_bits(FACTOR_BITS.load(Ordering::Relaxed)))
     }
 
@@ -60,7 +60,7 @@ impl TryFrom<f64> for TimeScale {
         if (0.1..=1000.0).contains(&factor) {
             Ok(Self(factor))
         } else {
-            Err(TimeScaleError { given: factor.to_string() })
+            Err(TimeScaleError { input: factor.to_string() })
         }
     }
 }
@@ -75,7 +75,7 @@ impl FromStr for TimeScale {
     type Err = TimeScaleError;
 
     fn from_str(text: &str) -> Result<Self, TimeScaleError> {
-        text.parse::<f64>().map_err(|_| TimeScaleError { given: format!("{text:?}") })?.try_into()
+        text.parse::<f64>().map_err(|_| TimeScaleError { input: format!("{text:?}") })?.try_into()
     }
 }
 
@@ -94,7 +94,7 @@ pub trait Scaled {
 
 impl Scaled for Duration {
     fn scaled(self) -> Duration {
-        TimeScale::of_process().apply(self)
+        TimeScale::current().apply(self)
     }
 }
 
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_factor_is_a_sensible_number() {
+    fn factor_must_be_in_range() {
         for wrong in ["", "0", "0.05", "-1", "1001", "NaN", "inf", "three"] {
             assert!(wrong.parse::<TimeScale>().is_err(), "{wrong}");
         }
@@ -117,7 +117,7 @@ mod tests {
 
     /// The only test of this crate's binary that reads or sets the factor of the process.
     #[test]
-    fn the_process_has_one_factor() {
+    fn factor_is_process_wide() {
         assert_eq!(Duration::from_secs(3).scaled(), Duration::from_secs(3));
         TimeScale(2.5).set_for_process();
         assert_eq!(Duration::from_secs(2).scaled(), Duration::from_secs(5));

@@ -171,7 +171,7 @@ impl Attributes {
     }
 
     /// Whether the version may be deleted at a time, by someone who bypasses governance or not.
-    pub fn may_go(&self, now_ms: u64, bypass: bool) -> bool {
+    pub fn is_deletable(&self, now_ms: u64, bypass: bool) -> bool {
         let is_free = |retention: Retention| {
             retention.until_ms <= now_ms || (bypass && retention.mode == RetentionMode::Governance)
         };
@@ -179,7 +179,7 @@ impl Attributes {
     }
 
     /// Whether a retention may take the place of the one that is there.
-    pub fn may_become(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
+    pub fn can_change_retention(&self, new: Option<Retention>, now_ms: u64, bypass: bool) -> bool {
         let Some(old) = self.retention.filter(|old| old.until_ms > now_ms) else { return true };
         let is_no_weaker = new.is_some_and(|new| {
             new.until_ms >= old.until_ms && (new.mode == old.mode || new.mode == RetentionMode::Compliance)
@@ -193,7 +193,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn version_ids_are_read_as_they_are_written() {
+    fn version_ids_round_trip() {
         let id = VersionId { order: 7, nonce: u64::MAX };
         assert_eq!(id.to_string(), "0000000000000007ffffffffffffffff");
         assert_eq!(id.to_string().parse(), Ok(VersionRef::Id(id)));
@@ -207,17 +207,17 @@ mod tests {
     }
 
     #[test]
-    fn who_may_delete_and_shorten() {
-        let held =
+    fn retention_restricts_deletion_and_shortening() {
+        let current =
             |mode| Attributes { retention: Some(Retention { mode, until_ms: 10 }), ..Attributes::default() };
-        let (governed, compliant) = (held(RetentionMode::Governance), held(RetentionMode::Compliance));
-        assert_eq!([9, 10].map(|now| governed.may_go(now, false)), [false, true]);
-        assert_eq!([9, 10].map(|now| governed.may_go(now, true)), [true, true]);
-        assert_eq!([9, 10].map(|now| compliant.may_go(now, true)), [false, true]);
-        assert!(!Attributes { legal_hold: true, ..Attributes::default() }.may_go(u64::MAX, true));
+        let (governed, compliant) = (current(RetentionMode::Governance), current(RetentionMode::Compliance));
+        assert_eq!([9, 10].map(|now| governed.is_deletable(now, false)), [false, true]);
+        assert_eq!([9, 10].map(|now| governed.is_deletable(now, true)), [true, true]);
+        assert_eq!([9, 10].map(|now| compliant.is_deletable(now, true)), [false, true]);
+        assert!(!Attributes { legal_hold: true, ..Attributes::default() }.is_deletable(u64::MAX, true));
 
         let retention = |mode, until_ms| Some(Retention { mode, until_ms });
-        for (held, new, bypass, may) in [
+        for (current, new, bypass, allowed) in [
             (&compliant, retention(RetentionMode::Compliance, 11), false, true),
             (&compliant, retention(RetentionMode::Compliance, 9), true, false),
             (&compliant, retention(RetentionMode::Governance, 11), true, false),
@@ -228,8 +228,8 @@ mod tests {
             (&governed, None, false, false),
             (&governed, None, true, true),
         ] {
-            assert_eq!(held.may_become(new, 5, bypass), may, "{held:?} {new:?} {bypass}");
-            assert!(held.may_become(new, 10, false), "it is over");
+            assert_eq!(current.can_change_retention(new, 5, bypass), allowed, "{current:?} {new:?} {bypass}");
+            assert!(current.can_change_retention(new, 10, false), "it is over");
         }
     }
 }

@@ -8,7 +8,7 @@ use std::str::FromStr;
 use std::sync::atomic::{AtomicU8, Ordering};
 use thiserror::Error;
 
-static OF_PROCESS: AtomicU8 = AtomicU8::new(0);
+static PROCESS_MODE: AtomicU8 = AtomicU8::new(0);
 
 /// What an operator asks for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -34,12 +34,12 @@ impl WireEncryption {
 
     /// From now on connections of this process are made so, unless said otherwise for them.
     pub fn set_for_process(self) {
-        OF_PROCESS.store(self as u8, Ordering::Relaxed);
+        PROCESS_MODE.store(self as u8, Ordering::Relaxed);
     }
 
     /// That of this process.
     pub fn of_process() -> Self {
-        let set = OF_PROCESS.load(Ordering::Relaxed);
+        let set = PROCESS_MODE.load(Ordering::Relaxed);
         Self::ALL.into_iter().find(|each| *each as u8 == set).unwrap_or_default()
     }
 }
@@ -68,14 +68,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_are_three_and_each_is_found_by_its_name() {
+    fn modes_parse_by_name() {
         for each in WireEncryption::ALL {
             assert_eq!(each.to_string().parse(), Ok(each));
             each.set_for_process();
             assert_eq!(WireEncryption::of_process(), each);
         }
         WireEncryption::default().set_for_process();
-        let refused = "on".parse::<WireEncryption>().unwrap_err().to_string();
-        assert_eq!(refused, "encryption \"on\": it is auto, always or never");
+        let rejected = "on".parse::<WireEncryption>().unwrap_err().to_string();
+        assert_eq!(rejected, "encryption \"on\": it is auto, always or never");
     }
 }

@@ -7,7 +7,7 @@ use crate::source::{files, split};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// It stands where the operating system does, in which everything calls everything.
-const NOT_LOOKED_AT: &[&str] = &["chaos/sim/kernel"];
+const EXCLUDED: &[&str] = &["chaos/sim/kernel"];
 
 /// A module by its path in the crate: empty for the crate itself.
 type Module = Vec<String>;
@@ -79,24 +79,24 @@ impl Modules {
     }
 
     /// Circles of modules that stand side by side, each with the modules that hold it together.
-    fn circles(&self) -> Vec<String> {
+    fn cycles(&self) -> Vec<String> {
         // For each folder: which of its modules uses which, and by what.
-        let mut folders: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> = BTreeMap::new();
+        let mut dirs: BTreeMap<Module, BTreeMap<String, BTreeMap<String, String>>> = BTreeMap::new();
         for (from, uses) in &self.uses {
             for to in uses.iter().filter_map(|path| self.resolve(from, path, 0)) {
                 let shared = from.iter().zip(&to).take_while(|(a, b)| a == b).count();
                 if let (Some(user), Some(used)) = (from.get(shared), to.get(shared)) {
-                    let users = folders.entry(from[..shared].to_vec()).or_default();
-                    let why = format!("{} uses {}", from.join("::"), to.join("::"));
-                    users.entry(user.clone()).or_default().entry(used.clone()).or_insert(why);
+                    let users = dirs.entry(from[..shared].to_vec()).or_default();
+                    let reason = format!("{} uses {}", from.join("::"), to.join("::"));
+                    users.entry(user.clone()).or_default().entry(used.clone()).or_insert(reason);
                 }
             }
         }
         let mut found = Vec::new();
-        for users in folders.values() {
+        for users in dirs.values() {
             for (user, used) in users {
-                let back = used.iter().filter(|(name, _)| leads_to(users, name, user));
-                found.extend(back.map(|(_, why)| why.clone()));
+                let back_edges = used.iter().filter(|(name, _)| is_reachable(users, name, user));
+                found.extend(back_edges.map(|(_, reason)| reason.clone()));
             }
         }
         found
@@ -104,7 +104,7 @@ impl Modules {
 }
 
 /// Whether `from` uses `to`, itself or through others.
-fn leads_to(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, to: &str) -> bool {
+fn is_reachable(users: &BTreeMap<String, BTreeMap<String, String>>, from: &str, to: &str) -> bool {
     let (mut seen, mut open) = (BTreeSet::new(), vec![from]);
     while let Some(next) = open.pop() {
         if next == to {
@@ -144,23 +144,23 @@ fn leaves(tree: &str) -> Vec<(Vec<String>, String)> {
         return vec![(path, name.trim().to_owned())];
     };
     let inner = inner.rsplit_once('}').map_or(inner, |(inner, _)| inner);
-    let (mut depth, mut pieces) = (0, vec![String::new()]);
+    let (mut depth, mut chunks) = (0, vec![String::new()]);
     for next in inner.chars() {
         match next {
             '{' => depth += 1,
             '}' => depth -= 1,
             ',' if depth == 0 => {
-                pieces.push(String::new());
+                chunks.push(String::new());
                 continue;
             }
             _ => {}
         }
-        if let Some(piece) = pieces.last_mut() {
-            piece.push(next);
+        if let Some(chunk) = chunks.last_mut() {
+            chunk.push(next);
         }
     }
-    let named = pieces.iter().filter(|piece| !piece.trim().is_empty());
-    named.flat_map(|piece| leaves(&format!("{}{}", head.trim(), piece.trim()))).collect()
+    let items = chunks.iter().filter(|chunk| !chunk.trim().is_empty());
+    items.flat_map(|chunk| leaves(&format!("{}{}", head.trim(), chunk.trim()))).collect()
 }
 
 /// Paths in the code itself that begin with `crate`, `self` or `super`.
@@ -175,48 +175,48 @@ fn inline_paths(code: &str) -> Vec<Vec<String>> {
 fn crates() -> BTreeMap<String, Modules> {
     let mut crates: BTreeMap<String, Modules> = BTreeMap::new();
     for (path, text) in files("rs") {
-        let Some((folder, file)) = path.split_once("/src/") else { continue };
+        let Some((dir, file)) = path.split_once("/src/") else { continue };
         let is_test =
             file.split(['/', '.']).any(|part| part == "tests" || part == "fuzz" || part.ends_with("_tests"));
-        if !is_test && !NOT_LOOKED_AT.contains(&folder) {
-            crates.entry(folder.to_owned()).or_default().add(file, &text);
+        if !is_test && !EXCLUDED.contains(&dir) {
+            crates.entry(dir.to_owned()).or_default().add(file, &text);
         }
     }
     crates
 }
 
 #[test]
-fn no_module_uses_one_that_leads_back_to_it() {
+fn no_import_cycles() {
     let crates = crates();
     assert!(crates.contains_key("gateway"), "the sources were found");
-    let circles = crates.iter().flat_map(|(folder, modules)| {
-        modules.circles().into_iter().map(move |why| format!("{folder}/src: {why}"))
+    let cycles = crates.iter().flat_map(|(dir, modules)| {
+        modules.cycles().into_iter().map(move |reason| format!("{dir}/src: {reason}"))
     });
-    let circles: Vec<String> = circles.collect();
-    assert!(circles.is_empty(), "\n  {}", circles.join("\n  "));
+    let cycles: Vec<String> = cycles.collect();
+    assert!(cycles.is_empty(), "\n  {}", cycles.join("\n  "));
 }
 
 #[test]
-fn a_circle_is_found_however_it_is_written() {
-    let circles = |files: &[(&str, &str)]| {
+fn cycles_are_detected_in_every_import_form() {
+    let cycles = |files: &[(&str, &str)]| {
         let mut modules = Modules::default();
         files.iter().for_each(|(file, text)| modules.add(file, text));
-        modules.circles().len()
+        modules.cycles().len()
     };
-    assert_eq!(circles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]), 0);
-    assert_eq!(circles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() { super::a::g() }")]), 2);
-    assert_eq!(circles(&[("a.rs", "use crate::{c, b::{self, B}};"), ("b.rs", "use crate::a::A as It;")]), 2);
+    assert_eq!(cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() {}")]), 0);
+    assert_eq!(cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", "fn f() { super::a::g() }")]), 2);
+    assert_eq!(cycles(&[("a.rs", "use crate::{c, b::{self, B}};"), ("b.rs", "use crate::a::A as It;")]), 2);
     let exported = [("lib.rs", "pub use b::B;"), ("a.rs", "use crate::B;"), ("b.rs", "use crate::a::A;")];
-    assert_eq!(circles(&exported), 2, "through what the parent passes on");
+    assert_eq!(cycles(&exported), 2, "through what the parent passes on");
     let below = [("a/mod.rs", "mod c;"), ("a/c.rs", "use crate::b::B;"), ("b.rs", "use crate::a::c::C;")];
-    assert_eq!(circles(&below), 2, "a module stands for what is below it");
+    assert_eq!(cycles(&below), 2, "a module stands for what is below it");
     assert_eq!(
-        circles(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
+        cycles(&[("a/mod.rs", "use c::C;"), ("a/c.rs", "use super::A;")]),
         0,
         "a parent and its child"
     );
     let in_tests = "#[cfg(test)]\nmod tests {\n use crate::a::A;\n}";
-    assert_eq!(circles(&[("a.rs", "use crate::b::B;"), ("b.rs", in_tests)]), 0);
+    assert_eq!(cycles(&[("a.rs", "use crate::b::B;"), ("b.rs", in_tests)]), 0);
     let three = [("a.rs", "use crate::b::B;"), ("b.rs", "use crate::c::C;"), ("c.rs", "use crate::a::A;")];
-    assert_eq!(circles(&three), 3);
+    assert_eq!(cycles(&three), 3);
 }

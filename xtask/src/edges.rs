@@ -9,7 +9,7 @@ use std::process::Command;
 
 /// Each crate and the crates of the workspace that it may depend on, separated by spaces.
 #[rustfmt::skip]
-const MAY_KNOW: &[(&str, &str)] = &[
+const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("types", ""),
     ("access", "types"),
     ("encryption", "types"),
@@ -43,7 +43,7 @@ const MAY_KNOW: &[(&str, &str)] = &[
 ];
 
 /// Outside crates, and the only crates of the workspace that may depend on them.
-const ONLY_IN: &[(&str, &[&str])] = &[
+const RESTRICTED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("openraft", &["metadata"]),
     ("sled", &["metadata"]),
     ("s3s", &["s3", "admin"]),
@@ -86,12 +86,14 @@ struct Edge {
 
 /// Every edge that the tables do not allow, as a sentence.
 fn violations(edges: &[Edge]) -> Vec<String> {
-    let known = |name: &str| MAY_KNOW.iter().any(|(known, _)| *known == name);
+    let known = |name: &str| ALLOWED_DEPENDENCIES.iter().any(|(known, _)| *known == name);
     let mut found = Vec::new();
     for Edge { from, to } in edges {
-        let inside = MAY_KNOW.iter().find(|(name, _)| name == from).map(|(_, allowed)| *allowed);
-        let outside = ONLY_IN.iter().find(|(name, _)| name == to).map(|(_, allowed)| *allowed);
-        match (inside, outside) {
+        let internal =
+            ALLOWED_DEPENDENCIES.iter().find(|(name, _)| name == from).map(|(_, allowed)| *allowed);
+        let external =
+            RESTRICTED_DEPENDENCIES.iter().find(|(name, _)| name == to).map(|(_, allowed)| *allowed);
+        match (internal, external) {
             (None, _) => found.push(format!("{from} is not in the table of crates")),
             (Some(allowed), _) if known(to) && !allowed.split(' ').any(|name| name == to) => {
                 found.push(format!("{from} must not know {to}"));
@@ -111,17 +113,17 @@ fn violations(edges: &[Edge]) -> Vec<String> {
 /// The normal and build dependencies that the workspace's manifests declare, optional ones too.
 fn declared_edges() -> Vec<Edge> {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../Cargo.toml");
-    let wanted = ["metadata", "--format-version=1", "--no-deps", "--offline", "--manifest-path", manifest];
-    let told = Command::new(env!("CARGO")).args(wanted).output().expect("cargo");
-    assert!(told.status.success(), "{}", String::from_utf8_lossy(&told.stderr));
+    let arguments = ["metadata", "--format-version=1", "--no-deps", "--offline", "--manifest-path", manifest];
+    let output = Command::new(env!("CARGO")).args(arguments).output().expect("cargo");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let metadata: Metadata =
-        serde_json::from_slice(&told.stdout).expect("cargo metadata reads the workspace");
-    let room = |name: &str| name.strip_prefix("tenfour-").unwrap_or(name).to_owned();
+        serde_json::from_slice(&output.stdout).expect("cargo metadata reads the workspace");
+    let short_name = |name: &str| name.strip_prefix("tenfour-").unwrap_or(name).to_owned();
     let mut edges = BTreeSet::new();
     for package in &metadata.packages {
         for dependency in &package.dependencies {
             if dependency.kind.as_deref() != Some("dev") {
-                edges.insert(Edge { from: room(&package.name), to: room(&dependency.name) });
+                edges.insert(Edge { from: short_name(&package.name), to: short_name(&dependency.name) });
             }
         }
     }
@@ -129,7 +131,7 @@ fn declared_edges() -> Vec<Edge> {
 }
 
 #[test]
-fn the_workspace_has_only_the_edges_of_the_table() {
+fn workspace_has_only_allowed_dependencies() {
     let edges = declared_edges();
     assert!(edges.iter().any(|edge| edge.from == "node" && edge.to == "types"), "the edges were read");
     let found = violations(&edges);
@@ -137,9 +139,9 @@ fn the_workspace_has_only_the_edges_of_the_table() {
 }
 
 #[test]
-fn a_forbidden_edge_is_found() {
+fn forbidden_dependency_is_detected() {
     let edge = |from: &str, to: &str| Edge { from: from.to_owned(), to: to.to_owned() };
-    for (from, to, sentence) in [
+    for (from, to, message) in [
         ("erasure", "rdma", "erasure must not know rdma"),
         ("types", "erasure", "types must not know erasure"),
         ("metadata", "node", "metadata must not know node"),
@@ -158,16 +160,16 @@ fn a_forbidden_edge_is_found() {
         ("node", "s3s", "node must not use s3s: only s3, admin may"),
         ("attic", "types", "attic is not in the table of crates"),
     ] {
-        assert_eq!(violations(&[edge("node", "erasure"), edge(from, to)]), [sentence]);
+        assert_eq!(violations(&[edge("node", "erasure"), edge(from, to)]), [message]);
     }
     assert!(violations(&[edge("cli", "gpu"), edge("gpu", "erasure"), edge("gateway", "serde")]).is_empty());
 }
 
 #[test]
-fn the_table_has_no_way_back() {
-    for (position, (name, allowed)) in MAY_KNOW.iter().enumerate() {
+fn allowed_dependencies_are_acyclic() {
+    for (position, (name, allowed)) in ALLOWED_DEPENDENCIES.iter().enumerate() {
         for known in allowed.split_whitespace() {
-            let above = MAY_KNOW.iter().take(position).any(|(earlier, _)| *earlier == known);
+            let above = ALLOWED_DEPENDENCIES.iter().take(position).any(|(earlier, _)| *earlier == known);
             assert!(above, "{name} may know {known}, which does not stand above it");
         }
     }

@@ -10,16 +10,16 @@ pub fn root() -> PathBuf {
 /// Every file of the workspace with this ending: its path from the root, and its text.
 pub fn files(ending: &str) -> Vec<(String, String)> {
     let mut found = Vec::new();
-    let mut folders = vec![root()];
-    while let Some(folder) = folders.pop() {
+    let mut dirs = vec![root()];
+    while let Some(dir) = dirs.pop() {
         for entry in
-            fs::read_dir(&folder).expect("a readable folder").map(|entry| entry.expect("an entry").path())
+            fs::read_dir(&dir).expect("a readable folder").map(|entry| entry.expect("an entry").path())
         {
             let name = entry.file_name().unwrap_or_default().to_string_lossy().into_owned();
             // What is built lies in a `target` beside a manifest; a room of that name lies in a `src`. npm has a folder of its own.
-            let is_built = name == "node_modules" || (name == "target" && !folder.ends_with("src"));
+            let is_built = name == "node_modules" || (name == "target" && !dir.ends_with("src"));
             if entry.is_dir() && !is_built && !name.starts_with('.') && !name.starts_with("tenfour-data") {
-                folders.push(entry);
+                dirs.push(entry);
             } else if entry.extension().is_some_and(|extension| extension == ending) {
                 let path = entry.strip_prefix(root()).expect("below the root").to_string_lossy().into_owned();
                 found.push((path, fs::read_to_string(&entry).expect("a readable file")));
@@ -39,20 +39,20 @@ pub fn split(text: &str) -> (String, String) {
             (rest.find('\n').unwrap_or(rest.len()), true)
         } else if rest.starts_with("/*") {
             (rest.find("*/").map_or(rest.len(), |end| end + 2), true)
-        } else if let Some(length) = literal(rest, &code) {
+        } else if let Some(length) = literal_len(rest, &code) {
             (length, false)
         } else {
             code.push(next);
             rest = &rest[next.len_utf8()..];
             continue;
         };
-        let (piece, tail) = rest.split_at(length);
+        let (chunk, tail) = rest.split_at(length);
         if is_comment {
-            comments.push_str(piece);
+            comments.push_str(chunk);
         } else {
             code.push_str("\"\"");
         }
-        code.extend(piece.matches('\n').map(|_| '\n'));
+        code.extend(chunk.matches('\n').map(|_| '\n'));
         comments.push('\n');
         rest = tail;
     }
@@ -60,10 +60,10 @@ pub fn split(text: &str) -> (String, String) {
 }
 
 /// The length of the string or character literal that the text begins with, if it does.
-fn literal(text: &str, before: &str) -> Option<usize> {
+fn literal_len(text: &str, before: &str) -> Option<usize> {
     let in_word = before.chars().next_back().is_some_and(|last| last.is_alphanumeric() || last == '_');
     if text.starts_with('"') {
-        return Some(quoted(text, '"'));
+        return Some(quoted_len(text, '"'));
     }
     let hashes = text.strip_prefix('r').map(|tail| tail.len() - tail.trim_start_matches('#').len());
     if let Some(hashes) = hashes.filter(|_| !in_word || before.ends_with('b')) {
@@ -77,11 +77,11 @@ fn literal(text: &str, before: &str) -> Option<usize> {
     // 'x' and '\n' are characters, 'name is a lifetime.
     let mut chars = text.strip_prefix('\'')?.chars();
     let (first, second) = (chars.next()?, chars.next()?);
-    (first == '\\' || second == '\'').then(|| quoted(text, '\''))
+    (first == '\\' || second == '\'').then(|| quoted_len(text, '\''))
 }
 
 /// The length of a quoted piece with backslash escapes.
-fn quoted(text: &str, quote: char) -> usize {
+fn quoted_len(text: &str, quote: char) -> usize {
     let mut escaped = false;
     for (at, next) in text.char_indices().skip(1) {
         match next {

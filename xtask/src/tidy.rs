@@ -21,18 +21,18 @@ const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     ("chaos/sim/kernel/src", "it stands where the kernel does: system calls, their pointers, registers"),
 ];
 /// Marks of work that somebody meant to do later; it belongs into the tracker.
-const LATER: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
+const TODO_MARKERS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
 
 fn has_word(text: &str, word: &str) -> bool {
     text.split(|next: char| !next.is_alphanumeric() && next != '_').any(|found| found == word)
 }
 
 /// What is wrong with a file, as sentences.
-fn faults(path: &str, text: &str) -> Vec<String> {
+fn problems(path: &str, text: &str) -> Vec<String> {
     let (code, comments) = split(text);
     let mut found = Vec::new();
-    let may_be_unsafe = UNSAFE_ALLOWED.iter().any(|(place, _)| {
-        path.strip_prefix(place).is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
+    let may_be_unsafe = UNSAFE_ALLOWED.iter().any(|(prefix, _)| {
+        path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/') || rest == ".rs")
     });
     if !may_be_unsafe && (has_word(&code, "unsafe") || code.contains("allow(unsafe_code)")) {
         found.push(format!("{path}: unsafe code is not allowed here"));
@@ -43,7 +43,7 @@ fn faults(path: &str, text: &str) -> Vec<String> {
     if code.contains("todo!") || code.contains("unimplemented!") {
         found.push(format!("{path}: unfinished"));
     }
-    for mark in LATER.iter().filter(|mark| has_word(&comments, mark)) {
+    for mark in TODO_MARKERS.iter().filter(|mark| has_word(&comments, mark)) {
         found.push(format!("{path}: {mark} in a comment"));
     }
     found
@@ -51,10 +51,10 @@ fn faults(path: &str, text: &str) -> Vec<String> {
 
 /// The paths that a document names: targets of relative links, from the document's folder, and `quoted/paths` that begin
 /// with a folder of the workspace, from the root.
-fn named_paths(document: &str, text: &str) -> Vec<PathBuf> {
-    let folder = root().join(document).parent().map(Path::to_path_buf).unwrap_or_default();
+fn referenced_paths(document: &str, text: &str) -> Vec<PathBuf> {
+    let dir = root().join(document).parent().map(Path::to_path_buf).unwrap_or_default();
     let links = text.split("](").skip(1).filter_map(|tail| tail.split([')', '#', ' ']).next());
-    let links = links.filter(|link| !link.is_empty() && !link.contains(':')).map(|link| folder.join(link));
+    let links = links.filter(|link| !link.is_empty() && !link.contains(':')).map(|link| dir.join(link));
     let is_path = |quoted: &&str| {
         quoted.chars().all(|next| next.is_ascii_alphanumeric() || "/_-.".contains(next))
             && quoted.starts_with(|next: char| next.is_ascii_lowercase())
@@ -67,15 +67,15 @@ fn named_paths(document: &str, text: &str) -> Vec<PathBuf> {
 }
 
 #[test]
-fn what_the_documents_name_exists() {
+fn paths_in_documents_exist() {
     let mut missing = Vec::new();
     for (document, text) in files("md") {
-        let lost = named_paths(&document, &text).into_iter().filter(|path| !path.exists());
+        let lost = referenced_paths(&document, &text).into_iter().filter(|path| !path.exists());
         missing.extend(lost.map(|path| format!("{document} names {}", path.display())));
     }
     assert!(missing.is_empty(), "\n  {}", missing.join("\n  "));
     assert_eq!(
-        named_paths(
+        referenced_paths(
             "docs/A.md",
             "see [it](../gone.md#top) and `types/src/gone.rs`, not `a/b`, `/etc`, `./x` or `u32`"
         )
@@ -85,15 +85,15 @@ fn what_the_documents_name_exists() {
 }
 
 /// The names of what a folder holds, without the ending.
-fn stems(folder: &str) -> BTreeSet<String> {
-    let entries = fs::read_dir(root().join(folder)).expect("a readable folder");
+fn stems(dir: &str) -> BTreeSet<String> {
+    let entries = fs::read_dir(root().join(dir)).expect("a readable folder");
     let stem = |path: PathBuf| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
     entries.filter_map(|entry| stem(entry.expect("an entry").path())).collect()
 }
 
 /// A target without a corpus is not replayed by `cargo test`, and a corpus without a target is not fuzzed.
 #[test]
-fn every_fuzz_target_has_a_program_a_corpus_and_a_test_that_replays_it() {
+fn every_fuzz_target_has_program_corpus_and_replay_test() {
     let manifest =
         fs::read_to_string(root().join("fuzz/Cargo.toml")).expect("the manifest of the fuzz targets");
     let programs = manifest
@@ -114,16 +114,16 @@ fn every_fuzz_target_has_a_program_a_corpus_and_a_test_that_replays_it() {
 }
 
 #[test]
-fn every_file_keeps_the_rules_of_the_house() {
+fn every_file_follows_the_lint_rules() {
     let files = files("rs");
     assert!(files.iter().any(|(path, _)| path == "types/src/ids.rs"), "the files were found");
-    let found: Vec<String> = files.iter().flat_map(|(path, text)| faults(path, text)).collect();
+    let found: Vec<String> = files.iter().flat_map(|(path, text)| problems(path, text)).collect();
     assert!(found.is_empty(), "\n  {}", found.join("\n  "));
 }
 
 #[test]
-fn each_fault_is_found_and_only_where_it_is_one() {
-    let faults = |path: &str, body: &str| faults(path, &format!("//! Head.\n{body}")).len();
+fn lint_rules_have_no_false_results() {
+    let faults = |path: &str, body: &str| problems(path, &format!("//! Head.\n{body}")).len();
     assert_eq!(faults("node/src/log.rs", "fn f() { unsafe { g() } }"), 1);
     assert_eq!(faults("node/src/log.rs", "#![allow(unsafe_code)]"), 1);
     assert_eq!(faults("node/src/disk/ring.rs", "fn f() { unsafe { g() } }"), 0);
@@ -143,5 +143,5 @@ fn each_fault_is_found_and_only_where_it_is_one() {
     );
     assert_eq!(faults("node/src/log.rs", "fn f() { todo!() }"), 1);
     assert_eq!(faults("node/src/log.rs", "// FIXME: later"), 1);
-    assert_eq!(self::faults("node/src/log.rs", "use std::fs;\n").len(), 1);
+    assert_eq!(self::problems("node/src/log.rs", "use std::fs;\n").len(), 1);
 }

@@ -1,7 +1,7 @@
 //! The account's alias, and the identity providers that it trusts.
 
 use super::Directory;
-use super::changes::{Birth, Changes};
+use super::changes::{Changes, CreationInfo};
 use super::documents::{Account, Document as _, OidcProvider};
 use super::error::IamError;
 use super::names::check_tags;
@@ -17,7 +17,7 @@ const THUMBPRINTS_MAX: usize = 5;
 const TEXT_MAX: usize = 255;
 
 /// Checks what is said of a provider.
-fn check(provider: &OidcProvider) -> Result<(), IamError> {
+fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
     let is_digest = |text: &String| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let is_audience = |text: &String| (1..=TEXT_MAX).contains(&text.chars().count());
     if provider.client_ids.len() > CLIENT_IDS_MAX {
@@ -36,7 +36,7 @@ fn check(provider: &OidcProvider) -> Result<(), IamError> {
 }
 
 /// The name of an issuer: its address without scheme and last slash.
-fn name_of(url: &str) -> Result<&str, IamError> {
+fn issuer_name(url: &str) -> Result<&str, IamError> {
     let name = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
     let name = name.map(|name| name.strip_suffix('/').unwrap_or(name)).unwrap_or_default();
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
@@ -76,12 +76,18 @@ impl Directory {
         client_ids: BTreeSet<String>,
         thumbprints: BTreeSet<String>,
         tags: BTreeMap<String, String>,
-        birth: &Birth,
+        creation: &CreationInfo,
     ) -> Result<(Changes, OidcProvider), IamError> {
-        let name = name_of(url)?.to_owned();
-        let provider =
-            OidcProvider { name, url: url.to_owned(), client_ids, thumbprints, created_s: birth.now_s, tags };
-        check(&provider)?;
+        let name = issuer_name(url)?.to_owned();
+        let provider = OidcProvider {
+            name,
+            url: url.to_owned(),
+            client_ids,
+            thumbprints,
+            created_s: creation.now_s,
+            tags,
+        };
+        validate_provider(&provider)?;
         if self.providers.contains_key(&provider.name.to_ascii_lowercase()) {
             let text = format!("Provider with url {url} already exists.");
             return Err(IamError::EntityAlreadyExists(text));
@@ -100,7 +106,7 @@ impl Directory {
     ) -> Result<Changes, IamError> {
         let mut provider = self.provider(arn)?.clone();
         change(&mut provider);
-        check(&provider)?;
+        validate_provider(&provider)?;
         Changes::put(&provider)
     }
 

@@ -18,9 +18,9 @@ pub enum KeyChange {
     /// It is made, for the user of this name.
     Create(String),
     /// It is taken or refused from now on.
-    Enable(bool),
+    SetEnabled(bool),
     /// Its user has this name now.
-    Name(String),
+    Rename(String),
     /// It goes.
     Remove,
     /// It is disabled and its secret destroyed. The record stays, because the key is its user's owner id.
@@ -29,7 +29,7 @@ pub enum KeyChange {
 
 /// When something was made, and what makes it unique.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Birth {
+pub struct CreationInfo {
     /// Seconds since 1970.
     pub now_s: u64,
     /// Random letters and digits.

@@ -40,7 +40,7 @@ pub fn key<D: Document>(name: &str) -> String {
 /// What policies somebody has.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Rights {
+pub struct PolicySet {
     /// Its own, by name.
     pub inline: BTreeMap<String, String>,
     /// ARNs of managed ones.
@@ -76,7 +76,7 @@ pub struct User {
     /// Who it is.
     pub entity: Entity,
     /// Its policies.
-    pub rights: Rights,
+    pub rights: PolicySet,
     /// The ARN of the policy that says what those can allow at most.
     pub boundary: Option<String>,
     /// The names of its groups, in lower case.
@@ -95,7 +95,7 @@ pub struct Group {
     /// What it is.
     pub entity: Entity,
     /// Its policies.
-    pub rights: Rights,
+    pub rights: PolicySet,
 }
 
 /// A role that others can assume.
@@ -114,7 +114,7 @@ pub struct Role {
     /// Longest session, seconds.
     pub session_s_max: u32,
     /// Its policies.
-    pub rights: Rights,
+    pub rights: PolicySet,
     /// The ARN of the policy that says what those can allow at most.
     pub boundary: Option<String>,
 }

@@ -58,8 +58,8 @@ impl IamError {
     }
 
     /// `what` has as many `quota` as it may have.
-    pub(super) fn quota(quota: &str, most: usize) -> Self {
-        Self::LimitExceeded(format!("Cannot exceed quota for {quota}: {most}"))
+    pub(super) fn quota(quota: &str, limit: usize) -> Self {
+        Self::LimitExceeded(format!("Cannot exceed quota for {quota}: {limit}"))
     }
 }
 

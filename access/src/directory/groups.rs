@@ -1,11 +1,11 @@
 //! Groups. Who is in one is known by its users.
 
 use super::Directory;
-use super::changes::{Birth, Changes};
+use super::changes::{Changes, CreationInfo};
 use super::documents::{Group, User, key};
 use super::error::IamError;
 use super::names::{self, LONG_NAME_MAX};
-use super::users::Naming;
+use super::users::EntitySpec;
 
 impl Directory {
     /// A group.
@@ -17,7 +17,7 @@ impl Directory {
 
     /// Who is in a group.
     pub fn members<'a>(&'a self, group: &Group) -> impl Iterator<Item = &'a User> {
-        let members = self.indexes.members.of(&group.entity.name.to_ascii_lowercase());
+        let members = self.indexes.members.get(&group.entity.name.to_ascii_lowercase());
         members.filter_map(|name| self.users.get(name)).map(|entry| &entry.document)
     }
 
@@ -27,14 +27,18 @@ impl Directory {
     }
 
     /// Makes a group.
-    pub fn create_group(&self, naming: Naming<'_>, birth: &Birth) -> Result<(Changes, Group), IamError> {
-        let entity = naming.entity("groupName", LONG_NAME_MAX, "AGPA", birth)?;
-        self.is_free_group(&entity.name)?;
+    pub fn create_group(
+        &self,
+        naming: EntitySpec<'_>,
+        creation: &CreationInfo,
+    ) -> Result<(Changes, Group), IamError> {
+        let entity = naming.entity("groupName", LONG_NAME_MAX, "AGPA", creation)?;
+        self.check_group_name_free(&entity.name)?;
         let group = Group { entity, ..Group::default() };
         Ok((Changes::put(&group)?, group))
     }
 
-    fn is_free_group(&self, name: &str) -> Result<(), IamError> {
+    fn check_group_name_free(&self, name: &str) -> Result<(), IamError> {
         if self.groups.contains_key(&name.to_ascii_lowercase()) {
             return Err(IamError::EntityAlreadyExists(format!("Group with name {name} already exists.")));
         }
@@ -62,7 +66,7 @@ impl Directory {
         if !is_other {
             return Changes::put(&group);
         }
-        self.is_free_group(&group.entity.name)?;
+        self.check_group_name_free(&group.entity.name)?;
         let mut changes = Changes::default().and_remove::<Group>(&before).and_put(&group)?;
         for member in self.members(self.group(name)?) {
             let mut member = member.clone();
@@ -76,7 +80,7 @@ impl Directory {
     /// Removes a group that has nothing left.
     pub fn delete_group(&self, name: &str) -> Result<Changes, IamError> {
         let group = self.group(name)?;
-        let first = if self.members(group).next().is_some() {
+        let prerequisite = if self.members(group).next().is_some() {
             "remove users from group"
         } else if !group.rights.inline.is_empty() {
             "delete policies"
@@ -85,6 +89,6 @@ impl Directory {
         } else {
             return Ok(Changes::remove(group));
         };
-        Err(IamError::DeleteConflict(format!("Cannot delete entity, must {first} first.")))
+        Err(IamError::DeleteConflict(format!("Cannot delete entity, must {prerequisite} first.")))
     }
 }

@@ -1,22 +1,22 @@
 //! What decisions need to know of who asks: its policies, read once.
 
-use super::documents::{Document as _, Rights, User};
+use super::documents::{Document as _, PolicySet, User};
 use super::error::IamError;
+use super::permissions::PolicyHolder;
 use super::principals::session_arn;
-use super::rights::Holder;
 use super::{Directory, Entry};
-use crate::session::SessionOf;
-use crate::{ACCOUNT, Named, Policy, Principal, PrincipalKind, Session};
+use crate::session::SessionSubject;
+use crate::{ACCOUNT, NamedPolicy, Policy, Principal, PrincipalKind, Session};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 
 /// Most sessions whose identities are kept. When there are more, all are made anew.
 const SESSIONS_MAX: usize = 10_000;
 /// In place of a policy that cannot be read: nobody knows what it denies.
-const NOTHING: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
+const DENY_ALL_POLICY: &str = r#"{"Version":"2012-10-17","Statement":{"Sid":"CannotBeRead","Effect":"Deny","Action":"*","Resource":"*"}}"#;
 
 /// Allows nothing, and denies nothing.
-const UNSAID: &str =
+const EMPTY_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":{"Effect":"Deny","NotAction":"*","Resource":"*"}}"#;
 
 /// What decisions need to know of who asks.
@@ -25,11 +25,11 @@ pub struct Identity {
     /// Who it is.
     pub principal: Principal,
     /// Its policies, with those of its groups.
-    pub policies: Vec<Arc<Named>>,
+    pub policies: Vec<Arc<NamedPolicy>>,
     /// What those can allow at most.
-    pub boundary: Option<Arc<Named>>,
+    pub boundary: Option<Arc<NamedPolicy>>,
     /// What a session can do at most.
-    pub session: Vec<Arc<Named>>,
+    pub session: Vec<Arc<NamedPolicy>>,
     /// The access key by which buckets name it as their owner. Users of IAM have none: their buckets are root's, as on Amazon's S3 they are the
     /// account's.
     pub owner: Option<String>,
@@ -69,10 +69,10 @@ impl Identity {
 
 /// Identities of sessions, as long as the directory is in use.
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Mutex<HashMap<String, (Session, Arc<Identity>)>>);
+pub(super) struct SessionCache(Mutex<HashMap<String, (Session, Arc<Identity>)>>);
 
-impl Sessions {
-    pub(super) fn of(
+impl SessionCache {
+    pub(super) fn get_or_insert_with(
         &self,
         session: &Session,
         identity: impl FnOnce() -> Option<Identity>,
@@ -94,24 +94,24 @@ impl Sessions {
 }
 
 /// A policy as decisions know it; one that denies everything where it cannot be read.
-fn named(name: String, text: &str) -> Option<Arc<Named>> {
-    let policy = Policy::of_identity(text).or_else(|_| Policy::of_identity(NOTHING)).ok()?;
-    Some(Arc::new(Named { name, policy }))
+fn compile_policy(name: String, text: &str) -> Option<Arc<NamedPolicy>> {
+    let policy = Policy::parse_identity(text).or_else(|_| Policy::parse_identity(DENY_ALL_POLICY)).ok()?;
+    Some(Arc::new(NamedPolicy { name, policy }))
 }
 
 impl Directory {
     /// Who a user or somebody in a role is, with its policies. Groups are nobody.
-    pub fn identity(&self, holder: Holder<'_>) -> Result<Arc<Identity>, IamError> {
+    pub fn identity(&self, holder: PolicyHolder<'_>) -> Result<Arc<Identity>, IamError> {
         let found = match holder {
-            Holder::User(name) => {
+            PolicyHolder::User(name) => {
                 self.user(name)?;
-                self.identity_of(&name.to_ascii_lowercase())
+                self.identity_by_name(&name.to_ascii_lowercase())
             }
-            Holder::Role(name) => {
+            PolicyHolder::Role(name) => {
                 let id = &self.role(name)?.entity.id;
                 self.role_identity(name, id, "session").map(Arc::new)
             }
-            Holder::Group(name) => {
+            PolicyHolder::Group(name) => {
                 self.group(name)?;
                 None
             }
@@ -120,20 +120,20 @@ impl Directory {
     }
 
     /// Who a user is, by its name in lower case.
-    pub(super) fn identity_of(&self, user: &str) -> Option<Arc<Identity>> {
+    pub(super) fn identity_by_name(&self, user: &str) -> Option<Arc<Identity>> {
         let entry = self.users.get(user)?;
         entry.compiled.get_or_init(&self.generation, || self.user_identity(&entry.document).map(Arc::new))
     }
 
     fn user_identity(&self, user: &User) -> Option<Identity> {
-        let mut policies = self.read_rights(&user.rights, &format!("user {}", user.entity.name))?;
+        let mut policies = self.compile_policies(&user.rights, &format!("user {}", user.entity.name))?;
         for group in &user.groups {
             let Entry { document, compiled } = self.groups.get(group)?;
             let name = format!("group {}", document.entity.name);
-            let read = || self.read_rights(&document.rights, &name);
+            let read = || self.compile_policies(&document.rights, &name);
             policies.extend(compiled.get_or_init(&self.generation, read)?);
         }
-        let boundary = self.read_boundary(user.boundary.as_deref())?;
+        let boundary = self.compile_boundary(user.boundary.as_deref())?;
         Some(Identity { policies, boundary, ..Identity::user(user) })
     }
 
@@ -152,21 +152,23 @@ impl Directory {
     /// Who a session is; `None` when its user, role or a part of its policies is not there any more.
     pub(super) fn session_identity(&self, session: &Session) -> Option<Identity> {
         let of = match &session.of {
-            SessionOf::User { access_key, .. } => (*self.of_key(access_key)?).clone(),
-            SessionOf::Role { role, id, name } => self.role_identity(role, id, name)?,
-            SessionOf::Federated { access_key, name, .. } => self.federated(access_key, name)?,
+            SessionSubject::User { access_key, .. } => (*self.identity_for_key(access_key)?).clone(),
+            SessionSubject::Role { role, id, name } => self.role_identity(role, id, name)?,
+            SessionSubject::Federated { access_key, name, .. } => {
+                self.federated_identity(access_key, name)?
+            }
         };
-        let limits = session.policies.iter().map(|text| named("the session".to_owned(), text));
-        let mut limits: Vec<Arc<Named>> = limits.collect::<Option<_>>()?;
-        if limits.is_empty() && matches!(session.of, SessionOf::Federated { .. }) {
-            limits.push(named("the session, which has no policy,".to_owned(), UNSAID)?);
+        let limits = session.policies.iter().map(|text| compile_policy("the session".to_owned(), text));
+        let mut limits: Vec<Arc<NamedPolicy>> = limits.collect::<Option<_>>()?;
+        if limits.is_empty() && matches!(session.of, SessionSubject::Federated { .. }) {
+            limits.push(compile_policy("the session, which has no policy,".to_owned(), EMPTY_POLICY)?);
         }
         Some(Identity { session: limits, ..of })
     }
 
     /// A federated user, with the policies and buckets of its issuer.
-    fn federated(&self, access_key: &str, name: &str) -> Option<Identity> {
-        let issuer = (*self.of_key(access_key)?).clone();
+    fn federated_identity(&self, access_key: &str, name: &str) -> Option<Identity> {
+        let issuer = (*self.identity_for_key(access_key)?).clone();
         let principal = Principal {
             kind: PrincipalKind::FederatedUser,
             arn: format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"),
@@ -195,8 +197,9 @@ impl Directory {
                 name: None,
                 canonical_id: None,
             };
-            let policies = self.read_rights(&document.rights, &format!("role {}", document.entity.name))?;
-            let boundary = self.read_boundary(document.boundary.as_deref())?;
+            let policies =
+                self.compile_policies(&document.rights, &format!("role {}", document.entity.name))?;
+            let boundary = self.compile_boundary(document.boundary.as_deref())?;
             Some(Arc::new(Identity { policies, boundary, ..Identity::new(principal) }))
         };
         let mut identity = Arc::unwrap_or_clone(compiled.get_or_init(&self.generation, read)?);
@@ -205,26 +208,28 @@ impl Directory {
         Some(identity)
     }
 
-    fn read_rights(&self, rights: &Rights, holder: &str) -> Option<Vec<Arc<Named>>> {
-        let inline =
-            rights.inline.iter().map(|(name, text)| named(format!("policy {name} of the {holder}"), text));
-        let attached = rights.attached.iter().map(|arn| self.read_managed(arn));
+    fn compile_policies(&self, permissions: &PolicySet, holder: &str) -> Option<Vec<Arc<NamedPolicy>>> {
+        let inline = permissions
+            .inline
+            .iter()
+            .map(|(name, text)| compile_policy(format!("policy {name} of the {holder}"), text));
+        let attached = permissions.attached.iter().map(|arn| self.compile_managed(arn));
         inline.chain(attached).collect()
     }
 
     /// None, or what it says; `None` when that cannot be known.
     #[expect(clippy::option_option, reason = "nothing that limits, or nothing that can be read")]
-    fn read_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<Named>>> {
+    fn compile_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
         match arn {
-            Some(arn) => self.read_managed(arn).map(Some),
+            Some(arn) => self.compile_managed(arn).map(Some),
             None => Some(None),
         }
     }
 
-    fn read_managed(&self, arn: &str) -> Option<Arc<Named>> {
+    fn compile_managed(&self, arn: &str) -> Option<Arc<NamedPolicy>> {
         let Entry { document, compiled } = self.policy_entry(arn)?;
         compiled.get_or_init(&self.generation, || {
-            named(format!("policy {}", document.entity.name), document.text())
+            compile_policy(format!("policy {}", document.entity.name), document.text())
         })
     }
 }

@@ -1,7 +1,7 @@
 //! Secondary indexes of a directory.
 
 use super::Credential;
-use super::documents::{Rights, User};
+use super::documents::{PolicySet, User};
 use tenfour_types::SharedMap;
 
 /// A set of pairs, searchable by the first element.
@@ -14,7 +14,7 @@ impl Relation {
     }
 
     /// What `from` is related to, in order.
-    pub(super) fn of(&self, from: &str) -> impl Iterator<Item = &String> + use<'_> {
+    pub(super) fn get(&self, from: &str) -> impl Iterator<Item = &String> + use<'_> {
         let from = from.to_owned();
         let pairs = self.0.range((from.clone(), String::new())..);
         pairs.map_while(move |((first, second), ())| (*first == from).then_some(second))
@@ -55,7 +55,7 @@ impl Indexes {
 
     /// Whether the key needs an implicit user.
     pub(super) fn is_unlisted(&self, key: &Credential<'_>) -> bool {
-        !key.is_root && self.listed_by.of(key.access_key).next().is_none()
+        !key.is_root && self.listed_by.get(key.access_key).next().is_none()
     }
 
     pub(super) fn set_user(&mut self, name: &str, user: &User, is_present: bool) {
@@ -64,8 +64,8 @@ impl Indexes {
         self.count_uses(&user.rights, user.boundary.as_ref(), is_present);
     }
 
-    pub(super) fn count_uses(&mut self, rights: &Rights, boundary: Option<&String>, is_added: bool) {
-        let attached = rights.attached.iter().map(|arn| (arn, false));
+    pub(super) fn count_uses(&mut self, permissions: &PolicySet, boundary: Option<&String>, is_added: bool) {
+        let attached = permissions.attached.iter().map(|arn| (arn, false));
         for (arn, is_boundary) in attached.chain(boundary.map(|arn| (arn, true))) {
             let mut uses = self.uses.get(arn).copied().unwrap_or_default();
             let count = if is_boundary { &mut uses.1 } else { &mut uses.0 };

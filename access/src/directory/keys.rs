@@ -2,13 +2,13 @@
 //!
 //! A key that no document has is that of a user of `tenfour admin user add`, who gets a document when something is changed of it.
 
-use super::changes::{Birth, Changes, KeyChange};
+use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User};
 use super::error::IamError;
 use super::identity::Identity;
 use super::indexes::Indexes;
 use super::names::is_user_name;
-use super::{Credential, Directory, Holding};
+use super::{Credential, Directory, KeyHolder};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -50,19 +50,22 @@ impl Directory {
             let user = if key.is_root {
                 self.roots.insert(key.access_key.to_owned(), Arc::new(Identity::root(key.access_key)));
                 None
-            } else if let Some(name) = indexes.listed_by.of(key.access_key).last() {
+            } else if let Some(name) = indexes.listed_by.get(key.access_key).last() {
                 Some(name.clone())
             } else if indexes.unreadable.contains_key(&name) {
                 // Nobody knows what this user may do.
                 continue;
             } else {
                 let is_unique = names.get(&name) == Some(&1) && !self.users.contains_key(&name);
-                let is_named = is_unique && is_user_name(key.display_name);
-                Some(self.add_owner(if is_named { key.display_name } else { key.access_key }, key.access_key))
+                let has_valid_name = is_unique && is_user_name(key.display_name);
+                Some(self.add_owner(
+                    if has_valid_name { key.display_name } else { key.access_key },
+                    key.access_key,
+                ))
             };
             let holder = user.as_ref().and_then(|name| self.users.get(name));
             let is_retired = holder.is_some_and(|holder| holder.document.has_retired(key.access_key));
-            let holding = Holding { user, is_enabled: key.is_enabled && !is_retired };
+            let holding = KeyHolder { user, is_enabled: key.is_enabled && !is_retired };
             self.keys.insert(key.access_key.to_owned(), holding);
         }
     }
@@ -117,7 +120,12 @@ impl Directory {
     }
 
     /// Gives a user another access key.
-    pub fn create_key(&self, user: &str, access_key: &str, birth: &Birth) -> Result<Changes, IamError> {
+    pub fn create_key(
+        &self,
+        user: &str,
+        access_key: &str,
+        creation: &CreationInfo,
+    ) -> Result<Changes, IamError> {
         let mut user = self.user(user)?.clone();
         if self.keys_of(&user).count() >= KEYS_MAX {
             return Err(IamError::quota("AccessKeysPerUser", KEYS_MAX));
@@ -125,14 +133,14 @@ impl Directory {
         if self.keys.contains_key(access_key) {
             return Err(IamError::EntityAlreadyExists(format!("The access key {access_key} is taken.")));
         }
-        user.keys.insert(access_key.to_owned(), birth.now_s);
+        user.keys.insert(access_key.to_owned(), creation.now_s);
         Ok(Changes::put(&user)?.and_key(access_key, KeyChange::Create(user.entity.name.clone())))
     }
 
     /// Takes an access key, or refuses it.
     pub fn enable_key(&self, user: &str, access_key: &str, is_enabled: bool) -> Result<Changes, IamError> {
         self.user_with_key(user, access_key)?;
-        Ok(Changes::default().and_key(access_key, KeyChange::Enable(is_enabled)))
+        Ok(Changes::default().and_key(access_key, KeyChange::SetEnabled(is_enabled)))
     }
 
     /// Removes an access key. The key that is the user's owner id is retired instead, so that the user keeps its buckets, quota and grants.
@@ -154,8 +162,8 @@ impl Directory {
 
     fn user_with_key(&self, user: &str, access_key: &str) -> Result<&User, IamError> {
         let user = self.user(user)?;
-        let has_it = user.keys.contains_key(access_key) && self.keys.contains_key(access_key);
-        has_it.then_some(user).ok_or_else(|| no_such_key(access_key))
+        let has_key = user.keys.contains_key(access_key) && self.keys.contains_key(access_key);
+        has_key.then_some(user).ok_or_else(|| no_such_key(access_key))
     }
 }
 

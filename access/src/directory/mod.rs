@@ -12,30 +12,30 @@ mod identity;
 mod indexes;
 mod keys;
 mod names;
+mod permissions;
 mod policies;
 mod principals;
-mod rights;
 mod roles;
 #[cfg(test)]
 mod tests;
 mod update;
 mod users;
 
-pub use changes::{Birth, Changes, KeyChange};
+pub use changes::{Changes, CreationInfo, KeyChange};
 pub use documents::{
-    Account, Document, Entity, Group, ManagedPolicy, OidcProvider, PolicyVersion, Rights, Role, User, key,
+    Account, Document, Entity, Group, ManagedPolicy, OidcProvider, PolicySet, PolicyVersion, Role, User, key,
 };
 pub use error::IamError;
 pub use identity::Identity;
 pub use keys::KeyView;
 pub use names::{is_user_name, printable};
+pub use permissions::PolicyHolder;
 pub use policies::no_such_version;
-pub use rights::Holder;
 pub use roles::RoleUpdate;
-pub use users::Naming;
+pub use users::EntitySpec;
 
-use crate::{Named, Session};
-use identity::Sessions;
+use crate::{NamedPolicy, Session};
+use identity::SessionCache;
 use indexes::Indexes;
 use std::sync::{Arc, PoisonError, RwLock};
 use tenfour_types::SharedMap;
@@ -91,27 +91,27 @@ impl<D, C> From<D> for Entry<D, C> {
 type Entries<D, C> = SharedMap<String, Entry<D, C>>;
 
 /// A managed policy.
-type PolicyEntry = Entry<ManagedPolicy, Option<Arc<Named>>>;
+type PolicyEntry = Entry<ManagedPolicy, Option<Arc<NamedPolicy>>>;
 
 /// Everybody.
 #[derive(Debug, Default)]
 pub struct Directory {
     users: Entries<User, Option<Arc<Identity>>>,
-    groups: Entries<Group, Option<Vec<Arc<Named>>>>,
+    groups: Entries<Group, Option<Vec<Arc<NamedPolicy>>>>,
     roles: Entries<Role, Option<Arc<Identity>>>,
     policies: SharedMap<String, PolicyEntry>,
     providers: SharedMap<String, OidcProvider>,
     account: Account,
-    keys: SharedMap<String, Holding>,
+    keys: SharedMap<String, KeyHolder>,
     roots: SharedMap<String, Arc<Identity>>,
     indexes: Indexes,
     generation: Generation,
-    sessions: Sessions,
+    sessions: SessionCache,
 }
 
 /// Who holds an access key.
 #[derive(Debug)]
-struct Holding {
+struct KeyHolder {
     /// The name in lower case; `None` for root.
     user: Option<String>,
     is_enabled: bool,
@@ -119,17 +119,17 @@ struct Holding {
 
 impl Directory {
     /// Who holds an access key that is enabled.
-    pub fn of_key(&self, access_key: &str) -> Option<Arc<Identity>> {
+    pub fn identity_for_key(&self, access_key: &str) -> Option<Arc<Identity>> {
         let holding = self.keys.get(access_key).filter(|holding| holding.is_enabled)?;
         match &holding.user {
-            Some(user) => self.identity_of(user),
+            Some(user) => self.identity_by_name(user),
             None => self.roots.get(access_key).cloned(),
         }
     }
 
     /// Whose a session is, if that one is still there and did not revoke it.
-    pub fn of_session(&self, session: &Session) -> Option<Arc<Identity>> {
-        self.sessions.of(session, || self.session_identity(session))
+    pub fn identity_for_session(&self, session: &Session) -> Option<Arc<Identity>> {
+        self.sessions.get_or_insert_with(session, || self.session_identity(session))
     }
 
     /// The users, by their names.

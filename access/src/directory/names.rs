@@ -13,14 +13,14 @@ const PATH_MAX: usize = 512;
 /// Most tags of one entity.
 const TAGS_MAX: usize = 50;
 
-fn is_plain(name: &str, most: usize) -> bool {
+fn is_valid_name(name: &str, max_len: usize) -> bool {
     let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"_+=,.@-".contains(&byte);
-    (1..=most).contains(&name.len()) && name.bytes().all(is_known)
+    (1..=max_len).contains(&name.len()) && name.bytes().all(is_known)
 }
 
 /// Whether a user can have this name.
 pub fn is_user_name(name: &str) -> bool {
-    is_plain(name, NAME_MAX)
+    is_valid_name(name, NAME_MAX)
 }
 
 /// Escapes the characters that control a terminal, reorder or break a line, or are not allowed in XML. Stored display names may contain them.
@@ -44,13 +44,13 @@ pub fn printable(text: &str) -> Cow<'_, str> {
 }
 
 /// Checks a name; `what` is the parameter that has it.
-pub fn check(what: &str, name: &str, most: usize) -> Result<(), IamError> {
-    if is_plain(name, most) {
+pub fn check(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError> {
+    if is_valid_name(name, max_len) {
         return Ok(());
     }
     let text = format!(
-        "The specified value for {what} is invalid. It must contain only alphanumeric characters and/or the following: +=,.@_- and have 1 \
-         to {most} of them"
+        "The specified value for {parameter} is invalid. It must contain only alphanumeric characters and/or the following: +=,.@_- and have 1 \
+         to {max_len} of them"
     );
     Err(IamError::ValidationError(text))
 }
@@ -71,7 +71,7 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
         return Err(IamError::quota("TagsPerResource", TAGS_MAX));
     }
     let is_known = |character: char| character.is_alphanumeric() || " _.:/=+-@".contains(character);
-    let fits = |text: &str, most: usize| text.chars().count() <= most && text.chars().all(is_known);
+    let fits = |text: &str, max_len: usize| text.chars().count() <= max_len && text.chars().all(is_known);
     match tags.iter().find(|(key, value)| key.is_empty() || !fits(key, 128) || !fits(value, 256)) {
         Some((key, _)) => {
             let text = format!(
@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_paths_are_those_of_iam() {
+    fn names_and_paths_follow_iam_rules() {
         for name in ["a", "Alice.B+c=d,e@f-g_h", &"x".repeat(64)] {
             assert!(check("userName", name, NAME_MAX).is_ok(), "{name}");
         }

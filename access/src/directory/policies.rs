@@ -1,13 +1,13 @@
 //! Managed policies: Amazon's, which are part of this program, and those that are made here, with their versions.
 
-use super::changes::{Birth, Changes};
+use super::changes::{Changes, CreationInfo};
 use super::documents::{Document as _, Entity, ManagedPolicy, PolicyVersion};
 use super::error::IamError;
 use super::names::{LONG_NAME_MAX, check_tags};
 use super::roles::check_description;
-use super::users::Naming;
+use super::users::EntitySpec;
 use super::{Directory, PolicyEntry};
-use crate::builtin::{self, Builtin};
+use crate::builtin::{self, BuiltinPolicy};
 use crate::policy::limits;
 use crate::{ACCOUNT, Policy};
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ const VERSIONS_MAX: usize = 5;
 static BUILTINS: LazyLock<Vec<PolicyEntry>> =
     LazyLock::new(|| builtin::all().iter().map(|policy| document(policy).into()).collect());
 
-fn document(policy: &Builtin) -> ManagedPolicy {
+fn document(policy: &BuiltinPolicy) -> ManagedPolicy {
     let entity = Entity {
         name: policy.name.to_owned(),
         path: "/".to_owned(),
@@ -42,7 +42,7 @@ fn check_text(text: &str) -> Result<(), IamError> {
     if limits::size(text) > limits::MANAGED {
         return Err(IamError::quota("PolicySize", limits::MANAGED));
     }
-    Policy::of_identity(text)?;
+    Policy::parse_identity(text)?;
     Ok(())
 }
 
@@ -63,13 +63,13 @@ impl Directory {
     }
 
     /// The managed policies that were made here.
-    pub fn own_policies(&self) -> impl Iterator<Item = &ManagedPolicy> {
+    pub fn customer_policies(&self) -> impl Iterator<Item = &ManagedPolicy> {
         self.policies.values().map(|entry| &entry.document)
     }
 
     /// All managed policies.
     pub fn all_managed(&self) -> impl Iterator<Item = &ManagedPolicy> {
-        self.own_policies().chain(BUILTINS.iter().map(|entry| &entry.document))
+        self.customer_policies().chain(BUILTINS.iter().map(|entry| &entry.document))
     }
 
     /// A managed policy.
@@ -78,7 +78,7 @@ impl Directory {
     }
 
     /// The ARN of a policy that can be attached.
-    pub(super) fn attachable(&self, arn: &str) -> Result<String, IamError> {
+    pub(super) fn attachable_arn(&self, arn: &str) -> Result<String, IamError> {
         if self.policy_entry(arn).is_none() {
             let text = format!("Policy {arn} does not exist or is not attachable.");
             return Err(IamError::NoSuchEntity(text));
@@ -87,19 +87,19 @@ impl Directory {
     }
 
     /// How many users, groups and roles have a policy, and how many are bounded by it.
-    pub fn uses(&self, arn: &str) -> (usize, usize) {
+    pub fn usage_counts(&self, arn: &str) -> (usize, usize) {
         self.indexes.uses.get(arn).copied().unwrap_or_default()
     }
 
     /// Makes a policy.
     pub fn create_policy(
         &self,
-        naming: Naming<'_>,
+        naming: EntitySpec<'_>,
         description: Option<&str>,
         text: &str,
-        birth: &Birth,
+        creation: &CreationInfo,
     ) -> Result<(Changes, ManagedPolicy), IamError> {
-        let entity = naming.entity("policyName", LONG_NAME_MAX, "ANPA", birth)?;
+        let entity = naming.entity("policyName", LONG_NAME_MAX, "ANPA", creation)?;
         check_description(description.unwrap_or_default())?;
         check_text(text)?;
         if self.policies.contains_key(&entity.name.to_ascii_lowercase()) {
@@ -107,11 +107,11 @@ impl Directory {
                 format!("A policy called {} already exists. Duplicate names are not allowed.", entity.name);
             return Err(IamError::EntityAlreadyExists(text));
         }
-        let first = PolicyVersion { text: text.to_owned(), created_s: birth.now_s };
+        let first = PolicyVersion { text: text.to_owned(), created_s: creation.now_s };
         let policy = ManagedPolicy {
             entity,
             description: description.map(str::to_owned),
-            updated_s: birth.now_s,
+            updated_s: creation.now_s,
             versions: BTreeMap::from([(1, first)]),
             default: 1,
             next: 2,
@@ -126,9 +126,9 @@ impl Directory {
         arn: &str,
         text: &str,
         is_default: bool,
-        birth: &Birth,
+        creation: &CreationInfo,
     ) -> Result<(Changes, u32), IamError> {
-        let mut policy = self.changeable(arn)?.clone();
+        let mut policy = self.mutable_policy(arn)?.clone();
         check_text(text)?;
         if policy.versions.len() >= VERSIONS_MAX {
             let text = "A managed policy can have up to 5 versions. Before you create a new version, you must delete an existing version.";
@@ -136,8 +136,8 @@ impl Directory {
         }
         let number = policy.next;
         policy.next = number.saturating_add(1);
-        policy.updated_s = birth.now_s;
-        policy.versions.insert(number, PolicyVersion { text: text.to_owned(), created_s: birth.now_s });
+        policy.updated_s = creation.now_s;
+        policy.versions.insert(number, PolicyVersion { text: text.to_owned(), created_s: creation.now_s });
         if is_default {
             policy.default = number;
         }
@@ -145,19 +145,24 @@ impl Directory {
     }
 
     /// Puts another version in force.
-    pub fn set_version(&self, arn: &str, number: u32, birth: &Birth) -> Result<Changes, IamError> {
-        let mut policy = self.changeable(arn)?.clone();
+    pub fn set_default_version(
+        &self,
+        arn: &str,
+        number: u32,
+        creation: &CreationInfo,
+    ) -> Result<Changes, IamError> {
+        let mut policy = self.mutable_policy(arn)?.clone();
         if !policy.versions.contains_key(&number) {
             return Err(no_such_version(arn, number));
         }
         policy.default = number;
-        policy.updated_s = birth.now_s;
+        policy.updated_s = creation.now_s;
         Changes::put(&policy)
     }
 
     /// Removes a version that is not in force.
     pub fn delete_version(&self, arn: &str, number: u32) -> Result<Changes, IamError> {
-        let mut policy = self.changeable(arn)?.clone();
+        let mut policy = self.mutable_policy(arn)?.clone();
         if policy.default == number {
             let text = "Cannot delete the default version of a policy.";
             return Err(IamError::DeleteConflict(text.to_owned()));
@@ -172,7 +177,7 @@ impl Directory {
         arn: &str,
         change: impl FnOnce(&mut BTreeMap<String, String>),
     ) -> Result<Changes, IamError> {
-        let mut policy = self.changeable(arn)?.clone();
+        let mut policy = self.mutable_policy(arn)?.clone();
         change(&mut policy.entity.tags);
         check_tags(&policy.entity.tags)?;
         Changes::put(&policy)
@@ -180,8 +185,8 @@ impl Directory {
 
     /// Removes a policy that nobody has.
     pub fn delete_policy(&self, arn: &str) -> Result<Changes, IamError> {
-        let policy = self.changeable(arn)?;
-        let text = if self.uses(arn) != (0, 0) {
+        let policy = self.mutable_policy(arn)?;
+        let text = if self.usage_counts(arn) != (0, 0) {
             "Cannot delete a policy attached to entities."
         } else if policy.versions.len() > 1 {
             "This policy has more than one version. Before you delete a policy, you must delete the policy's versions. The default version is \
@@ -193,7 +198,7 @@ impl Directory {
     }
 
     /// One that was made here: Amazon's stay as they are.
-    fn changeable(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
+    fn mutable_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         let policy = self.managed(arn)?;
         if policy.is_builtin {
             let text = format!("Policy {arn} is part of this program and cannot be changed.");

@@ -4,8 +4,8 @@
 //! user or role that takes an old name.
 
 use super::Directory;
-use super::documents::{Document, Rights, Role};
-use crate::policy::{Finding, PrincipalIds, Who};
+use super::documents::{Document, PolicySet, Role};
+use crate::policy::{Finding, PolicyPrincipal, PrincipalIds};
 use crate::{ACCOUNT, Policy, PolicyError, principal};
 use serde_json::Value;
 
@@ -57,47 +57,49 @@ impl Directory {
     }
 
     fn is_canonical_id(&self, id: &str) -> bool {
-        let has_it = |user: &super::User| user.owner.as_deref() == Some(id);
-        self.roots.contains_key(id) || self.holder_of(id).is_some_and(has_it) || self.users().any(has_it)
+        let has_id = |user: &super::User| user.owner.as_deref() == Some(id);
+        self.roots.contains_key(id) || self.holder_of(id).is_some_and(has_id) || self.users().any(has_id)
     }
 
     /// Why a principal matches nobody, if that is so.
-    fn missing(&self, who: &Who) -> Option<String> {
-        match who {
-            Who::Everybody | Who::Account => None,
-            Who::Arn(arn) => match self.resolve(arn) {
+    fn missing_reason(&self, principal: &PolicyPrincipal) -> Option<String> {
+        match principal {
+            PolicyPrincipal::Wildcard | PolicyPrincipal::Account => None,
+            PolicyPrincipal::Arn(arn) => match self.resolve(arn) {
                 Resolved::Id(_) | Resolved::FederatedUser => None,
                 Resolved::OtherAccount => Some(format!("{arn} belongs to another account")),
                 Resolved::Missing(text) => Some(text),
             },
-            Who::Bound { arn, id } => {
+            PolicyPrincipal::Bound { arn, id } => {
                 self.current_arn(arn, id).is_none().then(|| format!("{arn} was deleted"))
             }
-            Who::Canonical(id) => {
+            PolicyPrincipal::Canonical(id) => {
                 (!self.is_canonical_id(id)).then(|| format!("no user has the canonical id {id}"))
             }
-            Who::Federated(name) => {
+            PolicyPrincipal::Federated(name) => {
                 let exists =
                     self.providers().any(|provider| provider.name == **name || provider.arn() == **name);
                 (!exists).then(|| format!("the identity provider {name} does not exist"))
             }
-            Who::Service(name) => (**name != *principal::LOG_DELIVERY)
+            PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY)
                 .then(|| format!("the service {name} makes no requests here")),
-            Who::OtherAccount(account) => Some(format!("{account} is another account")),
+            PolicyPrincipal::OtherAccount(account) => Some(format!("{account} is another account")),
         }
     }
 
     /// The ids to store with a new policy. Fails if it names a user or role of this account that does not exist with exactly that ARN.
     pub fn bind(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
         let mut ids = PrincipalIds::new();
-        for who in policy.principals() {
-            match who {
-                Who::Arn(arn) => match self.resolve(arn) {
+        for principal in policy.principals() {
+            match principal {
+                PolicyPrincipal::Arn(arn) => match self.resolve(arn) {
                     Resolved::Id(id) => drop(ids.insert(arn.to_string(), id)),
                     Resolved::Missing(text) => return Err(invalid(&text)),
                     Resolved::FederatedUser | Resolved::OtherAccount => {}
                 },
-                Who::Canonical(_) => self.missing(who).map_or(Ok(()), |text| Err(invalid(&text)))?,
+                PolicyPrincipal::Canonical(_) => {
+                    self.missing_reason(principal).map_or(Ok(()), |text| Err(invalid(&text)))?
+                }
                 _ => {}
             }
         }
@@ -106,9 +108,10 @@ impl Directory {
 
     /// Like [`Self::bind`], but also rejects other accounts, as S3 rejects accounts that do not exist.
     pub fn bind_bucket_policy(&self, policy: &Policy) -> Result<PrincipalIds, PolicyError> {
-        let mut accounts =
-            policy.principals().filter(|who| matches!(who, Who::Arn(_) | Who::OtherAccount(_)));
-        match accounts.find_map(|who| self.missing(who)) {
+        let mut accounts = policy.principals().filter(|principal| {
+            matches!(principal, PolicyPrincipal::Arn(_) | PolicyPrincipal::OtherAccount(_))
+        });
+        match accounts.find_map(|principal| self.missing_reason(principal)) {
             Some(text) => Err(invalid(&text)),
             None => self.bind(policy),
         }
@@ -138,7 +141,7 @@ impl Directory {
     /// The statements of a policy that have no effect. A policy that does not parse is one finding.
     pub fn findings(&self, policy: Result<Policy, PolicyError>) -> Vec<Finding> {
         match policy {
-            Ok(policy) => policy.findings(|who| self.missing(who)),
+            Ok(policy) => policy.findings(|principal| self.missing_reason(principal)),
             Err(error) => {
                 let problem = format!("it cannot be parsed: {error}");
                 vec![Finding { statement: "every statement".to_owned(), is_deny: true, problem }]
@@ -155,13 +158,13 @@ impl Directory {
         let users = self.users().map(|user| ("user", user.name(), &user.rights));
         let groups = self.groups().map(|group| ("group", group.name(), &group.rights));
         let roles = self.roles().map(|role| ("role", role.name(), &role.rights));
-        for (kind, holder, Rights { inline, .. }) in users.chain(groups).chain(roles) {
+        for (kind, holder, PolicySet { inline, .. }) in users.chain(groups).chain(roles) {
             for (name, text) in inline {
-                check(format!("policy {name} of {kind} {holder}"), Policy::of_identity(text));
+                check(format!("policy {name} of {kind} {holder}"), Policy::parse_identity(text));
             }
         }
-        for policy in self.own_policies() {
-            check(format!("managed policy {}", policy.name()), Policy::of_identity(policy.text()));
+        for policy in self.customer_policies() {
+            check(format!("managed policy {}", policy.name()), Policy::parse_identity(policy.text()));
         }
         for role in self.roles() {
             check(format!("trust policy of role {}", role.name()), role.trust_policy());
@@ -173,7 +176,7 @@ impl Directory {
 impl Role {
     /// The parsed trust policy, bound to its principals.
     pub fn trust_policy(&self) -> Result<Policy, PolicyError> {
-        Ok(Policy::of_trust(&self.trust)?.bound(&self.trust_ids))
+        Ok(Policy::parse_trust(&self.trust)?.with_principal_ids(&self.trust_ids))
     }
 }
 

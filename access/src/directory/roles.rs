@@ -1,13 +1,13 @@
 //! Roles, which others assume.
 
 use super::Directory;
-use super::changes::{Birth, Changes};
+use super::changes::{Changes, CreationInfo};
 use super::documents::Role;
 use super::error::IamError;
 use super::names::{self, NAME_MAX};
-use super::users::Naming;
+use super::users::EntitySpec;
 use crate::policy::limits;
-use crate::{Named, Policy};
+use crate::{NamedPolicy, Policy};
 
 /// What a session may last, seconds.
 const SESSION_S: std::ops::RangeInclusive<u32> = 3_600..=43_200;
@@ -31,7 +31,7 @@ impl RoleUpdate<'_> {
             if limits::size(trust) > limits::TRUST {
                 return Err(IamError::quota("ACLSizePerRole", limits::TRUST));
             }
-            role.trust_ids = directory.bind(&Policy::of_trust(trust)?)?;
+            role.trust_ids = directory.bind(&Policy::parse_trust(trust)?)?;
             trust.clone_into(&mut role.trust);
         }
         if let Some(description) = self.description {
@@ -68,34 +68,34 @@ impl Directory {
     }
 
     /// Who may assume a role, as decisions know it; `None` when that cannot be read, so nobody may.
-    pub fn trust(&self, role: &Role) -> Option<Named> {
+    pub fn trust(&self, role: &Role) -> Option<NamedPolicy> {
         let name = format!("the trust policy of the role {}", role.entity.name);
-        Some(Named { name, policy: role.trust_policy().ok()? })
+        Some(NamedPolicy { name, policy: role.trust_policy().ok()? })
     }
 
     /// Makes a role.
     pub fn create_role(
         &self,
-        naming: Naming<'_>,
+        naming: EntitySpec<'_>,
         boundary: Option<&str>,
-        said: RoleUpdate<'_>,
-        birth: &Birth,
+        update: RoleUpdate<'_>,
+        creation: &CreationInfo,
     ) -> Result<(Changes, Role), IamError> {
-        let entity = naming.entity("roleName", NAME_MAX, "AROA", birth)?;
+        let entity = naming.entity("roleName", NAME_MAX, "AROA", creation)?;
         if self.roles.contains_key(&entity.name.to_ascii_lowercase()) {
             let text = format!("Role with name {} already exists.", entity.name);
             return Err(IamError::EntityAlreadyExists(text));
         }
-        let boundary = boundary.map(|arn| self.attachable(arn)).transpose()?;
+        let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         let mut role = Role { entity, boundary, session_s_max: *SESSION_S.start(), ..Role::default() };
-        said.apply(self, &mut role)?;
+        update.apply(self, &mut role)?;
         Ok((Changes::put(&role)?, role))
     }
 
     /// Says something else of a role.
-    pub fn update_role(&self, name: &str, said: RoleUpdate<'_>) -> Result<Changes, IamError> {
+    pub fn update_role(&self, name: &str, update: RoleUpdate<'_>) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
-        said.apply(self, &mut role)?;
+        update.apply(self, &mut role)?;
         Changes::put(&role)
     }
 
@@ -112,9 +112,9 @@ impl Directory {
     }
 
     /// Says what a role's policies can allow at most, or that nothing does.
-    pub fn bound_role(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
+    pub fn set_role_boundary(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
         let mut role = self.role(name)?.clone();
-        role.boundary = boundary.map(|arn| self.attachable(arn)).transpose()?;
+        role.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         Changes::put(&role)
     }
 

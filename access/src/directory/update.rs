@@ -19,7 +19,7 @@ fn parse<D: Document>(text: Option<&str>) -> Option<D> {
 
 impl Directory {
     /// From the cluster's access keys, and IAM's documents by their names.
-    pub fn read<'a>(
+    pub fn load<'a>(
         keys: impl Iterator<Item = Credential<'a>>,
         documents: impl IntoIterator<Item = (&'a String, &'a String)>,
     ) -> Self {
@@ -98,7 +98,7 @@ impl Directory {
                 }
             } else if let Some(name) = names.pop() {
                 if !visited.contains(&name) {
-                    keys.extend(self.indexes.claims.of(&name).map(String::as_str));
+                    keys.extend(self.indexes.claims.get(&name).map(String::as_str));
                     visited.insert(name);
                 }
             } else {
@@ -176,10 +176,17 @@ mod tests {
     /// Everything that callers can observe.
     fn observe(directory: &Directory) -> String {
         let holders = NAMES.map(|key| {
-            (directory.holder_of(key), directory.of_key(key).map(|identity| identity.principal.arn.clone()))
+            (
+                directory.holder_of(key),
+                directory.identity_for_key(key).map(|identity| identity.principal.arn.clone()),
+            )
         });
         let (users, roots): (Vec<_>, Vec<_>) = (directory.users().collect(), directory.root_keys().collect());
-        format!("{holders:?} {users:?} {roots:?} {:?} {:?}", directory.uses(POLICY), directory.indexes)
+        format!(
+            "{holders:?} {users:?} {roots:?} {:?} {:?}",
+            directory.usage_counts(POLICY),
+            directory.indexes
+        )
     }
 
     fn credential(key: usize, name: usize, kind: usize) -> Credential<'static> {
@@ -228,7 +235,7 @@ mod tests {
                     changed_keys.iter().map(|key| (*key, keys[key])),
                     changed_documents.iter().map(|name| (name.as_str(), documents.get(name).map(String::as_str))),
                 );
-                let read = Directory::read(keys.values().flatten().copied(), &documents);
+                let read = Directory::load(keys.values().flatten().copied(), &documents);
                 prop_assert_eq!(observe(&directory), observe(&read));
             }
         }
@@ -240,8 +247,8 @@ mod tests {
         let group = |name: &str| json!({ "rights": { "inline": { name: policy } } }).to_string();
         let user = json!({ "entity": { "name": "a" }, "keys": { "a": 1 }, "groups": ["g"] }).to_string();
         let documents = BTreeMap::from([("user/a".to_owned(), user), ("group/g".to_owned(), group("old"))]);
-        let old = Directory::read([credential(0, 0, 3)].into_iter(), &documents);
-        let name = |directory: &Directory| directory.of_key("a").unwrap().policies[0].name.clone();
+        let old = Directory::load([credential(0, 0, 3)].into_iter(), &documents);
+        let name = |directory: &Directory| directory.identity_for_key("a").unwrap().policies[0].name.clone();
         assert!(name(&old).contains("old"));
         let new = old.updated(std::iter::empty(), [("group/g", Some(group("new").as_str()))].into_iter());
         assert!(name(&new).contains("new") && name(&old).contains("old") && name(&new).contains("new"));

@@ -1,6 +1,6 @@
 //! Users: made, named, put into groups, removed.
 
-use super::changes::{Birth, Changes, KeyChange};
+use super::changes::{Changes, CreationInfo, KeyChange};
 use super::documents::{Entity, User, key};
 use super::error::IamError;
 use super::names::{self, NAME_MAX};
@@ -12,7 +12,7 @@ const GROUPS_MAX: usize = 10;
 
 /// What a user, group, role or policy is called, and what people wrote on it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Naming<'a> {
+pub struct EntitySpec<'a> {
     /// Its name.
     pub name: &'a str,
     /// `/` when it is not said.
@@ -21,24 +21,24 @@ pub struct Naming<'a> {
     pub tags: BTreeMap<String, String>,
 }
 
-impl Naming<'_> {
+impl EntitySpec<'_> {
     /// An entity of this name, if it may have it; `kind` begins its unique id.
     pub(super) fn entity(
         self,
-        what: &str,
-        most: usize,
-        kind: &str,
-        birth: &Birth,
+        parameter: &str,
+        max_len: usize,
+        id_prefix: &str,
+        creation: &CreationInfo,
     ) -> Result<Entity, IamError> {
         let path = self.path.unwrap_or("/");
-        names::check(what, self.name, most)?;
+        names::check(parameter, self.name, max_len)?;
         names::check_path(path)?;
         check_tags(&self.tags)?;
         Ok(Entity {
             name: self.name.to_owned(),
             path: path.to_owned(),
-            id: format!("{kind}{}", birth.id),
-            created_s: birth.now_s,
+            id: format!("{id_prefix}{}", creation.id),
+            created_s: creation.now_s,
             tags: self.tags,
         })
     }
@@ -55,18 +55,18 @@ impl Directory {
     /// Makes a user. It has no access key yet.
     pub fn create_user(
         &self,
-        naming: Naming<'_>,
+        spec: EntitySpec<'_>,
         boundary: Option<&str>,
-        birth: &Birth,
+        creation: &CreationInfo,
     ) -> Result<(Changes, User), IamError> {
-        let entity = naming.entity("userName", NAME_MAX, "AIDA", birth)?;
-        self.is_free(&entity.name)?;
-        let boundary = boundary.map(|arn| self.attachable(arn)).transpose()?;
+        let entity = spec.entity("userName", NAME_MAX, "AIDA", creation)?;
+        self.check_user_name_free(&entity.name)?;
+        let boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         let user = User { entity, boundary, ..User::default() };
         Ok((Changes::put(&user)?, user))
     }
 
-    fn is_free(&self, name: &str) -> Result<(), IamError> {
+    fn check_user_name_free(&self, name: &str) -> Result<(), IamError> {
         if self.users.contains_key(&name.to_ascii_lowercase()) {
             return Err(IamError::EntityAlreadyExists(format!("User with name {name} already exists.")));
         }
@@ -74,7 +74,7 @@ impl Directory {
     }
 
     /// Writes down a user who has no document yet: its name stays its own when another user is added who is called the same.
-    pub fn keep_user(&self, name: &str) -> Result<Changes, IamError> {
+    pub fn persist_user(&self, name: &str) -> Result<Changes, IamError> {
         Changes::put(self.user(name)?)
     }
 
@@ -95,7 +95,7 @@ impl Directory {
         };
         names::check("newUserName", new_name, NAME_MAX)?;
         if !new_name.eq_ignore_ascii_case(name) {
-            self.is_free(new_name)?;
+            self.check_user_name_free(new_name)?;
         }
         let before = std::mem::replace(&mut user.entity.name, new_name.to_owned());
         let mut changes = Changes::default();
@@ -103,7 +103,7 @@ impl Directory {
             changes = changes.and_remove::<User>(&before);
         }
         let renamed =
-            |changes: Changes, held: &str| changes.and_key(held, KeyChange::Name(new_name.to_owned()));
+            |changes: Changes, held: &str| changes.and_key(held, KeyChange::Rename(new_name.to_owned()));
         Ok(self.records_of(&user).fold(changes.and_put(&user)?, renamed))
     }
 
@@ -120,14 +120,14 @@ impl Directory {
     }
 
     /// Says what a user's policies can allow at most, or that nothing does.
-    pub fn bound_user(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
+    pub fn set_user_boundary(&self, name: &str, boundary: Option<&str>) -> Result<Changes, IamError> {
         let mut user = self.user(name)?.clone();
-        user.boundary = boundary.map(|arn| self.attachable(arn)).transpose()?;
+        user.boundary = boundary.map(|arn| self.attachable_arn(arn)).transpose()?;
         Changes::put(&user)
     }
 
     /// Puts a user into a group, or takes it out.
-    pub fn join(&self, user: &str, group: &str, is_member: bool) -> Result<Changes, IamError> {
+    pub fn set_membership(&self, user: &str, group: &str, is_member: bool) -> Result<Changes, IamError> {
         let mut user = self.user(user)?.clone();
         let name = self.group(group)?.entity.name.to_ascii_lowercase();
         if is_member {
@@ -145,8 +145,9 @@ impl Directory {
     /// Removes a user that has nothing left.
     pub fn delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
-        let conflict =
-            |first: &str| Err(IamError::DeleteConflict(format!("Cannot delete entity, must {first} first.")));
+        let conflict = |prerequisite: &str| {
+            Err(IamError::DeleteConflict(format!("Cannot delete entity, must {prerequisite} first.")))
+        };
         if self.keys_of(user).next().is_some() {
             return conflict("delete access keys");
         }
@@ -159,11 +160,11 @@ impl Directory {
         if !user.groups.is_empty() {
             return conflict("remove users from group");
         }
-        self.forget_user(name)
+        self.force_delete_user(name)
     }
 
     /// Removes a user with all that it has.
-    pub fn forget_user(&self, name: &str) -> Result<Changes, IamError> {
+    pub fn force_delete_user(&self, name: &str) -> Result<Changes, IamError> {
         let user = self.user(name)?;
         let keys = self.records_of(user);
         Ok(keys.fold(Changes::remove(user), |changes, held| changes.and_key(held, KeyChange::Remove)))

@@ -1,7 +1,7 @@
 //! Amazon Resource Names with wildcards: each of the six parts is compared for itself.
 
 use super::bigrams::Bigrams;
-use super::error::Fault;
+use super::error::ParseError;
 use super::pattern::{Pattern, Syntax};
 use crate::request::Request;
 
@@ -19,7 +19,7 @@ pub(super) enum Arn {
 }
 
 impl Arn {
-    pub(super) fn read(text: &str, has_variables: bool) -> Result<Self, Fault> {
+    pub(super) fn parse(text: &str, has_variables: bool) -> Result<Self, ParseError> {
         if text == "*" {
             return Ok(Self::All);
         }
@@ -30,16 +30,16 @@ impl Arn {
         }
         let syntax = Syntax { has_wildcards: true, has_variables };
         if !parts[..PARTS - 1].iter().any(|part| part.contains(['*', '?', '$'])) {
-            return Ok(Self::Whole(Pattern::read(text, syntax)?));
+            return Ok(Self::Whole(Pattern::parse(text, syntax)?));
         }
         let parts: Vec<Pattern> =
-            parts.iter().map(|part| Pattern::read(part, syntax)).collect::<Result<_, _>>()?;
+            parts.iter().map(|part| Pattern::parse(part, syntax)).collect::<Result<_, _>>()?;
         let parts: Box<[Pattern; PARTS]> = parts.try_into().map_err(|_| invalid())?;
         Ok(Self::Parts(parts))
     }
 
     /// Refuses variables that stand before the name of the resource.
-    pub(super) fn with_fixed_place(self, text: &str) -> Result<Self, Fault> {
+    pub(super) fn check_variable_position(self, text: &str) -> Result<Self, ParseError> {
         match &self {
             Self::Parts(parts) if parts[..PARTS - 1].iter().any(Pattern::has_variable) => {
                 Err(not_an_arn(text))
@@ -53,18 +53,18 @@ impl Arn {
     }
 
     /// Whether it is a bucket or objects in it, and no other's.
-    pub(super) fn is_of_bucket(&self, bucket: &str) -> bool {
+    pub(super) fn is_within_bucket(&self, bucket: &str) -> bool {
         let Self::Whole(pattern) = self else { return false };
         let name =
-            pattern.beginning().strip_prefix("arn:aws:s3:::").and_then(|name| name.strip_prefix(bucket));
+            pattern.literal_prefix().strip_prefix("arn:aws:s3:::").and_then(|name| name.strip_prefix(bucket));
         name.is_some_and(|rest| rest.starts_with('/') || rest.is_empty() && pattern.is_fixed())
     }
 
     /// Whether it is the bucket itself.
     pub(super) fn is_bucket(&self, bucket: &str) -> bool {
         self.is_fixed()
-            && self.is_of_bucket(bucket)
-            && !matches!(self, Self::Whole(name) if name.beginning().contains('/'))
+            && self.is_within_bucket(bucket)
+            && !matches!(self, Self::Whole(name) if name.literal_prefix().contains('/'))
     }
 
     /// What stands in all that match.
@@ -90,8 +90,8 @@ impl Arn {
     }
 }
 
-fn not_an_arn(text: &str) -> Fault {
-    Fault::new(format!("Resource {text} must be in ARN format or \"*\"."))
+fn not_an_arn(text: &str) -> ParseError {
+    ParseError::new(format!("Resource {text} must be in ARN format or \"*\"."))
 }
 
 /// At the first five colons that are not a variable's.

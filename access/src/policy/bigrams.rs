@@ -10,14 +10,14 @@ const WORDS: usize = 4;
 
 /// What policies are held against: a request, whose action is in lower case, and what is found out about it once for all statements.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Question<'a> {
+pub(crate) struct PreparedRequest<'a> {
     pub(crate) request: Request<'a>,
     pub(super) resource: Bigrams,
 }
 
-impl<'a> Question<'a> {
+impl<'a> PreparedRequest<'a> {
     pub(crate) fn new(request: Request<'a>) -> Self {
-        Self { request, resource: Bigrams::of(request.resource) }
+        Self { request, resource: Bigrams::from_text(request.resource) }
     }
 }
 
@@ -29,7 +29,7 @@ impl Bigrams {
     /// All that there are: what two sets have in common with this one is the other.
     pub(super) const ALL: Self = Self([u64::MAX; WORDS]);
 
-    pub(crate) fn of(text: &str) -> Self {
+    pub(crate) fn from_text(text: &str) -> Self {
         let mut all = Self::default();
         all.add(text);
         all
@@ -43,12 +43,12 @@ impl Bigrams {
     }
 
     /// What both have.
-    pub(super) fn common(self, other: Self) -> Self {
+    pub(super) fn intersection(self, other: Self) -> Self {
         Self(std::array::from_fn(|word| self.0[word] & other.0[word]))
     }
 
     /// Whether all of these may be among the others.
-    pub(super) fn may_be_in(&self, others: &Self) -> bool {
+    pub(super) fn is_subset_of(&self, others: &Self) -> bool {
         self.0.iter().zip(&others.0).fold(0, |missing, (own, other)| missing | own & !other) == 0
     }
 }
@@ -58,21 +58,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_of_a_text_are_in_it_and_others_mostly_not() {
-        let text = Bigrams::of("arn:aws:s3:::data/home/alice/set/part-00017.parquet");
+    fn substrings_are_subsets_and_others_rarely() {
+        let text = Bigrams::from_text("arn:aws:s3:::data/home/alice/set/part-00017.parquet");
         for part in ["", "a", "arn:aws:s3:::data/", "alice", "/part-", ".parquet"] {
-            assert!(Bigrams::of(part).may_be_in(&text), "{part}");
+            assert!(Bigrams::from_text(part).is_subset_of(&text), "{part}");
         }
         let others = (0..1000).map(|number| format!("arn:aws:s3:::bucket-{number}/"));
-        assert!(others.filter(|other| Bigrams::of(other).may_be_in(&text)).count() < 10);
+        assert!(others.filter(|other| Bigrams::from_text(other).is_subset_of(&text)).count() < 10);
     }
 
     #[test]
-    fn what_two_have_in_common_is_in_both() {
-        let (one, two) = (Bigrams::of("data/home"), Bigrams::of("home/data"));
-        let common = one.common(two);
-        assert!(common.may_be_in(&one) && common.may_be_in(&two) && Bigrams::of("home").may_be_in(&common));
-        assert!(!Bigrams::of("a/h").may_be_in(&common));
-        assert_eq!(Bigrams::ALL.common(one), one);
+    fn intersection_is_subset_of_both() {
+        let (one, two) = (Bigrams::from_text("data/home"), Bigrams::from_text("home/data"));
+        let common = one.intersection(two);
+        assert!(
+            common.is_subset_of(&one)
+                && common.is_subset_of(&two)
+                && Bigrams::from_text("home").is_subset_of(&common)
+        );
+        assert!(!Bigrams::from_text("a/h").is_subset_of(&common));
+        assert_eq!(Bigrams::ALL.intersection(one), one);
     }
 }

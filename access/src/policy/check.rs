@@ -3,10 +3,10 @@
 use super::Policy;
 use super::bucket::is_s3_action;
 use super::condition::Condition;
-use super::error::{Fault, PolicyError};
+use super::error::{ParseError, PolicyError};
+use super::principals::PolicyPrincipal;
 use super::statement::Statement;
-use super::who::Who;
-use crate::condition_keys::{Availability, availability, is_of_provider, with_dependents};
+use crate::condition_keys::{Availability, availability, is_provider_key, with_dependents};
 
 /// A statement that has no effect, entirely or for one of its principals.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -41,17 +41,21 @@ impl Policy {
                     }
                     Some(_) => continue,
                 };
-                return Err(Fault::new(text).at(&statement.label).into());
+                return Err(ParseError::new(text).at(&statement.label).into());
             }
         }
         Ok(())
     }
 
     /// `missing` explains why a principal matches nobody, if that is so.
-    pub(crate) fn findings(&self, missing: impl Fn(&Who) -> Option<String>) -> Vec<Finding> {
+    pub(crate) fn findings(&self, missing: impl Fn(&PolicyPrincipal) -> Option<String>) -> Vec<Finding> {
         let mut findings = Vec::new();
         for statement in &self.statements {
-            let principals = statement.who.iter().filter(|who| !who.is_negated).flat_map(|who| &who.list);
+            let principals = statement
+                .principals
+                .iter()
+                .filter(|principal| !principal.is_negated)
+                .flat_map(|principal| &principal.list);
             let conditions =
                 statement.conditions.iter().filter(|condition| never_holds(statement, condition));
             let conditions = conditions.map(|condition| {
@@ -74,13 +78,13 @@ impl Policy {
 /// Whether a statement is only evaluated for S3 requests.
 fn is_s3_only(statement: &Statement) -> bool {
     let actions = &statement.actions;
-    !actions.is_negated && actions.list.iter().all(|action| action.beginning().starts_with("s3:"))
+    !actions.is_negated && actions.list.iter().all(|action| action.literal_prefix().starts_with("s3:"))
 }
 
 /// Whether a condition needs a key that no request covered by the statement has.
 fn never_holds(statement: &Statement, condition: &Condition) -> bool {
     let key = &*condition.key;
-    let is_bucket_policy = statement.who.is_some() && statement.resources.is_some();
+    let is_bucket_policy = statement.principals.is_some() && statement.resources.is_some();
     let is_s3_only = is_bucket_policy || is_s3_only(statement);
     let is_absent = match availability(key) {
         Some(Availability::General) => false,
@@ -91,7 +95,7 @@ fn never_holds(statement: &Statement, condition: &Condition) -> bool {
         // IAM and STS supply the tags of users and roles.
         Some(Availability::BucketTag) => is_s3_only || key.starts_with("s3:"),
         // IAM, STS and identity providers have keys of their own.
-        None => is_s3_only || !(is_of_provider(key) || key.starts_with("iam:") || key.starts_with("sts:")),
+        None => is_s3_only || !(is_provider_key(key) || key.starts_with("iam:") || key.starts_with("sts:")),
     };
     is_absent && !condition.holds_without_key()
 }

@@ -10,25 +10,25 @@ pub struct PolicyError(pub String);
 
 /// The same while the document is read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Fault {
+pub(super) struct ParseError {
     text: String,
-    place: String,
+    location: String,
 }
 
-impl Fault {
+impl ParseError {
     pub(super) fn new(text: impl Into<String>) -> Self {
-        Self { text: text.into(), place: String::new() }
+        Self { text: text.into(), location: String::new() }
     }
 
     /// The same, in this element.
     pub(super) fn at(self, element: impl Display) -> Self {
-        let dot = if self.place.is_empty() { "" } else { "." };
-        Self { place: format!("{element}{dot}{}", self.place), ..self }
+        let dot = if self.location.is_empty() { "" } else { "." };
+        Self { location: format!("{element}{dot}{}", self.location), ..self }
     }
 }
 
-impl From<Fault> for PolicyError {
-    fn from(Fault { text, place }: Fault) -> Self {
-        Self(if place.is_empty() { text } else { format!("{text} (at {place})") })
+impl From<ParseError> for PolicyError {
+    fn from(ParseError { text, location }: ParseError) -> Self {
+        Self(if location.is_empty() { text } else { format!("{text} (at {location})") })
     }
 }

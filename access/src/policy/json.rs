@@ -1,6 +1,6 @@
 //! JSON as policies need it: elements in their order, none twice, and no deeper than a policy can be.
 
-use super::error::Fault;
+use super::error::ParseError;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
@@ -10,7 +10,7 @@ const DEPTH_MAX: u8 = 8;
 /// A value of JSON.
 #[derive(Clone, PartialEq, Debug)]
 pub(super) enum Json {
-    Text(String),
+    String(String),
     /// As it is written in JSON.
     Number(String),
     Bool(bool),
@@ -20,35 +20,35 @@ pub(super) enum Json {
 }
 
 impl Json {
-    pub(super) fn read(text: &str) -> Result<Self, Fault> {
-        let syntax = |error: serde_json::Error| Fault::new(format!("Syntax errors in policy. {error}"));
+    pub(super) fn parse(text: &str) -> Result<Self, ParseError> {
+        let syntax = |error: serde_json::Error| ParseError::new(format!("Syntax errors in policy. {error}"));
         let mut reader = serde_json::Deserializer::from_str(text);
-        let value = Level(DEPTH_MAX).deserialize(&mut reader).map_err(syntax)?;
+        let value = DepthBudget(DEPTH_MAX).deserialize(&mut reader).map_err(syntax)?;
         reader.end().map_err(syntax)?;
         Ok(value)
     }
 
     /// The one text, or all of the list.
-    pub(super) fn texts(&self) -> Option<Vec<&str>> {
+    pub(super) fn as_strings(&self) -> Option<Vec<&str>> {
         match self {
-            Self::Text(text) => Some(vec![text]),
-            Self::List(list) => list.iter().map(Self::text).collect(),
+            Self::String(text) => Some(vec![text]),
+            Self::List(list) => list.iter().map(Self::as_str).collect(),
             _ => None,
         }
     }
 
-    pub(super) fn text(&self) -> Option<&str> {
+    pub(super) fn as_str(&self) -> Option<&str> {
         match self {
-            Self::Text(text) => Some(text),
+            Self::String(text) => Some(text),
             _ => None,
         }
     }
 }
 
 /// How much deeper a value may go.
-struct Level(u8);
+struct DepthBudget(u8);
 
-impl<'de> DeserializeSeed<'de> for Level {
+impl<'de> DeserializeSeed<'de> for DepthBudget {
     type Value = Json;
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Json, D::Error> {
@@ -56,13 +56,13 @@ impl<'de> DeserializeSeed<'de> for Level {
     }
 }
 
-impl Level {
-    fn below<E: Error>(&self) -> Result<u8, E> {
+impl DepthBudget {
+    fn descend<E: Error>(&self) -> Result<u8, E> {
         self.0.checked_sub(1).ok_or_else(|| E::custom("nested too deep"))
     }
 }
 
-impl<'de> Visitor<'de> for Level {
+impl<'de> Visitor<'de> for DepthBudget {
     type Value = Json;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -86,11 +86,11 @@ impl<'de> Visitor<'de> for Level {
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Json, E> {
-        Ok(Json::Text(value.to_owned()))
+        Ok(Json::String(value.to_owned()))
     }
 
     fn visit_string<E>(self, value: String) -> Result<Json, E> {
-        Ok(Json::Text(value))
+        Ok(Json::String(value))
     }
 
     fn visit_unit<E>(self) -> Result<Json, E> {
@@ -98,22 +98,22 @@ impl<'de> Visitor<'de> for Level {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
-        let below = self.below()?;
+        let descend = self.descend()?;
         let mut list = Vec::new();
-        while let Some(value) = values.next_element_seed(Level(below))? {
+        while let Some(value) = values.next_element_seed(DepthBudget(descend))? {
             list.push(value);
         }
         Ok(Json::List(list))
     }
 
     fn visit_map<A: MapAccess<'de>>(self, mut values: A) -> Result<Json, A::Error> {
-        let below = self.below()?;
+        let descend = self.descend()?;
         let mut object: Vec<(String, Json)> = Vec::new();
         while let Some(name) = values.next_key::<String>()? {
             if object.iter().any(|(known, _)| *known == name) {
                 return Err(A::Error::custom(format_args!("{name:?} is there twice")));
             }
-            object.push((name, values.next_value_seed(Level(below))?));
+            object.push((name, values.next_value_seed(DepthBudget(descend))?));
         }
         Ok(Json::Object(object))
     }

@@ -2,7 +2,7 @@
 //!
 //! Matching takes no memory and goes back to the last `*` only, so its time is at most the text's length times the pattern's.
 
-use super::error::Fault;
+use super::error::ParseError;
 use crate::condition_keys::normalize;
 use crate::request::Request;
 use crate::{Context, Principal};
@@ -29,29 +29,29 @@ pub(super) enum Pattern {
     /// One `*`, at the end.
     Prefix(Box<str>),
     /// Anything else.
-    Pieces(Box<[Piece]>),
+    Tokens(Box<[Token]>),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Piece {
+pub(super) enum Token {
     Text(Box<str>),
     /// `*`: any characters, or none.
-    Any,
+    AnyString,
     /// `?`: one character.
-    One,
+    AnyChar,
     /// The only value of a condition key, whose name is in lower case, and what stands for it when there is none.
     Variable(Box<str>, Option<Box<str>>),
 }
 
 impl Pattern {
-    pub(super) fn read(text: &str, syntax: Syntax) -> Result<Self, Fault> {
-        let pieces = pieces(text, syntax)?;
-        Ok(match &*pieces {
+    pub(super) fn parse(text: &str, syntax: Syntax) -> Result<Self, ParseError> {
+        let chunks = tokens(text, syntax)?;
+        Ok(match &*chunks {
             [] => Self::Exact("".into()),
-            [Piece::Any] => Self::All,
-            [Piece::Text(text)] => Self::Exact(text.clone()),
-            [Piece::Text(text), Piece::Any] => Self::Prefix(text.clone()),
-            _ => Self::Pieces(pieces.into()),
+            [Token::AnyString] => Self::All,
+            [Token::Text(text)] => Self::Exact(text.clone()),
+            [Token::Text(text), Token::AnyString] => Self::Prefix(text.clone()),
+            _ => Self::Tokens(chunks.into()),
         })
     }
 
@@ -61,16 +61,16 @@ impl Pattern {
     }
 
     pub(super) fn has_variable(&self) -> bool {
-        let is_variable = |piece: &Piece| matches!(piece, Piece::Variable(..));
-        matches!(self, Self::Pieces(pieces) if pieces.iter().any(is_variable))
+        let is_variable = |token: &Token| matches!(token, Token::Variable(..));
+        matches!(self, Self::Tokens(tokens) if tokens.iter().any(is_variable))
     }
 
     /// What all that match begin with.
-    pub(super) fn beginning(&self) -> &str {
+    pub(super) fn literal_prefix(&self) -> &str {
         match self {
             Self::Exact(text) | Self::Prefix(text) => text,
-            Self::Pieces(pieces) => match &**pieces {
-                [Piece::Text(text), ..] => text,
+            Self::Tokens(tokens) => match &**tokens {
+                [Token::Text(text), ..] => text,
                 _ => "",
             },
             Self::All => "",
@@ -79,13 +79,13 @@ impl Pattern {
 
     /// What stands in all that match.
     pub(super) fn literals(&self) -> impl Iterator<Item = &str> {
-        let (one, pieces) = match self {
+        let (one, tokens) = match self {
             Self::All => (None, &[][..]),
             Self::Exact(text) | Self::Prefix(text) => (Some(&**text), &[][..]),
-            Self::Pieces(pieces) => (None, &**pieces),
+            Self::Tokens(tokens) => (None, &**tokens),
         };
-        one.into_iter().chain(pieces.iter().filter_map(|piece| match piece {
-            Piece::Text(text) => Some(&**text),
+        one.into_iter().chain(tokens.iter().filter_map(|token| match token {
+            Token::Text(text) => Some(&**text),
             _ => None,
         }))
     }
@@ -96,7 +96,7 @@ impl Pattern {
             Self::All => true,
             Self::Exact(exact) => **exact == *text,
             Self::Prefix(prefix) => text.starts_with(&**prefix),
-            Self::Pieces(pieces) => matches(pieces, text, request),
+            Self::Tokens(tokens) => matches(tokens, text, request),
         }
     }
 
@@ -108,12 +108,12 @@ impl Pattern {
     }
 
     /// Like [`Self::matches`], ignoring case.
-    pub(super) fn matches_any_case(&self, text: &str, request: &Request<'_>) -> bool {
+    pub(super) fn matches_ignore_case(&self, text: &str, request: &Request<'_>) -> bool {
         let lower = |text: &str| text.to_lowercase();
         match self {
             Self::Exact(exact) => exact.eq_ignore_ascii_case(text) || lower(exact) == lower(text),
-            Self::Pieces(pieces) => {
-                let resolved: Option<String> = pieces.iter().map(|piece| resolve(piece, request)).collect();
+            Self::Tokens(tokens) => {
+                let resolved: Option<String> = tokens.iter().map(|token| resolve(token, request)).collect();
                 resolved.is_some_and(|resolved| lower(&resolved) == lower(text))
             }
             Self::All | Self::Prefix(_) => false,
@@ -121,32 +121,32 @@ impl Pattern {
     }
 }
 
-fn resolve<'a>(piece: &'a Piece, request: &Request<'a>) -> Option<&'a str> {
-    match piece {
-        Piece::Text(text) => Some(text),
-        Piece::Variable(key, default) => {
+fn resolve<'a>(token: &'a Token, request: &Request<'a>) -> Option<&'a str> {
+    match token {
+        Token::Text(text) => Some(text),
+        Token::Variable(key, default) => {
             request.values(key).and_then(super::super::request::Values::single).or(default.as_deref())
         }
-        Piece::Any | Piece::One => None,
+        Token::AnyString | Token::AnyChar => None,
     }
 }
 
-fn pieces(text: &str, syntax: Syntax) -> Result<Vec<Piece>, Fault> {
-    let (mut pieces, mut literal, mut rest) = (Vec::new(), String::new(), text);
+fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
+    let (mut chunks, mut literal, mut rest) = (Vec::new(), String::new(), text);
     let mut wildcards = 0;
     while let Some(character) = rest.chars().next() {
         let after = &rest[character.len_utf8()..];
-        let piece = match character {
-            '*' if syntax.has_wildcards => Piece::Any,
-            '?' if syntax.has_wildcards => Piece::One,
+        let token = match character {
+            '*' if syntax.has_wildcards => Token::AnyString,
+            '?' if syntax.has_wildcards => Token::AnyChar,
             '$' if syntax.has_variables && after.starts_with('{') => {
-                let (variable, after) = variable(rest)?;
+                let (variable, after) = parse_variable(rest)?;
                 rest = after;
                 match variable {
-                    Piece::Text(text) => literal.push_str(&text),
+                    Token::Text(text) => literal.push_str(&text),
                     variable => {
-                        flush(&mut pieces, &mut literal);
-                        pieces.push(variable);
+                        flush(&mut chunks, &mut literal);
+                        chunks.push(variable);
                         wildcards += 1;
                     }
                 }
@@ -158,36 +158,38 @@ fn pieces(text: &str, syntax: Syntax) -> Result<Vec<Piece>, Fault> {
                 continue;
             }
         };
-        flush(&mut pieces, &mut literal);
+        flush(&mut chunks, &mut literal);
         // Several `*` are one.
-        if piece != Piece::Any || pieces.last() != Some(&Piece::Any) {
-            pieces.push(piece);
+        if token != Token::AnyString || chunks.last() != Some(&Token::AnyString) {
+            chunks.push(token);
             wildcards += 1;
         }
         rest = after;
     }
-    flush(&mut pieces, &mut literal);
+    flush(&mut chunks, &mut literal);
     if wildcards > WILDCARDS_MAX {
-        return Err(Fault::new(format!("More than {WILDCARDS_MAX} wildcards and variables in one value")));
+        return Err(ParseError::new(format!(
+            "More than {WILDCARDS_MAX} wildcards and variables in one value"
+        )));
     }
-    Ok(pieces)
+    Ok(chunks)
 }
 
-fn flush(pieces: &mut Vec<Piece>, literal: &mut String) {
+fn flush(tokens: &mut Vec<Token>, literal: &mut String) {
     if !literal.is_empty() {
-        pieces.push(Piece::Text(std::mem::take(literal).into()));
+        tokens.push(Token::Text(std::mem::take(literal).into()));
     }
 }
 
 /// What `${…}` at the beginning of a text stands for, and what follows it.
-fn variable(text: &str) -> Result<(Piece, &str), Fault> {
-    let invalid = || Fault::new(format!("Invalid policy variable: {text:?}"));
+fn parse_variable(text: &str) -> Result<(Token, &str), ParseError> {
+    let invalid = || ParseError::new(format!("Invalid policy variable: {text:?}"));
     let inner = text.strip_prefix("${").ok_or_else(invalid)?;
     if let Some((character, after)) = ["*}", "?}", "$}"]
         .iter()
         .find_map(|special| inner.strip_prefix(special).map(|after| (&special[..1], after)))
     {
-        return Ok((Piece::Text(character.into()), after));
+        return Ok((Token::Text(character.into()), after));
     }
     let end = inner.find(['}', ',']).ok_or_else(invalid)?;
     let key = inner[..end].trim();
@@ -195,43 +197,43 @@ fn variable(text: &str) -> Result<(Piece, &str), Fault> {
     let key: Box<str> = if is_key { normalize(key) } else { return Err(invalid()) };
     let after = &inner[end..];
     if let Some(after) = after.strip_prefix('}') {
-        return Ok((Piece::Variable(key, None), after));
+        return Ok((Token::Variable(key, None), after));
     }
     let quoted = after[1..].trim_start().strip_prefix('\'').ok_or_else(invalid)?;
     let (default, after) = quoted.split_once('\'').ok_or_else(invalid)?;
     let after = after.trim_start().strip_prefix('}').ok_or_else(invalid)?;
-    Ok((Piece::Variable(key, Some(default.into())), after))
+    Ok((Token::Variable(key, Some(default.into())), after))
 }
 
-fn matches(pieces: &[Piece], text: &str, request: &Request<'_>) -> bool {
-    if let Some(Piece::Text(end)) = pieces.last()
+fn matches(tokens: &[Token], text: &str, request: &Request<'_>) -> bool {
+    if let Some(Token::Text(end)) = tokens.last()
         && !text.ends_with(&**end)
     {
         return false;
     }
-    let (mut pieces, mut text) = (pieces, text);
+    let (mut tokens, mut text) = (tokens, text);
     // What follows the last `*`, and where it was looked for last.
-    let mut last: Option<(&[Piece], &str)> = None;
+    let mut last: Option<(&[Token], &str)> = None;
     loop {
-        let next = match pieces.split_first() {
+        let next = match tokens.split_first() {
             None if text.is_empty() => return true,
             None => None,
-            Some((Piece::Any, [])) => return true,
-            Some((Piece::Any, rest)) => {
-                let Some(from) = from_first(rest, text) else { return false };
+            Some((Token::AnyString, [])) => return true,
+            Some((Token::AnyString, rest)) => {
+                let Some(from) = skip_to_candidate(rest, text) else { return false };
                 last = Some((rest, from));
                 Some((rest, from))
             }
-            Some((Piece::One, rest)) => without_first(text).map(|text| (rest, text)),
-            Some((piece, rest)) => {
-                let Some(expected) = resolve(piece, request) else { return false };
+            Some((Token::AnyChar, rest)) => skip_char(text).map(|text| (rest, text)),
+            Some((token, rest)) => {
+                let Some(expected) = resolve(token, request) else { return false };
                 text.strip_prefix(expected).map(|text| (rest, text))
             }
         };
-        (pieces, text) = match (next, last) {
+        (tokens, text) = match (next, last) {
             (Some(next), _) => next,
             (None, Some((after, from))) => {
-                let from = without_first(from).and_then(|from| from_first(after, from));
+                let from = skip_char(from).and_then(|from| skip_to_candidate(after, from));
                 let Some(from) = from else { return false };
                 last = Some((after, from));
                 (after, from)
@@ -242,13 +244,13 @@ fn matches(pieces: &[Piece], text: &str, request: &Request<'_>) -> bool {
 }
 
 /// Where these pieces can match at the earliest.
-fn from_first<'a>(pieces: &[Piece], text: &'a str) -> Option<&'a str> {
-    let Some(Piece::Text(literal)) = pieces.first() else { return Some(text) };
+fn skip_to_candidate<'a>(tokens: &[Token], text: &'a str) -> Option<&'a str> {
+    let Some(Token::Text(literal)) = tokens.first() else { return Some(text) };
     let first = literal.chars().next()?;
     text.find(first).map(|at| &text[at..])
 }
 
-fn without_first(text: &str) -> Option<&str> {
+fn skip_char(text: &str) -> Option<&str> {
     let mut characters = text.chars();
     characters.next().map(|_| characters.as_str())
 }

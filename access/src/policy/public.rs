@@ -1,15 +1,15 @@
 //! What S3 calls public: a policy that lets in more than fixed principals or networks.
 
 use super::arn::Arn;
-use super::condition::{Condition, Test};
+use super::condition::{Condition, Operator};
 use super::pattern::Pattern;
+use super::principals::PolicyPrincipal;
 use super::statement::Statement;
-use super::who::Who;
 use crate::{Context, Principal, Request};
 
 /// Conditions on these limit access, if their values are fixed. None of them is under the caller's control. Amazon also lists the KMS key id,
 /// which is a request header.
-const KEYS: [&str; 12] = [
+const RESTRICTING_KEYS: [&str; 12] = [
     "aws:principalorgid",
     "aws:principalarn",
     "aws:principalaccount",
@@ -26,13 +26,16 @@ const KEYS: [&str; 12] = [
 
 /// Whether a statement lets the public in.
 pub(super) fn is_public(statement: &Statement) -> bool {
-    let names_public = statement.who.as_ref().is_some_and(|who| {
-        who.is_negated || who.list.iter().any(|who| matches!(who, Who::Everybody | Who::Federated(_)))
+    let names_public = statement.principals.as_ref().is_some_and(|principals| {
+        principals.is_negated
+            || principals.list.iter().any(|principals| {
+                matches!(principals, PolicyPrincipal::Wildcard | PolicyPrincipal::Federated(_))
+            })
     });
-    statement.allows && names_public && !statement.conditions.iter().any(limits)
+    statement.allows && names_public && !statement.conditions.iter().any(restricts_access)
 }
 
-fn limits(condition: &Condition) -> bool {
+fn restricts_access(condition: &Condition) -> bool {
     // Unsigned requests have values for some keys, such as `anonymous` for `aws:userid`.
     let (principal, context) = (Principal::anonymous(), Context::default());
     let unsigned = Request { principal: &principal, action: "", resource: "", context: &context };
@@ -40,13 +43,13 @@ fn limits(condition: &Condition) -> bool {
         return false;
     }
     match &condition.test {
-        Test::Ip(networks) => {
+        Operator::Ip(networks) => {
             &*condition.key == "aws:sourceip" && !networks.iter().any(super::values::Network::is_public)
         }
-        Test::Text(texts) | Test::TextAnyCase(texts) => {
-            KEYS.contains(&&*condition.key) && texts.iter().all(Pattern::is_fixed)
+        Operator::String(texts) | Operator::StringIgnoreCase(texts) => {
+            RESTRICTING_KEYS.contains(&&*condition.key) && texts.iter().all(Pattern::is_fixed)
         }
-        Test::Arn(arns) => KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_fixed),
+        Operator::Arn(arns) => RESTRICTING_KEYS.contains(&&*condition.key) && arns.iter().all(Arn::is_fixed),
         _ => false,
     }
 }

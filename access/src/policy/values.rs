@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use time::{Date, Month};
 
 /// So many parts has one, of a number and of a second: all comparisons are of integers.
-const ONE: i128 = 1_000_000_000;
+const SCALE: i128 = 1_000_000_000;
 const FRACTION_DIGITS_MAX: usize = 9;
 const INTEGER_DIGITS_MAX: usize = 20;
 
@@ -22,7 +22,7 @@ pub(super) fn number(text: &str) -> Option<i128> {
     }
     let missing = u32::try_from(FRACTION_DIGITS_MAX - fraction.len()).ok()?;
     let fraction = fraction.parse::<i128>().ok()? * 10_i128.pow(missing);
-    let value = integer.parse::<i128>().ok()? * ONE + fraction;
+    let value = integer.parse::<i128>().ok()? * SCALE + fraction;
     Some(if is_negative { -value } else { value })
 }
 
@@ -43,7 +43,7 @@ pub(super) fn date(text: &str) -> Option<i128> {
     let month = Month::try_from(u8::try_from(month).ok()?).ok()?;
     let year = i32::try_from(year).ok()?;
     let date = Date::from_calendar_date(year, month, u8::try_from(day_of_month).ok()?).ok()?;
-    let midnight = i128::from(date.midnight().assume_utc().unix_timestamp()) * ONE;
+    let midnight = i128::from(date.midnight().assume_utc().unix_timestamp()) * SCALE;
     Some(midnight + clock.map_or(Some(0), time_of_day)?)
 }
 
@@ -64,7 +64,7 @@ fn time_of_day(text: &str) -> Option<i128> {
     };
     let whole = seconds.split('.').next()?;
     let seconds = number(seconds).filter(|_| digits(whole, 2).is_some_and(|whole| whole < 60))?;
-    Some((minutes(clock)? - offset) * 60 * ONE + seconds)
+    Some((minutes(clock)? - offset) * 60 * SCALE + seconds)
 }
 
 fn minutes(text: &str) -> Option<i128> {
@@ -94,7 +94,7 @@ pub struct Network {
 
 impl Network {
     /// `203.0.113.0/24`, `2001:db8::/32`, or one address.
-    pub fn read(text: &str) -> Option<Self> {
+    pub fn parse(text: &str) -> Option<Self> {
         let (address, prefix) = text.split_once('/').map_or((text, None), |(ip, prefix)| (ip, Some(prefix)));
         let address: IpAddr = address.parse().ok()?;
         let bits = if address.is_ipv4() { 32 } else { 128 };
@@ -109,7 +109,7 @@ impl Network {
     }
 
     /// Whether an address is among them. One of IPv4 that is written as one of IPv6 is one of IPv4.
-    pub fn has(&self, address: IpAddr) -> bool {
+    pub fn contains(&self, address: IpAddr) -> bool {
         match (self.address, address.to_canonical()) {
             (IpAddr::V4(own), IpAddr::V4(other)) => {
                 let differing = own.to_bits() ^ other.to_bits();
@@ -138,9 +138,9 @@ mod tests {
 
     #[test]
     fn numbers_are_exact() {
-        assert_eq!(number("10"), Some(10 * ONE));
-        assert_eq!(number("-0.5"), Some(-ONE / 2));
-        assert_eq!(number("+10.000000001"), Some(10 * ONE + 1));
+        assert_eq!(number("10"), Some(10 * SCALE));
+        assert_eq!(number("-0.5"), Some(-SCALE / 2));
+        assert_eq!(number("+10.000000001"), Some(10 * SCALE + 1));
         assert!(number("18446744073709551615").is_some());
         for text in ["", "-", "1e3", "0x10", " 1", "1.", ".5", "1.0000000001", "１", "999999999999999999999"]
         {
@@ -149,8 +149,8 @@ mod tests {
     }
 
     #[test]
-    fn dates_are_those_of_w3c_and_seconds() {
-        let moment = Some(1_714_557_600 * ONE);
+    fn parses_w3c_dates_and_epoch_seconds() {
+        let moment = Some(1_714_557_600 * SCALE);
         for text in [
             "2024-05-01T10:00Z",
             "2024-05-01T10:00:00Z",
@@ -162,7 +162,7 @@ mod tests {
         }
         assert_eq!(date("2024"), date("2024-01-01T00:00Z"));
         assert_eq!(date("2024-05"), date("2024-05-01"));
-        assert_eq!(date("1970-01-01T00:00:00.25Z"), Some(ONE / 4));
+        assert_eq!(date("1970-01-01T00:00:00.25Z"), Some(SCALE / 4));
         for text in [
             "",
             "T",
@@ -184,9 +184,9 @@ mod tests {
     }
 
     #[test]
-    fn networks_have_addresses() {
+    fn network_contains_its_addresses() {
         let has = |network: &str, address: &str| {
-            Network::read(network).expect(network).has(address.parse().expect(address))
+            Network::parse(network).expect(network).contains(address.parse().expect(address))
         };
         assert!(has("203.0.113.0/24", "203.0.113.255") && !has("203.0.113.0/24", "203.0.114.0"));
         assert!(has("203.0.113.7", "203.0.113.7") && !has("203.0.113.7", "203.0.113.6"));
@@ -197,7 +197,7 @@ mod tests {
         for text in
             ["", "10.0.0.0/33", "10.0.0/8", "10.0.0.0/", "10.0.0.0/+8", "::/129", "localhost", "10.0.0.0/8/8"]
         {
-            assert_eq!(Network::read(text), None, "{text}");
+            assert_eq!(Network::parse(text), None, "{text}");
         }
     }
 }

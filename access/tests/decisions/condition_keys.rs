@@ -1,6 +1,6 @@
 //! The table of condition keys against Amazon's documentation, and the validation that rests on it.
 
-use crate::scene::{Scene, context, document, user};
+use crate::scenario::{Scenario, context, document, user};
 use tenfour_access::condition_keys::{Availability, applies_to, availability, with_dependents};
 use tenfour_access::{Policy, Principal};
 
@@ -59,7 +59,7 @@ fn bucket_policy(effect: &str, action: &str, condition: &str) -> Policy {
     let statement = format!(
         r#"{{"Effect": "{effect}", "Principal": "*", "Action": "{action}", "Resource": "arn:aws:s3:::data/*", "Condition": {condition}}}"#
     );
-    Policy::of_bucket(&document(&statement), "data").unwrap()
+    Policy::parse_bucket(&document(&statement), "data").unwrap()
 }
 
 #[test]
@@ -84,7 +84,7 @@ fn new_bucket_policies_need_known_keys_that_fit_their_actions() {
 }
 
 #[test]
-fn a_value_that_any_caller_can_present_does_not_make_a_policy_private() {
+fn caller_controlled_value_leaves_policy_public() {
     for (condition, is_public) in [
         (r#"{"StringEquals": {"s3:x-amz-server-side-encryption-aws-kms-key-id": "default"}}"#, true),
         (r#"{"StringEquals": {"aws:userid": ["AIDAalice", "anonymous"]}}"#, true),
@@ -97,7 +97,7 @@ fn a_value_that_any_caller_can_present_does_not_make_a_policy_private() {
 }
 
 #[test]
-fn an_issuer_may_be_spelled_with_its_trailing_slash() {
+fn issuer_may_have_trailing_slash() {
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example";
     for slash in ["", "/"] {
         let trust = format!(
@@ -107,8 +107,8 @@ fn an_issuer_may_be_spelled_with_its_trailing_slash() {
         let may_assume = |subject| {
             let (token, claims) =
                 (Principal::federated(provider, subject), context(&[("id.example:sub", subject)]));
-            let scene = Scene { bucket: &trust, ..Scene::default() };
-            scene
+            let scenario = Scenario { bucket: &trust, ..Scenario::default() };
+            scenario
                 .decide(&token, "sts:AssumeRoleWithWebIdentity", "arn:aws:iam::000000000000:role/r", &claims)
                 .is_allowed
         };
@@ -117,7 +117,7 @@ fn an_issuer_may_be_spelled_with_its_trailing_slash() {
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "arn:aws:s3:::data/${{id.example{slash}:sub}}"}}"#
         );
         let claims = context(&[("id.example:sub", "a")]);
-        let scene = Scene { identity: &home, ..Scene::default() };
-        assert!(scene.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data/a", &claims).is_allowed);
+        let scenario = Scenario { identity: &home, ..Scenario::default() };
+        assert!(scenario.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data/a", &claims).is_allowed);
     }
 }

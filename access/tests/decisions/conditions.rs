@@ -1,6 +1,6 @@
 //! Conditions, resources and variables.
 
-use crate::scene::{Scene, context, session, user};
+use crate::scenario::{Scenario, context, session, user};
 
 /// The heading in <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_condition_operators.html>, the condition,
 /// the request's keys, and whether it holds.
@@ -314,8 +314,8 @@ fn holds(effect: &str, condition: &str, keys: &[(&str, &str)]) -> bool {
         format!(r#"{{"Effect": "{effect}", "Action": "*", "Resource": "*", "Condition": {condition}}}"#);
     let everything = r#"{"Effect": "Allow", "Action": "*", "Resource": "*"}"#;
     let identity = if effect == "Deny" { format!("{statement}, {everything}") } else { statement };
-    let scene = Scene { identity: &identity, ..Scene::default() };
-    let decision = scene.decide(&user("alice"), "s3:ListBucket", "arn:aws:s3:::data", &context(keys));
+    let scenario = Scenario { identity: &identity, ..Scenario::default() };
+    let decision = scenario.decide(&user("alice"), "s3:ListBucket", "arn:aws:s3:::data", &context(keys));
     decision.is_allowed == (effect == "Allow")
 }
 
@@ -333,7 +333,7 @@ fn operators_hold_as_documented() {
 
 /// What is not understood of a request neither allows anything nor keeps anything from being denied.
 #[test]
-fn values_that_are_not_understood_deny() {
+fn unparsable_values_fail_closed() {
     let cases: [(&str, &[(&str, &str)]); 6] = [
         (r#"{"NumericNotEquals": {"s3:max-keys": 10}}"#, &[("s3:max-keys", "many")]),
         (r#"{"DateLessThan": {"aws:CurrentTime": "2099-01-01"}}"#, &[("aws:CurrentTime", "now")]),
@@ -415,36 +415,36 @@ fn resources_match_as_documented() {
         ),
     ];
     let keys = context(&[("s3:prefix", "*")]);
-    for (heading, version, named, asked, expected) in cases {
+    for (heading, version, named, requested, expected) in cases {
         let text = format!(
             r#"{{"Version": "{version}", "Statement": {{"Effect": "Allow", "Action": "s3:*", "Resource": "{named}"}}}}"#
         );
-        let policy = tenfour_access::Policy::of_identity(&text).unwrap();
-        let policies = [std::sync::Arc::new(tenfour_access::Named { name: "P".to_owned(), policy })];
-        let rules = tenfour_access::Rules { identity: &policies, ..Default::default() };
+        let policy = tenfour_access::Policy::parse_identity(&text).unwrap();
+        let policies = [std::sync::Arc::new(tenfour_access::NamedPolicy { name: "P".to_owned(), policy })];
+        let rules = tenfour_access::ApplicablePolicies { identity: &policies, ..Default::default() };
         let alice = user("alice");
         let request = tenfour_access::Request {
             principal: &alice,
             action: "s3:GetObject",
-            resource: asked,
+            resource: requested,
             context: &keys,
         };
         let decision = tenfour_access::decide(&rules, &request);
-        assert_eq!(decision.is_allowed, expected, "{heading}: {named} and {asked}");
+        assert_eq!(decision.is_allowed, expected, "{heading}: {named} and {requested}");
     }
 }
 
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_variables.html#principaltable>
 #[test]
-fn the_principal_says_who_it_is_and_nobody_else() {
+fn principal_keys_come_only_from_the_principal() {
     let holds = |principal: &tenfour_access::Principal, condition: &str| {
         let statement = format!(
             r#"{{"Effect": "Allow", "Action": "*", "Resource": "*", "Condition": {{"StringEquals": {condition}}}}}"#
         );
         let lies =
             context(&[("aws:username", "mallory"), ("aws:PrincipalType", "Account"), ("aws:userid", "x")]);
-        let scene = Scene { identity: &statement, ..Scene::default() };
-        scene.decide(principal, "s3:ListAllMyBuckets", "*", &lies).is_allowed
+        let scenario = Scenario { identity: &statement, ..Scenario::default() };
+        scenario.decide(principal, "s3:ListAllMyBuckets", "*", &lies).is_allowed
     };
     assert!(holds(
         &user("alice"),

@@ -1,6 +1,6 @@
 //! Which documents are policies, and what is said of those that are not.
 
-use crate::scene::document;
+use crate::scenario::document;
 use tenfour_access::{Policy, PolicyError};
 
 fn error(result: Result<Policy, PolicyError>) -> String {
@@ -9,7 +9,7 @@ fn error(result: Result<Policy, PolicyError>) -> String {
 
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_grammar.html>; the words are those of Amazon's answers, where it has any.
 #[test]
-fn identity_policies_that_are_refused() {
+fn invalid_identity_policies_are_rejected() {
     let rest = r#""Effect": "Allow", "Action": "s3:*", "Resource": "*""#;
     let with = |condition: &str| format!(r#"{{{rest}, "Condition": {condition}}}"#);
     let cases = [
@@ -103,13 +103,13 @@ fn identity_policies_that_are_refused() {
         ),
     ];
     for (text, expected) in cases {
-        let error = error(Policy::of_identity(&text));
+        let error = error(Policy::parse_identity(&text));
         assert!(error.contains(expected), "{error}\n  instead of {expected}\n  for {text}");
     }
 }
 
 #[test]
-fn bucket_policies_that_are_refused() {
+fn invalid_bucket_policies_are_rejected() {
     let with = |principal: &str, resource: &str| {
         document(&format!(
             r#"{{"Effect": "Allow", {principal} "Action": "s3:GetObject", "Resource": {resource}}}"#
@@ -159,24 +159,24 @@ fn bucket_policies_that_are_refused() {
         (with(all, objects).replace("s3:GetObject", "iam:GetUser"), "Policy has invalid action"),
     ];
     for (text, expected) in cases {
-        let error = error(Policy::of_bucket(&text, "data"));
+        let error = error(Policy::parse_bucket(&text, "data"));
         assert!(error.contains(expected), "{error}\n  instead of {expected}\n  for {text}");
     }
     let good =
         with(all, r#"["arn:aws:s3:::data", "arn:aws:s3:::data/*", "arn:aws:s3:::data/${aws:username}/?"]"#);
-    assert_eq!(error(Policy::of_bucket(&good, "data")), "no error");
-    assert_eq!(error(Policy::of_resource(&good)), "no error");
+    assert_eq!(error(Policy::parse_bucket(&good, "data")), "no error");
+    assert_eq!(error(Policy::parse_resource(&good)), "no error");
     for actions in ["*", "s3:*", "s3:Get*", "s3:getobject"] {
         let text = with(all, objects).replace("s3:GetObject", actions);
-        assert_eq!(error(Policy::of_bucket(&text, "data")), "no error", "{actions}");
+        assert_eq!(error(Policy::parse_bucket(&text, "data")), "no error", "{actions}");
     }
 }
 
 #[test]
-fn trust_policies_that_are_refused() {
+fn invalid_trust_policies_are_rejected() {
     let good = r#"{"Effect": "Allow", "Principal": {"AWS": "000000000000"}, "Action": ["sts:AssumeRole", "sts:TagSession"]}"#;
-    assert_eq!(error(Policy::of_trust(&document(good))), "no error");
-    assert_eq!(error(Policy::of_resource(&document(good))), "no error");
+    assert_eq!(error(Policy::parse_trust(&document(good))), "no error");
+    assert_eq!(error(Policy::parse_resource(&document(good))), "no error");
     for (from, to, expected) in [
         (
             "\"sts:TagSession\"",
@@ -187,18 +187,18 @@ fn trust_policies_that_are_refused() {
         ("\"Principal\"", "\"NotPrincipal\"", "NotPrincipal"),
         ("\"Principal\": {\"AWS\": \"000000000000\"},", "", "Missing required field Principal"),
     ] {
-        let error = error(Policy::of_trust(&document(&good.replace(from, to))));
+        let error = error(Policy::parse_trust(&document(&good.replace(from, to))));
         assert!(error.contains(expected), "{error}\n  instead of {expected}");
     }
 }
 
 /// A statement may stand alone, and so may every value of a list.
 #[test]
-fn the_short_forms_are_the_long_ones() {
+fn single_values_equal_one_element_lists() {
     let short =
         r#"{"Statement": {"Effect": "Allow", "Action": "s3:*", "Resource": "*"}, "Version": "2008-10-17"}"#;
     let long = r#"{"Version": "2008-10-17", "Statement": [{"Resource": ["*"], "Action": ["s3:*"], "Effect": "Allow"}]}"#;
-    assert_eq!(Policy::of_identity(short), Policy::of_identity(long));
-    assert!(Policy::of_identity(short).is_ok());
+    assert_eq!(Policy::parse_identity(short), Policy::parse_identity(long));
+    assert!(Policy::parse_identity(short).is_ok());
     assert_eq!(tenfour_access::policy::limits::size(" {\n\t\"a\": 1 }"), 7);
 }

@@ -4,9 +4,10 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use tenfour_access::session::SessionOf;
+use tenfour_access::session::SessionSubject;
 use tenfour_access::{
-    Context, Credential, Directory, Identity, Named, Policy, Principal, Request, Rules, Session, decide,
+    ApplicablePolicies, Context, Credential, Directory, Identity, NamedPolicy, Policy, Principal, Request,
+    Session, decide,
 };
 
 const USER: &str = "arn:aws:iam::000000000000:user/alice";
@@ -65,16 +66,16 @@ impl Case {
             documents.into_iter().map(|(name, json)| (name.to_owned(), json.to_string())).collect();
         let key =
             |access_key, is_root| Credential { access_key, display_name: "alice", is_enabled: true, is_root };
-        Directory::read([key("KEY", false), key("ROOT", true)].into_iter(), &documents)
+        Directory::load([key("KEY", false), key("ROOT", true)].into_iter(), &documents)
     }
 
     fn identity(&self, directory: &Directory, caller: Caller) -> Identity {
-        let federated = |key: &str| SessionOf::Federated {
+        let federated = |key: &str| SessionSubject::Federated {
             access_key: key.into(),
             secret_digest: String::new(),
             name: "guest".into(),
         };
-        let role = SessionOf::Role { role: "reader".into(), id: "AROA1".into(), name: "job".into() };
+        let role = SessionSubject::Role { role: "reader".into(), id: "AROA1".into(), name: "job".into() };
         let (of, policy) = match caller {
             Caller::Anonymous => {
                 let principal = Principal::anonymous();
@@ -86,9 +87,9 @@ impl Case {
                     owner: None,
                 };
             }
-            Caller::User => return (*directory.of_key("KEY").unwrap()).clone(),
+            Caller::User => return (*directory.identity_for_key("KEY").unwrap()).clone(),
             Caller::SessionToken => {
-                (SessionOf::User { access_key: "KEY".into(), secret_digest: String::new() }, None)
+                (SessionSubject::User { access_key: "KEY".into(), secret_digest: String::new() }, None)
             }
             Caller::Federated => (federated("KEY"), text(&self.session)),
             Caller::FederatedByRoot => (federated("ROOT"), text(&self.session)),
@@ -104,7 +105,7 @@ impl Case {
             issued_s: 0,
             expires_s: 1,
         };
-        (*directory.of_session(&session).unwrap()).clone()
+        (*directory.identity_for_session(&session).unwrap()).clone()
     }
 
     /// With public access blocked.
@@ -112,9 +113,9 @@ impl Case {
         let directory = self.directory();
         let identity = self.identity(&directory, caller);
         let bucket = text(&self.bucket).map(|text| {
-            let policy = Policy::of_resource(&text).unwrap();
+            let policy = Policy::parse_resource(&text).unwrap();
             let ids = if self.is_bound { directory.bind(&policy).unwrap() } else { BTreeMap::new() };
-            Named { name: "the bucket policy".to_owned(), policy: policy.bound(&ids) }
+            NamedPolicy { name: "the bucket policy".to_owned(), policy: policy.with_principal_ids(&ids) }
         });
         let mut context = Context::default();
         context.add("aws:SourceIp", "203.0.113.7");
@@ -124,13 +125,13 @@ impl Case {
         for (name, value) in directory.tags_of(&identity.principal).into_iter().flatten() {
             context.add(&format!("aws:PrincipalTag/{name}"), value.clone());
         }
-        let rules = Rules {
+        let rules = ApplicablePolicies {
             identity: &identity.policies,
             boundary: identity.boundary.as_deref(),
             session: &identity.session,
             resource: bucket.as_ref(),
-            owns: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
-            granted: None,
+            is_owner: self.user_owns_bucket && identity.owner.as_deref() == Some("KEY"),
+            acl_grant: None,
             restricts_public: true,
         };
         let request = Request {

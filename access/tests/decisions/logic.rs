@@ -1,6 +1,6 @@
 //! What is decided when several policies have a say.
 
-use crate::scene::{Scene, context, root, session, user};
+use crate::scenario::{Scenario, context, root, session, user};
 use tenfour_access::{Policy, Principal};
 
 const GET: &str = r#"{"Effect": "Allow", "Action": "s3:GetObject", "Resource": "*"}"#;
@@ -20,65 +20,65 @@ fn allow(principal: &str) -> String {
 
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_evaluation-logic.html>, `policy-eval-denyallow`.
 #[test]
-fn an_explicit_deny_wins_wherever_it_stands() {
-    let (alice, everybody, none) = (user("alice"), allow(r#""*""#), Scene::default());
+fn explicit_deny_always_wins() {
+    let (alice, everybody, none) = (user("alice"), allow(r#""*""#), Scenario::default());
     let denied_bucket = format!("{everybody}, {}", bucket("Deny", r#""Principal": "*""#));
-    let allowed = Scene { identity: GET, bucket: &everybody, owns: true, granted: true, ..none };
-    assert!(allowed.get(&alice));
+    let allowed = Scenario { identity: GET, bucket: &everybody, owns: true, granted: true, ..none };
+    assert!(allowed.can_get(&alice));
     let both = format!("{GET}, {DENY}");
-    for scene in [
-        Scene { identity: &both, ..allowed },
-        Scene { boundary: &both, ..allowed },
-        Scene { session: &[GET, &both], ..allowed },
-        Scene { bucket: &denied_bucket, ..allowed },
+    for scenario in [
+        Scenario { identity: &both, ..allowed },
+        Scenario { boundary: &both, ..allowed },
+        Scenario { session: &[GET, &both], ..allowed },
+        Scenario { bucket: &denied_bucket, ..allowed },
     ] {
-        assert!(!scene.get(&alice));
+        assert!(!scenario.can_get(&alice));
         assert!(
-            scene.get(&root()) == scene.session.is_empty(),
+            scenario.can_get(&root()) == scenario.session.is_empty(),
             "root cannot be locked out, but its sessions are limited"
         );
     }
-    assert!(!none.get(&alice), "by default, all requests are implicitly denied");
-    assert!(none.get(&root()), "with the exception of the root user");
+    assert!(!none.can_get(&alice), "by default, all requests are implicitly denied");
+    assert!(none.can_get(&root()), "with the exception of the root user");
 }
 
 /// The same page: the intersection of identity-based policies, boundary and session policies. Of the latter one is enough:
 /// Amazon Cognito gives its guests two, of which one allows them nothing but to send metrics.
 #[test]
-fn boundaries_and_sessions_limit() {
-    let none = Scene::default();
-    for (scene, expected) in [
-        (Scene { identity: GET, ..none }, true),
-        (Scene { identity: PUT, ..none }, false),
-        (Scene { boundary: GET, ..none }, false),
-        (Scene { session: &[GET], ..none }, false),
-        (Scene { identity: GET, boundary: GET, session: &[GET, GET], ..none }, true),
-        (Scene { identity: GET, boundary: PUT, ..none }, false),
-        (Scene { identity: GET, session: &[GET, PUT], ..none }, true),
-        (Scene { identity: GET, session: &[PUT, GET], ..none }, true),
-        (Scene { identity: GET, session: &[PUT, PUT], ..none }, false),
-        (Scene { owns: true, ..none }, true),
-        (Scene { owns: true, session: &[PUT], ..none }, false),
-        (Scene { owns: true, boundary: PUT, ..none }, false),
-        (Scene { granted: true, ..none }, true),
-        (Scene { granted: true, session: &[PUT], ..none }, false),
+fn boundaries_and_session_policies_restrict_access() {
+    let none = Scenario::default();
+    for (scenario, expected) in [
+        (Scenario { identity: GET, ..none }, true),
+        (Scenario { identity: PUT, ..none }, false),
+        (Scenario { boundary: GET, ..none }, false),
+        (Scenario { session: &[GET], ..none }, false),
+        (Scenario { identity: GET, boundary: GET, session: &[GET, GET], ..none }, true),
+        (Scenario { identity: GET, boundary: PUT, ..none }, false),
+        (Scenario { identity: GET, session: &[GET, PUT], ..none }, true),
+        (Scenario { identity: GET, session: &[PUT, GET], ..none }, true),
+        (Scenario { identity: GET, session: &[PUT, PUT], ..none }, false),
+        (Scenario { owns: true, ..none }, true),
+        (Scenario { owns: true, session: &[PUT], ..none }, false),
+        (Scenario { owns: true, boundary: PUT, ..none }, false),
+        (Scenario { granted: true, ..none }, true),
+        (Scenario { granted: true, session: &[PUT], ..none }, false),
     ] {
         assert_eq!(
-            scene.get(&user("alice")),
+            scenario.can_get(&user("alice")),
             expected,
             "{} {} {:?}",
-            scene.identity,
-            scene.boundary,
-            scene.session
+            scenario.identity,
+            scenario.boundary,
+            scenario.session
         );
     }
-    assert!(!Scene { session: &[PUT], ..none }.get(&root()), "what root gave away is limited too");
-    assert!(Scene { session: &[GET], ..none }.get(&root()));
+    assert!(!Scenario { session: &[PUT], ..none }.can_get(&root()), "what root gave away is limited too");
+    assert!(Scenario { session: &[GET], ..none }.can_get(&root()));
 }
 
 /// The same page, "Resource-based policies": whom the policy names decides whether boundary and session limit it.
 #[test]
-fn a_bucket_policy_reaches_whom_it_names() {
+fn bucket_policy_applies_to_named_principals() {
     let (alice, bob, job, nobody) = (user("alice"), user("bob"), session(), Principal::anonymous());
     let account = "000000000000";
     // The principal; whether it lets in alice, bob, the role's session, somebody without credentials.
@@ -106,14 +106,14 @@ fn a_bucket_policy_reaches_whom_it_names() {
     ];
     for (principal, expected) in cases {
         let policy = allow(&principal);
-        let scene = Scene { bucket: &policy, ..Scene::default() };
-        let reached = [&alice, &bob, &job, &nobody].map(|who| scene.get(who));
-        assert_eq!(reached, expected, "{principal}");
+        let scenario = Scenario { bucket: &policy, ..Scenario::default() };
+        let allowed = [&alice, &bob, &job, &nobody].map(|who| scenario.can_get(who));
+        assert_eq!(allowed, expected, "{principal}");
     }
     let limited = |principal: &str, who: &Principal| {
         let policy = allow(principal);
-        let by_boundary = Scene { bucket: &policy, boundary: PUT, ..Scene::default() }.get(who);
-        let by_session = Scene { bucket: &policy, session: &[PUT], ..Scene::default() }.get(who);
+        let by_boundary = Scenario { bucket: &policy, boundary: PUT, ..Scenario::default() }.can_get(who);
+        let by_session = Scenario { bucket: &policy, session: &[PUT], ..Scenario::default() }.can_get(who);
         (!by_boundary, !by_session)
     };
     let role = format!(r#"{{"AWS": "arn:aws:iam::{account}:role/reader"}}"#);
@@ -125,72 +125,84 @@ fn a_bucket_policy_reaches_whom_it_names() {
 }
 
 #[test]
-fn a_deny_for_the_account_is_for_all_in_it() {
+fn account_deny_applies_to_all_its_principals() {
     let policy = bucket("Deny", r#""Principal": {"AWS": "000000000000"}"#);
-    let scene = Scene { bucket: &policy, identity: GET, granted: true, ..Scene::default() };
-    assert!(!scene.get(&user("alice")) && !scene.get(&session()) && scene.get(&Principal::anonymous()));
+    let scenario = Scenario { bucket: &policy, identity: GET, granted: true, ..Scenario::default() };
+    assert!(
+        !scenario.can_get(&user("alice"))
+            && !scenario.can_get(&session())
+            && scenario.can_get(&Principal::anonymous())
+    );
 }
 
 /// <https://docs.aws.amazon.com/IAM/latest/UserGuide/reference_policies_elements_notprincipal.html>
 #[test]
-fn not_principal_denies_all_but_those() {
-    let may = |names: &str, who: &Principal| {
+fn not_principal_denies_everyone_else() {
+    let is_allowed = |names: &str, principal: &Principal| {
         let policy = bucket("Deny", &format!(r#""NotPrincipal": {{"AWS": {names}}}"#));
-        Scene { bucket: &policy, identity: GET, ..Scene::default() }.get(who)
+        Scenario { bucket: &policy, identity: GET, ..Scenario::default() }.can_get(principal)
     };
     let with_account = r#"["arn:aws:iam::000000000000:user/bob", "arn:aws:iam::000000000000:root"]"#;
-    assert!(may(with_account, &user("bob")) && !may(with_account, &user("alice")));
+    assert!(is_allowed(with_account, &user("bob")) && !is_allowed(with_account, &user("alice")));
     let role = r#"["arn:aws:sts::000000000000:assumed-role/reader/job", "arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
-    assert!(may(role, &session()) && !may(role, &user("bob")));
+    assert!(is_allowed(role, &session()) && !is_allowed(role, &user("bob")));
     let alone = r#"["arn:aws:iam::000000000000:role/reader", "arn:aws:iam::000000000000:root"]"#;
-    assert!(!may(alone, &session()), "a session has to be named itself");
-    assert!(may(r#""000000000000""#, &user("bob")), "an account alone is all that are in it");
-    assert!(!may(r#""111122223333""#, &user("bob")));
+    assert!(!is_allowed(alone, &session()), "a session has to be named itself");
+    assert!(is_allowed(r#""000000000000""#, &user("bob")), "an account alone is all that are in it");
+    assert!(!is_allowed(r#""111122223333""#, &user("bob")));
 }
 
 #[test]
 fn tagging_a_federated_user_needs_no_trust_policy() {
-    let may = |identity: &str, resource: &str| {
-        let scene = Scene { identity, ..Scene::default() };
-        scene.decide(&user("alice"), "sts:TagSession", resource, &context(&[])).is_allowed
+    let is_allowed = |identity: &str, resource: &str| {
+        let scenario = Scenario { identity, ..Scenario::default() };
+        scenario.decide(&user("alice"), "sts:TagSession", resource, &context(&[])).is_allowed
     };
     let allow = r#"{"Effect": "Allow", "Action": "sts:TagSession", "Resource": "*"}"#;
     let guest = "arn:aws:sts::000000000000:federated-user/guest";
-    assert!(may(allow, guest));
-    assert!(!may("", guest));
-    assert!(!may(allow, "arn:aws:iam::000000000000:role/reader"));
+    assert!(is_allowed(allow, guest));
+    assert!(!is_allowed("", guest));
+    assert!(!is_allowed(allow, "arn:aws:iam::000000000000:role/reader"));
 }
 
 /// "IAM role trust policies … must explicitly allow access for principals."
 #[test]
-fn only_its_trust_policy_opens_a_role() {
+fn only_trust_policy_allows_assuming_a_role() {
     let assume = r#"{"Effect": "Allow", "Action": "sts:AssumeRole", "Resource": "*"}"#;
     let trust = |principal: &str| {
         format!(r#"{{"Effect": "Allow", "Principal": {principal}, "Action": "sts:AssumeRole"}}"#)
     };
-    let may = |identity: &str, trust: &str, who: &Principal| {
-        let scene = Scene { identity, bucket: trust, owns: true, granted: true, ..Scene::default() };
-        scene.decide(who, "sts:AssumeRole", "arn:aws:iam::000000000000:role/reader", &context(&[])).is_allowed
+    let is_allowed = |identity: &str, trust: &str, who: &Principal| {
+        let scenario = Scenario { identity, bucket: trust, owns: true, granted: true, ..Scenario::default() };
+        scenario
+            .decide(who, "sts:AssumeRole", "arn:aws:iam::000000000000:role/reader", &context(&[]))
+            .is_allowed
     };
     let alice = user("alice");
     assert!(
-        !may(assume, "", &alice)
-            && !may(assume, &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#), &alice)
+        !is_allowed(assume, "", &alice)
+            && !is_allowed(assume, &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/bob"}"#), &alice)
     );
-    assert!(may("", &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#), &alice));
+    assert!(is_allowed("", &trust(r#"{"AWS": "arn:aws:iam::000000000000:user/alice"}"#), &alice));
     let account = trust(r#"{"AWS": "000000000000"}"#);
-    assert!(may(assume, &account, &alice) && !may("", &account, &alice), "an account delegates");
+    assert!(
+        is_allowed(assume, &account, &alice) && !is_allowed("", &account, &alice),
+        "an account delegates"
+    );
     let provider = "arn:aws:iam::000000000000:oidc-provider/id.example.com/realm";
     let token = Principal::federated(provider, "system:serviceaccount:jobs:train");
     for named in [provider, "id.example.com/realm"] {
-        assert!(may("", &trust(&format!(r#"{{"Federated": "{named}"}}"#)), &token));
+        assert!(is_allowed("", &trust(&format!(r#"{{"Federated": "{named}"}}"#)), &token));
     }
-    assert!(!may("", &account, &token) && !may("", &trust(r#"{"Federated": "id.example.com"}"#), &token));
+    assert!(
+        !is_allowed("", &account, &token)
+            && !is_allowed("", &trust(r#"{"Federated": "id.example.com"}"#), &token)
+    );
 }
 
 /// <https://docs.aws.amazon.com/AmazonS3/latest/userguide/access-control-block-public-access.html#access-control-block-public-access-policy-status>
 #[test]
-fn public_is_what_s3_calls_public() {
+fn public_status_matches_s3() {
     let statement = |principal: &str, condition: &str| {
         format!(
             r#"{{"Principal": {principal}, "Resource": "arn:aws:s3:::data/*", "Action": "s3:PutObject", "Effect": "Allow", "Condition": {condition}}}"#
@@ -212,40 +224,48 @@ fn public_is_what_s3_calls_public() {
         (r#""*""#, r#"{"StringEquals": {"s3:prefix": "a"}}"#, true),
     ];
     for (principal, condition, expected) in cases {
-        let text = crate::scene::document(&statement(principal, condition));
-        let policy = Policy::of_bucket(&text, "data").unwrap();
+        let text = crate::scenario::document(&statement(principal, condition));
+        let policy = Policy::parse_bucket(&text, "data").unwrap();
         assert_eq!(policy.is_public(), expected, "{principal} {condition}");
     }
-    let deny = crate::scene::document(&bucket("Deny", r#""Principal": "*""#));
-    assert!(!Policy::of_bucket(&deny, "data").unwrap().is_public());
+    let deny = crate::scenario::document(&bucket("Deny", r#""Principal": "*""#));
+    assert!(!Policy::parse_bucket(&deny, "data").unwrap().is_public());
 }
 
 /// The same page, `RestrictPublicBuckets`: users of the account keep what a public policy gives them, and one that is not public stays in effect.
 #[test]
-fn a_restricted_bucket_is_closed_to_strangers() {
+fn restricted_bucket_denies_anonymous_access() {
     let public = allow(r#""*""#);
-    let restricted = Scene { bucket: &public, restricts_public: true, ..Scene::default() };
-    assert!(restricted.get(&user("alice")) && !restricted.get(&Principal::anonymous()));
+    let restricted = Scenario { bucket: &public, restricts_public: true, ..Scenario::default() };
+    assert!(restricted.can_get(&user("alice")) && !restricted.can_get(&Principal::anonymous()));
     let network = allow(r#""*""#)
         .replace("\"Resource\"", r#""Condition": {"IpAddress": {"aws:SourceIp": "10.0.0.0/8"}}, "Resource""#);
-    let fixed = Scene { bucket: &network, ..restricted };
+    let fixed = Scenario { bucket: &network, ..restricted };
     let keys = context(&[("aws:SourceIp", "10.1.2.3")]);
     assert!(fixed.decide(&Principal::anonymous(), "s3:GetObject", "arn:aws:s3:::data/a", &keys).is_allowed);
 }
 
 #[test]
-fn actions_have_no_case_and_what_has_no_name_is_all() {
+fn actions_ignore_case_and_unnamed_resource_is_wildcard() {
     let list = r#"{"Effect": "Allow", "Action": "S3:listallmybuckets", "Resource": "arn:aws:s3:::*"}"#;
-    let scene = Scene { identity: list, ..Scene::default() };
-    let may = |action: &str, resource: &str| {
-        scene.decide(&user("alice"), action, resource, &context(&[])).is_allowed
+    let scenario = Scenario { identity: list, ..Scenario::default() };
+    let is_allowed = |action: &str, resource: &str| {
+        scenario.decide(&user("alice"), action, resource, &context(&[])).is_allowed
     };
-    assert!(may("s3:ListAllMyBuckets", "*") && may("s3:ListAllMyBuckets", "arn:aws:s3:::*"));
-    assert!(!may("s3:ListBuckets", "*") && !may("iam:ListUsers", "*") && !may(&"s3:x".repeat(100), "*"));
+    assert!(is_allowed("s3:ListAllMyBuckets", "*") && is_allowed("s3:ListAllMyBuckets", "arn:aws:s3:::*"));
+    assert!(
+        !is_allowed("s3:ListBuckets", "*")
+            && !is_allowed("iam:ListUsers", "*")
+            && !is_allowed(&"s3:x".repeat(100), "*")
+    );
     let others =
         r#"{"Effect": "Allow", "NotAction": ["iam:*", "sts:*"], "NotResource": "arn:aws:s3:::secret/*"}"#;
-    let scene = Scene { identity: others, ..Scene::default() };
-    let may = |action, resource| scene.decide(&user("alice"), action, resource, &context(&[])).is_allowed;
-    assert!(may("s3:GetObject", "arn:aws:s3:::data/a") && !may("s3:GetObject", "arn:aws:s3:::secret/a"));
-    assert!(!may("iam:GetUser", "*"));
+    let scenario = Scenario { identity: others, ..Scenario::default() };
+    let is_allowed =
+        |action, resource| scenario.decide(&user("alice"), action, resource, &context(&[])).is_allowed;
+    assert!(
+        is_allowed("s3:GetObject", "arn:aws:s3:::data/a")
+            && !is_allowed("s3:GetObject", "arn:aws:s3:::secret/a")
+    );
+    assert!(!is_allowed("iam:GetUser", "*"));
 }

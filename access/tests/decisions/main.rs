@@ -9,4 +9,4 @@ mod invariants;
 mod logic;
 mod oracle;
 mod principals;
-mod scene;
+mod scenario;

@@ -1,24 +1,24 @@
 //! The evaluator against one that is slow and obvious: it reads the JSON anew for each question, tries every way in which a wildcard can match,
 //! and knows nothing of the other's code.
 
-use crate::scene::{Scene, context, root, session, user};
+use crate::scenario::{Scenario, context, root, session, user};
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::{Value, json};
 use tenfour_access::{Context, Principal, PrincipalKind};
 
 /// Every way in which the text can be what the pattern says.
-fn like(pattern: &[char], text: &[char]) -> bool {
+fn glob_match(pattern: &[char], text: &[char]) -> bool {
     match pattern.split_first() {
         None => text.is_empty(),
-        Some(('*', rest)) => (0..=text.len()).any(|skipped| like(rest, &text[skipped..])),
-        Some(('?', rest)) => !text.is_empty() && like(rest, &text[1..]),
-        Some((first, rest)) => text.first() == Some(first) && like(rest, &text[1..]),
+        Some(('*', rest)) => (0..=text.len()).any(|skipped| glob_match(rest, &text[skipped..])),
+        Some(('?', rest)) => !text.is_empty() && glob_match(rest, &text[1..]),
+        Some((first, rest)) => text.first() == Some(first) && glob_match(rest, &text[1..]),
     }
 }
 
-fn is_like(pattern: &str, text: &str) -> bool {
-    like(&pattern.chars().collect::<Vec<_>>(), &text.chars().collect::<Vec<_>>())
+fn matches_glob(pattern: &str, text: &str) -> bool {
+    glob_match(&pattern.chars().collect::<Vec<_>>(), &text.chars().collect::<Vec<_>>())
 }
 
 fn texts(value: &Value) -> Vec<&str> {
@@ -31,14 +31,14 @@ fn texts(value: &Value) -> Vec<&str> {
 
 /// Who asks for what.
 #[derive(Clone, Debug)]
-struct Question {
+struct TestRequest {
     principal: Principal,
     action: &'static str,
     resource: &'static str,
     keys: Vec<(&'static str, &'static str)>,
 }
 
-impl Question {
+impl TestRequest {
     fn context(&self) -> Context {
         context(&self.keys)
     }
@@ -48,28 +48,32 @@ impl Question {
     }
 
     /// A pattern with the user's name in it, or nothing where there is no name.
-    fn fill(&self, pattern: &str) -> Option<String> {
+    fn substitute(&self, pattern: &str) -> Option<String> {
         match &self.principal.name {
             Some(name) => Some(pattern.replace("${aws:username}", name)),
             None => (!pattern.contains("${aws:username}")).then(|| pattern.to_owned()),
         }
     }
 
-    fn holds(&self, operator: &str, key: &str, wanted: &[&str]) -> bool {
+    fn holds(&self, operator: &str, key: &str, expected: &[&str]) -> bool {
         let values = self.values(key);
         let one = |value: &str| match operator
             .trim_start_matches("ForAllValues:")
             .trim_start_matches("ForAnyValue:")
         {
-            "StringEquals" => wanted.iter().any(|wanted| self.fill(wanted).as_deref() == Some(value)),
-            "StringNotEquals" => !wanted.iter().any(|wanted| self.fill(wanted).as_deref() == Some(value)),
-            "StringLike" | "StringLikeIfExists" => {
-                wanted.iter().any(|wanted| self.fill(wanted).is_some_and(|wanted| is_like(&wanted, value)))
+            "StringEquals" => {
+                expected.iter().any(|expected| self.substitute(expected).as_deref() == Some(value))
             }
+            "StringNotEquals" => {
+                !expected.iter().any(|expected| self.substitute(expected).as_deref() == Some(value))
+            }
+            "StringLike" | "StringLikeIfExists" => expected.iter().any(|expected| {
+                self.substitute(expected).is_some_and(|expected| matches_glob(&expected, value))
+            }),
             other => panic!("{other}"),
         };
         match operator {
-            "Null" => wanted.contains(&if values.is_empty() { "true" } else { "false" }),
+            "Null" => expected.contains(&if values.is_empty() { "true" } else { "false" }),
             _ if operator.starts_with("ForAllValues:") => values.iter().all(|value| one(value)),
             _ if operator.starts_with("ForAnyValue:") => values.iter().any(|value| one(value)),
             "StringLikeIfExists" | "StringNotEquals" if values.is_empty() => true,
@@ -79,9 +83,10 @@ impl Question {
 
     /// Whether a statement is about it; who asks aside.
     fn is_covered(&self, statement: &Value) -> bool {
-        let action = |pattern: &str| is_like(&pattern.to_lowercase(), &self.action.to_lowercase());
-        let resource =
-            |pattern: &str| self.fill(pattern).is_some_and(|pattern| is_like(&pattern, self.resource));
+        let action = |pattern: &str| matches_glob(&pattern.to_lowercase(), &self.action.to_lowercase());
+        let resource = |pattern: &str| {
+            self.substitute(pattern).is_some_and(|pattern| matches_glob(&pattern, self.resource))
+        };
         let actions = match (&statement["Action"], &statement["NotAction"]) {
             (Value::Null, not) => !texts(not).into_iter().any(action),
             (actions, _) => texts(actions).into_iter().any(action),
@@ -94,19 +99,19 @@ impl Question {
             keys.as_object()
                 .into_iter()
                 .flatten()
-                .all(|(key, wanted)| self.holds(operator, key, &texts(wanted)))
+                .all(|(key, expected)| self.holds(operator, key, &texts(expected)))
         });
         actions && resources && conditions
     }
 
     /// 0: not at all, 1: by its account, 2: by its role, 3: itself, or as everybody.
-    fn named(&self, principals: &Value) -> u8 {
-        let who = &self.principal;
+    fn match_strength(&self, principals: &Value) -> u8 {
+        let principal = &self.principal;
         let of = |name: &str| match name {
             "*" => 3,
-            "000000000000" if who.kind != PrincipalKind::Anonymous => 1,
-            name if name == who.arn => 3,
-            name if Some(name) == who.role.as_deref() => 2,
+            "000000000000" if principal.kind != PrincipalKind::Anonymous => 1,
+            name if name == principal.arn => 3,
+            name if Some(name) == principal.role.as_deref() => 2,
             _ => 0,
         };
         texts(&principals["AWS"]).into_iter().map(of).max().unwrap_or(0)
@@ -120,7 +125,7 @@ impl Question {
         statements.iter().any(|statement| {
             statement["Effect"] == "Deny"
                 && self.is_covered(statement)
-                && (statement["Principal"].is_null() || self.named(&statement["Principal"]) > 0)
+                && (statement["Principal"].is_null() || self.match_strength(&statement["Principal"]) > 0)
         })
     }
 }
@@ -136,32 +141,32 @@ struct Policies {
 }
 
 impl Policies {
-    fn may(&self, question: &Question) -> bool {
-        let kind = question.principal.kind;
+    fn is_allowed(&self, request: &TestRequest) -> bool {
+        let kind = request.principal.kind;
         if kind == PrincipalKind::Root && self.session.is_empty() {
             return true;
         }
         let limits = [&self.boundary, &self.session];
-        let is_within = limits.iter().all(|policy| policy.is_empty() || question.allows(policy));
+        let is_within = limits.iter().all(|policy| policy.is_empty() || request.allows(policy));
         if kind == PrincipalKind::Root {
-            return is_within && !question.is_denied(&self.session);
+            return is_within && !request.is_denied(&self.session);
         }
         let all = [&self.identity, &self.boundary, &self.session, &self.bucket];
-        if all.iter().any(|policy| question.is_denied(policy)) {
+        if all.iter().any(|policy| request.is_denied(policy)) {
             return false;
         }
-        let allowing = |statement: &&Value| statement["Effect"] == "Allow" && question.is_covered(statement);
+        let allowing = |statement: &&Value| statement["Effect"] == "Allow" && request.is_covered(statement);
         let named = self
             .bucket
             .iter()
             .filter(allowing)
-            .map(|statement| question.named(&statement["Principal"]))
+            .map(|statement| request.match_strength(&statement["Principal"]))
             .max();
         let names_itself = self.session.is_empty() || kind == PrincipalKind::AssumedRole;
         match named.unwrap_or(0) {
             3 if names_itself => true,
             2 | 3 => is_within,
-            _ => is_within && (self.owns || question.allows(&self.identity)),
+            _ => is_within && (self.owns || request.allows(&self.identity)),
         }
     }
 }
@@ -191,7 +196,7 @@ fn condition() -> impl Strategy<Value = Value> {
         (select(keys), one_or_more(values))
             .prop_map(move |(key, values)| json!({ operator: { key: values } }))
     };
-    let null = select(&["true", "false"][..]).prop_map(|wanted| json!({"Null": {"s3:prefix": wanted}}));
+    let null = select(&["true", "false"][..]).prop_map(|expected| json!({"Null": {"s3:prefix": expected}}));
     prop_oneof![3 => Just(json!({})), 1 => null, 3 => select(operators.to_vec()).prop_flat_map(of)]
 }
 
@@ -215,13 +220,13 @@ fn statement(has_principal: bool) -> impl Strategy<Value = Value> {
     ]);
     let negated = (prop::bool::weighted(0.2), prop::bool::weighted(0.2), prop::bool::weighted(0.3));
     (negated, actions, resources, principals, condition()).prop_map(
-        move |(negated, actions, resources, who, condition)| {
+        move |(negated, actions, resources, principal, condition)| {
             let mut statement =
                 json!({ "Effect": if negated.2 { "Deny" } else { "Allow" }, "Condition": condition });
             statement[if negated.0 { "NotAction" } else { "Action" }] = actions;
             statement[if negated.1 { "NotResource" } else { "Resource" }] = resources;
             if has_principal {
-                statement["Principal"] = json!({ "AWS": who });
+                statement["Principal"] = json!({ "AWS": principal });
             }
             statement
         },
@@ -243,7 +248,7 @@ fn policies() -> impl Strategy<Value = Policies> {
     })
 }
 
-fn question() -> impl Strategy<Value = Question> {
+fn request() -> impl Strategy<Value = TestRequest> {
     let who = vec![user("alice"), user("bob"), session(), root(), Principal::anonymous()];
     let resources =
         ["arn:aws:s3:::data", "arn:aws:s3:::data/alice/x", "arn:aws:s3:::data/aéb", "arn:aws:s3:::b/aabbaba"];
@@ -264,7 +269,7 @@ fn question() -> impl Strategy<Value = Question> {
     )
         .prop_map(|(principal, action, resource, prefix, delimiter, tags)| {
             let keys = prefix.into_iter().chain(delimiter).chain(tags).collect();
-            Question { principal, action, resource, keys }
+            TestRequest { principal, action, resource, keys }
         })
 }
 
@@ -276,22 +281,22 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn both_evaluators_decide_alike(policies in policies(), question in question()) {
+    fn both_evaluators_decide_alike(policies in policies(), question in request()) {
         let texts = [&policies.identity, &policies.boundary, &policies.session, &policies.bucket].map(|policy| joined(policy));
         let [identity, boundary, session, bucket] = &texts;
         let session: &[&str] = if session.is_empty() { &[] } else { &[session] };
-        let scene = Scene { identity, boundary, session, bucket, owns: policies.owns, ..Scene::default() };
+        let scene = Scenario { identity, boundary, session, bucket, owns: policies.owns, ..Scenario::default() };
         let decision = scene.decide(&question.principal, question.action, question.resource, &question.context());
-        prop_assert_eq!(decision.is_allowed, policies.may(&question), "{}", decision);
+        prop_assert_eq!(decision.is_allowed, policies.is_allowed(&question), "{}", decision);
     }
 
     #[test]
     fn wildcards_match_alike(pattern in "[ab*?é]{0,12}", text in "[abé]{0,14}") {
         let condition = json!({ "StringLike": { "x:y": pattern } });
         let statement = json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition }).to_string();
-        let scene = Scene { identity: &statement, ..Scene::default() };
+        let scene = Scenario { identity: &statement, ..Scenario::default() };
         let decision = scene.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &context(&[("x:y", &text)]));
-        prop_assert_eq!(decision.is_allowed, is_like(&pattern, &text));
+        prop_assert_eq!(decision.is_allowed, matches_glob(&pattern, &text));
     }
 
     #[test]
@@ -301,9 +306,9 @@ proptest! {
         let mut statement = json!({ "Effect": "Allow", "Action": "*" });
         statement[if is_negated { "NotResource" } else { "Resource" }] = json!(patterns);
         let statement = statement.to_string();
-        let scene = Scene { identity: &statement, ..Scene::default() };
+        let scene = Scenario { identity: &statement, ..Scenario::default() };
         let decision = scene.decide(&user("alice"), "s3:GetObject", &resource, &Context::default());
-        let is_one = patterns.iter().any(|pattern| is_like(&pattern.replace("${aws:username}", "alice"), &resource));
+        let is_one = patterns.iter().any(|pattern| matches_glob(&pattern.replace("${aws:username}", "alice"), &resource));
         prop_assert_eq!(decision.is_allowed, is_one != is_negated, "{} {}", statement, resource);
     }
 }
@@ -316,9 +321,9 @@ fn wildcards_take_no_exponential_time() {
         json!({ "StringLike": { "x:y": [pattern, "*?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?a?ab"] } });
     let statement =
         json!({ "Effect": "Allow", "Action": "*", "Resource": "*", "Condition": condition }).to_string();
-    let scene = Scene { identity: &statement, ..Scene::default() };
+    let scenario = Scenario { identity: &statement, ..Scenario::default() };
     let keys = context(&[("x:y", &"a".repeat(16 << 10))]);
     let started = std::time::Instant::now();
-    assert!(!scene.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &keys).is_allowed);
+    assert!(!scenario.decide(&user("alice"), "s3:GetObject", "arn:aws:s3:::data", &keys).is_allowed);
     assert!(started.elapsed().as_secs() < 5, "{:?}", started.elapsed());
 }

@@ -1,9 +1,9 @@
 //! Principals are bound to ids when a policy is stored, and statements that can never apply are found.
 
-use crate::scene::document;
+use crate::scenario::document;
 use std::collections::BTreeMap;
-use tenfour_access::directory::Holder;
-use tenfour_access::{Context, Directory, Named, Policy, Request, Rules, decide};
+use tenfour_access::directory::PolicyHolder;
+use tenfour_access::{ApplicablePolicies, Context, Directory, NamedPolicy, Policy, Request, decide};
 
 const IAM: &str = "arn:aws:iam::000000000000";
 
@@ -16,7 +16,7 @@ fn directory(name: &str, path: &str, id: &str) -> Directory {
         (format!("user/{}", name.to_lowercase()), entity(name, path, id)),
         ("role/reader".to_owned(), entity("Reader", "/jobs/", &format!("AROA{id}"))),
     ]);
-    Directory::read(std::iter::empty(), &documents)
+    Directory::load(std::iter::empty(), &documents)
 }
 
 fn deny(principal: &str) -> String {
@@ -29,9 +29,10 @@ fn deny_arn(arn: &str) -> String {
     deny(&format!(r#"{{"AWS": "{arn}"}}"#))
 }
 
-fn is_denied(policy: &Policy, directory: &Directory, holder: Holder<'_>) -> bool {
-    let named = Named { name: "the policy".to_owned(), policy: policy.clone() };
-    let rules = Rules { resource: Some(&named), owns: true, ..Rules::default() };
+fn is_denied(policy: &Policy, directory: &Directory, holder: PolicyHolder<'_>) -> bool {
+    let named = NamedPolicy { name: "the policy".to_owned(), policy: policy.clone() };
+    let rules =
+        ApplicablePolicies { resource: Some(&named), is_owner: true, ..ApplicablePolicies::default() };
     let principal = &directory.identity(holder).unwrap().principal;
     let request = Request {
         principal,
@@ -45,7 +46,7 @@ fn is_denied(policy: &Policy, directory: &Directory, holder: Holder<'_>) -> bool
 #[test]
 fn a_principal_must_be_spelled_exactly() {
     let directory = directory("Alice", "/staff/", "1");
-    let is_valid = |text: &str| directory.bind_bucket_policy(&Policy::of_resource(text).unwrap()).is_ok();
+    let is_valid = |text: &str| directory.bind_bucket_policy(&Policy::parse_resource(text).unwrap()).is_ok();
     for (arn, expected) in [
         ("arn:aws:iam::000000000000:user/staff/Alice", true),
         ("arn:aws:iam::000000000000:role/jobs/Reader", true),
@@ -69,15 +70,15 @@ fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
     let (before, renamed, recreated) =
         (directory("Alice", "/", "1"), directory("Carol", "/hr/", "1"), directory("Alice", "/", "2"));
     let text = deny_arn(&format!("{IAM}:user/Alice"));
-    let policy = Policy::of_resource(&text).unwrap();
+    let policy = Policy::parse_resource(&text).unwrap();
     let ids = before.bind(&policy).unwrap();
-    let policy = policy.bound(&ids);
+    let policy = policy.with_principal_ids(&ids);
     assert!(
-        is_denied(&policy, &before, Holder::User("Alice"))
-            && !is_denied(&policy, &before, Holder::Role("Reader"))
+        is_denied(&policy, &before, PolicyHolder::User("Alice"))
+            && !is_denied(&policy, &before, PolicyHolder::Role("Reader"))
     );
-    assert!(is_denied(&policy, &renamed, Holder::User("Carol")));
-    assert!(!is_denied(&policy, &recreated, Holder::User("Alice")));
+    assert!(is_denied(&policy, &renamed, PolicyHolder::User("Carol")));
+    assert!(!is_denied(&policy, &recreated, PolicyHolder::User("Alice")));
     assert_eq!(before.with_current_principals(&text, &ids), text);
     assert!(renamed.with_current_principals(&text, &ids).contains(":user/hr/Carol"));
     assert!(!recreated.with_current_principals(&text, &ids).contains("Alice"));
@@ -87,10 +88,10 @@ fn a_bound_policy_follows_a_renamed_user_and_not_a_reused_name() {
         "arn:aws:iam::000000000000:role/jobs/Reader",
         "arn:aws:sts::000000000000:assumed-role/Reader/session",
     ] {
-        let policy = Policy::of_resource(&deny_arn(arn)).unwrap();
-        let policy = policy.clone().bound(&before.bind(&policy).unwrap());
-        assert!(is_denied(&policy, &before, Holder::Role("Reader")), "{arn}");
-        assert!(!is_denied(&policy, &recreated, Holder::Role("Reader")), "{arn}");
+        let policy = Policy::parse_resource(&deny_arn(arn)).unwrap();
+        let policy = policy.clone().with_principal_ids(&before.bind(&policy).unwrap());
+        assert!(is_denied(&policy, &before, PolicyHolder::Role("Reader")), "{arn}");
+        assert!(!is_denied(&policy, &recreated, PolicyHolder::Role("Reader")), "{arn}");
     }
 }
 
@@ -104,7 +105,11 @@ fn statements_that_can_never_apply_are_found() {
         (r#"{"Service": "cloudtrail.amazonaws.com"}"#, 1),
         (r#"{"Federated": "id.example"}"#, 1),
     ] {
-        assert_eq!(directory.findings(Policy::of_resource(&deny(principal))).len(), expected, "{principal}");
+        assert_eq!(
+            directory.findings(Policy::parse_resource(&deny(principal))).len(),
+            expected,
+            "{principal}"
+        );
     }
     for (action, condition, expected) in [
         ("s3:*", r#"{"Bool": {"aws:ViaAWSService": "false"}}"#, 0),
@@ -120,6 +125,6 @@ fn statements_that_can_never_apply_are_found() {
         let text = document(&format!(
             r#"{{"Effect": "Deny", "Action": "{action}", "Resource": "*", "Condition": {condition}}}"#
         ));
-        assert_eq!(directory.findings(Policy::of_identity(&text)).len(), expected, "{action} {condition}");
+        assert_eq!(directory.findings(Policy::parse_identity(&text)).len(), expected, "{action} {condition}");
     }
 }

@@ -1,6 +1,6 @@
 //! A call as those who answer it see it.
 
-use crate::answer::ApiError;
+use crate::response::ApiError;
 use crate::service::Service;
 use hyper::header;
 use hyper::http::request::Parts;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use tenfour_access::{Context, Identity, Session};
 use tenfour_ops::dates::iso_date;
 use tenfour_ops::now_ms;
-use tenfour_ops::requester::{Arrival, Requester};
+use tenfour_ops::requester::{RequestContext, Requester};
 
 /// Whose call it is, by the version of the API that it names.
 pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {
@@ -40,7 +40,7 @@ pub struct Call {
     /// The session, when temporary credentials signed it.
     pub session: Option<Arc<Session>>,
     /// How it came.
-    pub arrival: Arrival,
+    pub arrival: RequestContext,
     /// What conditions of policies may ask about it.
     pub context: Context,
 }
@@ -74,11 +74,11 @@ impl FromIterator<(String, String)> for Parameters {
 impl Parameters {
     /// The value of a name, unless it is empty.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.given(name).filter(|value| !value.is_empty())
+        self.get_raw(name).filter(|value| !value.is_empty())
     }
 
     /// The value of a name, also an empty one.
-    pub fn given(&self, name: &str) -> Option<&str> {
+    pub fn get_raw(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
@@ -101,7 +101,7 @@ impl Parameters {
     /// A field of the structures in a list: that of `Name.member.1.Field`, and so on, up to the first that has none.
     pub fn structures<const N: usize>(&self, name: &str, fields: [&str; N]) -> Vec<[Option<&str>; N]> {
         let member = |index: usize| {
-            let values = fields.map(|field| self.given(&format!("{name}.member.{index}.{field}")));
+            let values = fields.map(|field| self.get_raw(&format!("{name}.member.{index}.{field}")));
             values.iter().any(Option::is_some).then_some(values)
         };
         (1..).map_while(member).collect()
@@ -109,7 +109,7 @@ impl Parameters {
 }
 
 /// What is known of every call.
-pub(super) fn context(parts: &Parts, arrival: &Arrival) -> Context {
+pub(super) fn context(parts: &Parts, arrival: &RequestContext) -> Context {
     let now_ms = now_ms();
     let mut context = Context::default();
     if let Some(address) = arrival.address {
@@ -134,12 +134,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_end_where_a_number_is_left_out_and_the_first_value_counts() {
+    fn lists_end_at_first_gap_and_first_value_wins() {
         let pairs =
             [("L.member.1", "a"), ("L.member.2", "b"), ("L.member.1", "c"), ("L.member.4", "d"), ("E", "")];
         let call: Parameters =
             pairs.map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect();
         assert_eq!(call.list("L"), ["a", "b"]);
-        assert_eq!((call.get("E"), call.given("E"), call.given("F")), (None, Some(""), None));
+        assert_eq!((call.get("E"), call.get_raw("E"), call.get_raw("F")), (None, Some(""), None));
     }
 }

@@ -1,9 +1,11 @@
 //! What conditions of policies may ask about who calls, and what these policies decide.
 
-use crate::answer::ApiError;
 use crate::call::Call;
+use crate::response::ApiError;
 use std::collections::BTreeMap;
-use tenfour_access::{Context, Decision, Directory, Identity, Principal, Request, Rules, decide};
+use tenfour_access::{
+    ApplicablePolicies, Context, Decision, Directory, Identity, Principal, Request, decide,
+};
 use tenfour_ops::requester::Verdict;
 
 /// Names the tags that a session hands on to those that it begins. Of a call it says which ones the new session is to hand on.
@@ -35,9 +37,14 @@ pub fn add_resource_tags(context: &mut Context, tags: &BTreeMap<String, String>)
 }
 
 /// What the policies of who calls say by themselves: root may, and everybody else needs one.
-pub fn decided(identity: &Identity, action: &str, resource: &str, context: &Context) -> Decision {
+pub fn evaluate_identity(identity: &Identity, action: &str, resource: &str, context: &Context) -> Decision {
     let Identity { principal, policies, boundary, session, .. } = identity;
-    let rules = Rules { identity: policies, boundary: boundary.as_deref(), session, ..Rules::default() };
+    let rules = ApplicablePolicies {
+        identity: policies,
+        boundary: boundary.as_deref(),
+        session,
+        ..ApplicablePolicies::default()
+    };
     decide(&rules, &Request { principal, action, resource, context })
 }
 
@@ -50,19 +57,19 @@ pub fn authorise(
     context: &Context,
 ) -> Result<(), ApiError> {
     let principal = &identity.principal.arn;
-    let decision = decided(identity, action, resource, context);
-    let refused = (!decision.is_allowed).then(|| {
+    let decision = evaluate_identity(identity, action, resource, context);
+    let denial = (!decision.is_allowed).then(|| {
         let text = format!(
             "User: {principal} is not authorized to perform: {action} on resource: {resource}: {}",
             decision.reason
         );
         ApiError::new("AccessDenied", 403, text)
     });
-    call.arrival.decided(Verdict {
+    call.arrival.record_verdict(Verdict {
         principal: principal.clone(),
         action: action.to_owned(),
         resource: resource.to_owned(),
         decision,
     });
-    refused.map_or(Ok(()), Err)
+    denial.map_or(Ok(()), Err)
 }

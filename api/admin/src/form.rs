@@ -1,23 +1,23 @@
 //! The body of a call: a form, limited and read whole, since its signature is over all of it.
 
-use crate::answer::ApiError;
 use crate::call::Parameters;
+use crate::response::ApiError;
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body as _, Incoming};
 use hyper::http::request::Parts;
 use hyper::{Method, header};
 use std::sync::Arc;
-use tenfour_s3::body::buffered::{self, Limits, Slot};
-use tenfour_s3::body::expected::Expected;
-use tenfour_s3::body::intake::Intake;
+use tenfour_s3::body::buffered::{self, BodyState, Limits};
+use tenfour_s3::body::expected::ExpectedDigests;
 use tenfour_s3::body::memory::MemoryBudget;
-use tenfour_s3::errors::Refusal;
+use tenfour_s3::body::progress::BodyProgress;
+use tenfour_s3::errors::Rejection;
 
 /// Longest form, bytes.
 const FORM_BYTES_MAX: u64 = 1 << 20;
 /// Most names in a form.
-const NAMES_MAX: usize = 10_000;
+const PARAMETERS_MAX: usize = 10_000;
 
 /// A form as it came, and what it says.
 pub struct Form {
@@ -26,12 +26,12 @@ pub struct Form {
     /// Its names and values, and those of the query.
     pub parameters: Parameters,
     /// Its memory is taken for so long.
-    _slot: Option<Arc<Slot>>,
+    _slot: Option<Arc<BodyState>>,
 }
 
 /// Reads the parameters of the query and, for a POST, those of the body. A signature covers both.
 pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
-    let (bytes, slot) = whole(parts, body, memory).await?;
+    let (bytes, slot) = read_limited_body(parts, body, memory).await?;
     let query = parts.uri.query().unwrap_or_default().as_bytes();
     let body = if parts.method == Method::GET { &[][..] } else { &bytes[..] };
     Ok(Form { parameters: parameters(&[query, body])?, bytes, _slot: slot })
@@ -39,49 +39,49 @@ pub async fn read(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Resul
 
 /// Reads a call whose body is JSON. Its names and values are those of the query.
 pub async fn read_json(parts: &Parts, body: Incoming, memory: &MemoryBudget) -> Result<Form, ApiError> {
-    let (bytes, slot) = whole(parts, body, memory).await?;
+    let (bytes, slot) = read_limited_body(parts, body, memory).await?;
     let parameters = parameters(&[parts.uri.query().unwrap_or_default().as_bytes()])?;
     Ok(Form { bytes, parameters, _slot: slot })
 }
 
-async fn whole(
+async fn read_limited_body(
     parts: &Parts,
     body: Incoming,
     memory: &MemoryBudget,
-) -> Result<(Bytes, Option<Arc<Slot>>), ApiError> {
-    let announced =
+) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
+    let content_length =
         parts.headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
-    if announced.is_some_and(|bytes: u64| bytes > FORM_BYTES_MAX) {
+    if content_length.is_some_and(|bytes: u64| bytes > FORM_BYTES_MAX) {
         let text = format!("A call has {FORM_BYTES_MAX} bytes at most.");
         return Err(ApiError::new("RequestEntityTooLarge", 413, text));
     }
-    if body.is_end_stream() { Ok((Bytes::new(), None)) } else { received(parts, body, memory).await }
+    if body.is_end_stream() { Ok((Bytes::new(), None)) } else { receive_body(parts, body, memory).await }
 }
 
 fn parameters(texts: &[&[u8]]) -> Result<Parameters, ApiError> {
-    if texts.iter().copied().flatten().filter(|&&byte| byte == b'&').count() >= NAMES_MAX {
+    if texts.iter().copied().flatten().filter(|&&byte| byte == b'&').count() >= PARAMETERS_MAX {
         return Err(ApiError::new(
             "MalformedQueryString",
             400,
-            format!("A call has {NAMES_MAX} names at most."),
+            format!("A call has {PARAMETERS_MAX} names at most."),
         ));
     }
     let pairs = texts.iter().copied().flat_map(form_urlencoded::parse);
     Ok(pairs.map(|(name, value)| (name.into_owned(), value.into_owned())).collect())
 }
 
-async fn received(
+async fn receive_body(
     parts: &Parts,
     body: Incoming,
     memory: &MemoryBudget,
-) -> Result<(Bytes, Option<Arc<Slot>>), ApiError> {
-    let limits = Limits { most: FORM_BYTES_MAX, tags_max: usize::MAX, budget: memory.clone() };
-    let intake = parts.extensions.get::<Intake>().cloned().unwrap_or_default();
-    let (body, slot) = buffered::checked(body, limits, Expected::default(), false, intake);
+) -> Result<(Bytes, Option<Arc<BodyState>>), ApiError> {
+    let limits = Limits { max_bytes: FORM_BYTES_MAX, tags_max: usize::MAX, budget: memory.clone() };
+    let intake = parts.extensions.get::<BodyProgress>().cloned().unwrap_or_default();
+    let (body, slot) = buffered::verified_body(body, limits, ExpectedDigests::default(), false, intake);
     match body.collect().await {
         Ok(read) => Ok((read.to_bytes(), Some(slot))),
         Err(error) => Err(match slot.error() {
-            Some(error) => Refusal::from(error.clone()).into(),
+            Some(error) => Rejection::from(error.clone()).into(),
             None => ApiError::new("IncompleteBody", 400, error.to_string()),
         }),
     }

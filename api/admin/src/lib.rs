@@ -5,71 +5,71 @@
 //! Start with [`AdminConfig`], which adds these routes to a [`tenfour_s3::Server`].
 
 mod admin;
-mod answer;
 mod call;
 mod caller;
 pub mod console;
 mod form;
 mod iam;
+mod response;
 mod routes;
 mod service;
-mod signed;
+mod signature;
 mod sts;
 
 pub use routes::AdminConfig;
 pub use sts::oidc::{IdentityProviderConfig, IssuerError};
 
 use admin::Admin;
-use answer::{ApiError, Xml};
 use call::Call;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use hyper::{Method, header};
+use response::{ApiError, Xml};
 use s3s::HttpResponse;
 use service::Service;
 use std::sync::Arc;
 use sts::oidc::Issuers;
 use tenfour_access::Session;
 use tenfour_ops::Backend;
-use tenfour_ops::key_uses::KeyUses;
-use tenfour_ops::requester::{Arrival, Requester};
+use tenfour_ops::key_usage::KeyUsageRecorder;
+use tenfour_ops::requester::{RequestContext, Requester};
 use tenfour_s3::HttpConfig;
 use tenfour_s3::body::memory::MemoryBudget;
-use tenfour_s3::errors::Refusal;
+use tenfour_s3::errors::Rejection;
 use tenfour_s3::query::Query;
-use tenfour_s3::request::credentials::Users;
-use tenfour_s3::request::signature::Rules;
+use tenfour_s3::request::credentials::ConnectedUsers;
+use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::request::{host, session};
 use tokio::sync::Mutex;
 
 /// Memory for all calls at once, bytes.
-const CALLS_BYTES: u64 = 16 << 20;
+const MEMORY_BUDGET_BYTES: u64 = 16 << 20;
 
 /// Answers calls.
 struct Api {
     backend: Arc<dyn Backend>,
-    users: Users,
-    uses: KeyUses,
+    users: ConnectedUsers,
+    key_usage: KeyUsageRecorder,
     memory: MemoryBudget,
     issuers: Issuers,
     /// Held by who changes users, groups, roles or policies.
-    changes: Mutex<()>,
+    change_lock: Mutex<()>,
     admin: Admin,
 }
 
 impl Api {
     /// Over a backend.
-    pub fn new(uses: KeyUses, config: &HttpConfig, issuers: Issuers) -> Self {
-        let backend = uses.backend().clone();
-        let users = Users::new(backend.clone());
-        let memory = MemoryBudget::new(CALLS_BYTES);
+    pub fn new(key_usage: KeyUsageRecorder, config: &HttpConfig, issuers: Issuers) -> Self {
+        let backend = key_usage.backend().clone();
+        let users = ConnectedUsers::new(backend.clone());
+        let memory = MemoryBudget::new(MEMORY_BUDGET_BYTES);
         Self {
             backend,
             users,
-            uses,
+            key_usage,
             memory,
             issuers,
-            changes: Mutex::new(()),
+            change_lock: Mutex::new(()),
             admin: Admin::new(&config.audit),
         }
     }
@@ -81,9 +81,9 @@ impl Api {
 
     /// Whether a request is one: S3 has no such forms, lists no buckets for an `Action`, and has no bucket whose name is `-`. Below the domain, a
     /// path is a key.
-    pub fn is_call(parts: &Parts, rules: &Rules) -> bool {
+    pub fn is_call(parts: &Parts, rules: &RequestRules) -> bool {
         if parts.uri.path().starts_with(admin::PREFIX) {
-            return !host::is_bucket(&parts.headers, rules);
+            return !host::is_virtual_hosted(&parts.headers, rules);
         }
         let kind = parts.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
         let is_form = || {
@@ -94,38 +94,39 @@ impl Api {
         };
         let query_has = |name| Query::parse(parts.uri.query()).is_some_and(|query| query.has(name));
         // With buckets in the names of hosts, S3's own forms come here too, and name what they are about in the query.
-        let is_signed_at_most = || {
+        let has_only_signature_parameters = || {
             let query = Query::parse(parts.uri.query());
             query.is_some_and(|query| query.pairs().all(|(name, _)| name.starts_with("X-Amz-")))
         };
         parts.uri.path() == "/"
-            && (parts.method == Method::POST && (query_has("Action") || is_form() && is_signed_at_most())
+            && (parts.method == Method::POST
+                && (query_has("Action") || is_form() && has_only_signature_parameters())
                 || parts.method == Method::GET && query_has("Action") && query_has("Version"))
     }
 
     /// Answers a call.
-    pub async fn answer(&self, mut parts: Parts, body: Incoming) -> Result<HttpResponse, Refusal> {
-        let arrival = parts.extensions.get().cloned().unwrap_or_else(|| Arrival::new(None, ""));
+    pub async fn handle(&self, mut parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection> {
+        let arrival = parts.extensions.get().cloned().unwrap_or_else(|| RequestContext::new(None, ""));
         if parts.uri.path().starts_with(admin::PREFIX) {
-            return Ok(admin::answer(self, &mut parts, body, arrival).await);
+            return Ok(admin::handle(self, &mut parts, body, arrival).await);
         }
         let id = arrival.id.clone();
         let mut service = Service::Iam;
         let mut action = String::new();
-        let answered = async {
+        let responded = async {
             let form = form::read(&parts, body, &self.memory).await?;
             service = call::service(&form.parameters)?;
             let call = self.call(&mut parts, form, service.name(), arrival).await?;
             action.clone_from(&call.action);
             match service {
-                Service::Iam => iam::answer(self, &call).await,
-                Service::Sts => sts::answer(self, &call).await,
+                Service::Iam => iam::handle(self, &call).await,
+                Service::Sts => sts::handle(self, &call).await,
             }
         };
-        let answered: Result<Xml, ApiError> = answered.await;
-        Ok(match answered {
-            Ok(result) => answer::done(service, &action, &result, &id),
-            Err(error) => answer::refused(service, &error, &id),
+        let responded: Result<Xml, ApiError> = responded.await;
+        Ok(match responded {
+            Ok(result) => response::success_response(service, &action, &result, &id),
+            Err(error) => response::error_response(service, &error, &id),
         })
     }
 
@@ -135,19 +136,19 @@ impl Api {
         parts: &mut Parts,
         form: form::Form,
         service: &'static str,
-        arrival: Arrival,
+        arrival: RequestContext,
     ) -> Result<Call, ApiError> {
-        session::admit(parts, &*self.backend).map_err(signed::refused_token)?;
+        session::admit(parts, &*self.backend).map_err(signature::token_error)?;
         let session: Option<Arc<Session>> = parts.extensions.get().cloned();
-        let signer = signed::signer(parts, &form.bytes, service, &self.users).await?;
+        let signer = signature::signer(parts, &form.bytes, service, &self.users).await?;
         let requester = signer.map(|signer| {
             let requester = Requester::new(&signer.access_key, &signer.secret_key);
-            requester.by(Some(&arrival)).within(session.as_ref())
+            requester.with_arrival(Some(&arrival)).with_session(session.as_ref())
         });
         let identity = match &requester {
             Some(requester) => {
                 let identity = self.identity(requester).await?;
-                self.uses.note(requester, service);
+                self.key_usage.record(requester, service);
                 Some(identity)
             }
             None => None,
@@ -163,7 +164,7 @@ impl Api {
             Ok(identity) => Ok(identity),
             Err(_) => {
                 let config = self.backend.refresh_config().await?;
-                requester.identity(&config).map_err(|_| signed::unknown_key())
+                requester.identity(&config).map_err(|_| signature::unknown_key())
             }
         }
     }

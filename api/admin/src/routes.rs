@@ -7,10 +7,10 @@ use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use s3s::HttpResponse;
-use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_s3::HttpConfig;
-use tenfour_s3::errors::Refusal;
-use tenfour_s3::request::signature::Rules;
+use tenfour_s3::errors::Rejection;
+use tenfour_s3::request::signature::RequestRules;
 use tenfour_s3::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 
 /// Configures the routes that a listener serves in addition to S3.
@@ -31,7 +31,7 @@ impl AdminConfig {
 }
 
 impl RouteProvider for AdminConfig {
-    fn api(&self, uses: KeyUses, http: &HttpConfig) -> Box<dyn ApiRoutes> {
+    fn api(&self, uses: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes> {
         Box::new(Api::new(uses, http, self.issuers()))
     }
 
@@ -42,12 +42,12 @@ impl RouteProvider for AdminConfig {
 
 #[async_trait::async_trait]
 impl ApiRoutes for Api {
-    fn matches(&self, parts: &Parts, rules: &Rules) -> bool {
+    fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool {
         Self::is_call(parts, rules)
     }
 
-    async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Refusal> {
-        self.answer(parts, body).await
+    async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection> {
+        self.handle(parts, body).await
     }
 }
 
@@ -58,6 +58,6 @@ impl ConsoleRoutes for Console {
     }
 
     fn sandbox(&self, headers: &mut HeaderMap) {
-        console::confine(headers);
+        console::add_sandbox_headers(headers);
     }
 }

@@ -18,12 +18,12 @@ pub const LIST_VERSIONS: &str = "s3:ListBucketVersions";
 pub const BYPASS_GOVERNANCE: &str = "s3:BypassGovernanceRetention";
 
 /// What an operation asks for. `is_version`: it names a version of its object by an id.
-pub fn of(operation: &str, is_version: bool) -> Option<Actions> {
-    let of_version = if is_version { of_version(operation) } else { None };
-    of_version.or_else(|| of_object(operation)).or_else(|| of_bucket(operation))
+pub fn for_operation(operation: &str, is_version: bool) -> Option<Actions> {
+    let of_version = if is_version { for_version_operation(operation) } else { None };
+    of_version.or_else(|| for_object_operation(operation)).or_else(|| for_bucket_operation(operation))
 }
 
-fn of_version(operation: &str) -> Option<Actions> {
+fn for_version_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetObject" | "HeadObject" => &["s3:GetObjectVersion"],
         "GetObjectAttributes" => &["s3:GetObjectVersion", "s3:GetObjectVersionAttributes"],
@@ -37,7 +37,7 @@ fn of_version(operation: &str) -> Option<Actions> {
     })
 }
 
-fn of_object(operation: &str) -> Option<Actions> {
+fn for_object_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetObject" | "HeadObject" => &["s3:GetObject"],
         "GetObjectAttributes" => &["s3:GetObject", "s3:GetObjectAttributes"],
@@ -64,7 +64,7 @@ fn of_object(operation: &str) -> Option<Actions> {
     })
 }
 
-fn of_bucket(operation: &str) -> Option<Actions> {
+fn for_bucket_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "CreateBucket" => &["s3:CreateBucket"],
         "DeleteBucket" => &["s3:DeleteBucket"],
@@ -99,12 +99,12 @@ fn of_bucket(operation: &str) -> Option<Actions> {
         "GetBucketWebsite" => &["s3:GetBucketWebsite"],
         "PutBucketWebsite" => &["s3:PutBucketWebsite"],
         "DeleteBucketWebsite" => &["s3:DeleteBucketWebsite"],
-        _ => return of_configuration(operation),
+        _ => return for_configuration_operation(operation),
     })
 }
 
 /// Here an action's name is not that of its operation.
-fn of_configuration(operation: &str) -> Option<Actions> {
+fn for_configuration_operation(operation: &str) -> Option<Actions> {
     Some(match operation {
         "GetBucketLifecycleConfiguration" => &["s3:GetLifecycleConfiguration"],
         "PutBucketLifecycleConfiguration" | "DeleteBucketLifecycle" => &["s3:PutLifecycleConfiguration"],
@@ -143,7 +143,7 @@ fn of_configuration(operation: &str) -> Option<Actions> {
 }
 
 /// Whether conditions may ask for what only the body of such a request says, or the source of a copy: it is decided when that was read.
-pub fn is_decided_late(operation: &str) -> bool {
+pub fn is_authorised_after_body(operation: &str) -> bool {
     matches!(
         operation,
         "PostObject"
@@ -156,7 +156,7 @@ pub fn is_decided_late(operation: &str) -> bool {
 }
 
 /// What a PUT asks for besides, by what it says of its object. Headers by their lower-case names.
-pub fn of_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
+pub fn for_put_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<&'static str> {
     let has = |names: &[&str]| names.iter().any(|name| header(name).is_some());
     // These two give nobody anything.
     let is_plain = |acl: &str| matches!(acl, "private" | "bucket-owner-full-control");
@@ -174,16 +174,16 @@ pub fn of_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<&'st
         (gives, "s3:PutObjectAcl"),
     ]
     .into_iter()
-    .filter_map(|(is_asked, action)| is_asked.then_some(action))
+    .filter_map(|(is_requested, action)| is_requested.then_some(action))
     .collect()
 }
 
 /// Whether policies may bind an action to the tags that its object has (`s3:ExistingObjectTag`), and lists of grants of objects speak of it.
-pub fn is_of_existing(action: &str) -> bool {
+pub fn applies_to_existing_object(action: &str) -> bool {
     let name = action.strip_prefix("s3:").unwrap_or_default();
-    let of_version = name.replacen("ObjectVersion", "Object", 1);
+    let for_version_operation = name.replacen("ObjectVersion", "Object", 1);
     matches!(
-        &*of_version,
+        &*for_version_operation,
         "GetObject"
             | "GetObjectAcl"
             | "GetObjectAttributes"
@@ -195,7 +195,7 @@ pub fn is_of_existing(action: &str) -> bool {
 }
 
 /// Whether an operation is for an existing multipart upload.
-pub fn is_of_upload(operation: &str) -> bool {
+pub fn is_upload_operation(operation: &str) -> bool {
     matches!(
         operation,
         "UploadPart" | "UploadPartCopy" | "CompleteMultipartUpload" | "AbortMultipartUpload" | "ListParts"
@@ -203,7 +203,7 @@ pub fn is_of_upload(operation: &str) -> bool {
 }
 
 /// Whether whoever initiated a multipart upload may do this to it without a grant.
-pub fn is_of_initiator(action: &str) -> bool {
+pub fn is_allowed_for_initiator(action: &str) -> bool {
     matches!(action, "s3:AbortMultipartUpload" | "s3:ListMultipartUploadParts")
 }
 
@@ -212,31 +212,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn versions_have_actions_of_their_own_and_what_is_not_known_has_none() {
-        assert_eq!(of("GetObject", false), Some(&["s3:GetObject"][..]));
-        assert_eq!(of("HeadObject", true), Some(&["s3:GetObjectVersion"][..]));
-        assert_eq!(of("GetObjectRetention", true), Some(&["s3:GetObjectRetention"][..]));
-        assert_eq!(of("DeleteObject", true), Some(&["s3:DeleteObjectVersion"][..]));
-        assert_eq!(of("SelectObjectContent", false), None);
-        assert_eq!(of("DeleteObjects", false), None, "each of its keys is asked for apart");
+    fn versions_have_own_actions_and_unknown_operations_none() {
+        assert_eq!(for_operation("GetObject", false), Some(&["s3:GetObject"][..]));
+        assert_eq!(for_operation("HeadObject", true), Some(&["s3:GetObjectVersion"][..]));
+        assert_eq!(for_operation("GetObjectRetention", true), Some(&["s3:GetObjectRetention"][..]));
+        assert_eq!(for_operation("DeleteObject", true), Some(&["s3:DeleteObjectVersion"][..]));
+        assert_eq!(for_operation("SelectObjectContent", false), None);
+        assert_eq!(for_operation("DeleteObjects", false), None, "each of its keys is asked for apart");
     }
 
     #[test]
-    fn headers_of_a_put_ask_for_more() {
-        let of = |given: &[(&str, &'static str)]| {
-            of_headers(|name| given.iter().find(|(known, _)| *known == name).map(|(_, value)| *value))
+    fn put_headers_require_extra_actions() {
+        let actions_for = |pairs: &[(&str, &'static str)]| {
+            for_put_headers(|name| pairs.iter().find(|(known, _)| *known == name).map(|(_, value)| *value))
         };
-        assert_eq!(of(&[("x-amz-acl", "private"), ("content-type", "a/b")]), Vec::<&str>::new());
-        assert_eq!(of(&[("x-amz-acl", "public-read")]), ["s3:PutObjectAcl"]);
+        assert_eq!(actions_for(&[("x-amz-acl", "private"), ("content-type", "a/b")]), Vec::<&str>::new());
+        assert_eq!(actions_for(&[("x-amz-acl", "public-read")]), ["s3:PutObjectAcl"]);
         assert_eq!(
-            of(&[(TAGGING, "a=b"), (LEGAL_HOLD, "ON")]),
+            actions_for(&[(TAGGING, "a=b"), (LEGAL_HOLD, "ON")]),
             ["s3:PutObjectTagging", "s3:PutObjectLegalHold"]
         );
     }
 
     #[test]
-    fn tags_that_are_there_bind_some_actions() {
-        assert!(is_of_existing("s3:GetObjectVersionTagging") && is_of_existing("s3:GetObject"));
-        assert!(!is_of_existing("s3:PutObject") && !is_of_existing("s3:GetBucketPolicy"));
+    fn existing_tags_apply_to_some_actions() {
+        assert!(
+            applies_to_existing_object("s3:GetObjectVersionTagging")
+                && applies_to_existing_object("s3:GetObject")
+        );
+        assert!(
+            !applies_to_existing_object("s3:PutObject") && !applies_to_existing_object("s3:GetBucketPolicy")
+        );
     }
 }

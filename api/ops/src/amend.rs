@@ -1,7 +1,7 @@
 //! Changes what a version has beside its bytes.
 
-use crate::requester::Wants;
-use crate::transfer::{OpenBucket, ReadError, Wanted};
+use crate::requester::AccessRequest;
+use crate::transfer::{OpenBucket, ReadError, ReadRange};
 use crate::{Backend, OpError, now_ms, reading};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexCommand;
@@ -9,50 +9,52 @@ use tenfour_metadata_client::api::index::{AttributeChange, EventKind, IndexDone}
 use tenfour_types::{CommandId, ObjectKey, VersionId, VersionRef};
 
 /// So often is looked at the object anew: policies have begun to speak of its tags since the last time.
-const LOOKS_MAX: usize = 4;
+const ATTEMPTS_MAX: usize = 4;
 
 /// Changes one of its attributes; without a version, those of the current object. Says which version it is, where versions have ids.
 pub async fn version(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
     change: AttributeChange,
 ) -> Result<Option<VersionId>, OpError> {
-    let mut looks = 1;
+    let mut attempts = 1;
     loop {
-        let wants = &*reading::looked_at(backend, wants, key, version).await?;
-        let changed = if wants.found_nothing() {
+        let access = &*reading::with_object_state(backend, access, key, version).await?;
+        let changed = if access.is_object_absent() {
             // What is there now is another object than the one that was decided about.
-            Err(missing(backend, wants, key, version).await)
+            Err(not_found_error(backend, access, key, version).await)
         } else {
-            amend(backend, wants, key, version, &change).await
+            amend(backend, access, key, version, &change).await
         };
-        if changed.is_ok() || looks == LOOKS_MAX || !wants.depends_on_object(&backend.config()) {
+        if changed.is_ok() || attempts == ATTEMPTS_MAX || !access.depends_on_object(&backend.config()) {
             return changed;
         }
-        looks += 1;
+        attempts += 1;
     }
 }
 
 /// Why there is nothing to change.
-async fn missing(
+async fn not_found_error(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> OpError {
-    let error = match backend.get(wants, key, version, Wanted::Head).await {
-        Ok(_) | Err(ReadError::NoSuchKey | ReadError::Marker { is_named: false, .. }) => OpError::NoSuchKey,
-        Err(ReadError::Marker { is_named: true, .. }) => OpError::IsMarker,
+    let error = match backend.get(access, key, version, ReadRange::Head).await {
+        Ok(_) | Err(ReadError::NoSuchKey | ReadError::Marker { has_version_id: false, .. }) => {
+            OpError::NoSuchKey
+        }
+        Err(ReadError::Marker { has_version_id: true, .. }) => OpError::IsMarker,
         Err(error) => error.into(),
     };
-    reading::hidden(backend, wants, key, error)
+    reading::hide_absence(backend, access, key, error)
 }
 
 async fn amend(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
     change: &AttributeChange,
@@ -71,8 +73,8 @@ async fn amend(
         let (key, change) = (key.clone(), change.clone());
         IndexCommand::ChangeAttributes { bucket: bucket.id, key, version, change, notice }
     };
-    let done = backend.commit(wants, key, &command).await;
-    match done.map_err(|error| reading::hidden(backend, wants, key, error))? {
+    let done = backend.commit(access, key, &command).await;
+    match done.map_err(|error| reading::hide_absence(backend, access, key, error))? {
         IndexDone::Version(id) => Ok(Some(id).filter(|_| has_versions.into_inner())),
         _ => Err(OpError::unexpected("ChangeAttributes")),
     }

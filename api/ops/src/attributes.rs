@@ -1,8 +1,8 @@
 //! What a version has beside its bytes and may change later: tags, retention, a legal hold, its storage class. Clients give it in headers,
 //! and it travels among those that an object keeps until it is stored.
 
-use crate::dates::{iso_date, read_iso_date};
-use crate::refusal::Refusal;
+use crate::dates::{iso_date, parse_iso_date};
+use crate::rejection::Rejection;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use tenfour_types::level::VERSIONS;
@@ -25,7 +25,7 @@ const VERSION_ID: &str = "x-amz-version-id";
 const TAGGING_COUNT: &str = "x-amz-tagging-count";
 /// Whose it is, and its access control list. Clients ask for that in headers of other names, and none can send this one: it is not among those
 /// that objects keep.
-const LIST: &str = "x-amz-access-control-policy";
+const ACL_HEADER: &str = "x-amz-access-control-policy";
 /// How its bytes are encrypted, with its wrapped key. No client can send this one either.
 const ENCRYPTION: &str = "x-tenfour-encryption";
 /// The key of SSE-KMS as the client named it, which an upload's parts are judged by. Objects do not keep it, and no client can send it.
@@ -64,22 +64,22 @@ pub fn split(mut headers: Headers) -> (Headers, Attributes) {
         encryption: encryption(&headers).map(Box::new),
         ..Attributes::default()
     });
-    let is_header = |name: &str| !is_attribute(name) && ![LIST, ENCRYPTION, KEY_NAME].contains(&name);
+    let is_header = |name: &str| !is_attribute(name) && ![ACL_HEADER, ENCRYPTION, KEY_NAME].contains(&name);
     headers.0.retain(|(name, _)| is_header(name));
     (headers, attributes)
 }
 
 /// Says to whom a new object belongs, and which grants its list has.
-pub fn put_list(headers: &mut Headers, owner: String, grants: Option<String>) {
+pub fn put_acl(headers: &mut Headers, owner: String, grants: Option<String>) {
     let list = serde_json::json!([owner, grants]).to_string();
-    headers.0.retain(|(name, _)| name != LIST);
-    headers.0.push((LIST.to_owned(), list));
+    headers.0.retain(|(name, _)| name != ACL_HEADER);
+    headers.0.push((ACL_HEADER.to_owned(), list));
 }
 
 /// Says to whom a new object belongs, if that was not said yet.
 pub fn put_owner(headers: &mut Headers, owner: Option<&str>) {
-    if let Some(owner) = owner.filter(|_| headers.get(LIST).is_none()) {
-        put_list(headers, owner.to_owned(), None);
+    if let Some(owner) = owner.filter(|_| headers.get(ACL_HEADER).is_none()) {
+        put_acl(headers, owner.to_owned(), None);
     }
 }
 
@@ -99,9 +99,9 @@ pub fn encryption(headers: &Headers) -> Option<Encryption> {
 }
 
 /// Says how the client named the key.
-pub fn put_key_name(headers: &mut Headers, named: &str) {
+pub fn put_key_name(headers: &mut Headers, key_name: &str) {
     headers.0.retain(|(name, _)| name != KEY_NAME);
-    headers.0.push((KEY_NAME.to_owned(), named.to_owned()));
+    headers.0.push((KEY_NAME.to_owned(), key_name.to_owned()));
 }
 
 /// How the client named the key, if it named one.
@@ -110,11 +110,11 @@ pub fn key_name(headers: &Headers) -> Option<&str> {
 }
 
 /// Refuses them while older processes of the cluster would take them for headers.
-pub fn admit(headers: &Headers, level: Level) -> Result<(), NotYet> {
-    let has_some = || split(headers.clone()).1 != Attributes::default();
-    let is_some = |name: &str| is_attribute(name) || name == ENCRYPTION;
-    if level < VERSIONS && headers.0.iter().any(|(name, _)| is_some(name)) && has_some() {
-        return Err(NotYet { needed: VERSIONS, level });
+pub fn admit(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
+    let has_attributes = || split(headers.clone()).1 != Attributes::default();
+    let needs_level = |name: &str| is_attribute(name) || name == ENCRYPTION;
+    if level < VERSIONS && headers.0.iter().any(|(name, _)| needs_level(name)) && has_attributes() {
+        return Err(LevelTooLow { needed: VERSIONS, level });
     }
     Ok(())
 }
@@ -124,7 +124,7 @@ pub fn admit(headers: &Headers, level: Level) -> Result<(), NotYet> {
 #[error(
     "Tags, locks, storage classes and encryption need level {needed}, and the cluster is at level {level} while it is upgraded: send the request without them, or later."
 )]
-pub struct NotYet {
+pub struct LevelTooLow {
     needed: Level,
     level: Level,
 }
@@ -146,7 +146,7 @@ pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
         add(STORAGE_CLASS, class.clone());
     }
     if let Some(owner) = attributes.owner() {
-        put_list(&mut headers, owner.to_owned(), attributes.grants().map(str::to_owned));
+        put_acl(&mut headers, owner.to_owned(), attributes.grants().map(str::to_owned));
     }
     if let Some(encryption) = &attributes.encryption {
         put_encryption(&mut headers, encryption);
@@ -155,7 +155,10 @@ pub fn join(mut headers: Headers, attributes: &Attributes) -> Headers {
 }
 
 /// What answers say of a version, as headers; of its tags their number.
-pub fn told(attributes: &Attributes, version_id: Option<VersionId>) -> Vec<(&'static str, String)> {
+pub fn response_headers(
+    attributes: &Attributes,
+    version_id: Option<VersionId>,
+) -> Vec<(&'static str, String)> {
     let Attributes { tags, retention, legal_hold, storage_class, hold_was_set, .. } = attributes;
     let lock = retention.map(|Retention { mode, until_ms }| {
         [(LOCK_MODE, mode_name(mode).to_owned()), (LOCK_UNTIL, iso_date(until_ms))]
@@ -170,25 +173,27 @@ pub fn told(attributes: &Attributes, version_id: Option<VersionId>) -> Vec<(&'st
 }
 
 /// The attributes among headers, if they can be so.
-pub fn check(headers: &Headers) -> Result<Attributes, Refusal> {
+pub fn check(headers: &Headers) -> Result<Attributes, Rejection> {
     let retention = match (headers.get(LOCK_MODE), headers.get(LOCK_UNTIL)) {
         (None, None) => None,
-        (Some(mode), Some(until)) => Some(Retention { mode: read_mode(mode)?, until_ms: read_date(until)? }),
+        (Some(mode), Some(until)) => {
+            Some(Retention { mode: parse_mode(mode)?, until_ms: parse_date(until)? })
+        }
         _ => {
             let text = format!("{LOCK_UNTIL} and {LOCK_MODE} must both be supplied");
-            return Err(Refusal::new("InvalidArgument", text));
+            return Err(Rejection::new("InvalidArgument", text));
         }
     };
-    let hold = headers.get(LEGAL_HOLD).map(read_hold).transpose()?;
+    let hold = headers.get(LEGAL_HOLD).map(parse_hold).transpose()?;
     let class = headers.get(STORAGE_CLASS).filter(|class| *class != STANDARD);
     if class.is_some_and(|class| !CLASSES.contains(&class)) {
         let text =
             format!("The storage class you specified is not valid: choose one of {}.", CLASSES.join(", "));
-        return Err(Refusal::new("InvalidStorageClass", text));
+        return Err(Rejection::new("InvalidStorageClass", text));
     }
-    let tags = headers.get(TAGGING).map(read_tags).transpose()?.unwrap_or_default();
+    let tags = headers.get(TAGGING).map(parse_tags).transpose()?.unwrap_or_default();
     let storage_class = class.map(str::to_owned);
-    let list = headers.get(LIST).and_then(|text| serde_json::from_str(text).ok());
+    let list = headers.get(ACL_HEADER).and_then(|text| serde_json::from_str(text).ok());
     let (owner, grants) = list.unwrap_or_default();
     let mut attributes = Attributes {
         tags,
@@ -204,7 +209,7 @@ pub fn check(headers: &Headers) -> Result<Attributes, Refusal> {
 }
 
 /// Whether headers ask for a lock.
-pub fn ask_for_lock(headers: &Headers) -> bool {
+pub fn requests_lock(headers: &Headers) -> bool {
     [LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD].iter().any(|name| headers.get(name).is_some())
 }
 
@@ -217,11 +222,11 @@ pub fn mode_name(mode: RetentionMode) -> &'static str {
 }
 
 /// A mode by its name.
-pub fn read_mode(name: &str) -> Result<RetentionMode, Refusal> {
+pub fn parse_mode(name: &str) -> Result<RetentionMode, Rejection> {
     match name {
         "GOVERNANCE" => Ok(RetentionMode::Governance),
         "COMPLIANCE" => Ok(RetentionMode::Compliance),
-        _ => Err(Refusal::new("InvalidArgument", "Unknown wormMode directive.")),
+        _ => Err(Rejection::new("InvalidArgument", "Unknown wormMode directive.")),
     }
 }
 
@@ -231,18 +236,18 @@ pub fn hold_name(is_held: bool) -> &'static str {
 }
 
 /// Whether a legal hold is on.
-pub fn read_hold(status: &str) -> Result<bool, Refusal> {
+pub fn parse_hold(status: &str) -> Result<bool, Rejection> {
     match status {
         "ON" => Ok(true),
         "OFF" => Ok(false),
-        _ => Err(Refusal::new("InvalidArgument", "Legal Hold must be either of 'ON' or 'OFF'")),
+        _ => Err(Rejection::new("InvalidArgument", "Legal Hold must be either of 'ON' or 'OFF'")),
     }
 }
 
-fn read_date(text: &str) -> Result<u64, Refusal> {
-    let ms = read_iso_date(text);
+fn parse_date(text: &str) -> Result<u64, Rejection> {
+    let ms = parse_iso_date(text);
     let text = "The retain until date must be provided in ISO 8601 format";
-    ms.ok_or_else(|| Refusal::new("InvalidArgument", text))
+    ms.ok_or_else(|| Rejection::new("InvalidArgument", text))
 }
 
 /// Tags as a query: `name=value&…`.
@@ -250,23 +255,23 @@ pub fn tag_query(tags: &[(String, String)]) -> String {
     form_urlencoded::Serializer::new(String::new()).extend_pairs(tags).finish()
 }
 
-fn read_tags(query: &str) -> Result<Vec<(String, String)>, Refusal> {
+fn parse_tags(query: &str) -> Result<Vec<(String, String)>, Rejection> {
     let pairs = form_urlencoded::parse(query.as_bytes());
     let tags: Vec<_> = pairs.map(|(name, value)| (name.into_owned(), value.into_owned())).collect();
     if (1..tags.len()).any(|at| is_repeated(&tags, at)) {
         let text = "The header 'x-amz-tagging' shall be encoded as UTF-8 then URLEncoded URL query parameters without tag name duplicates.";
-        return Err(Refusal::new("InvalidArgument", text));
+        return Err(Rejection::new("InvalidArgument", text));
     }
     check_tags(&tags, OBJECT_TAGS_MAX)?;
     Ok(tags)
 }
 
 /// Refuses tags that S3 does not allow.
-pub fn check_tags(tags: &[(String, String)], most: usize) -> Result<(), Refusal> {
-    if tags.len() > most {
-        let what = if most == OBJECT_TAGS_MAX { "Object tags" } else { "Bucket tag count" };
-        let text = format!("{what} cannot be greater than {most}");
-        return Err(Refusal::new("InvalidTag", text).with_status(400));
+pub fn check_tags(tags: &[(String, String)], limit: usize) -> Result<(), Rejection> {
+    if tags.len() > limit {
+        let what = if limit == OBJECT_TAGS_MAX { "Object tags" } else { "Bucket tag count" };
+        let text = format!("{what} cannot be greater than {limit}");
+        return Err(Rejection::new("InvalidTag", text).with_status(400));
     }
     for (at, (name, value)) in tags.iter().enumerate() {
         let is_allowed = |letter: char| letter.is_alphanumeric() || " +-=._:/@".contains(letter);
@@ -292,21 +297,21 @@ fn is_repeated(tags: &[(String, String)], at: usize) -> bool {
     tags.iter().take(at).any(|(known, _)| Some(known) == name)
 }
 
-fn invalid_tag(text: &'static str) -> Refusal {
-    Refusal::new("InvalidTag", text).with_status(400)
+fn invalid_tag(text: &'static str) -> Rejection {
+    Rejection::new("InvalidTag", text).with_status(400)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn headers(given: &[(&str, &str)]) -> Headers {
-        Headers(given.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
+    fn headers(input: &[(&str, &str)]) -> Headers {
+        Headers(input.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect())
     }
 
     #[test]
-    fn attributes_leave_the_headers_and_come_back() {
-        let given = headers(&[
+    fn attributes_round_trip_through_headers() {
+        let input = headers(&[
             ("content-type", "text/plain"),
             (TAGGING, "a=1&b+c=%C3%A4"),
             (LOCK_MODE, "GOVERNANCE"),
@@ -314,22 +319,22 @@ mod tests {
             (LEGAL_HOLD, "ON"),
             (STORAGE_CLASS, "STANDARD_IA"),
         ]);
-        let (kept, attributes) = split(given);
+        let (kept, attributes) = split(input);
         assert_eq!(kept, headers(&[("content-type", "text/plain")]));
         assert_eq!(attributes.tags, [("a".to_owned(), "1".to_owned()), ("b c".to_owned(), "ä".to_owned())]);
         assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
         assert_eq!(split(headers(&[(STORAGE_CLASS, STANDARD)])).1, Attributes::default());
 
-        let mut given = headers(&[("content-type", "text/plain")]);
-        put_list(&mut given, "alice".into(), Some("[]".into()));
-        put_owner(&mut given, Some("bob"));
-        let (kept, attributes) = split(given);
+        let mut input = headers(&[("content-type", "text/plain")]);
+        put_acl(&mut input, "alice".into(), Some("[]".into()));
+        put_owner(&mut input, Some("bob"));
+        let (kept, attributes) = split(input);
         assert_eq!((attributes.owner(), attributes.grants()), (Some("alice"), Some("[]")));
         assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
     }
 
     #[test]
-    fn how_an_object_is_encrypted_travels_with_it_and_no_client_says_it() {
+    fn encryption_header_is_preserved_and_internal() {
         let encryption = Encryption {
             kind: tenfour_types::EncryptionKind::Kms,
             data_key: vec![0, 1, 255],
@@ -337,16 +342,16 @@ mod tests {
             context: Some("{\"a\":\"ä\"}".into()),
             bucket_key: true,
         };
-        let mut given = headers(&[("content-type", "text/plain")]);
-        put_encryption(&mut given, &encryption);
-        put_key_name(&mut given, "alias/a key");
-        assert_eq!(key_name(&given), Some("alias/a key"));
-        assert!(admit(&given, Level(2)).is_err() && admit(&given, VERSIONS).is_ok());
-        let (kept, attributes) = split(given);
+        let mut input = headers(&[("content-type", "text/plain")]);
+        put_encryption(&mut input, &encryption);
+        put_key_name(&mut input, "alias/a key");
+        assert_eq!(key_name(&input), Some("alias/a key"));
+        assert!(admit(&input, Level(2)).is_err() && admit(&input, VERSIONS).is_ok());
+        let (kept, attributes) = split(input);
         assert_eq!(kept, headers(&[("content-type", "text/plain")]));
         assert_eq!(attributes.encryption.as_deref(), Some(&encryption));
         assert_eq!(split(join(kept.clone(), &attributes)), (kept, attributes));
-        assert!(!crate::headers::is_kept(ENCRYPTION));
+        assert!(!crate::headers::is_stored(ENCRYPTION));
 
         let mut odd = headers(&[(TAGGING, "aws:a=1")]);
         put_encryption(&mut odd, &encryption);
@@ -354,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn what_s3_does_not_allow_is_refused() {
+    fn invalid_attributes_are_rejected() {
         let code = |name, value: &str| check(&headers(&[(name, value)])).unwrap_err().code().to_owned();
         assert_eq!(code(LOCK_MODE, "GOVERNANCE"), "InvalidArgument");
         assert_eq!(code(LEGAL_HOLD, "on"), "InvalidArgument");

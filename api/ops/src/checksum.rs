@@ -4,7 +4,7 @@
 //! Nothing here knows where the bytes come from. Each kind that is wanted costs one pass and no more: nothing is computed
 //! that was neither asked for nor has to be kept.
 
-use crate::transfer::Digested;
+use crate::transfer::ComputedDigests;
 use aws_lc_rs::digest::{Context, SHA1_FOR_LEGACY_USE_ONLY, SHA256};
 use crc_fast::CrcAlgorithm;
 use tenfour_erasure::Md5;
@@ -47,7 +47,7 @@ pub fn kind(text: &str) -> Option<ChecksumKind> {
 }
 
 /// Whether checksums of parts can be combined into that of the whole.
-pub const fn combines(kind: ChecksumKind) -> bool {
+pub const fn is_combinable(kind: ChecksumKind) -> bool {
     matches!(kind, ChecksumKind::Crc32 | ChecksumKind::Crc32c | ChecksumKind::Crc64Nvme)
 }
 
@@ -113,36 +113,36 @@ impl Hasher {
 /// Every checksum that is wanted of the bytes of an object or a part. Those that are stored are encoded, and that gives their
 /// CRC-64/NVME: no pass is made here for it.
 pub struct Hashers {
-    wanted: Vec<(ChecksumKind, Option<Hasher>)>,
+    hashers: Vec<(ChecksumKind, Option<Hasher>)>,
 }
 
 impl Hashers {
     /// Of no bytes yet.
     pub fn new(kinds: impl IntoIterator<Item = ChecksumKind>) -> Self {
-        let wanted = |kind| (kind, (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)));
-        Self { wanted: kinds.into_iter().map(wanted).collect() }
+        let hashers = |kind| (kind, (kind != ChecksumKind::Crc64Nvme).then(|| Hasher::new(kind)));
+        Self { hashers: kinds.into_iter().map(hashers).collect() }
     }
 
     /// Whether the CRC-64/NVME is among them.
-    pub fn want_crc64(&self) -> bool {
-        self.wanted.iter().any(|(kind, _)| *kind == ChecksumKind::Crc64Nvme)
+    pub fn needs_crc64(&self) -> bool {
+        self.hashers.iter().any(|(kind, _)| *kind == ChecksumKind::Crc64Nvme)
     }
 
     /// The next bytes.
     pub fn update(&mut self, bytes: &[u8]) {
-        self.wanted
+        self.hashers
             .iter_mut()
             .filter_map(|(_, hasher)| hasher.as_mut())
             .for_each(|hasher| hasher.update(bytes));
     }
 
     /// The checksums, when the encoder has seen all bytes.
-    pub fn finish(self, digested: &Digested) -> Vec<Checksum> {
+    pub fn finish(self, digested: &ComputedDigests) -> Vec<Checksum> {
         let checksum = |(kind, hasher): (ChecksumKind, Option<Hasher>)| match hasher {
             Some(hasher) => Some(hasher.finish()),
             None => digested.crc64.map(|crc64| Checksum { kind, value: crc_bytes(kind, crc64), parts: None }),
         };
-        self.wanted.into_iter().filter_map(checksum).collect()
+        self.hashers.into_iter().filter_map(checksum).collect()
     }
 }
 
@@ -159,7 +159,7 @@ pub fn multipart_etag(parts: impl IntoIterator<Item = ETag>) -> ETag {
 
 /// The checksum of a multipart object from those of its parts, each with its length; `None` when one is missing.
 /// `full_object` says whether it is one of all bytes, which only CRCs allow, or one of the parts' checksums.
-pub fn of_parts(
+pub fn from_parts(
     kind: ChecksumKind,
     full_object: bool,
     parts: &[(u64, Option<&Checksum>)],
@@ -197,37 +197,37 @@ mod tests {
     use md5::Digest as _;
     use proptest::prelude::*;
 
-    fn of(kind: ChecksumKind, bytes: &[u8]) -> Checksum {
+    fn checksum_of(kind: ChecksumKind, bytes: &[u8]) -> Checksum {
         let mut hasher = Hasher::new(kind);
         hasher.update(bytes);
         hasher.finish()
     }
 
     #[test]
-    fn known_answers() {
+    fn known_test_vectors() {
         let bytes = b"123456789";
-        assert_eq!(hex::encode(of(ChecksumKind::Crc32, bytes).value), "cbf43926");
-        assert_eq!(hex::encode(of(ChecksumKind::Crc32c, bytes).value), "e3069283");
-        assert_eq!(hex::encode(of(ChecksumKind::Crc64Nvme, bytes).value), "ae8b14860a799888");
+        assert_eq!(hex::encode(checksum_of(ChecksumKind::Crc32, bytes).value), "cbf43926");
+        assert_eq!(hex::encode(checksum_of(ChecksumKind::Crc32c, bytes).value), "e3069283");
+        assert_eq!(hex::encode(checksum_of(ChecksumKind::Crc64Nvme, bytes).value), "ae8b14860a799888");
         assert_eq!(
-            hex::encode(of(ChecksumKind::Sha1, bytes).value),
+            hex::encode(checksum_of(ChecksumKind::Sha1, bytes).value),
             "f7c3bc1d808e04732adf679965ccc34ca7ae3441"
         );
         assert_eq!(
-            hex::encode(of(ChecksumKind::Sha256, bytes).value),
+            hex::encode(checksum_of(ChecksumKind::Sha256, bytes).value),
             "15e2b0d3c33891ebb0f1ef609ec419420c20e320ce94c65fbc8c3312448eb225"
         );
         for kind in KINDS {
-            assert_eq!(of(kind, bytes).value.len(), kind.bytes());
+            assert_eq!(checksum_of(kind, bytes).value.len(), kind.bytes());
             assert_eq!(super::kind(&name(kind).to_uppercase()), Some(kind));
         }
     }
 
     #[test]
     fn the_multipart_etag_is_the_md5_of_md5s() {
-        let of = |bytes: &[u8]| ETag { md5: md5::Md5::digest(bytes).into(), parts: None };
+        let checksum_of = |bytes: &[u8]| ETag { md5: md5::Md5::digest(bytes).into(), parts: None };
         // Computed with Python's hashlib.
-        let etag = multipart_etag([of(b"a"), of(b"b")]);
+        let etag = multipart_etag([checksum_of(b"a"), checksum_of(b"b")]);
         assert_eq!(etag.to_string(), "96e024ba2074fe77e8e965ba43a704be-2");
     }
 
@@ -235,21 +235,21 @@ mod tests {
         #[test]
         fn crcs_of_parts_combine_into_that_of_the_whole(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..200), 1..6)) {
             let whole: Vec<u8> = parts.concat();
-            for kind in KINDS.into_iter().filter(|&kind| combines(kind)) {
-                let sums: Vec<Checksum> = parts.iter().map(|part| of(kind, part)).collect();
+            for kind in KINDS.into_iter().filter(|&kind| is_combinable(kind)) {
+                let sums: Vec<Checksum> = parts.iter().map(|part| checksum_of(kind, part)).collect();
                 let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
-                prop_assert_eq!(of_parts(kind, true, &pairs), Some(of(kind, &whole)));
+                prop_assert_eq!(from_parts(kind, true, &pairs), Some(checksum_of(kind, &whole)));
             }
         }
 
         #[test]
         fn a_composite_is_the_checksum_of_checksums(parts in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 1..50), 1..6)) {
             for kind in KINDS {
-                let sums: Vec<Checksum> = parts.iter().map(|part| of(kind, part)).collect();
+                let sums: Vec<Checksum> = parts.iter().map(|part| checksum_of(kind, part)).collect();
                 let pairs: Vec<_> = parts.iter().zip(&sums).map(|(part, sum)| (part.len() as u64, Some(sum))).collect();
                 let joined: Vec<u8> = sums.iter().flat_map(|sum| sum.value.clone()).collect();
-                let composite = of_parts(kind, false, &pairs).unwrap();
-                prop_assert_eq!(&composite.value, &of(kind, &joined).value);
+                let composite = from_parts(kind, false, &pairs).unwrap();
+                prop_assert_eq!(&composite.value, &checksum_of(kind, &joined).value);
                 prop_assert_eq!(composite.parts, Some(parts.len() as u32));
             }
         }
@@ -257,10 +257,13 @@ mod tests {
 
     #[test]
     fn a_missing_part_checksum_gives_none() {
-        let sum = of(ChecksumKind::Crc32, b"a");
+        let sum = checksum_of(ChecksumKind::Crc32, b"a");
         for full_object in [true, false] {
-            assert_eq!(of_parts(ChecksumKind::Crc32, full_object, &[(1, Some(&sum)), (1, None)]), None);
+            assert_eq!(from_parts(ChecksumKind::Crc32, full_object, &[(1, Some(&sum)), (1, None)]), None);
         }
-        assert_eq!(of_parts(ChecksumKind::Sha1, true, &[(1, Some(&of(ChecksumKind::Sha1, b"a")))]), None);
+        assert_eq!(
+            from_parts(ChecksumKind::Sha1, true, &[(1, Some(&checksum_of(ChecksumKind::Sha1, b"a")))]),
+            None
+        );
     }
 }

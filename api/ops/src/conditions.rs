@@ -4,14 +4,14 @@ use tenfour_types::{ETag, Manifest};
 
 /// An ETag that a client named, or any.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Tag {
+pub enum ETagMatch {
     /// `*`
     Any,
     /// One of these; those that no object here could have are left out.
     OneOf(Vec<ETag>),
 }
 
-impl Tag {
+impl ETagMatch {
     fn matches(&self, etag: ETag) -> bool {
         match self {
             Self::Any => true,
@@ -22,9 +22,9 @@ impl Tag {
 
 /// Reads an ETag without its quotes: 32 hexadecimal digits and, of a multipart object, `-` and the number of parts, as we write it.
 pub fn parse_etag(text: &str) -> Option<ETag> {
-    let as_written = |parts: &str| parts.parse().ok().filter(|_| !parts.starts_with(['0', '+']));
+    let parse_canonical = |parts: &str| parts.parse().ok().filter(|_| !parts.starts_with(['0', '+']));
     let (digits, parts) = match text.split_once('-') {
-        Some((digits, parts)) => (digits, Some(as_written(parts)?)),
+        Some((digits, parts)) => (digits, Some(parse_canonical(parts)?)),
         None => (text, None),
     };
     let mut md5 = [0; 16];
@@ -36,9 +36,9 @@ pub fn parse_etag(text: &str) -> Option<ETag> {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Conditions {
     /// `If-Match`
-    pub matches: Option<Tag>,
+    pub matches: Option<ETagMatch>,
     /// `If-None-Match`
-    pub none_matches: Option<Tag>,
+    pub none_matches: Option<ETagMatch>,
     /// `If-Modified-Since`, seconds since 1970.
     pub modified_since: Option<i64>,
     /// `If-Unmodified-Since`, seconds since 1970.
@@ -58,7 +58,7 @@ pub enum IfRange {
 
 impl IfRange {
     /// Whether it is this object.
-    pub fn holds(&self, manifest: &Manifest) -> bool {
+    pub fn matches(&self, manifest: &Manifest) -> bool {
         match self {
             Self::Is(tag) => *tag == manifest.etag,
             Self::Date(seconds) => {
@@ -73,7 +73,7 @@ impl IfRange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// Go on.
-    Holds,
+    Satisfied,
     /// 412.
     Failed,
     /// 304.
@@ -82,7 +82,7 @@ pub enum Verdict {
 
 impl Conditions {
     /// Judges an object.
-    pub fn judge(&self, manifest: &Manifest) -> Verdict {
+    pub fn evaluate(&self, manifest: &Manifest) -> Verdict {
         let modified = i64::try_from(manifest.modified_ms / 1000).unwrap_or(i64::MAX);
         let matches = self.matches.as_ref().map(|tag| tag.matches(manifest.etag));
         let none_matches = self.none_matches.as_ref().map(|tag| tag.matches(manifest.etag));
@@ -93,7 +93,7 @@ impl Conditions {
         }
         match (none_matches, changed_after(self.modified_since)) {
             (Some(true), _) | (None, Some(false)) => Verdict::NotModified,
-            _ => Verdict::Holds,
+            _ => Verdict::Satisfied,
         }
     }
 }
@@ -115,52 +115,54 @@ mod tests {
         }
     }
 
-    fn judge(
+    fn evaluate(
         matches: Option<bool>,
         unmodified: Option<i64>,
         none: Option<bool>,
         modified: Option<i64>,
     ) -> Verdict {
-        let tag = |hit: bool| Tag::OneOf(vec![ETag { md5: [if hit { 1 } else { 2 }; 16], parts: None }]);
+        let tag =
+            |hit: bool| ETagMatch::OneOf(vec![ETag { md5: [if hit { 1 } else { 2 }; 16], parts: None }]);
         Conditions {
             matches: matches.map(tag),
             none_matches: none.map(tag),
             modified_since: modified,
             unmodified_since: unmodified,
         }
-        .judge(&manifest())
+        .evaluate(&manifest())
     }
 
     #[test]
-    fn conditions_are_judged_as_s3_documents_them() {
-        use Verdict::{Failed, Holds, NotModified};
-        assert_eq!(judge(None, None, None, None), Holds);
-        assert_eq!(judge(Some(true), None, None, None), Holds);
-        assert_eq!(judge(Some(false), None, None, None), Failed);
-        assert_eq!(judge(None, Some(999), None, None), Failed);
-        assert_eq!(judge(None, Some(1000), None, None), Holds);
+    fn conditions_follow_s3_precedence() {
+        use Verdict::{Failed, NotModified, Satisfied};
+        assert_eq!(evaluate(None, None, None, None), Satisfied);
+        assert_eq!(evaluate(Some(true), None, None, None), Satisfied);
+        assert_eq!(evaluate(Some(false), None, None, None), Failed);
+        assert_eq!(evaluate(None, Some(999), None, None), Failed);
+        assert_eq!(evaluate(None, Some(1000), None, None), Satisfied);
         // If-Match that holds outweighs If-Unmodified-Since that does not.
-        assert_eq!(judge(Some(true), Some(999), None, None), Holds);
-        assert_eq!(judge(None, None, Some(true), None), NotModified);
-        assert_eq!(judge(None, None, Some(false), None), Holds);
-        assert_eq!(judge(None, None, None, Some(1000)), NotModified);
-        assert_eq!(judge(None, None, None, Some(999)), Holds);
+        assert_eq!(evaluate(Some(true), Some(999), None, None), Satisfied);
+        assert_eq!(evaluate(None, None, Some(true), None), NotModified);
+        assert_eq!(evaluate(None, None, Some(false), None), Satisfied);
+        assert_eq!(evaluate(None, None, None, Some(1000)), NotModified);
+        assert_eq!(evaluate(None, None, None, Some(999)), Satisfied);
         // If-None-Match that holds outweighs If-Modified-Since that does not, and the reverse.
-        assert_eq!(judge(None, None, Some(false), Some(1000)), Holds);
-        assert_eq!(judge(None, None, Some(true), Some(999)), NotModified);
-        assert_eq!(judge(Some(false), None, Some(true), None), Failed);
+        assert_eq!(evaluate(None, None, Some(false), Some(1000)), Satisfied);
+        assert_eq!(evaluate(None, None, Some(true), Some(999)), NotModified);
+        assert_eq!(evaluate(Some(false), None, Some(true), None), Failed);
         assert_eq!(
-            Conditions { none_matches: Some(Tag::Any), ..Conditions::default() }.judge(&manifest()),
+            Conditions { none_matches: Some(ETagMatch::Any), ..Conditions::default() }.evaluate(&manifest()),
             NotModified
         );
         assert_eq!(
-            Conditions { matches: Some(Tag::OneOf(Vec::new())), ..Conditions::default() }.judge(&manifest()),
+            Conditions { matches: Some(ETagMatch::OneOf(Vec::new())), ..Conditions::default() }
+                .evaluate(&manifest()),
             Failed
         );
     }
 
     #[test]
-    fn etags_are_read() {
+    fn etags_are_parsed() {
         let text = "ab".repeat(16);
         assert_eq!(parse_etag(&text), Some(ETag { md5: [0xab; 16], parts: None }));
         assert_eq!(parse_etag(&format!("{text}-12")), Some(ETag { md5: [0xab; 16], parts: Some(12) }));

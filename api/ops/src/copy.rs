@@ -8,13 +8,14 @@
 //! back, before the PUT pipeline takes any.
 
 use crate::checksum::Hashers;
+use crate::condition_keys;
 use crate::conditions::{Conditions, Verdict};
-use crate::encryption::{Encrypting, Sought, unlock};
-use crate::facts;
-use crate::reading::open;
-use crate::requester::Wants;
+use crate::encryption::{ReadScope, WriteEncryption, unlock};
+use crate::reading::decrypt;
+use crate::requester::AccessRequest;
 use crate::transfer::{
-    Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary, Wanted, WriteError,
+    ComputedDigests, Destination, ReadError, ReadRange, Sink, Source, SourceError, Stored, Summary,
+    WriteError,
 };
 use crate::{Backend, OpError};
 use bytes::Bytes;
@@ -32,103 +33,103 @@ const COPIES_MAX: usize = 4;
 /// The pipelines' memory must be so large for each of them: a stripe that is read and two that are written, with room.
 const COPY_MEMORY_BYTES: usize = 48 << 20;
 /// A copy waits so long for its turn.
-const COPY_WAIT: Duration = Duration::from_secs(15);
+const COPY_QUEUE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// What is copied.
 #[derive(Clone)]
-pub struct Origin {
+pub struct CopyOrigin {
     /// Who wants it, from which bucket.
-    pub wants: Wants,
+    pub access: AccessRequest,
     /// Its key.
     pub key: ObjectKey,
     /// Which version; `None` for the current one.
     pub version: Option<VersionRef>,
     /// All of it, or a range.
-    pub wanted: Wanted,
+    pub range: ReadRange,
     /// What it is bound to.
     pub conditions: Conditions,
     /// The key that the client sends for it (SSE-C).
     pub customer: Option<CustomerKey>,
 }
 
-impl Origin {
+impl CopyOrigin {
     /// The tags that the source has now. Empty if it cannot be read: the copy itself reports why.
     pub async fn tags(&self, backend: &dyn Backend) -> Vec<(String, String)> {
-        let source = open(backend, &self.wants, &self.key, self.version, Wanted::Head).await;
+        let source = decrypt(backend, &self.access, &self.key, self.version, ReadRange::Head).await;
         source.map(|source| source.attributes.tags).unwrap_or_default()
     }
 }
 
 /// The request for a copy that takes these tags from its source. Conditions see them instead of the ignored `x-amz-tagging` header.
-pub fn with_source_tags(wants: &Wants, tags: &[(String, String)]) -> Wants {
-    wants.replacing(&["s3:requestobjecttag"], facts::of_tags(tags.iter().cloned()))
+pub fn with_source_tags(access: &AccessRequest, tags: &[(String, String)]) -> AccessRequest {
+    access.replacing_condition_keys(&["s3:requestobjecttag"], condition_keys::from_tags(tags.iter().cloned()))
 }
 
 /// Where to, and which checksums are to be kept of it.
-pub struct Target {
+pub struct CopyTarget {
     /// An object or a part.
     pub destination: Destination,
     /// Kinds of checksums.
-    pub kept: Vec<ChecksumKind>,
+    pub checksum_kinds: Vec<ChecksumKind>,
 }
 
 /// The copies that run.
-pub struct Copies {
+pub struct CopyLimiter {
     free: Semaphore,
-    wait: Duration,
+    queue_timeout: Duration,
 }
 
-impl Copies {
+impl CopyLimiter {
     /// As many as pipelines with so much memory can do at once.
     pub fn new(memory_bytes: usize) -> Self {
-        let at_once = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, COPIES_MAX);
-        Self { free: Semaphore::new(at_once), wait: COPY_WAIT.scaled() }
+        let concurrency = (memory_bytes / COPY_MEMORY_BYTES).clamp(1, COPIES_MAX);
+        Self { free: Semaphore::new(concurrency), queue_timeout: COPY_QUEUE_TIMEOUT.scaled() }
     }
 
-    async fn turn(&self) -> Result<SemaphorePermit<'_>, OpError> {
-        let turn = timeout(self.wait, self.free.acquire()).await;
-        turn.ok().and_then(Result::ok).ok_or(OpError::Write(WriteError::Overloaded))
+    async fn acquire(&self) -> Result<SemaphorePermit<'_>, OpError> {
+        let permit = timeout(self.queue_timeout, self.free.acquire()).await;
+        permit.ok().and_then(Result::ok).ok_or(OpError::Write(WriteError::Overloaded))
     }
 
     /// Copies; `target` decides by the origin's manifest and attributes. Says which version was read, too, where versions have ids.
     pub async fn run<F>(
         &self,
         backend: &dyn Backend,
-        origin: &Origin,
-        wants: &Wants,
-        encrypting: &Encrypting,
+        origin: &CopyOrigin,
+        access: &AccessRequest,
+        encrypting: &WriteEncryption,
         target: F,
     ) -> Result<(Stored, Option<VersionId>), OpError>
     where
-        F: FnOnce(&Manifest, &Attributes) -> Result<Target, OpError> + Send,
+        F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
     {
-        wants.bucket_now(backend).await?;
-        let _turn = self.turn().await?;
-        run(backend, origin, wants, encrypting, target).await
+        access.resolve_bucket(backend).await?;
+        let _turn = self.acquire().await?;
+        run(backend, origin, access, encrypting, target).await
     }
 }
 
 async fn run<F>(
     backend: &dyn Backend,
-    origin: &Origin,
-    wants: &Wants,
-    encrypting: &Encrypting,
+    origin: &CopyOrigin,
+    access: &AccessRequest,
+    encrypting: &WriteEncryption,
     target: F,
 ) -> Result<(Stored, Option<VersionId>), OpError>
 where
-    F: FnOnce(&Manifest, &Attributes) -> Result<Target, OpError> + Send,
+    F: FnOnce(&Manifest, &Attributes) -> Result<CopyTarget, OpError> + Send,
 {
-    let opened = open(backend, &origin.wants, &origin.key, origin.version, origin.wanted).await;
+    let opened = decrypt(backend, &origin.access, &origin.key, origin.version, origin.range).await;
     let mut reading = opened.map_err(|error| match error {
-        ReadError::Marker { is_named: true, .. } => {
+        ReadError::Marker { has_version_id: true, .. } => {
             let text =
                 "The source of a copy request may not specifically refer to a delete marker by version id.";
             OpError::Invalid(text.to_owned())
         }
         error => error.into(),
     })?;
-    unlock(backend, &origin.wants, &mut reading, origin.customer.as_ref(), Sought::Bytes).await?;
-    if origin.conditions.judge(&reading.manifest) != Verdict::Holds {
+    unlock(backend, &origin.access, &mut reading, origin.customer.as_ref(), ReadScope::Bytes).await?;
+    if origin.conditions.evaluate(&reading.manifest) != Verdict::Satisfied {
         return Err(OpError::PreconditionFailed);
     }
     let (first, end) = reading.range;
@@ -139,48 +140,55 @@ where
         return Err(OpError::Invalid(text));
     }
     let target = target(&reading.manifest, &reading.attributes)?;
-    let mut source = Relay::new(reading.body, end - first, target.kept);
-    source.gather(STRIPE_DATA_BYTES_MAX).await?;
-    let who = wants.storing(EventKind::Copy);
-    match encrypting.store(backend, &who, target.destination, &mut source).await {
+    let mut source = Relay::new(reading.body, end - first, target.checksum_kinds);
+    source.prefetch(STRIPE_DATA_BYTES_MAX).await?;
+    let authoriser = access.with_event_kind(EventKind::Copy);
+    match encrypting.store(backend, &authoriser, target.destination, &mut source).await {
         Ok(mut stored) => {
             stored.transports.extend(reading.transports);
             Ok((stored, reading.version_id))
         }
-        Err(error) => Err(source.cause_of(error)),
+        Err(error) => Err(source.root_cause(error)),
     }
 }
 
 /// A sink as a source.
 pub struct Relay {
-    from: Box<dyn Sink>,
-    rest: Bytes,
+    sink: Box<dyn Sink>,
+    buffered: Bytes,
     size: u64,
-    passed: u64,
+    bytes_read: u64,
     hashers: Option<Hashers>,
     failure: Option<ReadError>,
 }
 
 impl Relay {
-    /// Reads `size` bytes from `from`, and computes the checksums of the kinds in `kept`.
-    pub fn new(from: Box<dyn Sink>, size: u64, kept: Vec<ChecksumKind>) -> Self {
-        Self { from, rest: Bytes::new(), size, passed: 0, hashers: Some(Hashers::new(kept)), failure: None }
+    /// Reads `size` bytes from `sink`, and computes the checksums of the kinds in `checksum_kinds`.
+    pub fn new(from: Box<dyn Sink>, size: u64, checksum_kinds: Vec<ChecksumKind>) -> Self {
+        Self {
+            sink: from,
+            buffered: Bytes::new(),
+            size,
+            bytes_read: 0,
+            hashers: Some(Hashers::new(checksum_kinds)),
+            failure: None,
+        }
     }
 
     /// The read error behind a failed write, if there was one.
-    pub fn cause_of(self, error: WriteError) -> OpError {
+    pub fn root_cause(self, error: WriteError) -> OpError {
         self.failure.map_or(error.into(), OpError::Read)
     }
 
     /// Takes the first bytes, so many or all, into memory that is not the pipelines'.
-    async fn gather(&mut self, most: usize) -> Result<(), ReadError> {
-        let most = usize::try_from(self.size).unwrap_or(usize::MAX).min(most);
-        let mut first = Vec::with_capacity(most);
-        while first.len() < most {
-            let Some(bytes) = self.from.next().await else { break };
+    async fn prefetch(&mut self, max_bytes: usize) -> Result<(), ReadError> {
+        let max_bytes = usize::try_from(self.size).unwrap_or(usize::MAX).min(max_bytes);
+        let mut first = Vec::with_capacity(max_bytes);
+        while first.len() < max_bytes {
+            let Some(bytes) = self.sink.next().await else { break };
             first.extend_from_slice(&bytes?);
         }
-        self.rest = first.into();
+        self.buffered = first.into();
         Ok(())
     }
 }
@@ -192,33 +200,33 @@ impl Source for Relay {
     }
 
     async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        while self.rest.is_empty() {
-            match self.from.next().await {
-                Some(Ok(bytes)) => self.rest = bytes,
+        while self.buffered.is_empty() {
+            match self.sink.next().await {
+                Some(Ok(bytes)) => self.buffered = bytes,
                 Some(Err(error)) => {
                     self.failure = Some(error);
                     return Err(SourceError::Truncated);
                 }
-                None if self.passed == self.size => return Ok(0),
+                None if self.bytes_read == self.size => return Ok(0),
                 None => return Err(SourceError::Truncated),
             }
         }
-        let taken = self.rest.split_to(self.rest.len().min(into.len()));
+        let taken = self.buffered.split_to(self.buffered.len().min(into.len()));
         let (filled, _) = into.split_at_mut(taken.len());
         filled.copy_from_slice(&taken);
         if let Some(hashers) = &mut self.hashers {
             hashers.update(filled);
         }
-        self.passed += filled.len() as u64;
+        self.bytes_read += filled.len() as u64;
         Ok(filled.len())
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::want_crc64)
+        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
-        if self.passed != self.size {
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+        if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
         let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
@@ -230,10 +238,10 @@ impl Source for Relay {
 mod tests {
     use super::*;
 
-    struct Pieces(Vec<Result<&'static str, ReadError>>);
+    struct MockSink(Vec<Result<&'static str, ReadError>>);
 
     #[async_trait::async_trait]
-    impl Sink for Pieces {
+    impl Sink for MockSink {
         async fn next(&mut self) -> Option<Result<Bytes, ReadError>> {
             (!self.0.is_empty()).then(|| self.0.remove(0).map(|text| Bytes::from_static(text.as_bytes())))
         }
@@ -246,7 +254,11 @@ mod tests {
                 0 => {
                     let etag = tenfour_types::ETag { md5: [0; 16], parts: None };
                     return relay
-                        .finish(Digested { etag, md5: None, crc64: Some(tenfour_erasure::crc64(&all)) })
+                        .finish(ComputedDigests {
+                            etag,
+                            md5: None,
+                            crc64: Some(tenfour_erasure::crc64(&all)),
+                        })
                         .await
                         .map(|_| all);
                 }
@@ -256,45 +268,47 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn bytes_are_handed_on_in_order() {
-        let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok(""), Ok("world")])), 11, Vec::new());
+    async fn bytes_are_relayed_in_order() {
+        let mut relay =
+            Relay::new(Box::new(MockSink(vec![Ok("hello "), Ok(""), Ok("world")])), 11, Vec::new());
         assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
     }
 
     #[tokio::test]
-    async fn what_was_gathered_first_comes_first() {
-        for most in [0, 1, 8, 100] {
+    async fn prefetched_bytes_come_first() {
+        for max_bytes in [0, 1, 8, 100] {
             let mut relay =
-                Relay::new(Box::new(Pieces(vec![Ok("hello "), Ok("wo"), Ok("rld")])), 11, Vec::new());
-            relay.gather(most).await.unwrap();
-            assert!(relay.rest.len() >= most.min(11));
+                Relay::new(Box::new(MockSink(vec![Ok("hello "), Ok("wo"), Ok("rld")])), 11, Vec::new());
+            relay.prefetch(max_bytes).await.unwrap();
+            assert!(relay.buffered.len() >= max_bytes.min(11));
             assert_eq!(drain(&mut relay).await.unwrap(), b"hello world");
         }
-        let mut relay = Relay::new(Box::new(Pieces(vec![Err(ReadError::Overloaded)])), 11, Vec::new());
-        assert!(matches!(relay.gather(9).await, Err(ReadError::Overloaded)));
+        let mut relay = Relay::new(Box::new(MockSink(vec![Err(ReadError::Overloaded)])), 11, Vec::new());
+        assert!(matches!(relay.prefetch(9).await, Err(ReadError::Overloaded)));
     }
 
     #[tokio::test]
-    async fn copies_take_turns_and_none_waits_for_ever() {
-        let copies = Copies { wait: Duration::from_millis(50), ..Copies::new(COPY_MEMORY_BYTES) };
-        let turn = copies.turn().await.unwrap();
-        assert!(matches!(copies.turn().await, Err(OpError::Write(WriteError::Overloaded))));
-        drop(turn);
-        assert!(copies.turn().await.is_ok());
-        assert_eq!(Copies::new(usize::MAX).free.available_permits(), COPIES_MAX);
-        assert_eq!(Copies::new(0).free.available_permits(), 1);
+    async fn copies_queue_with_a_timeout() {
+        let copies =
+            CopyLimiter { queue_timeout: Duration::from_millis(50), ..CopyLimiter::new(COPY_MEMORY_BYTES) };
+        let permit = copies.acquire().await.unwrap();
+        assert!(matches!(copies.acquire().await, Err(OpError::Write(WriteError::Overloaded))));
+        drop(permit);
+        assert!(copies.acquire().await.is_ok());
+        assert_eq!(CopyLimiter::new(usize::MAX).free.available_permits(), COPIES_MAX);
+        assert_eq!(CopyLimiter::new(0).free.available_permits(), 1);
     }
 
     #[tokio::test]
-    async fn a_read_that_fails_or_ends_early_fails_the_copy_and_says_why() {
+    async fn failed_or_short_read_fails_copy_with_cause() {
         let mut relay = Relay::new(
-            Box::new(Pieces(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))])),
+            Box::new(MockSink(vec![Ok("hello"), Err(ReadError::Unavailable("x".into()))])),
             11,
             Vec::new(),
         );
         assert!(drain(&mut relay).await.is_err());
         assert!(matches!(relay.failure, Some(ReadError::Unavailable(_))));
-        let mut relay = Relay::new(Box::new(Pieces(vec![Ok("hello")])), 11, Vec::new());
+        let mut relay = Relay::new(Box::new(MockSink(vec![Ok("hello")])), 11, Vec::new());
         assert_eq!(drain(&mut relay).await, Err(SourceError::Truncated));
     }
 }

@@ -5,10 +5,10 @@ mod operation;
 mod requests;
 mod slowest;
 
-pub use operation::{Operation, Place};
+pub use operation::{Operation, ResourceKind};
 pub use requests::{
-    BucketCounters, BucketFigures, Carrier, Ended, EndedRequests, OperationFigures, RequestFigures,
-    RequestFlow, Requests,
+    BucketCounters, BucketMetrics, CompletedRequest, OperationMetrics, RequestCounters, RequestLatency,
+    RequestMetrics, RequestTraffic, RequestTransport,
 };
 pub use slowest::SlowRequest;
 
@@ -24,7 +24,7 @@ use std::time::Instant;
 #[derive(Debug, Default)]
 pub struct Counters {
     /// Requests, by what they do and how they end.
-    pub requests: Arc<Requests>,
+    pub requests: Arc<RequestCounters>,
     /// Bytes from the front into registered memory, with the checksums that the client gave.
     pub receive: Stage,
     /// Encoding and checksums.
@@ -118,7 +118,7 @@ impl Counters {
         let mut all = Vec::new();
         let mut add = |name: String, value: &AtomicU64| all.push((name, value.load(Ordering::Relaxed)));
         for (name, stage) in self.stages() {
-            add(format!("{name}_times"), &stage.times);
+            add(format!("{name}_times"), &stage.count);
             add(format!("{name}_wall_nanos"), &stage.wall_nanos);
             add(format!("{name}_busy_nanos"), &stage.busy_nanos);
         }
@@ -162,7 +162,7 @@ impl Counters {
             add(name.to_owned(), value);
         }
         for provider in PROVIDERS {
-            let traffic = self.traffic.of(provider);
+            let traffic = self.traffic.get(provider);
             add(format!("{provider}_stored_shards"), &traffic.stored_shards);
             add(format!("{provider}_stored_bytes"), &traffic.stored_bytes);
             add(format!("{provider}_fetched_shards"), &traffic.fetched_shards);
@@ -204,7 +204,7 @@ pub struct TokenCounters {
 #[derive(Debug, Default)]
 pub struct Stage {
     /// How often.
-    pub times: AtomicU64,
+    pub count: AtomicU64,
     /// From its begin to its end, nanoseconds.
     pub wall_nanos: AtomicU64,
     /// Running, not waiting, nanoseconds.
@@ -223,12 +223,12 @@ impl Stage {
 
     /// Runs what waits.
     pub fn measure<F: Future>(&self, work: F) -> Measured<'_, F> {
-        Measured { stage: self, begin: None, busy_nanos: 0, work: Box::pin(work) }
+        Measured { stage: self, started: None, busy_nanos: 0, work: Box::pin(work) }
     }
 
     /// Records one run of the stage.
     pub fn add(&self, wall_nanos: u64, busy_nanos: u64) {
-        self.times.fetch_add(1, Ordering::Relaxed);
+        self.count.fetch_add(1, Ordering::Relaxed);
         self.wall_nanos.fetch_add(wall_nanos, Ordering::Relaxed);
         self.busy_nanos.fetch_add(busy_nanos, Ordering::Relaxed);
     }
@@ -237,7 +237,7 @@ impl Stage {
 /// A future that is measured: only finished ones count.
 pub struct Measured<'a, F> {
     stage: &'a Stage,
-    begin: Option<Instant>,
+    started: Option<Instant>,
     busy_nanos: u64,
     work: Pin<Box<F>>,
 }
@@ -247,7 +247,7 @@ impl<F: Future> Future for Measured<'_, F> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         let now = Instant::now();
-        let begin = *self.begin.get_or_insert(now);
+        let begin = *self.started.get_or_insert(now);
         let polled = self.work.as_mut().poll(context);
         self.busy_nanos += now.elapsed().as_nanos() as u64;
         if polled.is_ready() {

@@ -10,7 +10,7 @@ const HTTP_DATE: &[BorrowedFormatItem<'_>] =
 const ISO_DATE: &[BorrowedFormatItem<'_>] =
     format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
 /// The last that has a year of four digits.
-const LAST: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);
+const MAX_DATE: OffsetDateTime = datetime!(9999-12-31 23:59:59 UTC);
 
 /// A date as HTTP writes it.
 pub fn http_date(ms: u64) -> String {
@@ -23,7 +23,7 @@ pub fn iso_date(ms: u64) -> String {
 }
 
 /// Milliseconds since 1970 of such a date, with or without a fraction of seconds.
-pub fn read_iso_date(text: &str) -> Option<u64> {
+pub fn parse_iso_date(text: &str) -> Option<u64> {
     let date = OffsetDateTime::parse(text, &Rfc3339).ok()?;
     u64::try_from(date.unix_timestamp_nanos() / 1_000_000).ok()
 }
@@ -31,7 +31,7 @@ pub fn read_iso_date(text: &str) -> Option<u64> {
 /// Milliseconds since 1970 as a date: the last one for whatever comes later.
 pub fn date(ms: u64) -> OffsetDateTime {
     let nanoseconds = i128::from(ms) * 1_000_000;
-    OffsetDateTime::from_unix_timestamp_nanos(nanoseconds).unwrap_or(LAST)
+    OffsetDateTime::from_unix_timestamp_nanos(nanoseconds).unwrap_or(MAX_DATE)
 }
 
 #[cfg(test)]
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_comes_after_the_last_date_is_not_long_past() {
+    fn far_future_dates_saturate() {
         assert_eq!(http_date(784_111_777_000), "Sun, 06 Nov 1994 08:49:37 GMT");
         for ms in [253_402_300_799_000, 253_402_300_800_000, u64::MAX] {
             assert_eq!(http_date(ms), "Fri, 31 Dec 9999 23:59:59 GMT");

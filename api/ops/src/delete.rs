@@ -1,10 +1,10 @@
 //! Removing objects and versions.
 
-use crate::refusal::Refusal;
-use crate::requester::Wants;
-use crate::retention::{bypassing, has_just_ended};
+use crate::rejection::Rejection;
+use crate::requester::AccessRequest;
+use crate::retention::{has_just_ended, with_governance_bypass};
 use crate::transfer::OpenBucket;
-use crate::{Backend, OpError, actions, facts, now_ms, reading};
+use crate::{Backend, OpError, actions, condition_keys, now_ms, reading};
 use futures::StreamExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::IndexCommand;
@@ -12,7 +12,7 @@ use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewV
 use tenfour_types::{Attributes, CommandId, ObjectKey, VersionId, VersionRef};
 
 /// Commands of one multi-delete that are on their way at once: metadata batches what arrives together.
-const DELETES_AT_ONCE: usize = 64;
+const CONCURRENT_DELETES_MAX: usize = 64;
 
 /// What is to be removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub struct Deletion {
 
 impl Deletion {
     /// Removes an object, whatever it is.
-    pub fn of(key: ObjectKey) -> Self {
+    pub fn unconditional(key: ObjectKey) -> Self {
         Self { key, version: None, conditions: Conditions::default(), bypass_governance: false }
     }
 
@@ -52,7 +52,7 @@ impl Deletion {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
-            notice,
+            notification: notice,
             is_retained_by_default: false,
         };
         IndexCommand::DeleteVersion {
@@ -77,10 +77,15 @@ pub struct Deleted {
 }
 
 /// Removes an object or a version; succeeds when there is none, unless the conditions want one.
-pub async fn one(backend: &dyn Backend, wants: &Wants, deletion: &Deletion) -> Result<Deleted, OpError> {
+pub async fn one(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    deletion: &Deletion,
+) -> Result<Deleted, OpError> {
     let deleted_ms = now_ms();
-    let wants = reading::conditional(backend, wants, &deletion.key, &deletion.conditions.object).await?;
-    let (wants, bypass_governance) = bypassing(backend, &wants, deletion.bypass_governance);
+    let access =
+        reading::with_conditional_access(backend, access, &deletion.key, &deletion.conditions.object).await?;
+    let (access, bypass_governance) = with_governance_bypass(backend, &access, deletion.bypass_governance);
     let deletion = Deletion { bypass_governance, ..deletion.clone() };
     // Of the bucket by which the command was authorised last.
     let has_versions = AtomicBool::new(false);
@@ -88,11 +93,11 @@ pub async fn one(backend: &dyn Backend, wants: &Wants, deletion: &Deletion) -> R
         has_versions.store(bucket.has_versions(), Ordering::Relaxed);
         deletion.command(bucket, deleted_ms)
     };
-    let mut done = backend.commit(&wants, &deletion.key, &command).await;
+    let mut done = backend.commit(&access, &deletion.key, &command).await;
     if matches!(done, Err(OpError::Locked))
-        && has_just_ended(backend, &wants, &deletion.key, deletion.version).await
+        && has_just_ended(backend, &access, &deletion.key, deletion.version).await
     {
-        done = backend.commit(&wants, &deletion.key, &command).await;
+        done = backend.commit(&access, &deletion.key, &command).await;
     }
     match done? {
         IndexDone::VersionDeleted { id, is_marker } => {
@@ -105,26 +110,29 @@ pub async fn one(backend: &dyn Backend, wants: &Wants, deletion: &Deletion) -> R
 /// Removes many, and says of each how it went, in the order given. Each is decided apart.
 pub async fn many(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     deletions: Vec<Deletion>,
 ) -> Vec<Result<Deleted, OpError>> {
     let deletes = deletions.into_iter().map(|deletion| {
-        let actions = actions::of("DeleteObject", deletion.version.is_some()).unwrap_or_default();
+        let actions = actions::for_operation("DeleteObject", deletion.version.is_some()).unwrap_or_default();
         let version = deletion.version.map(|version| match version {
             VersionRef::Null => "null".to_owned(),
             VersionRef::Id(id) => id.to_string(),
         });
-        let wants = wants.logged_separately(version.as_deref()).asking(actions, Some(deletion.key.as_str()));
-        let known =
-            [facts::of_version(version.as_deref()), facts::of_precondition(&deletion.conditions.object)];
-        let wants = wants.replacing(&["s3:if-match"], known.concat());
+        let access =
+            access.logged_separately(version.as_deref()).for_actions(actions, Some(deletion.key.as_str()));
+        let known = [
+            condition_keys::from_version(version.as_deref()),
+            condition_keys::from_precondition(&deletion.conditions.object),
+        ];
+        let access = access.replacing_condition_keys(&["s3:if-match"], known.concat());
         async move {
-            let outcome = one(backend, &wants, &deletion).await;
-            if let (Err(error), Some(arrival)) = (&outcome, wants.who().arrival()) {
-                arrival.trail().fail(Refusal::from(error.clone()).code());
+            let outcome = one(backend, &access, &deletion).await;
+            if let (Err(error), Some(arrival)) = (&outcome, access.requester().arrival()) {
+                arrival.trail().fail(Rejection::from(error.clone()).code());
             }
             outcome
         }
     });
-    futures::stream::iter(deletes).buffered(DELETES_AT_ONCE).collect().await
+    futures::stream::iter(deletes).buffered(CONCURRENT_DELETES_MAX).collect().await
 }

@@ -1,11 +1,11 @@
 //! Whether a user may do something, and which statement says so. It is decided where requests are.
 
-use crate::requester::{Arrival, Requester, Verdict, directory};
+use crate::requester::{RequestContext, Requester, Verdict, directory};
 use crate::transfer::{AccessError, Authorise as _};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use tenfour_access::{Context, Request, Rules, decide};
+use tenfour_access::{ApplicablePolicies, Context, Request, decide};
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::{Attributes, BucketName};
 use thiserror::Error;
@@ -13,7 +13,7 @@ use thiserror::Error;
 /// The condition key that says where a request comes from.
 const SOURCE_IP: &str = "aws:SourceIp";
 /// Said by the gateway alone.
-const SAID: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
+const RESERVED_KEYS: [&str; 2] = ["aws:CurrentTime", "aws:EpochTime"];
 /// So many names of actions are remembered: there are some hundred.
 const ACTIONS_MAX: usize = 2000;
 /// Longest name of an action.
@@ -21,7 +21,7 @@ const ACTION_BYTES_MAX: usize = 128;
 
 /// What is asked.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Asked {
+pub struct ExplainQuery {
     /// The user's name, or an access key.
     pub user: String,
     /// What it wants to do, such as `s3:GetObject`.
@@ -37,65 +37,68 @@ pub struct Asked {
 #[error("{0}")]
 pub struct ExplainError(String);
 
-fn because(text: impl Into<String>) -> ExplainError {
+fn explain_error(text: impl Into<String>) -> ExplainError {
     ExplainError(text.into())
 }
 
 /// Refuses what is no condition key, or is none that can be chosen.
 pub fn check_key(key: &str) -> Result<(), ExplainError> {
-    if SAID.iter().any(|said| said.eq_ignore_ascii_case(key)) {
-        return Err(because("the time is now"));
+    if RESERVED_KEYS.iter().any(|reserved| reserved.eq_ignore_ascii_case(key)) {
+        return Err(explain_error("the time is now"));
     }
     if key.contains(':') {
         return Ok(());
     }
-    Err(because(format!("a condition key and its value are wanted, such as {SOURCE_IP}=10.0.0.1")))
+    Err(explain_error(format!("a condition key and its value are wanted, such as {SOURCE_IP}=10.0.0.1")))
 }
 
 /// Decides, by one version of users and buckets.
-pub fn explain(config: &Config, asked: &Asked) -> Result<Verdict, ExplainError> {
-    asked.context.iter().try_for_each(|(key, _)| check_key(key))?;
-    let user = credentials(config, &asked.user)?;
+pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, ExplainError> {
+    query.context.iter().try_for_each(|(key, _)| check_key(key))?;
+    let user = credentials(config, &query.user)?;
     let requester = Requester::new(&user.access_key, &user.secret_key);
-    if !asked.action.to_ascii_lowercase().starts_with("s3:") {
-        return elsewhere(config, &requester, asked);
+    if !query.action.to_ascii_lowercase().starts_with("s3:") {
+        return explain_without_bucket(config, &requester, query);
     }
     let (addresses, facts): (Vec<_>, Vec<_>) =
-        asked.context.iter().cloned().partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP));
+        query.context.iter().cloned().partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP));
     let address = match addresses.last() {
-        Some((_, address)) => address.parse().map_err(|_| because(format!("{address} is no address")))?,
+        Some((_, address)) => {
+            address.parse().map_err(|_| explain_error(format!("{address} is no address")))?
+        }
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
-    let arrival = Arrival::new(Some(address), "explain");
-    let requester = requester.by(Some(&arrival));
-    let result = match asked.resource.strip_prefix("arn:aws:s3:::").filter(|path| *path != "*") {
+    let arrival = RequestContext::new(Some(address), "explain");
+    let requester = requester.with_arrival(Some(&arrival));
+    let result = match query.resource.strip_prefix("arn:aws:s3:::").filter(|path| *path != "*") {
         Some(path) => {
             let (bucket, key) =
                 path.split_once('/').map_or((path, None), |(bucket, key)| (bucket, Some(key)));
             let bucket = BucketName::new(bucket)
-                .map_err(|error| because(format!("{bucket} is no name of a bucket: {error}")))?;
-            let action = lasting(&asked.action)
-                .ok_or_else(|| because(format!("{} is no name of an action", asked.action)))?;
-            let wants = requester.wants(bucket, None).asking(&[action], key).knowing(facts);
-            wants.seeing(Some(Attributes::default())).check(config).map(drop)
+                .map_err(|error| explain_error(format!("{bucket} is no name of a bucket: {error}")))?;
+            let action = intern_action(&query.action)
+                .ok_or_else(|| explain_error(format!("{} is no name of an action", query.action)))?;
+            let access =
+                requester.access_request(bucket, None).for_actions(&[action], key).with_condition_keys(facts);
+            access.with_object(Some(Attributes::default())).check(config).map(drop)
         }
-        None => requester.may(config, &asked.action, &asked.resource).map(drop),
+        None => requester.authorise(config, &query.action, &query.resource).map(drop),
     };
     match (arrival.verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
         (None, Err(AccessError::NoSuchBucket)) => {
-            Err(because(format!("there is no such bucket: {}", asked.resource)))
+            Err(explain_error(format!("there is no such bucket: {}", query.resource)))
         }
         (None, _) => {
-            Err(because(format!("{} may do nothing at all: its policies cannot be read", asked.user)))
+            Err(explain_error(format!("{} may do nothing at all: its policies cannot be read", query.user)))
         }
     }
 }
 
 /// The name of an action for as long as the process lives, as the decision wants it: each is kept once, and no more than there can be.
-fn lasting(action: &str) -> Option<&'static str> {
-    static KNOWN: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-    let mut known = KNOWN.lock();
+fn intern_action(action: &str) -> Option<&'static str> {
+    static INTERNED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+    let mut known = INTERNED.lock();
     if let Some(known) = known.get(action) {
         return Some(known);
     }
@@ -108,18 +111,23 @@ fn lasting(action: &str) -> Option<&'static str> {
 }
 
 /// What belongs to no bucket, such as the actions of IAM: policies alone say who may do it.
-fn elsewhere(config: &Config, requester: &Requester, asked: &Asked) -> Result<Verdict, ExplainError> {
+fn explain_without_bucket(
+    config: &Config,
+    requester: &Requester,
+    query: &ExplainQuery,
+) -> Result<Verdict, ExplainError> {
     let identity = requester.identity(config);
-    let identity = identity.map_err(|_| because(format!("the policies of {} cannot be read", asked.user)))?;
+    let identity =
+        identity.map_err(|_| explain_error(format!("the policies of {} cannot be read", query.user)))?;
     let mut context = Context::default();
-    asked.context.iter().for_each(|(key, value)| context.add(key, value.clone()));
-    let rules = Rules {
+    query.context.iter().for_each(|(key, value)| context.add(key, value.clone()));
+    let rules = ApplicablePolicies {
         identity: &identity.policies,
         boundary: identity.boundary.as_deref(),
         session: &identity.session,
-        ..Rules::default()
+        ..ApplicablePolicies::default()
     };
-    let (action, resource) = (asked.action.as_str(), asked.resource.as_str());
+    let (action, resource) = (query.action.as_str(), query.resource.as_str());
     let principal = &identity.principal;
     let decision = decide(&rules, &Request { principal, action, resource, context: &context });
     let principal = principal.arn.clone();
@@ -131,15 +139,16 @@ fn credentials<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainEr
     let is_enabled = |user: &&User| user.enabled;
     if let Some(user) = config.users.get(name) {
         let enabled = Some(user).filter(is_enabled);
-        return enabled.ok_or_else(|| because(format!("the access key {name} is disabled")));
+        return enabled.ok_or_else(|| explain_error(format!("the access key {name} is disabled")));
     }
     let directory = directory(config);
     let Ok(user) = directory.user(name) else {
-        return Err(because(format!("no user has the name or access key {name}")));
+        return Err(explain_error(format!("no user has the name or access key {name}")));
     };
     let mut keys = directory.keys_of(user).filter_map(|key| config.users.get(key.access_key));
-    keys.find(is_enabled)
-        .ok_or_else(|| because(format!("{name} has no access key that is enabled, so it can do nothing")))
+    keys.find(is_enabled).ok_or_else(|| {
+        explain_error(format!("{name} has no access key that is enabled, so it can do nothing"))
+    })
 }
 
 #[cfg(test)]
@@ -147,7 +156,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_may_and_strangers_are_named() {
+    fn root_is_allowed_and_unknown_users_are_reported() {
         let mut config = Config::default();
         let root = User {
             access_key: "ROOT".into(),
@@ -157,25 +166,28 @@ mod tests {
             root: true,
         };
         config.users.insert("ROOT".into(), root);
-        let asked = |user: &str, action: &str| Asked {
+        let query = |user: &str, action: &str| ExplainQuery {
             user: user.to_owned(),
             action: action.to_owned(),
             resource: "*".to_owned(),
             context: Vec::new(),
         };
-        let verdict = explain(&config, &asked("ROOT", "tenfour:GetCluster")).unwrap();
+        let verdict = explain(&config, &query("ROOT", "tenfour:GetCluster")).unwrap();
         assert!(verdict.decision.is_allowed && verdict.action == "tenfour:GetCluster");
-        let error = explain(&config, &asked("carol", "s3:GetObject")).unwrap_err();
+        let error = explain(&config, &query("carol", "s3:GetObject")).unwrap_err();
         assert_eq!(error.to_string(), "no user has the name or access key carol");
-        let timed =
-            Asked { context: vec![("aws:CurrentTime".into(), "x".into())], ..asked("ROOT", "s3:GetObject") };
+        let timed = ExplainQuery {
+            context: vec![("aws:CurrentTime".into(), "x".into())],
+            ..query("ROOT", "s3:GetObject")
+        };
         assert_eq!(explain(&config, &timed).unwrap_err().to_string(), "the time is now");
     }
 
     #[test]
-    fn names_of_actions_are_kept_once_and_are_no_novels() {
-        let (first, again) = (lasting("s3:GetObject").unwrap(), lasting("s3:GetObject").unwrap());
-        assert!(std::ptr::eq(first, again));
-        assert_eq!(lasting(&"x".repeat(ACTION_BYTES_MAX + 1)), None);
+    fn action_names_are_interned_and_bounded() {
+        let (first, second) =
+            (intern_action("s3:GetObject").unwrap(), intern_action("s3:GetObject").unwrap());
+        assert!(std::ptr::eq(first, second));
+        assert_eq!(intern_action(&"x".repeat(ACTION_BYTES_MAX + 1)), None);
     }
 }

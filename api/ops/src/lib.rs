@@ -14,6 +14,7 @@ pub mod attributes;
 pub mod audit;
 pub mod buckets;
 pub mod checksum;
+pub mod condition_keys;
 pub mod conditions;
 pub mod copy;
 pub mod counters;
@@ -21,9 +22,8 @@ pub mod dates;
 pub mod delete;
 pub mod encryption;
 pub mod explain;
-pub mod facts;
 pub mod headers;
-pub mod key_uses;
+pub mod key_usage;
 pub mod lifecycle;
 pub mod listing;
 mod not_ready;
@@ -31,7 +31,7 @@ pub mod notification;
 pub mod pace;
 pub mod policy_check;
 pub mod reading;
-pub mod refusal;
+pub mod rejection;
 pub mod requester;
 pub mod retention;
 pub mod sessions;
@@ -48,16 +48,17 @@ pub use not_ready::NotReady;
 
 use crate::counters::Counters;
 use crate::transfer::{
-    AccessError, Authorise, Destination, OpenBucket, ReadError, Reading, Source, Stored, Wanted, WriteError,
+    AccessError, Authorise, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Source, Stored,
+    WriteError,
 };
 use encryption::EncryptionRules;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_kms::{KeyError, Keys};
+use tenfour_kms::{KeyError, KeyManager};
 use tenfour_metadata_client::api::index::{IndexDone, VersionPage, VersionsRequest};
 use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListPage,
-    ListRequest,
+    ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexRejection, IndexResponse,
+    ListPage, ListRequest,
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_outbound::events::EventTargets;
@@ -77,11 +78,11 @@ pub trait Backend: Send + Sync + 'static {
         Ok(())
     }
     /// Whether it is about to end: connections are not to be kept.
-    fn is_ending(&self) -> bool {
+    fn is_draining(&self) -> bool {
         false
     }
     /// The cluster and this gateway as operators ask about them; nothing where there is but a model of them.
-    fn operated(&self) -> Option<Operated<'_>> {
+    fn admin_handles(&self) -> Option<AdminHandles<'_>> {
         None
     }
     /// Where events can be sent.
@@ -89,7 +90,7 @@ pub trait Backend: Send + Sync + 'static {
         Arc::default()
     }
     /// What wraps the keys of objects that are encrypted.
-    fn keys(&self) -> Arc<Keys> {
+    fn keys(&self) -> Arc<KeyManager> {
         Arc::default()
     }
     /// What is encrypted though nobody asked for it, and what clients may send.
@@ -105,43 +106,47 @@ pub trait Backend: Send + Sync + 'static {
     /// Buckets and users as they are now, linearizably.
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError>;
     /// Rejects a new object under `key` if it would exceed an object quota. Its bytes were counted as they were uploaded.
-    async fn admit_completion(&self, _who: &dyn Authorise, _key: &ObjectKey) -> Result<(), WriteError> {
+    async fn admit_completion(
+        &self,
+        _authoriser: &dyn Authorise,
+        _key: &ObjectKey,
+    ) -> Result<(), WriteError> {
         Ok(())
     }
     /// Waits briefly for the cluster time in the metadata group of `key` to reach `at_ms`. Returns whether it did.
-    async fn wait_for_time(&self, _who: &dyn Authorise, _key: &ObjectKey, _at_ms: u64) -> bool {
+    async fn wait_for_time(&self, _authoriser: &dyn Authorise, _key: &ObjectKey, _at_ms: u64) -> bool {
         false
     }
     /// Stores an object or a part.
-    async fn put(
+    async fn try_update(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError>;
     /// Reads an object, or one of its versions.
     async fn get(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         version: Option<VersionRef>,
-        wanted: Wanted,
-    ) -> Result<Reading, ReadError>;
+        requested: ReadRange,
+    ) -> Result<OpenObject, ReadError>;
     /// Commits one command to the index group of a key. `command` is asked again, with a new id, when the authorisation
     /// turned out to be old.
     async fn commit(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError>;
     /// Asks an index group; the answer was authorised by a version not older than its own.
     async fn query(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         group: IndexGroup<'_>,
         query: &MakeQuery<'_>,
-    ) -> Result<IndexAnswer, OpError>;
+    ) -> Result<IndexResponse, OpError>;
     /// One page of a listing over all groups, and the newest version of buckets and users that they knew.
     async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), OpError>;
     /// The same, of all versions.
@@ -166,7 +171,7 @@ pub type MakeQuery<'a> = dyn Fn(&OpenBucket) -> IndexQuery + Send + Sync + 'a;
 
 /// What operators ask about.
 #[derive(Clone, Copy)]
-pub struct Operated<'a> {
+pub struct AdminHandles<'a> {
     /// The metadata service, which knows the cluster.
     pub metadata: &'a Metadata,
     /// The name of this gateway.
@@ -179,7 +184,7 @@ pub struct Operated<'a> {
 #[derive(Debug, Clone, Copy)]
 pub enum IndexGroup<'a> {
     /// That of a key, in the bucket that the request is authorised for.
-    OfKey(&'a ObjectKey),
+    ForKey(&'a ObjectKey),
     /// This one.
     Id(MetaGroupId),
 }
@@ -198,7 +203,7 @@ pub enum OpError {
     Write(#[from] WriteError),
     /// Group 0 refused.
     #[error(transparent)]
-    Cluster(#[from] ClusterRefusal),
+    Cluster(#[from] ClusterRejection),
     /// An object cannot be encrypted or decrypted.
     #[error(transparent)]
     Key(#[from] KeyError),
@@ -240,7 +245,7 @@ pub enum OpError {
     ChecksumMismatch(&'static str),
     /// Older processes of the cluster would not understand it.
     #[error("{0}")]
-    NotYet(String),
+    LevelTooLow(String),
     /// The request contradicts itself or asks for what cannot be.
     #[error("{0}")]
     Invalid(String),
@@ -256,28 +261,28 @@ impl From<MetadataError> for OpError {
     fn from(error: MetadataError) -> Self {
         match error {
             MetadataError::OutcomeUnknown => Self::OutcomeUnknown,
-            MetadataError::Level { .. } => Self::NotYet(error.to_string()),
+            MetadataError::Level { .. } => Self::LevelTooLow(error.to_string()),
             other => Self::Metadata(other.to_string()),
         }
     }
 }
 
-impl From<IndexRefusal> for OpError {
-    fn from(refusal: IndexRefusal) -> Self {
-        match refusal {
-            IndexRefusal::PreconditionFailed => Self::PreconditionFailed,
-            IndexRefusal::NoSuchKey => Self::NoSuchKey,
-            IndexRefusal::NoSuchUpload => Self::NoSuchUpload,
-            IndexRefusal::NoSuchVersion => Self::Read(ReadError::NoSuchVersion),
-            IndexRefusal::IsMarker => Self::IsMarker,
-            IndexRefusal::Locked => Self::Locked,
-            IndexRefusal::InvalidPart(number) => Self::InvalidPart(number),
-            IndexRefusal::InvalidPartOrder => Self::InvalidPartOrder,
-            IndexRefusal::PartTooSmall(number) => Self::PartTooSmall(number),
+impl From<IndexRejection> for OpError {
+    fn from(error: IndexRejection) -> Self {
+        match error {
+            IndexRejection::PreconditionFailed => Self::PreconditionFailed,
+            IndexRejection::NoSuchKey => Self::NoSuchKey,
+            IndexRejection::NoSuchUpload => Self::NoSuchUpload,
+            IndexRejection::NoSuchVersion => Self::Read(ReadError::NoSuchVersion),
+            IndexRejection::IsMarker => Self::IsMarker,
+            IndexRejection::Locked => Self::Locked,
+            IndexRejection::InvalidPart(number) => Self::InvalidPart(number),
+            IndexRejection::InvalidPartOrder => Self::InvalidPartOrder,
+            IndexRejection::PartTooSmall(number) => Self::PartTooSmall(number),
             // It may open again, when it is found not to be empty.
-            IndexRefusal::BucketClosed => Self::BucketClosing,
+            IndexRejection::BucketClosed => Self::BucketClosing,
             // Its reply is no longer known.
-            IndexRefusal::BelowWatermark => Self::OutcomeUnknown,
+            IndexRejection::BelowWatermark => Self::OutcomeUnknown,
             other => Self::Metadata(other.to_string()),
         }
     }

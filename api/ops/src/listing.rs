@@ -1,6 +1,6 @@
 //! Listings: one page of keys and common prefixes, and the tokens by which the next page is asked for.
 
-use crate::requester::Wants;
+use crate::requester::AccessRequest;
 use crate::transfer::Authorise as _;
 use crate::{Backend, OpError};
 use base64::Engine as _;
@@ -18,7 +18,7 @@ const TOKEN_VERSION: u8 = 1;
 
 /// What is asked for.
 #[derive(Debug, Clone, Default)]
-pub struct Page {
+pub struct PageRequest {
     /// Keys that begin with this.
     pub prefix: String,
     /// Rolled up at this.
@@ -26,60 +26,64 @@ pub struct Page {
     /// After this key or common prefix.
     pub after: Option<String>,
     /// At most; cut to 1,000.
-    pub most: u32,
+    pub limit: u32,
 }
 
 /// Lists one page. It shows every PUT that was acknowledged before it began.
-pub async fn page(backend: &dyn Backend, wants: &Wants, page: &Page) -> Result<ListPage, OpError> {
-    let most = page.most.min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
+pub async fn page(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    page: &PageRequest,
+) -> Result<ListPage, OpError> {
+    let limit = page.limit.min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
     let list = |bucket| {
-        let Page { prefix, delimiter, after, .. } = page.clone();
-        backend.list(ListRequest { bucket, prefix, delimiter, after, most })
+        let PageRequest { prefix, delimiter, after, .. } = page.clone();
+        backend.list(ListRequest { bucket, prefix, delimiter, after, limit })
     };
-    authorised(backend, wants, most, list).await
+    list_authorised(backend, access, limit, list).await
 }
 
 /// The same, of all versions; `page.after` is not looked at.
 pub async fn versions(
     backend: &dyn Backend,
-    wants: &Wants,
-    page: &Page,
+    access: &AccessRequest,
+    page: &PageRequest,
     after: Option<(String, Option<VersionRef>)>,
 ) -> Result<VersionPage, OpError> {
-    let most = page.most.min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
+    let limit = page.limit.min(u32::try_from(LIST_KEYS_MAX).unwrap_or(u32::MAX));
     let list = |bucket| {
-        let Page { prefix, delimiter, .. } = page.clone();
+        let PageRequest { prefix, delimiter, .. } = page.clone();
         let after = after.clone();
-        let request = VersionsRequest { bucket, prefix, delimiter, after, most, with_tags: false };
+        let request = VersionsRequest { bucket, prefix, delimiter, after, limit, with_tags: false };
         backend.list_versions(request)
     };
-    authorised(backend, wants, most, list).await
+    list_authorised(backend, access, limit, list).await
 }
 
-async fn authorised<P, F>(
+async fn list_authorised<P, F>(
     backend: &dyn Backend,
-    wants: &Wants,
-    most: u32,
+    access: &AccessRequest,
+    limit: u32,
     list: impl Fn(BucketId) -> F,
 ) -> Result<P, OpError>
 where
     P: Default,
     F: Future<Output = Result<(ConfigVersion, P), OpError>> + Send,
 {
-    if most == 0 {
-        wants.check(&*backend.refresh_config().await?)?;
+    if limit == 0 {
+        access.check(&*backend.refresh_config().await?)?;
         return Ok(P::default());
     }
-    wants.bucket_now(backend).await?;
+    access.resolve_bucket(backend).await?;
     for _ in 0..ATTEMPTS_MAX {
         let config = backend.config();
-        let bucket = wants.check(&config)?;
+        let bucket = access.check(&config)?;
         let (version, found) = list(bucket.id).await?;
         if version <= config.version {
             return Ok(found);
         }
         let newest = backend.refresh_config().await?;
-        if wants.check(&newest)?.id == bucket.id && version <= newest.version {
+        if access.check(&newest)?.id == bucket.id && version <= newest.version {
             return Ok(found);
         }
     }
@@ -94,7 +98,7 @@ pub fn token(after: &str) -> String {
 }
 
 /// What a token says; `None` when it is not one of ours.
-pub fn read_token(token: &str) -> Option<String> {
+pub fn parse_token(token: &str) -> Option<String> {
     let bytes = URL_SAFE_NO_PAD.decode(token).ok()?;
     match bytes.split_first() {
         Some((&TOKEN_VERSION, after)) => String::from_utf8(after.to_vec()).ok(),
@@ -110,19 +114,19 @@ mod tests {
     proptest! {
         #[test]
         fn tokens_survive(after in ".*") {
-            prop_assert_eq!(read_token(&token(&after)), Some(after));
+            prop_assert_eq!(parse_token(&token(&after)), Some(after));
         }
 
         #[test]
         fn no_text_makes_the_token_reader_panic(text in ".*") {
-            let _ = read_token(&text);
+            let _ = parse_token(&text);
         }
     }
 
     #[test]
-    fn foreign_tokens_are_refused() {
+    fn foreign_tokens_are_rejected() {
         for bad in ["", "abc", "1ueGcxLPRx1Tr", &URL_SAFE_NO_PAD.encode([9, 65])] {
-            assert_eq!(read_token(bad), None, "{bad}");
+            assert_eq!(parse_token(bad), None, "{bad}");
         }
     }
 }

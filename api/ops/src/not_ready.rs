@@ -23,6 +23,6 @@ pub enum NotReady {
         total: usize,
     },
     /// The audit log cannot be written, and requests must be logged.
-    #[error("{}", crate::audit::UNLOGGED)]
+    #[error("{}", crate::audit::UNAVAILABLE_MESSAGE)]
     AuditLog,
 }

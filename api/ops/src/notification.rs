@@ -21,7 +21,7 @@ const FILTER_BYTES_MAX: usize = 1024;
 const ID_MAX: usize = 255;
 
 /// All events that S3 knows. Those that nothing causes here can be asked for all the same.
-const KNOWN: &[&str] = &[
+const KNOWN_EVENTS: &[&str] = &[
     "s3:ObjectCreated:*",
     "s3:ObjectCreated:Put",
     "s3:ObjectCreated:Post",
@@ -70,7 +70,7 @@ pub const fn name(kind: EventKind) -> &'static str {
 
 /// The rules of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Rules(pub Vec<Rule>);
+pub struct NotificationRules(pub Vec<Rule>);
 
 /// One rule: these events, of keys that begin and end so, are told to this target.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -100,7 +100,7 @@ pub enum RuleError {
     Overlap,
     /// Ids are there to tell rules apart.
     #[error("Same ID used for multiple configurations. IDs must be unique")]
-    SameId,
+    DuplicateId,
     /// Too long an id.
     #[error("The ID of a configuration has 255 characters at most")]
     LongId,
@@ -123,21 +123,21 @@ pub fn parse_arn(arn: &str) -> Option<(&str, &str)> {
     target.split_once(':')
 }
 
-impl Rules {
+impl NotificationRules {
     /// Those of a bucket with these settings, which are read once.
-    pub fn of(settings: &BucketSettings) -> Option<Arc<Self>> {
+    pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT)?;
-        Some(settings.memo.of(|| Self::read(text)))
+        Some(settings.memo.get_or_init(|| Self::from_text(text)))
     }
 
     /// As a bucket keeps them.
-    pub fn read(text: &str) -> Self {
-        // Written by `write` alone.
+    pub fn from_text(text: &str) -> Self {
+        // Written by `to_text` alone.
         serde_json::from_str(text).unwrap_or_default()
     }
 
-    /// The inverse of [`Rules::read`].
-    pub fn write(&self) -> String {
+    /// The inverse of [`NotificationRules::parse`].
+    pub fn to_text(&self) -> String {
         serde_json::to_string(self).unwrap_or_default()
     }
 
@@ -146,7 +146,8 @@ impl Rules {
     pub fn find(&self, kind: EventKind, key: &ObjectKey) -> Option<&Rule> {
         let matches =
             |prefix: &str, suffix: &str| key.as_str().starts_with(prefix) && key.as_str().ends_with(suffix);
-        let mut rules = self.0.iter().filter(|rule| rule.events.iter().any(|event| share(event, name(kind))));
+        let mut rules =
+            self.0.iter().filter(|rule| rule.events.iter().any(|event| events_overlap(event, name(kind))));
         let decoded = rules.clone().find(|rule| matches(&decode(rule.prefix()), &decode(rule.suffix())));
         decoded.or_else(|| rules.find(|rule| matches(rule.prefix(), rule.suffix())))
     }
@@ -160,7 +161,7 @@ impl Rules {
             rule.check()?;
             for other in self.0.iter().skip(at + 1) {
                 if rule.id == other.id {
-                    return Err(RuleError::SameId);
+                    return Err(RuleError::DuplicateId);
                 }
                 if rule.overlaps(other) {
                     return Err(RuleError::Overlap);
@@ -181,7 +182,7 @@ impl Rule {
     }
 
     fn check(&self) -> Result<(), RuleError> {
-        if self.events.is_empty() || !self.events.iter().all(|event| KNOWN.contains(&event.as_str())) {
+        if self.events.is_empty() || !self.events.iter().all(|event| KNOWN_EVENTS.contains(&event.as_str())) {
             return Err(RuleError::Event);
         }
         if self.id.chars().count() > ID_MAX {
@@ -196,7 +197,7 @@ impl Rule {
     fn overlaps(&self, other: &Self) -> bool {
         let starts = |a: &str, b: &str| a.starts_with(b) || b.starts_with(a);
         let ends = |a: &str, b: &str| a.ends_with(b) || b.ends_with(a);
-        self.events.iter().any(|event| other.events.iter().any(|another| share(event, another)))
+        self.events.iter().any(|event| other.events.iter().any(|another| events_overlap(event, another)))
             && starts(&decode(self.prefix()), &decode(other.prefix()))
             && ends(&decode(self.suffix()), &decode(other.suffix()))
     }
@@ -209,7 +210,7 @@ fn decode(filter: &str) -> Cow<'_, str> {
 }
 
 /// Whether an event can have both names.
-fn share(one: &str, other: &str) -> bool {
+fn events_overlap(one: &str, other: &str) -> bool {
     let covers = |all: &str, name: &str| all.strip_suffix('*').is_some_and(|kind| name.starts_with(kind));
     one == other || covers(one, other) || covers(other, one)
 }
@@ -230,13 +231,13 @@ mod tests {
     }
 
     #[test]
-    fn a_change_is_an_event_by_its_kind_and_both_ends_of_its_key() {
-        let rules = Rules(vec![
+    fn rules_match_by_kind_prefix_and_suffix() {
+        let rules = NotificationRules(vec![
             rule("made", &["s3:ObjectCreated:*"], "in/", ".jpg"),
             rule("gone", &["s3:ObjectRemoved:Delete"], "", ""),
         ]);
         assert_eq!(rules.check(), Ok(()));
-        let rules = Rules::read(&rules.write());
+        let rules = NotificationRules::from_text(&rules.to_text());
         let found = |kind, key| {
             let key = ObjectKey::new(key).unwrap();
             rules.find(kind, &key).map(|rule| rule.id.clone())
@@ -250,25 +251,40 @@ mod tests {
     }
 
     #[test]
-    fn what_s3_refuses_is_refused() {
-        let both = |one: Rule, other: Rule| Rules(vec![one, other]).check();
+    fn invalid_rules_are_rejected_like_s3() {
+        let check_pair = |one: Rule, other: Rule| NotificationRules(vec![one, other]).check();
         let made = ["s3:ObjectCreated:*"];
         let put = ["s3:ObjectCreated:Put"];
-        assert_eq!(both(rule("1", &made, "a/", ""), rule("2", &put, "a/b", "")), Err(RuleError::Overlap));
-        assert_eq!(both(rule("1", &made, "", ".jpg"), rule("2", &put, "a", "pg")), Err(RuleError::Overlap));
-        assert_eq!(both(rule("1", &made, "a/", ""), rule("2", &put, "b/", "")), Ok(()));
-        assert_eq!(both(rule("1", &made, "", ".jpg"), rule("2", &put, "", ".png")), Ok(()));
-        assert_eq!(both(rule("1", &put, "", ""), rule("2", &["s3:ObjectCreated:Copy"], "", "")), Ok(()));
-        assert_eq!(both(rule("1", &made, "a/", ""), rule("1", &put, "b/", "")), Err(RuleError::SameId));
-        assert_eq!(Rules(vec![rule("1", &["s3:ObjectMade:*"], "", "")]).check(), Err(RuleError::Event));
-        assert_eq!(Rules(vec![rule("1", &[], "", "")]).check(), Err(RuleError::Event));
+        assert_eq!(
+            check_pair(rule("1", &made, "a/", ""), rule("2", &put, "a/b", "")),
+            Err(RuleError::Overlap)
+        );
+        assert_eq!(
+            check_pair(rule("1", &made, "", ".jpg"), rule("2", &put, "a", "pg")),
+            Err(RuleError::Overlap)
+        );
+        assert_eq!(check_pair(rule("1", &made, "a/", ""), rule("2", &put, "b/", "")), Ok(()));
+        assert_eq!(check_pair(rule("1", &made, "", ".jpg"), rule("2", &put, "", ".png")), Ok(()));
+        assert_eq!(
+            check_pair(rule("1", &put, "", ""), rule("2", &["s3:ObjectCreated:Copy"], "", "")),
+            Ok(())
+        );
+        assert_eq!(
+            check_pair(rule("1", &made, "a/", ""), rule("1", &put, "b/", "")),
+            Err(RuleError::DuplicateId)
+        );
+        assert_eq!(
+            NotificationRules(vec![rule("1", &["s3:ObjectMade:*"], "", "")]).check(),
+            Err(RuleError::Event)
+        );
+        assert_eq!(NotificationRules(vec![rule("1", &[], "", "")]).check(), Err(RuleError::Event));
         let long = "a".repeat(1025);
-        assert_eq!(Rules(vec![rule("1", &made, &long, "")]).check(), Err(RuleError::LongFilter));
-        assert_eq!(Rules(vec![rule(&long, &made, "", "")]).check(), Err(RuleError::LongId));
+        assert_eq!(NotificationRules(vec![rule("1", &made, &long, "")]).check(), Err(RuleError::LongFilter));
+        assert_eq!(NotificationRules(vec![rule(&long, &made, "", "")]).check(), Err(RuleError::LongId));
     }
 
     #[test]
-    fn targets_are_named_as_queues() {
+    fn targets_use_queue_arns() {
         assert_eq!(parse_arn(&arn("audit", "nats")), Some(("audit", "nats")));
         assert_eq!(parse_arn("arn:tenfour:sqs:us-east-1:audit:webhook"), Some(("audit", "webhook")));
         for other in ["arn:aws:sqs:us-east-1:123:queue", "arn:tenfour:sqs::audit", "audit", ""] {

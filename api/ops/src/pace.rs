@@ -10,7 +10,7 @@ use tenfour_types::Scaled;
 use tokio::time::{Instant, timeout};
 
 /// Longest silence in a request's body.
-const SILENCE_MAX: Duration = Duration::from_secs(15);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(15);
 /// So much waiting is granted at first; after that the rate is looked at every time that so much waiting has passed.
 const WINDOW: Duration = Duration::from_secs(10);
 /// Slowest average rate in a window, bytes a second of waiting.
@@ -19,36 +19,36 @@ const RATE_MIN: u64 = 64 << 10;
 const OBJECT_WINDOW: Duration = Duration::from_secs(60);
 const OBJECT_RATE_MIN: u64 = 1 << 10;
 /// While others wait for what a body holds, no silence may be so long, and after so much waiting the rate counts at once.
-const SHORT_GRACE: Duration = Duration::from_secs(2);
+const SHORTAGE_GRACE: Duration = Duration::from_secs(2);
 /// So often that is looked at.
-const SHORT_LOOK: Duration = Duration::from_millis(200);
+const SHORTAGE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Watches one body.
-pub struct Pace {
-    silence_max: Duration,
+pub struct SlowClientGuard {
+    idle_timeout: Duration,
     window: Duration,
     rate_min: u64,
-    is_graced: bool,
+    in_grace_period: bool,
     waited: Duration,
     bytes: u64,
     /// Of what the body holds.
     shortage: Option<Shortage>,
 }
 
-impl Default for Pace {
+impl Default for SlowClientGuard {
     fn default() -> Self {
-        Self::new(SILENCE_MAX.scaled(), WINDOW.scaled())
+        Self::new(IDLE_TIMEOUT.scaled(), WINDOW.scaled())
     }
 }
 
-impl Pace {
+impl SlowClientGuard {
     /// With limits of its own.
-    pub fn new(silence_max: Duration, window: Duration) -> Self {
+    pub fn new(idle_timeout: Duration, window: Duration) -> Self {
         Self {
-            silence_max,
+            idle_timeout,
             window,
             rate_min: RATE_MIN,
-            is_graced: true,
+            in_grace_period: true,
             waited: Duration::ZERO,
             bytes: 0,
             shortage: None,
@@ -56,48 +56,48 @@ impl Pace {
     }
 
     /// For a body that holds what may be short: it must not be slow while others wait for that.
-    pub fn holding(self, shortage: Shortage) -> Self {
+    pub fn with_shortage(self, shortage: Shortage) -> Self {
         Self { shortage: Some(shortage), ..self }
     }
 
     /// For the bytes of an object.
-    pub fn of_object() -> Self {
-        Self { rate_min: OBJECT_RATE_MIN, ..Self::new(SILENCE_MAX.scaled(), OBJECT_WINDOW.scaled()) }
+    pub fn for_object() -> Self {
+        Self { rate_min: OBJECT_RATE_MIN, ..Self::new(IDLE_TIMEOUT.scaled(), OBJECT_WINDOW.scaled()) }
     }
 
     /// Waits for what the client sends next; `None` when it is too slow.
     pub async fn wait<T>(&mut self, next: impl Future<Output = T>) -> Option<T> {
-        if self.is_trickle() || self.is_in_the_way(Duration::ZERO) {
+        if self.is_too_slow() || self.should_evict(Duration::ZERO) {
             return None;
         }
         let mut next = std::pin::pin!(next);
         if let std::task::Poll::Ready(ready) = futures::poll!(next.as_mut()) {
             return Some(ready);
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let ready = tokio::select! {
-            ready = timeout(self.silence_max, next) => ready.ok(),
-            () = self.until_in_the_way(begun) => None,
+            ready = timeout(self.idle_timeout, next) => ready.ok(),
+            () = self.wait_for_eviction(started) => None,
         };
-        self.waited += begun.elapsed();
+        self.waited += started.elapsed();
         ready
     }
 
-    async fn until_in_the_way(&self, begun: Instant) {
+    async fn wait_for_eviction(&self, started: Instant) {
         if self.shortage.is_none() {
             std::future::pending::<()>().await;
         }
-        while !self.is_in_the_way(begun.elapsed()) {
-            tokio::time::sleep(SHORT_LOOK).await;
+        while !self.should_evict(started.elapsed()) {
+            tokio::time::sleep(SHORTAGE_POLL_INTERVAL).await;
         }
     }
 
     /// Whether others have waited for what it holds, and it is too slow, or silent for too long.
-    fn is_in_the_way(&self, silence: Duration) -> bool {
-        let (waited, grace) = (self.waited + silence, SHORT_GRACE.scaled());
-        self.shortage.as_ref().is_some_and(Shortage::is_felt)
+    fn should_evict(&self, idle_time: Duration) -> bool {
+        let (waited, grace) = (self.waited + idle_time, SHORTAGE_GRACE.scaled());
+        self.shortage.as_ref().is_some_and(Shortage::is_active)
             && waited >= grace
-            && (silence >= grace || self.bytes < bytes_in(waited, self.rate_min))
+            && (idle_time >= grace || self.bytes < bytes_in(waited, self.rate_min))
     }
 
     /// So many bytes came.
@@ -106,14 +106,14 @@ impl Pace {
     }
 
     /// Looks at the rate when a window has passed, and begins the next one.
-    fn is_trickle(&mut self) -> bool {
+    fn is_too_slow(&mut self) -> bool {
         if self.waited < self.window {
             return false;
         }
         let is_slow = self.bytes < bytes_in(self.waited, self.rate_min);
-        let is_graced = std::mem::replace(&mut self.is_graced, false);
+        let in_grace_period = std::mem::replace(&mut self.in_grace_period, false);
         (self.waited, self.bytes) = (Duration::ZERO, 0);
-        is_slow && !is_graced
+        is_slow && !in_grace_period
     }
 }
 
@@ -129,26 +129,26 @@ pub struct Shortage {
 
 impl Shortage {
     /// Whether somebody has waited for long, and still does.
-    pub fn is_felt(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.waiting.load(Ordering::Relaxed) > 0
     }
 
     /// Waits for some; it is short when that takes longer than `patience`.
-    pub async fn wait<T>(&self, patience: Duration, some: impl Future<Output = T>) -> T {
-        let mut some = pin!(some);
-        if let Ok(some) = timeout(patience, some.as_mut()).await {
-            return some;
+    pub async fn track_wait<T>(&self, max_wait: Duration, acquire: impl Future<Output = T>) -> T {
+        let mut acquire = pin!(acquire);
+        if let Ok(acquire) = timeout(max_wait, acquire.as_mut()).await {
+            return acquire;
         }
         self.waiting.fetch_add(1, Ordering::Relaxed);
-        let _felt = Felt(&self.waiting);
-        some.await
+        let _felt = StalledWaiter(&self.waiting);
+        acquire.await
     }
 }
 
 /// Somebody who has waited for long.
-struct Felt<'a>(&'a AtomicUsize);
+struct StalledWaiter<'a>(&'a AtomicUsize);
 
-impl Drop for Felt<'_> {
+impl Drop for StalledWaiter<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -161,16 +161,16 @@ mod tests {
     const MOMENT: Duration = Duration::from_millis(5);
 
     #[tokio::test]
-    async fn silence_ends_it() {
-        let mut pace = Pace::new(MOMENT, MOMENT);
-        assert_eq!(pace.wait(async { 1 }).await, Some(1));
-        assert_eq!(pace.wait(std::future::pending::<()>()).await, None);
+    async fn idle_client_times_out() {
+        let mut guard = SlowClientGuard::new(MOMENT, MOMENT);
+        assert_eq!(guard.wait(async { 1 }).await, Some(1));
+        assert_eq!(guard.wait(std::future::pending::<()>()).await, None);
     }
 
     #[tokio::test]
-    async fn a_trickle_ends_after_the_grace_and_an_honest_client_goes_on() {
-        let mut trickle = Pace::new(Duration::from_secs(9), MOMENT * 4);
-        let mut honest = Pace::new(Duration::from_secs(9), MOMENT * 4);
+    async fn slow_client_is_dropped_after_grace_and_fast_one_continues() {
+        let mut trickle = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
+        let mut honest = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
         let mut waits = 0;
         while trickle.wait(tokio::time::sleep(MOMENT)).await.is_some() {
             trickle.received(1);
@@ -183,56 +183,69 @@ mod tests {
     }
 
     #[test]
-    fn while_others_wait_a_body_may_neither_trickle_nor_be_silent() {
-        let after = |waited, bytes, shortage| Pace { waited, bytes, ..Pace::default().holding(shortage) };
+    fn shortage_evicts_slow_and_idle_bodies() {
+        let after = |waited, bytes, shortage| SlowClientGuard {
+            waited,
+            bytes,
+            ..SlowClientGuard::default().with_shortage(shortage)
+        };
         let felt = Shortage { waiting: Arc::new(AtomicUsize::new(1)) };
-        let grace = SHORT_GRACE.scaled();
+        let grace = SHORTAGE_GRACE.scaled();
         let ordinary_line = bytes_in(grace, 100 << 10);
-        assert!(after(grace, 100_000, felt.clone()).is_in_the_way(Duration::ZERO));
-        assert!(!after(grace / 2, 0, felt.clone()).is_in_the_way(Duration::ZERO));
-        assert!(!after(grace, ordinary_line, felt.clone()).is_in_the_way(Duration::ZERO));
-        assert!(after(Duration::ZERO, 1 << 30, felt).is_in_the_way(grace));
-        assert!(!after(grace, 100_000, Shortage::default()).is_in_the_way(grace));
+        assert!(after(grace, 100_000, felt.clone()).should_evict(Duration::ZERO));
+        assert!(!after(grace / 2, 0, felt.clone()).should_evict(Duration::ZERO));
+        assert!(!after(grace, ordinary_line, felt.clone()).should_evict(Duration::ZERO));
+        assert!(after(Duration::ZERO, 1 << 30, felt).should_evict(grace));
+        assert!(!after(grace, 100_000, Shortage::default()).should_evict(grace));
     }
 
     #[test]
-    fn an_object_may_come_by_a_thin_line() {
-        let after = |bytes| Pace { waited: OBJECT_WINDOW * 2, bytes, is_graced: false, ..Pace::of_object() };
-        assert!(!after(8 * 120 * 1024).is_trickle());
-        assert!(after(100_000).is_trickle());
+    fn object_upload_tolerates_slow_link() {
+        let after = |bytes| SlowClientGuard {
+            waited: OBJECT_WINDOW * 2,
+            bytes,
+            in_grace_period: false,
+            ..SlowClientGuard::for_object()
+        };
+        assert!(!after(8 * 120 * 1024).is_too_slow());
+        assert!(after(100_000).is_too_slow());
     }
 
     #[tokio::test]
-    async fn a_shortage_is_felt_while_somebody_has_waited_for_long() {
+    async fn long_wait_signals_shortage() {
         let shortage = Shortage::default();
-        let mut soon = pin!(shortage.wait(Duration::from_secs(600), std::future::pending::<()>()));
-        let mut late = Box::pin(shortage.wait(Duration::ZERO, std::future::pending::<()>()));
-        while !shortage.is_felt() {
-            assert!(futures::poll!(soon.as_mut()).is_pending() && futures::poll!(late.as_mut()).is_pending());
+        let mut recent_waiter =
+            pin!(shortage.track_wait(Duration::from_secs(600), std::future::pending::<()>()));
+        let mut late = Box::pin(shortage.track_wait(Duration::ZERO, std::future::pending::<()>()));
+        while !shortage.is_active() {
+            assert!(
+                futures::poll!(recent_waiter.as_mut()).is_pending()
+                    && futures::poll!(late.as_mut()).is_pending()
+            );
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
         drop(late);
-        assert!(!shortage.is_felt());
+        assert!(!shortage.is_active());
     }
 
     #[tokio::test]
-    async fn what_came_fast_at_first_does_not_excuse_a_trickle() {
-        let mut pace = Pace::new(Duration::from_secs(9), MOMENT * 4);
-        pace.received(1 << 40);
+    async fn fast_start_does_not_excuse_later_slowness() {
+        let mut guard = SlowClientGuard::new(Duration::from_secs(9), MOMENT * 4);
+        guard.received(1 << 40);
         let mut waits = 0;
-        while pace.wait(tokio::time::sleep(MOMENT)).await.is_some() {
-            pace.received(1);
+        while guard.wait(tokio::time::sleep(MOMENT)).await.is_some() {
+            guard.received(1);
             waits += 1;
             assert!(waits < 100, "the trickle was not noticed");
         }
     }
 
     #[tokio::test]
-    async fn time_that_is_not_waited_for_the_client_does_not_count() {
-        let mut pace = Pace::new(MOMENT, MOMENT);
+    async fn only_time_spent_waiting_for_client_counts() {
+        let mut guard = SlowClientGuard::new(MOMENT, MOMENT);
         for _ in 0..10 {
             tokio::time::sleep(MOMENT).await;
-            assert!(pace.wait(async {}).await.is_some());
+            assert!(guard.wait(async {}).await.is_some());
         }
     }
 }

@@ -11,7 +11,7 @@ pub fn findings(config: &Config) -> Vec<(String, Finding)> {
     let mut all = Vec::new();
     for bucket in config.buckets.values() {
         let settings = config.settings_of(bucket.id);
-        let Some(stored) = StoredPolicy::of(&settings) else { continue };
+        let Some(stored) = StoredPolicy::from_settings(&settings) else { continue };
         let name = format!("policy of bucket {}", bucket.name);
         all.extend(directory.findings(stored.parse()).into_iter().map(|finding| (name.clone(), finding)));
     }
@@ -25,7 +25,8 @@ pub fn unbound_deny(config: &Config, arn: &str) -> Option<String> {
         |policy: Result<Policy, PolicyError>| policy.is_ok_and(|policy| policy.has_unbound_deny(arn));
     let bucket = config.buckets.values().find(|bucket| {
         let settings = config.settings_of(bucket.id);
-        StoredPolicy::of(&settings).is_some_and(|stored| stored.ids.is_empty() && denies(stored.parse()))
+        StoredPolicy::from_settings(&settings)
+            .is_some_and(|stored| stored.ids.is_empty() && denies(stored.parse()))
     });
     bucket.map(|bucket| format!("policy of bucket {}", bucket.name)).or_else(|| {
         let directory = directory(config);

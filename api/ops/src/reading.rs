@@ -5,24 +5,24 @@
 
 use crate::actions::{GET_OBJECT, LIST_BUCKET, LIST_VERSIONS};
 use crate::conditions::{Conditions, IfRange, Verdict};
-use crate::encryption::{Sought, unlock};
-use crate::requester::{Visitor, Wants};
-use crate::transfer::{AccessError, Authorise as _, OpenBucket, ReadError, Reading, Wanted};
+use crate::encryption::{ReadScope, unlock};
+use crate::requester::{AccessRequest, LookupAccess};
+use crate::transfer::{AccessError, Authorise as _, OpenBucket, OpenObject, ReadError, ReadRange};
 use crate::{Backend, IndexGroup, OpError};
 use std::borrow::Cow;
 use std::sync::Arc;
 use tenfour_kms::CustomerKey;
 use tenfour_metadata_client::api::index::PartPage;
-use tenfour_metadata_client::api::{Config, IndexAnswer, IndexQuery, Precondition};
+use tenfour_metadata_client::api::{Config, IndexQuery, IndexResponse, Precondition};
 use tenfour_types::{Attributes, CommandId, Manifest, ObjectKey, VersionId, VersionRef};
 
 /// What is asked for, and on which conditions.
 #[derive(Debug, Clone, Default)]
-pub struct Asked {
+pub struct ReadRequest {
     /// Which version; `None` for the current one.
     pub version: Option<VersionRef>,
     /// Which bytes.
-    pub wanted: Wanted,
+    pub range: ReadRange,
     /// What must hold of the object.
     pub conditions: Conditions,
     /// What the range is bound to.
@@ -34,9 +34,9 @@ pub struct Asked {
 }
 
 /// What became of it.
-pub enum Opened {
+pub enum ReadOutcome {
     /// The object, and what of it is wanted, now that `If-Range` was judged.
-    Reading(Wanted, Reading),
+    Reading(ReadRange, OpenObject),
     /// The client has it already.
     NotModified(Known),
 }
@@ -53,92 +53,93 @@ pub struct Known {
 
 impl Known {
     /// Without the attributes that the requester may not see.
-    pub fn visible_to(self, wants: &Wants, config: &Config) -> Self {
-        Self { attributes: wants.visible(config, &self.attributes).into_owned(), ..self }
+    pub fn visible_to(self, access: &AccessRequest, config: &Config) -> Self {
+        Self { attributes: access.visible(config, &self.attributes).into_owned(), ..self }
     }
 
     /// What an object that was opened is known to be.
-    pub fn of(Reading { manifest, attributes, version_id, .. }: Reading) -> Self {
+    pub fn from_reading(OpenObject { manifest, attributes, version_id, .. }: OpenObject) -> Self {
         Self { manifest, attributes, version_id }
     }
 }
 
-impl Asked {
+impl ReadRequest {
     /// Opens an object to read its bytes.
     pub async fn get(
         &self,
         backend: &dyn Backend,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &ObjectKey,
-    ) -> Result<Opened, OpError> {
-        self.open(backend, wants, key, (self.wanted, Wanted::All)).await
+    ) -> Result<ReadOutcome, OpError> {
+        self.decrypt(backend, access, key, (self.range, ReadRange::All)).await
     }
 
     /// Opens it to know of it. Only a part's place must be asked of the pipeline.
     pub async fn head(
         &self,
         backend: &dyn Backend,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &ObjectKey,
-    ) -> Result<Opened, OpError> {
-        let ask = if matches!(self.wanted, Wanted::Part(_)) { self.wanted } else { Wanted::Head };
-        self.open(backend, wants, key, (ask, Wanted::Head)).await
+    ) -> Result<ReadOutcome, OpError> {
+        let to_read = if matches!(self.range, ReadRange::Part(_)) { self.range } else { ReadRange::Head };
+        self.decrypt(backend, access, key, (to_read, ReadRange::Head)).await
     }
 
     /// Asks the pipeline for the first of `ask`, or, when the range does not count, for the second.
-    async fn open(
+    async fn decrypt(
         &self,
         backend: &dyn Backend,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &ObjectKey,
-        ask: (Wanted, Wanted),
-    ) -> Result<Opened, OpError> {
-        let sought = match ask.1 {
-            Wanted::Head if self.checksums => Sought::Checksums,
-            Wanted::Head => Sought::Description,
-            _ => Sought::Bytes,
+        to_read: (ReadRange, ReadRange),
+    ) -> Result<ReadOutcome, OpError> {
+        let scope = match to_read.1 {
+            ReadRange::Head if self.checksums => ReadScope::Checksums,
+            ReadRange::Head => ReadScope::Metadata,
+            _ => ReadScope::Bytes,
         };
         let customer = self.key.as_ref();
-        let not_modified =
-            |reading| Opened::NotModified(Known::of(reading).visible_to(wants, &backend.config()));
-        match open(backend, wants, key, self.version, ask.0).await {
+        let not_modified = |reading| {
+            ReadOutcome::NotModified(Known::from_reading(reading).visible_to(access, &backend.config()))
+        };
+        match decrypt(backend, access, key, self.version, to_read.0).await {
             Ok(mut reading) => {
-                unlock(backend, wants, &mut reading, customer, sought).await?;
-                if self.is_known(&reading.manifest)? {
+                unlock(backend, access, &mut reading, customer, scope).await?;
+                if self.is_not_modified(&reading.manifest)? {
                     return Ok(not_modified(reading));
                 }
-                if self.has_range(&reading.manifest) {
-                    return Ok(Opened::Reading(self.wanted, reading));
+                if self.range_applies(&reading.manifest) {
+                    return Ok(ReadOutcome::Reading(self.range, reading));
                 }
             }
             Err(error @ (ReadError::Range { .. } | ReadError::NoSuchPart)) => {
-                let mut known = open(backend, wants, key, self.version, Wanted::Head).await?;
-                unlock(backend, wants, &mut known, customer, Sought::Description).await?;
-                if self.is_known(&known.manifest)? {
+                let mut known = decrypt(backend, access, key, self.version, ReadRange::Head).await?;
+                unlock(backend, access, &mut known, customer, ReadScope::Metadata).await?;
+                if self.is_not_modified(&known.manifest)? {
                     return Ok(not_modified(known));
                 }
-                if self.has_range(&known.manifest) {
+                if self.range_applies(&known.manifest) {
                     return Err(error.into());
                 }
             }
             Err(error) => return Err(error.into()),
         }
-        let mut reading = open(backend, wants, key, self.version, ask.1).await?;
-        unlock(backend, wants, &mut reading, customer, sought).await?;
-        if self.is_known(&reading.manifest)? {
+        let mut reading = decrypt(backend, access, key, self.version, to_read.1).await?;
+        unlock(backend, access, &mut reading, customer, scope).await?;
+        if self.is_not_modified(&reading.manifest)? {
             return Ok(not_modified(reading));
         }
-        Ok(Opened::Reading(Wanted::All, reading))
+        Ok(ReadOutcome::Reading(ReadRange::All, reading))
     }
 
     /// The range is as asked for: `If-Range`, if it is there, names this object.
-    fn has_range(&self, manifest: &Manifest) -> bool {
-        self.if_range.as_ref().is_none_or(|known| known.holds(manifest))
+    fn range_applies(&self, manifest: &Manifest) -> bool {
+        self.if_range.as_ref().is_none_or(|known| known.matches(manifest))
     }
 
-    fn is_known(&self, manifest: &Manifest) -> Result<bool, OpError> {
-        match self.conditions.judge(manifest) {
-            Verdict::Holds => Ok(false),
+    fn is_not_modified(&self, manifest: &Manifest) -> Result<bool, OpError> {
+        match self.conditions.evaluate(manifest) {
+            Verdict::Satisfied => Ok(false),
             Verdict::NotModified => Ok(true),
             Verdict::Failed => Err(OpError::PreconditionFailed),
         }
@@ -146,64 +147,66 @@ impl Asked {
 }
 
 /// Opens an object for somebody who may read it. Who may not list the bucket does not learn either which keys are missing.
-pub async fn open(
+pub async fn decrypt(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
-    wanted: Wanted,
-) -> Result<Reading, ReadError> {
-    let mut wants = looked_at(backend, wants, key, version).await?;
-    let mut opened = backend.get(&*wants, key, version, wanted).await;
+    requested: ReadRange,
+) -> Result<OpenObject, ReadError> {
+    let mut access = with_object_state(backend, access, key, version).await?;
+    let mut opened = backend.get(&*access, key, version, requested).await;
     // A newer policy wants to know the object.
-    if opened.is_err() && wants.depends_on_object(&backend.config()) {
-        wants = Cow::Owned(looked_at(backend, &wants, key, version).await?.into_owned());
-        opened = backend.get(&*wants, key, version, wanted).await;
+    if opened.is_err() && access.depends_on_object(&backend.config()) {
+        access = Cow::Owned(with_object_state(backend, &access, key, version).await?.into_owned());
+        opened = backend.get(&*access, key, version, requested).await;
     }
-    let reading =
-        opened.map_err(|error| if hides(backend, &wants, key, &error) { denied() } else { error })?;
+    let reading = opened
+        .map_err(|error| if must_hide_absence(backend, &access, key, &error) { denied() } else { error })?;
     // It may have become another one since it was looked at.
-    if wants.mistook(&reading.attributes) {
-        wants.seeing(Some(reading.attributes.clone())).check(&backend.config())?;
+    if access.is_stale_for(&reading.attributes) {
+        access.with_object(Some(reading.attributes.clone())).check(&backend.config())?;
     }
     Ok(reading)
 }
 
 /// Decides by what is known before a body is read, and of the object if the decision depends on it: that is known afterwards.
-pub async fn admitted(
+pub async fn authorise_early(
     backend: &dyn Backend,
-    wants: Wants,
+    access: AccessRequest,
     key: Option<&ObjectKey>,
     version: Option<VersionRef>,
-) -> Result<Wants, OpError> {
+) -> Result<AccessRequest, OpError> {
     let Some(key) = key else {
-        wants.bucket_now(backend).await?;
-        return Ok(wants);
+        access.resolve_bucket(backend).await?;
+        return Ok(access);
     };
-    let mut wants = looked_at(backend, &wants, key, version).await?.into_owned();
-    let mut decided = wants.bucket_now(backend).await;
-    if decided.is_err() && wants.depends_on_object(&backend.config()) {
-        wants = looked_at(backend, &wants, key, version).await?.into_owned();
-        decided = wants.bucket_now(backend).await;
+    let mut access = with_object_state(backend, &access, key, version).await?.into_owned();
+    let mut decided = access.resolve_bucket(backend).await;
+    if decided.is_err() && access.depends_on_object(&backend.config()) {
+        access = with_object_state(backend, &access, key, version).await?.into_owned();
+        decided = access.resolve_bucket(backend).await;
     }
-    decided.map(|_| wants)
+    decided.map(|_| access)
 }
 
 /// Adds the permission that a conditional write or delete needs: comparing an ETag reveals it, so it takes `s3:GetObject`.
-pub async fn conditional(
+pub async fn with_conditional_access(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     precondition: &Precondition,
-) -> Result<Wants, OpError> {
+) -> Result<AccessRequest, OpError> {
     if !matches!(precondition, Precondition::Match(_)) {
-        return Ok(wants.clone());
+        return Ok(access.clone());
     }
     // The audit log names a request by the action that is decided first.
-    wants.bucket_now(backend).await?;
-    let read = admitted(backend, wants.asking(&[GET_OBJECT], Some(key.as_str())), Some(key), None).await?;
+    access.resolve_bucket(backend).await?;
+    let read =
+        authorise_early(backend, access.for_actions(&[GET_OBJECT], Some(key.as_str())), Some(key), None)
+            .await?;
     // The commit is authorized again, and cannot look the object up if a newer policy depends on its tags.
-    Ok(wants.requiring(read.seeing(read.seen().cloned())))
+    Ok(access.requiring(read.with_object(read.object_attributes().cloned())))
 }
 
 fn denied() -> ReadError {
@@ -211,63 +214,74 @@ fn denied() -> ReadError {
 }
 
 /// The same request, knowing its object if the decision depends on that.
-pub(super) async fn looked_at<'a>(
+pub(super) async fn with_object_state<'a>(
     backend: &dyn Backend,
-    wants: &'a Wants,
+    access: &'a AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
-) -> Result<Cow<'a, Wants>, ReadError> {
-    if !wants.depends_on_object(&backend.config()) {
-        return Ok(Cow::Borrowed(wants));
+) -> Result<Cow<'a, AccessRequest>, ReadError> {
+    if !access.depends_on_object(&backend.config()) {
+        return Ok(Cow::Borrowed(access));
     }
-    let seen = match backend.get(&Visitor(wants), key, version, Wanted::Head).await {
+    let seen = match backend.get(&LookupAccess(access), key, version, ReadRange::Head).await {
         Ok(reading) => Some(reading.attributes),
         Err(ReadError::NoSuchKey | ReadError::NoSuchVersion | ReadError::Marker { .. }) => None,
         Err(error) => return Err(error),
     };
-    Ok(Cow::Owned(wants.seeing(seen)))
+    Ok(Cow::Owned(access.with_object(seen)))
 }
 
 /// Whether it would tell somebody that a key or a version is missing who may not know which there are.
-fn hides(backend: &dyn Backend, wants: &Wants, key: &ObjectKey, error: &ReadError) -> bool {
+fn must_hide_absence(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    key: &ObjectKey,
+    error: &ReadError,
+) -> bool {
     let action = match error {
-        ReadError::NoSuchKey | ReadError::Marker { is_named: false, .. } => LIST_BUCKET,
-        ReadError::NoSuchVersion | ReadError::Marker { is_named: true, .. } => LIST_VERSIONS,
+        ReadError::NoSuchKey | ReadError::Marker { has_version_id: false, .. } => LIST_BUCKET,
+        ReadError::NoSuchVersion | ReadError::Marker { has_version_id: true, .. } => LIST_VERSIONS,
         _ => return false,
     };
     // Either listing would reveal it: that of the key as a prefix, or that of the whole bucket.
-    let listing =
-        wants.asking(&[action], None).replacing(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
-    let by_prefix = listing.knowing(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
+    let listing = access
+        .for_actions(&[action], None)
+        .replacing_condition_keys(&["s3:prefix", "s3:delimiter", "s3:max-keys"], Vec::new());
+    let by_prefix = listing.with_condition_keys(vec![("s3:prefix".to_owned(), key.as_str().to_owned())]);
     let config = backend.config();
     !by_prefix.is_allowed(&config) && listing.check(&config).is_err()
 }
 
 /// The same of an operation that changes an object.
-pub(super) fn hidden(backend: &dyn Backend, wants: &Wants, key: &ObjectKey, error: OpError) -> OpError {
-    let as_read = match &error {
+pub(super) fn hide_absence(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    key: &ObjectKey,
+    error: OpError,
+) -> OpError {
+    let read_error = match &error {
         OpError::NoSuchKey | OpError::IsMarker => ReadError::NoSuchKey,
         OpError::Read(ReadError::NoSuchVersion) => ReadError::NoSuchVersion,
         _ => return error,
     };
-    if hides(backend, wants, key, &as_read) { denied().into() } else { error }
+    if must_hide_absence(backend, access, key, &read_error) { denied().into() } else { error }
 }
 
 /// The parts of a version that was opened before, after a number, as long as it is known.
 pub async fn parts(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     (version, id): (CommandId, VersionId),
     after: u32,
-    most: u32,
+    limit: u32,
 ) -> Result<PartPage, OpError> {
     let query = |bucket: &OpenBucket| {
         let (bucket, key) = (bucket.id, key.clone());
-        IndexQuery::ObjectParts { bucket, key, version, id, after, most }
+        IndexQuery::ObjectParts { bucket, key, version, id, after, limit }
     };
-    match backend.query(wants, IndexGroup::OfKey(key), &query).await? {
-        IndexAnswer::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),
+    match backend.query(access, IndexGroup::ForKey(key), &query).await? {
+        IndexResponse::ObjectParts(page) => page.ok_or(OpError::NoSuchKey),
         _ => Err(OpError::unexpected("ObjectParts")),
     }
 }

@@ -4,35 +4,36 @@
 //! they create, and may do everything in them that nothing denies; root may do everything. The decision is bound to the secret that the request
 //! was signed with, so that a request signed with a secret that was replaced is refused as soon as the newer version is seen.
 
-mod laws;
+mod access_request;
+mod bucket_policies;
 mod log_delivery;
 mod stored_policy;
 mod trail;
-mod wants;
 
-pub use laws::{PUBLIC_ACCESS, PublicAccess};
+pub use access_request::{AccessRequest, LookupAccess};
+pub use bucket_policies::{PUBLIC_ACCESS, PublicAccess};
 pub use log_delivery::LogDelivery;
 pub use stored_policy::{POLICY, StoredPolicy};
-pub use trail::{Entry, Trail, Verdict};
-pub use wants::{Visitor, Wants};
+pub use trail::{AuditTrail, Entry, Verdict};
 
+use crate::condition_keys::ConditionValue;
 use crate::dates::iso_date;
-use crate::facts::Fact;
 use crate::now_ms;
 use crate::sessions;
 use crate::transfer::AccessError;
 use std::net::IpAddr;
 use std::sync::{Arc, LazyLock, OnceLock};
 use tenfour_access::{
-    ACCOUNT, Context, Credential, Decision, Directory, Identity, Principal, Request, Rules, Session, decide,
+    ACCOUNT, ApplicablePolicies, Context, Credential, Decision, Directory, Identity, Principal, Request,
+    Session, decide,
 };
 use tenfour_metadata_client::api::{Config, User};
 use tenfour_types::BucketName;
 
 /// What a request says of itself, for the conditions of policies. Asked only where there are policies.
-pub trait Circumstances: Send + Sync {
+pub trait ConditionSource: Send + Sync {
     /// Adds its condition keys.
-    fn tell(&self, context: &mut Context);
+    fn add_to(&self, context: &mut Context);
 }
 
 /// A user whose signature was verified, or nobody.
@@ -41,15 +42,15 @@ pub struct Requester {
     /// The access key; empty when nothing was signed.
     pub access_key: String,
     secret_key: Arc<str>,
-    arrival: Option<Arrival>,
+    arrival: Option<RequestContext>,
     session: Option<Arc<Session>>,
     /// Condition keys for everything that it requests. They override those of the request's head.
-    facts: Vec<Arc<[Fact]>>,
+    facts: Vec<Arc<[ConditionValue]>>,
 }
 
 /// How a request came, and what became of it.
 #[derive(Clone)]
-pub struct Arrival {
+pub struct RequestContext {
     /// From which address, where that is known.
     pub address: Option<IpAddr>,
     /// Whether the client spoke TLS.
@@ -60,11 +61,11 @@ pub struct Arrival {
     pub region: Option<Arc<str>>,
     /// The id that it was given.
     pub id: Arc<str>,
-    circumstances: Arc<OnceLock<Box<dyn Circumstances>>>,
-    trail: Arc<Trail>,
+    condition_source: Arc<OnceLock<Box<dyn ConditionSource>>>,
+    trail: Arc<AuditTrail>,
 }
 
-impl Arrival {
+impl RequestContext {
     /// A request from there, of this id.
     pub fn new(address: Option<IpAddr>, id: &str) -> Self {
         let id = id.into();
@@ -74,30 +75,30 @@ impl Arrival {
             tls_version: None,
             region: None,
             id,
-            circumstances: Arc::default(),
+            condition_source: Arc::default(),
             trail: Arc::default(),
         }
     }
 
     /// The same, of a client that spoke TLS or did not.
-    pub fn by_tls(self, is_tls: bool) -> Self {
+    pub fn with_tls(self, is_tls: bool) -> Self {
         Self { is_tls, ..self }
     }
 
     /// Adds the gateway's region and the connection's TLS version, such as `TLSv1.3`.
-    pub fn at(self, region: &str, tls_version: Option<&'static str>) -> Self {
+    pub fn with_endpoint(self, region: &str, tls_version: Option<&'static str>) -> Self {
         let tls_version =
             tls_version.and_then(|version| version.strip_prefix("TLSv")).filter(|_| self.is_tls);
         Self { region: Some(region.into()), tls_version, ..self }
     }
 
     /// Notes what the request says of itself, once.
-    pub fn tells(&self, circumstances: impl Circumstances + 'static) {
-        let _ = self.circumstances.set(Box::new(circumstances));
+    pub fn set_condition_source(&self, condition_source: impl ConditionSource + 'static) {
+        let _ = self.condition_source.set(Box::new(condition_source));
     }
 
     /// Records a decision for the audit log.
-    pub fn decided(&self, verdict: Verdict) {
+    pub fn record_verdict(&self, verdict: Verdict) {
         self.trail.record(verdict);
     }
 
@@ -107,17 +108,17 @@ impl Arrival {
     }
 
     /// All decisions so far.
-    pub fn trail(&self) -> &Trail {
+    pub fn trail(&self) -> &AuditTrail {
         &self.trail
     }
 
     /// The same, for a question of which the audit log is not told.
-    fn aside(&self) -> Self {
+    fn unaudited(&self) -> Self {
         Self { trail: Arc::default(), ..self.clone() }
     }
 
     /// The same request is decided again with each newer version that turns up, mostly alike.
-    fn knows(&self, action: &str, resource: &str, decision: &Decision) -> bool {
+    fn is_recorded(&self, action: &str, resource: &str, decision: &Decision) -> bool {
         self.trail.contains(action, resource, decision)
     }
 }
@@ -153,7 +154,7 @@ pub fn root(config: &Config) -> Option<&User> {
 }
 
 /// Who signed nothing.
-static NOBODY: LazyLock<Arc<Identity>> = LazyLock::new(|| {
+static ANONYMOUS: LazyLock<Arc<Identity>> = LazyLock::new(|| {
     Arc::new(Identity {
         principal: Principal::anonymous(),
         policies: Vec::new(),
@@ -165,7 +166,7 @@ static NOBODY: LazyLock<Arc<Identity>> = LazyLock::new(|| {
 
 /// What is asked about: an action, and what it is done to.
 #[derive(Clone, Copy)]
-struct Question<'a> {
+struct AccessQuery<'a> {
     action: &'a str,
     resource: &'a str,
 }
@@ -198,30 +199,30 @@ impl Requester {
     }
 
     /// The same, of a request of which this is known.
-    pub fn by(mut self, arrival: Option<&Arrival>) -> Self {
+    pub fn with_arrival(mut self, arrival: Option<&RequestContext>) -> Self {
         self.arrival = arrival.cloned();
         self
     }
 
     /// Adds condition keys that come from the connection or the body.
-    pub fn knowing(mut self, facts: Vec<Fact>) -> Self {
+    pub fn with_condition_keys(mut self, facts: Vec<ConditionValue>) -> Self {
         self.facts.push(facts.into());
         self
     }
 
     /// The same, when it signed with temporary credentials whose token was verified.
-    pub fn within(mut self, session: Option<&Arc<Session>>) -> Self {
+    pub fn with_session(mut self, session: Option<&Arc<Session>>) -> Self {
         self.session = session.filter(|session| session.access_key == self.access_key).cloned();
         self
     }
 
     /// The same, for a question of which the audit log is not told.
-    pub fn aside(&self) -> Self {
-        Self { arrival: self.arrival.as_ref().map(Arrival::aside), ..self.clone() }
+    pub fn unaudited(&self) -> Self {
+        Self { arrival: self.arrival.as_ref().map(RequestContext::unaudited), ..self.clone() }
     }
 
     /// How the request arrived, if that is known.
-    pub fn arrival(&self) -> Option<&Arrival> {
+    pub fn arrival(&self) -> Option<&RequestContext> {
         self.arrival.as_ref()
     }
 
@@ -239,50 +240,56 @@ impl Requester {
     /// Who it is as a version knows it, with its policies, if it may do anything at all.
     pub fn identity(&self, config: &Config) -> Result<Arc<Identity>, AccessError> {
         if self.is_anonymous() {
-            return Ok(NOBODY.clone());
+            return Ok(ANONYMOUS.clone());
         }
         let directory = directory(config);
         let identity = match &self.session {
-            Some(session) if sessions::is_in_force(config, session, &self.secret_key) => {
-                directory.of_session(session)
+            Some(session) if sessions::is_valid(config, session, &self.secret_key) => {
+                directory.identity_for_session(session)
             }
             Some(_) => None,
             None => {
                 self.user(config)?;
-                directory.of_key(&self.access_key)
+                directory.identity_for_key(&self.access_key)
             }
         };
         identity.ok_or(AccessError::Denied)
     }
 
     /// This user's request for a bucket.
-    pub fn wants(&self, bucket: BucketName, expected_owner: Option<&str>) -> Wants {
-        Wants::new(self.clone(), bucket, expected_owner)
+    pub fn access_request(&self, bucket: BucketName, expected_owner: Option<&str>) -> AccessRequest {
+        AccessRequest::new(self.clone(), bucket, expected_owner)
     }
 
     /// Who it is, if it may do what no policy of a bucket speaks of, such as listing buckets. Users with buckets of their own may, unless
     /// something denies it.
-    pub fn may(&self, config: &Config, action: &str, resource: &str) -> Result<Arc<Identity>, AccessError> {
+    pub fn authorise(
+        &self,
+        config: &Config,
+        action: &str,
+        resource: &str,
+    ) -> Result<Arc<Identity>, AccessError> {
         let identity = self.identity(config)?;
-        let rules = Rules { owns: identity.owner.is_some(), ..rules_of(&identity) };
+        let rules = ApplicablePolicies { is_owner: identity.owner.is_some(), ..identity_rules(&identity) };
         let context = || Arc::new(self.context(config, &identity));
-        let is_allowed = self.decide(&rules, &identity, Question { action, resource }, context);
+        let is_allowed = self.decide(&rules, &identity, AccessQuery { action, resource }, context);
         if is_allowed { Ok(identity) } else { Err(AccessError::Denied) }
     }
 
     /// Whether policies let it use an encryption key: that it owns buckets gives it no right to one. The audit log is told of a refusal alone, since
     /// what was asked for is to read or to store an object.
-    pub fn may_use_key(&self, config: &Config, action: &str, key: &str) -> Result<(), AccessError> {
+    pub fn authorise_key_use(&self, config: &Config, action: &str, key: &str) -> Result<(), AccessError> {
         let identity = self.identity(config)?;
-        let aside = self.aside();
+        let unaudited_requester = self.unaudited();
         let context = || Arc::new(self.context(config, &identity));
-        let asked = Question { action, resource: key };
-        if aside.decide(&rules_of(&identity), &identity, asked, context) {
+        let query = AccessQuery { action, resource: key };
+        if unaudited_requester.decide(&identity_rules(&identity), &identity, query, context) {
             return Ok(());
         }
-        let verdict = aside.arrival.and_then(|aside| aside.verdict());
+        let verdict =
+            unaudited_requester.arrival.and_then(|unaudited_requester| unaudited_requester.verdict());
         if let Some((arrival, verdict)) = self.arrival.as_ref().zip(verdict) {
-            arrival.decided(verdict);
+            arrival.record_verdict(verdict);
         }
         Err(AccessError::Denied)
     }
@@ -290,28 +297,29 @@ impl Requester {
     /// Decides, and keeps the verdict for the audit log.
     fn decide(
         &self,
-        rules: &Rules<'_>,
+        rules: &ApplicablePolicies<'_>,
         identity: &Identity,
-        Question { action, resource }: Question<'_>,
+        AccessQuery { action, resource }: AccessQuery<'_>,
         context: impl FnOnce() -> Arc<Context>,
     ) -> bool {
-        static NOTHING: LazyLock<Arc<Context>> = LazyLock::new(Arc::default);
+        static EMPTY_CONTEXT: LazyLock<Arc<Context>> = LazyLock::new(Arc::default);
         let has_policies = !rules.identity.is_empty()
             || !rules.session.is_empty()
             || rules.boundary.is_some()
             || rules.resource.is_some();
-        let context = if has_policies { context() } else { NOTHING.clone() };
+        let context = if has_policies { context() } else { EMPTY_CONTEXT.clone() };
         let principal = &identity.principal;
         let decision = decide(rules, &Request { principal, action, resource, context: &context });
-        self.note(identity, Question { action, resource }, decision)
+        self.record(identity, AccessQuery { action, resource }, decision)
     }
 
-    fn note(&self, identity: &Identity, asked: Question<'_>, decision: Decision) -> bool {
+    fn record(&self, identity: &Identity, query: AccessQuery<'_>, decision: Decision) -> bool {
         let is_allowed = decision.is_allowed;
-        let Question { action, resource } = asked;
-        if let Some(arrival) = self.arrival.as_ref().filter(|known| !known.knows(action, resource, &decision))
+        let AccessQuery { action, resource } = query;
+        if let Some(arrival) =
+            self.arrival.as_ref().filter(|known| !known.is_recorded(action, resource, &decision))
         {
-            arrival.decided(Verdict {
+            arrival.record_verdict(Verdict {
                 principal: identity.principal.arn.clone(),
                 action: action.to_owned(),
                 resource: resource.to_owned(),
@@ -344,8 +352,8 @@ impl Requester {
             if let Some(region) = &arrival.region {
                 context.add("aws:RequestedRegion", &**region);
             }
-            if let Some(circumstances) = arrival.circumstances.get() {
-                circumstances.tell(&mut context);
+            if let Some(condition_source) = arrival.condition_source.get() {
+                condition_source.add_to(&mut context);
             }
         }
         self.facts.iter().for_each(|facts| overwrite(&mut context, facts));
@@ -362,18 +370,18 @@ fn base_context() -> Context {
     context
 }
 
-fn overwrite(context: &mut Context, facts: &[Fact]) {
+fn overwrite(context: &mut Context, facts: &[ConditionValue]) {
     facts.iter().for_each(|(key, _)| context.remove(key));
     facts.iter().for_each(|(key, value)| context.add(key, &**value));
 }
 
 /// The rules that come with who asks.
-fn rules_of(identity: &Identity) -> Rules<'_> {
-    Rules {
+fn identity_rules(identity: &Identity) -> ApplicablePolicies<'_> {
+    ApplicablePolicies {
         identity: &identity.policies,
         boundary: identity.boundary.as_deref(),
         session: &identity.session,
-        ..Rules::default()
+        ..ApplicablePolicies::default()
     }
 }
 
@@ -408,29 +416,29 @@ mod tests {
         config
     }
 
-    fn wants(key: &str, bucket: &str, owner: Option<&str>) -> Wants {
-        Requester::new(key, &format!("secret-{key}")).wants(BucketName::new(bucket).unwrap(), owner)
+    fn access_request(key: &str, bucket: &str, owner: Option<&str>) -> AccessRequest {
+        Requester::new(key, &format!("secret-{key}")).access_request(BucketName::new(bucket).unwrap(), owner)
     }
 
     #[test]
-    fn only_the_owner_and_root_get_in() {
+    fn only_owner_and_root_are_allowed() {
         let config = config();
-        assert!(wants("alice", "photos", None).check(&config).is_ok());
-        assert!(wants("root", "photos", None).check(&config).is_ok());
-        assert_eq!(wants("bob", "photos", None).check(&config), Err(AccessError::Denied));
-        assert_eq!(wants("carol", "photos", None).check(&config), Err(AccessError::Denied));
-        assert_eq!(wants("alice", "none", None).check(&config), Err(AccessError::NoSuchBucket));
-        assert_eq!(wants("alice", "photos", Some("bob")).check(&config), Err(AccessError::Denied));
-        assert!(wants("alice", "photos", Some("alice")).check(&config).is_ok());
+        assert!(access_request("alice", "photos", None).check(&config).is_ok());
+        assert!(access_request("root", "photos", None).check(&config).is_ok());
+        assert_eq!(access_request("bob", "photos", None).check(&config), Err(AccessError::Denied));
+        assert_eq!(access_request("carol", "photos", None).check(&config), Err(AccessError::Denied));
+        assert_eq!(access_request("alice", "none", None).check(&config), Err(AccessError::NoSuchBucket));
+        assert_eq!(access_request("alice", "photos", Some("bob")).check(&config), Err(AccessError::Denied));
+        assert!(access_request("alice", "photos", Some("alice")).check(&config).is_ok());
     }
 
     #[test]
-    fn a_disabled_user_and_a_replaced_secret_are_refused() {
+    fn disabled_user_and_replaced_secret_are_denied() {
         let mut config = config();
         config.users.get_mut("alice").unwrap().enabled = false;
-        assert_eq!(wants("alice", "photos", None).check(&config), Err(AccessError::Denied));
+        assert_eq!(access_request("alice", "photos", None).check(&config), Err(AccessError::Denied));
         let alice = config.users.get_mut("alice").unwrap();
         (alice.enabled, alice.secret_key) = (true, "another".into());
-        assert_eq!(wants("alice", "photos", None).check(&config), Err(AccessError::Denied));
+        assert_eq!(access_request("alice", "photos", None).check(&config), Err(AccessError::Denied));
     }
 }

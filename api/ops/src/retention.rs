@@ -1,27 +1,31 @@
 //! Object lock: which buckets have it, and what may be asked of them.
 
 use crate::actions::BYPASS_GOVERNANCE;
-use crate::refusal::Refusal;
-use crate::requester::{Visitor, Wants};
-use crate::transfer::{AccessError, Authorise as _, Wanted};
+use crate::rejection::Rejection;
+use crate::requester::{AccessRequest, LookupAccess};
+use crate::transfer::{AccessError, Authorise as _, ReadRange};
 use crate::{Backend, OpError, amend, attributes, now_ms, reading};
 use tenfour_metadata_client::api::Config;
 use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_types::{Headers, ObjectKey, Retention, RetentionMode, VersionRef};
 
 /// Refuses headers that ask for a lock which the new version cannot have.
-pub async fn admit(backend: &dyn Backend, wants: &Wants, headers: &Headers) -> Result<(), Refusal> {
-    if !attributes::ask_for_lock(headers) {
+pub async fn admit(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    headers: &Headers,
+) -> Result<(), Rejection> {
+    if !attributes::requests_lock(headers) {
         return Ok(());
     }
-    must_lock(backend, wants).await?;
-    attributes::check(headers)?.retention.map_or(Ok(()), in_future)
+    require_object_lock(backend, access).await?;
+    attributes::check(headers)?.retention.map_or(Ok(()), require_future)
 }
 
 /// Refuses a bucket without object lock.
-pub async fn must_lock(backend: &dyn Backend, wants: &Wants) -> Result<(), OpError> {
+pub async fn require_object_lock(backend: &dyn Backend, access: &AccessRequest) -> Result<(), OpError> {
     let has_lock = |config: &Config| -> Result<bool, AccessError> {
-        Ok(config.settings_of(wants.check(config)?.id).object_lock.is_some())
+        Ok(config.settings_of(access.check(config)?.id).object_lock.is_some())
     };
     // Once it is on it stays.
     if has_lock(&backend.config()) == Ok(true) || has_lock(&*backend.refresh_config().await?)? {
@@ -32,26 +36,30 @@ pub async fn must_lock(backend: &dyn Backend, wants: &Wants) -> Result<(), OpErr
 
 /// Whether a request may end or shorten retentions in governance mode, as it wants to. It goes on without that right if it has not got it, and
 /// loses what it began with the right when that is taken away meanwhile.
-pub fn bypassing(backend: &dyn Backend, wants: &Wants, is_wanted: bool) -> (Wants, bool) {
-    if is_wanted && wants.may(&backend.config(), BYPASS_GOVERNANCE) {
-        return (wants.also(BYPASS_GOVERNANCE), true);
+pub fn with_governance_bypass(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    is_requested: bool,
+) -> (AccessRequest, bool) {
+    if is_requested && access.also_allows(&backend.config(), BYPASS_GOVERNANCE) {
+        return (access.and_action(BYPASS_GOVERNANCE), true);
     }
-    (wants.clone(), false)
+    (access.clone(), false)
 }
 
 /// Sets or removes the retention of a version. `bypass` is the request's `x-amz-bypass-governance-retention`.
 pub async fn set(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     mut version: Option<VersionRef>,
     retention: Option<Retention>,
     bypass: bool,
 ) -> Result<(), OpError> {
-    let (wants, bypass_governance) = bypassing(backend, wants, bypass);
+    let (access, bypass_governance) = with_governance_bypass(backend, access, bypass);
     // The metadata service accepts any stricter retention. COMPLIANCE takes away the bypass for good, so S3 requires the bypass for it.
     if !bypass_governance && retention.is_some_and(|new| new.mode == RetentionMode::Compliance) {
-        let found = reading::open(backend, &wants, key, version, Wanted::Head).await?;
+        let found = reading::decrypt(backend, &access, key, version, ReadRange::Head).await?;
         let is_governed = |old: Retention| old.mode == RetentionMode::Governance && old.until_ms > now_ms();
         if found.attributes.retention.is_some_and(is_governed) {
             return Err(OpError::Locked);
@@ -60,9 +68,9 @@ pub async fn set(
         version = Some(VersionRef::Id(found.attributes.id));
     }
     let change = AttributeChange::Retention { retention, bypass_governance };
-    let attempt = || amend::version(backend, &wants, key, version, change.clone());
+    let attempt = || amend::version(backend, &access, key, version, change.clone());
     match attempt().await {
-        Err(OpError::Locked) if has_just_ended(backend, &wants, key, version).await => {
+        Err(OpError::Locked) if has_just_ended(backend, &access, key, version).await => {
             attempt().await.map(drop)
         }
         result => result.map(drop),
@@ -73,12 +81,12 @@ pub async fn set(
 /// lags behind, has now been brought up to its end.
 pub(super) async fn has_just_ended(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     version: Option<VersionRef>,
 ) -> bool {
-    let visitor = Visitor(wants);
-    let found = backend.get(&visitor, key, version, Wanted::Head).await;
+    let visitor = LookupAccess(access);
+    let found = backend.get(&visitor, key, version, ReadRange::Head).await;
     let retention = found.ok().and_then(|found| found.attributes.retention);
     match retention.filter(|retention| retention.until_ms <= now_ms()) {
         Some(retention) => backend.wait_for_time(&visitor, key, retention.until_ms).await,
@@ -87,9 +95,9 @@ pub(super) async fn has_just_ended(
 }
 
 /// Refuses a retention that has ended. It frees nothing to be wrong here: what is locked now is decided by the cluster's time.
-pub fn in_future(retention: Retention) -> Result<(), Refusal> {
+pub fn require_future(retention: Retention) -> Result<(), Rejection> {
     if retention.until_ms > now_ms() {
         return Ok(());
     }
-    Err(Refusal::new("InvalidArgument", "The retain until date must be in the future!"))
+    Err(Rejection::new("InvalidArgument", "The retain until date must be in the future!"))
 }

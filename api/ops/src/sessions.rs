@@ -15,7 +15,7 @@ use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use tenfour_access::Session;
-use tenfour_access::session::SessionOf;
+use tenfour_access::session::SessionSubject;
 use tenfour_metadata_client::api::Config;
 use thiserror::Error;
 use zeroize::Zeroizing;
@@ -30,7 +30,7 @@ pub const TOKEN_BYTES_MAX: usize = 7168;
 /// What is known here is never further behind: such a token is none.
 const VERSIONS_AHEAD_MAX: u64 = 10_000;
 const FORMAT: u8 = 1;
-const HEAD_BYTES: usize = 9;
+const HEADER_BYTES: usize = 9;
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 const TOKEN_CONTEXT: &str = "tenfour 2026 session tokens v1";
@@ -56,7 +56,7 @@ pub enum TokenError {
 }
 
 /// What all gateways know alike, and nobody else.
-pub struct Keys {
+pub struct SessionKeyring {
     tokens: Zeroizing<[u8; 32]>,
     secrets: [u8; 32],
     digests: [u8; 32],
@@ -75,12 +75,12 @@ pub fn new_key_document(secret: [u8; 32]) -> String {
 }
 
 /// The keys, if sessions were ever issued.
-pub fn keys(config: &Config) -> Option<Arc<Keys>> {
-    let keys = config.memo.of(|| {
+pub fn keys(config: &Config) -> Option<Arc<SessionKeyring>> {
+    let keys = config.memo.get_or_init(|| {
         let text = config.identities.documents.get(KEY_DOCUMENT)?;
         let document: KeyDocument = serde_json::from_str(text).ok()?;
         let secret: [u8; 32] = hex::decode(document.secret).ok()?.try_into().ok()?;
-        Some(Arc::new(Keys::new(&secret)))
+        Some(Arc::new(SessionKeyring::new(&secret)))
     });
     Option::clone(&keys)
 }
@@ -96,7 +96,7 @@ pub fn session(config: &Config, token: &str, access_key: &str, now_s: u64) -> Re
     let sealed = sealed.ok_or(TokenError::Invalid)?;
     let Some(session) = keys(config).and_then(|keys| keys.open(&sealed)) else {
         let issued_by =
-            sealed.get(1..HEAD_BYTES).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
+            sealed.get(1..HEADER_BYTES).and_then(|bytes| bytes.try_into().ok()).map(u64::from_le_bytes);
         let ahead = issued_by.and_then(|version| version.checked_sub(config.version.0));
         let is_newer = ahead.is_some_and(|versions| (1..VERSIONS_AHEAD_MAX).contains(&versions));
         return Err(if is_newer { TokenError::Newer } else { TokenError::Invalid });
@@ -109,20 +109,20 @@ pub fn session(config: &Config, token: &str, access_key: &str, now_s: u64) -> Re
 
 /// Whether a session that was signed with this secret key still counts: what secrets of sessions come from was not replaced, nor was the secret key
 /// of the user who asked for it.
-pub fn is_in_force(config: &Config, session: &Session, secret_key: &str) -> bool {
+pub fn is_valid(config: &Config, session: &Session, secret_key: &str) -> bool {
     let Some(keys) = keys(config).filter(|keys| keys.secret_key(&session.access_key) == secret_key) else {
         return false;
     };
     match &session.of {
-        SessionOf::User { access_key, secret_digest }
-        | SessionOf::Federated { access_key, secret_digest, .. } => {
+        SessionSubject::User { access_key, secret_digest }
+        | SessionSubject::Federated { access_key, secret_digest, .. } => {
             config.users.get(access_key).is_some_and(|user| keys.digest(&user.secret_key) == *secret_digest)
         }
-        SessionOf::Role { .. } => true,
+        SessionSubject::Role { .. } => true,
     }
 }
 
-impl Keys {
+impl SessionKeyring {
     fn new(secret: &[u8; 32]) -> Self {
         let derive = |context| blake3::derive_key(context, secret);
         Self {
@@ -159,7 +159,7 @@ impl Keys {
     }
 
     fn open(&self, sealed: &[u8]) -> Option<Session> {
-        let (head, rest) = sealed.split_first_chunk::<HEAD_BYTES>()?;
+        let (head, rest) = sealed.split_first_chunk::<HEADER_BYTES>()?;
         let (nonce, rest) = rest.split_first_chunk::<NONCE_BYTES>()?;
         let (content, tag) = rest.split_last_chunk::<TAG_BYTES>()?;
         let mut content = content.to_vec();
@@ -216,7 +216,7 @@ mod tests {
     fn issued() -> Session {
         Session {
             access_key: "ASIAEXAMPLE".into(),
-            of: SessionOf::User { access_key: "alice".into(), secret_digest: String::new() },
+            of: SessionSubject::User { access_key: "alice".into(), secret_digest: String::new() },
             policies: vec!["{\"Version\":\"2012-10-17\"}".into()],
             context: vec![("aws:TokenIssueTime".into(), "2026-11-23T00:00:00Z".into())],
             issued_s: 100,
@@ -225,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_says_what_it_was_made_of_until_it_expires() {
+    fn token_round_trips_until_it_expires() {
         let config = config(7, 1);
         let token = keys(&config).unwrap().token(&issued(), &config, [9; 24]).unwrap();
         assert_eq!(session(&config, &token, "ASIAEXAMPLE", 999), Ok(issued()));
@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn no_byte_of_a_token_can_be_changed() {
+    fn tampered_token_is_rejected() {
         let config = config(7, 1);
         let token = keys(&config).unwrap().token(&issued(), &config, [9; 24]).unwrap();
         let sealed = URL_SAFE_NO_PAD.decode(&token).unwrap();
@@ -262,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn another_secret_revokes_and_one_not_heard_of_yet_is_waited_for() {
+    fn new_secret_revokes_and_newer_token_is_retryable() {
         let (old, new) = (config(7, 1), config(8, 2));
         let by = |config: &Config| keys(config).unwrap().token(&issued(), config, [9; 24]).unwrap();
         assert_eq!(session(&new, &by(&old), "ASIAEXAMPLE", 1), Err(TokenError::Invalid));
@@ -275,12 +275,12 @@ mod tests {
     }
 
     #[test]
-    fn another_secret_key_of_its_user_ends_a_session() {
+    fn rotating_user_secret_ends_session() {
         let mut config = config(7, 1);
         let keys = keys(&config).unwrap();
-        let of = SessionOf::User { access_key: "alice".into(), secret_digest: keys.digest("leaked") };
+        let of = SessionSubject::User { access_key: "alice".into(), secret_digest: keys.digest("leaked") };
         let (session, secret) = (Session { of, ..issued() }, keys.secret_key("ASIAEXAMPLE"));
-        let mut is_in_force = |secret_key: &str| {
+        let mut is_valid = |secret_key: &str| {
             let user = User {
                 access_key: "alice".into(),
                 secret_key: secret_key.into(),
@@ -289,16 +289,16 @@ mod tests {
                 root: false,
             };
             config.users.insert("alice".into(), user);
-            super::is_in_force(&config, &session, &secret)
+            super::is_valid(&config, &session, &secret)
         };
-        assert!(is_in_force("leaked"));
-        assert!(!is_in_force("renewed"));
+        assert!(is_valid("leaked"));
+        assert!(!is_valid("renewed"));
         config.users.remove("alice");
-        assert!(!super::is_in_force(&config, &session, &secret), "it was removed");
+        assert!(!super::is_valid(&config, &session, &secret), "it was removed");
     }
 
     #[test]
-    fn what_no_token_can_hold_is_not_issued() {
+    fn oversized_session_gets_no_token() {
         let config = config(7, 1);
         let long = Session { policies: vec!["x".repeat(TOKEN_BYTES_MAX)], ..issued() };
         assert_eq!(keys(&config).unwrap().token(&long, &config, [9; 24]), None);

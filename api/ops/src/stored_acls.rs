@@ -1,7 +1,7 @@
 //! Access control lists, as buckets keep them among their settings, and objects among their attributes.
 
 use std::sync::Arc;
-use tenfour_access::acl::Of;
+use tenfour_access::acl::AclTarget;
 use tenfour_access::acl_request::Ownership;
 use tenfour_access::{Acl, Identity};
 use tenfour_metadata_client::api::Bucket;
@@ -17,56 +17,63 @@ pub const OWNERSHIP: &str = "ownershipControls";
 pub fn ownership(settings: &BucketSettings) -> Ownership {
     match settings.documents.get(OWNERSHIP).map(String::as_str) {
         Some("") => Ownership::ObjectWriter,
-        Some(name) => Ownership::named(name).unwrap_or_default(),
+        Some(name) => Ownership::from_name(name).unwrap_or_default(),
         None => Ownership::default(),
     }
 }
 
 /// Whether lists count in a bucket.
-pub fn count(settings: &BucketSettings) -> bool {
+pub fn are_enabled(settings: &BucketSettings) -> bool {
     ownership(settings) != Ownership::BucketOwnerEnforced
 }
 
 /// The list of a bucket, as it counts.
-pub fn of_bucket(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
+pub fn bucket_acl(bucket: &Bucket, settings: &BucketSettings) -> Arc<Acl> {
     let read = || {
-        let text = settings.documents.get(ACL).filter(|_| count(settings));
+        let text = settings.documents.get(ACL).filter(|_| are_enabled(settings));
         Acl::from_text(&bucket.owner, text.map(String::as_str))
     };
-    let known = settings.memo.of(read);
+    let known = settings.memo.get_or_init(read);
     // The buckets of a user who was removed are root's.
     if known.owner == bucket.owner { known } else { Arc::new(read()) }
 }
 
 /// The list of an object, as it counts.
-pub fn of_object(bucket: &Bucket, settings: &BucketSettings, attributes: &Attributes) -> Acl {
-    if !count(settings) {
+pub fn object_acl(bucket: &Bucket, settings: &BucketSettings, attributes: &Attributes) -> Acl {
+    if !are_enabled(settings) {
         return Acl::private(&bucket.owner);
     }
     Acl::from_text(attributes.owner().unwrap_or(&bucket.owner), attributes.grants())
 }
 
 /// Which grant of the bucket, or of the object that was looked at, allows an action.
-pub fn allow(
+pub fn find_grant(
     (bucket, settings): (&Bucket, &BucketSettings),
     object: Option<&Attributes>,
     identity: &Identity,
     action: &str,
     ignores_public: impl Fn() -> bool,
 ) -> Option<String> {
-    if !count(settings) {
+    if !are_enabled(settings) {
         return None;
     }
     let ignores_public = ignores_public();
-    let who = (&identity.principal, identity.owner.as_deref());
-    let by_bucket = of_bucket(bucket, settings).allows(Of::Bucket, who, action, ignores_public);
-    by_bucket.or_else(|| of_object(bucket, settings, object?).allows(Of::Object, who, action, ignores_public))
+    let requester = (&identity.principal, identity.owner.as_deref());
+    let by_bucket = bucket_acl(bucket, settings).allows(AclTarget::Bucket, requester, action, ignores_public);
+    by_bucket.or_else(|| {
+        object_acl(bucket, settings, object?).allows(AclTarget::Object, requester, action, ignores_public)
+    })
 }
 
 /// Says to whom a new version belongs, by the settings that are in force when it comes to be: to its writer, unless somebody was named before.
-pub fn settle(attributes: &mut Attributes, bucket: &Bucket, settings: &BucketSettings, writer: Option<&str>) {
+pub fn assign_owner(
+    attributes: &mut Attributes,
+    bucket: &Bucket,
+    settings: &BucketSettings,
+    writer: Option<&str>,
+) {
     let access = attributes.access.take().unwrap_or_default();
-    if count(settings) {
+    if are_enabled(settings) {
         let owner = access.owner.or_else(|| writer.map(str::to_owned));
         attributes.set_access(owner.filter(|owner| *owner != bucket.owner), access.grants);
     }
@@ -88,13 +95,13 @@ mod tests {
         }
     }
 
-    fn with(ownership: Option<&str>) -> BucketSettings {
+    fn settings_with(ownership: Option<&str>) -> BucketSettings {
         let documents = ownership.map(|name| (OWNERSHIP.to_owned(), name.to_owned())).into_iter().collect();
         BucketSettings { documents, ..BucketSettings::default() }
     }
 
     #[test]
-    fn lists_are_off_unless_somebody_turned_them_on() {
+    fn acls_are_disabled_by_default() {
         for (ownership, counts) in [
             (None, false),
             (Some("BucketOwnerEnforced"), false),
@@ -103,16 +110,16 @@ mod tests {
             (Some("ObjectWriter"), true),
             (Some(""), true),
         ] {
-            assert_eq!(count(&with(ownership)), counts, "{ownership:?}");
+            assert_eq!(are_enabled(&settings_with(ownership)), counts, "{ownership:?}");
         }
     }
 
     #[test]
-    fn a_version_belongs_to_its_writer_or_to_whoever_began_its_upload() {
-        let owner = |named: Option<&str>, writer, ownership| {
+    fn version_is_owned_by_writer_or_upload_initiator() {
+        let owner = |initial_owner: Option<&str>, writer, ownership| {
             let mut attributes = Attributes::default();
-            attributes.set_access(named.map(str::to_owned), Some("[]".into()));
-            settle(&mut attributes, &bucket(), &with(Some(ownership)), writer);
+            attributes.set_access(initial_owner.map(str::to_owned), Some("[]".into()));
+            assign_owner(&mut attributes, &bucket(), &settings_with(Some(ownership)), writer);
             assert_eq!(attributes.grants().is_some(), ownership == "ObjectWriter");
             attributes.owner().map(str::to_owned)
         };

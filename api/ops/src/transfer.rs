@@ -1,6 +1,6 @@
 //! What a front (HTTP or RDMA) hands to the pipelines `put` and `get`, and what it gets back. No protocol's types in here.
 
-use crate::notification::{DOCUMENT, Rules, parse_arn};
+use crate::notification::{DOCUMENT, NotificationRules, parse_arn};
 use crate::stored_acls;
 use crate::transport::Transports;
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_metadata_client::api::index::{EventKind, NewVersion, Notice};
+use tenfour_metadata_client::api::index::{EventKind, EventNotification, NewVersion};
 use tenfour_metadata_client::api::{Bucket, Config, Precondition};
 use tenfour_types::{
     Attributes, BucketName, Checksum, CommandId, ETag, Headers, Manifest, ObjectKey, Retention, UploadId,
@@ -26,8 +26,8 @@ pub trait Authorise: Send + Sync {
         None
     }
     /// Who it is, for events: asked only in a bucket that has some.
-    fn asker(&self) -> Asker {
-        Asker::default()
+    fn event_origin(&self) -> EventOrigin {
+        EventOrigin::default()
     }
     /// To whom what it writes belongs, where that is not the bucket's owner: asked only in a bucket that has lists of grants.
     fn writer(&self, _: &Config) -> Option<String> {
@@ -37,7 +37,7 @@ pub trait Authorise: Send + Sync {
 
 /// Who asks for a change, as events tell it.
 #[derive(Clone, Debug, Default)]
-pub struct Asker {
+pub struct EventOrigin {
     /// The access key; empty for the cluster itself.
     pub user: String,
     /// From which address.
@@ -45,7 +45,7 @@ pub struct Asker {
     /// The id of the request.
     pub request: String,
     /// What it is when an object is stored.
-    pub stores: EventKind,
+    pub event_kind: EventKind,
 }
 
 /// A bucket as a request may use it, with its settings of the same version.
@@ -56,7 +56,7 @@ pub struct OpenBucket {
     /// How it treats its objects.
     pub settings: Arc<BucketSettings>,
     /// Who asks, in a bucket that has events.
-    asker: Option<Arc<Asker>>,
+    event_origin: Option<Arc<EventOrigin>>,
     /// Who owns what is written, in a bucket that has lists of grants.
     pub writer: Option<Arc<str>>,
 }
@@ -73,25 +73,40 @@ impl OpenBucket {
     /// With its settings of that version.
     pub fn new(bucket: Bucket, config: &Config) -> Self {
         let settings = config.settings_of(bucket.id);
-        Self { bucket, settings, asker: None, writer: None }
+        Self { bucket, settings, event_origin: None, writer: None }
     }
 
     /// The same, for this request.
-    pub fn asked_by(mut self, who: &dyn Authorise, config: &Config) -> Self {
-        self.writer = stored_acls::count(&self.settings).then(|| who.writer(config)).flatten().map(Arc::from);
-        self.asker = self.settings.documents.contains_key(DOCUMENT).then(|| Arc::new(who.asker()));
+    pub fn for_request(mut self, authoriser: &dyn Authorise, config: &Config) -> Self {
+        self.writer = stored_acls::are_enabled(&self.settings)
+            .then(|| authoriser.writer(config))
+            .flatten()
+            .map(Arc::from);
+        self.event_origin =
+            self.settings.documents.contains_key(DOCUMENT).then(|| Arc::new(authoriser.event_origin()));
         self
     }
 
     /// Says that a change is an event, if the bucket wants to be told of it.
-    pub fn notice(&self, kind: EventKind, key: &ObjectKey, at_ms: u64) -> Option<Notice> {
-        let rules = Rules::of(&self.settings)?;
+    pub fn notice(&self, kind: EventKind, key: &ObjectKey, at_ms: u64) -> Option<EventNotification> {
+        let rules = NotificationRules::for_bucket(&self.settings)?;
         let rule = rules.find(kind, key)?;
         let (target, _) = parse_arn(&rule.arn)?;
-        let Asker { user, address, request, .. } = self.asker.as_deref().cloned().unwrap_or_default();
+        let EventOrigin { user, address, request, .. } =
+            self.event_origin.as_deref().cloned().unwrap_or_default();
         let (bucket, owner) = (self.name.to_string(), self.owner.clone());
         let target = target.to_owned();
-        Some(Notice { kind, user, address, request, at_ms, bucket, owner, rule: rule.id.clone(), target })
+        Some(EventNotification {
+            kind,
+            user,
+            address,
+            request,
+            at_ms,
+            bucket,
+            owner,
+            rule: rule.id.clone(),
+            target,
+        })
     }
 
     /// Whether versions have ids here, or had some once.
@@ -113,16 +128,17 @@ impl OpenBucket {
             let until_ms = now_ms.saturating_add(default.days().saturating_mul(DAY_MS));
             attributes.retention = Some(Retention { mode: default.mode, until_ms });
         }
-        stored_acls::settle(&mut attributes, &self.bucket, &self.settings, self.writer.as_deref());
-        let stores = self.asker.as_ref().map(|asker| asker.stores).unwrap_or_default();
-        let notice = self.notice(stores, key, now_ms);
+        stored_acls::assign_owner(&mut attributes, &self.bucket, &self.settings, self.writer.as_deref());
+        let event_kind =
+            self.event_origin.as_ref().map(|event_origin| event_origin.event_kind).unwrap_or_default();
+        let notice = self.notice(event_kind, key, now_ms);
         let is_plain = !self.has_versions() && attributes == Attributes::default() && notice.is_none();
         let versioning = self.settings.versioning;
         (!is_plain).then(|| NewVersion {
             versioning,
             nonce: rand::random(),
             attributes,
-            notice,
+            notification: notice,
             is_retained_by_default: default.is_some(),
         })
     }
@@ -179,12 +195,12 @@ pub trait Source: Send {
     }
     /// Called once, after exactly [`Source::size`] bytes: verifies what the client said of them (length, Content-MD5,
     /// `x-amz-checksum-*`, signed payload hash, trailers). Nothing is committed when this fails.
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError>;
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError>;
 }
 
 /// What whoever took the bytes of a [`Source`] found them to be.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Digested {
+pub struct ComputedDigests {
     /// Their ETag.
     pub etag: ETag,
     /// Their MD5: always there when [`Source::wants_md5`] says so.
@@ -228,7 +244,7 @@ pub enum SourceError {
     TimedOut,
     /// No memory to receive it in became free in time.
     #[error("no memory to receive the body in became free in time")]
-    NoRoom,
+    NoMemory,
 }
 
 /// What to make of the bytes.
@@ -280,7 +296,7 @@ pub struct Stored {
 
 /// What part of an object is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Wanted {
+pub enum ReadRange {
     /// Only what is known about it (HEAD).
     Head,
     /// All bytes.
@@ -294,10 +310,10 @@ pub enum Wanted {
     Part(u32),
 }
 
-impl Wanted {
+impl ReadRange {
     /// The bytes that are wanted of an object of this size, first and past the last; `None` when there are none such. Where a part lies
     /// is not known here: it counts as all.
-    pub fn range_of(self, size: u64) -> Option<(u64, u64)> {
+    pub fn resolve(self, size: u64) -> Option<(u64, u64)> {
         match self {
             Self::Head | Self::All | Self::Part(_) => Some((0, size)),
             Self::From(first, end) => {
@@ -310,7 +326,7 @@ impl Wanted {
 }
 
 /// An object being read.
-pub struct Reading<B = Box<dyn Sink>> {
+pub struct OpenObject<B = Box<dyn Sink>> {
     /// What is known about it.
     pub manifest: Arc<Manifest>,
     /// What belongs to it beside that.
@@ -328,11 +344,11 @@ pub struct Reading<B = Box<dyn Sink>> {
     pub body: B,
 }
 
-impl<B: Sink + 'static> Reading<B> {
+impl<B: Sink + 'static> OpenObject<B> {
     /// Erases the type of the body.
-    pub fn boxed(self) -> Reading {
+    pub fn boxed(self) -> OpenObject {
         let Self { manifest, attributes, version_id, parts, range, transports, body } = self;
-        Reading { manifest, attributes, version_id, parts, range, transports, body: Box::new(body) }
+        OpenObject { manifest, attributes, version_id, parts, range, transports, body: Box::new(body) }
     }
 }
 
@@ -371,7 +387,7 @@ pub enum WriteError {
     EncryptionChanged,
     /// It has what older processes of the cluster do not know.
     #[error("{0}")]
-    NotYet(String),
+    LevelTooLow(String),
     /// Larger than one PUT may be.
     #[error("larger than one PUT may be")]
     TooLarge,
@@ -412,7 +428,7 @@ pub enum ReadError {
         /// When the object was deleted, milliseconds since 1970.
         modified_ms: u64,
         /// Whether it was asked for by its id.
-        is_named: bool,
+        has_version_id: bool,
     },
     /// The range begins past the end.
     #[error("the range is not satisfiable: the object has {size} bytes")]
@@ -442,18 +458,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_cut_to_the_size() {
-        assert_eq!(Wanted::All.range_of(10), Some((0, 10)));
-        assert_eq!(Wanted::All.range_of(0), Some((0, 0)));
-        assert_eq!(Wanted::From(3, Some(5)).range_of(10), Some((3, 5)));
-        assert_eq!(Wanted::From(3, Some(500)).range_of(10), Some((3, 10)));
-        assert_eq!(Wanted::From(9, None).range_of(10), Some((9, 10)));
-        assert_eq!(Wanted::From(9, Some(3)).range_of(10), None);
-        assert_eq!(Wanted::From(10, None).range_of(10), None);
-        assert_eq!(Wanted::From(0, None).range_of(0), None);
-        assert_eq!(Wanted::Last(3).range_of(10), Some((7, 10)));
-        assert_eq!(Wanted::Last(30).range_of(10), Some((0, 10)));
-        assert_eq!(Wanted::Last(0).range_of(10), None);
-        assert_eq!(Wanted::Last(1).range_of(0), Some((0, 0)));
+    fn ranges_are_clamped_to_size() {
+        assert_eq!(ReadRange::All.resolve(10), Some((0, 10)));
+        assert_eq!(ReadRange::All.resolve(0), Some((0, 0)));
+        assert_eq!(ReadRange::From(3, Some(5)).resolve(10), Some((3, 5)));
+        assert_eq!(ReadRange::From(3, Some(500)).resolve(10), Some((3, 10)));
+        assert_eq!(ReadRange::From(9, None).resolve(10), Some((9, 10)));
+        assert_eq!(ReadRange::From(9, Some(3)).resolve(10), None);
+        assert_eq!(ReadRange::From(10, None).resolve(10), None);
+        assert_eq!(ReadRange::From(0, None).resolve(0), None);
+        assert_eq!(ReadRange::Last(3).resolve(10), Some((7, 10)));
+        assert_eq!(ReadRange::Last(30).resolve(10), Some((0, 10)));
+        assert_eq!(ReadRange::Last(0).resolve(10), None);
+        assert_eq!(ReadRange::Last(1).resolve(0), Some((0, 0)));
     }
 }

@@ -54,7 +54,7 @@ impl TransientKind {
 
 /// What a client says of its bytes in such a kind.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transient {
+pub struct TransientChecksum {
     /// The kind.
     pub kind: TransientKind,
     /// The value; `None` when it comes behind the bytes.
@@ -63,7 +63,7 @@ pub struct Transient {
 
 /// Bytes on their way, to be held against what the client says of them.
 pub struct TransientCheck {
-    given: Transient,
+    expected: TransientChecksum,
     state: State,
 }
 
@@ -76,14 +76,14 @@ enum State {
 
 impl TransientCheck {
     /// Of no bytes yet.
-    pub fn new(given: Transient) -> Self {
-        let state = match given.kind {
+    pub fn new(expected: TransientChecksum) -> Self {
+        let state = match expected.kind {
             TransientKind::Md5 => State::Md5(Md5::new()),
             TransientKind::Sha512 => State::Sha512(Context::new(&SHA512)),
             TransientKind::Xxhash64 => State::Xxhash64(Xxh64::new(0)),
             TransientKind::Xxhash3 | TransientKind::Xxhash128 => State::Xxhash3(Box::new(Xxh3::new())),
         };
-        Self { given, state }
+        Self { expected, state }
     }
 
     /// The next bytes.
@@ -101,7 +101,7 @@ impl TransientCheck {
         self,
         trailing: impl FnOnce(TransientKind) -> Result<Vec<u8>, SourceError>,
     ) -> Result<(), SourceError> {
-        let kind = self.given.kind;
+        let kind = self.expected.kind;
         let value = match self.state {
             State::Md5(digest) => digest.finish().to_vec(),
             State::Sha512(digest) => digest.finish().as_ref().to_vec(),
@@ -111,8 +111,8 @@ impl TransientCheck {
             }
             State::Xxhash3(digest) => digest.digest().to_be_bytes().to_vec(),
         };
-        let given = self.given.value.map_or_else(|| trailing(kind), Ok)?;
-        if given == value { Ok(()) } else { Err(SourceError::ChecksumMismatch(kind.name())) }
+        let expected = self.expected.value.map_or_else(|| trailing(kind), Ok)?;
+        if expected == value { Ok(()) } else { Err(SourceError::ChecksumMismatch(kind.name())) }
     }
 }
 
@@ -121,7 +121,7 @@ mod tests {
     use super::*;
 
     /// Of `123456789`, computed with `awscrt.checksums` and Python's hashlib: what boto3 sends.
-    const KNOWN: [(TransientKind, &str); 5] = [
+    const TEST_VECTORS: [(TransientKind, &str); 5] = [
         (TransientKind::Md5, "25f9e794323b453885f5181f1b624d0b"),
         (
             TransientKind::Sha512,
@@ -133,15 +133,15 @@ mod tests {
     ];
 
     fn check(kind: TransientKind, value: Option<Vec<u8>>, trailing: Vec<u8>) -> Result<(), SourceError> {
-        let mut check = TransientCheck::new(Transient { kind, value });
+        let mut check = TransientCheck::new(TransientChecksum { kind, value });
         check.update(b"1234");
         check.update(b"56789");
         check.finish(|_| Ok(trailing))
     }
 
     #[test]
-    fn known_answers() {
-        for (kind, value) in KNOWN {
+    fn known_test_vectors() {
+        for (kind, value) in TEST_VECTORS {
             let value = hex::decode(value).unwrap();
             assert_eq!(
                 (value.len(), TransientKind::parse(&kind.name().to_uppercase())),
@@ -149,9 +149,9 @@ mod tests {
             );
             assert_eq!(check(kind, Some(value.clone()), Vec::new()), Ok(()));
             assert_eq!(check(kind, None, value.clone()), Ok(()));
-            let refused = Err(SourceError::ChecksumMismatch(kind.name()));
-            assert_eq!(check(kind, Some(vec![0; kind.bytes()]), value), refused);
-            assert_eq!(check(kind, None, vec![0; kind.bytes()]), refused);
+            let rejected = Err(SourceError::ChecksumMismatch(kind.name()));
+            assert_eq!(check(kind, Some(vec![0; kind.bytes()]), value), rejected);
+            assert_eq!(check(kind, None, vec![0; kind.bytes()]), rejected);
         }
     }
 }

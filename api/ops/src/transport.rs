@@ -22,7 +22,7 @@ impl Transports {
 
     /// One more.
     pub fn insert(&mut self, provider: Provider) {
-        self.0 |= 1 << place_of(provider);
+        self.0 |= 1 << index_of(provider);
     }
 
     /// Those of both.
@@ -47,9 +47,9 @@ impl FromIterator<Provider> for Transports {
 /// `shm`, `verbs,tcp`, or `cache`.
 impl fmt::Display for Transports {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = PROVIDERS.iter().filter(|provider| self.0 & 1 << place_of(**provider) != 0);
+        let present = PROVIDERS.iter().filter(|provider| self.0 & 1 << index_of(**provider) != 0);
         let cached = (self.0 & CACHED != 0).then(|| "cache".to_owned());
-        let names: Vec<String> = named.map(Provider::to_string).chain(cached).collect();
+        let names: Vec<String> = present.map(Provider::to_string).chain(cached).collect();
         out.write_str(&names.join(","))
     }
 }
@@ -73,7 +73,7 @@ pub struct TrafficByTransport([Traffic; PROVIDERS.len()]);
 
 impl TrafficByTransport {
     /// Of one.
-    pub fn of(&self, provider: Provider) -> &Traffic {
+    pub fn get(&self, provider: Provider) -> &Traffic {
         let [verbs, shm, tcp] = &self.0;
         match provider {
             Provider::Verbs => verbs,
@@ -83,21 +83,21 @@ impl TrafficByTransport {
     }
 
     /// Counts a shard written to a node.
-    pub fn stored(&self, provider: Provider, bytes: usize) {
-        let traffic = self.of(provider);
+    pub fn record_store(&self, provider: Provider, bytes: usize) {
+        let traffic = self.get(provider);
         traffic.stored_shards.fetch_add(1, Ordering::Relaxed);
         traffic.stored_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
     /// Counts a shard read from a node.
-    pub fn fetched(&self, provider: Provider, bytes: usize) {
-        let traffic = self.of(provider);
+    pub fn record_fetch(&self, provider: Provider, bytes: usize) {
+        let traffic = self.get(provider);
         traffic.fetched_shards.fetch_add(1, Ordering::Relaxed);
         traffic.fetched_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
-fn place_of(provider: Provider) -> u8 {
+fn index_of(provider: Provider) -> u8 {
     match provider {
         Provider::Verbs => 0,
         Provider::Shm => 1,
@@ -110,19 +110,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transports_are_named_once_and_in_one_order() {
+    fn transports_display_deduplicated_in_fixed_order() {
         let none = Transports::default();
         assert!(none.is_empty());
         assert_eq!(none.to_string(), "");
-        let mut some: Transports = [Provider::Tcp, Provider::Shm, Provider::Tcp].into_iter().collect();
-        assert_eq!(some.to_string(), "shm,tcp");
-        some.extend([Provider::Verbs].into_iter().collect());
-        assert_eq!(some.to_string(), "verbs,shm,tcp");
+        let mut transports: Transports = [Provider::Tcp, Provider::Shm, Provider::Tcp].into_iter().collect();
+        assert_eq!(transports.to_string(), "shm,tcp");
+        transports.extend([Provider::Verbs].into_iter().collect());
+        assert_eq!(transports.to_string(), "verbs,shm,tcp");
         assert_eq!(Transports::cached().to_string(), "cache");
         let traffic = TrafficByTransport::default();
-        traffic.stored(Provider::Tcp, 100);
-        traffic.fetched(Provider::Tcp, 7);
-        assert_eq!(traffic.of(Provider::Tcp).stored_bytes.load(Ordering::Relaxed), 100);
-        assert_eq!(traffic.of(Provider::Shm).stored_shards.load(Ordering::Relaxed), 0);
+        traffic.record_store(Provider::Tcp, 100);
+        traffic.record_fetch(Provider::Tcp, 7);
+        assert_eq!(traffic.get(Provider::Tcp).stored_bytes.load(Ordering::Relaxed), 100);
+        assert_eq!(traffic.get(Provider::Shm).stored_shards.load(Ordering::Relaxed), 0);
     }
 }

@@ -1,17 +1,17 @@
 //! Multipart uploads: begin, list, complete, abort. Parts themselves are stored by the PUT pipeline.
 
-use crate::checksum::{multipart_etag, name, of_parts};
-use crate::encryption::asked::KEY_ID;
-use crate::encryption::{Encrypting, told};
-use crate::requester::{Visitor, Wants};
+use crate::checksum::{from_parts, multipart_etag, name};
+use crate::encryption::request_headers::KEY_ID;
+use crate::encryption::{WriteEncryption, response_headers};
+use crate::requester::{AccessRequest, LookupAccess};
 use crate::transfer::{Authorise, OpenBucket, WriteError};
-use crate::{Backend, IndexGroup, OpError, attributes, facts, now_ms, reading};
+use crate::{Backend, IndexGroup, OpError, attributes, condition_keys, now_ms, reading};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_metadata_client::api::index::{EventKind, IndexDone};
 use tenfour_metadata_client::api::{
-    IndexAnswer, IndexCommand, IndexQuery, Part, PartView, Precondition, UploadView,
+    IndexCommand, IndexQuery, IndexResponse, Part, PartView, Precondition, UploadView,
 };
 use tenfour_types::level::VERSIONS;
 use tenfour_types::limits::{OBJECT_BYTES_MAX, PART_BYTES_MIN, PARTS_MAX};
@@ -23,23 +23,23 @@ use tenfour_types::{
 /// What an upload keeps when its creator named no checksum: CRC-64/NVME of the whole object.
 pub const DEFAULT_CHECKSUM: (ChecksumKind, bool) = (ChecksumKind::Crc64Nvme, true);
 /// Parts asked for at once.
-const PARTS_AT_ONCE: u32 = 1000;
+const PARTS_PAGE_SIZE: u32 = 1000;
 
 /// Begins an upload.
 pub async fn create(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     mut headers: Headers,
-    encrypting: &Encrypting,
+    encrypting: &WriteEncryption,
     checksum: Option<(ChecksumKind, bool)>,
 ) -> Result<UploadId, OpError> {
-    encrypting.mark(&mut headers);
-    attributes::admit(&headers, backend.level()).map_err(|error| OpError::NotYet(error.to_string()))?;
+    encrypting.add_to_headers(&mut headers);
+    attributes::admit(&headers, backend.level()).map_err(|error| OpError::LevelTooLow(error.to_string()))?;
     let sent = Mutex::new(None);
     let created_ms = now_ms();
     // Recorded in buckets without ACLs too, where it is dropped on completion.
-    let initiator = wants.writer(&backend.config()).filter(|_| backend.level() >= VERSIONS);
+    let initiator = access.writer(&backend.config()).filter(|_| backend.level() >= VERSIONS);
     let command = |bucket: &OpenBucket, id: CommandId| {
         *sent.lock() = Some(id);
         let mut headers = headers.clone();
@@ -48,9 +48,11 @@ pub async fn create(
         attributes::put_owner(&mut headers, bucket.writer.as_deref().or(guest));
         IndexCommand::CreateUpload { bucket: bucket.id, key: key.clone(), headers, checksum, created_ms }
     };
-    let who = encrypting.watch(wants);
-    let done = backend.commit(&who, key, &command).await;
-    done.map_err(|error| if who.has_changed() { WriteError::EncryptionChanged.into() } else { error })?;
+    let authoriser = encrypting.guard(access);
+    let done = backend.commit(&authoriser, key, &command).await;
+    done.map_err(
+        |error| if authoriser.has_changed() { WriteError::EncryptionChanged.into() } else { error },
+    )?;
     let id = sent.lock().take();
     id.map(UploadId).ok_or_else(|| OpError::unexpected("CreateUpload"))
 }
@@ -58,34 +60,39 @@ pub async fn create(
 /// One page of an upload's parts.
 pub async fn parts(
     backend: &dyn Backend,
-    who: &dyn Authorise,
+    authoriser: &dyn Authorise,
     key: &ObjectKey,
     upload: UploadId,
     after: u32,
-    most: u32,
+    limit: u32,
 ) -> Result<PartView, OpError> {
     let query =
-        |bucket: &OpenBucket| IndexQuery::Parts { bucket: bucket.id, key: key.clone(), upload, after, most };
-    match backend.query(who, IndexGroup::OfKey(key), &query).await? {
-        IndexAnswer::Parts(view) => view.ok_or(OpError::NoSuchUpload),
+        |bucket: &OpenBucket| IndexQuery::Parts { bucket: bucket.id, key: key.clone(), upload, after, limit };
+    match backend.query(authoriser, IndexGroup::ForKey(key), &query).await? {
+        IndexResponse::Parts(view) => view.ok_or(OpError::NoSuchUpload),
         _ => Err(OpError::unexpected("Parts")),
     }
 }
 
 /// The same request for an upload, knowing who initiated it and how it is encrypted: who begins it says so, and policies that want it ask about its parts too.
-pub async fn knowing(backend: &dyn Backend, wants: Wants, key: &str, upload: &str) -> Wants {
-    if wants.is_allowed(&backend.config()) {
-        return wants;
+pub async fn with_upload_context(
+    backend: &dyn Backend,
+    access: AccessRequest,
+    key: &str,
+    upload: &str,
+) -> AccessRequest {
+    if access.is_allowed(&backend.config()) {
+        return access;
     }
-    let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload.parse()) else { return wants };
-    let view = parts(backend, &Visitor(&wants), &key, upload, 0, 1).await;
+    let (Ok(key), Ok(upload)) = (ObjectKey::new(key), upload.parse()) else { return access };
+    let view = parts(backend, &LookupAccess(&access), &key, upload, 0, 1).await;
     let headers = view.map(|view| view.upload.headers).unwrap_or_default();
-    let told = told::of_object(attributes::encryption(&headers).as_ref(), None);
+    let encryption_headers = response_headers::for_object(attributes::encryption(&headers).as_ref(), None);
     let header = |name: &str| match attributes::key_name(&headers) {
-        Some(named) if name == KEY_ID => Some(named),
-        _ => told.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str()),
+        Some(key_name) if name == KEY_ID => Some(key_name),
+        _ => encryption_headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str()),
     };
-    wants.knowing(facts::of_headers(header)).initiated_by(initiator(&headers))
+    access.with_condition_keys(condition_keys::from_headers(header)).initiated_by(initiator(&headers))
 }
 
 /// The canonical id of whoever initiated an upload with these headers. `None` stands for the bucket's owner.
@@ -94,7 +101,7 @@ pub fn initiator(headers: &Headers) -> Option<String> {
 }
 
 /// The kind of checksum that a part must have, so that the whole can have one.
-pub fn kept_kind(view: &UploadView, chosen: Option<ChecksumKind>) -> Result<ChecksumKind, OpError> {
+pub fn part_checksum_kind(view: &UploadView, chosen: Option<ChecksumKind>) -> Result<ChecksumKind, OpError> {
     match (view.checksum, chosen) {
         (Some((kind, _)), Some(chosen)) if chosen != kind => {
             let (kind, chosen) = (name(kind), name(chosen));
@@ -109,7 +116,7 @@ pub fn kept_kind(view: &UploadView, chosen: Option<ChecksumKind>) -> Result<Chec
 /// Lets an upload and its parts go.
 pub async fn abort(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     upload: UploadId,
 ) -> Result<(), OpError> {
@@ -118,12 +125,12 @@ pub async fn abort(
         key: key.clone(),
         upload,
     };
-    backend.commit(wants, key, &command).await.map(drop)
+    backend.commit(access, key, &command).await.map(drop)
 }
 
 /// A part as the client names it in Complete.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Named {
+pub struct ListedPart {
     /// 1 to 10,000.
     pub number: u32,
     /// Its ETag; `None` when no part could have it.
@@ -136,7 +143,7 @@ pub struct Named {
 #[derive(Debug, Clone, Default)]
 pub struct Completion {
     /// The parts, in ascending order.
-    pub parts: Vec<Named>,
+    pub parts: Vec<ListedPart>,
     /// What must hold of the object that is there.
     pub precondition: Precondition,
     /// The checksum of the whole.
@@ -161,28 +168,29 @@ pub struct Completed {
 }
 
 /// Makes the parts the object, which leaves the upload as it is where its key is refused. Completing again what was completed succeeds.
-pub async fn complete(
+pub async fn wait_for_move(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     upload: UploadId,
     completion: &Completion,
 ) -> Result<Completed, OpError> {
-    in_order(&completion.parts)?;
-    let wants = reading::conditional(backend, wants, key, &completion.precondition).await?;
-    let wants = &wants.storing(EventKind::Complete);
-    let manifest = match all_parts(backend, wants, key, upload).await {
+    check_order(&completion.parts)?;
+    let access = reading::with_conditional_access(backend, access, key, &completion.precondition).await?;
+    let access = &access.with_event_kind(EventKind::Complete);
+    let manifest = match all_parts(backend, access, key, upload).await {
         Ok((view, stored)) => {
             let manifest = assemble(&view, &stored, completion)?;
-            backend.admit_completion(wants, key).await?;
+            backend.admit_completion(access, key).await?;
             manifest
         }
         // Completed before, perhaps: the state machine knows, and answers as it did then.
-        Err(OpError::NoSuchUpload) => unknown(upload, completion),
+        Err(OpError::NoSuchUpload) => placeholder_manifest(upload, completion),
         Err(error) => return Err(error),
     };
     let (headers, attributes) = attributes::split(manifest.headers.clone());
-    let encrypting = Encrypting::whole(backend, wants, attributes.encryption.as_deref()).await?;
+    let encrypting =
+        WriteEncryption::for_completion(backend, access, attributes.encryption.as_deref()).await?;
     // Of the bucket by which the command was authorised last.
     let has_versions = AtomicBool::new(false);
     let command = |bucket: &OpenBucket, version: CommandId| {
@@ -195,10 +203,12 @@ pub async fn complete(
             Some(new) => IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new },
         }
     };
-    let who = encrypting.watch(wants);
-    let done = backend.commit(&who, key, &command).await;
+    let authoriser = encrypting.guard(access);
+    let done = backend.commit(&authoriser, key, &command).await;
     let done =
-        done.map_err(|error| if who.has_changed() { WriteError::EncryptionChanged.into() } else { error })?;
+        done.map_err(
+            |error| if authoriser.has_changed() { WriteError::EncryptionChanged.into() } else { error },
+        )?;
     let (etag, id) = match done {
         IndexDone::Completed { etag, .. } => (etag, None),
         IndexDone::CompletedVersion { etag, id, .. } => (etag, Some(id)),
@@ -209,7 +219,7 @@ pub async fn complete(
     Ok(Completed { etag, checksum, version_id, encryption })
 }
 
-fn in_order(parts: &[Named]) -> Result<(), OpError> {
+fn check_order(parts: &[ListedPart]) -> Result<(), OpError> {
     if parts.is_empty() || parts.len() > PARTS_MAX as usize {
         return Err(OpError::Invalid("You must specify at least one part, and at most 10,000.".into()));
     }
@@ -219,15 +229,15 @@ fn in_order(parts: &[Named]) -> Result<(), OpError> {
 
 async fn all_parts(
     backend: &dyn Backend,
-    wants: &Wants,
+    access: &AccessRequest,
     key: &ObjectKey,
     upload: UploadId,
 ) -> Result<(UploadView, BTreeMap<u32, Part>), OpError> {
     let mut all = BTreeMap::new();
     loop {
         let after = all.last_key_value().map_or(0, |(&number, _)| number);
-        let page = parts(backend, wants, key, upload, after, PARTS_AT_ONCE).await?;
-        let more = page.more && !page.parts.is_empty();
+        let page = parts(backend, access, key, upload, after, PARTS_PAGE_SIZE).await?;
+        let more = page.has_more && !page.parts.is_empty();
         all.extend(page.parts.into_iter().map(|part| (part.number, part)));
         if !more {
             return Ok((page.upload, all));
@@ -242,9 +252,9 @@ fn assemble(
     completion: &Completion,
 ) -> Result<Manifest, OpError> {
     let mut parts = Vec::with_capacity(completion.parts.len());
-    for named in &completion.parts {
-        let part = stored.get(&named.number).filter(|part| is_same(named, part));
-        parts.push(part.ok_or(OpError::InvalidPart(named.number))?);
+    for listed_part in &completion.parts {
+        let part = stored.get(&listed_part.number).filter(|part| part_matches(listed_part, part));
+        parts.push(part.ok_or(OpError::InvalidPart(listed_part.number))?);
     }
     if let Some(small) = parts.iter().rev().skip(1).find(|part| part.size < PART_BYTES_MIN) {
         return Err(OpError::PartTooSmall(small.number));
@@ -253,7 +263,7 @@ fn assemble(
     if size > OBJECT_BYTES_MAX {
         return Err(OpError::TooLarge);
     }
-    if completion.size.is_some_and(|given| given != size) {
+    if completion.size.is_some_and(|declared| declared != size) {
         return Err(OpError::Invalid(
             "The provided 'x-amz-mp-object-size' header does not match the parts.".into(),
         ));
@@ -273,12 +283,12 @@ fn assemble(
 
 const NO_COMMAND: CommandId = CommandId { lease: LeaseId(0), sequence: 0 };
 
-fn is_same(named: &Named, part: &Part) -> bool {
-    let known = |given: &Checksum| match part.checksums.iter().find(|known| known.kind == given.kind) {
-        Some(known) => known == given,
+fn part_matches(listed: &ListedPart, part: &Part) -> bool {
+    let known = |declared: &Checksum| match part.checksums.iter().find(|known| known.kind == declared.kind) {
+        Some(known) => known == declared,
         None => false,
     };
-    named.etag == Some(part.etag) && named.checksums.iter().all(known)
+    listed.etag == Some(part.etag) && listed.checksums.iter().all(known)
 }
 
 /// The checksum of the whole, compared with the one that the client gives.
@@ -288,25 +298,25 @@ fn checksum(
     completion: &Completion,
 ) -> Result<Option<Checksum>, OpError> {
     let (kind, full_object) = view.checksum.unwrap_or(DEFAULT_CHECKSUM);
-    if completion.full_object.is_some_and(|given| given != full_object) {
+    if completion.full_object.is_some_and(|declared| declared != full_object) {
         let text = "The x-amz-checksum-type of CompleteMultipartUpload is not that of CreateMultipartUpload.";
         return Err(OpError::Invalid(text.into()));
     }
     let of_kind = |part: &&Part| part.checksums.iter().find(|checksum| checksum.kind == kind).cloned();
     let sums: Vec<(u64, Option<Checksum>)> = parts.iter().map(|part| (part.size, of_kind(part))).collect();
     let sums: Vec<(u64, Option<&Checksum>)> = sums.iter().map(|(size, sum)| (*size, sum.as_ref())).collect();
-    let whole = of_parts(kind, full_object, &sums);
+    let whole = from_parts(kind, full_object, &sums);
     match (&completion.checksum, &whole) {
         (None, _) => Ok(whole),
-        (Some(given), Some(whole)) if given.kind == whole.kind && given.value == whole.value => {
+        (Some(declared), Some(whole)) if declared.kind == whole.kind && declared.value == whole.value => {
             Ok(Some(whole.clone()))
         }
-        (Some(given), _) => Err(OpError::ChecksumMismatch(name(given.kind))),
+        (Some(declared), _) => Err(OpError::ChecksumMismatch(name(declared.kind))),
     }
 }
 
 /// Stands for an upload that is not there (any more): no state machine makes this an object.
-fn unknown(upload: UploadId, completion: &Completion) -> Manifest {
+fn placeholder_manifest(upload: UploadId, completion: &Completion) -> Manifest {
     let parts = completion.parts.iter();
     Manifest {
         version: NO_COMMAND,
@@ -345,8 +355,8 @@ mod tests {
         UploadView { key: "k".into(), upload: UPLOAD, created_ms: 0, checksum, headers: Headers::default() }
     }
 
-    fn named(part: &Part) -> Named {
-        Named { number: part.number, etag: Some(part.etag), checksums: Vec::new() }
+    fn listed_part(part: &Part) -> ListedPart {
+        ListedPart { number: part.number, etag: Some(part.etag), checksums: Vec::new() }
     }
 
     fn run(
@@ -355,7 +365,7 @@ mod tests {
         checksum: Option<(ChecksumKind, bool)>,
     ) -> Result<Manifest, String> {
         let stored = parts.iter().map(|part| (part.number, part.clone())).collect();
-        in_order(&completion.parts)
+        check_order(&completion.parts)
             .and_then(|()| assemble(&view(checksum), &stored, completion))
             .map_err(|error| error.to_string())
     }
@@ -363,7 +373,8 @@ mod tests {
     #[test]
     fn parts_become_one_manifest() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(3, b"b", 5)];
-        let completion = Completion { parts: parts.iter().map(named).collect(), ..Completion::default() };
+        let completion =
+            Completion { parts: parts.iter().map(listed_part).collect(), ..Completion::default() };
         let manifest = run(&parts, &completion, None).unwrap();
         assert_eq!((manifest.size, manifest.etag.parts), (PART_BYTES_MIN + 5, Some(2)));
         assert_eq!(manifest.checksums.len(), 1);
@@ -373,10 +384,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_uploaded_is_refused() {
+    fn unknown_parts_are_rejected() {
         let parts = [part(1, b"a", PART_BYTES_MIN - 1), part(2, b"b", 5)];
-        let all: Vec<Named> = parts.iter().map(named).collect();
-        let with = |parts: Vec<Named>| Completion { parts, ..Completion::default() };
+        let all: Vec<ListedPart> = parts.iter().map(listed_part).collect();
+        let with = |parts: Vec<ListedPart>| Completion { parts, ..Completion::default() };
         assert_eq!(run(&parts, &with(all.clone()), None).unwrap_err(), "part 1 is too small");
         assert!(run(&parts, &with(vec![all[0].clone()]), None).is_ok());
         assert_eq!(
@@ -387,19 +398,19 @@ mod tests {
             run(&parts, &with(vec![all[0].clone(), all[0].clone()]), None).unwrap_err(),
             OpError::InvalidPartOrder.to_string()
         );
-        let other = Named { etag: Some(parts[0].etag), ..all[1].clone() };
+        let other = ListedPart { etag: Some(parts[0].etag), ..all[1].clone() };
         assert_eq!(run(&parts, &with(vec![other]), None).unwrap_err(), OpError::InvalidPart(2).to_string());
-        let absent = Named { number: 9, ..all[0].clone() };
+        let absent = ListedPart { number: 9, ..all[0].clone() };
         assert_eq!(run(&parts, &with(vec![absent]), None).unwrap_err(), OpError::InvalidPart(9).to_string());
-        let wrong = Named { checksums: parts[1].checksums.clone(), ..all[0].clone() };
+        let wrong = ListedPart { checksums: parts[1].checksums.clone(), ..all[0].clone() };
         assert_eq!(run(&parts, &with(vec![wrong]), None).unwrap_err(), OpError::InvalidPart(1).to_string());
         assert!(run(&parts, &with(Vec::new()), None).is_err());
     }
 
     #[test]
-    fn the_whole_is_compared_with_what_the_client_says() {
+    fn declared_size_and_checksum_are_verified() {
         let parts = [part(1, b"a", PART_BYTES_MIN), part(2, b"b", 5)];
-        let base = Completion { parts: parts.iter().map(named).collect(), ..Completion::default() };
+        let base = Completion { parts: parts.iter().map(listed_part).collect(), ..Completion::default() };
         let whole = run(&parts, &base, None).unwrap().checksums.remove(0);
         let right =
             Completion { checksum: Some(whole.clone()), size: Some(PART_BYTES_MIN + 5), ..base.clone() };

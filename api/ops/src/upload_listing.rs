@@ -1,17 +1,17 @@
 //! Uploads in progress, over all index groups, in the order of keys and ids.
 
-use crate::requester::Wants;
+use crate::requester::AccessRequest;
 use crate::transfer::OpenBucket;
 use crate::{Backend, IndexGroup, OpError};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::MetadataError;
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery, UploadView};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse, UploadView};
 use tenfour_types::UploadId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// Which uploads are asked for.
 #[derive(Debug, Clone, Default)]
-pub struct UploadsPage {
+pub struct UploadsRequest {
     /// Keys that begin with this.
     pub prefix: String,
     /// Rolled up at this.
@@ -19,7 +19,7 @@ pub struct UploadsPage {
     /// After this key, and of this key after this upload (all of its uploads, when `None`).
     pub after: Option<(String, Option<UploadId>)>,
     /// At most; cut to 1,000.
-    pub most: u32,
+    pub limit: u32,
 }
 
 /// Uploads in progress.
@@ -34,34 +34,39 @@ pub struct Uploads {
 }
 
 /// Lists uploads in progress, over all index groups.
-pub async fn list(backend: &dyn Backend, wants: &Wants, page: &UploadsPage) -> Result<Uploads, OpError> {
-    let most = page.most.min(LIST_KEYS_MAX as u32) as usize;
+pub async fn list(
+    backend: &dyn Backend,
+    access: &AccessRequest,
+    page: &UploadsRequest,
+) -> Result<Uploads, OpError> {
+    let limit = page.limit.min(LIST_KEYS_MAX as u32) as usize;
     let mut found = Uploads::default();
     // A marker below a prefix that is rolled up is one past that prefix: it was told on an earlier page.
-    let told = page.after.as_ref().and_then(|(key, _)| common_prefix(key, page));
-    let mut after = told.as_deref().map(past).or_else(|| page.after.clone());
+    let previous_prefix = page.after.as_ref().and_then(|(key, _)| common_prefix(key, page));
+    let mut after = previous_prefix.as_deref().map(skip_prefix).or_else(|| page.after.clone());
     let mut last = page.after.clone();
     loop {
-        let batch = batch(backend, wants, page, after.clone()).await?;
+        let batch = batch(backend, access, page, after.clone()).await?;
         if batch.is_empty() {
             return Ok(found);
         }
         for upload in batch {
             let prefix = common_prefix(&upload.key, page);
-            let is_told = |prefix: &String| told.as_ref() == Some(prefix) || found.prefixes.contains(prefix);
-            if prefix.as_ref().is_some_and(is_told) {
+            let is_listed =
+                |prefix: &String| previous_prefix.as_ref() == Some(prefix) || found.prefixes.contains(prefix);
+            if prefix.as_ref().is_some_and(is_listed) {
                 if after.as_ref().is_none_or(|(key, _)| *key < upload.key) {
                     after = Some((upload.key, None));
                 }
                 continue;
             }
-            if found.uploads.len() + found.prefixes.len() == most {
+            if found.uploads.len() + found.prefixes.len() == limit {
                 found.next = last;
                 return Ok(found);
             }
             match prefix {
                 Some(prefix) => {
-                    after = Some(past(&prefix));
+                    after = Some(skip_prefix(&prefix));
                     last = Some((prefix.clone(), None));
                     found.prefixes.insert(prefix);
                 }
@@ -76,11 +81,11 @@ pub async fn list(backend: &dyn Backend, wants: &Wants, page: &UploadsPage) -> R
 }
 
 /// Past every key of the prefix that is likely; what is left of it is skipped one by one.
-fn past(prefix: &str) -> (String, Option<UploadId>) {
+fn skip_prefix(prefix: &str) -> (String, Option<UploadId>) {
     (format!("{prefix}\u{10ffff}"), None)
 }
 
-fn common_prefix(key: &str, page: &UploadsPage) -> Option<String> {
+fn common_prefix(key: &str, page: &UploadsRequest) -> Option<String> {
     let delimiter = page.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty())?;
     let at = key.strip_prefix(&page.prefix)?.find(delimiter)?;
     key.get(..page.prefix.len() + at + delimiter.len()).map(str::to_owned)
@@ -89,8 +94,8 @@ fn common_prefix(key: &str, page: &UploadsPage) -> Option<String> {
 /// The next uploads of all groups, merged, at most 1,000, all of them in order.
 async fn batch(
     backend: &dyn Backend,
-    wants: &Wants,
-    page: &UploadsPage,
+    access: &AccessRequest,
+    page: &UploadsRequest,
     after: Option<(String, Option<UploadId>)>,
 ) -> Result<Vec<UploadView>, OpError> {
     let (mut merged, groups) = (Vec::new(), backend.index_groups());
@@ -99,16 +104,16 @@ async fn batch(
             bucket: bucket.id,
             prefix: page.prefix.clone(),
             after: after.clone(),
-            most: LIST_KEYS_MAX as u32,
+            limit: LIST_KEYS_MAX as u32,
         };
-        match backend.query(wants, IndexGroup::Id(group), &query).await? {
-            IndexAnswer::Uploads(uploads) => merged.extend(uploads),
+        match backend.query(access, IndexGroup::Id(group), &query).await? {
+            IndexResponse::Uploads(uploads) => merged.extend(uploads),
             _ => return Err(OpError::unexpected("Uploads")),
         }
     }
     // Half of the uploads of one that was split meanwhile would be missing.
     if backend.index_groups() != groups {
-        return Err(MetadataError::Regrouped.into());
+        return Err(MetadataError::GroupSplit.into());
     }
     merged.sort_by(|a, b| (&a.key, a.upload).cmp(&(&b.key, b.upload)));
     merged.truncate(LIST_KEYS_MAX);

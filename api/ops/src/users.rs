@@ -10,22 +10,22 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// Shortest time between two questions for unknown access keys.
-const REFRESH_EVERY: Duration = Duration::from_millis(50);
+const MIN_REFRESH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Asks for the newest users, at most so often, and once for all who wait.
-pub struct Refresher {
+pub struct ConfigRefresher {
     backend: Arc<dyn Backend>,
-    last: Mutex<Option<Asked>>,
+    last: Mutex<Option<RefreshAttempt>>,
 }
 
 /// A question that was asked.
-struct Asked {
-    begun: Instant,
+struct RefreshAttempt {
+    started: Instant,
     /// When it failed, and why.
     failed: Option<(Instant, OpError)>,
 }
 
-impl Refresher {
+impl ConfigRefresher {
     /// Over a backend's users.
     pub fn new(backend: Arc<dyn Backend>) -> Self {
         Self { backend, last: Mutex::new(None) }
@@ -37,15 +37,21 @@ impl Refresher {
         let called = Instant::now();
         let mut last = self.last.lock().await;
         match &*last {
-            Some(Asked { failed: Some((at, error)), .. }) if *at >= called => return Err(error.clone()),
-            Some(Asked { begun, failed: None }) if *begun >= called => return Ok(self.backend.config()),
-            Some(Asked { begun, .. }) => tokio::time::sleep_until(*begun + REFRESH_EVERY).await,
+            Some(RefreshAttempt { failed: Some((at, error)), .. }) if *at >= called => {
+                return Err(error.clone());
+            }
+            Some(RefreshAttempt { started, failed: None }) if *started >= called => {
+                return Ok(self.backend.config());
+            }
+            Some(RefreshAttempt { started, .. }) => {
+                tokio::time::sleep_until(*started + MIN_REFRESH_INTERVAL).await
+            }
             None => {}
         }
-        let begun = Instant::now();
-        let answer = self.backend.refresh_config().await;
-        let failed = answer.as_ref().err().map(|error| (Instant::now(), error.clone()));
-        *last = Some(Asked { begun, failed });
-        answer
+        let started = Instant::now();
+        let response = self.backend.refresh_config().await;
+        let failed = response.as_ref().err().map(|error| (Instant::now(), error.clone()));
+        *last = Some(RefreshAttempt { started, failed });
+        response
     }
 }

@@ -1,85 +1,90 @@
 //! Buckets: create, list, remove. They come with the operations for objects, and a word behind the bucket's name
 //! (`tenfour_types::native::buckets`).
 
-use crate::context::{Asked, Context};
-use crate::listing::{Listing, Stream, wrong_token};
-use crate::objects::{asking, wants};
-use tenfour_access::acl_request::Asked as Acl;
+use crate::context::{RequestState, SessionContext};
+use crate::listing::{EntryStream, Listing, invalid_token};
+use crate::objects::{access_request, for_operation};
+use tenfour_access::acl_request::RequestedAcl as Acl;
 use tenfour_metadata_client::api::Bucket;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_ops::refusal::Refusal;
+use tenfour_ops::rejection::Rejection;
 use tenfour_ops::{acls, buckets};
-use tenfour_types::native::{Answer, Entry, From, Operation, Versions};
+use tenfour_types::native::{Entry, From, Operation, Response, VersionSelector};
 use tenfour_types::{BucketName, ETag, Headers};
 
 /// Buckets have none.
 const NO_ETAG: ETag = ETag { md5: [0; 16], parts: None };
 
-impl Context {
+impl SessionContext {
     /// Answers a request of a bucket itself; of all, when the name is empty.
     pub(super) async fn bucket(
         &self,
         (name, expected_owner): (&str, Option<&str>),
         operation: Operation,
-        asked: &mut Asked,
-    ) -> Result<Answer, Refusal> {
+        state: &mut RequestState,
+    ) -> Result<Response, Rejection> {
         match operation {
-            Operation::List { prefix, delimiter, from, most, window } if name.is_empty() => {
-                self.list_buckets(Listing { prefix, delimiter, from, most, window }, asked).await
+            Operation::List { prefix, delimiter, from, limit, window } if name.is_empty() => {
+                self.list_buckets(Listing { prefix, delimiter, from, limit, window }, state).await
             }
             Operation::Put { headers, content, .. } if headers.0.is_empty() && content.size == 0 => {
                 self.create_bucket(name).await
             }
             Operation::Delete { .. } => {
-                let wants = wants(self, name, expected_owner)?;
-                let wants = asking(&wants, "DeleteBucket", None, Versions::None, &Headers::default());
-                buckets::remove(&*self.shared.backend, &wants).await?;
-                Ok(Answer::Deleted)
+                let access = access_request(self, name, expected_owner)?;
+                let access =
+                    for_operation(&access, "DeleteBucket", None, VersionSelector::None, &Headers::default());
+                buckets::remove(&*self.shared.backend, &access).await?;
+                Ok(Response::Deleted)
             }
-            _ => Err(Refusal::new(
+            _ => Err(Rejection::new(
                 "NotImplemented",
                 "Over RDMA buckets are created without headers, listed and removed. Ask for more over HTTP.",
             )),
         }
     }
 
-    async fn create_bucket(&self, name: &str) -> Result<Answer, Refusal> {
-        let refused = |error: tenfour_types::NameError| Refusal::new("InvalidBucketName", error.to_string());
-        let name = BucketName::new(name).map_err(refused)?;
-        let (backend, who) = (&*self.shared.backend, &self.requester);
+    async fn create_bucket(&self, name: &str) -> Result<Response, Rejection> {
+        let rejected =
+            |error: tenfour_types::NameError| Rejection::new("InvalidBucketName", error.to_string());
+        let name = BucketName::new(name).map_err(rejected)?;
+        let (backend, requester) = (&*self.shared.backend, &self.requester);
         let mut settings = BucketSettings::default();
-        acls::begin(backend, (who, &name), None, &Acl::default(), &mut settings).await?;
-        buckets::create(backend, who, name, settings).await?;
-        Ok(Answer::Stored { etag: NO_ETAG, checksums: Vec::new() })
+        acls::init_bucket(backend, (requester, &name), None, &Acl::default(), &mut settings).await?;
+        buckets::create(backend, requester, name, settings).await?;
+        Ok(Response::Stored { etag: NO_ETAG, checksums: Vec::new() })
     }
 
     /// In the order of their names, each as an object of no bytes that was modified when the bucket was created.
-    async fn list_buckets(&self, listing: Listing, asked: &mut Asked) -> Result<Answer, Refusal> {
+    async fn list_buckets(&self, listing: Listing, state: &mut RequestState) -> Result<Response, Rejection> {
         let after = match listing.from {
             From::Start => String::new(),
             From::After(name) | From::Token(name) if BucketName::new(&name).is_ok() => name,
-            From::After(_) | From::Token(_) => return Err(wrong_token()),
+            From::After(_) | From::Token(_) => return Err(invalid_token()),
         };
         let (_, all) = buckets::list(&*self.shared.backend, &self.requester).await?;
-        let is_asked = |name: &str| name.starts_with(&listing.prefix) && name > after.as_str();
-        let mut found: Vec<_> =
-            all.into_iter().filter(|bucket| is_asked(bucket.name.as_str())).map(shown).collect();
-        let most = usize::try_from(listing.most).unwrap_or(usize::MAX);
-        let is_cut = found.len() > most;
-        found.truncate(most);
+        let is_in_range = |name: &str| name.starts_with(&listing.prefix) && name > after.as_str();
+        let mut found: Vec<_> = all
+            .into_iter()
+            .filter(|bucket| is_in_range(bucket.name.as_str()))
+            .map(name_and_creation_time)
+            .collect();
+        let limit = usize::try_from(listing.limit).unwrap_or(usize::MAX);
+        let is_cut = found.len() > limit;
+        found.truncate(limit);
         let next = found.last().filter(|_| is_cut).map(|(name, _)| name.clone());
         let entries = found.len() as u64;
-        let mut stream = Stream::begin(self, listing.window, asked)?;
+        let mut stream = EntryStream::new(self, listing.window, state)?;
         for (key, modified_ms) in found {
             let entry = Entry::Object { key, size: 0, etag: NO_ETAG, modified_ms, checksums: Vec::new() };
             stream.push(entry).await?;
         }
         stream.flush().await?;
-        Ok(Answer::Listed { entries, next })
+        Ok(Response::Listed { entries, next })
     }
 }
 
 /// A bucket's name, and when it was created.
-fn shown(bucket: Bucket) -> (String, u64) {
+fn name_and_creation_time(bucket: Bucket) -> (String, u64) {
     (bucket.name.to_string(), bucket.created_ms)
 }

@@ -6,7 +6,7 @@
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tenfour_rdma::{Completion, Connection, Frozen, OperationError, Remote};
 use tenfour_types::Wire as _;
-use tenfour_types::native::{BODY_BYTES_MAX, HEAD_BYTES, Sealer, ToClient};
+use tenfour_types::native::{BODY_BYTES_MAX, HEADER_BYTES, Sealer, ToClient};
 use tokio::sync::Mutex;
 
 /// The way to a client.
@@ -25,7 +25,7 @@ impl Outgoing {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, message)?;
         self.connection.post_send(frame).await?;
-        sealer.sent();
+        sealer.advance();
         Ok(())
     }
 
@@ -39,7 +39,7 @@ impl Outgoing {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, message)?;
         let placed = self.connection.post_write_then_send(source, to, frame).await?;
-        sealer.sent();
+        sealer.advance();
         Ok(placed)
     }
 }
@@ -49,8 +49,8 @@ fn frame(sealer: &Sealer, message: &ToClient) -> Result<Bytes, OperationError> {
     if message.len() > BODY_BYTES_MAX {
         return Err(OperationError::MessageTooLong);
     }
-    let head = sealer.head(&message).map_err(|_| OperationError::MessageTooLong)?;
-    let mut frame = BytesMut::with_capacity(HEAD_BYTES + message.len());
+    let head = sealer.header(&message).map_err(|_| OperationError::MessageTooLong)?;
+    let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
     frame.put_slice(&head);
     frame.put_slice(&message);
     Ok(frame.freeze())

@@ -1,57 +1,57 @@
 //! What the requests of a session work with: what they have in common, and what came with each.
 //!
-//! Invariant: a request is answered once, by [`Context::finish`]; from then on its id is free.
+//! Invariant: a request is answered once, by [`SessionContext::finish`]; from then on its id is free.
 
 use crate::channel::Outgoing;
-use crate::counted::{Counted, Outcome};
-use crate::following::{Follower, Following};
-use crate::memory::{Lender, Permit};
+use crate::follow_up::{FollowUp, FollowUpSender};
+use crate::memory::{ClientAllocator, Permit};
+use crate::metrics::{Outcome, RequestMetricsRecorder};
 use crate::slots::Slots;
-use crate::users::{Member, Users};
+use crate::users::{ConnectedUsers, UserConnection};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_kms::CustomerKey;
-use tenfour_ops::audit::{AuditLog, Record, UNLOGGED};
-use tenfour_ops::counters::Requests;
-use tenfour_ops::key_uses::KeyUses;
-use tenfour_ops::refusal::{Refusal, Retry};
-use tenfour_ops::requester::{Arrival, Requester};
+use tenfour_ops::audit::{AuditLog, Record, UNAVAILABLE_MESSAGE};
+use tenfour_ops::counters::RequestCounters;
+use tenfour_ops::key_usage::KeyUsageRecorder;
+use tenfour_ops::rejection::{Rejection, Retry};
+use tenfour_ops::requester::{RequestContext, Requester};
 use tenfour_ops::transport::Transports;
 use tenfour_ops::{Backend, now_ms};
 use tenfour_outbound::percent::percent_encode;
 use tenfour_rdma::{Buffer, Frozen, Remote};
-use tenfour_types::native::{self, Answer, Operation, Request, ToClient, Versions};
+use tenfour_types::native::{self, Operation, Request, Response, ToClient, VersionSelector};
 use tokio::sync::{Semaphore, mpsc};
 
 /// What all sessions of a door have in common.
-pub(super) struct Shared {
+pub(super) struct GroupNetwork {
     pub(super) backend: Arc<dyn Backend>,
-    pub(super) uses: KeyUses,
-    pub(super) users: Users,
-    pub(super) silence_max: Duration,
-    pub(super) stop_within: Duration,
+    pub(super) key_usage: KeyUsageRecorder,
+    pub(super) users: ConnectedUsers,
+    pub(super) idle_timeout: Duration,
+    pub(super) shutdown_timeout: Duration,
     pub(super) audit: AuditLog,
-    pub(super) requests: Arc<Requests>,
+    pub(super) requests: Arc<RequestCounters>,
 }
 
 /// What the tasks of a session have in common.
-pub(super) struct Context {
-    pub(super) shared: Arc<Shared>,
+pub(super) struct SessionContext {
+    pub(super) shared: Arc<GroupNetwork>,
     pub(super) requester: Requester,
     pub(super) outgoing: Outgoing,
-    pub(super) lender: Lender,
+    pub(super) lender: ClientAllocator,
     /// Lists of parts that are incomplete.
     pub(super) part_lists: Semaphore,
     pub(super) slots: Slots,
     /// Requests that are not answered, and what may follow them.
-    pub(super) running: Mutex<HashMap<u32, Option<Follower>>>,
-    pub(super) member: Member,
+    pub(super) running: Mutex<HashMap<u32, Option<FollowUpSender>>>,
+    pub(super) member: UserConnection,
 }
 
 /// A request that came in a slot.
-pub(super) struct Arrived {
+pub(super) struct SlotRequest {
     pub(super) index: u16,
     pub(super) buffer: Buffer,
     /// The bytes of a PUT in it.
@@ -59,68 +59,68 @@ pub(super) struct Arrived {
 }
 
 /// What comes with a request.
-pub(super) struct Asked {
+pub(super) struct RequestState {
     pub(super) id: u32,
-    pub(super) arrived: Option<Arrived>,
-    pub(super) following: Option<mpsc::Receiver<Following>>,
+    pub(super) slot: Option<SlotRequest>,
+    pub(super) follow_ups: Option<mpsc::Receiver<FollowUp>>,
     /// The client's own, for the object (SSE-C).
     pub(super) customer_key: Option<CustomerKey>,
     /// What carried its shards.
     pub(super) transports: Transports,
     /// When it came.
-    pub(super) begun: Instant,
-    pub(super) about: About,
-    pub(super) counted: Option<Counted>,
+    pub(super) started: Instant,
+    pub(super) audit: AuditInfo,
+    pub(super) metrics: Option<RequestMetricsRecorder>,
 }
 
 /// What is logged of a request, where requests are.
 #[derive(Default)]
-pub(super) struct About {
+pub(super) struct AuditInfo {
     method: &'static str,
     path: String,
     /// Keeps what is decided.
-    pub(super) arrival: Option<Arrival>,
-    is_turned_away: bool,
+    pub(super) arrival: Option<RequestContext>,
+    audit_unavailable: bool,
 }
 
-impl Asked {
-    pub(super) fn refused(id: u32, arrived: Option<Arrived>) -> Self {
+impl RequestState {
+    pub(super) fn rejected(id: u32, slot: Option<SlotRequest>) -> Self {
         Self {
             id,
-            arrived,
-            following: None,
+            slot,
+            follow_ups: None,
             customer_key: None,
             transports: Transports::default(),
-            begun: Instant::now(),
-            about: About::default(),
-            counted: None,
+            started: Instant::now(),
+            audit: AuditInfo::default(),
+            metrics: None,
         }
     }
 }
 
 /// The last bytes of a GET, to be posted in one step with the answer.
-pub(super) type Last = Option<(Frozen, Remote, Permit)>;
+pub(super) type FinalWrite = Option<(Frozen, Remote, Permit)>;
 
-impl Context {
+impl SessionContext {
     /// Notes who sent a request and what it is for, and refuses it while it could not be logged, where that is wished.
-    pub(super) fn audited(&self, asked: &mut Asked, request: &Request) -> Result<(), Refusal> {
-        self.shared.uses.note(&self.requester, "s3");
+    pub(super) fn begin_audit(&self, state: &mut RequestState, request: &Request) -> Result<(), Rejection> {
+        self.shared.key_usage.record(&self.requester, "s3");
         let config = self.shared.backend.config();
-        asked.counted = Some(Counted::new(&self.shared.requests, request, &config));
-        if !self.shared.audit.is_on() {
+        state.metrics = Some(RequestMetricsRecorder::new(&self.shared.requests, request, &config));
+        if !self.shared.audit.is_enabled() {
             return Ok(());
         }
-        let (bucket, _) = Versions::split(&request.bucket);
-        let bucket = native::buckets::named(bucket).unwrap_or(bucket);
+        let (bucket, _) = VersionSelector::split(&request.bucket);
+        let bucket = native::buckets::parse_resource(bucket).unwrap_or(bucket);
         let key = if request.key.is_empty() { String::new() } else { format!("/{}", request.key) };
         let path = percent_encode(&format!("/{bucket}{key}"));
-        let is_turned_away = !self.shared.audit.admits();
+        let audit_unavailable = !self.shared.audit.accepts_requests();
         // From where clients come is not known here.
-        let arrival = Arrival::new(None, &self.request_id(asked.id));
-        asked.about =
-            About { method: method(&request.operation), path, arrival: Some(arrival), is_turned_away };
-        if is_turned_away {
-            return Err(Refusal::new("ServiceUnavailable", UNLOGGED).with_retry(Retry::Later));
+        let arrival = RequestContext::new(None, &self.request_id(state.id));
+        state.audit =
+            AuditInfo { method: method(&request.operation), path, arrival: Some(arrival), audit_unavailable };
+        if audit_unavailable {
+            return Err(Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).with_retry(Retry::Later));
         }
         Ok(())
     }
@@ -130,13 +130,18 @@ impl Context {
     }
 
     /// Answers a request, and grants its slot again.
-    pub(super) async fn finish(&self, asked: Asked, result: Result<Answer, Refusal>, last: Last) {
-        if self.shared.audit.is_on() {
-            self.log(&asked, &result);
+    pub(super) async fn finish(
+        &self,
+        state: RequestState,
+        result: Result<Response, Rejection>,
+        last: FinalWrite,
+    ) {
+        if self.shared.audit.is_enabled() {
+            self.log(&state, &result);
         }
-        let outcome = Outcome::of(&result, asked.begun);
-        let Asked { id, arrived, transports, begun, counted, .. } = asked;
-        let slot = arrived.and_then(|arrived| self.slots.grant_again(arrived.index, arrived.buffer));
+        let outcome = Outcome::from_result(&result, state.started);
+        let RequestState { id, slot: arrived, transports, started, metrics, .. } = state;
+        let slot = arrived.and_then(|arrived| self.slots.regrant(arrived.index, arrived.buffer));
         let fabric = transports.to_string();
         let reply = ToClient::Reply { id, slot, fabric, result: result.map_err(native::Refusal::from) };
         self.running.lock().remove(&id);
@@ -152,21 +157,21 @@ impl Context {
         if let Err(error) = sent {
             tracing::debug!(%error, "an answer was not sent");
         }
-        if let Some(counted) = counted {
-            counted.ended(&self.shared.requests, begun, &outcome, || self.request_id(id));
+        if let Some(metrics) = metrics {
+            metrics.record(&self.shared.requests, started, &outcome, || self.request_id(id));
         }
     }
 
     /// The native protocol has codes of errors, and no other status.
-    fn log(&self, Asked { begun, about, .. }: &Asked, result: &Result<Answer, Refusal>) {
-        let duration = begun.elapsed();
+    fn log(&self, RequestState { started, audit, .. }: &RequestState, result: &Result<Response, Rejection>) {
+        let duration = started.elapsed();
         let before_ms = u64::try_from(duration.as_millis()).unwrap_or_default();
         let sent = match result {
-            Ok(Answer::Read { range: (first, end), .. }) => end - first,
+            Ok(Response::Read { range: (first, end), .. }) => end - first,
             _ => 0,
         };
-        let arrival = about.arrival.as_ref();
-        let verdict = arrival.and_then(Arrival::verdict);
+        let arrival = audit.arrival.as_ref();
+        let verdict = arrival.and_then(RequestContext::verdict);
         self.shared.audit.write(&Record {
             time_ms: now_ms().saturating_sub(before_ms),
             request_id: arrival.map_or("", |arrival| &*arrival.id),
@@ -176,15 +181,15 @@ impl Context {
             verdict: verdict.as_ref(),
             entry: 0,
             version_id: None,
-            method: about.method,
-            path: &about.path,
+            method: audit.method,
+            path: &audit.path,
             status: result.is_ok().then_some(200),
-            error: result.as_ref().err().map(Refusal::code),
+            error: result.as_ref().err().map(Rejection::code),
             bytes_in: None,
             bytes_out: sent,
             duration,
             user_agent: None,
-            is_turned_away: about.is_turned_away,
+            is_shed: audit.audit_unavailable,
         });
     }
 }

@@ -2,31 +2,33 @@
 //!
 //! Invariant: a client's key is taken over an encrypted connection alone.
 
-use crate::context::Context;
+use crate::context::SessionContext;
 use tenfour_encryption::DataKey;
-use tenfour_kms::{Asked, CustomerKey};
-use tenfour_ops::encryption::asked::{self, AES256, OWN, is_about, two_modes};
-use tenfour_ops::facts;
-use tenfour_ops::refusal::Refusal;
-use tenfour_ops::requester::Wants;
+use tenfour_kms::{CustomerKey, EncryptionRequest};
+use tenfour_ops::condition_keys;
+use tenfour_ops::encryption::request_headers::{
+    self, AES256, OBJECT_KEY_HEADERS, conflicting_modes, is_encryption_header,
+};
+use tenfour_ops::rejection::Rejection;
+use tenfour_ops::requester::AccessRequest;
 use tenfour_types::Headers;
 use tenfour_types::native::{self, Request};
 
-impl Context {
+impl SessionContext {
     /// The key that came with a request.
     pub(super) fn customer_key(
         &self,
         request: &Request,
         key: Option<native::CustomerKey>,
-    ) -> Result<Option<CustomerKey>, Refusal> {
+    ) -> Result<Option<CustomerKey>, Rejection> {
         let Some(key) = key else { return Ok(None) };
         if !self.outgoing.connection.is_encrypted() {
             let text =
                 "A request with a key of the client's (SSE-C) must be made over an encrypted connection.";
-            return Err(Refusal::new("InvalidRequest", text));
+            return Err(Rejection::new("InvalidRequest", text));
         }
         if !request.takes_customer_key() {
-            return Err(Refusal::new(
+            return Err(Rejection::new(
                 "InvalidRequest",
                 "This operation takes no key of the client's (SSE-C).",
             ));
@@ -36,23 +38,34 @@ impl Context {
 }
 
 /// The same request, for policies that ask about its key: with what its headers would say over HTTP.
-pub(super) fn knowing(wants: Wants, key: Option<&CustomerKey>) -> Wants {
+pub(super) fn with_customer_key_conditions(
+    access: AccessRequest,
+    key: Option<&CustomerKey>,
+) -> AccessRequest {
     match key {
-        Some(_) => wants.knowing(facts::of_headers(|name| (name == OWN.algorithm).then_some(AES256))),
-        None => wants,
+        Some(_) => access.with_condition_keys(condition_keys::from_headers(|name| {
+            (name == OBJECT_KEY_HEADERS.algorithm).then_some(AES256)
+        })),
+        None => access,
     }
 }
 
 /// How a new object is to be encrypted; what its headers say of that is taken out of them.
-pub(super) fn of_new(headers: &mut Headers, key: Option<CustomerKey>) -> Result<Option<Asked>, Refusal> {
-    if [OWN.algorithm, OWN.key, OWN.md5].into_iter().any(|name| headers.get(name).is_some()) {
+pub(super) fn take_requested_encryption(
+    headers: &mut Headers,
+    key: Option<CustomerKey>,
+) -> Result<Option<EncryptionRequest>, Rejection> {
+    if [OBJECT_KEY_HEADERS.algorithm, OBJECT_KEY_HEADERS.key, OBJECT_KEY_HEADERS.md5]
+        .into_iter()
+        .any(|name| headers.get(name).is_some())
+    {
         let text = "Over RDMA a key of the client's (SSE-C) is no header: give it to the client as its customer key.";
-        return Err(Refusal::new("InvalidRequest", text));
+        return Err(Rejection::new("InvalidRequest", text));
     }
-    let asked = asked::of_new(|name| headers.get(name), false)?;
-    headers.0.retain(|(name, _)| !is_about(name));
-    match (asked, key) {
-        (Some(_), Some(_)) => Err(two_modes()),
-        (asked, key) => Ok(key.map(Asked::Customer).or(asked)),
+    let requested = request_headers::parse_for_write(|name| headers.get(name), false)?;
+    headers.0.retain(|(name, _)| !is_encryption_header(name));
+    match (requested, key) {
+        (Some(_), Some(_)) => Err(conflicting_modes()),
+        (requested, key) => Ok(key.map(EncryptionRequest::Customer).or(requested)),
     }
 }

@@ -13,12 +13,12 @@ mod body;
 mod buckets;
 mod channel;
 mod context;
-mod counted;
 mod encryption;
-mod following;
+mod follow_up;
 mod listing;
 mod login;
 mod memory;
+mod metrics;
 mod objects;
 mod server;
 mod session;
@@ -27,25 +27,25 @@ pub mod token;
 mod uploads;
 mod users;
 
-pub use server::{DoorError, DoorStatus, RdmaServer};
+pub use server::{RdmaServer, RdmaServerError, RdmaServerStatus};
 
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_ops::audit::AuditLog;
-use tenfour_ops::counters::Requests;
-use tenfour_rdma::{ListenAt, Tunables};
+use tenfour_ops::counters::RequestCounters;
+use tenfour_rdma::{ListenEndpoint, Tunables};
 use tenfour_types::WireEncryption;
 
 /// Registered memory for clients from outside, unless said otherwise, bytes: beside what the pipelines have.
-pub const DOOR_BYTES_DEFAULT: usize = 256 << 20;
+pub const CLIENT_MEMORY_BYTES_DEFAULT: usize = 256 << 20;
 /// The least of it, bytes.
-pub const DOOR_BYTES_MIN: usize = 16 << 20;
+pub const CLIENT_MEMORY_BYTES_MIN: usize = 16 << 20;
 
 /// How S3 over RDMA is served.
 #[derive(Debug, Clone)]
 pub struct RdmaConfig {
     /// Where to listen.
-    pub listen: Vec<ListenAt>,
+    pub listen: Vec<ListenEndpoint>,
     /// The region that logins must name; `us-east-1` by default.
     pub region: String,
     /// Registered memory for all clients together, bytes; 256 MiB by default.
@@ -56,11 +56,11 @@ pub struct RdmaConfig {
     /// Connections at once; 512 by default.
     pub connections_max: usize,
     /// Connections at once that have not logged in; 32 by default.
-    pub strangers_max: usize,
+    pub unauthenticated_max: usize,
     /// Longest silence of a client that owes bytes; 15 s by default.
-    pub silence_max: Duration,
+    pub idle_timeout: Duration,
     /// How long running requests may take to finish after a stop; 20 s by default.
-    pub stop_within: Duration,
+    pub shutdown_timeout: Duration,
     /// Whether connections are encrypted. By default those over `tcp` are, where the client is on another host and can, and others when the client
     /// wants it.
     pub encryption: WireEncryption,
@@ -69,21 +69,21 @@ pub struct RdmaConfig {
     /// Where requests are logged; nowhere by default.
     pub audit: AuditLog,
     /// Where they are counted; for themselves by default.
-    pub requests: Arc<Requests>,
+    pub requests: Arc<RequestCounters>,
 }
 
 impl RdmaConfig {
     /// At these endpoints, with defaults for the rest.
-    pub fn new(listen: Vec<ListenAt>) -> Self {
+    pub fn new(listen: Vec<ListenEndpoint>) -> Self {
         Self {
             listen,
             region: "us-east-1".to_owned(),
-            memory_bytes: DOOR_BYTES_DEFAULT,
+            memory_bytes: CLIENT_MEMORY_BYTES_DEFAULT,
             shm_client_bytes: 8 << 20,
             connections_max: 512,
-            strangers_max: 32,
-            silence_max: Duration::from_secs(15),
-            stop_within: Duration::from_secs(20),
+            unauthenticated_max: 32,
+            idle_timeout: Duration::from_secs(15),
+            shutdown_timeout: Duration::from_secs(20),
             encryption: WireEncryption::default(),
             tunables: Tunables::default(),
             audit: AuditLog::default(),

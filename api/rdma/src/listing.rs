@@ -1,17 +1,17 @@
 //! Listings, streamed: entries in messages that the client pays for with its word, page by page from the index.
 
-use crate::context::{Asked, Context};
-use crate::following::Following;
-use crate::objects::asking;
+use crate::context::{RequestState, SessionContext};
+use crate::follow_up::FollowUp;
+use crate::objects::for_operation;
 use tenfour_metadata_client::api::ListEntry;
 use tenfour_metadata_client::api::index::{self, VersionListEntry};
-use tenfour_ops::listing::{self, Page};
-use tenfour_ops::refusal::Refusal;
-use tenfour_ops::requester::Wants;
+use tenfour_ops::listing::{self, PageRequest};
+use tenfour_ops::rejection::Rejection;
+use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::SourceError;
 use tenfour_types::limits::{KEY_BYTES_MAX, LIST_KEYS_MAX};
 use tenfour_types::native::{
-    Answer, BODY_BYTES_MAX, Entry, From, LIST_WINDOW_MAX, ToClient, VersionEntry, Versions,
+    BODY_BYTES_MAX, Entry, From, LIST_WINDOW_MAX, Response, ToClient, VersionEntry, VersionSelector,
 };
 use tenfour_types::{Headers, Scaled, VersionRef};
 use tokio::sync::mpsc;
@@ -27,43 +27,43 @@ pub(super) struct Listing {
     pub(super) prefix: String,
     pub(super) delimiter: String,
     pub(super) from: From,
-    pub(super) most: u64,
+    pub(super) limit: u64,
     pub(super) window: u32,
 }
 
-impl Context {
+impl SessionContext {
     pub(super) async fn list(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         listing: Listing,
-        asked: &mut Asked,
-    ) -> Result<Answer, Refusal> {
-        let wants = &asks(wants, "ListObjectsV2", &listing);
-        let mut stream = Stream::begin(self, listing.window, asked)?;
+        state: &mut RequestState,
+    ) -> Result<Response, Rejection> {
+        let access = &listing_access(access, "ListObjectsV2", &listing);
+        let mut stream = EntryStream::new(self, listing.window, state)?;
         let mut after = match listing.from {
             From::Start => None,
             From::After(key) => Some(key).filter(|key| !key.is_empty()),
-            From::Token(token) => Some(listing::read_token(&token).ok_or_else(wrong_token)?),
+            From::Token(token) => Some(listing::parse_token(&token).ok_or_else(invalid_token)?),
         };
         let mut sent = 0;
         loop {
-            let most = u32::try_from((listing.most - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
-            let page = Page {
+            let limit = u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let page = PageRequest {
                 prefix: listing.prefix.clone(),
                 delimiter: Some(listing.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
                 after: after.take(),
-                most,
+                limit,
             };
-            let found = listing::page(&*self.shared.backend, wants, &page).await?;
+            let found = listing::page(&*self.shared.backend, access, &page).await?;
             after = found.entries.last().map(|entry| entry.sort_key().to_owned());
             sent += found.entries.len() as u64;
             for entry in found.entries {
-                stream.push(shown(entry)).await?;
+                stream.push(to_wire_entry(entry)).await?;
             }
-            if !found.more || sent >= listing.most {
+            if !found.has_more || sent >= listing.limit {
                 stream.flush().await?;
-                let next = if found.more { after.as_deref().map(listing::token) } else { None };
-                return Ok(Answer::Listed { entries: sent, next });
+                let next = if found.has_more { after.as_deref().map(listing::token) } else { None };
+                return Ok(Response::Listed { entries: sent, next });
             }
         }
     }
@@ -71,27 +71,27 @@ impl Context {
     /// The same, of all versions.
     pub(super) async fn list_versions(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         listing: Listing,
-        asked: &mut Asked,
-    ) -> Result<Answer, Refusal> {
-        let wants = &asks(wants, "ListObjectVersions", &listing);
-        let mut stream = Stream::begin(self, listing.window, asked)?;
+        state: &mut RequestState,
+    ) -> Result<Response, Rejection> {
+        let access = &listing_access(access, "ListObjectVersions", &listing);
+        let mut stream = EntryStream::new(self, listing.window, state)?;
         let mut after = match listing.from {
             From::Start => None,
             From::After(key) => Some((key, None)).filter(|(key, _)| !key.is_empty()),
-            From::Token(token) => Some(read_version_token(&token).ok_or_else(wrong_token)?),
+            From::Token(token) => Some(parse_version_token(&token).ok_or_else(invalid_token)?),
         };
         let mut sent = 0;
         loop {
-            let most = u32::try_from((listing.most - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
-            let page = Page {
+            let limit = u32::try_from((listing.limit - sent).min(LIST_KEYS_MAX as u64)).unwrap_or(u32::MAX);
+            let page = PageRequest {
                 prefix: listing.prefix.clone(),
                 delimiter: Some(listing.delimiter.clone()).filter(|delimiter| !delimiter.is_empty()),
                 after: None,
-                most,
+                limit,
             };
-            let found = listing::versions(&*self.shared.backend, wants, &page, after.take()).await?;
+            let found = listing::versions(&*self.shared.backend, access, &page, after.take()).await?;
             after = found.entries.last().map(|entry| match entry {
                 VersionListEntry::Version(entry) => {
                     (entry.key.clone(), Some(VersionRef::Id(entry.attributes.id)))
@@ -100,31 +100,33 @@ impl Context {
             });
             sent += found.entries.len() as u64;
             for entry in found.entries {
-                stream.push(version_shown(entry)).await?;
+                stream.push(to_wire_version(entry)).await?;
             }
-            if !found.more || sent >= listing.most {
+            if !found.is_truncated || sent >= listing.limit {
                 stream.flush().await?;
-                let next = after.filter(|_| found.more).map(|(key, version)| version_token(&key, version));
-                return Ok(Answer::Listed { entries: sent, next });
+                let next =
+                    after.filter(|_| found.is_truncated).map(|(key, version)| version_token(&key, version));
+                return Ok(Response::Listed { entries: sent, next });
             }
         }
     }
 }
 
-fn asks(wants: &Wants, operation: &str, listing: &Listing) -> Wants {
+fn listing_access(access: &AccessRequest, operation: &str, listing: &Listing) -> AccessRequest {
     let facts = [
         ("s3:prefix", listing.prefix.clone()),
         ("s3:delimiter", listing.delimiter.clone()),
-        ("s3:max-keys", listing.most.to_string()),
+        ("s3:max-keys", listing.limit.to_string()),
     ];
     // Over HTTP, too, the prefix of everything is an empty one, and no delimiter is none.
     let facts = facts.into_iter().filter(|(key, value)| *key != "s3:delimiter" || !value.is_empty());
     let facts = facts.map(|(key, value)| (key.to_owned(), value)).collect();
-    asking(wants, operation, None, Versions::None, &Headers::default()).knowing(facts)
+    for_operation(access, operation, None, VersionSelector::None, &Headers::default())
+        .with_condition_keys(facts)
 }
 
-pub(super) fn wrong_token() -> Refusal {
-    Refusal::new("InvalidArgument", "The continuation token provided is incorrect")
+pub(super) fn invalid_token() -> Rejection {
+    Rejection::new("InvalidArgument", "The continuation token provided is incorrect")
 }
 
 /// A token for what comes after a version: its id as far as there is one, a space, and the key. The two are what S3 over HTTP has for that.
@@ -135,13 +137,13 @@ fn version_token(key: &str, version: Option<VersionRef>) -> String {
     }
 }
 
-fn read_version_token(token: &str) -> Option<(String, Option<VersionRef>)> {
+fn parse_version_token(token: &str) -> Option<(String, Option<VersionRef>)> {
     let (id, key) = token.split_once(' ')?;
     let version = if id.is_empty() { None } else { Some(id.parse().ok()?) };
     Some((key.to_owned(), version))
 }
 
-fn shown(entry: ListEntry) -> Entry {
+fn to_wire_entry(entry: ListEntry) -> Entry {
     match entry {
         ListEntry::Object { key, size, etag, modified_ms, checksums }
         | ListEntry::ObjectInClass { key, size, etag, modified_ms, checksums, .. } => {
@@ -151,7 +153,7 @@ fn shown(entry: ListEntry) -> Entry {
     }
 }
 
-fn version_shown(entry: VersionListEntry) -> VersionEntry {
+fn to_wire_version(entry: VersionListEntry) -> VersionEntry {
     match entry {
         VersionListEntry::Version(index::VersionEntry {
             key,
@@ -170,12 +172,12 @@ fn version_shown(entry: VersionListEntry) -> VersionEntry {
 }
 
 /// One line of either listing.
-pub(super) trait Line: Sized {
+pub(super) trait ListingEntry: Sized {
     fn name(&self) -> &str;
     fn message(id: u32, entries: Vec<Self>) -> ToClient;
 }
 
-impl Line for Entry {
+impl ListingEntry for Entry {
     fn name(&self) -> &str {
         let (Self::Object { key, .. } | Self::CommonPrefix(key)) = self;
         key
@@ -185,7 +187,7 @@ impl Line for Entry {
     }
 }
 
-impl Line for VersionEntry {
+impl ListingEntry for VersionEntry {
     fn name(&self) -> &str {
         let (Self::Version { key, .. } | Self::CommonPrefix(key)) = self;
         key
@@ -196,42 +198,46 @@ impl Line for VersionEntry {
 }
 
 /// Lines on their way, in messages as long as may be.
-pub(super) struct Stream<'a, E> {
-    context: &'a Context,
+pub(super) struct EntryStream<'a, E> {
+    context: &'a SessionContext,
     id: u32,
-    following: &'a mut mpsc::Receiver<Following>,
+    follow_ups: &'a mut mpsc::Receiver<FollowUp>,
     /// Messages that may be sent.
     credit: u32,
     entries: Vec<E>,
     bytes: usize,
 }
 
-impl<'a, E: Line> Stream<'a, E> {
-    pub(super) fn begin(context: &'a Context, window: u32, asked: &'a mut Asked) -> Result<Self, Refusal> {
-        let id = asked.id;
-        let Some(following) = &mut asked.following else { return Err(SourceError::Truncated.into()) };
-        let mut stream = Self { context, id, following, credit: 0, entries: Vec::new(), bytes: 0 };
-        stream.add(window);
+impl<'a, E: ListingEntry> EntryStream<'a, E> {
+    pub(super) fn new(
+        context: &'a SessionContext,
+        window: u32,
+        state: &'a mut RequestState,
+    ) -> Result<Self, Rejection> {
+        let id = state.id;
+        let Some(follow_ups) = &mut state.follow_ups else { return Err(SourceError::Truncated.into()) };
+        let mut stream = Self { context, id, follow_ups, credit: 0, entries: Vec::new(), bytes: 0 };
+        stream.add_credit(window);
         Ok(stream)
     }
 
-    fn add(&mut self, messages: u32) {
+    fn add_credit(&mut self, messages: u32) {
         self.credit = self.credit.saturating_add(messages).min(LIST_WINDOW_MAX);
     }
 
-    pub(super) async fn push(&mut self, entry: E) -> Result<(), Refusal> {
+    pub(super) async fn push(&mut self, entry: E) -> Result<(), Rejection> {
         self.bytes += entry.name().len() + ENTRY_BYTES;
         self.entries.push(entry);
         if self.bytes > MESSAGE_BYTES { self.flush().await } else { Ok(()) }
     }
 
-    pub(super) async fn flush(&mut self) -> Result<(), Refusal> {
+    pub(super) async fn flush(&mut self) -> Result<(), Rejection> {
         if self.entries.is_empty() {
             return Ok(());
         }
         while self.credit == 0 {
-            match timeout(self.context.shared.silence_max.scaled(), self.following.recv()).await {
-                Ok(Some(Following::Entries(messages))) => self.add(messages),
+            match timeout(self.context.shared.idle_timeout.scaled(), self.follow_ups.recv()).await {
+                Ok(Some(FollowUp::Entries(messages))) => self.add_credit(messages),
                 Ok(Some(_)) => {
                     return Err(SourceError::Malformed("that does not follow a listing".into()).into());
                 }

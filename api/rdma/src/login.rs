@@ -8,23 +8,23 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_access::Session;
-use tenfour_access::session::SessionOf;
+use tenfour_access::session::SessionSubject;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::refusal::Refusal;
+use tenfour_ops::rejection::Rejection;
 use tenfour_ops::requester::Requester;
 use tenfour_ops::sessions::{self, TokenError};
 use tenfour_ops::transfer::AccessError;
-use tenfour_ops::users::Refresher;
+use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError, now_ms};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Received};
-use tenfour_types::native::login::{Carrier, Secrets, SigningKey, day_number};
-use tenfour_types::native::{self, Greeting, LOGIN_DEADLINE_MS, Login, LoginAnswer, SessionKeys};
+use tenfour_types::native::login::{Secrets, SigningKey, TransportBinding, day_number};
+use tenfour_types::native::{self, Greeting, LOGIN_DEADLINE_MS, Login, LoginResponse, SessionKeys};
 use tenfour_types::{DecodeError, Scaled, Wire as _};
 use thiserror::Error;
 use tokio::time::timeout;
 
 /// How many days a login's date may be off.
-const DAYS_OFF_MAX: i64 = 1;
+const DATE_SKEW_DAYS_MAX: i64 = 1;
 const MS_PER_DAY: u64 = 24 * 3600 * 1000;
 
 /// Why there is no session.
@@ -37,7 +37,7 @@ pub(super) enum LoginError {
     #[error("not a login")]
     Unexpected,
     #[error("refused")]
-    Refused,
+    Rejected,
     /// Both ends say that they can encrypt, this one wanted to, and nothing is encrypted.
     #[error("somebody between the client and this gateway keeps them from encrypting")]
     PlainText,
@@ -48,21 +48,21 @@ pub(super) enum LoginError {
 }
 
 /// What a gateway asks logins for.
-pub(super) struct Logins {
+pub(super) struct Authenticator {
     backend: Arc<dyn Backend>,
-    refresher: Refresher,
+    refresher: ConfigRefresher,
     region: String,
     /// Stands for the secret of users that are not there.
-    nobodys_secret: String,
+    dummy_secret: String,
 }
 
-impl Logins {
+impl Authenticator {
     pub(super) fn new(backend: Arc<dyn Backend>, region: &str) -> Self {
         Self {
-            refresher: Refresher::new(backend.clone()),
+            refresher: ConfigRefresher::new(backend.clone()),
             backend,
             region: region.to_owned(),
-            nobodys_secret: hex::encode(rand::random::<[u8; 20]>()),
+            dummy_secret: hex::encode(rand::random::<[u8; 20]>()),
         }
     }
 
@@ -86,16 +86,16 @@ impl Logins {
         let Received::Message(message) = connection.recv().await? else { return Err(LoginError::Unexpected) };
         let login = Login::from_bytes(&message)?;
         let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
-        let carrier = Carrier::new(&name, binding, connection.wanted_encryption(), greetings.0);
+        let carrier = TransportBinding::new(&name, binding, connection.wanted_encryption(), greetings.0);
         let carrier = carrier.ok_or(LoginError::PlainText)?;
         match self.verify(&login, greetings, carrier).await {
             Ok((client, secrets)) => {
-                answer(connection, &LoginAnswer::Proved(secrets.gateway_proof())).await?;
+                send_response(connection, &LoginResponse::Accepted(secrets.gateway_proof())).await?;
                 Ok((client, secrets.session_keys()))
             }
-            Err(refusal) => {
-                answer(connection, &LoginAnswer::Refused(refusal)).await?;
-                Err(LoginError::Refused)
+            Err(error) => {
+                send_response(connection, &LoginResponse::Rejected(error)).await?;
+                Err(LoginError::Rejected)
             }
         }
     }
@@ -104,38 +104,38 @@ impl Logins {
         &self,
         login: &Login,
         greetings: (&Greeting, &Greeting),
-        carrier: Carrier,
+        carrier: TransportBinding,
     ) -> Result<(Client, Secrets), native::Refusal> {
         let today = i64::try_from(now_ms() / MS_PER_DAY).unwrap_or(i64::MAX);
-        let is_recent = day_number(&login.date).is_some_and(|day| (day - today).abs() <= DAYS_OFF_MAX);
-        let may_be = login.is_plausible() && is_recent && login.region == self.region;
-        let believe = |config: &Config| self.believe(config, login, greetings, carrier, may_be);
-        if let Ok(believed) = believe(&self.backend.config()) {
+        let is_recent = day_number(&login.date).is_some_and(|day| (day - today).abs() <= DATE_SKEW_DAYS_MAX);
+        let is_plausible = login.is_well_formed() && is_recent && login.region == self.region;
+        let check_proof = |config: &Config| self.check_proof(config, login, greetings, carrier, is_plausible);
+        if let Ok(believed) = check_proof(&self.backend.config()) {
             return Ok(believed);
         }
-        let newest = self.refresher.refreshed().await.map_err(|error: OpError| Refusal::from(error))?;
-        believe(&newest).map_err(native::Refusal::from)
+        let newest = self.refresher.refreshed().await.map_err(|error: OpError| Rejection::from(error))?;
+        check_proof(&newest).map_err(native::Refusal::from)
     }
 
-    fn believe(
+    fn check_proof(
         &self,
         config: &Config,
         login: &Login,
         greetings: (&Greeting, &Greeting),
-        carrier: Carrier,
-        may_be: bool,
-    ) -> Result<(Client, Secrets), Refusal> {
+        carrier: TransportBinding,
+        is_plausible: bool,
+    ) -> Result<(Client, Secrets), Rejection> {
         let (access_key, token) = login.credentials();
         let user = config.users.get(&login.access_key).filter(|user| user.enabled);
         let temporary = token.and_then(|_| Some(sessions::keys(config)?.secret_key(access_key)));
         let known = user.map(|user| user.secret_key.clone()).or(temporary);
-        let secret = known.as_ref().unwrap_or(&self.nobodys_secret);
+        let secret = known.as_ref().unwrap_or(&self.dummy_secret);
         let key = SigningKey::derive(secret, &login.date, &login.region);
         let names = (login.access_key.as_str(), login.date.as_str(), login.region.as_str());
         let secrets = Secrets::new(key, greetings.0, greetings.1, carrier, names);
-        let is_proved = secrets.is_client_proof(login.proof);
-        if !(is_proved && may_be && known.is_some()) {
-            return Err(unknown());
+        let is_proved = secrets.verify_client_proof(login.proof);
+        if !(is_proved && is_plausible && known.is_some()) {
+            return Err(invalid_credentials());
         }
         let session = match token.filter(|_| user.is_none()) {
             Some(token) => Some(session(config, token, access_key)?),
@@ -143,31 +143,32 @@ impl Logins {
         };
         let access_key = if session.is_some() { access_key } else { &login.access_key };
         let region = vec![("aws:RequestedRegion".to_owned(), self.region.clone())];
-        let requester = Requester::new(access_key, secret).within(session.as_ref()).knowing(region);
+        let requester =
+            Requester::new(access_key, secret).with_session(session.as_ref()).with_condition_keys(region);
         let client = Client { requester, session };
-        client.may_stay(config).map_err(|_| unknown())?;
+        client.check_still_valid(config).map_err(|_| invalid_credentials())?;
         Ok((client, secrets))
     }
 }
 
-fn unknown() -> Refusal {
+fn invalid_credentials() -> Rejection {
     let text = "The access key is not known here, or the proof is not that of its secret key, of today and of the region that \
                 this gateway serves.";
-    Refusal::new("AccessDenied", text)
+    Rejection::new("AccessDenied", text)
 }
 
 /// That of who has proved to know its secret key.
-fn session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Refusal> {
+fn session(config: &Config, token: &str, access_key: &str) -> Result<Arc<Session>, Rejection> {
     match sessions::session(config, token, access_key, now_ms() / 1000) {
         Ok(session) => Ok(Arc::new(session)),
         Err(TokenError::Expired) => Err(expired()),
-        Err(TokenError::Invalid | TokenError::Newer) => Err(unknown()),
+        Err(TokenError::Invalid | TokenError::Newer) => Err(invalid_credentials()),
     }
 }
 
 /// The temporary credentials have expired.
-pub(super) fn expired() -> Refusal {
-    Refusal::new("ExpiredToken", "The provided token has expired.")
+pub(super) fn expired() -> Rejection {
+    Rejection::new("ExpiredToken", "The provided token has expired.")
 }
 
 /// Who has logged in.
@@ -179,7 +180,7 @@ pub(super) struct Client {
 impl Client {
     /// Whether it is still somebody who may anything at all: a user that is disabled, removed or has another secret is not, and neither is a
     /// session that was revoked, with its user, its role or all others.
-    pub(super) fn may_stay(&self, config: &Config) -> Result<(), AccessError> {
+    pub(super) fn check_still_valid(&self, config: &Config) -> Result<(), AccessError> {
         match &self.session {
             Some(_) => self.requester.identity(config).map(drop),
             None => self.requester.user(config).map(drop),
@@ -190,20 +191,23 @@ impl Client {
     pub(super) fn account(&self) -> String {
         match self.session.as_ref().map(|session| &session.of) {
             None => self.requester.access_key.clone(),
-            Some(SessionOf::User { access_key, .. } | SessionOf::Federated { access_key, .. }) => {
+            Some(SessionSubject::User { access_key, .. } | SessionSubject::Federated { access_key, .. }) => {
                 access_key.clone()
             }
-            Some(SessionOf::Role { id, .. }) => format!("role/{id}"),
+            Some(SessionSubject::Role { id, .. }) => format!("role/{id}"),
         }
     }
 
     /// How long its credentials are still good, if they are temporary.
-    pub(super) fn expires_within(&self) -> Option<Duration> {
+    pub(super) fn time_to_expiry(&self) -> Option<Duration> {
         let expires_ms = self.session.as_ref()?.expires_s.saturating_mul(1000);
         Some(Duration::from_millis(expires_ms.saturating_sub(now_ms())))
     }
 }
 
-pub(super) async fn answer(connection: &Connection, answer: &LoginAnswer) -> Result<(), OperationError> {
-    connection.send(Bytes::from(answer.to_bytes())).await
+pub(super) async fn send_response(
+    connection: &Connection,
+    response: &LoginResponse,
+) -> Result<(), OperationError> {
+    connection.send(Bytes::from(response.to_bytes())).await
 }

@@ -11,16 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_rdma::{Buffer, ClusterKey, Domain, DomainConfig, OpenError, Pool, Provider, providers_of};
 use tenfour_types::Scaled;
-use tenfour_types::native::OPEN_DOOR_KEY_IS_PUBLIC;
+use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{sleep, timeout};
 
 /// A request waits so long for memory before it is refused.
-const WAIT: Duration = Duration::from_secs(15);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(15);
 /// What memory of a user is counted in, bytes.
 const UNIT_BYTES: usize = 4096;
 /// How often the memory of a client that has gone is looked at, until it let go of all of it.
-const LINGER_LOOK: Duration = Duration::from_millis(100);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// No memory came in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -30,9 +30,9 @@ pub(super) struct Exhausted;
 pub(super) struct Memory {
     /// Where it listens, and the memory of clients that share one.
     pub(super) shared: Domain,
-    own_bytes: usize,
-    own_max: usize,
-    own: Arc<Semaphore>,
+    private_pool_bytes: usize,
+    private_pools_max: usize,
+    private_pool: Arc<Semaphore>,
     config: DomainConfig,
 }
 
@@ -45,40 +45,41 @@ impl Memory {
             (true, _) => config.memory_bytes / 2,
             (false, _) => config.memory_bytes,
         };
-        let own_max =
+        let private_pools_max =
             if serves_shm { (config.memory_bytes - shared_bytes) / config.shm_client_bytes } else { 0 };
-        let key = ClusterKey::from_bytes(OPEN_DOOR_KEY_IS_PUBLIC);
-        let mut shared = DomainConfig::carrying(providers, "door", key.clone(), shared_bytes.max(UNIT_BYTES));
+        let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+        let mut shared =
+            DomainConfig::with_providers(providers, "door", key.clone(), shared_bytes.max(UNIT_BYTES));
         shared.tunables = config.tunables.clone();
         (shared.encryption, shared.encrypts_payloads) = (config.encryption, true);
-        let mut own = DomainConfig::new(Provider::Shm, "client", key, config.shm_client_bytes);
-        own.tunables = config.tunables.clone();
-        (own.encryption, own.encrypts_payloads) = (config.encryption, true);
+        let mut private_pool = DomainConfig::new(Provider::Shm, "client", key, config.shm_client_bytes);
+        private_pool.tunables = config.tunables.clone();
+        (private_pool.encryption, private_pool.encrypts_payloads) = (config.encryption, true);
         Ok(Self {
-            shared: Domain::open_without(shared, &optional)?,
-            own_bytes: config.shm_client_bytes,
-            own_max,
-            own: Arc::new(Semaphore::new(own_max)),
-            config: own,
+            shared: Domain::open_with_fallback(shared, &optional)?,
+            private_pool_bytes: config.shm_client_bytes,
+            private_pools_max,
+            private_pool: Arc::new(Semaphore::new(private_pools_max)),
+            config: private_pool,
         })
     }
 
     /// Memory for one more client; `None` when the budget is spent.
     pub(super) fn for_client(&self, provider: Provider) -> Option<ClientMemory> {
         if provider != Provider::Shm {
-            return Some(ClientMemory { domain: self.shared.clone(), own: None });
+            return Some(ClientMemory { domain: self.shared.clone(), private_pool: None });
         }
-        let permit = self.own.clone().try_acquire_owned().ok()?;
+        let permit = self.private_pool.clone().try_acquire_owned().ok()?;
         let domain = Domain::open(self.config.clone());
         let domain = domain.inspect_err(|error| tracing::warn!(%error, "no memory for a client")).ok()?;
-        Some(ClientMemory { domain, own: Some(permit) })
+        Some(ClientMemory { domain, private_pool: Some(permit) })
     }
 
     /// What clients hold, bytes.
     pub(super) fn used_bytes(&self) -> usize {
         let shared = self.shared.pool();
-        let own = self.own_max - self.own.available_permits();
-        shared.capacity_bytes() - shared.free_bytes() + own * self.own_bytes
+        let private_pool = self.private_pools_max - self.private_pool.available_permits();
+        shared.capacity_bytes() - shared.free_bytes() + private_pool * self.private_pool_bytes
     }
 }
 
@@ -86,7 +87,7 @@ impl Memory {
 pub(super) struct ClientMemory {
     pub(super) domain: Domain,
     /// A pool of its own.
-    own: Option<OwnedSemaphorePermit>,
+    private_pool: Option<OwnedSemaphorePermit>,
 }
 
 impl ClientMemory {
@@ -98,7 +99,7 @@ impl ClientMemory {
 impl Drop for ClientMemory {
     /// A pool of its own counts until its last byte was let go: a client that is gone without a word may still be reading.
     fn drop(&mut self) {
-        let Some(permit) = self.own.take() else { return };
+        let Some(permit) = self.private_pool.take() else { return };
         let pool = self.domain.pool().clone();
         if pool.free_bytes() == pool.capacity_bytes() {
             return;
@@ -106,7 +107,7 @@ impl Drop for ClientMemory {
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move {
                 while pool.free_bytes() < pool.capacity_bytes() {
-                    sleep(LINGER_LOOK).await;
+                    sleep(RELEASE_POLL_INTERVAL).await;
                 }
                 drop(permit);
             });
@@ -116,7 +117,7 @@ impl Drop for ClientMemory {
 
 /// Lends the memory of a client to its requests.
 #[derive(Clone)]
-pub(super) struct Lender {
+pub(super) struct ClientAllocator {
     pool: Pool,
     share: Option<Arc<Semaphore>>,
 }
@@ -125,16 +126,16 @@ pub(super) struct Lender {
 pub(super) type Permit = Option<OwnedSemaphorePermit>;
 
 /// Units of a pool that one user may have.
-pub(super) fn share_of(pool: &Pool) -> usize {
+pub(super) fn user_share_units(pool: &Pool) -> usize {
     (pool.capacity_bytes() / UNIT_BYTES / 2).max(1)
 }
 
 /// The same, bytes.
-pub(super) fn share_bytes(pool: &Pool) -> usize {
-    share_of(pool) * UNIT_BYTES
+pub(super) fn user_share_bytes(pool: &Pool) -> usize {
+    user_share_units(pool) * UNIT_BYTES
 }
 
-impl Lender {
+impl ClientAllocator {
     /// `share` is what the user may have of memory that others need too.
     pub(super) fn new(pool: Pool, share: Option<Arc<Semaphore>>) -> Self {
         Self { pool, share }
@@ -150,7 +151,7 @@ impl Lender {
             let buffer = self.pool.lease(bytes).await.map_err(|_| Exhausted)?;
             Ok((buffer, permit))
         };
-        timeout(WAIT.scaled(), leasing).await.map_err(|_| Exhausted)?
+        timeout(ACQUIRE_TIMEOUT.scaled(), leasing).await.map_err(|_| Exhausted)?
     }
 
     /// The same, if there is so much now and nobody waits.

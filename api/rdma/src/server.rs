@@ -1,17 +1,17 @@
 //! The listening end: lets so many in, gives each its memory, and sees the sessions to their end.
 
-use crate::context::Shared;
-use crate::login::{LoginError, Logins};
-use crate::memory::{ClientMemory, Memory, share_of};
-use crate::session::{Session, told_to_stop};
-use crate::users::{Users, follow};
-use crate::{DOOR_BYTES_MIN, RdmaConfig};
+use crate::context::GroupNetwork;
+use crate::login::{Authenticator, LoginError};
+use crate::memory::{ClientMemory, Memory, user_share_units};
+use crate::session::{Session, wait_for_stop};
+use crate::users::{ConnectedUsers, watch_config};
+use crate::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig};
 use futures::future::BoxFuture;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_ops::Backend;
-use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::key_usage::KeyUsageRecorder;
 use tenfour_rdma::{
     Connection, Endpoint, Incoming, ListenError, Listener, OpenError, UnauthenticatedPeer,
     UnauthenticatedPeers,
@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 
 /// Why there is no door.
 #[derive(Debug, Error)]
-pub enum DoorError {
+pub enum RdmaServerError {
     /// The configuration makes no sense.
     #[error("S3 over RDMA: {0}")]
     Config(&'static str),
@@ -36,7 +36,7 @@ pub enum DoorError {
     Listen(#[from] ListenError),
 }
 
-impl DoorError {
+impl RdmaServerError {
     /// Whether the same call can succeed later.
     pub fn is_retryable(&self) -> bool {
         matches!(self, Self::Listen(error) if error.is_retryable())
@@ -45,8 +45,8 @@ impl DoorError {
 
 /// Serves S3 over RDMA.
 pub struct RdmaServer {
-    shared: Arc<Shared>,
-    logins: Arc<Logins>,
+    shared: Arc<GroupNetwork>,
+    authenticator: Arc<Authenticator>,
     memory: Arc<Memory>,
     listeners: Vec<Listener>,
     config: RdmaConfig,
@@ -55,13 +55,13 @@ pub struct RdmaServer {
 
 /// What a door holds; for tests and `status`.
 #[derive(Clone)]
-pub struct DoorStatus {
+pub struct RdmaServerStatus {
     memory: Arc<Memory>,
     connections: Arc<Semaphore>,
     connections_max: usize,
 }
 
-impl DoorStatus {
+impl RdmaServerStatus {
     /// Registered memory that clients hold now, bytes.
     pub fn used_bytes(&self) -> usize {
         self.memory.used_bytes()
@@ -75,29 +75,29 @@ impl DoorStatus {
 
 impl RdmaServer {
     /// Listens; nobody is served before [`RdmaServer::run`].
-    pub async fn bind(backend: Arc<dyn Backend>, config: RdmaConfig) -> Result<Self, DoorError> {
-        if config.memory_bytes < DOOR_BYTES_MIN {
-            return Err(DoorError::Config("its memory is too small: 16 MiB or more"));
+    pub async fn bind(backend: Arc<dyn Backend>, config: RdmaConfig) -> Result<Self, RdmaServerError> {
+        if config.memory_bytes < CLIENT_MEMORY_BYTES_MIN {
+            return Err(RdmaServerError::Config("its memory is too small: 16 MiB or more"));
         }
         if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_bytes) {
             let text =
                 "the memory of a client on shm is out of bounds: 2 MiB or more, and half of all at most";
-            return Err(DoorError::Config(text));
+            return Err(RdmaServerError::Config(text));
         }
         let memory = Arc::new(Memory::open(&config)?);
-        let listeners = memory.shared.listen_at(&config.listen).await.map_err(|(_, error)| error)?;
-        let logins = Arc::new(Logins::new(backend.clone(), &config.region));
-        let shared = Arc::new(Shared {
-            uses: KeyUses::new(backend.clone(), &config.region),
+        let listeners = memory.shared.listen_all(&config.listen).await.map_err(|(_, error)| error)?;
+        let authenticator = Arc::new(Authenticator::new(backend.clone(), &config.region));
+        let shared = Arc::new(GroupNetwork {
+            key_usage: KeyUsageRecorder::new(backend.clone(), &config.region),
             backend,
-            users: Users::new(share_of(memory.shared.pool())),
-            silence_max: config.silence_max,
-            stop_within: config.stop_within,
+            users: ConnectedUsers::new(user_share_units(memory.shared.pool())),
+            idle_timeout: config.idle_timeout,
+            shutdown_timeout: config.shutdown_timeout,
             audit: config.audit.clone(),
             requests: config.requests.clone(),
         });
         let connections = Arc::new(Semaphore::new(config.connections_max));
-        Ok(Self { shared, logins, memory, listeners, config, connections })
+        Ok(Self { shared, authenticator, memory, listeners, config, connections })
     }
 
     /// Where it listens, with the ports that were chosen.
@@ -106,8 +106,8 @@ impl RdmaServer {
     }
 
     /// What it holds, also later.
-    pub fn status(&self) -> DoorStatus {
-        DoorStatus {
+    pub fn status(&self) -> RdmaServerStatus {
+        RdmaServerStatus {
             memory: self.memory.clone(),
             connections: self.connections.clone(),
             connections_max: self.config.connections_max,
@@ -126,16 +126,16 @@ impl RdmaServer {
     }
 
     async fn run_until(self, mut shutdown: BoxFuture<'static, ()>) {
-        let Self { shared, logins, memory, listeners, config, connections } = self;
+        let Self { shared, authenticator, memory, listeners, config, connections } = self;
         let (stop, stopped) = watch::channel(false);
         let (newest, config_now) = watch::channel(shared.backend.config());
-        let following = tokio::spawn(follow(shared.backend.clone(), newest));
-        let (deliver, mut arriving) = mpsc::channel(1);
+        let following = tokio::spawn(watch_config(shared.backend.clone(), newest));
+        let (sender, mut arriving) = mpsc::channel(1);
         let mut accepting = JoinSet::new();
         for listener in listeners {
-            accepting.spawn(accept(listener, deliver.clone()));
+            accepting.spawn(accept(listener, sender.clone()));
         }
-        let unauthenticated = UnauthenticatedPeers::new(config.strangers_max);
+        let unauthenticated = UnauthenticatedPeers::new(config.unauthenticated_max);
         let mut sessions = JoinSet::new();
         loop {
             let incoming = tokio::select! {
@@ -144,15 +144,16 @@ impl RdmaServer {
                 Some(_) = sessions.join_next() => continue,
             };
             let Some(incoming) = incoming else { break };
-            let place = connections.clone().try_acquire_owned().ok();
-            let Some((place, client_memory)) = place.zip(memory.for_client(incoming.provider())) else {
+            let permit = connections.clone().try_acquire_owned().ok();
+            let Some((permit, client_memory)) = permit.zip(memory.for_client(incoming.provider())) else {
                 tracing::debug!("a client was rejected: too many, or no memory");
                 sessions.spawn(incoming.reject());
                 continue;
             };
-            let (shared, logins, peer) = (shared.clone(), logins.clone(), unauthenticated.enter());
+            let (shared, authenticator, peer) =
+                (shared.clone(), authenticator.clone(), unauthenticated.admit());
             let encryption = config.encryption;
-            let entering = Entering { shared, logins, encryption, client_memory, place, peer };
+            let entering = PendingClient { shared, authenticator, encryption, client_memory, permit, peer };
             sessions.spawn(entering.run(incoming, stopped.clone(), config_now.clone()));
         }
         accepting.abort_all();
@@ -162,50 +163,51 @@ impl RdmaServer {
     }
 }
 
-async fn accept(mut listener: Listener, deliver: mpsc::Sender<Incoming>) {
+async fn accept(mut listener: Listener, sender: mpsc::Sender<Incoming>) {
     while let Ok(incoming) = listener.accept().await {
-        if deliver.send(incoming).await.is_err() {
+        if sender.send(incoming).await.is_err() {
             return;
         }
     }
 }
 
 /// A client on its way in.
-struct Entering {
-    shared: Arc<Shared>,
-    logins: Arc<Logins>,
+struct PendingClient {
+    shared: Arc<GroupNetwork>,
+    authenticator: Arc<Authenticator>,
     encryption: WireEncryption,
     client_memory: ClientMemory,
-    place: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
     /// Until it has logged in.
     peer: UnauthenticatedPeer,
 }
 
-impl Entering {
+impl PendingClient {
     async fn run(
         self,
         incoming: Incoming,
         mut stopped: watch::Receiver<bool>,
         config: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
     ) {
-        let Ok(theirs) = Greeting::decode(incoming.private_data()) else {
+        let Ok(client_greeting) = Greeting::decode(incoming.private_data()) else {
             tracing::debug!("a client of another protocol or version was rejected");
             return incoming.reject().await;
         };
-        let ours = Greeting::new(rand::random()).encrypting(self.encryption != WireEncryption::Never);
-        let accepted = incoming.accept_into(&self.client_memory.domain, ours.encode().to_vec());
-        let connection = match self.peer.stays_for(accepted).await {
+        let server_greeting =
+            Greeting::new(rand::random()).with_encryption(self.encryption != WireEncryption::Never);
+        let accepted = incoming.accept_into(&self.client_memory.domain, server_greeting.encode().to_vec());
+        let connection = match self.peer.unless_evicted(accepted).await {
             Some(Ok(connection)) => connection,
             Some(Err(error)) => return tracing::debug!(%error, "a client was not connected"),
             None => return tracing::debug!("a client had to go before it was connected: too many came"),
         };
         let is_authenticated = AtomicBool::new(false);
-        let session = self.admit(&connection, (&theirs, &ours), &is_authenticated);
+        let session = self.admit(&connection, (&client_greeting, &server_greeting), &is_authenticated);
         let session = tokio::select! {
-            session = self.peer.stays_for(session) => session.flatten(),
-            () = told_to_stop(&mut stopped) => None,
+            session = self.peer.unless_evicted(session) => session.flatten(),
+            () = wait_for_stop(&mut stopped) => None,
         };
-        let Self { client_memory, place, peer, .. } = self;
+        let Self { client_memory, permit, peer, .. } = self;
         drop(peer);
         if let Some(session) = session {
             session.run(stopped, config).await;
@@ -213,7 +215,7 @@ impl Entering {
         connection.close().await;
         drop(connection);
         // The connection's memory first, then the place of the next one.
-        drop((client_memory, place));
+        drop((client_memory, permit));
         tracing::debug!(authenticated = is_authenticated.load(Ordering::Relaxed), "a client has gone");
     }
 
@@ -223,9 +225,9 @@ impl Entering {
         greetings: (&Greeting, &Greeting),
         is_authenticated: &AtomicBool,
     ) -> Option<Session> {
-        let (requester, keys) = match self.logins.admit(connection, greetings).await {
+        let (requester, keys) = match self.authenticator.admit(connection, greetings).await {
             Ok(admitted) => admitted,
-            Err(LoginError::Refused) => {
+            Err(LoginError::Rejected) => {
                 tracing::info!(connection = connection.id(), "a login was refused");
                 return None;
             }
@@ -239,6 +241,6 @@ impl Entering {
             }
         };
         is_authenticated.store(true, Ordering::Relaxed);
-        Session::begin(self.shared.clone(), connection.clone(), requester, keys, &self.client_memory).await
+        Session::start(self.shared.clone(), connection.clone(), requester, keys, &self.client_memory).await
     }
 }

@@ -5,10 +5,10 @@
 //! client that logged in, or not one that can be spoken with.
 
 use crate::channel::Outgoing;
-use crate::context::{Arrived, Asked, Context, Last, Shared};
-use crate::following::{Following, Follows};
+use crate::context::{FinalWrite, GroupNetwork, RequestState, SessionContext, SlotRequest};
+use crate::follow_up::{FollowUp, FollowUpKind};
 use crate::login::{Client, expired};
-use crate::memory::{ClientMemory, Lender};
+use crate::memory::{ClientAllocator, ClientMemory};
 use crate::slots::Slots;
 use parking_lot::Mutex;
 use std::collections::hash_map::Entry;
@@ -16,11 +16,12 @@ use std::net::{IpAddr, Ipv4Addr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_metadata_client::api::Config;
-use tenfour_ops::refusal::{Refusal, Retry, slow_down};
+use tenfour_ops::rejection::{Rejection, Retry, slow_down};
 use tenfour_rdma::{Connection, ConnectionError, OperationError, Provider, Received};
 use tenfour_types::native::{
-    self, Answer, CustomerKey, FrameError, GATEWAY_STOPS, How, Opener, Operation, REQUESTS_MAX, Request,
-    SESSION_MS_MAX, SessionKeys, ToClient, ToGateway, Versions, Welcome, slot_body_offset,
+    self, CustomerKey, FrameError, Opener, Operation, REQUESTS_MAX, Request, Response, SESSION_MS_MAX,
+    SHUTTING_DOWN_MESSAGE, SessionKeys, ToClient, ToGateway, TransferMode, VersionSelector, Welcome,
+    slot_body_offset,
 };
 use tenfour_types::{DecodeError, Scaled};
 use thiserror::Error;
@@ -31,11 +32,11 @@ use tokio::time::{sleep, timeout};
 /// Requests of a session that run, or are answered and wait for a place in the send queue; with more, nothing is read.
 const TASKS_MAX: usize = 2 * REQUESTS_MAX;
 /// A client that is told of the end of its session has so long to take note.
-const FAREWELL: Duration = Duration::from_millis(200);
+const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Why a session ends.
 #[derive(Debug, Error)]
-enum End {
+enum SessionEnd {
     #[error("the client broke the protocol: {0}")]
     Protocol(&'static str),
     #[error("a frame: {0}")]
@@ -47,12 +48,12 @@ enum End {
     #[error("an operation: {0}")]
     Operation(#[from] OperationError),
     #[error("told the client: {}", .0.message())]
-    Told(Refusal),
+    Terminated(Rejection),
 }
 
 /// A client that has logged in.
 pub(super) struct Session {
-    context: Arc<Context>,
+    context: Arc<SessionContext>,
     client: Client,
     opener: Opener,
     tasks: JoinSet<()>,
@@ -64,7 +65,7 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
     let address = if connection.provider() == Provider::Shm {
         Some(IpAddr::from(Ipv4Addr::LOCALHOST))
     } else {
-        let socket = connection.lifeline().try_clone_to_owned().map(TcpStream::from);
+        let socket = connection.liveness_fd().try_clone_to_owned().map(TcpStream::from);
         socket.and_then(|socket| socket.peer_addr()).ok().map(|peer| peer.ip().to_canonical())
     };
     // A value that is no address fails closed: an `Allow` on it does not apply, and a `Deny` does.
@@ -77,8 +78,8 @@ fn condition_keys(connection: &Connection) -> Vec<(String, String)> {
 
 impl Session {
     /// Welcomes a client; `None` when it is gone already, or its user has too many connections.
-    pub(super) async fn begin(
-        shared: Arc<Shared>,
+    pub(super) async fn start(
+        shared: Arc<GroupNetwork>,
         connection: Connection,
         client: Client,
         keys: SessionKeys,
@@ -86,12 +87,12 @@ impl Session {
     ) -> Option<Self> {
         let outgoing = Outgoing::new(connection.clone(), keys.to_client);
         let Some(member) = shared.users.join(&client.account()) else {
-            farewell(&outgoing, slow_down()).await;
+            send_close_notice(&outgoing, slow_down()).await;
             return None;
         };
-        let is_alone = connection.provider() == Provider::Shm;
-        let share = (!is_alone).then(|| member.memory.clone());
-        let lender = Lender::new(memory.pool().clone(), share);
+        let has_private_pool = connection.provider() == Provider::Shm;
+        let share = (!has_private_pool).then(|| member.memory.clone());
+        let lender = ClientAllocator::new(memory.pool().clone(), share);
         let (slots, granted) = Slots::grant(connection.clone(), &lender);
         let welcome = Welcome {
             slots: granted,
@@ -99,9 +100,9 @@ impl Session {
             carrier: connection.provider().to_string(),
         };
         outgoing.send(&ToClient::Welcome(welcome)).await.ok()?;
-        let context = Context {
+        let context = SessionContext {
             shared,
-            requester: client.requester.clone().knowing(condition_keys(&connection)),
+            requester: client.requester.clone().with_condition_keys(condition_keys(&connection)),
             outgoing,
             lender,
             part_lists: Semaphore::new(super::uploads::PART_LISTS_MAX),
@@ -121,11 +122,11 @@ impl Session {
         // Requests that still run end here; a commit that was sent has a task of its own.
         self.tasks.shutdown().await;
         match end {
-            End::Told(refusal) => {
-                tracing::info!(connection = id, reason = refusal.message(), "a client's session ends");
-                farewell(&self.context.outgoing, refusal).await;
+            SessionEnd::Terminated(error) => {
+                tracing::info!(connection = id, reason = error.message(), "a client's session ends");
+                send_close_notice(&self.context.outgoing, error).await;
             }
-            end @ (End::Protocol(_) | End::Frame(_) | End::Decode(_)) => {
+            end @ (SessionEnd::Protocol(_) | SessionEnd::Frame(_) | SessionEnd::Decode(_)) => {
                 tracing::warn!(connection = id, user = self.context.requester.access_key, %end, "closing a client's connection");
             }
             end => tracing::debug!(connection = id, %end, "a client's session ended"),
@@ -136,225 +137,239 @@ impl Session {
         &mut self,
         mut stopped: watch::Receiver<bool>,
         mut config: watch::Receiver<Arc<Config>>,
-    ) -> End {
+    ) -> SessionEnd {
         let connection = self.context.outgoing.connection.clone();
         let mut age = std::pin::pin!(sleep(Duration::from_millis(SESSION_MS_MAX)));
         let mut grace = std::pin::pin!(sleep(Duration::MAX));
-        let mut expiry = std::pin::pin!(sleep(self.client.expires_within().unwrap_or(Duration::MAX)));
+        let mut expiry = std::pin::pin!(sleep(self.client.time_to_expiry().unwrap_or(Duration::MAX)));
         loop {
             let step = tokio::select! {
                 received = connection.recv(), if self.tasks.len() < TASKS_MAX => match received {
-                    Ok(Received::Message(frame)) => self.message(&frame),
-                    Ok(Received::Immediate { value, bytes }) => self.slot(value, bytes).await,
+                    Ok(Received::Message(frame)) => self.handle_message(&frame),
+                    Ok(Received::Immediate { value, bytes }) => self.handle_slot(value, bytes).await,
                     Err(error) => Err(error.into()),
                 },
                 Some(ended) = self.tasks.join_next() => match ended {
-                    Err(error) if error.is_panic() => Err(End::Protocol("a request could not be answered")),
+                    Err(error) if error.is_panic() => Err(SessionEnd::Protocol("a request could not be answered")),
                     _ => Ok(()),
                 },
                 // Rung for a version that may be older than the one that this session was let in by: the newest is looked at.
                 Ok(()) = config.changed() => {
                     config.mark_unchanged();
-                    self.still_may(&self.context.shared.backend.config())
+                    self.check_still_authorised(&self.context.shared.backend.config())
                 }
-                () = &mut age => Err(End::Told(Refusal::new("ExpiredToken", "The session is too old: connect again."))),
-                () = &mut expiry => Err(End::Told(expired())),
-                () = told_to_stop(&mut stopped), if !self.is_stopping => {
+                () = &mut age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session is too old: connect again."))),
+                () = &mut expiry => Err(SessionEnd::Terminated(expired())),
+                () = wait_for_stop(&mut stopped), if !self.is_stopping => {
                     self.is_stopping = true;
-                    grace.as_mut().reset(tokio::time::Instant::now() + self.context.shared.stop_within.scaled());
+                    grace.as_mut().reset(tokio::time::Instant::now() + self.context.shared.shutdown_timeout.scaled());
                     Ok(())
                 }
-                () = &mut grace, if self.is_stopping => Err(End::Told(stops())),
+                () = &mut grace, if self.is_stopping => Err(SessionEnd::Terminated(shutting_down())),
             };
             if let Err(end) = step {
                 return end;
             }
             if self.is_stopping && self.tasks.is_empty() {
-                return End::Told(stops());
+                return SessionEnd::Terminated(shutting_down());
             }
         }
     }
 
     /// Who may nothing any more is shown out.
-    fn still_may(&self, config: &Config) -> Result<(), End> {
-        self.client.may_stay(config).map_err(|error| End::Told(error.into()))
+    fn check_still_authorised(&self, config: &Config) -> Result<(), SessionEnd> {
+        self.client.check_still_valid(config).map_err(|error| SessionEnd::Terminated(error.into()))
     }
 
-    fn message(&mut self, frame: &[u8]) -> Result<(), End> {
-        let (message, after) = self.opener.open(frame)?;
-        if !after.is_empty() {
-            return Err(End::Protocol("something follows a message"));
+    fn handle_message(&mut self, frame: &[u8]) -> Result<(), SessionEnd> {
+        let (message, trailing) = self.opener.open(frame)?;
+        if !trailing.is_empty() {
+            return Err(SessionEnd::Protocol("something follows a message"));
         }
         match native::request::decode(message)? {
             ToGateway::Request { request, .. } | ToGateway::RequestWithKey { request, .. }
-                if comes_here(&request.operation) =>
+                if has_inline_body(&request.operation) =>
             {
-                Err(End::Protocol("the bytes of a PUT are said to be here, and are not"))
+                Err(SessionEnd::Protocol("the bytes of a PUT are said to be here, and are not"))
             }
-            ToGateway::Request { id, request } => self.request(id, (request, None), None),
-            ToGateway::RequestWithKey { id, request, key } => self.request(id, (request, Some(key)), None),
-            ToGateway::Written { id, chunk } => self.follows(id, Following::Written(chunk)),
-            ToGateway::MoreParts { id, parts } => self.follows(id, Following::Parts(parts)),
-            ToGateway::MoreEntries { id, messages } => self.follows(id, Following::Entries(messages)),
+            ToGateway::Request { id, request } => self.handle_request(id, (request, None), None),
+            ToGateway::RequestWithKey { id, request, key } => {
+                self.handle_request(id, (request, Some(key)), None)
+            }
+            ToGateway::Written { id, chunk } => self.handle_follow_up(id, FollowUp::Written(chunk)),
+            ToGateway::MoreParts { id, parts } => self.handle_follow_up(id, FollowUp::Parts(parts)),
+            ToGateway::MoreEntries { id, messages } => self.handle_follow_up(id, FollowUp::Entries(messages)),
         }
     }
 
-    async fn slot(&mut self, index: u32, bytes: u32) -> Result<(), End> {
+    async fn handle_slot(&mut self, index: u32, bytes: u32) -> Result<(), SessionEnd> {
         let sealed = self.context.slots.seal(index).await;
-        let sealed = sealed.ok_or(End::Protocol("a slot was written that is not granted"))?;
+        let sealed = sealed.ok_or(SessionEnd::Protocol("a slot was written that is not granted"))?;
         let written =
-            sealed.get(..bytes as usize).ok_or(End::Protocol("more was written than a slot holds"))?;
+            sealed.get(..bytes as usize).ok_or(SessionEnd::Protocol("more was written than a slot holds"))?;
         let (message, _) = self.opener.open(written)?;
         let begin = slot_body_offset(message.len());
         let (id, request, key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
-            _ => return Err(End::Protocol("a slot holds no request")),
+            _ => return Err(SessionEnd::Protocol("a slot holds no request")),
         };
-        let content = if comes_here(&request.operation) { begin..written.len() } else { 0..0 };
+        let content = if has_inline_body(&request.operation) { begin..written.len() } else { 0..0 };
         if content.start > content.end {
-            return Err(End::Protocol("a slot is cut off"));
+            return Err(SessionEnd::Protocol("a slot is cut off"));
         }
-        let arrived = Arrived { index: index as u16, buffer: sealed.into_buffer(), content };
-        self.request(id, (request, key), Some(arrived))
+        let slot_request = SlotRequest { index: index as u16, buffer: sealed.into_buffer(), content };
+        self.handle_request(id, (request, key), Some(slot_request))
     }
 
-    fn request(
+    fn handle_request(
         &mut self,
         id: u32,
         (request, key): (Request, Option<CustomerKey>),
-        arrived: Option<Arrived>,
-    ) -> Result<(), End> {
-        let (follower, following) = match Follows::of(&request.operation) {
+        slot_request: Option<SlotRequest>,
+    ) -> Result<(), SessionEnd> {
+        let (follower, follow_up) = match FollowUpKind::for_operation(&request.operation) {
             Some(kind) => {
-                let (sender, following) = mpsc::channel(kind.queued_max());
-                (Some((kind, sender)), Some(following))
+                let (sender, follow_up) = mpsc::channel(kind.queued_max());
+                (Some((kind, sender)), Some(follow_up))
             }
             None => (None, None),
         };
         {
             let mut running = self.context.running.lock();
             if running.len() >= REQUESTS_MAX {
-                return Err(End::Protocol("too many requests at once"));
+                return Err(SessionEnd::Protocol("too many requests at once"));
             }
             match running.entry(id) {
-                Entry::Occupied(_) => return Err(End::Protocol("the id of a request that is not answered")),
+                Entry::Occupied(_) => {
+                    return Err(SessionEnd::Protocol("the id of a request that is not answered"));
+                }
                 Entry::Vacant(place) => place.insert(follower),
             };
         }
         let context = self.context.clone();
         let is_stopping = self.is_stopping;
         let task = async move {
-            let mut asked = Asked { following, ..Asked::refused(id, arrived) };
-            if let Err(refusal) = context.audited(&mut asked, &request) {
-                return context.finish(asked, Err(refusal), None).await;
+            let mut state =
+                RequestState { follow_ups: follow_up, ..RequestState::rejected(id, slot_request) };
+            if let Err(error) = context.begin_audit(&mut state, &request) {
+                return context.finish(state, Err(error), None).await;
             }
             let Ok(permit) = context.member.requests.clone().try_acquire_owned() else {
-                return context.finish(asked, Err(slow_down()), None).await;
+                return context.finish(state, Err(slow_down()), None).await;
             };
             if is_stopping {
-                return context.finish(asked, Err(stops()), None).await;
+                return context.finish(state, Err(shutting_down()), None).await;
             }
             match context.customer_key(&request, key) {
-                Ok(key) => asked.customer_key = key,
-                Err(refusal) => return context.finish(asked, Err(refusal), None).await,
+                Ok(key) => state.customer_key = key,
+                Err(error) => return context.finish(state, Err(error), None).await,
             }
-            let (result, last) = context.answer(request, &mut asked).await;
-            context.finish(asked, result, last).await;
+            let (result, last) = context.dispatch(request, &mut state).await;
+            context.finish(state, result, last).await;
             drop(permit);
         };
         self.tasks.spawn(task);
         Ok(())
     }
 
-    fn follows(&self, id: u32, following: Following) -> Result<(), End> {
+    fn handle_follow_up(&self, id: u32, follow_up: FollowUp) -> Result<(), SessionEnd> {
         match self.context.running.lock().get(&id) {
-            Some(Some((kind, _))) if !kind.fits(&following) => {
-                Err(End::Protocol("that does not follow this request"))
+            Some(Some((kind, _))) if !kind.accepts(&follow_up) => {
+                Err(SessionEnd::Protocol("that does not follow this request"))
             }
-            Some(Some((_, sender))) => match sender.try_send(following) {
+            Some(Some((_, sender))) => match sender.try_send(follow_up) {
                 // The request has all that it wanted, and is about to be answered.
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
-                Err(mpsc::error::TrySendError::Full(_)) => Err(End::Protocol("too much follows a request")),
+                Err(mpsc::error::TrySendError::Full(_)) => {
+                    Err(SessionEnd::Protocol("too much follows a request"))
+                }
             },
-            Some(None) => Err(End::Protocol("nothing can follow this request")),
+            Some(None) => Err(SessionEnd::Protocol("nothing can follow this request")),
             // It was refused while this was on its way.
             None => Ok(()),
         }
     }
 }
 
-impl Context {
-    async fn answer(&self, request: Request, asked: &mut Asked) -> (Result<Answer, Refusal>, Last) {
+impl SessionContext {
+    async fn dispatch(
+        &self,
+        request: Request,
+        state: &mut RequestState,
+    ) -> (Result<Response, Rejection>, FinalWrite) {
         let Request { bucket, key, expected_owner, operation } = request;
-        if let Some(name) = native::buckets::named(&bucket) {
-            let named = (name, expected_owner.as_deref());
-            return (Box::pin(self.bucket(named, operation, asked)).await, None);
+        if let Some(name) = native::buckets::parse_resource(&bucket) {
+            let bucket_ref = (name, expected_owner.as_deref());
+            return (Box::pin(self.bucket(bucket_ref, operation, state)).await, None);
         }
-        let (bucket, versions) = Versions::split(&bucket);
-        let wants = match super::objects::wants(self, bucket, expected_owner.as_deref()) {
-            Ok(wants) => wants.by(asked.about.arrival.as_ref()),
-            Err(refusal) => return (Err(refusal), None),
+        let (bucket, versions) = VersionSelector::split(&bucket);
+        let access = match super::objects::access_request(self, bucket, expected_owner.as_deref()) {
+            Ok(access) => access.with_arrival(state.audit.arrival.as_ref()),
+            Err(error) => return (Err(error), None),
         };
         // Each in a box of its own size: a request's task is moved as a whole, and a HEAD is no PUT.
         let result = match operation {
             Operation::Get { read, into } => {
-                return Box::pin(self.get(&wants, (&key, versions), (read, into), asked)).await;
+                return Box::pin(self.get(&access, (&key, versions), (read, into), state)).await;
             }
-            Operation::Head(read) => Box::pin(self.head(&wants, (&key, versions), read, asked)).await,
+            Operation::Head(read) => Box::pin(self.head(&access, (&key, versions), read, state)).await,
             Operation::Put { headers, precondition, content } => {
-                Box::pin(self.put(&wants, (&key, versions), (headers, precondition), content, asked)).await
+                Box::pin(self.put(&access, (&key, versions), (headers, precondition), content, state)).await
             }
             Operation::Delete { precondition } => {
-                Box::pin(self.delete(&wants, &key, precondition, versions)).await
+                Box::pin(self.delete(&access, &key, precondition, versions)).await
             }
-            Operation::List { prefix, delimiter, from, most, window } => {
-                let listing = super::listing::Listing { prefix, delimiter, from, most, window };
+            Operation::List { prefix, delimiter, from, limit, window } => {
+                let listing = super::listing::Listing { prefix, delimiter, from, limit, window };
                 match versions {
-                    Versions::None => Box::pin(self.list(&wants, listing, asked)).await,
-                    _ => Box::pin(self.list_versions(&wants, listing, asked)).await,
+                    VersionSelector::None => Box::pin(self.list(&access, listing, state)).await,
+                    _ => Box::pin(self.list_versions(&access, listing, state)).await,
                 }
             }
             Operation::CreateUpload { headers, checksum } => {
-                Box::pin(self.create_upload(&wants, &key, headers, checksum, asked)).await
+                Box::pin(self.create_upload(&access, &key, headers, checksum, state)).await
             }
             Operation::UploadPart { upload, number, content } => {
-                Box::pin(self.upload_part(&wants, &key, (&upload, number), content, asked)).await
+                Box::pin(self.upload_part(&access, &key, (&upload, number), content, state)).await
             }
             Operation::CompleteUpload { upload, count, parts, precondition, checksum, full_object, size } => {
-                let whole = super::uploads::Whole { count, precondition, checksum, full_object, size };
-                Box::pin(self.complete_upload(&wants, (&key, versions), &upload, whole, parts, asked)).await
+                let whole =
+                    super::uploads::CompletionParams { count, precondition, checksum, full_object, size };
+                Box::pin(self.complete_upload(&access, (&key, versions), &upload, whole, parts, state)).await
             }
-            Operation::AbortUpload { upload } => Box::pin(self.abort_upload(&wants, &key, &upload)).await,
+            Operation::AbortUpload { upload } => Box::pin(self.abort_upload(&access, &key, &upload)).await,
         };
         (result, None)
     }
 }
 
-fn comes_here(operation: &Operation) -> bool {
+fn has_inline_body(operation: &Operation) -> bool {
     match operation {
-        Operation::Put { content, .. } | Operation::UploadPart { content, .. } => content.how == How::Here,
+        Operation::Put { content, .. } | Operation::UploadPart { content, .. } => {
+            content.mode == TransferMode::Inline
+        }
         _ => false,
     }
 }
 
-fn stops() -> Refusal {
-    Refusal::new("ServiceUnavailable", GATEWAY_STOPS).with_retry(Retry::Later)
+fn shutting_down() -> Rejection {
+    Rejection::new("ServiceUnavailable", SHUTTING_DOWN_MESSAGE).with_retry(Retry::Later)
 }
 
-async fn farewell(outgoing: &Outgoing, refusal: Refusal) {
-    let told = timeout(FAREWELL.scaled(), async {
-        outgoing.send(&ToClient::Closing(refusal.into())).await?;
+async fn send_close_notice(outgoing: &Outgoing, error: Rejection) {
+    let notice = timeout(CLOSE_NOTICE_TIMEOUT.scaled(), async {
+        outgoing.send(&ToClient::Closing(error.into())).await?;
         // The client hangs up when it has read that.
         outgoing.connection.closed().await;
         Ok::<_, OperationError>(())
     });
-    if !matches!(told.await, Ok(Ok(()))) {
+    if !matches!(notice.await, Ok(Ok(()))) {
         tracing::debug!("a client did not take note of its session's end");
     }
 }
 
 /// Returns when the door is told to stop, or is gone.
-pub(super) async fn told_to_stop(stopped: &mut watch::Receiver<bool>) {
+pub(super) async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
     let _ = stopped.wait_for(|stop| *stop).await;
 }

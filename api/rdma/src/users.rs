@@ -15,11 +15,11 @@ const CONNECTIONS_MAX: usize = 256;
 /// Unanswered requests of one user, over all its connections.
 const REQUESTS_MAX: usize = 1024;
 /// How often the cached users are looked at, and asked for again: both together are well within the second that a revocation may take.
-const LOOK_EVERY: Duration = Duration::from_millis(50);
-const REFRESH_EVERY: Duration = Duration::from_millis(400);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(400);
 
 /// One user's part of everything.
-pub(super) struct Share {
+pub(super) struct UserLimits {
     /// Memory of the shared pool.
     pub(super) memory: Arc<Semaphore>,
     /// Requests.
@@ -28,41 +28,41 @@ pub(super) struct Share {
 }
 
 /// The users that are connected.
-pub(super) struct Users {
-    shares: Mutex<HashMap<String, Weak<Share>>>,
+pub(super) struct ConnectedUsers {
+    shares: Mutex<HashMap<String, Weak<UserLimits>>>,
     memory_units: usize,
 }
 
 /// A connection of a user, counted while it lives.
-pub(super) struct Member(Arc<Share>);
+pub(super) struct UserConnection(Arc<UserLimits>);
 
-impl std::ops::Deref for Member {
-    type Target = Share;
+impl std::ops::Deref for UserConnection {
+    type Target = UserLimits;
 
-    fn deref(&self) -> &Share {
+    fn deref(&self) -> &UserLimits {
         &self.0
     }
 }
 
-impl Drop for Member {
+impl Drop for UserConnection {
     fn drop(&mut self) {
         self.0.connections.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Users {
+impl ConnectedUsers {
     pub(super) fn new(memory_units: usize) -> Self {
         Self { shares: Mutex::default(), memory_units }
     }
 
     /// One more connection of a user; `None` when that is too many.
-    pub(super) fn join(&self, access_key: &str) -> Option<Member> {
+    pub(super) fn join(&self, access_key: &str) -> Option<UserConnection> {
         let mut shares = self.shares.lock();
         let share = match shares.get(access_key).and_then(Weak::upgrade) {
             Some(share) => share,
             None => {
                 shares.retain(|_, share| share.strong_count() > 0);
-                let share = Arc::new(Share {
+                let share = Arc::new(UserLimits {
                     memory: Arc::new(Semaphore::new(self.memory_units)),
                     requests: Arc::new(Semaphore::new(REQUESTS_MAX)),
                     connections: AtomicUsize::new(0),
@@ -75,21 +75,21 @@ impl Users {
             return None;
         }
         share.connections.fetch_add(1, Ordering::Relaxed);
-        Some(Member(share))
+        Some(UserConnection(share))
     }
 }
 
 /// Tells sessions of every newer version of buckets and users. The gateway's cache follows the metadata service by itself, as a rule
 /// within milliseconds; while somebody is connected it is asked for again as well, since a replica that is cut off tells nothing.
-pub(super) async fn follow(backend: Arc<dyn Backend>, newest: watch::Sender<Arc<Config>>) {
-    let mut asked = Instant::now();
+pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sender<Arc<Config>>) {
+    let mut last_refresh = Instant::now();
     while !newest.is_closed() {
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
         // The server's own receiver is one.
-        if newest.receiver_count() > 1 && asked.elapsed() >= REFRESH_EVERY {
-            asked = Instant::now();
+        if newest.receiver_count() > 1 && last_refresh.elapsed() >= REFRESH_INTERVAL {
+            last_refresh = Instant::now();
             // Not waited for longer than until the next: what the cache hears by itself must be told meanwhile.
-            match timeout(REFRESH_EVERY, backend.refresh_config()).await {
+            match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
                 Ok(Err(error)) => tracing::debug!(%error, "users could not be asked for"),
                 Err(_) => tracing::debug!("users could not be asked for in time"),

@@ -40,8 +40,8 @@ fn is_space(letter: char) -> bool {
     matches!(letter, ' ' | '\t')
 }
 
-fn split_at_first(text: &str, is_sought: impl Fn(char) -> bool) -> (&str, &str) {
-    text.split_at(text.find(is_sought).unwrap_or(text.len()))
+fn split_at_first(text: &str, predicate: impl Fn(char) -> bool) -> (&str, &str) {
+    text.split_at(text.find(predicate).unwrap_or(text.len()))
 }
 
 /// `=?charset?encoding?text?=`. One with control characters does not count: it could not be answered as text.
@@ -50,7 +50,7 @@ fn decode_word(token: &str) -> Option<String> {
     let (charset, encoding, encoded) = (fields.next()?, fields.next()?, fields.next()?);
     let bytes = match encoding {
         "B" | "b" => STANDARD.decode(encoded).ok()?,
-        "Q" | "q" => unquoted(encoded)?,
+        "Q" | "q" => decode_q_encoding(encoded)?,
         _ => return None,
     };
     // A language may follow (RFC 2231, section 5).
@@ -64,7 +64,7 @@ fn decode_word(token: &str) -> Option<String> {
 }
 
 /// `caf=C3=A9_noir`
-fn unquoted(encoded: &str) -> Option<Vec<u8>> {
+fn decode_q_encoding(encoded: &str) -> Option<Vec<u8>> {
     let mut decoded = Vec::with_capacity(encoded.len());
     let mut bytes = encoded.bytes();
     while let Some(byte) = bytes.next() {
@@ -100,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn ascii_is_answered_as_it_is() {
+    fn ascii_is_not_encoded() {
         for text in ["", "a b", "a\tb", "=?UTF-8?B?w6Q=?=", "100 % ~"] {
             assert_eq!(encode(text), text);
         }
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn words_of_every_client_are_read() {
+    fn all_client_encodings_are_decoded() {
         for (value, text) in [
             ("=?UTF-8?B?w6Q=?=", "ä"),
             ("=?utf-8?b?w6Q=?=", "ä"),
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_looks_like_a_word_stays() {
+    fn malformed_encoded_words_are_left_unchanged() {
         for value in [
             "=?",
             "=??=",

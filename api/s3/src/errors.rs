@@ -1,45 +1,46 @@
-//! The errors of the operations ([`tenfour_ops::refusal`]) and of HTTP itself as the S3 library wants them.
+//! The errors of the operations ([`tenfour_ops::rejection`]) and of HTTP itself as the S3 library wants them.
 
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue};
 use s3s::{S3Error, S3ErrorCode};
 use std::borrow::Cow;
-pub use tenfour_ops::refusal::Refusal;
+pub use tenfour_ops::rejection::Rejection;
 
 /// A refusal with a code whose status is S3's own.
-pub fn refusal(code: S3ErrorCode, message: impl Into<Cow<'static, str>>) -> Refusal {
-    Refusal::new(code.as_str().to_owned(), message)
+pub fn rejection(code: S3ErrorCode, message: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection::new(code.as_str().to_owned(), message)
 }
 
 /// A refusal with a code that the S3 library does not know.
-pub fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, str>>) -> Refusal {
-    Refusal::new(code, message).with_status(status)
+pub fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection::new(code, message).with_status(status)
 }
 
 /// What is not there yet.
-pub fn not_implemented(what: &str) -> Refusal {
+pub fn not_implemented(what: &str) -> Rejection {
     let text = format!("{what} is not supported: send the request without it.");
-    refusal(S3ErrorCode::NotImplemented, text)
+    rejection(S3ErrorCode::NotImplemented, text)
 }
 
 /// As the library wants it.
-pub fn s3(error: impl Into<Refusal>) -> S3Error {
-    let refusal: Refusal = error.into();
+pub fn s3(error: impl Into<Rejection>) -> S3Error {
+    let rejection: Rejection = error.into();
     // Over HTTP this is 400 InvalidPart, as Ceph's s3-tests expect; the native protocol keeps its own code.
-    if refusal.code() == "InvalidPartNumber" {
-        return S3Error::with_message(S3ErrorCode::InvalidPart, refusal.message().to_owned());
+    if rejection.code() == "InvalidPartNumber" {
+        return S3Error::with_message(S3ErrorCode::InvalidPart, rejection.message().to_owned());
     }
-    let code = S3ErrorCode::from_bytes(refusal.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
-    let mut error = S3Error::with_message(code, refusal.message().to_owned());
-    if let Some(status) = refusal.status().and_then(|status| StatusCode::from_u16(status).ok()) {
+    let code = S3ErrorCode::from_bytes(rejection.code().as_bytes()).unwrap_or(S3ErrorCode::InternalError);
+    let mut error = S3Error::with_message(code, rejection.message().to_owned());
+    if let Some(status) = rejection.status().and_then(|status| StatusCode::from_u16(status).ok()) {
         error.set_status_code(status);
     }
-    if !refusal.headers().is_empty() {
+    if !rejection.headers().is_empty() {
         // The library puts these in place of its own. One whose value cannot be sent is left out.
-        let own = [("content-type", HeaderValue::from_static("application/xml"))];
-        let given = refusal.headers().iter();
-        let given = given.filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
-        let all = own.into_iter().chain(given);
+        let base_headers = [("content-type", HeaderValue::from_static("application/xml"))];
+        let extra_headers = rejection.headers().iter();
+        let extra_headers =
+            extra_headers.filter_map(|(name, value)| Some((*name, HeaderValue::from_str(value).ok()?)));
+        let all = base_headers.into_iter().chain(extra_headers);
         error.set_headers(all.map(|(name, value)| (HeaderName::from_static(name), value)).collect());
     }
     error
@@ -52,17 +53,17 @@ pub const REGION: &str = "x-amz-bucket-region";
 mod tests {
     use super::*;
     use tenfour_kms::KeyError;
-    use tenfour_metadata_client::api::ClusterRefusal;
+    use tenfour_metadata_client::api::ClusterRejection;
     use tenfour_ops::OpError;
     use tenfour_ops::transfer::{AccessError, ReadError, SourceError, WriteError};
 
-    fn status(error: impl Into<Refusal>) -> (String, u16) {
+    fn status(error: impl Into<Rejection>) -> (String, u16) {
         let error = s3(error);
         (error.code().as_str().to_owned(), error.status_code().map_or(0, |status| status.as_u16()))
     }
 
     #[test]
-    fn codes_and_statuses_are_those_of_s3() {
+    fn codes_and_statuses_match_s3() {
         let check = |(code, number): (String, u16), expected: (&str, u16)| {
             assert_eq!((code.as_str(), number), expected);
         };
@@ -82,8 +83,8 @@ mod tests {
         check(status(ReadError::NoSuchKey), ("NoSuchKey", 404));
         check(status(ReadError::Range { size: 1 }), ("InvalidRange", 416));
         check(status(ReadError::NoSuchPart), ("InvalidPart", 400));
-        check(status(ClusterRefusal::BucketExists), ("BucketAlreadyExists", 409));
-        check(status(ClusterRefusal::BucketOwnedByYou), ("BucketAlreadyOwnedByYou", 409));
+        check(status(ClusterRejection::BucketExists), ("BucketAlreadyExists", 409));
+        check(status(ClusterRejection::BucketOwnedByYou), ("BucketAlreadyOwnedByYou", 409));
         check(status(OpError::BucketNotEmpty), ("BucketNotEmpty", 409));
         check(status(OpError::InvalidPartOrder), ("InvalidPartOrder", 400));
         check(status(OpError::PartTooSmall(1)), ("EntityTooSmall", 400));
@@ -98,12 +99,12 @@ mod tests {
 
     #[test]
     fn messages_escape_characters_that_xml_forbids() {
-        let error = s3(refusal(S3ErrorCode::MalformedPolicy, "Invalid principal: a\u{1}b"));
+        let error = s3(rejection(S3ErrorCode::MalformedPolicy, "Invalid principal: a\u{1}b"));
         assert_eq!(error.message(), Some(r"Invalid principal: a\u{1}b"));
     }
 
     #[test]
-    fn what_can_be_tried_again_says_when() {
+    fn retryable_errors_have_retry_after() {
         for error in [WriteError::Overloaded, WriteError::Metadata("gone".into())] {
             let error = s3(error);
             assert_eq!(error.headers().unwrap().get("retry-after").unwrap(), "1");

@@ -5,15 +5,15 @@
 
 use crate::body::chunk_signer::ChunkSigner;
 use crate::body::chunked::{Decoder, FramingError, Step};
-use crate::body::expected::{self, Expected, verify_trailer};
+use crate::body::expected::{self, ExpectedDigests, verify_trailer};
 use crate::body::form_file::FileScanner;
 use crate::query::{Query, percent_decode, percent_encode};
 use crate::request::form::Form;
 use crate::request::guard::{Admitted, admit};
-use crate::request::normalize::xml::plain;
-use crate::request::signature::{Rules, SigV2, SignatureKind};
+use crate::request::normalize::xml::normalize;
+use crate::request::signature::{RequestRules, SigV2, SignatureKind};
 use crate::request::{headers, normalize};
-use crate::response::xml::references;
+use crate::response::xml::escape_references;
 use crate::service::translate;
 use bytes::Bytes;
 use hyper::header::{AUTHORIZATION, HeaderName, HeaderValue};
@@ -21,7 +21,7 @@ use hyper::http::request::Parts;
 use hyper::{Method, Request, Uri};
 use tenfour_ops::checksum::KINDS;
 use tenfour_ops::conditions::parse_etag;
-use tenfour_ops::listing::{read_token, token};
+use tenfour_ops::listing::{parse_token, token};
 use tenfour_types::limits::{HEADERS_BYTES_MAX, PUT_BYTES_MAX};
 
 /// Bytes before a body that say where it is cut.
@@ -44,9 +44,9 @@ pub fn chunked(bytes: &[u8]) -> bool {
     ];
     let mut any = false;
     for decoder in decoders {
-        let whole = decode(decoder(), body, &[]);
-        assert_eq!(decode(decoder(), body, cuts), whole, "cut at {cuts:?}");
-        any |= whole.is_ok();
+        let unsplit = decode(decoder(), body, &[]);
+        assert_eq!(decode(decoder(), body, cuts), unsplit, "cut at {cuts:?}");
+        any |= unsplit.is_ok();
     }
     if let Ok((data, trailers)) = decode(Decoder::new(None, false), body, &[]) {
         assert!(data.len() <= body.len());
@@ -75,10 +75,10 @@ fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
         while let Step::Data(ready) = decoder.step(&mut frame)? {
             let taken = frame.split_to(ready);
             data.extend_from_slice(&taken);
-            decoder.taken(&taken)?;
+            decoder.consume(&taken)?;
         }
     }
-    decoder.end()?;
+    decoder.finish()?;
     Ok((data, decoder.trailers().to_vec()))
 }
 
@@ -86,7 +86,7 @@ fn decode(mut decoder: Decoder, body: &[u8], cuts: &[u8]) -> Decoded {
 pub fn request(bytes: &[u8]) -> bool {
     let Some(parts) = head(bytes) else { return false };
     let domain = || Some("s3.example".to_owned());
-    let rules = |sigv2| Rules { region: "us-east-1".into(), sigv2, domain: domain(), is_tls: false };
+    let rules = |sigv2| RequestRules { region: "us-east-1".into(), sigv2, domain: domain(), is_tls: false };
     let [off, presigned, on] =
         [SigV2::Off, SigV2::Presigned, SigV2::On].map(|sigv2| admit(&mut parts.clone(), &rules(sigv2)).ok());
     for admitted in [&off, &presigned, &on].into_iter().flatten() {
@@ -122,8 +122,9 @@ fn head(bytes: &[u8]) -> Option<Parts> {
 fn check_admitted(parts: &Parts, admitted: &Admitted) {
     let query = Query::parse(parts.uri.query());
     let has = |name: &str| query.as_ref().is_some_and(|query| query.has(name));
-    let ways = [parts.headers.contains_key(AUTHORIZATION), has("X-Amz-Signature"), has("Signature")];
-    let count = ways.into_iter().filter(|way| *way).count();
+    let signature_locations =
+        [parts.headers.contains_key(AUTHORIZATION), has("X-Amz-Signature"), has("Signature")];
+    let count = signature_locations.into_iter().filter(|present| *present).count();
     // A form has its signature in the body.
     let is_in_head = !matches!(admitted.signature, SignatureKind::Form | SignatureKind::Anonymous);
     assert!(count <= usize::from(is_in_head), "{:?}, and another signature", admitted.signature);
@@ -162,21 +163,21 @@ fn check_admitted(parts: &Parts, admitted: &Admitted) {
 
 /// The readers of headers that run after a request was admitted.
 fn read_headers(parts: &Parts) {
-    if let Ok(kept) = headers::kept(&parts.headers) {
+    if let Ok(kept) = headers::stored_headers(&parts.headers) {
         assert!(kept.bytes() <= HEADERS_BYTES_MAX);
     }
     let _ = headers::refuse_unsupported(&parts.headers);
-    let _ = translate::precondition_of(&parts.headers);
+    let _ = translate::precondition_from_headers(&parts.headers);
     let mut marked = Request::new(()).into_parts().0;
     (marked.method, marked.uri) = (parts.method.clone(), parts.uri.clone());
     marked.headers = parts.headers.clone();
     normalize::mark(&mut marked, false);
-    if let Some(uri) = normalize::unsigned(&parts.uri) {
+    if let Some(uri) = normalize::strip_signature(&parts.uri) {
         let left = Query::parse(uri.query());
         let signature = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
         assert!(left.is_none_or(|query| !query.has_any(&signature)), "a signature is left in {uri}");
     }
-    if let Ok(expected) = Expected::of(&parts.headers) {
+    if let Ok(expected) = ExpectedDigests::from_headers(&parts.headers) {
         assert!(expected.checksum.is_none() || expected.trailer.is_none());
     }
     if let Some(text) = parts.headers.get("x-amz-copy-source-range").and_then(|value| value.to_str().ok())
@@ -192,18 +193,18 @@ fn read_headers(parts: &Parts) {
 /// A browser's form: its file is the same whether the body arrives at once or byte by byte.
 pub fn form(bytes: &[u8]) -> bool {
     let Some(form) = Form::parse(bytes) else { return false };
-    let (mut whole, mut bytewise) = (FileScanner::new(form.boundary), FileScanner::new(form.boundary));
+    let (mut unsplit, mut bytewise) = (FileScanner::new(form.boundary), FileScanner::new(form.boundary));
     let file: Vec<u8> = form.file.chunks(1).flat_map(|byte| bytewise.push(byte)).collect();
-    assert_eq!(whole.push(form.file), file);
-    assert_eq!(whole.size(), bytewise.size());
+    assert_eq!(unsplit.push(form.file), file);
+    assert_eq!(unsplit.size(), bytewise.size());
     true
 }
 
 /// A document: what is written for the library says the same when it is read again.
 pub fn xml(bytes: &[u8]) -> bool {
-    let Ok(written) = plain(bytes) else { return false };
-    let written = references(written);
-    assert_eq!(plain(&written).map(references).ok(), Some(written));
+    let Ok(written) = normalize(bytes) else { return false };
+    let written = escape_references(written);
+    assert_eq!(normalize(&written).map(escape_references).ok(), Some(written));
     true
 }
 
@@ -212,7 +213,7 @@ pub fn text(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     assert_eq!(percent_decode(&percent_encode(text), false).as_deref(), Some(text));
     let query = Query::parse(Some(text)).is_some();
-    let token = read_token(text).is_some_and(|after| {
+    let token = parse_token(text).is_some_and(|after| {
         assert_eq!(token(&after), text, "a token has one form");
         true
     });
@@ -222,7 +223,7 @@ pub fn text(bytes: &[u8]) -> bool {
     });
     let mut sums = KINDS.into_iter().filter_map(|kind| expected::parse(kind, bytes));
     let sum = sums.any(|sum| {
-        assert_eq!(expected::print(&sum), text, "a checksum has one form");
+        assert_eq!(expected::to_header_value(&sum), text, "a checksum has one form");
         true
     });
     query | token | etag | sum | translate::copy_range(text).is_ok()
@@ -263,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn chunked_bodies_are_the_same_however_they_are_cut() {
+    fn chunked_decoding_is_independent_of_framing() {
         let plain = |body: &str| [&[1, 2, 30, 200], body.as_bytes()].concat();
         let seeds = [
             ("empty", plain("0\r\n\r\n")),
@@ -280,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_steers_a_signed_request_that_is_not_signed() {
+    fn control_headers_must_be_signed() {
         const V4: &str = "Credential=AK/20261123/us-east-1/s3/aws4_request";
         let put = format!(
             "PUT /b/k\nhost: a\nauthorization: AWS4-HMAC-SHA256 {V4}, SignedHeaders=host;x-amz-date;x-amz-meta-a, Signature=ab\n\
@@ -332,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn documents_are_written_as_they_were_read() {
+    fn xml_documents_round_trip() {
         let delete = "<?xml version=\"1.0\"?>\n<Delete xmlns=\"http://s3.amazonaws.com/doc/2006-03-01/\"><Quiet>1</Quiet>\
                       <Object><Key>a<![CDATA[&]]>b&#13;&lt;</Key></Object></Delete>";
         let parts = "<s3:CompletedMultipartUpload xmlns:s3=\"a\"><s3:Part><s3:PartNumber> 1 </s3:PartNumber><s3:ETag>&quot;a&quot;</s3:ETag>\
@@ -343,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn texts_have_one_meaning() {
+    fn text_encodings_are_canonical() {
         let seeds = [
             ("query", b"list-type=2&prefix=a%2Fb+c&acl&&x=1=2".to_vec()),
             ("token", token("photos/ä").into_bytes()),

@@ -20,7 +20,7 @@ mod service;
 pub use request::host::{DomainError, domain};
 pub use request::signature::SigV2;
 pub use server::connection::Server;
-pub use server::entrance::{Entrance, ServeError};
+pub use server::listen_socket::{ListenSocket, ServeError};
 pub use server::proxies::{Proxies, ProxiesError};
 pub use server::readiness::{HEALTH_PATH, READY_PATH};
 pub use server::tls::{TlsError, TlsFiles};
@@ -30,8 +30,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tenfour_api_rdma::token::TokenConfig;
 use tenfour_ops::audit::AuditLog;
-use tenfour_ops::audit::buckets::DELIVER_EVERY;
-use tenfour_ops::counters::{Counters, Requests};
+use tenfour_ops::audit::buckets::DELIVERY_INTERVAL;
+use tenfour_ops::counters::{Counters, RequestCounters};
 use tenfour_ops::trace::Tracer;
 
 /// Connections at once, unless said otherwise.
@@ -52,7 +52,7 @@ pub struct HttpConfig {
     /// Connections at once; 1,024 by default. When there are so many, idle ones end for those who come.
     pub connections_max: usize,
     /// How long running requests may take to finish after a stop; 20 s by default. Who comes meanwhile is served, too, for most of that time.
-    pub stop_within: Duration,
+    pub shutdown_timeout: Duration,
     /// The files for TLS; without them, plain HTTP is served.
     pub tls: Option<TlsFiles>,
     /// Load balancers that say who their clients are; none by default.
@@ -62,11 +62,11 @@ pub struct HttpConfig {
     /// Where requests are logged; nowhere by default.
     pub audit: AuditLog,
     /// Where requests are counted; for themselves by default.
-    pub requests: Arc<Requests>,
+    pub requests: Arc<RequestCounters>,
     /// What traces some of them; nothing by default.
     pub tracer: Tracer,
     /// What is gathered of the logs of buckets is stored so often; every 5 minutes by default.
-    pub bucket_logs_every: Duration,
+    pub bucket_log_interval: Duration,
 }
 
 impl HttpConfig {
@@ -86,14 +86,14 @@ impl Default for HttpConfig {
             domain: None,
             sigv2: SigV2::default(),
             connections_max: CONNECTIONS_DEFAULT,
-            stop_within: Duration::from_secs(20),
+            shutdown_timeout: Duration::from_secs(20),
             tls: None,
             proxies: Proxies::default(),
             tokens: TokenConfig::default(),
             audit: AuditLog::default(),
             requests: Arc::default(),
             tracer: Tracer::default(),
-            bucket_logs_every: DELIVER_EVERY,
+            bucket_log_interval: DELIVERY_INTERVAL,
         }
     }
 }

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn queries_are_read() {
+    fn query_strings_are_parsed() {
         let query = Query::parse(Some("list-type=2&prefix=a%2Fb+c&acl&&x=1=2")).unwrap();
         assert_eq!(query.get("prefix"), Some("a/b c"));
         assert_eq!(query.get("acl"), Some(""));

@@ -1,18 +1,18 @@
 //! Routes that share a listener with S3. `tenfour-admin` implements them.
 
 use crate::HttpConfig;
-use crate::errors::Refusal;
-use crate::request::signature::Rules;
+use crate::errors::Rejection;
+use crate::request::signature::RequestRules;
 use hyper::HeaderMap;
 use hyper::body::Incoming;
 use hyper::http::request::Parts;
 use s3s::HttpResponse;
-use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// Creates the routes of a listener.
 pub trait RouteProvider: Sync {
     /// The API routes. They share `uses` with S3, so that the use of an access key is recorded once.
-    fn api(&self, uses: KeyUses, http: &HttpConfig) -> Box<dyn ApiRoutes>;
+    fn api(&self, uses: KeyUsageRecorder, http: &HttpConfig) -> Box<dyn ApiRoutes>;
     /// The console's routes, if this is its listener.
     fn console(&self, http: &HttpConfig) -> Option<Box<dyn ConsoleRoutes>>;
 }
@@ -21,9 +21,9 @@ pub trait RouteProvider: Sync {
 #[async_trait::async_trait]
 pub trait ApiRoutes: Send + Sync {
     /// Whether the request is for these routes.
-    fn matches(&self, parts: &Parts, rules: &Rules) -> bool;
+    fn matches(&self, parts: &Parts, rules: &RequestRules) -> bool;
     /// Handles a request that [`ApiRoutes::matches`].
-    async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Refusal>;
+    async fn handle(&self, parts: Parts, body: Incoming) -> Result<HttpResponse, Rejection>;
 }
 
 /// Pages that are served without authentication or auditing.

@@ -31,12 +31,12 @@ impl Rates {
 
 /// Runs `stripe`, which goes through a whole stripe's bytes, for a while.
 fn rate(mut stripe: impl FnMut() -> Result<()>) -> Result<f64> {
-    let (begun, mut bytes) = (Instant::now(), 0);
-    while begun.elapsed() < SLICE {
+    let (started, mut bytes) = (Instant::now(), 0);
+    while started.elapsed() < SLICE {
         stripe()?;
         bytes += STRIPE_BYTES;
     }
-    Ok(bytes as f64 / begun.elapsed().as_secs_f64())
+    Ok(bytes as f64 / started.elapsed().as_secs_f64())
 }
 
 /// From where a package was received into its place in a stripe, as a PUT does.
@@ -45,9 +45,9 @@ fn encrypt() -> Result<f64> {
     let mut stripe = vec![1; STRIPE_DATA_BYTES_MAX];
     rate(|| {
         let mut sealer = key.sealer(STRIPE, 0);
-        let mut places = stripe.chunks_mut(PACKAGE_BYTES).peekable();
-        while let Some(place) = places.next() {
-            sealer.seal_into(&plain, places.peek().is_none(), place);
+        let mut slots = stripe.chunks_mut(PACKAGE_BYTES).peekable();
+        while let Some(place) = slots.next() {
+            sealer.seal_into(&plain, slots.peek().is_none(), place);
         }
         black_box(&stripe);
         Ok(())
@@ -73,12 +73,12 @@ fn decrypt() -> Result<f64> {
 /// Bytes in a second of CPU, in its largest blocks.
 fn openssl() -> Option<f64> {
     let arguments = ["speed", "-mr", "-seconds", "1", "-bytes", "16384", "-evp", "aes-256-gcm"];
-    let told = Command::new("openssl").args(arguments).output().ok()?;
-    rate_in(&String::from_utf8_lossy(&told.stdout))
+    let output = Command::new("openssl").args(arguments).output().ok()?;
+    parse_rate(&String::from_utf8_lossy(&output.stdout))
 }
 
-fn rate_in(told: &str) -> Option<f64> {
-    let line = told.lines().find(|line| line.starts_with("+F:"))?;
+fn parse_rate(output: &str) -> Option<f64> {
+    let line = output.lines().find(|line| line.starts_with("+F:"))?;
     line.rsplit(':').next()?.trim().parse().ok().filter(|rate| *rate > 0.0)
 }
 
@@ -87,9 +87,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_rate_is_read_from_what_openssl_prints() {
-        assert_eq!(rate_in("+H:16384\n+F:25:AES-256-GCM:3612344320.00\n"), Some(3_612_344_320.0));
-        assert_eq!(rate_in("+F:25:AES-256-GCM:0.00\n"), None);
-        assert_eq!(rate_in("speed: Unknown option: -bytes\n"), None);
+    fn rate_is_parsed_from_openssl_output() {
+        assert_eq!(parse_rate("+H:16384\n+F:25:AES-256-GCM:3612344320.00\n"), Some(3_612_344_320.0));
+        assert_eq!(parse_rate("+F:25:AES-256-GCM:0.00\n"), None);
+        assert_eq!(parse_rate("speed: Unknown option: -bytes\n"), None);
     }
 }

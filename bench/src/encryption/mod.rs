@@ -6,8 +6,8 @@
 mod cipher;
 mod report;
 
-use super::gateway::{BenchedGateway, GatewayArguments};
-use super::load::{self, Measured, Objects, Operation};
+use super::gateway::{GatewayArguments, TargetGateway};
+use super::load::{self, Measurement, ObjectSet, Operation};
 use super::processes::Processes;
 use super::transport::{Transport, Worker};
 use anyhow::{Context, Result, bail};
@@ -23,9 +23,9 @@ use tenfour_types::WireEncryption;
 /// How long a bucket is loaded at a time: CPU time is counted in ticks of 10 ms.
 const SLICE: Duration = Duration::from_secs(1);
 /// What a bucket holds in the end, at most.
-const KEPT: ByteSize = ByteSize::mib(1024);
+const STORED_BYTES_MAX: ByteSize = ByteSize::mib(1024);
 const SSE: &str = "x-amz-server-side-encryption";
-const BY_DEFAULT: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
+const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><ApplyServerSideEncryptionByDefault>\
     <SSEAlgorithm>AES256</SSEAlgorithm></ApplyServerSideEncryptionByDefault></Rule></ServerSideEncryptionConfiguration>";
 
 /// Options of `tenfour bench encryption`.
@@ -49,7 +49,7 @@ pub struct EncryptionArguments {
 
 /// The load of one bucket over one transport.
 struct Load {
-    objects: Objects,
+    objects: ObjectSet,
     workers: Vec<Worker>,
 }
 
@@ -57,22 +57,22 @@ struct Load {
 struct Row {
     operation: Operation,
     over: String,
-    rounds: Vec<[Measured; 2]>,
+    rounds: Vec<[Measurement; 2]>,
 }
 
 /// Measures and prints.
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
-    let (least, most) = (ByteSize(1), ByteSize::mib(1024));
-    if !(least..=most).contains(&arguments.size) {
-        bail!("--size {}: from {least} to {most}", arguments.size);
+    let (min, max) = (ByteSize(1), ByteSize::mib(1024));
+    if !(min..=max).contains(&arguments.size) {
+        bail!("--size {}: from {min} to {max}", arguments.size);
     }
-    let plain = BenchedGateway::find(&arguments.gateway)?;
+    let plain = TargetGateway::find(&arguments.gateway)?;
     if plain.processes.is_empty() {
         bail!(
             "whose CPU time? Give --data DIR for a cluster of this machine, or the gateway's process as --pids"
         );
     }
-    refuse_encrypted(&plain.bucket().await?).await?;
+    ensure_unencrypted(&plain.bucket().await?).await?;
     let encrypted = plain.with_bucket(format!("{}-sse", plain.bucket_name()));
     encrypt_by_default(&encrypted.bucket().await?).await?;
     let (mut rows, mut loads) = (Vec::new(), Vec::new());
@@ -86,13 +86,13 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     for round in bar.wrap_iter(0..arguments.rounds) {
         for (rows, loads) in rows.iter_mut().zip(&mut loads) {
             for row in rows {
-                row.rounds.push(in_turns(loads, row.operation, round, &plain.processes).await?);
+                row.rounds.push(run_alternating(loads, row.operation, round, &plain.processes).await?);
             }
         }
         rates.push(tokio::task::spawn_blocking(Rates::measure).await??);
     }
     bar.finish_and_clear();
-    let report = report::Report::of(rows.as_flattened(), &rates, arguments.size);
+    let report = report::Report::new(rows.as_flattened(), &rates, arguments.size);
     report.print();
     if let Some(path) = &arguments.json {
         std::fs::write(path, serde_json::to_vec_pretty(&report)?)
@@ -102,12 +102,12 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
 }
 
 async fn encrypt_by_default(bucket: &S3) -> Result<()> {
-    let default = Bytes::from_static(BY_DEFAULT.as_bytes());
+    let default = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
     let set = bucket.ask("PUT", None, &[("encryption", "")], &[], default).await;
     set.map(drop).with_context(|| format!("bucket {} cannot be encrypted", bucket.bucket()))
 }
 
-async fn refuse_encrypted(plain: &S3) -> Result<()> {
+async fn ensure_unencrypted(plain: &S3) -> Result<()> {
     let stored = plain.ask("PUT", Some("bench/encryption/probe"), &[], &[], Bytes::new()).await?;
     if stored.header(SSE).is_some() {
         bail!(
@@ -119,10 +119,10 @@ async fn refuse_encrypted(plain: &S3) -> Result<()> {
 }
 
 /// HTTP, and those of RDMA that were named.
-async fn transports(gateway: &BenchedGateway, arguments: &EncryptionArguments) -> Result<Vec<Transport>> {
+async fn transports(gateway: &TargetGateway, arguments: &EncryptionArguments) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.bucket().await?)];
     let memory = (arguments.concurrency.into(), arguments.size.as_usize());
-    for endpoint in gateway.rdma.iter().filter(|_| arguments.gateway.names_rdma()) {
+    for endpoint in gateway.rdma.iter().filter(|_| arguments.gateway.requests_rdma()) {
         let transport = Transport::native(gateway, endpoint, memory, WireEncryption::Auto).await;
         transports.push(transport.with_context(|| format!("cannot connect to {endpoint}"))?);
     }
@@ -130,12 +130,12 @@ async fn transports(gateway: &BenchedGateway, arguments: &EncryptionArguments) -
 }
 
 /// Loads both; each is the first in every other round.
-async fn in_turns(
+async fn run_alternating(
     [plain, encrypted]: &mut [Load; 2],
     operation: Operation,
     round: u32,
     processes: &Processes,
-) -> Result<[Measured; 2]> {
+) -> Result<[Measurement; 2]> {
     if round.is_multiple_of(2) {
         return Ok([plain.run(operation, processes).await?, encrypted.run(operation, processes).await?]);
     }
@@ -146,14 +146,14 @@ async fn in_turns(
 impl Load {
     /// With connections, memory and objects.
     async fn warm(transport: &Transport, arguments: &EncryptionArguments) -> Result<Self> {
-        let objects = Objects::new(format!("bench/encryption/{}", arguments.size), arguments.size);
-        let objects = objects.within(KEPT);
-        let mut load = Self { objects, workers: transport.ways(arguments.concurrency.into()) };
+        let objects = ObjectSet::new(format!("bench/encryption/{}", arguments.size), arguments.size);
+        let objects = objects.limited_to(STORED_BYTES_MAX);
+        let mut load = Self { objects, workers: transport.workers(arguments.concurrency.into()) };
         load.run(Operation::Put, &Processes::default()).await?;
         Ok(load)
     }
 
-    async fn run(&mut self, operation: Operation, processes: &Processes) -> Result<Measured> {
+    async fn run(&mut self, operation: Operation, processes: &Processes) -> Result<Measurement> {
         let workers = std::mem::take(&mut self.workers);
         let (measured, workers) = load::run(operation, &self.objects, workers, SLICE, processes).await?;
         self.workers = workers;

@@ -2,8 +2,8 @@
 
 use super::Row;
 use super::cipher::Rates;
-use crate::load::Measured;
-use crate::processes::GATEWAY;
+use crate::load::Measurement;
+use crate::processes::GATEWAY_ROLE;
 use serde::Serialize;
 use tenfour_daemon::table;
 use tenfour_report::units::ByteSize;
@@ -37,7 +37,7 @@ struct Line {
 
 impl Report {
     /// `rates` has one entry for each round.
-    pub(super) fn of(rows: &[Row], rates: &[Rates], size: ByteSize) -> Self {
+    pub(super) fn new(rows: &[Row], rates: &[Rates], size: ByteSize) -> Self {
         let openssl: Option<Vec<f64>> = rates.iter().map(|rates| rates.openssl).collect();
         let openssl = openssl.as_deref();
         Self {
@@ -45,7 +45,7 @@ impl Report {
             encrypt_gb_per_s: median(rates.iter().map(|rates| rates.encrypt / 1e9)),
             decrypt_gb_per_s: median(rates.iter().map(|rates| rates.decrypt / 1e9)),
             openssl_gb_per_s: openssl.map(|rates| median(rates.iter().map(|rate| rate / 1e9))),
-            rows: rows.iter().map(|row| Line::of(row, openssl, size.0 as f64)).collect(),
+            rows: rows.iter().map(|row| Line::new(row, openssl, size.0 as f64)).collect(),
         }
     }
 
@@ -81,11 +81,11 @@ impl Report {
 }
 
 impl Line {
-    fn of(row: &Row, openssl: Option<&[f64]>, bytes: f64) -> Self {
-        let of_each = |side: usize, figure: &dyn Fn(&Measured) -> f64| {
+    fn new(row: &Row, openssl: Option<&[f64]>, bytes: f64) -> Self {
+        let of_each = |side: usize, figure: &dyn Fn(&Measurement) -> f64| {
             median(row.rounds.iter().map(|pair| figure(&pair[side])))
         };
-        let rate = |measured: &Measured| measured.operations_per_second() * bytes / 1e6;
+        let rate = |measured: &Measurement| measured.operations_per_second() * bytes / 1e6;
         let added = || row.rounds.iter().map(|[plain, encrypted]| cpu_ms(encrypted) - cpu_ms(plain));
         let openssl_ms = || Some(openssl?.iter().map(|rate| bytes / rate * 1e3));
         Self {
@@ -121,8 +121,8 @@ impl Line {
 }
 
 /// Nodes and metadata do the same for both, and would only add their noise.
-fn cpu_ms(measured: &Measured) -> f64 {
-    let seconds = measured.cpu.get(GATEWAY).copied().unwrap_or_else(|| measured.cpu_seconds());
+fn cpu_ms(measured: &Measurement) -> f64 {
+    let seconds = measured.cpu.get(GATEWAY_ROLE).copied().unwrap_or_else(|| measured.cpu_seconds());
     seconds * 1e3 / measured.operations().max(1) as f64
 }
 
@@ -146,11 +146,11 @@ mod tests {
     use crate::load::Operation;
 
     /// Four operations in a second, for each of which the gateway took so long.
-    fn measured(gateway_ms: f64) -> Measured {
-        let mut measured = Measured::nothing().unwrap();
+    fn measured(gateway_ms: f64) -> Measurement {
+        let mut measured = Measurement::empty().unwrap();
         measured.seconds = 1.0;
         measured.latency_ns.record_n(1, 4).unwrap();
-        measured.cpu = [(GATEWAY.to_owned(), gateway_ms / 250.0), ("node".to_owned(), 9.0)].into();
+        measured.cpu = [(GATEWAY_ROLE.to_owned(), gateway_ms / 250.0), ("node".to_owned(), 9.0)].into();
         measured
     }
 
@@ -160,10 +160,10 @@ mod tests {
         let rounds = [(125.0, 250.0), (250.0, 500.0), (500.0, 250.0)];
         let rounds = rounds.map(|(plain, encrypted)| [measured(plain), measured(encrypted)]);
         let row = Row { operation: Operation::Put, over: "http".into(), rounds: rounds.into() };
-        let line = Line::of(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
+        let line = Line::new(&row, Some(&[4e6, 2e6, 4e6]), 1e6);
         assert_eq!((line.plain_ms, line.encrypted_ms, line.plain_mb_per_s), (250.0, 250.0, 4.0));
         assert_eq!((line.added_ms, line.added_ms_quartiles), (125.0, [-62.5, 187.5]));
         assert_eq!((line.openssl_ms, line.added_by_openssl), (Some(250.0), Some(0.5)));
-        assert_eq!(Line::of(&row, None, 1e6).cells()[8..], ["-", "-"]);
+        assert_eq!(Line::new(&row, None, 1e6).cells()[8..], ["-", "-"]);
     }
 }

@@ -6,26 +6,26 @@ use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
 /// The cores of the two ends; those that this thread had before come back when it is dropped.
 pub(super) struct Pinned {
-    before: CpuSet,
+    previous: CpuSet,
     /// The peer's.
-    pub(super) other: usize,
+    pub(super) peer_core: usize,
 }
 
 impl Pinned {
     /// Binds this thread to the first core that it may use; `None` when there is no second one.
-    pub(super) fn to_a_core() -> Result<Option<Self>> {
-        let before = sched_getaffinity(None)?;
-        let mut usable = (0..CpuSet::MAX_CPU).filter(|cpu| before.is_set(*cpu));
-        let (Some(own), Some(other)) = (usable.next(), usable.next()) else { return Ok(None) };
+    pub(super) fn pin() -> Result<Option<Self>> {
+        let previous = sched_getaffinity(None)?;
+        let mut usable = (0..CpuSet::MAX_CPU).filter(|cpu| previous.is_set(*cpu));
+        let (Some(own), Some(peer_core)) = (usable.next(), usable.next()) else { return Ok(None) };
         bind(own)?;
-        Ok(Some(Self { before, other }))
+        Ok(Some(Self { previous, peer_core }))
     }
 }
 
 impl Drop for Pinned {
     fn drop(&mut self) {
         // It stays bound: slower, not wrong.
-        let _ = sched_setaffinity(None, &self.before);
+        let _ = sched_setaffinity(None, &self.previous);
     }
 }
 

@@ -1,9 +1,9 @@
 //! The measuring end of `tenfour bench fabric`: starts the peer, and the clock.
 
 use super::cores::Pinned;
-use super::peer::{GRANT_EXPIRES, KEY_VARIABLE, REMOTE_BYTES, decode, encode, region};
-use super::step::{Kind, Step};
-use super::{Course, Mode, endpoint, open};
+use super::peer::{GRANT_TTL, KEY_VARIABLE, REMOTE_BYTES, decode, encode, region};
+use super::step::{Driver, OperationKind};
+use super::{Mode, RunConfig, endpoint, open};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail};
 use hdrhistogram::Histogram;
@@ -18,18 +18,18 @@ use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 /// The peer connects, and ends, within so long.
-const PEER_WITHIN: Duration = Duration::from_secs(10);
+const PEER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Rounds before the measurement.
-const WARM_UP: usize = 200;
+const WARM_UP_ROUNDS: usize = 200;
 /// The clock of a rate is looked at after so many operations.
-const LOOK_EVERY: usize = 32;
+const CLOCK_CHECK_EVERY: usize = 32;
 
 /// One row of the table.
-pub(super) struct Measured {
+pub(super) struct Measurement {
     pub(super) provider: Provider,
     pub(super) encryption: WireEncryption,
     pub(super) mode: Mode,
-    pub(super) kind: Kind,
+    pub(super) kind: OperationKind,
     pub(super) size: ByteSize,
     pub(super) latency_ns: Histogram<u64>,
     cpu_seconds: f64,
@@ -37,7 +37,7 @@ pub(super) struct Measured {
     pub(super) rate: Option<f64>,
 }
 
-impl Measured {
+impl Measurement {
     pub(super) fn quantile_us(&self, quantile: f64) -> f64 {
         self.latency_ns.value_at_quantile(quantile) as f64 / 1e3
     }
@@ -48,21 +48,21 @@ impl Measured {
 }
 
 /// Everything there is to measure over one transport in one mode.
-pub(super) async fn run(course: Course) -> Result<Vec<Measured>> {
-    let mut bench = Bench::start(course).await?;
+pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
+    let mut bench = Bench::start(config).await?;
     let mut rows = Vec::new();
-    for size in &bench.course.sizes {
-        for kind in Kind::ALL.into_iter().filter(|kind| kind.fits(*size)) {
+    for size in &bench.config.sizes {
+        for kind in OperationKind::ALL.into_iter().filter(|kind| kind.fits(*size)) {
             rows.push(bench.measure(kind, *size).await.with_context(|| format!("{} {size}", kind.name()))?);
         }
     }
     bench.connection.close().await;
-    timeout(PEER_WITHIN.scaled(), bench.child.wait()).await.context("the peer does not end")??;
+    timeout(PEER_TIMEOUT.scaled(), bench.child.wait()).await.context("the peer does not end")??;
     Ok(rows)
 }
 
 struct Bench {
-    course: Course,
+    config: RunConfig,
     domain: Domain,
     connection: Connection,
     child: Child,
@@ -70,64 +70,64 @@ struct Bench {
     /// The peer's region that we may write to, and the one that we may read.
     regions: (Remote, Remote),
     /// What the peer writes to.
-    _own: Grant<Open>,
-    _folder: tempfile::TempDir,
+    _local_region: Grant<Open>,
+    _dir: tempfile::TempDir,
     _pinned: Option<Pinned>,
 }
 
 impl Bench {
-    async fn start(course: Course) -> Result<Self> {
-        let folder = tempfile::tempdir()?;
-        let pinned = if course.mode == Mode::Event { None } else { Pinned::to_a_core()? };
+    async fn start(config: RunConfig) -> Result<Self> {
+        let dir = tempfile::tempdir()?;
+        let pinned = if config.mode == Mode::Event { None } else { Pinned::pin()? };
         let key: [u8; 32] = rand::random();
         let domain =
-            open(course.provider, course.mode.spin(), ClusterKey::from_bytes(key), course.encryption)?;
-        let mut listener = domain.listen(&endpoint(&course, folder.path())).await?;
-        let child = spawn_peer(&listener.local_endpoint(), course.mode, pinned.as_ref(), &hex::encode(key))?;
-        let incoming = timeout(PEER_WITHIN.scaled(), listener.accept()).await;
+            open(config.provider, config.mode.spin(), ClusterKey::from_bytes(key), config.encryption)?;
+        let mut listener = domain.listen(&endpoint(&config, dir.path())).await?;
+        let child = spawn_peer(&listener.local_endpoint(), config.mode, pinned.as_ref(), &hex::encode(key))?;
+        let incoming = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
         let connection = incoming.context("the peer does not connect")??.accept(Vec::new()).await?;
-        let own = region(&domain).await?;
-        let length = own.len();
-        let own = connection.grant_write(own, 0..length, GRANT_EXPIRES)?;
-        connection.send(encode(own.remote()).into()).await?;
-        let Received::Message(theirs) = connection.recv().await? else { bail!("no set-up came") };
-        let regions = theirs.split_at_checked(REMOTE_BYTES);
+        let local_region = region(&domain).await?;
+        let length = local_region.len();
+        let local_region = connection.grant_write(local_region, 0..length, GRANT_TTL)?;
+        connection.send(encode(local_region.remote()).into()).await?;
+        let Received::Message(setup) = connection.recv().await? else { bail!("no set-up came") };
+        let regions = setup.split_at_checked(REMOTE_BYTES);
         let regions = regions.and_then(|(to, from)| Some((decode(to)?, decode(from)?)));
         let regions = regions.context("a malformed set-up")?;
         let source = region(&domain).await?.freeze();
         Ok(Self {
-            course,
+            config,
             domain,
             connection,
             child,
             source,
             regions,
-            _own: own,
-            _folder: folder,
+            _local_region: local_region,
+            _dir: dir,
             _pinned: pinned,
         })
     }
 
-    async fn measure(&self, kind: Kind, size: ByteSize) -> Result<Measured> {
-        let Course { provider, encryption, mode, each, .. } = self.course;
+    async fn measure(&self, kind: OperationKind, size: ByteSize) -> Result<Measurement> {
+        let RunConfig { provider, encryption, mode, duration, .. } = self.config;
         let mut step =
-            Step::new(kind, size, &self.course, &self.domain, &self.connection, &self.source, self.regions)
+            Driver::new(kind, size, &self.config, &self.domain, &self.connection, &self.source, self.regions)
                 .await?;
-        for _ in 0..WARM_UP {
-            step.one().await?;
+        for _ in 0..WARM_UP_ROUNDS {
+            step.run_one().await?;
         }
         let mut latency_ns = Histogram::new(3)?;
         let cpu_before = self.cpu_seconds()?;
-        let began = Instant::now();
-        while began.elapsed() < each {
+        let start_time = Instant::now();
+        while start_time.elapsed() < duration {
             let started = Instant::now();
-            step.one().await?;
+            step.run_one().await?;
             latency_ns.record(started.elapsed().as_nanos() as u64 / kind.per_sample())?;
         }
         let cpu_seconds = self.cpu_seconds()? - cpu_before;
-        let rate = if kind.has_rate() { Some(rate(each, &mut step).await?) } else { None };
-        step.settle().await?;
-        Ok(Measured { provider, encryption, mode, kind, size, latency_ns, cpu_seconds, rate })
+        let rate = if kind.has_rate() { Some(rate(duration, &mut step).await?) } else { None };
+        step.drain().await?;
+        Ok(Measurement { provider, encryption, mode, kind, size, latency_ns, cpu_seconds, rate })
     }
 
     /// Of both ends.
@@ -138,23 +138,23 @@ impl Bench {
 }
 
 /// Operations a second with many outstanding.
-async fn rate(each: Duration, step: &mut Step) -> Result<f64> {
-    let began = Instant::now();
+async fn rate(duration: Duration, step: &mut Driver) -> Result<f64> {
+    let started = Instant::now();
     let mut operations = 0;
-    while began.elapsed() < each {
-        for _ in 0..LOOK_EVERY {
+    while started.elapsed() < duration {
+        for _ in 0..CLOCK_CHECK_EVERY {
             step.post().await?;
         }
-        operations += LOOK_EVERY;
+        operations += CLOCK_CHECK_EVERY;
     }
-    Ok(operations as f64 / began.elapsed().as_secs_f64())
+    Ok(operations as f64 / started.elapsed().as_secs_f64())
 }
 
-fn spawn_peer(at: &Endpoint, mode: Mode, pinned: Option<&Pinned>, key: &str) -> Result<Child> {
+fn spawn_peer(endpoint: &Endpoint, mode: Mode, pinned: Option<&Pinned>, key: &str) -> Result<Child> {
     let spin_us = mode.spin().as_micros().to_string();
-    let cpu = pinned.map(|pinned| format!("--cpu={}", pinned.other));
+    let cpu = pinned.map(|pinned| format!("--cpu={}", pinned.peer_core));
     Command::new(std::env::current_exe()?)
-        .args(["bench", "fabric-peer", "--at", &at.to_string(), "--spin-us", &spin_us])
+        .args(["bench", "fabric-peer", "--at", &endpoint.to_string(), "--spin-us", &spin_us])
         .args(cpu)
         .env(KEY_VARIABLE, key)
         .stdin(Stdio::null())

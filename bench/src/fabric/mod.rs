@@ -13,7 +13,7 @@ mod step;
 pub use peer::{PeerArguments, run as run_peer};
 
 use anyhow::{Context, Result, bail};
-use measure::Measured;
+use measure::Measurement;
 use serde_json::json;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
@@ -82,12 +82,12 @@ impl Mode {
 
 /// One transport in one mode.
 #[derive(Clone, Debug)]
-struct Course {
+struct RunConfig {
     provider: Provider,
     encryption: WireEncryption,
     mode: Mode,
     sizes: Vec<ByteSize>,
-    each: Duration,
+    duration: Duration,
     address: IpAddr,
     depth: usize,
 }
@@ -100,18 +100,18 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     }
     let mut rows = Vec::new();
     for provider in providers {
-        for (encryption, mode) in ways(provider, arguments.spin) {
-            let course = Course {
+        for (encryption, mode) in variants(provider, arguments.spin) {
+            let config = RunConfig {
                 provider,
                 encryption,
                 mode,
                 sizes: arguments.sizes.clone(),
-                each: Duration::from_millis(arguments.milliseconds.max(1)),
+                duration: Duration::from_millis(arguments.milliseconds.max(1)),
                 address: arguments.address,
                 depth: usize::from(arguments.depth),
             };
             // Not on the thread's root future: that one is polled less readily than tasks are.
-            let measured = tokio::spawn(measure::run(course)).await?;
+            let measured = tokio::spawn(measure::run(config)).await?;
             let name = name(provider, encryption);
             rows.extend(measured.with_context(|| format!("{name}, {}", mode.name()))?);
             eprintln!("{name}, {}: measured", mode.name());
@@ -155,7 +155,7 @@ fn name(provider: Provider, encryption: WireEncryption) -> String {
 }
 
 /// All that is measured of a transport.
-fn ways(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, Mode)> {
+fn variants(provider: Provider, spin_us: u64) -> Vec<(WireEncryption, Mode)> {
     let encryptions: &[WireEncryption] = match provider {
         Provider::Tcp => &[WireEncryption::Never, WireEncryption::Always],
         Provider::Shm | Provider::Verbs => &[WireEncryption::Never],
@@ -181,17 +181,17 @@ fn open(provider: Provider, spin: Duration, key: ClusterKey, encryption: WireEnc
     Ok(Domain::open(config)?)
 }
 
-fn endpoint(course: &Course, folder: &std::path::Path) -> Endpoint {
-    let address = SocketAddr::new(course.address, 0);
-    match course.provider {
-        Provider::Shm => Endpoint::Shm(folder.join("bench.sock")),
+fn endpoint(config: &RunConfig, dir: &std::path::Path) -> Endpoint {
+    let address = SocketAddr::new(config.address, 0);
+    match config.provider {
+        Provider::Shm => Endpoint::Shm(dir.join("bench.sock")),
         Provider::Tcp => Endpoint::Tcp(address),
         Provider::Verbs => Endpoint::Verbs(address),
     }
 }
 
-fn print(rows: &[Measured]) {
-    let row = |row: &Measured| {
+fn print(rows: &[Measurement]) {
+    let row = |row: &Measurement| {
         vec![
             name(row.provider, row.encryption),
             row.mode.name().to_owned(),
@@ -215,7 +215,7 @@ fn print(rows: &[Measured]) {
     );
 }
 
-fn as_json(row: &Measured) -> serde_json::Value {
+fn as_json(row: &Measurement) -> serde_json::Value {
     json!({
         "fabric": row.provider.to_string(),
         "encrypted": row.encryption == WireEncryption::Always,

@@ -19,10 +19,10 @@ use tenfour_types::WireEncryption;
 /// The variable in which the peer is told the key of the two.
 pub(super) const KEY_VARIABLE: &str = "TENFOUR_BENCH_KEY";
 /// Longer than any measurement.
-pub(super) const GRANT_EXPIRES: Duration = Duration::from_secs(24 * 3600);
+pub(super) const GRANT_TTL: Duration = Duration::from_secs(24 * 3600);
 pub(super) const PING: u8 = 0;
-pub(super) const QUIET: u8 = 1;
-pub(super) const ASK: u8 = 2;
+pub(super) const NO_REPLY: u8 = 1;
+pub(super) const GRANT_REQUEST: u8 = 2;
 /// Bytes of an encoded remote range.
 pub(super) const REMOTE_BYTES: usize = 20;
 
@@ -55,15 +55,15 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     let connection = domain.connect(&at, ConnectOptions::default()).await?;
     let written = region(&domain).await?;
     let length = written.len();
-    let written = connection.grant_write(written, 0..length, GRANT_EXPIRES)?;
+    let written = connection.grant_write(written, 0..length, GRANT_TTL)?;
     let source = region(&domain).await?.freeze();
-    let read = connection.grant_read(source.clone(), 0..source.len(), GRANT_EXPIRES)?;
+    let read = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
     connection.send([encode(written.remote()), encode(read.remote())].concat().into()).await?;
-    let Received::Message(theirs) = connection.recv().await? else { bail!("an immediate before the set-up") };
-    let to = decode(&theirs).context("a malformed set-up")?;
+    let Received::Message(setup) = connection.recv().await? else { bail!("an immediate before the set-up") };
+    let to = decode(&setup).context("a malformed set-up")?;
     let mut peer = Peer { domain, connection, source, to, granted: None };
     while let Ok(received) = peer.connection.recv().await {
-        peer.answer(received).await?;
+        peer.respond(received).await?;
     }
     Ok(())
 }
@@ -79,7 +79,7 @@ struct Peer {
 }
 
 impl Peer {
-    async fn answer(&mut self, received: Received) -> Result<()> {
+    async fn respond(&mut self, received: Received) -> Result<()> {
         match received {
             Received::Immediate { value, bytes } => match self.granted.take() {
                 Some(grant) => {
@@ -93,11 +93,11 @@ impl Peer {
             },
             Received::Message(message) => match message.split_first() {
                 Some((&PING, _)) => drop(self.connection.post_send(message).await?),
-                Some((&QUIET, _)) => {}
-                Some((&ASK, bytes)) => {
+                Some((&NO_REPLY, _)) => {}
+                Some((&GRANT_REQUEST, bytes)) => {
                     let bytes = u32::from_le_bytes(bytes.try_into().context("a malformed request")?) as usize;
                     let buffer = self.domain.pool().lease(bytes).await?;
-                    let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_EXPIRES)?;
+                    let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL)?;
                     let remote = encode(grant.remote());
                     self.granted = Some(grant);
                     drop(self.connection.post_send(remote.into()).await?);

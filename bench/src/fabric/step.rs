@@ -1,7 +1,7 @@
 //! One operation of `tenfour bench fabric`, done one at a time or with many outstanding.
 
-use super::peer::{ASK, PING, QUIET, decode};
-use super::{ByteSize, Course};
+use super::peer::{GRANT_REQUEST, NO_REPLY, PING, decode};
+use super::{ByteSize, RunConfig};
 use anyhow::{Context, Result, bail};
 use bytes::Bytes;
 use std::collections::VecDeque;
@@ -9,7 +9,7 @@ use tenfour_rdma::{Buffer, Completion, Connection, Domain, Frozen, MESSAGE_BYTES
 
 /// What is measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Kind {
+pub(super) enum OperationKind {
     /// A WRITE and its completion.
     Write,
     /// A WRITE with immediate, answered by one.
@@ -22,7 +22,7 @@ pub(super) enum Kind {
     Grant,
 }
 
-impl Kind {
+impl OperationKind {
     pub(super) const ALL: [Self; 5] =
         [Self::Write, Self::WriteWithImmediate, Self::Read, Self::Send, Self::Grant];
 
@@ -54,33 +54,33 @@ impl Kind {
 }
 
 /// One operation at one size, with what it needs.
-pub(super) struct Step {
-    kind: Kind,
+pub(super) struct Driver {
+    kind: OperationKind,
     depth: usize,
     connection: Connection,
     source: Frozen,
     to: Remote,
     from: Remote,
     ping: Bytes,
-    quiet: Bytes,
-    ask: Bytes,
+    no_reply: Bytes,
+    grant_request: Bytes,
     buffers: Vec<Buffer>,
     posted: VecDeque<Completion<()>>,
     reading: VecDeque<Completion<Buffer>>,
 }
 
-impl Step {
+impl Driver {
     pub(super) async fn new(
-        kind: Kind,
+        kind: OperationKind,
         size: ByteSize,
-        course: &Course,
+        config: &RunConfig,
         domain: &Domain,
         connection: &Connection,
         source: &Frozen,
         (to, from): (Remote, Remote),
     ) -> Result<Self> {
         let mut buffers = Vec::new();
-        while kind == Kind::Read && buffers.len() < course.depth {
+        while kind == OperationKind::Read && buffers.len() < config.depth {
             buffers.push(domain.pool().lease(size.as_usize()).await?);
         }
         let message = |kind: u8| {
@@ -90,14 +90,14 @@ impl Step {
         };
         Ok(Self {
             kind,
-            depth: course.depth,
+            depth: config.depth,
             connection: connection.clone(),
             source: source.slice(0..size.as_usize()).context("a size out of bounds")?,
             to,
             from: from.sub(0, size.0 as u32).context("a size out of bounds")?,
             ping: message(PING),
-            quiet: message(QUIET),
-            ask: [&[ASK][..], &(size.0 as u32).to_le_bytes()].concat().into(),
+            no_reply: message(NO_REPLY),
+            grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()].concat().into(),
             buffers,
             posted: VecDeque::new(),
             reading: VecDeque::new(),
@@ -105,36 +105,36 @@ impl Step {
     }
 
     /// One, to its end.
-    pub(super) async fn one(&mut self) -> Result<()> {
+    pub(super) async fn run_one(&mut self) -> Result<()> {
         let connection = &self.connection;
         match self.kind {
-            Kind::Write => connection.write(self.source.clone(), self.to, None).await?,
-            Kind::WriteWithImmediate => {
+            OperationKind::Write => connection.write(self.source.clone(), self.to, None).await?,
+            OperationKind::WriteWithImmediate => {
                 let posted = connection.post_write(self.source.clone(), self.to, Some(7)).await?;
                 connection.recv().await?;
                 drop(posted);
             }
-            Kind::Read => {
+            OperationKind::Read => {
                 let buffer = self.buffers.pop().context("no buffer")?;
                 self.buffers.push(connection.read(buffer, self.from).await?);
             }
-            Kind::Send => {
+            OperationKind::Send => {
                 let posted = connection.post_send(self.ping.clone()).await?;
                 connection.recv().await?;
                 drop(posted);
             }
-            Kind::Grant => self.grant().await?,
+            OperationKind::Grant => self.grant().await?,
         }
         Ok(())
     }
 
     async fn grant(&self) -> Result<()> {
-        let asked = self.connection.post_send(self.ask.clone()).await?;
+        let request_sent = self.connection.post_send(self.grant_request.clone()).await?;
         let Received::Message(grant) = self.connection.recv().await? else { bail!("no grant") };
         let to = decode(&grant).context("a malformed grant")?;
         let written = self.connection.post_write(self.source.clone(), to, Some(9)).await?;
         let done = self.connection.recv().await?;
-        drop((asked, written));
+        drop((request_sent, written));
         match done {
             Received::Message(done) if &done[..] == b"done" => Ok(()),
             _ => bail!("not sealed"),
@@ -143,7 +143,7 @@ impl Step {
 
     /// One more, when fewer than the depth are outstanding.
     pub(super) async fn post(&mut self) -> Result<()> {
-        if self.kind == Kind::Read {
+        if self.kind == OperationKind::Read {
             let buffer = match self.buffers.pop() {
                 Some(buffer) => buffer,
                 None => self.reading.pop_front().context("no buffer")?.await?,
@@ -157,7 +157,7 @@ impl Step {
             oldest.await?;
         }
         let posted = match self.kind {
-            Kind::Send => self.connection.post_send(self.quiet.clone()).await?,
+            OperationKind::Send => self.connection.post_send(self.no_reply.clone()).await?,
             _ => self.connection.post_write(self.source.clone(), self.to, None).await?,
         };
         self.posted.push_back(posted);
@@ -165,7 +165,7 @@ impl Step {
     }
 
     /// Until nothing is outstanding.
-    pub(super) async fn settle(&mut self) -> Result<()> {
+    pub(super) async fn drain(&mut self) -> Result<()> {
         while let Some(oldest) = self.posted.pop_front() {
             oldest.await?;
         }

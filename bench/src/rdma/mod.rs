@@ -7,9 +7,9 @@
 
 mod report;
 
-use super::gateway::{BenchedGateway, GatewayArguments};
-use super::load::{self, Measured, Objects, Operation};
-use super::processes::{GATEWAY, Processes};
+use super::gateway::{GatewayArguments, TargetGateway};
+use super::load::{self, Measurement, ObjectSet, Operation};
+use super::processes::{GATEWAY_ROLE, Processes};
 use super::transport::{HTTP, Transport};
 use anyhow::{Context, Result, bail};
 use std::path::PathBuf;
@@ -52,9 +52,9 @@ struct Row {
     operation: Operation,
     size: ByteSize,
     concurrency: usize,
-    measured: Measured,
+    measured: Measurement,
     /// What the gateways counted meanwhile.
-    counted: Counters,
+    counters: Counters,
 }
 
 /// Measures and prints.
@@ -74,7 +74,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             SLICE_MIN.as_millis()
         );
     }
-    let gateway = BenchedGateway::find(&arguments.gateway)?;
+    let gateway = TargetGateway::find(&arguments.gateway)?;
     gateway.check_rdma()?;
     let transports = transports(&arguments, &gateway).await?;
     let bench = Bench { arguments: &arguments, gateway: &gateway, transports: &transports };
@@ -82,7 +82,7 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
     for size in &arguments.sizes {
         for concurrency in &arguments.concurrency {
             let concurrency = (*concurrency).max(1);
-            let objects = Objects::new(format!("bench/rdma/{size}x{concurrency}"), *size);
+            let objects = ObjectSet::new(format!("bench/rdma/{size}x{concurrency}"), *size);
             for operation in [Operation::Put, Operation::Get] {
                 rows.extend(bench.measure(operation, *size, concurrency, &objects).await?);
                 eprintln!("{} {size} ×{concurrency}: measured", operation.name());
@@ -102,9 +102,9 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
 }
 
 /// HTTP, and every transport that was named, which must be there, or all that are.
-async fn transports(arguments: &RdmaArguments, gateway: &BenchedGateway) -> Result<Vec<Transport>> {
+async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Result<Vec<Transport>> {
     let mut transports = vec![Transport::http(gateway.bucket().await?)];
-    let most = arguments.concurrency.iter().copied().max().unwrap_or(1).max(1);
+    let max_concurrency = arguments.concurrency.iter().copied().max().unwrap_or(1).max(1);
     let size = arguments.sizes.iter().max().copied().unwrap_or_default();
     for endpoint in &gateway.rdma {
         let before = transports.len();
@@ -114,7 +114,8 @@ async fn transports(arguments: &RdmaArguments, gateway: &BenchedGateway) -> Resu
             Provider::Shm | Provider::Verbs => &[WireEncryption::Auto],
         };
         for (left, encryption) in (0..encryptions.len()).rev().zip(encryptions) {
-            match Transport::native(gateway, endpoint, (most, size.as_usize()), *encryption).await {
+            match Transport::native(gateway, endpoint, (max_concurrency, size.as_usize()), *encryption).await
+            {
                 Ok(transport) => transports.push(transport),
                 Err(error)
                     if arguments.gateway.fabric.is_empty() || left > 0 || transports.len() > before =>
@@ -133,7 +134,7 @@ async fn transports(arguments: &RdmaArguments, gateway: &BenchedGateway) -> Resu
 
 struct Bench<'a> {
     arguments: &'a RdmaArguments,
-    gateway: &'a BenchedGateway,
+    gateway: &'a TargetGateway,
     transports: &'a [Transport],
 }
 
@@ -143,30 +144,30 @@ impl Bench<'_> {
         operation: Operation,
         size: ByteSize,
         concurrency: usize,
-        objects: &Objects,
+        objects: &ObjectSet,
     ) -> Result<Vec<Row>> {
         let rounds = self.arguments.rounds;
         let slice = Duration::from_secs(self.arguments.seconds) / rounds;
         let mut rows = Vec::new();
-        let mut ways = Vec::new();
+        let mut workers = Vec::new();
         for transport in self.transports {
             let (_, warm) =
-                load::run(operation, objects, transport.ways(concurrency), WARM_UP, &Processes::default())
+                load::run(operation, objects, transport.workers(concurrency), WARM_UP, &Processes::default())
                     .await?;
-            ways.push(warm);
-            let (over, measured, counted) = (transport.name.clone(), Measured::nothing()?, Counters::new());
-            rows.push(Row { over, operation, size, concurrency, measured, counted });
+            workers.push(warm);
+            let (over, measured, counters) = (transport.name.clone(), Measurement::empty()?, Counters::new());
+            rows.push(Row { over, operation, size, concurrency, measured, counters });
         }
         for round in 0..rounds as usize {
-            for at in turns(round, self.transports.len()) {
-                let (Some(row), Some(ways)) = (rows.get_mut(at), ways.get_mut(at)) else { continue };
+            for at in round_order(round, self.transports.len()) {
+                let (Some(row), Some(workers)) = (rows.get_mut(at), workers.get_mut(at)) else { continue };
                 let before = self.gateway.counters().await?;
-                let taken = std::mem::take(ways);
-                let (measured, back) =
+                let taken = std::mem::take(workers);
+                let (measured, returned) =
                     load::run(operation, objects, taken, slice, &self.gateway.processes).await?;
-                *ways = back;
-                row.measured.add(measured)?;
-                counters::add_growth(&mut row.counted, &before, &self.gateway.counters().await?);
+                *workers = returned;
+                row.measured.merge(measured)?;
+                counters::add_delta(&mut row.counters, &before, &self.gateway.counters().await?);
             }
         }
         Ok(rows)
@@ -175,9 +176,9 @@ impl Bench<'_> {
 
 /// The order of a round, so that over the rounds nobody always comes first, nor always after the same one: each order is followed by
 /// its reverse.
-fn turns(round: usize, count: usize) -> Vec<usize> {
-    let turns = (0..count).map(|turn| (round / 2 + turn) % count);
-    if round.is_multiple_of(2) { turns.collect() } else { turns.rev().collect() }
+fn round_order(round: usize, count: usize) -> Vec<usize> {
+    let order = (0..count).map(|turn| (round / 2 + turn) % count);
+    if round.is_multiple_of(2) { order.collect() } else { order.rev().collect() }
 }
 
 impl Row {
@@ -186,53 +187,53 @@ impl Row {
     }
 
     /// Whether it measures the same as another, perhaps over another way.
-    fn is_like(&self, other: &Self) -> bool {
+    fn is_same_case(&self, other: &Self) -> bool {
         (self.operation, self.size, self.concurrency) == (other.operation, other.size, other.concurrency)
     }
 
     /// Microseconds for each operation.
-    fn each_us(&self, seconds: f64) -> f64 {
+    fn us_per_op(&self, seconds: f64) -> f64 {
         seconds * 1e6 / self.measured.operations().max(1) as f64
     }
 
     /// CPU of the servers of a role for each operation, microseconds.
     fn role_us(&self, role: &str) -> f64 {
-        self.each_us(self.measured.cpu.get(role).copied().unwrap_or(0.0))
+        self.us_per_op(self.measured.cpu.get(role).copied().unwrap_or(0.0))
     }
 
     fn client_us(&self) -> f64 {
-        self.each_us(self.measured.client_cpu_seconds)
+        self.us_per_op(self.measured.client_cpu_seconds)
     }
 
     /// GETs whose bytes the gateways had in memory, of a hundred.
     fn cached_percent(&self) -> Option<f64> {
-        let hits = *self.counted.get("cache_hits").filter(|_| self.operation == Operation::Get)?;
+        let hits = *self.counters.get("cache_hits").filter(|_| self.operation == Operation::Get)?;
         Some(hits as f64 * 100.0 / self.measured.operations().max(1) as f64)
     }
 
     /// CPU of the gateways for each operation, where they are told from other servers.
     fn gateway_us(&self) -> Option<f64> {
-        self.measured.cpu.contains_key(GATEWAY).then(|| self.role_us(GATEWAY))
+        self.measured.cpu.contains_key(GATEWAY_ROLE).then(|| self.role_us(GATEWAY_ROLE))
     }
 
     /// Of the client and of what it speaks with.
-    fn ends_us(&self) -> Option<f64> {
+    fn client_and_gateway_us(&self) -> Option<f64> {
         Some(self.client_us() + self.gateway_us()?)
     }
 
-    fn all_us(&self) -> f64 {
-        self.client_us() + self.each_us(self.measured.cpu_seconds())
+    fn total_us(&self) -> f64 {
+        self.client_us() + self.us_per_op(self.measured.cpu_seconds())
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::turns;
+    use super::round_order;
 
     #[test]
-    fn everybody_comes_after_everybody_alike() {
+    fn round_order_is_balanced() {
         for count in 1..5 {
-            let rounds: Vec<_> = (0..2 * count).map(|round| turns(round, count)).collect();
+            let rounds: Vec<_> = (0..2 * count).map(|round| round_order(round, count)).collect();
             for one in 0..count {
                 assert_eq!(rounds.iter().filter(|round| round[0] == one).count(), 2, "{rounds:?}");
                 for other in (0..count).filter(|other| *other != one) {

@@ -1,15 +1,15 @@
 //! The tables of `tenfour bench rdma`, and its JSON.
 
-use super::{GATEWAY, Operation, Row};
-use crate::processes::{NAMED, Processes};
+use super::{GATEWAY_ROLE, Operation, Row};
+use crate::processes::{Processes, SERVER_ROLE};
 use serde_json::{Value, json};
 use std::ops::Add;
-use tenfour_daemon::report::counters::{self, StageUse};
+use tenfour_daemon::report::counters::{self, StageUsage};
 use tenfour_daemon::table;
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 
 /// Columns that say what a row is about.
-const WHAT: [&str; 4] = ["operation", "size", "in flight", "over"];
+const LABEL_COLUMNS: [&str; 4] = ["operation", "size", "in flight", "over"];
 
 pub(super) fn print(rows: &[Row], processes: &Processes) {
     print_measured(rows, processes);
@@ -17,19 +17,19 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
     print_breakdown(rows);
 }
 
-fn what(row: &Row) -> Vec<String> {
+fn label_cells(row: &Row) -> Vec<String> {
     vec![row.operation.name().to_owned(), row.size.to_string(), row.concurrency.to_string(), row.over.clone()]
 }
 
 fn print_measured(rows: &[Row], processes: &Processes) {
     let mut header =
-        [&WHAT[..], &["ops/s", "MB/s", "p50 µs", "p99 µs", "p99.9 µs", "failed", "client"]].concat();
+        [&LABEL_COLUMNS[..], &["ops/s", "MB/s", "p50 µs", "p99 µs", "p99.9 µs", "failed", "client"]].concat();
     let roles = processes.roles();
     header.extend(roles.iter().map(String::as_str));
     header.push("all");
     let row = |row: &Row| {
         let measured = &row.measured;
-        let mut cells = what(row);
+        let mut cells = label_cells(row);
         cells.extend([
             format!("{:.0}", measured.operations_per_second()),
             format!("{:.1}", measured.operations_per_second() * row.size.0 as f64 / 1e6),
@@ -40,7 +40,7 @@ fn print_measured(rows: &[Row], processes: &Processes) {
             format!("{:.0}", row.client_us()),
         ]);
         cells.extend(roles.iter().map(|role| format!("{:.0}", row.role_us(role))));
-        cells.push(format!("{:.0}", row.all_us()));
+        cells.push(format!("{:.0}", row.total_us()));
         cells
     };
     table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
@@ -48,16 +48,16 @@ fn print_measured(rows: &[Row], processes: &Processes) {
         "\n  client … all: CPU µs for each operation, of this process and of all server processes of each role. That of the client and \
          ops/s\n  count all that it does, also to have a PUT's bytes in memory and, as the times do, to compare a GET's."
     );
-    if roles.iter().any(|role| role == NAMED) {
+    if roles.iter().any(|role| role == SERVER_ROLE) {
         println!(
-            "  {NAMED}: all processes of --pids together, whatever they are; only --data tells gateways, nodes and metadata apart."
+            "  {SERVER_ROLE}: all processes of --pids together, whatever they are; only --data tells gateways, nodes and metadata apart."
         );
     }
 }
 
 fn print_ratios(rows: &[Row], processes: &Processes) {
-    let has_gateway = processes.roles().iter().any(|role| role == GATEWAY);
-    let mut header = [&WHAT[..], &["ops/s", "p50", "p99", "CPU client"]].concat();
+    let has_gateway = processes.roles().iter().any(|role| role == GATEWAY_ROLE);
+    let mut header = [&LABEL_COLUMNS[..], &["ops/s", "p50", "p99", "CPU client"]].concat();
     if has_gateway {
         header.push("CPU client + gateway");
     }
@@ -65,11 +65,11 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         header.push("CPU all");
     }
     let natives = rows.iter().filter(|row| !row.is_http());
-    let pairs =
-        natives.filter_map(|row| Some((row, rows.iter().find(|http| http.is_http() && http.is_like(row))?)));
+    let pairs = natives
+        .filter_map(|row| Some((row, rows.iter().find(|http| http.is_http() && http.is_same_case(row))?)));
     let line = |(row, http): (&Row, &Row)| {
         let ratio = |of: &dyn Fn(&Row) -> f64| format!("{:.2}", of(row) / of(http));
-        let mut cells = what(row);
+        let mut cells = label_cells(row);
         cells.extend([
             ratio(&|row| row.measured.operations_per_second()),
             ratio(&|row| row.measured.quantile_us(0.5)),
@@ -77,10 +77,10 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
             ratio(&Row::client_us),
         ]);
         if has_gateway {
-            cells.push(ratio(&|row| row.ends_us().unwrap_or(f64::NAN)));
+            cells.push(ratio(&|row| row.client_and_gateway_us().unwrap_or(f64::NAN)));
         }
         if !processes.is_empty() {
-            cells.push(ratio(&Row::all_us));
+            cells.push(ratio(&Row::total_us));
         }
         cells
     };
@@ -104,14 +104,16 @@ struct Breakdown {
 }
 
 impl Breakdown {
-    fn of(row: &Row) -> Option<Self> {
-        let stages = counters::stages(&counters::Counters::new(), &row.counted);
+    fn from_row(row: &Row) -> Option<Self> {
+        let stages = counters::stages(&counters::Counters::new(), &row.counters);
         if stages.is_empty() || row.size.0 > STRIPE_DATA_BYTES_MAX as u64 {
             return None;
         }
-        let sum = |names: &[&str], of: fn(&StageUse) -> f64| {
+        let sum = |names: &[&str], of: fn(&StageUsage) -> f64| {
             // Not `sum()`, which makes -0 of no stage.
-            row.each_us(stages.iter().filter(|stage| names.contains(&stage.name)).map(of).fold(0.0, f64::add))
+            row.us_per_op(
+                stages.iter().filter(|stage| names.contains(&stage.name)).map(of).fold(0.0, f64::add),
+            )
         };
         let wall = |name: &str| sum(&[name], |stage| stage.wall_seconds);
         let mean_us = row.measured.latency_ns.mean() / 1e3;
@@ -130,20 +132,22 @@ impl Breakdown {
 
 fn print_breakdown(rows: &[Row]) {
     let cells = rows.iter().filter_map(|row| {
-        let Breakdown { mean_us, metadata_us, nodes_us, copy_us, rest_us } = Breakdown::of(row)?;
+        let Breakdown { mean_us, metadata_us, nodes_us, copy_us, rest_us } = Breakdown::from_row(row)?;
         let times = [Some(mean_us), Some(metadata_us), Some(nodes_us), copy_us, Some(rest_us)];
         let others = [Some(row.client_us()), row.gateway_us(), row.cached_percent()];
         let cell = |us: Option<f64>| us.map_or("–".to_owned(), |us| format!("{us:.0}"));
-        Some(what(row).into_iter().chain(times.into_iter().chain(others).map(cell)).collect())
+        Some(label_cells(row).into_iter().chain(times.into_iter().chain(others).map(cell)).collect())
     });
     let cells: Vec<Vec<String>> = cells.collect();
     if cells.is_empty() {
         return;
     }
     println!("\n  where the time goes, µs of an operation on average:");
-    let header =
-        [&WHAT[..], &["mean", "metadata", "nodes", "copy", "rest", "CPU client", "CPU gateway", "cached %"]]
-            .concat();
+    let header = [
+        &LABEL_COLUMNS[..],
+        &["mean", "metadata", "nodes", "copy", "rest", "CPU client", "CPU gateway", "cached %"],
+    ]
+    .concat();
     table::print(&header, &cells);
     println!(
         "\n  metadata: the manifest read (GET) or committed (PUT). nodes: from the question to them to verified bytes or 14 durable \
@@ -160,7 +164,7 @@ fn print_breakdown(rows: &[Row]) {
 pub(super) fn as_json(rows: &[Row]) -> Value {
     let one = |row: &Row| {
         let measured = &row.measured;
-        let breakdown = Breakdown::of(row).map(|breakdown| {
+        let breakdown = Breakdown::from_row(row).map(|breakdown| {
             json!({
                 "mean_us": breakdown.mean_us,
                 "metadata_us": breakdown.metadata_us,
@@ -182,12 +186,12 @@ pub(super) fn as_json(rows: &[Row]) -> Value {
             "p99_us": measured.quantile_us(0.99),
             "p999_us": measured.quantile_us(0.999),
             "client_cpu_us_per_operation": row.client_us(),
-            "client_and_gateway_cpu_us_per_operation": row.ends_us(),
-            "all_cpu_us_per_operation": row.all_us(),
+            "client_and_gateway_cpu_us_per_operation": row.client_and_gateway_us(),
+            "all_cpu_us_per_operation": row.total_us(),
             "cpu_seconds_by_role": measured.cpu,
             "breakdown": breakdown,
             "cached_percent": row.cached_percent(),
-            "counted": row.counted,
+            "counted": row.counters,
         })
     };
     json!({ "rows": rows.iter().map(one).collect::<Vec<_>>() })

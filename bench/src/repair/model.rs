@@ -8,18 +8,18 @@ use clap::{Args as _, Command, FromArgMatches as _};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_daemon::table;
 use tenfour_placement::{
-    ClusterMap, Node, NodeState, Target, TargetState, diff, group_count_to_ask_for, plan, refill,
+    ClusterMap, Node, NodeState, Target, TargetState, diff, plan, recommended_group_count, refill,
 };
 use tenfour_report::units::ByteSize;
 use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::{Level, NodeId, TargetId};
 
 /// Stripes of each placement group that are counted: enough to even out which ten shards are read.
-const PORTIONS: usize = 26;
+const SAMPLE_STRIPES: usize = 26;
 
 /// The clusters, and what their machines can do.
 #[derive(clap::Args, Clone, Debug)]
-pub(crate) struct Size {
+pub(crate) struct ModelArguments {
     /// Only compute how long a lost disk takes in clusters of these sizes; nothing is started.
     #[arg(long)]
     pub(super) model: bool,
@@ -54,10 +54,10 @@ pub(crate) struct Size {
 
 /// What the busiest disk, link and node have to do, as parts of what was lost.
 #[derive(Clone, Copy, PartialEq, Debug, Default)]
-struct Busiest {
+struct PeakLoad {
     read: f64,
     stored: f64,
-    carried: f64,
+    transferred: f64,
     /// Nodes that compute.
     nodes: usize,
 }
@@ -73,7 +73,7 @@ struct Hours {
 
 impl Hours {
     /// They work side by side.
-    fn all(&self) -> f64 {
+    fn total(&self) -> f64 {
         self.reading.max(self.storing).max(self.links).max(self.cores)
     }
 }
@@ -92,10 +92,10 @@ fn cluster(nodes: u32, disks: u32) -> ClusterMap {
 }
 
 /// The first disk of such a cluster is lost.
-fn lose(nodes: u32, disks: u32, groups: Option<usize>) -> Busiest {
+fn simulate_disk_loss(nodes: u32, disks: u32, groups: Option<usize>) -> PeakLoad {
     let mut map = cluster(nodes, disks);
     map.groups =
-        plan(&map, groups.unwrap_or_else(|| group_count_to_ask_for(map.targets.len(), Level::NEWEST)));
+        plan(&map, groups.unwrap_or_else(|| recommended_group_count(map.targets.len(), Level::NEWEST)));
     let lost = TargetId(0);
     if let Some(target) = map.targets.get_mut(&lost) {
         target.state = TargetState::Poisoned;
@@ -123,45 +123,45 @@ fn lose(nodes: u32, disks: u32, groups: Option<usize>) -> Busiest {
             helpers.insert(node);
         }
     }
-    for moved in moves.iter().cycle().take(moves.len() * PORTIONS) {
+    for moved in moves.iter().cycle().take(moves.len() * SAMPLE_STRIPES) {
         let mut sources = others(moved.group);
         // The quickest are asked first: those that have the least to do.
         let done = |target: &TargetId| read.get(target).copied().unwrap_or_default();
         sources.sort_by(|a, b| done(a).total_cmp(&done(b)));
         for source in sources.into_iter().take(DATA_SHARDS) {
-            *read.entry(source).or_default() += slot / PORTIONS as f64;
+            *read.entry(source).or_default() += slot / SAMPLE_STRIPES as f64;
         }
     }
-    let most = |parts: Vec<f64>| parts.into_iter().fold(0.0, f64::max);
-    Busiest {
-        read: most(read.into_values().collect()),
-        stored: most(stored.into_values().collect()),
-        carried: most(into.into_values().chain(out_of.into_values()).collect()),
+    let max_of = |parts: Vec<f64>| parts.into_iter().fold(0.0, f64::max);
+    PeakLoad {
+        read: max_of(read.into_values().collect()),
+        stored: max_of(stored.into_values().collect()),
+        transferred: max_of(into.into_values().chain(out_of.into_values()).collect()),
         nodes: helpers.len(),
     }
 }
 
-impl Size {
+impl ModelArguments {
     /// As it is without any option.
-    pub(crate) fn by_default() -> Result<Self> {
+    pub(crate) fn with_defaults() -> Result<Self> {
         let options = Self::augment_args(Command::new("model").no_binary_name(true));
         Ok(Self::from_arg_matches(&options.try_get_matches_from::<_, &str>([])?)?)
     }
 
     /// Hours until a lost disk is rebuilt in a cluster of so many nodes.
-    pub(crate) fn rebuilt_after(&self, nodes: u32) -> f64 {
-        self.hours(nodes).all()
+    pub(crate) fn rebuild_hours(&self, nodes: u32) -> f64 {
+        self.hours(nodes).total()
     }
 
     fn hours(&self, nodes: u32) -> Hours {
-        let busiest = lose(nodes, self.disks, self.groups);
+        let busiest = simulate_disk_loss(nodes, self.disks, self.groups);
         let lost = self.disk_size.0 as f64;
         let at = |part: f64, rate: ByteSize| part * lost / rate.0.max(1) as f64 / 3600.0;
         let cores = busiest.nodes as f64 * f64::from(self.cores.max(1));
         Hours {
             reading: at(busiest.read, self.disk_reads),
             storing: at(busiest.stored, self.disk_stores),
-            links: at(busiest.carried, self.link),
+            links: at(busiest.transferred, self.link),
             cores: lost / f64::from(1 << 30) * self.cpu / cores.max(1.0) / 3600.0,
         }
     }
@@ -170,9 +170,9 @@ impl Size {
     pub(super) fn print(&self) {
         let row = |&nodes: &u32| {
             let hours = self.hours(nodes);
-            let shown = [hours.reading, hours.storing, hours.links, hours.cores, hours.all()];
+            let columns = [hours.reading, hours.storing, hours.links, hours.cores, hours.total()];
             let counts = [nodes, self.disks].map(|count| count.to_string());
-            counts.into_iter().chain(shown.map(|hours| format!("{hours:.2}"))).collect::<Vec<_>>()
+            counts.into_iter().chain(columns.map(|hours| format!("{hours:.2}"))).collect::<Vec<_>>()
         };
         let rows: Vec<_> =
             self.nodes.iter().filter(|nodes| **nodes >= TOTAL_SHARDS as u32).map(row).collect();
@@ -192,36 +192,36 @@ mod tests {
     #[derive(Parser)]
     struct Program {
         #[command(flatten)]
-        size: Size,
+        size: ModelArguments,
     }
 
-    fn size(arguments: &[&str]) -> Size {
+    fn size(arguments: &[&str]) -> ModelArguments {
         Program::parse_from(std::iter::once(&"model").chain(arguments)).size
     }
 
     #[test]
-    fn fourteen_nodes_rebuild_a_disk_in_half_a_day_on_the_disks_beside_it() {
-        let busiest = lose(14, 12, None);
+    fn fourteen_nodes_rebuild_onto_sibling_disks_in_half_a_day() {
+        let busiest = simulate_disk_loss(14, 12, None);
         // All of it goes to the eleven others of its node, and is computed by the thirteen other nodes.
         assert!((1.0 / 11.0..1.2 / 11.0).contains(&busiest.stored), "{busiest:?}");
         assert!((10.0 / 156.0..11.0 / 156.0).contains(&busiest.read), "{busiest:?}");
-        assert!((0.99..1.01).contains(&busiest.carried) && busiest.nodes == 13, "{busiest:?}");
+        assert!((0.99..1.01).contains(&busiest.transferred) && busiest.nodes == 13, "{busiest:?}");
         let hours = size(&[]).hours(14);
-        assert!(hours.all() < 12.0 && hours.all() == hours.storing, "{hours:?}");
-        assert!(size(&["--link", "1.1GiB"]).hours(14).all() < 12.0, "also where links carry 10 Gbit/s");
+        assert!(hours.total() < 12.0 && hours.total() == hours.storing, "{hours:?}");
+        assert!(size(&["--link", "1.1GiB"]).hours(14).total() < 12.0, "also where links carry 10 Gbit/s");
     }
 
     #[test]
     fn more_nodes_share_the_work() {
-        let [few, many] = [14, 56].map(|nodes| size(&["--disks", "4"]).hours(nodes).all());
+        let [few, many] = [14, 56].map(|nodes| size(&["--disks", "4"]).hours(nodes).total());
         assert!(many < few / 3.0, "{few} and {many}");
     }
 
     #[test]
-    fn a_disk_is_rebuilt_within_an_hour_however_large_the_cluster_is() {
+    fn large_clusters_rebuild_a_disk_within_an_hour() {
         for nodes in [2400, 6000] {
             let hours = size(&["--disks", "1"]).hours(nodes);
-            assert!(hours.all() < 1.0, "{nodes} nodes: {hours:?}");
+            assert!(hours.total() < 1.0, "{nodes} nodes: {hours:?}");
         }
     }
 }

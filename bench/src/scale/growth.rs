@@ -46,7 +46,7 @@ impl Growth {
 
 /// Something that was measured at one size.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
-pub(super) struct Figure {
+pub(super) struct Measurement {
     /// With its unit.
     what: String,
     growth: Growth,
@@ -54,14 +54,14 @@ pub(super) struct Figure {
     least: f64,
 }
 
-impl Figure {
+impl Measurement {
     pub(super) fn new(what: impl Into<String>, growth: Growth, value: f64) -> Self {
         Self { what: what.into(), growth, value, least: 0.0 }
     }
 
     /// What is less counts as this much. A few microseconds say how near to the core the data of a small cluster lies, and not how the work grows.
-    pub(super) fn counted_from(self, least: f64) -> Self {
-        Self { least, ..self }
+    pub(super) fn with_floor(self, floor: f64) -> Self {
+        Self { least: floor, ..self }
     }
 }
 
@@ -71,7 +71,7 @@ struct Row {
     what: String,
     growth: Growth,
     values: [f64; SIZES],
-    least: f64,
+    floor: f64,
 }
 
 impl Row {
@@ -86,36 +86,40 @@ impl Row {
     }
 
     /// Whether no step multiplies it by more than may be.
-    fn keeps_limit(&self) -> bool {
+    fn is_within_limit(&self) -> bool {
         if self.growth == Growth::Flat {
             return self.values.iter().all(|value| *value <= self.values[0] * self.growth.limit());
         }
         self.values.windows(2).all(|pair| match pair {
-            [before, after] => *after <= before.max(self.least) * self.growth.limit(),
+            [before, after] => *after <= before.max(self.floor) * self.growth.limit(),
             _ => true,
         })
     }
 }
 
 /// What was measured at sizes of one kind.
-pub(super) struct Growths {
+pub(super) struct ScalingTable {
     /// What there is more and more of.
-    of: &'static str,
+    dimension: &'static str,
     sizes: [u64; SIZES],
     rows: Vec<Row>,
 }
 
-impl Growths {
+impl ScalingTable {
     /// Of figures that come in the same order at each size.
-    pub(super) fn new(of: &'static str, sizes: [u64; SIZES], figures: [Vec<Figure>; SIZES]) -> Self {
-        let [first, others @ ..] = figures;
-        let row = |(at, figure): (usize, Figure)| {
+    pub(super) fn new(
+        dimension: &'static str,
+        sizes: [u64; SIZES],
+        metrics: [Vec<Measurement>; SIZES],
+    ) -> Self {
+        let [first, others @ ..] = metrics;
+        let row = |(at, figure): (usize, Measurement)| {
             let [second, third] =
-                others.each_ref().map(|figures| figures.get(at).map_or(f64::NAN, |other| other.value));
+                others.each_ref().map(|metrics| metrics.get(at).map_or(f64::NAN, |other| other.value));
             let values = [figure.value, second, third];
-            Row { what: figure.what, growth: figure.growth, values, least: figure.least }
+            Row { what: figure.what, growth: figure.growth, values, floor: figure.least }
         };
-        Self { of, sizes, rows: first.into_iter().enumerate().map(row).collect() }
+        Self { dimension, sizes, rows: first.into_iter().enumerate().map(row).collect() }
     }
 
     /// How many rows there are.
@@ -124,16 +128,16 @@ impl Growths {
     }
 
     /// What grows more than it may.
-    pub(super) fn beyond(&self) -> impl Iterator<Item = &str> {
-        self.rows.iter().filter(|row| !row.keeps_limit()).map(|row| row.what.as_str())
+    pub(super) fn violations(&self) -> impl Iterator<Item = &str> {
+        self.rows.iter().filter(|row| !row.is_within_limit()).map(|row| row.what.as_str())
     }
 
     pub(super) fn print(&self) {
-        let sizes = self.sizes.map(grouped);
-        let header = [self.of, &sizes[0], &sizes[1], &sizes[2], "exponent", "may be"];
+        let sizes = self.sizes.map(with_separators);
+        let header = [self.dimension, &sizes[0], &sizes[1], &sizes[2], "exponent", "may be"];
         let row = |row: &Row| {
-            let mark = if row.keeps_limit() { "" } else { ", GROWS MORE" };
-            let values = row.values.map(shown).into_iter();
+            let mark = if row.is_within_limit() { "" } else { ", GROWS MORE" };
+            let values = row.values.map(format_value).into_iter();
             std::iter::once(row.what.clone())
                 .chain(values)
                 .chain([format!("{:.2}", row.exponent()), format!("{}{mark}", row.growth.name())])
@@ -147,26 +151,26 @@ impl Growths {
         let row = |row: &Row| {
             json!({
                 "what": row.what, "values": row.values, "exponent": row.exponent(),
-                "may_be": row.growth.name(), "grows_more": !row.keeps_limit(),
+                "may_be": row.growth.name(), "grows_more": !row.is_within_limit(),
             })
         };
-        json!({ "of": self.of, "sizes": self.sizes, "rows": self.rows.iter().map(row).collect::<Vec<_>>() })
+        json!({ "of": self.dimension, "sizes": self.sizes, "rows": self.rows.iter().map(row).collect::<Vec<_>>() })
     }
 }
 
 /// Three digits that count, and all before the point.
-fn shown(value: f64) -> String {
-    let places = match value {
+fn format_value(value: f64) -> String {
+    let decimals = match value {
         value if value >= 99.95 => 0,
         value if value >= 9.995 => 1,
         value if value >= 0.9995 => 2,
         _ => 3,
     };
-    format!("{value:.places$}")
+    format!("{value:.decimals$}")
 }
 
 /// A number in groups of three digits.
-pub(super) fn grouped(number: u64) -> String {
+pub(super) fn with_separators(number: u64) -> String {
     let digits = number.to_string();
     let is_begin = |at: usize| at > 0 && (digits.len() - at).is_multiple_of(3);
     let grouped = digits
@@ -181,31 +185,34 @@ mod tests {
     use super::*;
 
     fn row(growth: Growth, values: [f64; SIZES]) -> Row {
-        Row { what: "x".to_owned(), growth, values, least: 0.0 }
+        Row { what: "x".to_owned(), growth, values, floor: 0.0 }
     }
 
     #[test]
-    fn a_scan_of_everything_is_found_where_something_is_to_be_constant() {
-        assert!(!row(Growth::Constant, [1.0, 10.0, 100.0]).keeps_limit());
-        assert!(row(Growth::Counted, [1.0, 10.0, 100.0]).keeps_limit());
-        assert!(!row(Growth::Counted, [1.0, 10.0, 130.0]).keeps_limit());
-        assert!(row(Growth::Proportional, [1.0, 25.0, 300.0]).keeps_limit(), "caches");
-        assert!(row(Growth::Constant, [1.0, 2.5, 3.0]).keeps_limit(), "caches");
-        assert!(!row(Growth::Fixed, [1000.0, 1001.0, 2000.0]).keeps_limit());
-        assert!(!row(Growth::Proportional, [1.0, 2.0, 100.0]).keeps_limit(), "each step counts");
-        assert!(!row(Growth::Fixed, [1.0, f64::NAN, 1.0]).keeps_limit(), "what was not measured");
+    fn linear_growth_violates_constant_limit() {
+        assert!(!row(Growth::Constant, [1.0, 10.0, 100.0]).is_within_limit());
+        assert!(row(Growth::Counted, [1.0, 10.0, 100.0]).is_within_limit());
+        assert!(!row(Growth::Counted, [1.0, 10.0, 130.0]).is_within_limit());
+        assert!(row(Growth::Proportional, [1.0, 25.0, 300.0]).is_within_limit(), "caches");
+        assert!(row(Growth::Constant, [1.0, 2.5, 3.0]).is_within_limit(), "caches");
+        assert!(!row(Growth::Fixed, [1000.0, 1001.0, 2000.0]).is_within_limit());
+        assert!(!row(Growth::Proportional, [1.0, 2.0, 100.0]).is_within_limit(), "each step counts");
+        assert!(!row(Growth::Fixed, [1.0, f64::NAN, 1.0]).is_within_limit(), "what was not measured");
     }
 
     #[test]
-    fn what_takes_next_to_no_time_may_grow_up_to_what_counts() {
-        let look = |values| Row { least: 0.01, ..row(Growth::Proportional, values) };
-        assert!(look([0.0001, 0.005, 0.2]).keeps_limit());
-        assert!(!look([0.0001, 0.01, 0.4]).keeps_limit() && !look([0.0001, 0.4, 0.4]).keeps_limit());
-        assert!(!look([0.0001, f64::NAN, 0.1]).keeps_limit(), "what was not measured");
+    fn values_below_the_floor_are_ignored() {
+        let noisy_row = |values| Row { floor: 0.01, ..row(Growth::Proportional, values) };
+        assert!(noisy_row([0.0001, 0.005, 0.2]).is_within_limit());
+        assert!(
+            !noisy_row([0.0001, 0.01, 0.4]).is_within_limit()
+                && !noisy_row([0.0001, 0.4, 0.4]).is_within_limit()
+        );
+        assert!(!noisy_row([0.0001, f64::NAN, 0.1]).is_within_limit(), "what was not measured");
     }
 
     #[test]
-    fn the_exponent_says_by_which_power_it_grows() {
+    fn exponent_matches_growth_order() {
         let exponent = |values| row(Growth::Fixed, values).exponent();
         assert!((exponent([1.0, 10.0, 100.0]) - 1.0).abs() < 1e-9);
         assert!((exponent([3.0, 300.0, 30_000.0]) - 2.0).abs() < 1e-9);
@@ -213,10 +220,10 @@ mod tests {
     }
 
     #[test]
-    fn numbers_can_be_read() {
-        assert_eq!([0, 999, 1000, 12_345_678].map(grouped), ["0", "999", "1,000", "12,345,678"]);
+    fn numbers_are_formatted_readably() {
+        assert_eq!([0, 999, 1000, 12_345_678].map(with_separators), ["0", "999", "1,000", "12,345,678"]);
         assert_eq!(
-            [0.0123, 1.234, 12.34, 99.97, 123_456.0].map(shown),
+            [0.0123, 1.234, 12.34, 99.97, 123_456.0].map(format_value),
             ["0.012", "1.23", "12.3", "100", "123456"]
         );
     }

@@ -14,7 +14,7 @@ pub use reading::{ReaderArguments, run_reader};
 
 use super::repair::model;
 use anyhow::{Context, Result, bail, ensure};
-use growth::{Figure, Growth, Growths, SIZES, grouped};
+use growth::{Growth, Measurement, SIZES, ScalingTable, with_separators};
 use indicatif::{ProgressBar, ProgressStyle};
 use serde_json::json;
 use std::path::{Path, PathBuf};
@@ -53,12 +53,12 @@ pub struct ScaleArguments {
 }
 
 /// What all parts of the measurement need.
-struct Course<'a> {
+struct ScaleRun<'a> {
     stop: &'a AtomicBool,
     bar: ProgressBar,
 }
 
-impl Course<'_> {
+impl ScaleRun<'_> {
     /// Ends the work when somebody wants that: what it made is removed then.
     fn check(&self) -> Result<()> {
         ensure!(!self.stop.load(Ordering::Relaxed), "interrupted: what it had made is removed");
@@ -72,102 +72,105 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
     let (json, stopped) = (arguments.json.clone(), Arc::clone(&stop));
     let mut work = tokio::task::spawn_blocking(move || measure(&arguments, &stopped));
-    let growths = tokio::select! {
+    let tables = tokio::select! {
         done = &mut work => done??,
-        _ = interrupt.recv() => end(&stop, work).await?,
-        _ = terminate.recv() => end(&stop, work).await?,
+        _ = interrupt.recv() => stop_and_wait(&stop, work).await?,
+        _ = terminate.recv() => stop_and_wait(&stop, work).await?,
     };
-    growths.iter().for_each(Growths::print);
+    tables.iter().for_each(ScalingTable::print);
     if let Some(path) = json {
-        let document = json!({ "tables": growths.iter().map(Growths::to_json).collect::<Vec<_>>() });
+        let document = json!({ "tables": tables.iter().map(ScalingTable::to_json).collect::<Vec<_>>() });
         std::fs::write(&path, serde_json::to_vec_pretty(&document)?)
             .with_context(|| format!("cannot write {}", path.display()))?;
     }
-    let beyond: Vec<&str> = growths.iter().flat_map(Growths::beyond).collect();
-    if !beyond.is_empty() {
-        let rows: usize = growths.iter().map(Growths::len).sum();
-        bail!("{} of {rows} figures grow more than they may: {}", beyond.len(), beyond.join("; "));
+    let violations: Vec<&str> = tables.iter().flat_map(ScalingTable::violations).collect();
+    if !violations.is_empty() {
+        let rows: usize = tables.iter().map(ScalingTable::len).sum();
+        bail!("{} of {rows} figures grow more than they may: {}", violations.len(), violations.join("; "));
     }
     Ok(())
 }
 
 /// Waits until the work has ended, and removed what it made.
-async fn end(stop: &AtomicBool, work: tokio::task::JoinHandle<Result<Vec<Growths>>>) -> Result<Vec<Growths>> {
+async fn stop_and_wait(
+    stop: &AtomicBool,
+    work: tokio::task::JoinHandle<Result<Vec<ScalingTable>>>,
+) -> Result<Vec<ScalingTable>> {
     stop.store(true, Ordering::Relaxed);
     work.await?
 }
 
-fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<Growths>> {
-    let place = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
+fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingTable>> {
+    let parent = arguments.data.clone().unwrap_or_else(std::env::temp_dir);
     if !arguments.only_users {
-        objects::check_room(&place, arguments.objects)?;
+        objects::check_free_space(&parent, arguments.objects)?;
     }
-    let folder = tempfile::Builder::new()
+    let dir = tempfile::Builder::new()
         .prefix("tenfour-bench-")
-        .tempdir_in(&place)
-        .with_context(|| format!("no folder can be made in {}", place.display()))?;
+        .tempdir_in(&parent)
+        .with_context(|| format!("no folder can be made in {}", parent.display()))?;
     let style =
         ProgressStyle::with_template("{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left")?;
-    let course = Course { stop, bar: ProgressBar::new(arguments.objects).with_style(style) };
-    course.bar.enable_steady_tick(TICK);
+    let run = ScaleRun { stop, bar: ProgressBar::new(arguments.objects).with_style(style) };
+    run.bar.enable_steady_tick(TICK);
 
-    let mut growths =
-        if arguments.only_users { Vec::new() } else { measure_storage(arguments, &course, folder.path())? };
+    let mut tables =
+        if arguments.only_users { Vec::new() } else { measure_storage(arguments, &run, dir.path())? };
 
-    course.bar.set_style(ProgressStyle::with_template(SPINNER)?);
-    let users = tens(arguments.users);
-    let in_settings = at_each(users, |size| {
-        course.bar.set_message(format!("{} users", grouped(size)));
-        settings::measure(&course, &folder.path().join(format!("users-{size}")), size)
+    run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
+    let users = three_sizes(arguments.users);
+    let in_settings = measure_each_size(users, |size| {
+        run.bar.set_message(format!("{} users", with_separators(size)));
+        settings::measure(&run, &dir.path().join(format!("users-{size}")), size)
     })?;
-    growths.push(Growths::new("users with two buckets each, CPU time", users, in_settings));
-    course.bar.finish_and_clear();
-    folder.close().context("the temporary folder cannot be removed")?;
-    Ok(growths)
+    tables.push(ScalingTable::new("users with two buckets each, CPU time", users, in_settings));
+    run.bar.finish_and_clear();
+    dir.close().context("the temporary folder cannot be removed")?;
+    Ok(tables)
 }
 
 /// Objects, disks and nodes.
-fn measure_storage(arguments: &ScaleArguments, course: &Course<'_>, folder: &Path) -> Result<Vec<Growths>> {
-    course.bar.set_message("objects");
-    let (index, mut stored) = (folder.join("index"), 0);
-    let objects = tens(arguments.objects);
-    let in_index = at_each(objects, |size| {
-        let figures = objects::measure(course, &index, stored, size)?;
+fn measure_storage(arguments: &ScaleArguments, run: &ScaleRun<'_>, dir: &Path) -> Result<Vec<ScalingTable>> {
+    run.bar.set_message("objects");
+    let (index, mut stored) = (dir.join("index"), 0);
+    let objects = three_sizes(arguments.objects);
+    let in_index = measure_each_size(objects, |size| {
+        let metrics = objects::measure(run, &index, stored, size)?;
         stored = size;
-        Ok(figures)
+        Ok(metrics)
     })?;
     std::fs::remove_dir_all(&index)?;
 
-    course.bar.set_style(ProgressStyle::with_template(SPINNER)?);
-    let disks = tens(arguments.disks.into());
-    let in_cluster = at_each(disks, |size| {
-        course.bar.set_message(format!("a cluster of {} disks", grouped(size)));
-        cluster::measure(course, &folder.join(format!("cluster-{size}")), size as u32)
+    run.bar.set_style(ProgressStyle::with_template(SPINNER)?);
+    let disks = three_sizes(arguments.disks.into());
+    let in_cluster = measure_each_size(disks, |size| {
+        run.bar.set_message(format!("a cluster of {} disks", with_separators(size)));
+        cluster::measure(run, &dir.join(format!("cluster-{size}")), size as u32)
     })?;
 
-    let by_default = model::Size::by_default()?;
-    let in_model = at_each(MODEL_NODES, |size| {
-        course.check()?;
-        course.bar.set_message(format!("a disk is rebuilt by {} nodes", grouped(size)));
-        let hours = by_default.rebuilt_after(size as u32);
-        Ok(vec![Figure::new("a lost disk is rebuilt after: h", Growth::Constant, hours)])
+    let default_model = model::ModelArguments::with_defaults()?;
+    let in_model = measure_each_size(MODEL_NODES, |size| {
+        run.check()?;
+        run.bar.set_message(format!("a disk is rebuilt by {} nodes", with_separators(size)));
+        let hours = default_model.rebuild_hours(size as u32);
+        Ok(vec![Measurement::new("a lost disk is rebuilt after: h", Growth::Constant, hours)])
     })?;
     Ok(vec![
-        Growths::new("objects in an index group", objects, in_index),
-        Growths::new("disks, each in its own node", disks, in_cluster),
-        Growths::new("nodes with 12 disks, by the model", MODEL_NODES, in_model),
+        ScalingTable::new("objects in an index group", objects, in_index),
+        ScalingTable::new("disks, each in its own node", disks, in_cluster),
+        ScalingTable::new("nodes with 12 disks, by the model", MODEL_NODES, in_model),
     ])
 }
 
 /// A hundredth, a tenth, and all.
-fn tens(largest: u64) -> [u64; SIZES] {
+fn three_sizes(largest: u64) -> [u64; SIZES] {
     [largest / 100, largest / 10, largest]
 }
 
-fn at_each(
+fn measure_each_size(
     [first, second, third]: [u64; SIZES],
-    mut measure: impl FnMut(u64) -> Result<Vec<Figure>>,
-) -> Result<[Vec<Figure>; SIZES]> {
+    mut measure: impl FnMut(u64) -> Result<Vec<Measurement>>,
+) -> Result<[Vec<Measurement>; SIZES]> {
     Ok([measure(first)?, measure(second)?, measure(third)?])
 }
 
@@ -182,13 +185,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_small_cluster_registers_beats_loses_a_disk_and_grows() {
-        let (folder, stop) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
-        let course = Course { stop: &stop, bar: ProgressBar::hidden() };
-        let figures = cluster::measure(&course, &folder.path().join("cluster"), 24).unwrap();
-        assert!(figures.len() > 10, "{figures:?}");
+    fn small_cluster_benchmark_runs() {
+        let (dir, stop) = (tempfile::tempdir().unwrap(), AtomicBool::new(false));
+        let run = ScaleRun { stop: &stop, bar: ProgressBar::hidden() };
+        let metrics = cluster::measure(&run, &dir.path().join("cluster"), 24).unwrap();
+        assert!(metrics.len() > 10, "{metrics:?}");
         stop.store(true, Ordering::Relaxed);
-        let error = cluster::measure(&course, &folder.path().join("stopped"), 24).unwrap_err();
+        let error = cluster::measure(&run, &dir.path().join("stopped"), 24).unwrap_err();
         assert!(error.to_string().contains("interrupted"));
     }
 }

@@ -3,8 +3,8 @@
 //! Keys are scattered over all folders, and each size has them evenly everywhere, as if the objects of one bucket came from many clients. Ten objects
 //! share a stripe.
 
-use super::Course;
-use super::growth::{Figure, Growth, grouped};
+use super::ScaleRun;
+use super::growth::{Growth, Measurement, with_separators};
 use crate::processes::cpu_seconds;
 use anyhow::{Context, Result, bail, ensure};
 use std::fs;
@@ -30,89 +30,89 @@ const OBJECT_BYTES: u32 = 100 << 10;
 /// Keys are places in a circle of 2³² that each next one goes on by the golden ratio: they are never the same, and always spread evenly.
 const GOLDEN: u32 = 0x9e37_79b1;
 /// Commands that are applied together; a gateway's replies are forgotten after as many.
-const TOGETHER: u64 = 4096;
+const BATCH_SIZE: u64 = 4096;
 /// What an object takes on disk, with what merging tables needs beside them, bytes.
-const ROOM_PER_OBJECT: u64 = 250;
+const DISK_BYTES_PER_OBJECT: u64 = 250;
 /// What has to stay free, bytes.
-const ROOM_LEFT: u64 = 1 << 30;
+const FREE_BYTES_MIN: u64 = 1 << 30;
 /// Tables are merged in the background: it is waited for, so long at most.
-const QUIET_WITHIN: Duration = Duration::from_secs(900);
-const QUIET_LOOK: Duration = Duration::from_secs(1);
+const COMPACTION_TIMEOUT: Duration = Duration::from_secs(900);
+const COMPACTION_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// CPU of a look in which nothing was merged, seconds.
-const QUIET_CPU: f64 = 0.1;
+const IDLE_CPU_SECONDS: f64 = 0.1;
 
 /// Where a key is in the circle.
-fn place(number: u64) -> u32 {
+fn key_position(number: u64) -> u32 {
     (number as u32).wrapping_mul(GOLDEN)
 }
 
 /// The key at a place.
-pub(super) fn key_at(place: u32) -> String {
-    format!("data/{:04x}/{:04x}.jpg", place >> 16, place & 0xffff)
+pub(super) fn key_at(position: u32) -> String {
+    format!("data/{:04x}/{:04x}.jpg", position >> 16, position & 0xffff)
 }
 
 pub(super) fn key(number: u64) -> Result<ObjectKey> {
-    Ok(ObjectKey::new(&key_at(place(number)))?)
+    Ok(ObjectKey::new(&key_at(key_position(number)))?)
 }
 
 /// Refuses what the disk has no room for, before anything is written.
-pub(super) fn check_room(folder: &Path, objects: u64) -> Result<()> {
-    let (free, needed) = (free_bytes(folder)?, objects * ROOM_PER_OBJECT + ROOM_LEFT);
+pub(super) fn check_free_space(dir: &Path, objects: u64) -> Result<()> {
+    let (free, needed) = (free_bytes(dir)?, objects * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN);
     if free < needed {
         bail!(
             "{} has {} free, and {} objects need about {}: give fewer by --objects, or a folder on another disk by --data",
-            folder.display(),
+            dir.display(),
             ByteSize(free),
-            grouped(objects),
+            with_separators(objects),
             ByteSize(needed)
         );
     }
     Ok(())
 }
 
-fn free_bytes(folder: &Path) -> Result<u64> {
-    let disk = rustix::fs::statvfs(folder).with_context(|| format!("cannot look at {}", folder.display()))?;
+fn free_bytes(dir: &Path) -> Result<u64> {
+    let disk = rustix::fs::statvfs(dir).with_context(|| format!("cannot look at {}", dir.display()))?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
 /// Stores the objects that are missing up to a number, and measures what these cost and what is read with all of them.
-pub(super) fn measure(course: &Course<'_>, folder: &Path, from: u64, to: u64) -> Result<Vec<Figure>> {
+pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, from: u64, to: u64) -> Result<Vec<Measurement>> {
     let pid = std::process::id();
-    let (began_cpu, mut took) = (cpu_seconds(pid)?, Duration::ZERO);
-    let mut group = IndexGroup::open(folder)?;
+    let (started_cpu, mut elapsed) = (cpu_seconds(pid)?, Duration::ZERO);
+    let mut group = IndexGroup::open(dir)?;
     if from == 0 {
-        group.apply(&founding())?;
+        group.apply(&initial_commands())?;
     }
-    for first in (from..to).step_by(TOGETHER as usize) {
-        course.check()?;
-        ensure!(free_bytes(folder)? > ROOM_LEFT, "the disk of {} is nearly full", folder.display());
-        let next = to.min(first + TOGETHER);
-        took += store(&mut group, first, next)?;
-        course.bar.inc(next - first);
+    for first in (from..to).step_by(BATCH_SIZE as usize) {
+        run.check()?;
+        ensure!(free_bytes(dir)? > FREE_BYTES_MIN, "the disk of {} is nearly full", dir.display());
+        let next = to.min(first + BATCH_SIZE);
+        elapsed += store(&mut group, first, next)?;
+        run.bar.inc(next - first);
     }
-    until_quiet(course)?;
+    wait_for_compaction(run)?;
     drop(group);
-    let (stored, cpu) = ((to - from) as f64, cpu_seconds(pid)? - began_cpu);
-    let mut figures = vec![
-        Figure::new("PUT: µs", Growth::Constant, took.as_secs_f64() * 1e6 / stored),
-        Figure::new("PUT: CPU µs, with all that follows", Growth::Constant, cpu * 1e6 / stored),
-        Figure::new("disk: bytes an object", Growth::Constant, disk_bytes(folder)? as f64 / to as f64),
+    let (stored, cpu) = ((to - from) as f64, cpu_seconds(pid)? - started_cpu);
+    let mut metrics = vec![
+        Measurement::new("PUT: µs", Growth::Constant, elapsed.as_secs_f64() * 1e6 / stored),
+        Measurement::new("PUT: CPU µs, with all that follows", Growth::Constant, cpu * 1e6 / stored),
+        Measurement::new("disk: bytes an object", Growth::Constant, disk_bytes(dir)? as f64 / to as f64),
     ];
-    figures.extend(read_elsewhere(course, folder, to)?);
-    Ok(figures)
+    metrics.extend(measure_reads_in_child(run, dir, to)?);
+    Ok(metrics)
 }
 
 /// What a new group is told first.
-fn founding() -> Vec<Envelope<IndexCommand>> {
+fn initial_commands() -> Vec<Envelope<IndexCommand>> {
     let slots = Fence::Slots(vec![INDEX_GROUP; usize::from(KEY_SLOTS)]);
-    let most = u32::MAX;
+    let limit = u32::MAX;
     let commands = [
         IndexCommand::Fence { number: 1, fence: slots },
         IndexCommand::Fence { number: 2, fence: Fence::LeaseGranted(LEASE) },
         // Versions, then uploads.
-        IndexCommand::CountUsage { most },
-        IndexCommand::CountUsage { most },
-        IndexCommand::ListStripes { most },
+        IndexCommand::CountUsage { limit },
+        IndexCommand::CountUsage { limit },
+        IndexCommand::ListStripes { limit },
     ];
     commands.into_iter().map(internal).collect()
 }
@@ -126,8 +126,8 @@ pub(super) fn store(group: &mut IndexGroup, from: u64, to: u64) -> Result<Durati
     let commands = (from..to).map(put).collect::<Result<Vec<_>>>()?;
     let watermark =
         Watermark { commands_below: to + 1, stripes_below: to / PER_STRIPE, reads_below: u64::MAX };
-    let took = group.apply(&commands)?;
-    Ok(took + group.apply(&[internal(IndexCommand::Watermark { lease: LEASE, watermark })])?)
+    let elapsed = group.apply(&commands)?;
+    Ok(elapsed + group.apply(&[internal(IndexCommand::Watermark { lease: LEASE, watermark })])?)
 }
 
 /// A PUT of a small object that shares its stripe with those beside it.
@@ -170,14 +170,14 @@ fn noise(number: u64) -> [u8; 16] {
 }
 
 /// Returns when tables are no longer merged, or when that takes too long to be waited for.
-fn until_quiet(course: &Course<'_>) -> Result<()> {
-    let (began, pid) = (Instant::now(), std::process::id());
+fn wait_for_compaction(run: &ScaleRun<'_>) -> Result<()> {
+    let (started, pid) = (Instant::now(), std::process::id());
     let mut before = cpu_seconds(pid)?;
-    while began.elapsed() < QUIET_WITHIN {
-        course.check()?;
-        std::thread::sleep(QUIET_LOOK);
+    while started.elapsed() < COMPACTION_TIMEOUT {
+        run.check()?;
+        std::thread::sleep(COMPACTION_POLL_INTERVAL);
         let now = cpu_seconds(pid)?;
-        if now - before < QUIET_CPU {
+        if now - before < IDLE_CPU_SECONDS {
             break;
         }
         before = now;
@@ -186,10 +186,10 @@ fn until_quiet(course: &Course<'_>) -> Result<()> {
 }
 
 /// What a folder takes on disk, with all below it.
-fn disk_bytes(folder: &Path) -> Result<u64> {
+fn disk_bytes(dir: &Path) -> Result<u64> {
     use std::os::unix::fs::MetadataExt as _;
     let mut bytes = 0;
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         let metadata = entry.metadata()?;
         bytes += if metadata.is_dir() { disk_bytes(&entry.path())? } else { metadata.blocks() * 512 };
@@ -198,15 +198,15 @@ fn disk_bytes(folder: &Path) -> Result<u64> {
 }
 
 /// Reads in a process of its own: its memory is that of a replica with so many objects, and its caches are empty at first.
-fn read_elsewhere(course: &Course<'_>, folder: &Path, objects: u64) -> Result<Vec<Figure>> {
+fn measure_reads_in_child(run: &ScaleRun<'_>, dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     let output = Command::new(std::env::current_exe()?)
         .args(["bench", "scale-reader", "--objects", &objects.to_string(), "--folder"])
-        .arg(folder)
+        .arg(dir)
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
         .context("cannot start the process that reads")?;
-    course.check()?;
+    run.check()?;
     ensure!(output.status.success(), "the process that reads has failed: {}", output.status);
     serde_json::from_slice(&output.stdout).context("what the process that reads says")
 }
@@ -218,30 +218,30 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn keys_are_never_the_same_and_spread_evenly() {
-        let keys: BTreeSet<String> = (0..20_000).map(|number| key_at(place(number))).collect();
+    fn keys_are_unique_and_evenly_spread() {
+        let keys: BTreeSet<String> = (0..20_000).map(|number| key_at(key_position(number))).collect();
         assert_eq!(keys.len(), 20_000);
         let first_half = keys.range(..key_at(1 << 31)).count();
         assert!((9_990..10_010).contains(&first_half), "{first_half}");
     }
 
     #[test]
-    fn what_was_stored_in_two_goes_is_read_as_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut group = IndexGroup::open(folder.path()).unwrap();
-        group.apply(&founding()).unwrap();
+    fn objects_stored_in_two_batches_are_all_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut group = IndexGroup::open(dir.path()).unwrap();
+        group.apply(&initial_commands()).unwrap();
         store(&mut group, 0, 3_333).unwrap();
         drop(group);
-        let mut group = IndexGroup::open(folder.path()).unwrap();
+        let mut group = IndexGroup::open(dir.path()).unwrap();
         store(&mut group, 3_333, 10_000).unwrap();
         drop(group);
-        let figures = reading::measure(folder.path(), 10_000).unwrap();
-        assert!(figures.len() > 10, "{figures:?}");
+        let metrics = reading::measure(dir.path(), 10_000).unwrap();
+        assert!(metrics.len() > 10, "{metrics:?}");
     }
 
     #[test]
-    fn a_disk_without_room_is_refused() {
-        let error = check_room(Path::new("/"), 1 << 50).unwrap_err().to_string();
+    fn insufficient_free_space_is_rejected() {
+        let error = check_free_space(Path::new("/"), 1 << 50).unwrap_err().to_string();
         assert!(error.contains("--objects") && error.contains("--data"), "{error}");
     }
 }

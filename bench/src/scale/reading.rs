@@ -3,20 +3,20 @@
 //! The queries are those that gateways and nodes send. Rows are counted as the state machine looks at them: a count tells a search from a scan however
 //! fast the machine is.
 
-use super::growth::{Figure, Growth, grouped};
+use super::growth::{Growth, Measurement, with_separators};
 use super::objects::{BUCKET, PER_STRIPE, PLACEMENT_GROUPS, key, key_at};
 use crate::processes::peak_kib;
 use anyhow::{Result, bail, ensure};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tenfour_metadata::server::bench::{Asked, IndexGroup};
+use tenfour_metadata::server::bench::{IndexGroup, Measured};
 use tenfour_metadata_client::api::index::{STRIPES_MAX, StripeSelector, VersionsRequest};
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery, ListRequest};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListRequest};
 use tenfour_types::GroupId;
 use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// How often the tables are opened.
-const OPENINGS: usize = 3;
+const OPEN_REPEATS: usize = 3;
 /// Objects that are looked up, each once: few enough that hardly any two are neighbours, also where there are few.
 const LOOKUPS: u64 = 500;
 /// Pages of each kind.
@@ -51,132 +51,134 @@ pub fn run_reader(arguments: &ReaderArguments) -> Result<()> {
 
 /// What several answers took.
 #[derive(Default)]
-struct Sum {
-    answers: u32,
+struct QueryTotals {
+    queries: u32,
     took: Duration,
     rows: u64,
     bytes: u64,
 }
 
-impl Sum {
-    fn add<A>(&mut self, asked: &Asked<A>) {
-        self.answers += 1;
-        self.took += asked.took;
-        self.rows += asked.rows;
-        self.bytes += asked.bytes;
+impl QueryTotals {
+    fn add<A>(&mut self, reply: &Measured<A>) {
+        self.queries += 1;
+        self.took += reply.elapsed;
+        self.rows += reply.rows;
+        self.bytes += reply.bytes;
     }
 
     /// Time, rows and bytes of one of so many parts.
-    fn figures(&self, what: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Figure; 3] {
+    fn metrics(&self, what: &str, parts: f64, [time, counts]: [Growth; 2]) -> [Measurement; 3] {
         [
-            Figure::new(format!("{what}: µs"), time, self.took.as_secs_f64() * 1e6 / parts),
-            Figure::new(format!("{what}: rows read"), counts, self.rows as f64 / parts),
-            Figure::new(format!("{what}: bytes sent"), counts, self.bytes as f64 / parts),
+            Measurement::new(format!("{what}: µs"), time, self.took.as_secs_f64() * 1e6 / parts),
+            Measurement::new(format!("{what}: rows read"), counts, self.rows as f64 / parts),
+            Measurement::new(format!("{what}: bytes sent"), counts, self.bytes as f64 / parts),
         ]
     }
 
     /// Of each answer, which is to stay as it is.
-    fn constant(&self, what: &str) -> [Figure; 3] {
-        self.figures(what, f64::from(self.answers), [Growth::Constant, Growth::Fixed])
+    fn constant(&self, what: &str) -> [Measurement; 3] {
+        self.metrics(what, f64::from(self.queries), [Growth::Constant, Growth::Fixed])
     }
 }
 
 /// Everything that is read with so many objects.
-pub(super) fn measure(folder: &Path, objects: u64) -> Result<Vec<Figure>> {
+pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     let (mut openings, mut opened) = (Vec::new(), None);
-    for _ in 0..OPENINGS {
+    for _ in 0..OPEN_REPEATS {
         drop(opened.take());
-        let began = Instant::now();
-        opened = Some(IndexGroup::open(folder)?);
-        openings.push(began.elapsed());
+        let started = Instant::now();
+        opened = Some(IndexGroup::open(dir)?);
+        openings.push(started.elapsed());
     }
     let Some(group) = opened else { bail!("nothing was opened") };
     let opening = super::median(&mut openings);
-    let mut figures = vec![Figure::new("opening the tables: ms", Growth::Proportional, opening * 1e3)];
+    let mut metrics = vec![Measurement::new("opening the tables: ms", Growth::Proportional, opening * 1e3)];
 
-    figures.extend(lookups(&group, objects)?.constant("GET"));
+    metrics.extend(lookups(&group, objects)?.constant("GET"));
     let last = (u128::from(LAST_KEYS) << 32) / u128::from(objects);
     let pages = [("first", None), ("middle", Some(1 << 31)), ("last", Some(u32::MAX - last as u32))];
-    for (which, after) in pages {
-        figures.extend(pages_of_keys(&group, after, None)?.constant(&format!("LIST, {which} page")));
+    for (position, after) in pages {
+        metrics.extend(pages_of_keys(&group, after, None)?.constant(&format!("LIST, {position} page")));
     }
-    figures.extend(pages_of_keys(&group, None, Some("/"))?.constant("LIST, a page of folders"));
-    figures.extend(lifecycle(&group)?);
-    figures.extend(stripes(&group, objects)?);
+    metrics.extend(pages_of_keys(&group, None, Some("/"))?.constant("LIST, a page of folders"));
+    metrics.extend(lifecycle(&group)?);
+    metrics.extend(stripes(&group, objects)?);
 
     let backup = group.back_up()?;
-    ensure!(backup.rows > objects, "a snapshot of {} rows", grouped(backup.rows));
-    figures.extend([
-        Figure::new("a backup: s", Growth::Proportional, backup.took.as_secs_f64()),
-        Figure::new("a backup: MB", Growth::Counted, backup.bytes as f64 / 1e6),
+    ensure!(backup.rows > objects, "a snapshot of {} rows", with_separators(backup.rows));
+    metrics.extend([
+        Measurement::new("a backup: s", Growth::Proportional, backup.elapsed.as_secs_f64()),
+        Measurement::new("a backup: MB", Growth::Counted, backup.bytes as f64 / 1e6),
     ]);
     let peak = peak_kib(std::process::id()).unwrap_or(0) as f64 / 1024.0;
-    figures.push(Figure::new("memory of the process: MiB", Growth::Constant, peak));
-    Ok(figures)
+    metrics.push(Measurement::new("memory of the process: MiB", Growth::Constant, peak));
+    Ok(metrics)
 }
 
 /// What a GET asks for, of objects everywhere.
-fn lookups(group: &IndexGroup, objects: u64) -> Result<Sum> {
-    let mut sum = Sum::default();
+fn lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
+    let mut sum = QueryTotals::default();
     for at in 0..LOOKUPS {
         let (key, range) = (key(at * objects / LOOKUPS)?, Some((0, u64::MAX)));
-        let asked = group.ask(&IndexQuery::Object { bucket: BUCKET, key, range })?;
-        let is_there = matches!(&asked.answer, IndexAnswer::Object(Some(view)) if view.segments.len() == 1);
-        ensure!(is_there, "an object that was stored is not there");
-        sum.add(&asked);
+        let reply = group.query(&IndexQuery::Object { bucket: BUCKET, key, range })?;
+        let exists = matches!(&reply.response, IndexResponse::Object(Some(view)) if view.segments.len() == 1);
+        ensure!(exists, "an object that was stored is not there");
+        sum.add(&reply);
     }
     Ok(sum)
 }
 
-fn pages_of_keys(group: &IndexGroup, after: Option<u32>, delimiter: Option<&str>) -> Result<Sum> {
-    let mut sum = Sum::default();
+fn pages_of_keys(group: &IndexGroup, after: Option<u32>, delimiter: Option<&str>) -> Result<QueryTotals> {
+    let mut sum = QueryTotals::default();
     for _ in 0..PAGES {
         let request = ListRequest {
             bucket: BUCKET,
             prefix: "data/".to_owned(),
             delimiter: delimiter.map(str::to_owned),
             after: after.map(key_at),
-            most: LIST_KEYS_MAX as u32,
+            limit: LIST_KEYS_MAX as u32,
         };
-        let asked = group.ask(&IndexQuery::List(request))?;
-        let IndexAnswer::List(page) = &asked.answer else { bail!("another answer than a listing") };
+        let reply = group.query(&IndexQuery::List(request))?;
+        let IndexResponse::List(page) = &reply.response else { bail!("another answer than a listing") };
         ensure!(page.entries.len() == LIST_KEYS_MAX, "a page of {} keys", page.entries.len());
-        sum.add(&asked);
+        sum.add(&reply);
     }
     Ok(sum)
 }
 
 /// What a lifecycle round reads, by pages that begin everywhere. A round looks at each version once, so what one costs says it all.
-fn lifecycle(group: &IndexGroup) -> Result<[Figure; 3]> {
-    let (mut sum, mut versions) = (Sum::default(), 0);
+fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
+    let (mut sum, mut versions) = (QueryTotals::default(), 0);
     for at in 0..PAGES {
         let request = VersionsRequest {
             bucket: BUCKET,
             prefix: String::new(),
             delimiter: None,
             after: Some((key_at(u32::MAX / (PAGES + 1) * at), None)),
-            most: LIST_KEYS_MAX as u32,
+            limit: LIST_KEYS_MAX as u32,
             with_tags: true,
         };
-        let asked = group.ask(&IndexQuery::Versions(request))?;
-        let IndexAnswer::Versions(page) = &asked.answer else { bail!("another answer than versions") };
+        let reply = group.query(&IndexQuery::Versions(request))?;
+        let IndexResponse::Versions(page) = &reply.response else { bail!("another answer than versions") };
         versions += page.entries.len();
-        sum.add(&asked);
+        sum.add(&reply);
     }
     ensure!(versions > 0, "no versions were listed");
-    Ok(sum.figures("lifecycle, a version", versions as f64, [Growth::Constant, Growth::Fixed]))
+    Ok(sum.metrics("lifecycle, a version", versions as f64, [Growth::Constant, Growth::Fixed]))
 }
 
 /// What repair reads of one placement group: its stripes, and no others. There are ten times as many in each next size, so what one costs says it all.
-fn stripes(group: &IndexGroup, objects: u64) -> Result<[Figure; 3]> {
-    let (mut sum, mut after, mut stripes) = (Sum::default(), None, 0);
+fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
+    let (mut sum, mut after, mut stripes) = (QueryTotals::default(), None, 0);
     loop {
         let selectors = vec![StripeSelector::Group(GroupId(0))];
-        let asked = group.ask(&IndexQuery::StripesAt { selectors, after, most: STRIPES_MAX as u32 })?;
-        let IndexAnswer::StripesAt(Some(page)) = &asked.answer else { bail!("the stripes are not listed") };
-        stripes += page.found.len() as u64;
-        after = page.upto;
-        sum.add(&asked);
+        let reply = group.query(&IndexQuery::StripesAt { selectors, after, limit: STRIPES_MAX as u32 })?;
+        let IndexResponse::StripesAt(Some(page)) = &reply.response else {
+            bail!("the stripes are not listed")
+        };
+        stripes += page.items.len() as u64;
+        after = page.up_to;
+        sum.add(&reply);
         if after.is_none() {
             break;
         }
@@ -184,9 +186,9 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Figure; 3]> {
     let expected = objects.div_ceil(PER_STRIPE).div_ceil(PLACEMENT_GROUPS);
     ensure!(stripes == expected, "{stripes} stripes of a placement group were found, {expected} are there");
     // A look at all stripes would be as many rows for each that is found, whatever the size.
-    let most = stripes * ROWS_PER_STRIPE + u64::from(sum.answers) * ROWS_PER_PAGE;
-    ensure!(sum.rows <= most, "{} rows were read to find {stripes} stripes: not by their list", sum.rows);
+    let max_rows = stripes * ROWS_PER_STRIPE + u64::from(sum.queries) * ROWS_PER_PAGE;
+    ensure!(sum.rows <= max_rows, "{} rows were read to find {stripes} stripes: not by their list", sum.rows);
     let growths = [Growth::Constant, Growth::Fixed];
-    let [time, rows, bytes] = sum.figures("repair, a stripe of a placement group", stripes as f64, growths);
-    Ok([time.counted_from(ROW_MICROS), rows, bytes])
+    let [time, rows, bytes] = sum.metrics("repair, a stripe of a placement group", stripes as f64, growths);
+    Ok([time.with_floor(ROW_MICROS), rows, bytes])
 }

@@ -2,8 +2,8 @@
 //!
 //! A real replica runs in this process, together with the handle and the caches of a gateway. Times are CPU time, of both together.
 
-use super::Course;
-use super::growth::{Figure, Growth};
+use super::ScaleRun;
+use super::growth::{Growth, Measurement};
 use anyhow::{Context, Result, ensure};
 use rustix::time::{ClockId, clock_gettime};
 use std::collections::BTreeMap;
@@ -11,13 +11,13 @@ use std::io::{Cursor, Read};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tenfour_access::directory::{self, Entity, Holder};
-use tenfour_metadata::restore::{ReplicaPlace, Source, State, restore};
+use tenfour_access::directory::{self, Entity, PolicyHolder};
+use tenfour_metadata::restore::{ReplicaLocation, RestoreFrom, RestoreInput, restore};
 use tenfour_metadata::server::bench::{ClusterGroup, IndexGroup};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, IdentityChange};
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
-use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, InUse, Part};
+use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, GroupSnapshot, UsedIds};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_ops::requester::{POLICY, Requester, directory};
 use tenfour_ops::transfer::Authorise as _;
@@ -38,41 +38,40 @@ const START_TIMEOUT: Duration = Duration::from_secs(120);
 const START_POLL: Duration = Duration::from_millis(50);
 
 /// What a cluster with so many users costs. Blocks, and must run on a thread of a Tokio runtime that may block.
-pub(super) fn measure(course: &Course<'_>, folder: &Path, users: u64) -> Result<Vec<Figure>> {
+pub(super) fn measure(run: &ScaleRun<'_>, dir: &Path, users: u64) -> Result<Vec<Measurement>> {
     let runtime = tokio::runtime::Handle::current();
     let listen: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
     let (key, peers) = (ClusterKey::generate(), BTreeMap::from([(1, listen)]));
     let client = MetadataConfig::new(CLUSTER, key.clone(), vec![listen]);
-    let mut replica = MetadataServerConfig::new(1, CLUSTER, key, peers, listen, folder.join("replica"));
+    let mut replica = MetadataServerConfig::new(1, CLUSTER, key, peers, listen, dir.join("replica"));
     replica.index_groups = 1;
     let root_user = Some(User { root: true, ..credential(users) });
     let first = MetadataServerConfig { bootstrap: true, root_user, ..replica.clone() };
-    std::fs::create_dir_all(folder)?;
+    std::fs::create_dir_all(dir)?;
     runtime.block_on(with_replica(first, &client, async |_| Ok(())))?;
-    fill(course, &replica.folder, users)?;
+    fill(run, &replica.dir, users)?;
 
-    let (mut figures, backup) = runtime.block_on(with_replica(replica.clone(), &client, async |_| {
+    let (mut metrics, backup) = runtime.block_on(with_replica(replica.clone(), &client, async |_| {
         let started = cpu_time();
         let metadata = Metadata::connect(client.clone()).await?;
         ensure!(may_read(&metadata.config(), 0)?, "a user cannot read its own bucket");
         let start = proportional("a gateway starts", started);
-        let mut figures = vec![
+        let mut metrics = vec![
             per_change("a user's policy changes", &metadata, users, change_user).await?,
             per_change("a bucket's policy changes", &metadata, users, change_bucket).await?,
             requests(&metadata.config(), users)?,
             start,
         ];
-        course.check()?;
+        run.check()?;
         let started = cpu_time();
         let backup = back_up(&metadata).await?;
-        figures.push(proportional("a backup is read", started));
+        metrics.push(proportional("a backup is read", started));
         let bytes: u64 = backup.0.parts.iter().map(|part| part.bytes).sum();
-        figures.push(Figure::new("the backup: MB", Growth::Counted, bytes as f64 / 1e6));
-        Ok((figures, backup))
+        metrics.push(Measurement::new("the backup: MB", Growth::Counted, bytes as f64 / 1e6));
+        Ok((metrics, backup))
     }))?;
 
-    let (started, restored) =
-        (cpu_time(), MetadataServerConfig { folder: folder.join("restored"), ..replica });
+    let (started, restored) = (cpu_time(), MetadataServerConfig { dir: dir.join("restored"), ..replica });
     restore_to(&restored, backup)?;
     runtime.block_on(with_replica(restored, &client, async |metadata| {
         let config = metadata.config();
@@ -83,9 +82,9 @@ pub(super) fn measure(course: &Course<'_>, folder: &Path, users: u64) -> Result<
         );
         Ok(())
     }))?;
-    figures.push(proportional("it is restored, started and read", started));
-    std::fs::remove_dir_all(folder)?;
-    Ok(figures)
+    metrics.push(proportional("it is restored, started and read", started));
+    std::fs::remove_dir_all(dir)?;
+    Ok(metrics)
 }
 
 fn cpu_time() -> Duration {
@@ -96,8 +95,8 @@ fn read_clock(clock: ClockId) -> Duration {
     clock_gettime(clock).try_into().unwrap_or_default()
 }
 
-fn proportional(what: &str, started: Duration) -> Figure {
-    Figure::new(format!("{what}: ms"), Growth::Proportional, (cpu_time() - started).as_secs_f64() * 1e3)
+fn proportional(label: &str, started: Duration) -> Measurement {
+    Measurement::new(format!("{label}: ms"), Growth::Proportional, (cpu_time() - started).as_secs_f64() * 1e3)
 }
 
 /// Runs a replica while `work` runs.
@@ -144,10 +143,10 @@ fn bucket_policy(user: u64, is_denied: bool) -> Result<String> {
 }
 
 /// Creates the users and buckets, each with a policy, in the tables of a stopped replica: through Raft, every bucket would wait for a flush.
-fn fill(course: &Course<'_>, replica: &Path, users: u64) -> Result<()> {
+fn fill(run: &ScaleRun<'_>, replica: &Path, users: u64) -> Result<()> {
     let (mut cluster, mut index) = (ClusterGroup::open(replica)?, IndexGroup::open(replica)?);
     for (revision, first) in (0..).zip((0..users).step_by(USERS_PER_BATCH as usize)) {
-        course.check()?;
+        run.check()?;
         let (mut change, mut buckets) =
             (IdentityChange { revision, ..IdentityChange::default() }, Vec::new());
         for number in first..users.min(first + USERS_PER_BATCH) {
@@ -161,7 +160,7 @@ fn fill(course: &Course<'_>, replica: &Path, users: u64) -> Result<()> {
             change.documents.push((name, Some(serde_json::to_string(&user)?)));
             for bucket in 0..BUCKETS_PER_USER {
                 let documents = [(POLICY.to_owned(), bucket_policy(number, false)?)].into();
-                buckets.push(ClusterCommand::CreateBucketWith {
+                buckets.push(ClusterCommand::CreateBucketWithSettings {
                     name: bucket_name(number, bucket)?,
                     owner: key.access_key.clone(),
                     created_ms: 1_800_000_000_000,
@@ -172,7 +171,7 @@ fn fill(course: &Course<'_>, replica: &Path, users: u64) -> Result<()> {
         }
         cluster.apply(&[ClusterCommand::ChangeIdentities { change }])?;
         cluster.apply(&buckets)?;
-        cluster.carry_fences(&mut index)?;
+        cluster.apply_fences(&mut index)?;
     }
     cluster.checkpoint()?;
     Ok(index.checkpoint()?)
@@ -180,13 +179,14 @@ fn fill(course: &Course<'_>, replica: &Path, users: u64) -> Result<()> {
 
 /// Authorizes a GET as a gateway does.
 fn may_read(config: &Config, user: u64) -> Result<bool> {
-    let wants = Requester::new(&credential(user).access_key, SECRET).wants(bucket_name(user, 0)?, None);
-    Ok(wants.asking(&["s3:GetObject"], Some("key")).check(config).is_ok())
+    let access =
+        Requester::new(&credential(user).access_key, SECRET).access_request(bucket_name(user, 0)?, None);
+    Ok(access.for_actions(&["s3:GetObject"], Some("key")).check(config).is_ok())
 }
 
 fn change_user(config: &Config, user: u64, is_denied: bool) -> Result<ClusterCommand> {
     let (name, text) = (credential(user).display_name, policy(user, is_denied, "")?);
-    let documents = directory(config).put_inline(Holder::User(&name), POLICY, &text)?.documents;
+    let documents = directory(config).put_inline(PolicyHolder::User(&name), POLICY, &text)?.documents;
     let change =
         IdentityChange { revision: config.identities.revision, documents, ..IdentityChange::default() };
     Ok(ClusterCommand::ChangeIdentities { change })
@@ -201,11 +201,11 @@ fn change_bucket(config: &Config, user: u64, is_denied: bool) -> Result<ClusterC
 
 /// Denies users their GETs and allows them again. A change counts from its decision to the first request that it affects.
 async fn per_change(
-    what: &str,
+    label: &str,
     metadata: &Metadata,
     users: u64,
     command: fn(&Config, u64, bool) -> Result<ClusterCommand>,
-) -> Result<Figure> {
+) -> Result<Measurement> {
     let (warm_up, mut started) = (CHANGES / 10, Duration::ZERO);
     for number in 0..warm_up + CHANGES {
         if number == warm_up {
@@ -217,29 +217,35 @@ async fn per_change(
         ensure!(may_read(&*metadata.refresh_config().await?, user)? != is_denied, "a change had no effect");
     }
     let milliseconds = (cpu_time() - started).as_secs_f64() * 1e3 / CHANGES as f64;
-    Ok(Figure::new(format!("{what}: ms"), Growth::Flat, milliseconds))
+    Ok(Measurement::new(format!("{label}: ms"), Growth::Flat, milliseconds))
 }
 
 /// The only part of a GET that reads users and buckets.
-fn requests(config: &Config, users: u64) -> Result<Figure> {
+fn requests(config: &Config, users: u64) -> Result<Measurement> {
     let started = read_clock(ClockId::ThreadCPUTime);
     for number in 0..REQUESTS {
         ensure!(may_read(config, number % ACTIVE_USERS * users / ACTIVE_USERS)?, "a GET was denied");
     }
     let microseconds = (read_clock(ClockId::ThreadCPUTime) - started).as_secs_f64() * 1e6 / REQUESTS as f64;
-    Ok(Figure::new("a GET is authorized: µs", Growth::Constant, microseconds))
+    Ok(Measurement::new("a GET is authorized: µs", Growth::Constant, microseconds))
 }
 
 /// The catalogue, and the snapshot of each group.
 async fn back_up(metadata: &Metadata) -> Result<(Catalogue, Vec<Vec<u8>>)> {
     let (mut parts, mut snapshots) = (Vec::new(), Vec::new());
-    for mut export in metadata.cut().await? {
+    for mut export in metadata.export_all().await? {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next().await? {
             snapshot.extend_from_slice(&chunk);
         }
         let bytes = snapshot.len() as u64;
-        parts.push(Part { group: export.group, applied: export.applied, first: 1, pieces: 1, bytes });
+        parts.push(GroupSnapshot {
+            group: export.group,
+            applied: export.applied,
+            first_chunk: 1,
+            chunks: 1,
+            bytes,
+        });
         snapshots.push(snapshot);
     }
     Ok((Catalogue { cluster: CLUSTER, number: 1, taken_ms: 1, parts }, snapshots))
@@ -249,17 +255,17 @@ fn restore_to(
     replica: &MetadataServerConfig,
     (catalogue, snapshots): (Catalogue, Vec<Vec<u8>>),
 ) -> Result<()> {
-    let place = ReplicaPlace { address: replica.listen.into(), folder: replica.folder.clone() };
-    let mut open = |_: u64, part: &Part| {
+    let place = ReplicaLocation { address: replica.listen.into(), dir: replica.dir.clone() };
+    let mut open = |_: u64, part: &GroupSnapshot| {
         let snapshot = snapshots.get(usize::from(part.group.0)).cloned().unwrap_or_default();
         Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
     };
-    let source = Source {
-        state: State::Backup { chain: &Chain::from(Backup::from(catalogue)), open: &mut open },
+    let source = RestoreInput {
+        state: RestoreFrom::Backup { chain: &Chain::from(Backup::from(catalogue)), open: &mut open },
         others: &BTreeMap::new(),
-        in_use: &InUse::default(),
+        in_use: &UsedIds::default(),
         shards: None,
-        tell: &mut |_| {},
+        on_mismatch: &mut |_| {},
     };
     let (restored, _) = restore(&BTreeMap::from([(1, place)]), source)?;
     Ok(restored.publish()?)

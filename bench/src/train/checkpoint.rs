@@ -1,7 +1,7 @@
 //! A checkpoint: every rank saves its state at the same time, an object in parts, and reads it back by ranges.
 
-use super::tally::Tally;
-use crate::load::Requester;
+use super::tally::RequestStats;
+use crate::load::LoadClient;
 use crate::transport::Worker;
 use anyhow::{Result, ensure};
 use std::time::Instant;
@@ -43,19 +43,19 @@ impl Checkpoint {
     pub(super) async fn save(
         &self,
         rank: u16,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
         worker: &mut Worker,
-        tally: &mut Tally,
+        tally: &mut RequestStats,
     ) -> Result<usize> {
         let mut upload = worker.begin_upload(&self.key(rank)).await?;
         let mut saved = 0;
         for (_, content) in self.parts(rank) {
             worker.prepare(content).await?;
-            let began = Instant::now();
+            let started = Instant::now();
             worker.put_part(&mut upload).await?;
-            tally.count(began.elapsed(), content.len())?;
+            tally.record(started.elapsed(), content.len())?;
             saved += 1;
-            if is_over(until) {
+            if is_past(deadline) {
                 break;
             }
         }
@@ -68,34 +68,34 @@ impl Checkpoint {
         &self,
         rank: u16,
         parts: usize,
-        until: Option<Instant>,
+        deadline: Option<Instant>,
         worker: &mut Worker,
-        tally: &mut Tally,
+        tally: &mut RequestStats,
     ) -> Result<()> {
         let key = self.key(rank);
         for (first, content) in self.parts(rank).take(parts) {
-            if is_over(until) {
+            if is_past(deadline) {
                 break;
             }
-            let began = Instant::now();
+            let started = Instant::now();
             let read = worker.read(&key, Some(first), content.len()).await?;
             ensure!(
                 content.matches(0, read),
                 "{key} is not what was saved, within {} bytes at {first}",
                 read.len()
             );
-            tally.count(began.elapsed(), content.len())?;
+            tally.record(started.elapsed(), content.len())?;
         }
         Ok(())
     }
 
     /// All ranks at once, one for each worker.
-    pub(super) async fn all_ranks(&self, direction: Direction, workers: Vec<Worker>) -> Result<Tally> {
+    pub(super) async fn all_ranks(&self, direction: Direction, workers: Vec<Worker>) -> Result<RequestStats> {
         let mut ranks = JoinSet::new();
         for (rank, mut worker) in (0..).zip(workers) {
             let checkpoint = self.clone();
             ranks.spawn(async move {
-                let mut tally = Tally::new()?;
+                let mut tally = RequestStats::new()?;
                 match direction {
                     Direction::Save => {
                         checkpoint.save(rank, None, &mut worker, &mut tally).await?;
@@ -107,14 +107,14 @@ impl Checkpoint {
                 anyhow::Ok(tally)
             });
         }
-        let mut tally = Tally::new()?;
+        let mut tally = RequestStats::new()?;
         while let Some(done) = ranks.join_next().await {
-            tally.add(&done??)?;
+            tally.merge(&done??)?;
         }
         Ok(tally)
     }
 }
 
-fn is_over(until: Option<Instant>) -> bool {
-    until.is_some_and(|until| Instant::now() >= until)
+fn is_past(deadline: Option<Instant>) -> bool {
+    deadline.is_some_and(|deadline| Instant::now() >= deadline)
 }

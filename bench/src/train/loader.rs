@@ -3,9 +3,9 @@
 //! The GPU takes batches from the workers in turns, so that a slow one holds up the others. It is a clock: it has the next batch with it while
 //! it computes the last one, and computes for as long as it was told.
 
-use super::read::Reading;
+use super::read::ObjectCursor;
 use super::set::{DataSet, Object};
-use super::tally::Tally;
+use super::tally::RequestStats;
 use crate::transport::Worker;
 use anyhow::Result;
 use rand::SeedableRng;
@@ -23,7 +23,7 @@ const BATCHES_READY: usize = 1;
 
 /// How the data set is gone through.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Course {
+pub(super) struct TrainingPlan {
     /// How often.
     pub(super) epochs: usize,
     /// Images of a batch.
@@ -32,7 +32,7 @@ pub(super) struct Course {
     pub(super) step: Duration,
 }
 
-impl Course {
+impl TrainingPlan {
     /// The images for each worker: shuffled anew for each epoch, and dealt batch by batch.
     pub(super) fn shuffled(&self, set: &DataSet, workers: usize) -> Vec<Vec<Object>> {
         let mut random = StdRng::seed_from_u64(0);
@@ -41,39 +41,39 @@ impl Course {
             images.shuffle(&mut random);
             images
         };
-        dealt(&(0..self.epochs).flat_map(epoch).collect::<Vec<_>>(), self.batch, workers)
+        distribute(&(0..self.epochs).flat_map(epoch).collect::<Vec<_>>(), self.batch, workers)
     }
 
     /// The shards for each worker, in order.
     pub(super) fn in_order(&self, set: &DataSet, workers: usize) -> Vec<Vec<Object>> {
-        dealt(&(0..self.epochs).flat_map(|_| set.shards()).collect::<Vec<_>>(), 1, workers)
+        distribute(&(0..self.epochs).flat_map(|_| set.shards()).collect::<Vec<_>>(), 1, workers)
     }
 }
 
 /// Hands out so many at a time, in turns.
-fn dealt(objects: &[Object], at_a_time: usize, workers: usize) -> Vec<Vec<Object>> {
+fn distribute(objects: &[Object], chunk_size: usize, workers: usize) -> Vec<Vec<Object>> {
     let mut hands = vec![Vec::new(); workers.max(1)];
-    for (turn, some) in objects.chunks(at_a_time.max(1)).enumerate() {
-        let hand = turn % hands.len();
-        hands[hand].extend_from_slice(some);
+    for (index, chunk) in objects.chunks(chunk_size.max(1)).enumerate() {
+        let hand = index % hands.len();
+        hands[hand].extend_from_slice(chunk);
     }
     hands
 }
 
 /// What came of a course.
-pub(super) struct Trained {
+pub(super) struct TrainingResult {
     pub(super) images: u64,
     /// How long the GPU waited for images.
     pub(super) gpu_idle: Duration,
-    pub(super) tally: Tally,
+    pub(super) tally: RequestStats,
 }
 
 /// Has each worker read its objects, and a GPU take what they make of them.
 pub(super) async fn train(
     set: &Arc<DataSet>,
-    course: Course,
+    plan: TrainingPlan,
     workers: Vec<(Worker, Vec<Object>)>,
-) -> Result<Trained> {
+) -> Result<TrainingResult> {
     let mut loading = JoinSet::new();
     let mut queues = VecDeque::new();
     for (worker, objects) in workers {
@@ -83,24 +83,24 @@ pub(super) async fn train(
             set.clone(),
             worker,
             objects,
-            Batches { out: batches, size: course.batch as u64, ready: 0 },
+            BatchBuilder { out: batches, size: plan.batch as u64, ready: 0 },
         ));
     }
-    let mut gpu = Gpu { step: course.step, free_at: Instant::now(), idle: Duration::ZERO };
+    let mut gpu = Gpu { step: plan.step, free_at: Instant::now(), idle: Duration::ZERO };
     let mut images = 0;
     while let Some(mut queue) = queues.pop_front() {
         let Some(batch) = queue.recv().await else { continue };
         let batch = batch?;
         images += batch;
         queues.push_back(queue);
-        sleep_until(gpu.take(Instant::now(), batch as f64 / course.batch as f64)).await;
+        sleep_until(gpu.take(Instant::now(), batch as f64 / plan.batch as f64)).await;
     }
     sleep_until(gpu.free_at).await;
-    let mut tally = Tally::new()?;
+    let mut tally = RequestStats::new()?;
     while let Some(done) = loading.join_next().await {
-        tally.add(&done??)?;
+        tally.merge(&done??)?;
     }
-    Ok(Trained { images, gpu_idle: gpu.idle, tally })
+    Ok(TrainingResult { images, gpu_idle: gpu.idle, tally })
 }
 
 /// One worker.
@@ -108,11 +108,11 @@ async fn load(
     set: Arc<DataSet>,
     mut worker: Worker,
     objects: Vec<Object>,
-    mut batches: Batches,
-) -> Result<Tally> {
-    let mut tally = Tally::new()?;
+    mut batches: BatchBuilder,
+) -> Result<RequestStats> {
+    let mut tally = RequestStats::new()?;
     for object in objects {
-        let mut reading = Reading::begin(&set, object);
+        let mut reading = ObjectCursor::new(&set, object);
         loop {
             match reading.next(&mut worker, &mut tally).await {
                 Ok(Some(images)) => batches.add(images).await,
@@ -124,18 +124,18 @@ async fn load(
             }
         }
     }
-    batches.end().await;
+    batches.finish().await;
     Ok(tally)
 }
 
 /// Makes batches of images as they come.
-struct Batches {
+struct BatchBuilder {
     out: mpsc::Sender<Result<u64>>,
     size: u64,
     ready: u64,
 }
 
-impl Batches {
+impl BatchBuilder {
     async fn add(&mut self, images: u64) {
         self.ready += images;
         while self.ready >= self.size {
@@ -145,7 +145,7 @@ impl Batches {
     }
 
     /// The last batch has what is left.
-    async fn end(self) {
+    async fn finish(self) {
         if self.ready > 0 {
             self.send(Ok(self.ready)).await;
         }
@@ -167,10 +167,10 @@ struct Gpu {
 
 impl Gpu {
     /// Takes a batch, or a part of one, that is there now; returns when it begins with it, and so takes the next.
-    fn take(&mut self, now: Instant, part: f64) -> Instant {
+    fn take(&mut self, now: Instant, fraction: f64) -> Instant {
         self.idle += now.saturating_duration_since(self.free_at);
         let begins = now.max(self.free_at);
-        self.free_at = begins + self.step.mul_f64(part);
+        self.free_at = begins + self.step.mul_f64(fraction);
         begins
     }
 }
@@ -181,10 +181,10 @@ mod tests {
     use tenfour_report::units::ByteSize;
 
     #[test]
-    fn a_gpu_is_idle_only_while_it_has_nothing() {
-        let began = Instant::now();
-        let at = |ms| began + Duration::from_millis(ms);
-        let mut gpu = Gpu { step: Duration::from_millis(10), free_at: began, idle: Duration::ZERO };
+    fn gpu_is_idle_only_without_input() {
+        let started = Instant::now();
+        let at = |ms| started + Duration::from_millis(ms);
+        let mut gpu = Gpu { step: Duration::from_millis(10), free_at: started, idle: Duration::ZERO };
         // The first comes after 3 ms, the second while that is computed, the third 5 ms after both; it is half a batch.
         assert_eq!((gpu.take(at(3), 1.0), gpu.idle), (at(3), Duration::from_millis(3)));
         assert_eq!((gpu.take(at(4), 1.0), gpu.idle), (at(13), Duration::from_millis(3)));
@@ -195,15 +195,15 @@ mod tests {
     #[test]
     fn workers_get_whole_batches_and_every_image_once_an_epoch() {
         let set = DataSet::new(1, 25, ByteSize(1000), ByteSize(5000));
-        let course = Course { epochs: 2, batch: 4, step: Duration::ZERO };
-        let hands = course.shuffled(&set, 3);
+        let plan = TrainingPlan { epochs: 2, batch: 4, step: Duration::ZERO };
+        let hands = plan.shuffled(&set, 3);
         assert_eq!(hands.iter().map(Vec::len).collect::<Vec<_>>(), [18, 16, 16]);
         let mut all = hands.concat();
         all.sort_by_key(|object| set.key(*object));
-        let twice: Vec<Object> = set.images().flat_map(|image| [image, image]).collect();
-        assert_eq!(all, twice);
-        assert_ne!(hands[0][..4], twice[..4]);
+        let two_epochs: Vec<Object> = set.images().flat_map(|image| [image, image]).collect();
+        assert_eq!(all, two_epochs);
+        assert_ne!(hands[0][..4], two_epochs[..4]);
         let shards = set.shards().count();
-        assert_eq!(course.in_order(&set, 3).concat().len(), 2 * shards);
+        assert_eq!(plan.in_order(&set, 3).concat().len(), 2 * shards);
     }
 }

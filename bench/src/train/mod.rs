@@ -15,19 +15,19 @@ mod tally;
 mod tenants;
 
 use super::cost::Cost;
-use super::gateway::{BenchedGateway, GatewayArguments};
+use super::gateway::{GatewayArguments, TargetGateway};
 use super::transport::Transport;
 use anyhow::{Context, Result, bail, ensure};
 use checkpoint::{Checkpoint, Direction};
 use clap::value_parser;
-use loader::Course;
+use loader::TrainingPlan;
 use report::Row;
 use serde_json::{Value, json};
 use set::DataSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tally::Tally;
+use tally::RequestStats;
 use tenfour_rdma::Endpoint;
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_types::WireEncryption;
@@ -89,7 +89,7 @@ pub struct TrainArguments {
 
 /// What is measured.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Load {
+enum Workload {
     Images,
     Shards,
     Save,
@@ -97,7 +97,7 @@ enum Load {
     Tenants,
 }
 
-impl Load {
+impl Workload {
     const ALL: [Self; 5] = [Self::Images, Self::Shards, Self::Save, Self::Resume, Self::Tenants];
 
     fn name(self) -> &'static str {
@@ -112,7 +112,7 @@ impl Load {
 }
 
 /// HTTP, or where a gateway serves S3 over RDMA.
-type Way = Option<Endpoint>;
+type Route = Option<Endpoint>;
 
 impl TrainArguments {
     fn check(&self) -> Result<()> {
@@ -130,11 +130,11 @@ impl TrainArguments {
         Ok(())
     }
 
-    fn is_wanted(&self, load: Load) -> bool {
+    fn is_enabled(&self, load: Workload) -> bool {
         match load {
-            Load::Images | Load::Shards => true,
-            Load::Save | Load::Resume => self.ranks > 0,
-            Load::Tenants => self.tenants > 0,
+            Workload::Images | Workload::Shards => true,
+            Workload::Save | Workload::Resume => self.ranks > 0,
+            Workload::Tenants => self.tenants > 0,
         }
     }
 
@@ -147,19 +147,19 @@ impl TrainArguments {
 /// Measures and prints.
 pub async fn run(arguments: TrainArguments) -> Result<()> {
     arguments.check()?;
-    let gateway = BenchedGateway::find(&arguments.gateway)?;
+    let gateway = TargetGateway::find(&arguments.gateway)?;
     let images = arguments.images as usize;
     let set = DataSet::new(arguments.seed, images, arguments.image_size, arguments.shard_size);
     let bench = Bench { arguments: &arguments, gateway: &gateway, set: Arc::new(set) };
-    let ways = bench.ways().await?;
+    let routes = bench.routes().await?;
     let stored = store::store(&bench.set, &gateway.bucket().await?).await;
     let stored = stored.with_context(|| format!("cannot store the data set at {}", gateway.http))?;
     let mut rows = Vec::new();
-    for load in Load::ALL.into_iter().filter(|load| arguments.is_wanted(*load)) {
-        for (way, transport) in &ways {
-            let row = bench.measure(load, way, transport).await;
-            let at = way.as_ref().map_or_else(|| gateway.http.clone(), Endpoint::to_string);
-            let row = row.with_context(|| format!("{} at {at}", load.name()))?;
+    for load in Workload::ALL.into_iter().filter(|load| arguments.is_enabled(*load)) {
+        for (route, transport) in &routes {
+            let row = bench.measure(load, route, transport).await;
+            let address = route.as_ref().map_or_else(|| gateway.http.clone(), Endpoint::to_string);
+            let row = row.with_context(|| format!("{} at {address}", load.name()))?;
             eprintln!("{} over {}: {} in {:.1} s", load.name(), row.over, row.operations, row.cost.seconds);
             rows.push(row);
         }
@@ -176,64 +176,64 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
 
 struct Bench<'a> {
     arguments: &'a TrainArguments,
-    gateway: &'a BenchedGateway,
+    gateway: &'a TargetGateway,
     set: Arc<DataSet>,
 }
 
 impl Bench<'_> {
     /// HTTP, and of the transports every one that was named, or else the first that can be had: what a client takes.
-    async fn ways(&self) -> Result<Vec<(Way, Transport)>> {
+    async fn routes(&self) -> Result<Vec<(Route, Transport)>> {
         let workers = usize::from(self.arguments.workers.max(self.arguments.ranks));
-        let mut ways = vec![(None, self.connect(&None, workers).await?)];
-        let are_named = !self.arguments.gateway.fabric.is_empty();
+        let mut routes = vec![(None, self.connect(&None, workers).await?)];
+        let are_explicit = !self.arguments.gateway.fabric.is_empty();
         for endpoint in &self.gateway.rdma {
-            let way = Some(endpoint.clone());
-            match self.connect(&way, workers).await {
-                Ok(transport) => ways.push((way, transport)),
-                Err(error) if are_named => return Err(error),
+            let route = Some(endpoint.clone());
+            match self.connect(&route, workers).await {
+                Ok(transport) => routes.push((route, transport)),
+                Err(error) if are_explicit => return Err(error),
                 Err(error) => eprintln!("{endpoint} is left out: {error:#}"),
             }
-            if !are_named && ways.len() > 1 {
+            if !are_explicit && routes.len() > 1 {
                 break;
             }
         }
-        match self.gateway.rdma.is_empty() || ways.len() > 1 {
-            true => Ok(ways),
+        match self.gateway.rdma.is_empty() || routes.len() > 1 {
+            true => Ok(routes),
             false => bail!("the gateway cannot be reached over RDMA"),
         }
     }
 
-    async fn connect(&self, way: &Way, workers: usize) -> Result<Transport> {
-        let Some(endpoint) = way else { return Ok(Transport::http(self.gateway.bucket().await?)) };
+    async fn connect(&self, route: &Route, workers: usize) -> Result<Transport> {
+        let Some(endpoint) = route else { return Ok(Transport::http(self.gateway.bucket().await?)) };
         let memory = (workers, self.arguments.buffer().as_usize());
         Transport::native(self.gateway, endpoint, memory, WireEncryption::Auto)
             .await
             .with_context(|| format!("cannot connect to {endpoint}"))
     }
 
-    async fn measure(&self, load: Load, way: &Way, transport: &Transport) -> Result<Row> {
+    async fn measure(&self, load: Workload, route: &Route, transport: &Transport) -> Result<Row> {
         match load {
-            Load::Images | Load::Shards => self.epochs(load, transport).await,
-            Load::Save => self.checkpoint(load, Direction::Save, transport).await,
-            Load::Resume => self.checkpoint(load, Direction::Resume, transport).await,
-            Load::Tenants => self.tenants(way, transport).await,
+            Workload::Images | Workload::Shards => self.epochs(load, transport).await,
+            Workload::Save => self.checkpoint(load, Direction::Save, transport).await,
+            Workload::Resume => self.checkpoint(load, Direction::Resume, transport).await,
+            Workload::Tenants => self.tenants(route, transport).await,
         }
     }
 
-    async fn epochs(&self, load: Load, transport: &Transport) -> Result<Row> {
+    async fn epochs(&self, load: Workload, transport: &Transport) -> Result<Row> {
         let arguments = self.arguments;
         let (epochs, batch, step) =
             (usize::from(arguments.epochs), arguments.batch as usize, arguments.step.0);
-        let course = Course { epochs, batch, step };
+        let plan = TrainingPlan { epochs, batch, step };
         let workers = usize::from(arguments.workers);
         let objects = match load {
-            Load::Images => course.shuffled(&self.set, workers),
-            _ => course.in_order(&self.set, workers),
+            Workload::Images => plan.shuffled(&self.set, workers),
+            _ => plan.in_order(&self.set, workers),
         };
-        let workers = transport.ways(workers).into_iter().zip(objects).collect();
+        let workers = transport.workers(workers).into_iter().zip(objects).collect();
         let before = self.cache_hits().await?;
-        let training = loader::train(&self.set, course, workers);
-        let (trained, cost) = Cost::of(&self.gateway.processes, training).await?;
+        let training = loader::train(&self.set, plan, workers);
+        let (trained, cost) = Cost::measure(&self.gateway.processes, training).await?;
         let after = self.cache_hits().await?;
         let hits = before.zip(after).map(|(before, after)| after.saturating_sub(before));
         Ok(Row {
@@ -244,16 +244,16 @@ impl Bench<'_> {
             latency: trained.tally,
             cost,
             gpu_idle: (step > Duration::ZERO).then_some(trained.gpu_idle),
-            cache_hits: hits.filter(|_| load == Load::Images),
+            cache_hits: hits.filter(|_| load == Workload::Images),
             tenants: Vec::new(),
         })
     }
 
-    async fn checkpoint(&self, load: Load, direction: Direction, transport: &Transport) -> Result<Row> {
-        let workers = transport.ways(usize::from(self.arguments.ranks));
+    async fn checkpoint(&self, load: Workload, direction: Direction, transport: &Transport) -> Result<Row> {
+        let workers = transport.workers(usize::from(self.arguments.ranks));
         let checkpoint = self.checkpoint_at("checkpoint");
         let working = checkpoint.all_ranks(direction, workers);
-        let (tally, cost) = Cost::of(&self.gateway.processes, working).await?;
+        let (tally, cost) = Cost::measure(&self.gateway.processes, working).await?;
         Ok(Row {
             load,
             over: transport.name.clone(),
@@ -267,24 +267,24 @@ impl Bench<'_> {
         })
     }
 
-    async fn tenants(&self, way: &Way, transport: &Transport) -> Result<Row> {
+    async fn tenants(&self, route: &Route, transport: &Transport) -> Result<Row> {
         let mut transports = Vec::new();
         for _ in 0..self.arguments.tenants {
-            transports.push(self.connect(way, tenants::WORKERS).await?);
+            transports.push(self.connect(route, tenants::WORKERS).await?);
         }
         let checkpoint = self.checkpoint_at("tenants");
         let duration = Duration::from_secs(self.arguments.seconds.max(1));
         let working = tenants::run(&self.set, &checkpoint, &transports, duration);
-        let (tenants, cost) = Cost::of(&self.gateway.processes, working).await?;
-        let mut all = Tally::new()?;
+        let (tenants, cost) = Cost::measure(&self.gateway.processes, working).await?;
+        let mut all = RequestStats::new()?;
         for tenant in &tenants {
-            all.add(&tenant.images)?;
-            all.add(&tenant.others)?;
+            all.merge(&tenant.images)?;
+            all.merge(&tenant.others)?;
         }
         let slowest = tenants.iter().map(|tenant| &tenant.images);
         let slowest = slowest.max_by(|one, other| one.quantile_ms(0.99).total_cmp(&other.quantile_ms(0.99)));
         Ok(Row {
-            load: Load::Tenants,
+            load: Workload::Tenants,
             over: transport.name.clone(),
             operations: all.requests(),
             bytes: all.bytes,

@@ -1,8 +1,8 @@
 //! How a worker reads the data set: an image by one GET, a shard by ranges in order, as libraries read large objects. Every byte is compared.
 
 use super::set::{DataSet, Object};
-use super::shard::Comparison;
-use super::tally::Tally;
+use super::shard::ShardVerifier;
+use super::tally::RequestStats;
 use crate::transport::Worker;
 use anyhow::{Context, Result, ensure};
 use std::time::Instant;
@@ -11,33 +11,37 @@ use std::time::Instant;
 pub(super) const RANGE_BYTES: u64 = 8 << 20;
 
 /// An object that is being read.
-pub(super) struct Reading<'a> {
+pub(super) struct ObjectCursor<'a> {
     set: &'a DataSet,
     object: Object,
     key: String,
     /// How much of it has come, bytes.
     position: u64,
     /// Of a shard.
-    comparison: Comparison,
+    comparison: ShardVerifier,
 }
 
-impl<'a> Reading<'a> {
-    pub(super) fn begin(set: &'a DataSet, object: Object) -> Self {
+impl<'a> ObjectCursor<'a> {
+    pub(super) fn new(set: &'a DataSet, object: Object) -> Self {
         let members = match object {
             Object::Image(_) => Vec::new(),
             Object::Shard(number) => set.members(number),
         };
-        Self { set, object, key: set.key(object), position: 0, comparison: Comparison::new(members) }
+        Self { set, object, key: set.key(object), position: 0, comparison: ShardVerifier::new(members) }
     }
 
     /// Makes one more GET; returns how many images are complete with it, and none at the end.
-    pub(super) async fn next(&mut self, worker: &mut Worker, tally: &mut Tally) -> Result<Option<u64>> {
+    pub(super) async fn next(
+        &mut self,
+        worker: &mut Worker,
+        tally: &mut RequestStats,
+    ) -> Result<Option<u64>> {
         let left = self.set.bytes(self.object) - self.position;
         if left == 0 {
             return Ok(None);
         }
         let key = &self.key;
-        let began = Instant::now();
+        let started = Instant::now();
         let (bytes, images) = match self.object {
             Object::Image(number) => {
                 let read = worker.read(key, None, left).await?;
@@ -47,10 +51,10 @@ impl<'a> Reading<'a> {
             Object::Shard(_) => {
                 let bytes = left.min(RANGE_BYTES);
                 let read = worker.read(key, Some(self.position), bytes).await?;
-                (bytes, self.comparison.take(read).with_context(|| key.clone())?)
+                (bytes, self.comparison.verify(read).with_context(|| key.clone())?)
             }
         };
-        tally.count(began.elapsed(), bytes)?;
+        tally.record(started.elapsed(), bytes)?;
         self.position += bytes;
         Ok(Some(images))
     }

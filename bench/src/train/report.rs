@@ -1,8 +1,8 @@
 //! The table of `tenfour bench train`, and its JSON.
 
-use super::Load;
-use super::tally::Tally;
-use super::tenants::Tenant;
+use super::Workload;
+use super::tally::RequestStats;
+use super::tenants::TenantStats;
 use crate::cost::Cost;
 use crate::processes::Processes;
 use serde_json::{Value, json};
@@ -11,20 +11,20 @@ use tenfour_daemon::table;
 
 /// One line of the table.
 pub(super) struct Row {
-    pub(super) load: Load,
+    pub(super) load: Workload,
     /// What carried it.
     pub(super) over: String,
     /// Images of epochs; requests of everything else.
     pub(super) operations: u64,
     /// Of all requests; of tenants, the images of the one that waited the longest for them.
-    pub(super) latency: Tally,
+    pub(super) latency: RequestStats,
     pub(super) bytes: u64,
     pub(super) cost: Cost,
     /// Of epochs, where the GPU takes any time.
     pub(super) gpu_idle: Option<Duration>,
     /// GETs of images whose bytes the gateways had in memory, where that can be seen.
     pub(super) cache_hits: Option<u64>,
-    pub(super) tenants: Vec<Tenant>,
+    pub(super) tenants: Vec<TenantStats>,
 }
 
 impl Row {
@@ -37,7 +37,7 @@ impl Row {
     }
 
     /// Milliseconds for each operation.
-    fn each_ms(&self, seconds: f64) -> f64 {
+    fn ms_per_op(&self, seconds: f64) -> f64 {
         seconds * 1e3 / self.operations.max(1) as f64
     }
 
@@ -80,12 +80,12 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
             format!("{:.2}", row.latency.quantile_ms(0.5)),
             format!("{:.2}", row.latency.quantile_ms(0.99)),
             optional(row.cached_percent()),
-            format!("{:.3}", row.each_ms(row.cost.client_seconds)),
+            format!("{:.3}", row.ms_per_op(row.cost.client_seconds)),
         ];
         if !processes.is_empty() {
             let by_role = row.cost.servers.iter();
-            let by_role = by_role.map(|(role, seconds)| format!("{role} {:.3}", row.each_ms(*seconds)));
-            cells.push(format!("{:.3}", row.each_ms(row.cost.servers_seconds())));
+            let by_role = by_role.map(|(role, seconds)| format!("{role} {:.3}", row.ms_per_op(*seconds)));
+            cells.push(format!("{:.3}", row.ms_per_op(row.cost.servers_seconds())));
             cells.push(by_role.collect::<Vec<_>>().join(", "));
         }
         cells
@@ -98,7 +98,7 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
 }
 
 pub(super) fn as_json(row: &Row) -> Value {
-    let tenant = |tenant: &Tenant| {
+    let tenant = |tenant: &TenantStats| {
         json!({
             "images": tenant.images.requests(),
             "other_requests": tenant.others.requests(),
@@ -120,8 +120,8 @@ pub(super) fn as_json(row: &Row) -> Value {
         "p50_ms": row.latency.quantile_ms(0.5),
         "p99_ms": row.latency.quantile_ms(0.99),
         "cached_percent": row.cached_percent(),
-        "client_cpu_ms_per_operation": row.each_ms(row.cost.client_seconds),
-        "server_cpu_ms_per_operation": row.each_ms(row.cost.servers_seconds()),
+        "client_cpu_ms_per_operation": row.ms_per_op(row.cost.client_seconds),
+        "server_cpu_ms_per_operation": row.ms_per_op(row.cost.servers_seconds()),
         "cpu_seconds_by_role": row.cost.servers,
         "tenants": row.tenants.iter().map(tenant).collect::<Vec<_>>(),
     })

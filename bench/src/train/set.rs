@@ -27,8 +27,8 @@ impl DataSet {
     /// Images of `image` on average, from half of that to half more, in shards of about `shard`.
     pub(super) fn new(seed: u64, images: usize, image: ByteSize, shard: ByteSize) -> Self {
         let mut random = StdRng::seed_from_u64(seed);
-        let (least, most) = ((image.0 / 2).max(1), image.0 + image.0 / 2);
-        let image_bytes: Vec<u64> = (0..images).map(|_| random.random_range(least..=most)).collect();
+        let (min_bytes, max_bytes) = ((image.0 / 2).max(1), image.0 + image.0 / 2);
+        let image_bytes: Vec<u64> = (0..images).map(|_| random.random_range(min_bytes..=max_bytes)).collect();
         let shards = split(&image_bytes, shard.0);
         Self { seed, prefix: format!("train/{seed}-{}/", image.0), image_bytes, shards }
     }
@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_makes_the_same_images_and_more_of_them_begin_alike() {
+    fn images_are_deterministic_and_prefix_stable() {
         let set = |seed, images| DataSet::new(seed, images, ByteSize(1000), ByteSize(10_000));
         assert_eq!(set(1, 50).image_bytes, set(1, 100).image_bytes[..50]);
         assert_ne!(set(1, 50).image_bytes, set(2, 50).image_bytes);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn every_image_is_in_one_shard_and_shards_are_alike() {
+    fn shards_partition_images_evenly() {
         let set = DataSet::new(1, 1000, ByteSize(100 << 10), ByteSize(10 << 20));
         let images: Vec<usize> = set.shards.iter().cloned().flatten().collect();
         assert_eq!(images, (0..1000).collect::<Vec<_>>());

@@ -32,34 +32,34 @@ pub(super) fn shard(members: &[Member]) -> Result<Vec<u8>> {
     let mut shard = vec![0; usize::try_from(shard_bytes(members_bytes))?];
     let mut rest = shard.as_mut_slice();
     for Member { name, content } in members {
-        let (member, later) = rest.split_at_mut(usize::try_from(member_bytes(content.len()))?);
+        let (member, remainder) = rest.split_at_mut(usize::try_from(member_bytes(content.len()))?);
         let (head, body) = member.split_at_mut(BLOCK_BYTES);
         head.copy_from_slice(&header(name, usize::try_from(content.len())?, 0)?);
         content.copy_to(body);
-        rest = later;
+        rest = remainder;
     }
     Ok(shard)
 }
 
 /// Compares a shard with what was stored, piece by piece.
-pub(super) struct Comparison {
+pub(super) struct ShardVerifier {
     /// Those that are not complete yet.
     members: VecDeque<Member>,
     /// How much of the first one has come, bytes.
     position: u64,
 }
 
-impl Comparison {
+impl ShardVerifier {
     pub(super) fn new(members: Vec<Member>) -> Self {
         Self { members: members.into(), position: 0 }
     }
 
     /// Takes the bytes that come next; returns how many images are complete with them.
-    pub(super) fn take(&mut self, mut piece: &[u8]) -> Result<u64> {
+    pub(super) fn verify(&mut self, mut chunk: &[u8]) -> Result<u64> {
         let mut complete = 0;
-        while !piece.is_empty() {
+        while !chunk.is_empty() {
             let Some(Member { name, content }) = self.members.front() else {
-                ensure!(is_zero(piece), "what follows the last image is not the end of a tar file");
+                ensure!(is_zero(chunk), "what follows the last image is not the end of a tar file");
                 return Ok(complete);
             };
             let whole = member_bytes(content.len());
@@ -68,8 +68,8 @@ impl Comparison {
                 position if position < BLOCK + content.len() => BLOCK + content.len(),
                 _ => whole,
             };
-            let (now, later) = piece.split_at(usize::try_from(end - self.position)?.min(piece.len()));
-            let is_right = match self.position {
+            let (now, remainder) = chunk.split_at(usize::try_from(end - self.position)?.min(chunk.len()));
+            let matches = match self.position {
                 ..BLOCK => {
                     let header = header(name, usize::try_from(content.len())?, 0)?;
                     header.get(usize::try_from(self.position)?..).is_some_and(|rest| rest.starts_with(now))
@@ -77,13 +77,13 @@ impl Comparison {
                 position if position < BLOCK + content.len() => content.matches(position - BLOCK, now),
                 _ => is_zero(now),
             };
-            ensure!(is_right, "{name} is not what was stored");
+            ensure!(matches, "{name} is not what was stored");
             self.position += now.len() as u64;
             if self.position == whole {
                 (self.position, complete) = (0, complete + 1);
                 self.members.pop_front();
             }
-            piece = later;
+            chunk = remainder;
         }
         Ok(complete)
     }
@@ -106,35 +106,35 @@ mod tests {
 
     #[test]
     fn tar_reads_a_shard() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("shard.tar");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("shard.tar");
         std::fs::write(&path, shard(&members()).unwrap()).unwrap();
         let status =
-            std::process::Command::new("tar").arg("-xf").arg(&path).arg("-C").arg(folder.path()).status();
+            std::process::Command::new("tar").arg("-xf").arg(&path).arg("-C").arg(dir.path()).status();
         assert!(status.unwrap().success());
         for Member { name, content } in members() {
-            assert!(std::fs::read(folder.path().join(name)).unwrap() == content.to_bytes());
+            assert!(std::fs::read(dir.path().join(name)).unwrap() == content.to_bytes());
         }
     }
 
     #[test]
-    fn a_shard_is_compared_in_pieces_of_any_length() {
+    fn a_shard_is_compared_in_chunks_of_any_length() {
         let shard = shard(&members()).unwrap();
         for length in [1, 511, 512, 4096, shard.len()] {
-            let mut comparison = Comparison::new(members());
-            let complete = shard.chunks(length).map(|piece| comparison.take(piece).unwrap());
+            let mut comparison = ShardVerifier::new(members());
+            let complete = shard.chunks(length).map(|chunk| comparison.verify(chunk).unwrap());
             assert_eq!(complete.sum::<u64>(), 4, "{length}");
         }
     }
 
     #[test]
-    fn a_wrong_byte_is_found_wherever_it_is() {
+    fn any_corrupted_byte_is_detected() {
         let shard = shard(&members()).unwrap();
         // In a header, an image, the zeros after it, and the end.
         for at in [0, 512, 600, shard.len() - 1] {
             let mut damaged = shard.clone();
             damaged[at] ^= 1;
-            assert!(Comparison::new(members()).take(&damaged).is_err(), "{at}");
+            assert!(ShardVerifier::new(members()).verify(&damaged).is_err(), "{at}");
         }
     }
 }

@@ -10,14 +10,14 @@ use std::collections::HashMap;
 use tenfour_client::{Body, S3};
 
 /// Images that are stored at the same time.
-const IMAGES_AT_ONCE: usize = 16;
+const IMAGE_CONCURRENCY: usize = 16;
 /// Shards: each is in memory as a whole.
-const SHARDS_AT_ONCE: usize = 2;
+const SHARD_CONCURRENCY: usize = 2;
 
 /// Stores what is not there; returns how many objects that were.
 pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
-    let there = sizes_by_key(bucket, set.prefix()).await?;
-    let is_missing = |object: &Object| there.get(&set.key(*object)) != Some(&set.bytes(*object));
+    let existing = sizes_by_key(bucket, set.prefix()).await?;
+    let is_missing = |object: &Object| existing.get(&set.key(*object)) != Some(&set.bytes(*object));
     let images: Vec<Object> = set.images().filter(is_missing).collect();
     let shards: Vec<Object> = set.shards().filter(is_missing).collect();
     let missing = images.len() + shards.len();
@@ -26,7 +26,7 @@ pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
     }
     eprintln!("storing {} images and {} shards …", images.len(), shards.len());
     let bar = ProgressBar::new(missing as u64);
-    for (objects, at_once) in [(images, IMAGES_AT_ONCE), (shards, SHARDS_AT_ONCE)] {
+    for (objects, concurrency) in [(images, IMAGE_CONCURRENCY), (shards, SHARD_CONCURRENCY)] {
         let put = |object: Object| async move {
             let body = match object {
                 Object::Image(number) => Body::from(set.image(number)),
@@ -35,7 +35,7 @@ pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
             bucket.put(&set.key(object), body).await?;
             anyhow::Ok(())
         };
-        let mut stored = stream::iter(objects).map(put).buffer_unordered(at_once);
+        let mut stored = stream::iter(objects).map(put).buffer_unordered(concurrency);
         while stored.try_next().await?.is_some() {
             bar.inc(1);
         }
@@ -45,13 +45,13 @@ pub(super) async fn store(set: &DataSet, bucket: &S3) -> Result<usize> {
 }
 
 async fn sizes_by_key(bucket: &S3, prefix: &str) -> Result<HashMap<String, u64>> {
-    let (mut there, mut from) = (HashMap::new(), None);
+    let (mut existing, mut from) = (HashMap::new(), None);
     loop {
         let page = bucket.list(prefix, None, from.as_deref()).await?;
-        there.extend(page.objects);
+        existing.extend(page.objects);
         match page.next {
             Some(next) => from = Some(next),
-            None => return Ok(there),
+            None => return Ok(existing),
         }
     }
 }

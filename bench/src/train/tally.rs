@@ -6,26 +6,26 @@ use std::time::Duration;
 
 /// Requests of one worker, or of several.
 #[derive(Clone)]
-pub(super) struct Tally {
+pub(super) struct RequestStats {
     /// Bytes that they moved.
     pub(super) bytes: u64,
     latency_ns: Histogram<u64>,
 }
 
-impl Tally {
+impl RequestStats {
     pub(super) fn new() -> Result<Self> {
         Ok(Self { bytes: 0, latency_ns: Histogram::new(3)? })
     }
 
-    pub(super) fn count(&mut self, took: Duration, bytes: u64) -> Result<()> {
-        self.latency_ns.record(u64::try_from(took.as_nanos())?)?;
+    pub(super) fn record(&mut self, elapsed: Duration, bytes: u64) -> Result<()> {
+        self.latency_ns.record(u64::try_from(elapsed.as_nanos())?)?;
         self.bytes += bytes;
         Ok(())
     }
 
-    pub(super) fn add(&mut self, more: &Self) -> Result<()> {
-        self.latency_ns.add(&more.latency_ns)?;
-        self.bytes += more.bytes;
+    pub(super) fn merge(&mut self, other: &Self) -> Result<()> {
+        self.latency_ns.add(&other.latency_ns)?;
+        self.bytes += other.bytes;
         Ok(())
     }
 

@@ -1,9 +1,9 @@
 //! Several tenants at once: each has connections and checkpoints of its own, and all do the same mix, so that their latencies can be compared.
 
 use super::checkpoint::Checkpoint;
-use super::read::Reading;
+use super::read::ObjectCursor;
 use super::set::{DataSet, Object};
-use super::tally::Tally;
+use super::tally::RequestStats;
 use crate::transport::{Transport, Worker};
 use anyhow::Result;
 use std::sync::Arc;
@@ -27,10 +27,10 @@ const JOBS: [Job; 4] = [Job::Images, Job::Images, Job::Shards, Job::Checkpoints]
 pub(super) const WORKERS: usize = JOBS.len();
 
 /// What a tenant got done.
-pub(super) struct Tenant {
-    pub(super) images: Tally,
+pub(super) struct TenantStats {
+    pub(super) images: RequestStats,
     /// Ranges of shards, and parts of checkpoints.
-    pub(super) others: Tally,
+    pub(super) others: RequestStats,
 }
 
 /// Has a tenant for each transport work for so long.
@@ -39,19 +39,19 @@ pub(super) async fn run(
     checkpoint: &Checkpoint,
     transports: &[Transport],
     duration: Duration,
-) -> Result<Vec<Tenant>> {
-    let until = Instant::now() + duration;
+) -> Result<Vec<TenantStats>> {
+    let deadline = Instant::now() + duration;
     let mut working = JoinSet::new();
     let mut tenants = Vec::new();
     for (number, transport) in (0..).zip(transports) {
-        tenants.push(Tenant { images: Tally::new()?, others: Tally::new()? });
-        for (job, worker) in JOBS.into_iter().zip(transport.ways(WORKERS)) {
+        tenants.push(TenantStats { images: RequestStats::new()?, others: RequestStats::new()? });
+        for (job, worker) in JOBS.into_iter().zip(transport.workers(WORKERS)) {
             let (set, checkpoint) = (set.clone(), checkpoint.clone());
             working.spawn(async move {
                 let tally = match job {
-                    Job::Images => read(&set, set.images(), worker, until).await,
-                    Job::Shards => read(&set, set.shards(), worker, until).await,
-                    Job::Checkpoints => save_and_resume(&checkpoint, number, worker, until).await,
+                    Job::Images => read(&set, set.images(), worker, deadline).await,
+                    Job::Shards => read(&set, set.shards(), worker, deadline).await,
+                    Job::Checkpoints => save_and_resume(&checkpoint, number, worker, deadline).await,
                 };
                 anyhow::Ok((number, job, tally?))
             });
@@ -61,7 +61,7 @@ pub(super) async fn run(
         let (number, job, tally) = done??;
         let Some(tenant) = tenants.get_mut(usize::from(number)) else { continue };
         let sum = if job == Job::Images { &mut tenant.images } else { &mut tenant.others };
-        sum.add(&tally)?;
+        sum.merge(&tally)?;
     }
     Ok(tenants)
 }
@@ -71,15 +71,15 @@ async fn read(
     set: &DataSet,
     objects: impl Iterator<Item = Object>,
     mut worker: Worker,
-    until: Instant,
-) -> Result<Tally> {
+    deadline: Instant,
+) -> Result<RequestStats> {
     let objects: Vec<Object> = objects.collect();
-    let mut tally = Tally::new()?;
-    while Instant::now() < until
+    let mut tally = RequestStats::new()?;
+    while Instant::now() < deadline
         && let Some(object) = objects.get(rand::random_range(0..objects.len()))
     {
-        let mut reading = Reading::begin(set, *object);
-        while reading.next(&mut worker, &mut tally).await?.is_some() && Instant::now() < until {}
+        let mut reading = ObjectCursor::new(set, *object);
+        while reading.next(&mut worker, &mut tally).await?.is_some() && Instant::now() < deadline {}
     }
     Ok(tally)
 }
@@ -88,12 +88,12 @@ async fn save_and_resume(
     checkpoint: &Checkpoint,
     tenant: u16,
     mut worker: Worker,
-    until: Instant,
-) -> Result<Tally> {
-    let mut tally = Tally::new()?;
-    while Instant::now() < until {
-        let saved = checkpoint.save(tenant, Some(until), &mut worker, &mut tally).await?;
-        checkpoint.resume(tenant, saved, Some(until), &mut worker, &mut tally).await?;
+    deadline: Instant,
+) -> Result<RequestStats> {
+    let mut tally = RequestStats::new()?;
+    while Instant::now() < deadline {
+        let saved = checkpoint.save(tenant, Some(deadline), &mut worker, &mut tally).await?;
+        checkpoint.resume(tenant, saved, Some(deadline), &mut worker, &mut tally).await?;
     }
     Ok(tally)
 }

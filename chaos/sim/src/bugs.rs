@@ -2,27 +2,27 @@
 //! promise is broken that it should break; a seed that breaks one has to be clean without the bug.
 
 use crate::Arguments;
-use crate::kernel::host::{Processors, fix_addresses};
-use crate::world::{Outcome, World};
+use crate::kernel::host::{Processors, disable_aslr};
+use crate::world::{Outcome, SeedProcess};
 use anyhow::{Result, bail};
 use clap::Parser;
 use std::fs;
 use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 use tempfile::NamedTempFile;
-use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
+use tenfour_types::bugs::{Bug, COMPILED_IN};
 
-/// How a bug is looked for: the options that bring it out, and the promises that it breaks, or [`SUSPECT`].
-type Hunt = (Bug, &'static str, &'static [&'static str]);
+/// How a bug is looked for: the options that bring it out, and the promises that it breaks, or [`CORRUPTION_LOG`].
+type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
 /// What a gateway logs when something has changed what it read. Digests keep that from clients, and neither memory nor links do it here.
-const SUSPECT: &str = "suspect memory or the network";
+const CORRUPTION_LOG: &str = "suspect memory or the network";
 
-const HUNTS: [Hunt; 16] = [
+const SCENARIOS: [BugScenario; 16] = [
     (Bug::AckBeforeFsync, "--plain --load-s 1 --faults blackout", &["I2", "I7"]),
     // Nodes go on to further segments before the power fails.
     (
-        Bug::FolderNotFsynced,
+        Bug::DirectoryNotFsynced,
         "--plain --load-s 2.5 --bytes-max 11MiB --faults blackout@1:2400+100",
         &["I2", "I5", "I7"],
     ),
@@ -48,7 +48,7 @@ const HUNTS: [Hunt; 16] = [
     (
         Bug::BufferReuse,
         "--plain --load-s 1.5 --bytes-max 2MiB --clients 8 --faults slow@8:300+1200,slow@9:300+1200,slow@10:300+1200",
-        &["I3", SUSPECT],
+        &["I3", CORRUPTION_LOG],
     ),
     // A gateway stores, and can commit seconds later only.
     (
@@ -80,9 +80,9 @@ const HUNTS: [Hunt; 16] = [
     // Between the look at an object that has expired and its removal, another one is stored.
     (Bug::ExpireByName, "--load-s 5 --bytes-max 10KiB --clients 4 --faults slow@18:1000+4000", &["I2"]),
     // Who was let in is sent away.
-    (Bug::OldRights, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
+    (Bug::StalePermissions, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
     // What a bucket's policy allowed is allowed no longer.
-    (Bug::PolicyKept, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
+    (Bug::StalePolicy, "--load-s 1.5 --bytes-max 10KiB --clients 1 --faults none", &["I12"]),
     // The cores of a replica panic, and its heartbeats keep the others from electing a leader.
     (
         Bug::DeadCoreIgnored,
@@ -98,58 +98,60 @@ pub struct BugsArguments {
     #[arg(long, value_name = "N", default_value_t = 20)]
     seeds: u64,
     /// Only this one.
-    #[arg(long, value_name = "NAME", value_parser = Bug::named)]
+    #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     only: Option<Bug>,
 }
 
 /// Hunts, on every processor for another bug; says whether all were found.
-pub fn hunt(wishes: &BugsArguments) -> Result<bool> {
-    if !ARE_COMPILED_IN {
+pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
+    if !COMPILED_IN {
         bail!("this build has no planted bugs: build it with --features planted-bugs");
     }
-    fix_addresses();
-    let processors = Processors::of_this_process();
-    let is_wanted = |hunt: &&Hunt| wishes.only.is_none_or(|only| only == hunt.0);
-    let hunts = Mutex::new(HUNTS.iter().filter(is_wanted));
+    disable_aslr();
+    let processors = Processors::for_process();
+    let is_selected = |hunt: &&BugScenario| arguments.only.is_none_or(|only| only == hunt.0);
+    let hunts = Mutex::new(SCENARIOS.iter().filter(is_selected));
     let next = || hunts.lock().unwrap_or_else(PoisonError::into_inner).next();
     let work = |slot| {
-        processors.choose(slot);
+        processors.pin(slot);
         let mut all_found = true;
         while let Some(hunt) = next() {
-            let began = Instant::now();
-            let found = find(hunt, wishes.seeds)?;
+            let started = Instant::now();
+            let found = find(hunt, arguments.seeds)?;
             all_found &= found.is_some();
-            let text = found.unwrap_or_else(|| format!("NOT FOUND with {} seeds: {}", wishes.seeds, hunt.1));
-            println!("{:<18} {:>3} s  {text}", hunt.0.name(), began.elapsed().as_secs());
+            let text =
+                found.unwrap_or_else(|| format!("NOT FOUND with {} seeds: {}", arguments.seeds, hunt.1));
+            println!("{:<18} {:>3} s  {text}", hunt.0.name(), started.elapsed().as_secs());
         }
         Ok(all_found)
     };
     std::thread::scope(|scope| {
         let work = &work;
         let workers: Vec<_> = (0..processors.count()).map(|slot| scope.spawn(move || work(slot))).collect();
-        let ended =
+        let results =
             workers.into_iter().map(|worker| worker.join().unwrap_or_else(|_| bail!("a hunt panicked")));
-        let all: Vec<bool> = ended.collect::<Result<_>>()?;
+        let all: Vec<bool> = results.collect::<Result<_>>()?;
         Ok(all.into_iter().all(|found| found))
     })
 }
 
 /// The seed that showed it, and how.
-fn find((bug, options, promises): &Hunt, seeds: u64) -> Result<Option<String>> {
+fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<String>> {
     let arguments = Arguments::try_parse_from(std::iter::once("tenfour-sim").chain(options.split(' ')))?;
     for seed in 1..=seeds {
-        let play =
-            |bug| outcome_of(&Arguments { bug, ..arguments.clone() }, seed, promises.contains(&SUSPECT));
+        let play = |bug| {
+            run_seed(&Arguments { bug, ..arguments.clone() }, seed, invariants.contains(&CORRUPTION_LOG))
+        };
         let planted = play(Some(*bug))?;
-        if planted.is_kept {
+        if planted.passed {
             continue;
         }
         let plain = play(None)?;
-        if !plain.is_kept {
+        if !plain.passed {
             bail!("{options}: seed {seed} breaks a promise without any bug:\n{}", plain.text);
         }
-        let is_it = |line: &&str| promises.iter().any(|promise| line.starts_with(promise));
-        if let Some(broken) = planted.text.lines().map(str::trim_start).find(is_it) {
+        let is_expected = |line: &&str| invariants.iter().any(|invariant| line.starts_with(invariant));
+        if let Some(broken) = planted.text.lines().map(str::trim_start).find(is_expected) {
             return Ok(Some(format!("seed {seed}: {broken}")));
         }
     }
@@ -157,15 +159,15 @@ fn find((bug, options, promises): &Hunt, seeds: u64) -> Result<Option<String>> {
 }
 
 /// Plays a seed; what a gateway logs of changed bytes counts as a broken promise where that `is_telling`.
-fn outcome_of(arguments: &Arguments, seed: u64, is_telling: bool) -> Result<Outcome> {
-    if !is_telling {
-        return World::start(arguments, seed, None)?.end();
+fn run_seed(arguments: &Arguments, seed: u64, count_corruption_logs: bool) -> Result<Outcome> {
+    if !count_corruption_logs {
+        return SeedProcess::start(arguments, seed, None)?.wait();
     }
     let trace = NamedTempFile::new()?;
-    let mut outcome = World::start(arguments, seed, Some(trace.path()))?.end()?;
-    if String::from_utf8_lossy(&fs::read(trace.path())?).contains(SUSPECT) {
-        outcome.is_kept = false;
-        outcome.text += &format!("\n{SUSPECT}, says a gateway");
+    let mut outcome = SeedProcess::start(arguments, seed, Some(trace.path()))?.wait()?;
+    if String::from_utf8_lossy(&fs::read(trace.path())?).contains(CORRUPTION_LOG) {
+        outcome.passed = false;
+        outcome.text += &format!("\n{CORRUPTION_LOG}, says a gateway");
     }
     Ok(outcome)
 }

@@ -15,7 +15,7 @@ use tenfour_daemon::connect::connect_within;
 use tenfour_daemon::files::write_private_text;
 use tenfour_daemon::process::{self, ProcessArguments};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_types::TimeScale;
 use tokio::time::{Instant, sleep};
 
@@ -24,11 +24,11 @@ const PORT: u16 = 9000;
 /// What all configurations have in common.
 const SECTION_FILE: &str = "/common/cluster.toml";
 /// A cluster starts within this.
-const START_WITHIN: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// A server that ended is started again after this.
-const RESTART_AFTER: Duration = Duration::from_millis(500);
+const RESTART_DELAY: Duration = Duration::from_millis(500);
 /// How often a wait looks again.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// What a machine is for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -43,7 +43,7 @@ pub enum Role {
 
 /// How large a cluster is.
 #[derive(Clone, Copy, Debug)]
-pub struct Size {
+pub struct ClusterSize {
     /// Metadata replicas.
     pub metas: usize,
     /// Whether there is one more, to which groups can move. It is the last machine, so that the others keep their numbers.
@@ -56,7 +56,7 @@ pub struct Size {
 
 /// The machines, from 1 on.
 pub struct Cluster {
-    size: Size,
+    size: ClusterSize,
     /// What every configuration says of the cluster.
     section: String,
     /// Machines that are off, or whose server ended and is started again soon.
@@ -65,7 +65,7 @@ pub struct Cluster {
 
 impl Cluster {
     /// Writes every machine's configuration, and starts them as `tenfour up` does.
-    pub async fn start(size: Size, patience: TimeScale) -> Result<(Self, Metadata)> {
+    pub async fn start(size: ClusterSize, time_scale: TimeScale) -> Result<(Self, Metadata)> {
         std::fs::create_dir("/common")?;
         write_private_text(Path::new("/common/cluster.key"), &"5a".repeat(32))?;
         let keys = Credentials { access_key: KEYS.0.to_owned(), secret_key: KEYS.1.to_owned() };
@@ -77,27 +77,27 @@ impl Cluster {
             "[cluster]\nid = \"{}\"\nkey_file = \"/common/cluster.key\"\nmetadata = [{}]\ntimeout_scale = {:?}\n",
             "51".repeat(16),
             metadata.join(", "),
-            f64::from(patience)
+            f64::from(time_scale)
         );
         write_private_text(Path::new(SECTION_FILE), &section)?;
         let cluster = Self { size, section, down: RefCell::default() };
         for machine in cluster.machines() {
-            std::fs::create_dir(cluster.folder(machine))?;
+            std::fs::create_dir(cluster.dir(machine))?;
             cluster.configure(machine)?;
         }
         (1..=size.metas).for_each(|machine| cluster.boot(machine));
-        let metadata = connect_within(&Self::section()?, START_WITHIN).await?;
+        let metadata = connect_within(&Self::section()?, START_TIMEOUT).await?;
         cluster.machines_of(Role::Node).for_each(|machine| cluster.boot(machine));
-        let end = Instant::now() + START_WITHIN;
+        let end = Instant::now() + START_TIMEOUT;
         while metadata.refresh_map().await?.nodes.len() < size.nodes {
             if Instant::now() > end {
-                bail!("not every node is there after {} s", START_WITHIN.as_secs());
+                bail!("not every node is there after {} s", START_TIMEOUT.as_secs());
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         match metadata.cluster(ClusterCommand::BuildGroups { count: Some(64) }).await? {
-            Ok(_) | Err(ClusterRefusal::GroupsExist) => {}
-            Err(refusal) => bail!("the placement groups cannot be laid: {refusal}"),
+            Ok(_) | Err(ClusterRejection::GroupsExist) => {}
+            Err(error) => bail!("the placement groups cannot be laid: {error}"),
         }
         if size.has_spare_meta {
             cluster.add_spare_meta(&metadata).await?;
@@ -108,16 +108,16 @@ impl Cluster {
 
     /// Groups move to it only on command.
     async fn add_spare_meta(&self, metadata: &Metadata) -> Result<()> {
-        let (machine, end) = (*self.machines().end(), Instant::now() + START_WITHIN);
+        let (machine, end) = (*self.machines().end(), Instant::now() + START_TIMEOUT);
         self.boot(machine);
-        if let Err(refusal) = metadata.cluster(ClusterCommand::SpreadGroups { is_on: false }).await? {
-            bail!("failed to turn off the spreading of groups: {refusal}");
+        if let Err(rejection) = metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: false }).await? {
+            bail!("failed to turn off the spreading of groups: {rejection}");
         }
         while let Err(error) = metadata.add_host(self.number(machine) as u64, address(machine, PORT)).await {
             if Instant::now() > end {
                 bail!("failed to add the spare metadata replica: {error}");
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -158,7 +158,7 @@ impl Cluster {
     }
 
     /// Where a machine's files are; the nodes' by the names that whoever compares disks looks for.
-    pub fn folder(&self, machine: Machine) -> String {
+    pub fn dir(&self, machine: Machine) -> String {
         let role = match self.role(machine) {
             Role::Meta => "meta",
             Role::Node => "node",
@@ -168,7 +168,7 @@ impl Cluster {
     }
 
     fn config_file(&self, machine: Machine) -> PathBuf {
-        Path::new(&self.folder(machine)).join("config.toml")
+        Path::new(&self.dir(machine)).join("config.toml")
     }
 
     /// What every configuration says of the cluster.
@@ -182,7 +182,7 @@ impl Cluster {
     }
 
     /// Ends every server for good.
-    pub fn end(&self) {
+    pub fn shutdown(&self) {
         for machine in self.machines() {
             self.stop(machine);
             kernel::faults::kill(machine);
@@ -190,26 +190,26 @@ impl Cluster {
     }
 
     /// Takes away what nodes can rebuild from their segments.
-    pub fn forget_indexes(&self) -> Result<()> {
+    pub fn delete_indexes(&self) -> Result<()> {
         for node in self.machines_of(Role::Node) {
-            std::fs::remove_dir_all(Path::new(&self.folder(node)).join("target/index"))?;
+            std::fs::remove_dir_all(Path::new(&self.dir(node)).join("target/index"))?;
         }
         Ok(())
     }
 
     /// Starts servers again that ended by themselves, for ever; writes down which.
-    pub async fn supervise(&self, ended: &RefCell<Vec<(Machine, i32)>>) {
+    pub async fn supervise(&self, exits: &RefCell<Vec<(Machine, i32)>>) {
         loop {
-            for (machine, status) in kernel::ended() {
-                ended.borrow_mut().push((machine, status));
+            for (machine, status) in kernel::take_exited() {
+                exits.borrow_mut().push((machine, status));
                 if self.down.borrow().contains(&machine) {
                     continue;
                 }
                 self.stop(machine);
-                sleep(RESTART_AFTER).await;
+                sleep(RESTART_DELAY).await;
                 self.boot(machine);
             }
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -219,12 +219,12 @@ impl Cluster {
         let (role, config) = (self.role(machine), self.config_file(machine));
         kernel::start(machine, move || {
             let arguments = ProcessArguments { config: Some(config), host: None, end_with_stdin: false };
-            let ended = match role {
+            let exits = match role {
                 Role::Meta => process::run(1, process::meta::run(arguments)),
                 Role::Node => process::run(1, process::node::run(arguments)),
                 Role::Gateway => process::run(1, process::gateway::run(arguments)),
             };
-            match ended {
+            match exits {
                 Ok(()) => 0,
                 Err(error) => {
                     tracing::error!("{error:#}");
@@ -237,19 +237,19 @@ impl Cluster {
     /// Writes a machine's file as an operator does: what it does not say has its default.
     fn configure(&self, machine: Machine) -> Result<()> {
         let number = self.number(machine);
-        let (listen, folder) = (address(machine, PORT), self.folder(machine));
+        let (listen, dir) = (address(machine, PORT), self.dir(machine));
         let peers = self.machines_of(Role::Meta).filter(|peer| *peer <= self.size.metas || *peer == machine);
         let peers = peers.map(|peer| format!("{} = \"{}\"\n", self.number(peer), address(peer, PORT)));
-        let own = match self.role(machine) {
+        let role_section = match self.role(machine) {
             Role::Meta => format!(
-                "id = {number}\nlisten = \"{listen}\"\nfolder = \"{folder}/data\"\nbootstrap = {}\nnode_out_after_ms = 0\n\
+                "id = {number}\nlisten = \"{listen}\"\nfolder = \"{dir}/data\"\nbootstrap = {}\nnode_out_after_ms = 0\n\
                  credentials_file = \"/common/credentials\"\n[peers]\n{}",
                 number == 1,
                 peers.collect::<String>()
             ),
             Role::Node => format!(
                 "id = {number}\nlisten = [\"{listen}\"]\nfabric = \"tcp\"\nstaging = \"64MiB\"\nsegment = \"8MiB\"\n\
-                 [[target]]\nid = {number}\nfolder = \"{folder}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
+                 [[target]]\nid = {number}\nfolder = \"{dir}/target\"\ncapacity = \"1GiB\"\nreplace_lost = true\n"
             ),
             // The first encrypts what it stores, the second does not, and so on: what one wrote, the others read.
             Role::Gateway => format!(
@@ -260,7 +260,7 @@ impl Cluster {
                 number % 2 == 1
             ),
         };
-        write_private_text(&self.config_file(machine), &format!("{own}{}", self.section))
+        write_private_text(&self.config_file(machine), &format!("{role_section}{}", self.section))
     }
 }
 

@@ -1,7 +1,7 @@
 //! Does what was planned to the machines, and mends it again.
 
 use crate::cluster::{Cluster, Role};
-use crate::kernel::faults::{self, Trouble};
+use crate::kernel::faults::{self, DiskFault};
 use crate::kernel::{self, Machine};
 use crate::plan::{Fault, Kind};
 use crate::replicas;
@@ -11,10 +11,10 @@ use rand::rngs::StdRng;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
-use tenfour_chaos::faults::rot::{Before, flip_bits};
+use tenfour_chaos::faults::corruption::{DiskSnapshot, flip_bits};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::Splits;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use tenfour_types::NodeId;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -24,25 +24,25 @@ pub async fn inject(
     cluster: &Rc<Cluster>,
     metadata: &Metadata,
     planned: &[Fault],
-    beginning: Instant,
+    start: Instant,
 ) -> Vec<anyhow::Error> {
     let mut running = JoinSet::new();
     for fault in planned {
-        sleep_until(beginning + fault.at).await;
-        kernel::note(&fault.to_string());
-        let (played, fault) = (play(Rc::clone(cluster), metadata.clone(), *fault), *fault);
-        running.spawn_local(async move { played.await.context(fault) });
+        sleep_until(start + fault.at).await;
+        kernel::trace_note(&fault.to_string());
+        let (task, fault) = (apply_fault(Rc::clone(cluster), metadata.clone(), *fault), *fault);
+        running.spawn_local(async move { task.await.context(fault) });
     }
     running.join_all().await.into_iter().filter_map(Result::err).collect()
 }
 
-async fn play(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> Result<()> {
+async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> Result<()> {
     let machine = fault.machine;
     match fault.kind {
         Kind::Kill => {
             cluster.stop(machine);
             faults::kill(machine);
-            sleep(fault.lasts).await;
+            sleep(fault.duration).await;
             cluster.boot(machine);
         }
         Kind::PowerCut | Kind::Blackout => {
@@ -50,107 +50,109 @@ async fn play(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> Result<
             let dark: Vec<Machine> = cluster.machines().filter(hit).collect();
             for machine in &dark {
                 cluster.stop(*machine);
-                reach(&cluster, *machine, 0, false);
-                faults::cut_power(*machine, &cluster.folder(*machine));
+                set_reachable(&cluster, *machine, 0, false);
+                faults::cut_power(*machine, &cluster.dir(*machine));
             }
-            sleep(fault.lasts).await;
+            sleep(fault.duration).await;
             for machine in dark {
-                reach(&cluster, machine, 0, true);
+                set_reachable(&cluster, machine, 0, true);
                 cluster.boot(machine);
             }
         }
         Kind::Pause => {
             faults::freeze(machine, true);
-            sleep(fault.lasts).await;
+            sleep(fault.duration).await;
             faults::freeze(machine, false);
         }
         Kind::Partition => {
-            reach(&cluster, machine, fault.detail, false);
-            sleep(fault.lasts).await;
-            reach(&cluster, machine, fault.detail, true);
+            set_reachable(&cluster, machine, fault.detail, false);
+            sleep(fault.duration).await;
+            set_reachable(&cluster, machine, fault.detail, true);
         }
         Kind::NoMetadata => {
             let cut = |is_cut| {
                 for replica in cluster.machines_of(Role::Meta).filter(|replica| *replica != machine) {
-                    faults::cut(machine, replica, is_cut);
-                    faults::cut(replica, machine, is_cut);
+                    faults::cut_link(machine, replica, is_cut);
+                    faults::cut_link(replica, machine, is_cut);
                 }
             };
             cut(true);
-            sleep(fault.lasts).await;
+            sleep(fault.duration).await;
             cut(false);
         }
         Kind::Drain => {
             let node = NodeId(cluster.number(machine) as u32);
-            operate(&metadata, ClusterCommand::DrainNode { node }).await;
-            sleep(fault.lasts).await;
-            operate(&metadata, ClusterCommand::AdmitNodes { nodes: vec![node] }).await;
+            run_admin_command(&metadata, ClusterCommand::DrainNode { node }).await;
+            sleep(fault.duration).await;
+            run_admin_command(&metadata, ClusterCommand::AdmitNodes { nodes: vec![node] }).await;
         }
         Kind::Split => split(&metadata, fault.detail).await,
         Kind::Move => replicas::move_group(&cluster, &metadata, fault.detail).await?,
-        Kind::Rollback => replicas::roll_back(&cluster, machine, fault.lasts).await?,
+        Kind::Rollback => replicas::roll_back(&cluster, machine, fault.duration).await?,
         Kind::RaftPanic => replicas::panic_raft_cores(&cluster, machine).await?,
         Kind::Throttle => {
             faults::throttle(machine, 16_000 << (fault.detail % 6));
-            sleep(fault.lasts).await;
+            sleep(fault.duration).await;
             faults::throttle(machine, 0);
         }
         Kind::Slow => {
             faults::slow_down(machine, 1_000_000 + fault.detail % 100_000_000);
-            sleep(fault.lasts).await;
+            sleep(fault.duration).await;
             faults::slow_down(machine, 0);
         }
         Kind::Late => {
-            faults::outdate(machine, true);
-            sleep(fault.lasts).await;
-            faults::outdate(machine, false);
+            faults::delay_segments(machine, true);
+            sleep(fault.duration).await;
+            faults::delay_segments(machine, false);
         }
         Kind::Reset => {
-            let (end, pause) = (Instant::now() + fault.lasts, Duration::from_millis(3 + fault.detail % 60));
+            let (end, pause) =
+                (Instant::now() + fault.duration, Duration::from_millis(3 + fault.detail % 60));
             while Instant::now() < end {
-                faults::reset(machine);
+                faults::reset_connections(machine);
                 sleep(pause).await;
             }
         }
         Kind::FullDisk | Kind::FailingDisk => {
-            let trouble = if fault.kind == Kind::FullDisk { Trouble::Full } else { Trouble::Failing };
-            faults::trouble_disk(machine, Some(trouble));
-            sleep(fault.lasts).await;
-            faults::trouble_disk(machine, None);
+            let disk_fault = if fault.kind == Kind::FullDisk { DiskFault::Full } else { DiskFault::Failing };
+            faults::set_disk_fault(machine, Some(disk_fault));
+            sleep(fault.duration).await;
+            faults::set_disk_fault(machine, None);
         }
         Kind::FlipBits | Kind::LostWrite | Kind::StrayWrite => {
-            let what = rot(&cluster, &fault).await.unwrap_or_else(|error| format!("{error:#}"));
-            kernel::note(&format!("machine {machine}: {what}"));
+            let description =
+                corrupt_disk(&cluster, &fault).await.unwrap_or_else(|error| format!("{error:#}"));
+            kernel::trace_note(&format!("machine {machine}: {description}"));
         }
         Kind::Clock => {
             let hour = Duration::from_secs(3600).as_nanos() as i64;
             let ahead = (fault.detail as i64) % hour;
             // Half as fast to twice as fast.
             faults::set_clock(machine, ahead, 512 + (fault.detail >> 32) % 1536);
-            sleep(fault.lasts).await;
+            sleep(fault.duration).await;
             faults::set_clock(machine, 0, 1024);
         }
     }
-    kernel::note(&format!("machine {machine} is mended"));
+    kernel::trace_note(&format!("machine {machine} is mended"));
     Ok(())
 }
 
 /// Changes what a node stored.
-async fn rot(cluster: &Cluster, fault: &Fault) -> Result<String> {
-    let target = Path::new(&cluster.folder(fault.machine)).join("target");
+async fn corrupt_disk(cluster: &Cluster, fault: &Fault) -> Result<String> {
+    let target = Path::new(&cluster.dir(fault.machine)).join("target");
     let mut random = StdRng::seed_from_u64(fault.detail);
     if fault.kind == Kind::FlipBits {
         return flip_bits(&target, &mut random);
     }
-    let before = Before::of(&target)?;
-    sleep(fault.lasts).await;
+    let before = DiskSnapshot::take(&target)?;
+    sleep(fault.duration).await;
     before.lose_writes(fault.kind == Kind::StrayWrite, &mut random)
 }
 
 /// What an operator wishes, until it is answered.
-async fn operate(metadata: &Metadata, command: ClusterCommand) {
+async fn run_admin_command(metadata: &Metadata, command: ClusterCommand) {
     while let Err(error) = metadata.cluster(command.clone()).await {
-        kernel::note(&format!("{command:?}: {error}"));
+        kernel::trace_note(&format!("{command:?}: {error}"));
         sleep(Duration::from_millis(100)).await;
     }
 }
@@ -159,21 +161,22 @@ async fn operate(metadata: &Metadata, command: ClusterCommand) {
 async fn split(metadata: &Metadata, detail: u64) {
     let groups = metadata.index_groups();
     let Some(group) = groups.get(detail as usize % groups.len().max(1)).copied() else { return };
-    operate(metadata, ClusterCommand::SplitGroup { group }).await;
-    let is_complete = |answer| matches!(answer, Ok(ClusterAnswer::Splits(Splits { current: None, .. })));
+    run_admin_command(metadata, ClusterCommand::SplitGroup { group }).await;
+    let is_complete =
+        |response| matches!(response, Ok(ClusterResponse::Splits(Splits { current: None, .. })));
     while !is_complete(metadata.cluster_query(ClusterQuery::Splits).await) {
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 /// Cuts a machine off from all others, or joins it: 0 both ways, 1 nothing comes in, 2 nothing goes out.
-fn reach(cluster: &Cluster, machine: Machine, ways: u64, is_reached: bool) {
+fn set_reachable(cluster: &Cluster, machine: Machine, directions: u64, is_reachable: bool) {
     for other in (0..=*cluster.machines().end()).filter(|other| *other != machine) {
-        if ways % 3 != 1 {
-            faults::cut(machine, other, !is_reached);
+        if directions % 3 != 1 {
+            faults::cut_link(machine, other, !is_reachable);
         }
-        if ways % 3 != 2 {
-            faults::cut(other, machine, !is_reached);
+        if directions % 3 != 2 {
+            faults::cut_link(other, machine, !is_reachable);
         }
     }
 }

@@ -17,7 +17,7 @@ mod world;
 use anyhow::{Result, bail};
 use clap::Parser;
 use kernel::host::Processors;
-use plan::{Kind, Wanted};
+use plan::{FaultSpec, Kind};
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -26,8 +26,8 @@ use std::time::Instant;
 use tenfour_report::units::ByteSize;
 use tenfour_sim_kernel as kernel;
 use tenfour_types::TimeScale;
-use tenfour_types::bugs::{ARE_COMPILED_IN, Bug};
-use world::{Outcome, World};
+use tenfour_types::bugs::{Bug, COMPILED_IN};
+use world::{Outcome, SeedProcess};
 
 /// The whole cluster in one process, from one seed: the real servers on simulated machines, disks, clocks and links.
 #[derive(Parser, Clone, Debug)]
@@ -63,12 +63,12 @@ struct Arguments {
     /// What may go wrong: kinds of faults, or `none`; when absent, all but `split`, `move`, `rollback`, `throttle` and `raft-panic`. `kill@18:500+200` is one fault for every seed: its machine, when it
     /// begins and how long it lasts, in milliseconds.
     #[arg(long, value_name = "LIST", value_parser = faults)]
-    faults: Option<(String, Wanted)>,
+    faults: Option<(String, FaultSpec)>,
     /// What the servers multiply their timeouts and pauses by: machines that compute in no time need less patience.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     timeout_scale: TimeScale,
     /// Plants a bug, in a build that has them.
-    #[arg(long, value_name = "NAME", value_parser = Bug::named)]
+    #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     bug: Option<Bug>,
     /// Writes down every step of the first seed: system calls, what servers log, faults.
     #[arg(long, value_name = "FILE")]
@@ -81,24 +81,24 @@ struct Arguments {
     world: bool,
     /// What else there is to do.
     #[command(subcommand)]
-    other: Option<Other>,
+    other: Option<SimCommand>,
 }
 
 #[derive(clap::Subcommand, Clone, Debug)]
-enum Other {
+enum SimCommand {
     /// Looks whether the simulation finds what it is for: the bugs that a build with the feature planted-bugs has.
     Bugs(bugs::BugsArguments),
 }
 
 impl Arguments {
-    fn wanted(&self) -> Wanted {
-        let all = || Wanted { kinds: Kind::usual(), faults: Vec::new() };
+    fn fault_spec(&self) -> FaultSpec {
+        let all = || FaultSpec { kinds: Kind::defaults(), faults: Vec::new() };
         self.faults.clone().map_or_else(all, |faults| faults.1)
     }
 }
 
 /// As it was written, for the world, and what it means.
-fn faults(list: &str) -> Result<(String, Wanted), String> {
+fn faults(list: &str) -> Result<(String, FaultSpec), String> {
     Ok((list.to_owned(), list.parse()?))
 }
 
@@ -106,9 +106,9 @@ fn faults(list: &str) -> Result<(String, Wanted), String> {
 pub fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let outcome = match &arguments.other {
-        _ if arguments.world => world::live(&arguments),
-        Some(Other::Bugs(wishes)) => bugs::hunt(wishes),
-        None => play(&arguments),
+        _ if arguments.world => world::run_in_process(&arguments),
+        Some(SimCommand::Bugs(options)) => bugs::hunt(options),
+        None => run_seeds(&arguments),
     };
     match outcome {
         Ok(true) => ExitCode::SUCCESS,
@@ -121,26 +121,26 @@ pub fn main() -> ExitCode {
 }
 
 /// Plays all seeds; says whether every promise was kept.
-fn play(arguments: &Arguments) -> Result<bool> {
+fn run_seeds(arguments: &Arguments) -> Result<bool> {
     if !(0.1..=3600.0).contains(&arguments.load_s) {
         bail!("--load-s {}: between 0.1 and 3600", arguments.load_s);
     }
-    if arguments.wanted().has(Kind::RaftPanic) && !ARE_COMPILED_IN {
+    if arguments.fault_spec().has(Kind::RaftPanic) && !COMPILED_IN {
         bail!("the fault raft-panic needs a build with --features planted-bugs");
     }
     let first = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {first}");
-    if !kernel::host::fix_addresses() {
+    if !kernel::host::disable_aslr() {
         eprintln!("tenfour-sim: this system does not let addresses be fixed: runs of a seed may differ");
     }
-    let (began, processors) = (Instant::now(), Processors::of_this_process());
+    let (started, processors) = (Instant::now(), Processors::for_process());
     let start = |seed, slot, trace| {
-        processors.choose(slot);
-        World::start(arguments, seed, trace)
+        processors.pin(slot);
+        SeedProcess::start(arguments, seed, trace)
     };
     // Before anything is believed: a seed is a run.
     let twice = [start(first, 0, arguments.trace.as_deref())?, start(first, 1, None)?];
-    let [one, other] = twice.map(World::end);
+    let [one, other] = twice.map(SeedProcess::wait);
     let (one, other) = (one?, other?);
     if one.digest != other.digest {
         bail!(
@@ -150,37 +150,37 @@ fn play(arguments: &Arguments) -> Result<bool> {
         );
     }
     println!("twice the same: {}", one.digest);
-    let (mut broken, mut unplayed) = (0, 0);
-    let mut tell = |outcome: Result<Outcome>| match outcome {
+    let (mut broken, mut incomplete) = (0, 0);
+    let mut report = |outcome: Result<Outcome>| match outcome {
         Ok(outcome) => {
             println!("{}", outcome.text);
-            broken += usize::from(!outcome.is_kept);
+            broken += usize::from(!outcome.passed);
         }
         Err(error) => {
             println!("{error:#}");
-            unplayed += 1;
+            incomplete += 1;
         }
     };
-    tell(Ok(one));
+    report(Ok(one));
     let (next, end) = (AtomicU64::new(first + 1), first + arguments.seeds);
     std::thread::scope(|scope| {
-        let (told, outcomes) = mpsc::channel();
+        let (sender, outcomes) = mpsc::channel();
         for slot in 0..arguments.jobs.map_or(processors.count(), usize::from) {
-            let (told, next, start) = (told.clone(), &next, &start);
+            let (sender, next, start) = (sender.clone(), &next, &start);
             scope.spawn(move || {
                 let seeds = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
                 for seed in seeds.take_while(|seed| *seed < end) {
                     // Whoever reads them reads to the end.
-                    let _ = told.send(start(seed, slot, None).and_then(World::end));
+                    let _ = sender.send(start(seed, slot, None).and_then(SeedProcess::wait));
                 }
             });
         }
-        drop(told);
-        outcomes.into_iter().for_each(&mut tell);
+        drop(sender);
+        outcomes.into_iter().for_each(&mut report);
     });
-    let (seeds, seconds) = (arguments.seeds, began.elapsed().as_secs());
+    let (seeds, seconds) = (arguments.seeds, started.elapsed().as_secs());
     println!(
-        "{seeds} seeds in {seconds} s: {broken} with a broken promise, {unplayed} not played to the end"
+        "{seeds} seeds in {seconds} s: {broken} with a broken promise, {incomplete} not played to the end"
     );
-    Ok(broken + unplayed == 0)
+    Ok(broken + incomplete == 0)
 }

@@ -1,6 +1,6 @@
 //! What goes wrong in a run, and when: drawn from the seed, within a budget that the store promises to survive.
 //!
-//! At any moment at most [`NODES_HURT_MAX`] nodes, fewer than half of the metadata replicas and one of several gateways are hurt. All is
+//! At any moment at most [`FAULTY_NODES_MAX`] nodes, fewer than half of the metadata replicas and one of several gateways are hurt. All is
 //! over when the load ends; then everything has to be served again.
 
 use crate::cluster::{Cluster, Role};
@@ -13,14 +13,14 @@ use std::str::FromStr;
 use std::time::Duration;
 
 /// Of 14 shards, 4 may be out of reach.
-pub const NODES_HURT_MAX: usize = 4;
+pub const FAULTY_NODES_MAX: usize = 4;
 /// So many nodes lose what they stored: while others are down, a stripe may have two shards on one node.
-const NODES_LOSING_MAX: usize = 2;
+const DATA_LOSS_NODES_MAX: usize = 2;
 /// Load before the first fault.
-const CALM: Duration = Duration::from_millis(300);
+const WARM_UP: Duration = Duration::from_millis(300);
 
 /// What kinds make of a fault that the command line describes: 50 ms where something is slow, both ways where something is cut.
-const DIRECTED: u64 = 48_999_999;
+const EXPLICIT_FAULT_DETAIL: u64 = 48_999_999;
 
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
@@ -71,16 +71,16 @@ pub enum Kind {
 
 impl Kind {
     /// All that may come unasked.
-    pub fn usual() -> Vec<Self> {
+    pub fn defaults() -> Vec<Self> {
         Self::value_variants()
             .iter()
             .copied()
-            .filter(|kind| *kind != Self::Split && !kind.is_of_replicas())
+            .filter(|kind| *kind != Self::Split && !kind.targets_replicas())
             .collect()
     }
 
     /// Whether it hits metadata replicas only.
-    fn is_of_replicas(self) -> bool {
+    fn targets_replicas(self) -> bool {
         matches!(self, Self::Move | Self::Rollback | Self::Throttle | Self::RaftPanic)
     }
 
@@ -88,19 +88,19 @@ impl Kind {
     fn recovery(self) -> Duration {
         match self {
             // It has the lost entries again only after an election, if it led.
-            Self::Rollback => 5 * RECOVERS,
-            Self::RaftPanic => PANIC_RESTART + RECOVERS,
-            _ => RECOVERS,
+            Self::Rollback => 5 * RECOVERY_TIME,
+            Self::RaftPanic => PANIC_RESTART + RECOVERY_TIME,
+            _ => RECOVERY_TIME,
         }
     }
 
     /// Whether it hits nodes only.
-    fn is_of_nodes(self) -> bool {
-        matches!(self, Self::FullDisk | Self::Drain) || self.loses()
+    fn targets_nodes(self) -> bool {
+        matches!(self, Self::FullDisk | Self::Drain) || self.loses_data()
     }
 
     /// Whether a node may lose what it stored.
-    pub fn loses(self) -> bool {
+    pub fn loses_data(self) -> bool {
         matches!(self, Self::FailingDisk | Self::FlipBits | Self::LostWrite | Self::StrayWrite)
     }
 }
@@ -111,7 +111,7 @@ pub struct Fault {
     /// When it begins, from the beginning of the load.
     pub at: Duration,
     /// How long it lasts; a killed machine is off for so long.
-    pub lasts: Duration,
+    pub duration: Duration,
     /// Whom it hits.
     pub machine: Machine,
     /// What it is.
@@ -124,38 +124,38 @@ impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = self.kind.to_possible_value();
         let kind = kind.as_ref().map_or("", |kind| kind.get_name());
-        let (at, lasts) = (self.at.as_secs_f64(), self.lasts.as_secs_f64());
-        write!(f, "{kind} of machine {} at {at:.3} s for {lasts:.3} s", self.machine)
+        let (at, duration) = (self.at.as_secs_f64(), self.duration.as_secs_f64());
+        write!(f, "{kind} of machine {} at {at:.3} s for {duration:.3} s", self.machine)
     }
 }
 
 /// What is to go wrong, as the command line says it.
 #[derive(Clone, Default, Debug)]
-pub struct Wanted {
+pub struct FaultSpec {
     /// Kinds of which the seed makes faults.
     pub kinds: Vec<Kind>,
     /// Faults for every seed, within the budget or not.
     pub faults: Vec<Fault>,
 }
 
-impl Wanted {
+impl FaultSpec {
     /// Whether a fault of this kind may happen.
     pub fn has(&self, kind: Kind) -> bool {
         self.kinds.contains(&kind) || self.faults.iter().any(|fault| fault.kind == kind)
     }
 }
 
-impl FromStr for Wanted {
+impl FromStr for FaultSpec {
     type Err = String;
 
     fn from_str(list: &str) -> Result<Self, String> {
-        let mut wanted = Self::default();
+        let mut spec = Self::default();
         for word in list.split(',').filter(|word| *word != "none") {
             match word.split_once('@') {
-                None => wanted.kinds.push(kind_of(word)?),
+                None => spec.kinds.push(parse_kind(word)?),
                 Some((kind, when)) => {
-                    let fault = fault_of(kind_of(kind)?, when);
-                    wanted.faults.push(fault.ok_or_else(|| {
+                    let fault = parse_fault(parse_kind(kind)?, when);
+                    spec.faults.push(fault.ok_or_else(|| {
                         format!(
                             "{word:?}: a fault is KIND@MACHINE:AT+FOR, in milliseconds, as kill@18:500+200"
                         )
@@ -163,11 +163,11 @@ impl FromStr for Wanted {
                 }
             }
         }
-        Ok(wanted)
+        Ok(spec)
     }
 }
 
-fn kind_of(name: &str) -> Result<Kind, String> {
+fn parse_kind(name: &str) -> Result<Kind, String> {
     Kind::from_str(name, false).map_err(|_| {
         let known = Kind::value_variants().iter().filter_map(ValueEnum::to_possible_value);
         let known: Vec<String> = known.map(|kind| kind.get_name().to_owned()).collect();
@@ -175,26 +175,26 @@ fn kind_of(name: &str) -> Result<Kind, String> {
     })
 }
 
-fn fault_of(kind: Kind, when: &str) -> Option<Fault> {
+fn parse_fault(kind: Kind, when: &str) -> Option<Fault> {
     let (machine, times) = when.split_once(':')?;
-    let (at, lasts) = times.split_once('+')?;
+    let (at, duration) = times.split_once('+')?;
     let milliseconds = |text: &str| text.parse().ok().map(Duration::from_millis);
-    let (at, lasts) = (milliseconds(at)?, milliseconds(lasts)?);
-    Some(Fault { at, lasts, machine: machine.parse().ok()?, kind, detail: DIRECTED })
+    let (at, duration) = (milliseconds(at)?, milliseconds(duration)?);
+    Some(Fault { at, duration, machine: machine.parse().ok()?, kind, detail: EXPLICIT_FAULT_DETAIL })
 }
 
 /// The faults of a seed, in their order.
-pub fn plan(seed: u64, load: Duration, wanted: &Wanted, cluster: &Cluster) -> Vec<Fault> {
-    let mut faults = draw(seed, load, &wanted.kinds, cluster);
-    faults.extend(wanted.faults.iter().filter(|fault| cluster.machines().contains(&fault.machine)));
+pub fn plan(seed: u64, load: Duration, spec: &FaultSpec, cluster: &Cluster) -> Vec<Fault> {
+    let mut faults = random_faults(seed, load, &spec.kinds, cluster);
+    faults.extend(spec.faults.iter().filter(|fault| cluster.machines().contains(&fault.machine)));
     faults.sort_by_key(|fault| fault.at);
     faults
 }
 
-fn draw(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -> Vec<Fault> {
+fn random_faults(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -> Vec<Fault> {
     let mut random = Random::new(seed ^ 0x666c_7475);
     let mut faults: Vec<Fault> = Vec::new();
-    let mut at = CALM;
+    let mut at = WARM_UP;
     let milliseconds = |random: &mut Random, first, end| Duration::from_millis(random.between(first, end));
     while let Some(kind) = pick(&mut random, kinds) {
         at += milliseconds(&mut random, 20, 700);
@@ -204,12 +204,12 @@ fn draw(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -> Vec<Fau
         let machines: Vec<Machine> = cluster.machines().collect();
         // Every role is hit as often as the others, although there are more nodes.
         let role = [Role::Meta, Role::Node, Role::Gateway][random.below(3) as usize];
-        let role = if kind.is_of_nodes() { Role::Node } else { role };
-        let role = if kind.is_of_replicas() { Role::Meta } else { role };
+        let role = if kind.targets_nodes() { Role::Node } else { role };
+        let role = if kind.targets_replicas() { Role::Meta } else { role };
         let of_role: Vec<Machine> = machines.iter().copied().filter(|of| cluster.role(*of) == role).collect();
         let Some(machine) = pick(&mut random, &of_role) else { continue };
-        let lasts = milliseconds(&mut random, 20, 1_500).min(load.saturating_sub(at));
-        let fault = Fault { at, lasts, machine, kind, detail: random.draw() };
+        let duration = milliseconds(&mut random, 20, 1_500).min(load.saturating_sub(at));
+        let fault = Fault { at, duration, machine, kind, detail: random.next_u64() };
         if is_within_budget(&faults, &fault, role, of_role.len(), cluster) {
             faults.push(fault);
         }
@@ -218,31 +218,39 @@ fn draw(seed: u64, load: Duration, kinds: &[Kind], cluster: &Cluster) -> Vec<Fau
 }
 
 /// Time in which a machine that was hurt comes back: until then it counts.
-const RECOVERS: Duration = Duration::from_millis(700);
+const RECOVERY_TIME: Duration = Duration::from_millis(700);
 
 fn is_within_budget(faults: &[Fault], new: &Fault, role: Role, all: usize, cluster: &Cluster) -> bool {
     // A move hurts nobody, and is meant to coincide with faults that do.
     if new.kind == Kind::Move {
         return true;
     }
-    let is_near =
-        |fault: &&Fault| fault.kind != Kind::Move && fault.at + fault.lasts + fault.kind.recovery() > new.at;
-    let mut near = faults.iter().filter(is_near);
-    let hurt: Vec<Machine> =
-        near.clone().filter(|fault| cluster.role(fault.machine) == role).map(|fault| fault.machine).collect();
-    let losing: BTreeSet<Machine> =
-        faults.iter().chain([new]).filter(|fault| fault.kind.loses()).map(|fault| fault.machine).collect();
+    let overlaps = |fault: &&Fault| {
+        fault.kind != Kind::Move && fault.at + fault.duration + fault.kind.recovery() > new.at
+    };
+    let mut overlapping = faults.iter().filter(overlaps);
+    let affected: Vec<Machine> = overlapping
+        .clone()
+        .filter(|fault| cluster.role(fault.machine) == role)
+        .map(|fault| fault.machine)
+        .collect();
+    let losing: BTreeSet<Machine> = faults
+        .iter()
+        .chain([new])
+        .filter(|fault| fault.kind.loses_data())
+        .map(|fault| fault.machine)
+        .collect();
     // What hits everybody comes alone.
-    if near.any(|fault| fault.kind == Kind::Blackout || new.kind == Kind::Blackout) {
+    if overlapping.any(|fault| fault.kind == Kind::Blackout || new.kind == Kind::Blackout) {
         return false;
     }
-    let most = match role {
-        Role::Node => NODES_HURT_MAX,
+    let limit = match role {
+        Role::Node => FAULTY_NODES_MAX,
         // A single replica or gateway may end: then nothing is served until it is back.
         Role::Meta => (cluster.voters() - 1) / 2,
         Role::Gateway => all - 1,
     };
-    !hurt.contains(&new.machine) && hurt.len() < most.max(1) && losing.len() <= NODES_LOSING_MAX
+    !affected.contains(&new.machine) && affected.len() < limit.max(1) && losing.len() <= DATA_LOSS_NODES_MAX
 }
 
 fn pick<T: Copy>(random: &mut Random, from: &[T]) -> Option<T> {

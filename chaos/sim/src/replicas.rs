@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 pub const PANIC_RESTART: Duration = Duration::from_secs(2);
 
 fn data_directory(cluster: &Cluster, machine: Machine) -> PathBuf {
-    Path::new(&cluster.folder(machine)).join("data")
+    Path::new(&cluster.dir(machine)).join("data")
 }
 
 /// Takes a volume snapshot of a running replica, lets it run on for a while, and restarts it from the snapshot.
@@ -36,7 +36,7 @@ pub async fn roll_back(cluster: &Cluster, machine: Machine, after: Duration) -> 
     faults::kill(machine);
     fs::remove_dir_all(&data)?;
     fs::rename(&snapshot, &data)?;
-    File::open(cluster.folder(machine))?.sync_all()?;
+    File::open(cluster.dir(machine))?.sync_all()?;
     cluster.boot(machine);
     Ok(())
 }
@@ -89,7 +89,7 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> 
                 let from = voters[(detail >> 8) as usize % voters.len()];
                 let to = *others.first().context("every replica has the group")?;
                 let outcome = metadata.cluster(ClusterCommand::MoveGroup { group, from, to }).await;
-                kernel::note(&format!("move of {group} from replica {from} to {to}: {outcome:?}"));
+                kernel::trace_note(&format!("move of {group} from replica {from} to {to}: {outcome:?}"));
                 if matches!(outcome, Ok(Err(_))) {
                     return Ok(());
                 }

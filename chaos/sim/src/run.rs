@@ -1,27 +1,27 @@
 //! One run in this process: a cluster starts, clients work on it while it is hurt, all is mended, and everything has to be there.
 
-use crate::cluster::{Cluster, Size};
+use crate::cluster::{Cluster, ClusterSize};
 use crate::inject::inject;
 use crate::kernel;
-use crate::plan::{Fault, Kind, Wanted, plan};
+use crate::plan::{Fault, FaultSpec, Kind, plan};
 use anyhow::{Context, Result};
 use std::cell::RefCell;
 use std::path::Path;
 use std::rc::Rc;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
-use tenfour_chaos::checks::availability::{HEALED_WITHIN, read_all, write_all};
-use tenfour_chaos::checks::convergence::{WHOLE_WITHIN, come_to_rest, never_at_rest};
+use tenfour_chaos::checks::availability::{RECOVERY_TIMEOUT, read_all, write_all};
+use tenfour_chaos::checks::convergence::{REPAIR_TIMEOUT, converge, convergence_violation};
 use tenfour_chaos::checks::disks;
 use tenfour_chaos::checks::replicas::Elections;
 use tenfour_chaos::checks::{self, Violation};
 use tenfour_chaos::load::endpoint::{BUCKET, Endpoint};
 use tenfour_chaos::load::expiry;
 use tenfour_chaos::load::history::Record;
-use tenfour_chaos::load::rights;
-use tenfour_chaos::load::sent::Versions;
+use tenfour_chaos::load::permissions;
+use tenfour_chaos::load::sent::VersionRegistry;
 use tenfour_chaos::load::sharing;
-use tenfour_chaos::load::versioned::Versioned;
+use tenfour_chaos::load::versioned::VersionedBucket;
 use tenfour_chaos::load::workload::{Journal, Worker};
 use tenfour_client::S3;
 use tenfour_daemon::internal_gateway::internal_gateway;
@@ -35,11 +35,11 @@ static PANICS: Mutex<Vec<String>> = Mutex::new(Vec::new());
 
 /// What to play.
 #[derive(Clone, Debug)]
-pub struct Wishes {
+pub struct RunOptions {
     /// How long the clients work, of simulated time.
     pub load: Duration,
     /// The cluster.
-    pub size: Size,
+    pub size: ClusterSize,
     /// Clients of each gateway.
     pub clients: usize,
     /// The longest body, bytes.
@@ -47,13 +47,13 @@ pub struct Wishes {
     /// Whether they use a bucket that keeps versions too.
     pub versions: bool,
     /// What may go wrong.
-    pub faults: Wanted,
+    pub faults: FaultSpec,
     /// What the servers multiply their timeouts and pauses by.
-    pub patience: TimeScale,
+    pub time_scale: TimeScale,
 }
 
 /// What came of a run.
-pub struct Played {
+pub struct RunResult {
     /// What the clients saw.
     pub history: Vec<Record>,
     /// What was broken.
@@ -63,64 +63,64 @@ pub struct Played {
 }
 
 /// Plays it, from a simulated thread.
-pub fn play(seed: u64, wishes: &Wishes) -> Result<Played> {
+pub fn run_seed(seed: u64, options: &RunOptions) -> Result<RunResult> {
     std::panic::set_hook(Box::new(|panic| {
         let text = panic.to_string();
-        kernel::note(&text);
+        kernel::trace_note(&text);
         PANICS.lock().unwrap_or_else(PoisonError::into_inner).push(text);
     }));
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let local = LocalSet::new();
-    let played = runtime.block_on(local.run_until(work(seed, wishes)));
+    let result = runtime.block_on(local.run_until(run_workload(seed, options)));
     // Nothing is ended in order: the world ends with this process.
     std::mem::forget((runtime, local));
-    played
+    result
 }
 
-async fn work(seed: u64, wishes: &Wishes) -> Result<Played> {
-    let (cluster, metadata) = Cluster::start(wishes.size, wishes.patience).await?;
+async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
+    let (cluster, metadata) = Cluster::start(options.size, options.time_scale).await?;
     let cluster = Rc::new(cluster);
     let ended = Rc::new(RefCell::new(Vec::new()));
     let (supervised, written) = (Rc::clone(&cluster), Rc::clone(&ended));
     tokio::task::spawn_local(async move { supervised.supervise(&written).await });
-    let endpoints = endpoints(&cluster, wishes.versions).await?;
-    kernel::note("the cluster serves: the load begins");
+    let endpoints = endpoints(&cluster, options.versions).await?;
+    kernel::trace_note("the cluster serves: the load begins");
     let (journal, beginning) = (Journal::default(), Instant::now());
     let mut workers = JoinSet::new();
-    let of_each = endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, wishes.clients));
+    let of_each = endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients));
     for (client, endpoint) in (0..).zip(of_each) {
         let worker =
-            Worker::new(client, endpoint.clone(), journal.clone(), seed).with_bytes_max(wishes.bytes_max);
-        workers.spawn_local(worker.work(beginning + wishes.load));
+            Worker::new(client, endpoint.clone(), journal.clone(), seed).with_bytes_max(options.bytes_max);
+        workers.spawn_local(worker.run(beginning + options.load));
     }
-    let end = beginning + wishes.load;
+    let end = beginning + options.load;
     // In less time nothing expires.
-    let expires = wishes.versions && wishes.load >= 2 * expiry::DAY;
+    let expires = options.versions && options.load >= 2 * expiry::DAY;
     let mut days = JoinSet::new();
     if expires {
         let address = cluster.endpoints().into_iter().next().context("no gateway")?;
-        expiry::rule(&address).await?;
-        days.spawn_local(expiry::tell_midnights(metadata.clone()));
+        expiry::put_lifecycle_rule(&address).await?;
+        days.spawn_local(expiry::advance_days(metadata.clone()));
     }
     let mut guests = JoinSet::new();
-    if wishes.versions {
+    if options.versions {
         let gateways = || cluster.endpoints();
-        guests.spawn_local(rights::play(metadata.clone(), gateways(), journal.clone(), seed, end));
-        guests.spawn_local(sharing::play(metadata.clone(), gateways(), journal.clone(), seed, end));
+        guests.spawn_local(permissions::run(metadata.clone(), gateways(), journal.clone(), seed, end));
+        guests.spawn_local(sharing::run(metadata.clone(), gateways(), journal.clone(), seed, end));
     }
-    let watched = Elections::watch(metadata.clone(), wishes.size.metas, journal.clone(), end);
+    let watched = Elections::watch(metadata.clone(), options.size.metas, journal.clone(), end);
     let elections = tokio::task::spawn_local(watched);
-    let faults = plan(seed, wishes.load, &wishes.faults, &cluster);
+    let faults = plan(seed, options.load, &options.faults, &cluster);
     let incomplete = inject(&cluster, &metadata, &faults, beginning).await;
     workers.join_all().await;
     // A change of rights that is still under way is in no history, though gateways may follow it.
     guests.join_all().await;
-    kernel::note("all is mended: everything is read");
+    kernel::trace_note("all is mended: everything is read");
     // An object's age counts from what its gateway's clock said.
-    let are_clocks_right = faults.iter().all(|fault| fault.kind != Kind::Clock);
+    let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
     let judge = || {
         let mut history = journal.records();
-        history.extend(expiry::possible(&history, are_clocks_right));
+        history.extend(expiry::possible_expirations(&history, are_clocks_correct));
         checks::check(&history)
     };
     // Before the reads, during which what is replaced here is collected.
@@ -131,13 +131,13 @@ async fn work(seed: u64, wishes: &Wishes) -> Result<Played> {
     violations.extend(incomplete.iter().map(|error| Violation::new("I7", format!("{error:#}"))));
     // What is lost does not come back, and would only be waited for.
     if violations.is_empty() {
-        kernel::note("everything was read: every stripe is to be whole");
+        kernel::trace_note("everything was read: every stripe is to be whole");
         days.abort_all();
-        let is_log_hurt = faults.iter().any(|fault| fault.kind.loses());
+        let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
         // An object whose shards were collected by mistake is in no stripe that is looked at: only who reads it misses them.
         let read = async || read_all(endpoints.get(..1).unwrap_or_default(), &journal, seed).await.1;
-        let rest = rest(&cluster, wishes.size.metas, is_log_hurt, read).await;
-        violations.extend(rest.unwrap_or_else(|error| vec![never_at_rest(&error)]));
+        let rest = verify_quiescent(&cluster, options.size.metas, may_have_lost_data, read).await;
+        violations.extend(rest.unwrap_or_else(|error| vec![convergence_violation(&error)]));
         violations.extend(judge());
     }
     let history = journal.records();
@@ -154,36 +154,36 @@ async fn work(seed: u64, wishes: &Wishes) -> Result<Played> {
         .into_iter()
         .map(|(machine, status)| format!("{:?} {machine} ended with status {status}", cluster.role(machine)));
     violations.extend(panics.into_iter().chain(ended).map(|text| Violation::new("I9", text)));
-    Ok(Played { history, faults, violations })
+    Ok(RunResult { history, faults, violations })
 }
 
 /// Waits until the cluster has come to rest, has everything `read` once more, ends it, and compares its disks with what metadata names.
 ///
 /// A disk that damaged a log may have lost tombstones. What these buried is in no index, and comes back to a node that has to build its
 /// index again; then it has to be found to be garbage once more.
-async fn rest(
+async fn verify_quiescent(
     cluster: &Cluster,
     metas: usize,
-    is_log_hurt: bool,
+    may_have_lost_data: bool,
     read: impl AsyncFn() -> Vec<Violation>,
 ) -> Result<Vec<Violation>> {
     let gateway = internal_gateway(&Cluster::section()?, "tcp".parse()?).await?;
-    let mut may_come_back = is_log_hurt;
+    let mut may_reappear = may_have_lost_data;
     loop {
-        let rest = come_to_rest(&gateway, metas, WHOLE_WITHIN, true).await;
+        let rest = converge(&gateway, metas, REPAIR_TIMEOUT, true).await;
         let mut violations = rest.violations();
         violations.extend(read().await);
-        kernel::note("the cluster is at rest: its disks are read");
-        cluster.end();
+        kernel::trace_note("the cluster is at rest: its disks are read");
+        cluster.shutdown();
         let Ok(table) = rest.table else { return Ok(violations) };
-        let (found, on_disks) = disks::look(Path::new("/"), &table, true);
+        let (found, on_disks) = disks::check(Path::new("/"), &table, true);
         violations.extend(on_disks);
-        if !may_come_back || !is_only_garbage(&violations) {
+        if !may_reappear || !is_only_garbage(&violations) {
             return Ok(violations);
         }
-        kernel::note(&format!("{found}: the nodes rebuild their indexes"));
-        may_come_back = false;
-        cluster.forget_indexes()?;
+        kernel::trace_note(&format!("{found}: the nodes rebuild their indexes"));
+        may_reappear = false;
+        cluster.delete_indexes()?;
         cluster.machines().for_each(|machine| cluster.boot(machine));
     }
 }
@@ -196,8 +196,8 @@ fn is_only_garbage(found: &[Violation]) -> bool {
 /// Every gateway, once it serves; the first one gets the buckets.
 async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoint>> {
     let (access_key, secret_key) = tenfour_chaos::cluster::KEYS;
-    let (versions, mut endpoints) = (Versions::default(), Vec::new());
-    let end = Instant::now() + HEALED_WITHIN;
+    let (versions, mut endpoints) = (VersionRegistry::default(), Vec::new());
+    let end = Instant::now() + RECOVERY_TIMEOUT;
     for (number, address) in (1..).zip(cluster.endpoints()) {
         loop {
             let gateway = S3::new(&address, "us-east-1", BUCKET, access_key, secret_key)?;
@@ -212,7 +212,7 @@ async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoin
             continue;
         }
         if number == 1 {
-            Versioned::create(&address).await?;
+            VersionedBucket::create(&address).await?;
         }
         endpoints.push(endpoint.with_versions(&address));
     }
@@ -224,7 +224,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_garbage_alone_is_worth_a_second_try() {
+    fn only_pure_garbage_is_retried() {
         let found = |invariants: &[&'static str]| {
             let violation = |invariant: &&'static str| Violation::new(invariant, String::new());
             is_only_garbage(&invariants.iter().map(violation).collect::<Vec<_>>())

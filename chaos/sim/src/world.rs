@@ -1,10 +1,10 @@
 //! The process of one seed, from both sides: how it is started and read, and what it does.
 
 use crate::Arguments;
-use crate::cluster::Size;
+use crate::cluster::ClusterSize;
 use crate::kernel;
 use crate::plan::Kind;
-use crate::run::{Played, Wishes, play};
+use crate::run::{RunOptions, RunResult, run_seed};
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -13,17 +13,17 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 use tenfour_chaos::load::history::{Outcome as Saw, Record};
-use tenfour_types::bugs::VARIABLE;
+use tenfour_types::bugs::ENV_VAR;
 
 /// Marks the line with the digest.
-const DIGEST: &str = "digest ";
+const DIGEST_PREFIX: &str = "digest ";
 /// A world that computed for so long, and for so many times its load, will not end.
 const PROCESSOR_TIME_MAX: (Duration, u32) = (Duration::from_secs(60), 60);
 /// Records of a key that are shown.
 const SHOWN_MAX: usize = 40;
 
 /// The process of a seed, as its parent sees it.
-pub struct World {
+pub struct SeedProcess {
     seed: u64,
     child: Child,
 }
@@ -35,10 +35,10 @@ pub struct Outcome {
     /// Steps, and what they come to.
     pub digest: String,
     /// Whether every promise was kept.
-    pub is_kept: bool,
+    pub passed: bool,
 }
 
-impl World {
+impl SeedProcess {
     /// Starts the world of a seed; its steps are written down where that is asked for.
     pub fn start(arguments: &Arguments, seed: u64, trace: Option<&Path>) -> Result<Self> {
         let mut command = Command::new(std::env::current_exe()?);
@@ -65,7 +65,7 @@ impl World {
             command.args(["--faults", faults]);
         }
         if let Some(bug) = arguments.bug {
-            command.env(VARIABLE, bug.name());
+            command.env(ENV_VAR, bug.name());
         }
         let trace = match trace {
             Some(path) => File::create(path).with_context(|| format!("cannot write {}", path.display()))?,
@@ -77,87 +77,88 @@ impl World {
     }
 
     /// Waits for its end.
-    pub fn end(self) -> Result<Outcome> {
+    pub fn wait(self) -> Result<Outcome> {
         let output = self.child.wait_with_output()?;
-        let told = String::from_utf8_lossy(&output.stdout).into_owned();
-        let digest = told.lines().find_map(|line| line.strip_prefix(DIGEST));
+        let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+        let digest = stdout.lines().find_map(|line| line.strip_prefix(DIGEST_PREFIX));
         let (Some(digest), Some(status @ 0..=1)) = (digest, output.status.code()) else {
-            let said = String::from_utf8_lossy(&output.stderr);
-            bail!("seed {} could not be played ({}): {}{}", self.seed, output.status, told, said.trim());
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            bail!("seed {} could not be played ({}): {}{}", self.seed, output.status, stdout, stderr.trim());
         };
-        let text = told.lines().filter(|line| !line.starts_with(DIGEST)).collect::<Vec<_>>().join("\n");
-        Ok(Outcome { text, digest: digest.to_owned(), is_kept: status == 0 })
+        let text =
+            stdout.lines().filter(|line| !line.starts_with(DIGEST_PREFIX)).collect::<Vec<_>>().join("\n");
+        Ok(Outcome { text, digest: digest.to_owned(), passed: status == 0 })
     }
 }
 
 /// The seed is played in this process; says whether every promise was kept.
-pub fn live(arguments: &Arguments) -> Result<bool> {
+pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
     let seed = arguments.seed.context("--world needs --seed")?;
-    let wishes = Wishes {
+    let options = RunOptions {
         load: Duration::from_secs_f64(arguments.load_s),
-        size: Size {
+        size: ClusterSize {
             metas: arguments.metas.into(),
-            has_spare_meta: arguments.wanted().has(Kind::Move),
+            has_spare_meta: arguments.fault_spec().has(Kind::Move),
             nodes: arguments.nodes.into(),
             gateways: arguments.gateways.into(),
         },
         clients: arguments.clients.into(),
         bytes_max: arguments.bytes_max.0,
         versions: !arguments.plain,
-        faults: arguments.wanted(),
-        patience: arguments.timeout_scale,
+        faults: arguments.fault_spec(),
+        time_scale: arguments.timeout_scale,
     };
-    kernel::host::limit(PROCESSOR_TIME_MAX.0 + wishes.load * PROCESSOR_TIME_MAX.1);
-    tenfour_daemon::log::begin("info")?;
+    kernel::host::set_limits(PROCESSOR_TIME_MAX.0 + options.load * PROCESSOR_TIME_MAX.1);
+    tenfour_daemon::log::init("info")?;
     // AWS-LC seeds itself from CPU jitter on first use, under a process-wide lock that a killed machine
     // would never release. Its output differs between runs, but only in key shares of a fixed length.
     aws_lc_rs::rand::fill(&mut [0]).context("failed to seed AWS-LC")?;
-    kernel::begin(seed).map_err(anyhow::Error::msg)?;
-    let played = play(seed, &wishes);
-    let (now, steps, digest) = kernel::leave();
-    let played = played?;
-    println!("{DIGEST}{steps} steps, {digest:016x}");
-    print!("{}", told(seed, &played, now, arguments));
-    Ok(played.violations.is_empty())
+    kernel::init(seed).map_err(anyhow::Error::msg)?;
+    let result = run_seed(seed, &options);
+    let (now, steps, digest) = kernel::finish();
+    let result = result?;
+    println!("{DIGEST_PREFIX}{steps} steps, {digest:016x}");
+    print!("{}", summary(seed, &result, now, arguments));
+    Ok(result.violations.is_empty())
 }
 
 /// A line for a run; where a promise was broken, what was seen of the object, and how to see it again.
-fn told(seed: u64, played: &Played, now: Duration, arguments: &Arguments) -> String {
-    let unknown = played.history.iter().filter(|record| matches!(record.outcome, Saw::Unknown(_))).count();
+fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) -> String {
+    let unknown = result.history.iter().filter(|record| matches!(record.outcome, Saw::Unknown(_))).count();
     let mut text = format!(
         "seed {seed}: {} operations, {unknown} unknown, {} faults, {:.1} s, {}\n",
-        played.history.len(),
-        played.faults.len(),
+        result.history.len(),
+        result.faults.len(),
         now.as_secs_f64(),
-        if played.violations.is_empty() { "every promise kept" } else { "BROKEN PROMISES" }
+        if result.violations.is_empty() { "every promise kept" } else { "BROKEN PROMISES" }
     );
-    if played.violations.is_empty() {
+    if result.violations.is_empty() {
         return text;
     }
-    for violation in &played.violations {
+    for violation in &result.violations {
         let _ = writeln!(text, "  {} at {} µs: {}", violation.invariant, violation.at, violation.text);
     }
-    for fault in &played.faults {
+    for fault in &result.faults {
         let _ = writeln!(text, "  fault: {fault}");
     }
     let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    for record in &played.history {
+    for record in &result.history {
         keys.entry(&record.key).or_default().push(record);
     }
     for (key, records) in keys {
-        let about = |text: &str| text.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'));
-        let Some(violation) = played.violations.iter().find(|violation| about(&violation.text)) else {
+        let is_about = |text: &str| text.strip_prefix(key).is_some_and(|rest| rest.starts_with(':'));
+        let Some(violation) = result.violations.iter().find(|violation| is_about(&violation.text)) else {
             continue;
         };
         let _ = writeln!(text, "  history of {key} until then:");
         let mut until: Vec<_> = records.into_iter().filter(|record| record.began <= violation.at).collect();
         until.sort_by_key(|record| record.began);
         for record in &until[until.len().saturating_sub(SHOWN_MAX)..] {
-            let (began, ended, client, endpoint) =
+            let (started, ended, client, endpoint) =
                 (record.began, record.ended, record.client, &record.endpoint);
             let _ = writeln!(
                 text,
-                "    {began:>9} - {ended:>9} client {client} {endpoint}: {:?} -> {:?}",
+                "    {started:>9} - {ended:>9} client {client} {endpoint}: {:?} -> {:?}",
                 record.action, record.outcome
             );
         }

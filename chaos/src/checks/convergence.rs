@@ -14,8 +14,8 @@ use tenfour_daemon::internal_gateway::internal_gateway;
 use tenfour_daemon::verify::widths;
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::index::Waiting;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery, IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::index::PendingRelease;
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, IndexQuery, IndexResponse};
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::all_stripes;
@@ -26,21 +26,21 @@ use tokio::time::{Instant, sleep};
 /// A node has looked through all its copies after this number of rounds: one may have been under way, and one not been told of yet.
 const ROUNDS: u64 = 3;
 /// After the last fault, every stripe is back to full width within this time.
-pub const WHOLE_WITHIN: Duration = Duration::from_secs(90);
+pub const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 /// When nobody writes any more, the garbage is collected within this time.
-const COLLECTED_WITHIN: Duration = Duration::from_secs(90);
+const GC_TIMEOUT: Duration = Duration::from_secs(90);
 /// How often the cluster is asked.
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// What metadata knows of all stripes.
-pub struct Table {
+pub struct StripeTable {
     /// The map.
     pub map: ClusterMap,
     /// Every stripe.
     pub rows: Vec<StripeRow>,
 }
 
-impl Table {
+impl StripeTable {
     /// Reads the map and all rows, sorted by id.
     pub async fn read(metadata: &Metadata) -> Result<Self> {
         let map = metadata.refresh_map().await?;
@@ -49,53 +49,54 @@ impl Table {
 }
 
 /// How a cluster came to rest.
-pub struct Rest {
+pub struct Convergence {
     /// What metadata says then, or why it does not.
-    pub table: Result<Table>,
+    pub table: Result<StripeTable>,
     /// How long it took until every stripe was whole, or why it took longer than it may.
-    pub whole: Result<Duration>,
+    pub repaired: Result<Duration>,
     /// Whether the garbage was collected, if that was wanted.
     pub collected: Result<()>,
     /// What the metadata replicas do not agree on.
-    pub differing: Vec<Violation>,
+    pub replica_mismatches: Vec<Violation>,
 }
 
-impl Rest {
+impl Convergence {
     /// What breaks a promise.
     pub fn violations(&self) -> Vec<Violation> {
-        let narrow = self.whole.as_ref().err();
-        let narrow = narrow.map(|why| Violation::new("I5", format!("not every stripe is whole {why:#}")));
+        let degraded = self.repaired.as_ref().err();
+        let degraded =
+            degraded.map(|reason| Violation::new("I5", format!("not every stripe is whole {reason:#}")));
         let garbage = self.collected.as_ref().err();
         let garbage =
-            garbage.map(|why| Violation::new("I6", format!("the garbage is not collected {why:#}")));
-        let silent = self.table.as_ref().err();
-        let silent =
-            silent.map(|why| Violation::new("I7", format!("the stripe table cannot be read: {why:#}")));
-        self.differing.iter().cloned().chain(narrow).chain(garbage).chain(silent).collect()
+            garbage.map(|reason| Violation::new("I6", format!("the garbage is not collected {reason:#}")));
+        let unreadable = self.table.as_ref().err();
+        let unreadable = unreadable
+            .map(|reason| Violation::new("I7", format!("the stripe table cannot be read: {reason:#}")));
+        self.replica_mismatches.iter().cloned().chain(degraded).chain(garbage).chain(unreadable).collect()
     }
 }
 
 /// Of a cluster that cannot even be asked.
-pub fn never_at_rest(error: &anyhow::Error) -> Violation {
+pub fn convergence_violation(error: &anyhow::Error) -> Violation {
     Violation::new("I7", format!("the cluster does not come to rest: {error:#}"))
 }
 
 /// Asks again and again what is `left` to wait for, until it is nothing, for `patience` at most; how long it took.
 async fn wait_while(
-    patience: Duration,
-    mut left: impl AsyncFnMut() -> Result<Option<String>>,
+    timeout: Duration,
+    mut pending: impl AsyncFnMut() -> Result<Option<String>>,
 ) -> Result<Duration> {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        let why = match left().await {
-            Ok(None) => return Ok(began.elapsed()),
-            Ok(Some(why)) => why,
+        let reason = match pending().await {
+            Ok(None) => return Ok(started.elapsed()),
+            Ok(Some(reason)) => reason,
             Err(error) => format!("{error:#}"),
         };
-        if began.elapsed() > patience {
-            bail!("after {} s: {why}", patience.as_secs());
+        if started.elapsed() > timeout {
+            bail!("after {} s: {reason}", timeout.as_secs());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -103,24 +104,24 @@ async fn wait_while(
 /// all its copies since.
 async fn wait_for_collectors(metadata: &Metadata) -> Result<Duration> {
     let mut first = BTreeMap::new();
-    wait_while(COLLECTED_WITHIN, async || {
-        let held = held_back(metadata).await?;
+    wait_while(GC_TIMEOUT, async || {
+        let held = pending_release(metadata).await?;
         if held.is_some() {
             first.clear();
             return Ok(held);
         }
-        Ok(behind(&mut first, &rounds(metadata).await?))
+        Ok(lagging_node(&mut first, &gc_rounds(metadata).await?))
     })
     .await
 }
 
 /// A node that has not looked through its copies since it was `first` asked, if there is one.
-fn behind(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) -> Option<String> {
-    let is_behind = |(node, rounds): (&NodeId, &u64)| {
-        let first = first.entry(*node).or_insert(*rounds);
+fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) -> Option<String> {
+    let is_behind = |(node, gc_rounds): (&NodeId, &u64)| {
+        let first = first.entry(*node).or_insert(*gc_rounds);
         // One that was restarted counts from nothing.
-        *first = *rounds.min(first);
-        (*rounds < *first + ROUNDS).then(|| format!("{node} has not looked through its copies"))
+        *first = *gc_rounds.min(first);
+        (*gc_rounds < *first + ROUNDS).then(|| format!("{node} has not looked through its copies"))
     };
     if now.is_empty() {
         Some("no node is heard of".to_owned())
@@ -130,14 +131,16 @@ fn behind(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) -> Opt
 }
 
 /// What waits to be let go in some group, if anything does.
-async fn held_back(metadata: &Metadata) -> Result<Option<String>> {
+async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
     for group in metadata.index_groups() {
-        let answer = metadata.query(group, IndexQuery::Waiting).await?;
-        if let IndexAnswer::Waiting(Some(Waiting { since, may_go })) = answer.answer {
-            let whom = if may_go { "watermarks" } else { "readers" };
-            let now = answer.applied;
+        let response = metadata.query(group, IndexQuery::PendingRelease).await?;
+        if let IndexResponse::PendingRelease(Some(PendingRelease { since, is_releasable: may_go })) =
+            response.response
+        {
+            let blocker = if may_go { "watermarks" } else { "readers" };
+            let now = response.applied;
             return Ok(Some(format!(
-                "{group} holds what was replaced at entry {since} for {whom}, and is at {now}"
+                "{group} holds what was replaced at entry {since} for {blocker}, and is at {now}"
             )));
         }
     }
@@ -145,73 +148,78 @@ async fn held_back(metadata: &Metadata) -> Result<Option<String>> {
 }
 
 /// How often each node has looked through all its copies.
-async fn rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
+async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
     match metadata.cluster_query(ClusterQuery::Status).await? {
-        ClusterAnswer::Status(status) => {
+        ClusterResponse::Status(status) => {
             Ok(status.collect.iter().map(|(node, progress)| (*node, progress.rounds)).collect())
         }
         _ => bail!("the metadata service gave another answer than was asked for"),
     }
 }
 
-/// As [`come_to_rest`], of a cluster of processes.
-pub async fn wait(cluster: &Cluster, patience: Duration, collected: bool) -> Result<Rest> {
-    let gateway = internal_gateway(&cluster_section_of(&cluster.folder)?, Fabric::Auto).await?;
-    let rest = come_to_rest(&gateway, METAS as usize, patience, collected).await;
+/// As [`converge`], of a cluster of processes.
+pub async fn wait(cluster: &Cluster, timeout: Duration, collected: bool) -> Result<Convergence> {
+    let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
+    let rest = converge(&gateway, METAS as usize, timeout, collected).await;
     gateway.shutdown().await;
     Ok(rest)
 }
 
 /// Waits until every stripe has 14 whole shards at home; returns how long that took.
-pub async fn until_whole(cluster: &Cluster, patience: Duration) -> Result<Duration> {
-    let gateway = internal_gateway(&cluster_section_of(&cluster.folder)?, Fabric::Auto).await?;
-    let whole = wait_while(patience, async || missing(&gateway).await).await;
+pub async fn wait_until_intact(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
+    let gateway = internal_gateway(&cluster_section_of(&cluster.dir)?, Fabric::Auto).await?;
+    let whole = wait_while(timeout, async || repair_pending(&gateway).await).await;
     gateway.shutdown().await;
     whole
 }
 
 /// Waits until the metadata lists every stripe and the nodes that respond verify ten shards of each. No cache is involved.
-pub async fn until_readable(cluster: &Cluster, patience: Duration) -> Result<Duration> {
-    let section = cluster_section_of(&cluster.folder)?;
-    wait_while(patience, async || {
+pub async fn wait_until_readable(cluster: &Cluster, timeout: Duration) -> Result<Duration> {
+    let section = cluster_section_of(&cluster.dir)?;
+    wait_while(timeout, async || {
         // Started in each attempt, since that needs the metadata too.
         let gateway = internal_gateway(&section, Fabric::Auto).await?;
         let found = async { widths(&gateway, &all_stripes(gateway.metadata()).await?).await }.await;
         gateway.shutdown().await;
         let found = found?;
-        let is_unreadable = found.stripes > 0 && found.narrowest < DATA_SHARDS;
-        Ok(is_unreadable.then(|| format!("a stripe has only {} intact shards", found.narrowest)))
+        let is_unreadable = found.stripes > 0 && found.min_intact < DATA_SHARDS;
+        Ok(is_unreadable.then(|| format!("a stripe has only {} intact shards", found.min_intact)))
     })
     .await
 }
 
 /// Waits until every stripe has 14 whole shards at home, for `patience` at most, and then, if that is wanted, until the
 /// garbage is `collected`; then compares so many metadata replicas. It asks through a gateway that serves nobody.
-pub async fn come_to_rest(gateway: &Gateway, replicas: usize, patience: Duration, collected: bool) -> Rest {
-    let whole = wait_while(patience, async || missing(gateway).await).await;
+pub async fn converge(gateway: &Gateway, replicas: usize, timeout: Duration, collected: bool) -> Convergence {
+    let whole = wait_while(timeout, async || repair_pending(gateway).await).await;
     let collected = if collected { wait_for_collectors(gateway.metadata()).await.map(drop) } else { Ok(()) };
-    let differing = replicas::compare(gateway.metadata(), replicas).await;
-    Rest { table: Table::read(gateway.metadata()).await, whole, collected, differing }
+    let replica_mismatches = replicas::compare(gateway.metadata(), replicas).await;
+    Convergence {
+        table: StripeTable::read(gateway.metadata()).await,
+        repaired: whole,
+        collected,
+        replica_mismatches,
+    }
 }
 
 /// What is missing, if anything is.
-async fn missing(gateway: &Gateway) -> Result<Option<String>> {
-    let Table { map, rows } = Table::read(gateway.metadata()).await?;
+async fn repair_pending(gateway: &Gateway) -> Result<Option<String>> {
+    let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
     let (full, groups) = (map.groups_at_full_width(), map.groups.len());
     if full < groups {
         return Ok(Some(format!("{full} of {groups} placement groups are whole")));
     }
-    let away = rows.iter().filter(|row| !row.overrides.is_empty()).count();
-    if away > 0 {
-        return Ok(Some(format!("{away} stripes have shards elsewhere than at home")));
+    let misplaced = rows.iter().filter(|row| !row.overrides.is_empty()).count();
+    if misplaced > 0 {
+        return Ok(Some(format!("{misplaced} stripes have shards elsewhere than at home")));
     }
     let widths = widths(gateway, &rows).await?;
     if widths.full == widths.stripes {
         return Ok(None);
     }
-    if widths.narrowest == 0 && widths.full == 0 {
+    if widths.min_intact == 0 && widths.full == 0 {
         bail!("no node answers");
     }
-    let (full, all, least) = (widths.full, widths.stripes, widths.narrowest);
-    Ok(Some(format!("{full} of {all} stripes have 14 whole shards, one has {least}")))
+    let (full, all, min_shards) = (widths.full, widths.stripes, widths.min_intact);
+    Ok(Some(format!("{full} of {all} stripes have 14 whole shards, one has {min_shards}")))
 }

@@ -5,7 +5,7 @@
 //! there.
 
 use crate::checks::Violation;
-use crate::checks::convergence::Table;
+use crate::checks::convergence::StripeTable;
 use anyhow::{Context, Result};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -19,25 +19,25 @@ use tenfour_types::{ShardIndex, TargetId};
 /// Records and segments are aligned to this, bytes.
 const BLOCK_BYTES: usize = 4096;
 /// So many faults are told one by one.
-const TOLD_MAX: usize = 8;
+const REPORTED_MAX: usize = 8;
 
 /// A copy of a shard on a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-struct Copy {
-    life: u64,
+struct ShardCopy {
+    generation: u64,
     sequence: u64,
     record_bytes: usize,
     /// Whether every block is what its header says.
-    is_whole: bool,
+    is_intact: bool,
 }
 
 /// What the disks of a cluster hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Found {
+pub struct DiskReport {
     /// Stripes that metadata names.
     pub stripes: usize,
     /// Stripes with 14 whole shards where they belong.
-    pub whole: usize,
+    pub intact: usize,
     /// Copies that nobody names.
     pub orphans: usize,
     /// What these take, bytes.
@@ -49,29 +49,27 @@ pub struct Found {
 }
 
 /// What the disks of the cluster in `folder` hold, and what of that breaks a promise. Disks that cannot be read do too.
-pub fn look(folder: &Path, table: &Table, no_orphans: bool) -> (Found, Vec<Violation>) {
-    match compare(folder, table) {
-        Ok(found) => {
-            let violations = found.violations(no_orphans);
-            (found, violations)
+pub fn check(dir: &Path, table: &StripeTable, no_orphans: bool) -> (DiskReport, Vec<Violation>) {
+    match compare(dir, table) {
+        Ok(report) => {
+            let violations = report.violations(no_orphans);
+            (report, violations)
         }
         Err(error) => {
             let text = format!("the disks cannot be read: {error:#}");
-            (Found::default(), vec![Violation::new("I5", text)])
+            (DiskReport::default(), vec![Violation::new("I5", text)])
         }
     }
 }
 
 /// Reads all disks of the cluster in `folder` and compares.
-pub fn compare(folder: &Path, table: &Table) -> Result<Found> {
-    let mut targets: BTreeMap<TargetId, HashMap<ShardKey, Copy>> = BTreeMap::new();
+pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
+    let mut targets: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>> = BTreeMap::new();
     std::thread::scope(|scope| {
-        let readers: Vec<_> = folders(folder)?
+        let readers: Vec<_> = dirs(dir)?
             .into_iter()
-            .filter_map(|folder| Some((superblock_of(&folder).ok()??, folder)))
-            .map(|(superblock, folder)| {
-                (superblock.target, scope.spawn(move || read_target(&folder, &superblock)))
-            })
+            .filter_map(|dir| Some((superblock_of(&dir).ok()??, dir)))
+            .map(|(superblock, dir)| (superblock.target, scope.spawn(move || read_target(&dir, &superblock))))
             .collect();
         for (target, reader) in readers {
             let copies = reader.join().ok().context("reading a disk panicked")??;
@@ -79,101 +77,104 @@ pub fn compare(folder: &Path, table: &Table) -> Result<Found> {
         }
         anyhow::Ok(())
     })?;
-    Ok(judge(targets, table))
+    Ok(evaluate(targets, table))
 }
 
 /// The folders of all nodes' targets.
-fn folders(cluster: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
+fn dirs(cluster: &Path) -> Result<Vec<PathBuf>> {
+    let mut report = Vec::new();
     for node in std::fs::read_dir(cluster)? {
         let node = node?.path();
         if node.file_name().is_some_and(|name| name.to_string_lossy().starts_with("node-")) {
-            found.extend(
+            report.extend(
                 std::fs::read_dir(&node)?.flatten().map(|entry| entry.path()).filter(|path| path.is_dir()),
             );
         }
     }
-    Ok(found)
+    Ok(report)
 }
 
-fn judge(mut targets: BTreeMap<TargetId, HashMap<ShardKey, Copy>>, table: &Table) -> Found {
-    let mut found = Found { stripes: table.rows.len(), ..Found::default() };
-    found.bytes = targets.values().flat_map(HashMap::values).map(|copy| copy.record_bytes as u64).sum();
+fn evaluate(
+    mut targets: BTreeMap<TargetId, HashMap<ShardKey, ShardCopy>>,
+    table: &StripeTable,
+) -> DiskReport {
+    let mut report = DiskReport { stripes: table.rows.len(), ..DiskReport::default() };
+    report.bytes = targets.values().flat_map(HashMap::values).map(|copy| copy.record_bytes as u64).sum();
     for row in &table.rows {
-        let mut whole = 0;
+        let mut intact = 0;
         for (index, digest) in ShardIndex::all().zip(row.digests) {
             let key = ShardKey { stripe: row.id, index, digest };
-            let Some(target) = row.override_of(index).or_else(|| table.map.home(row, index)) else {
+            let Some(target) = row.override_for(index).or_else(|| table.map.home(row, index)) else {
                 continue;
             };
-            let what = match targets.get_mut(&target).map(|copies| copies.remove(&key)) {
-                Some(Some(copy)) if copy.is_whole => {
-                    whole += 1;
+            let problem = match targets.get_mut(&target).map(|copies| copies.remove(&key)) {
+                Some(Some(copy)) if copy.is_intact => {
+                    intact += 1;
                     continue;
                 }
                 Some(Some(_)) => "is damaged",
                 Some(None) => "is not there",
                 None => "has no disk",
             };
-            if found.missing.len() < TOLD_MAX {
-                found.missing.push(format!(
-                    "shard {} of stripe {:?} on {target} {what}",
+            if report.missing.len() < REPORTED_MAX {
+                report.missing.push(format!(
+                    "shard {} of stripe {:?} on {target} {problem}",
                     index.get(),
                     row.id
                 ));
             }
         }
-        found.whole += usize::from(whole == row.digests.len());
+        report.intact += usize::from(intact == row.digests.len());
     }
     // What is on a disk that was given up stays there: nobody writes to it any more, not even to bury something.
     targets.retain(|target, _| !table.map.is_lost(*target));
     // Backups of the metadata are in no table, and not in the way.
     let left = targets.values().flatten().filter(|(key, _)| !key.stripe.is_backup()).map(|(_, copy)| copy);
-    (found.orphans, found.orphan_bytes) =
+    (report.orphans, report.orphan_bytes) =
         left.fold((0, 0), |(count, bytes), copy| (count + 1, bytes + copy.record_bytes as u64));
-    found
+    report
 }
 
-impl fmt::Display for Found {
+impl fmt::Display for DiskReport {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mib = |bytes: u64| bytes >> 20;
-        let (stripes, whole, orphans) = (self.stripes, self.whole, self.orphans);
-        let (taken, lost) = (mib(self.bytes), mib(self.orphan_bytes));
+        let (stripes, intact, orphans) = (self.stripes, self.intact, self.orphans);
+        let (total, orphaned) = (mib(self.bytes), mib(self.orphan_bytes));
         write!(
             out,
-            "on the disks: {whole} of {stripes} stripes whole; {orphans} copies that nobody names, {lost} of {taken} MiB"
+            "on the disks: {intact} of {stripes} stripes whole; {orphans} copies that nobody names, {orphaned} of {total} MiB"
         )
     }
 }
 
-impl Found {
+impl DiskReport {
     /// What breaks a promise.
     pub fn violations(&self, no_orphans: bool) -> Vec<Violation> {
-        let mut found = Vec::new();
-        if self.whole < self.stripes {
-            let (whole, stripes) = (self.whole, self.stripes);
+        let mut report = Vec::new();
+        if self.intact < self.stripes {
+            let (intact, stripes) = (self.intact, self.stripes);
             let text =
-                format!("{whole} of {stripes} stripes are whole on the disks; {}", self.missing.join("; "));
-            found.push(Violation::new("I5", text));
+                format!("{intact} of {stripes} stripes are whole on the disks; {}", self.missing.join("; "));
+            report.push(Violation::new("I5", text));
         }
         if no_orphans && self.orphans > 0 {
             let text = format!("{} copies that nobody names are on the disks", self.orphans);
-            found.push(Violation::new("I6", text));
+            report.push(Violation::new("I6", text));
         }
-        found
+        report
     }
 }
 
 /// What a segment says, in the order in which it was written: a copy came, or others were buried.
-enum Step {
-    Stored(ShardKey, Copy),
-    Buried(Vec<Tombstone>),
+enum SegmentEvent {
+    Stored(ShardKey, ShardCopy),
+    Tombstoned(Vec<Tombstone>),
 }
 
 /// The copies on a target that are not buried, as a node finds them that has lost its index.
-fn read_target(folder: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, Copy>> {
+fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, ShardCopy>> {
     let mut steps = BTreeMap::new();
-    for entry in std::fs::read_dir(folder)? {
+    for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-")) {
             let segment = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
@@ -183,11 +184,12 @@ fn read_target(folder: &Path, superblock: &Superblock) -> Result<HashMap<ShardKe
     let mut copies = HashMap::new();
     for step in steps.into_values() {
         match step {
-            Step::Stored(key, copy) => drop(copies.insert(key, copy)),
-            Step::Buried(entries) => {
-                for Tombstone { key, life, sequence } in entries {
-                    let is_it = |copy: &Copy| (copy.life, copy.sequence) == (life, sequence);
-                    if copies.get(&key).is_some_and(is_it) {
+            SegmentEvent::Stored(key, copy) => drop(copies.insert(key, copy)),
+            SegmentEvent::Tombstoned(entries) => {
+                for Tombstone { key, generation, sequence } in entries {
+                    let is_match =
+                        |copy: &ShardCopy| (copy.generation, copy.sequence) == (generation, sequence);
+                    if copies.get(&key).is_some_and(is_match) {
                         copies.remove(&key);
                     }
                 }
@@ -199,34 +201,34 @@ fn read_target(folder: &Path, superblock: &Superblock) -> Result<HashMap<ShardKe
 
 /// Its steps, by their sequences. A record without a whole head is none, for nodes too: nobody can find it, and its space becomes free with
 /// its segment's.
-fn read_segment(segment: &[u8], superblock: &Superblock, steps: &mut BTreeMap<u64, Step>) {
+fn read_segment(segment: &[u8], superblock: &Superblock, steps: &mut BTreeMap<u64, SegmentEvent>) {
     let heads = [0, BLOCK_BYTES].into_iter().filter_map(|at| SegmentHeader::from_bytes(segment.get(at..)?));
-    let ours = heads.filter(|header| header.target_life == superblock.life);
+    let ours = heads.filter(|header| header.target_generation == superblock.generation);
     let Some(header) = ours.max_by_key(|header| header.order) else { return };
-    let (mut next, mut last) = (FIRST_RECORD as usize, header.floor.checked_sub(1));
+    let (mut next, mut last) = (FIRST_RECORD as usize, header.min_sequence.checked_sub(1));
     while let Some(record) = segment.get(next..).filter(|rest| rest.len() >= BLOCK_BYTES) {
         let at = next;
         next += BLOCK_BYTES;
         let Ok(stamp) = Stamp::read(record, crc64) else { continue };
-        let is_in_place = stamp.segment == header.life && stamp.belongs_at(at as u32);
+        let is_in_place = stamp.segment == header.generation && stamp.belongs_at(at as u32);
         if !is_in_place || last.is_some_and(|last| stamp.sequence <= last) {
             continue;
         }
         let step = if let Some(tombstones) = read_tombstones(record) {
-            Step::Buried(tombstones)
+            SegmentEvent::Tombstoned(tombstones)
         } else if let Ok(shard) = ShardHeader::read(record, crc64)
             && shard.read_table(record).is_ok()
         {
-            let copy = Copy {
-                life: header.life,
+            let copy = ShardCopy {
+                generation: header.generation,
                 sequence: stamp.sequence,
                 record_bytes: shard.record_bytes(),
-                is_whole: is_whole(&shard, record),
+                is_intact: is_intact(&shard, record),
             };
-            if copy.is_whole {
+            if copy.is_intact {
                 next = at + copy.record_bytes;
             }
-            Step::Stored(ShardKey::from(&shard), copy)
+            SegmentEvent::Stored(ShardKey::from(&shard), copy)
         } else {
             continue;
         };
@@ -235,7 +237,7 @@ fn read_segment(segment: &[u8], superblock: &Superblock, steps: &mut BTreeMap<u6
     }
 }
 
-fn is_whole(shard: &ShardHeader, record: &[u8]) -> bool {
+fn is_intact(shard: &ShardHeader, record: &[u8]) -> bool {
     let bytes = shard.payload_bytes as usize;
     let start = header_bytes(bytes);
     match (shard.read_table(record), record.get(start..start + bytes)) {

@@ -5,10 +5,10 @@
 //! pessimistic and the bound more generous, so a loaded machine raises no false alarm. [`drill`] then stops as many processes as the model allows.
 
 use crate::checks::Violation;
-use crate::checks::availability::{BEHIND_A_BAD_LINE, HEALED_WITHIN, is_gateway_hurt};
-use crate::checks::convergence::{self, Table};
+use crate::checks::availability::{FIRST_PROXIED_CLIENT, RECOVERY_TIMEOUT, is_gateway_faulted};
+use crate::checks::convergence::{self, StripeTable};
 use crate::cluster::{Cluster, METAS};
-use crate::faults::Done;
+use crate::faults::InjectedFault;
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::workload::Journal;
 use anyhow::{Context, Result, bail};
@@ -26,7 +26,7 @@ use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::{NodeId, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep};
 
-const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(500);
 /// Consecutive samples that must overstate. A heartbeat that was in flight when its node died can mislead one.
 const SAMPLES_IN_A_ROW: usize = 3;
 /// Writes must fail without exception for this long, in µs. Gateways need a moment to reconnect after an outage.
@@ -51,11 +51,11 @@ impl Losses {
         // After an incomplete scan the model itself says that its numbers may be too high.
         let tolerance = health.tolerance.filter(|_| health.stripes.complete);
         let (nodes, disks) = tolerance.map(|tolerance| (tolerance.nodes, tolerance.disks)).unzip();
-        Self { nodes, disks, replicas: health.replicas_that_may_be_lost() }
+        Self { nodes, disks, replicas: health.tolerated_replica_failures() }
     }
 
     /// An upper bound for these stripes while the named processes are down. It shares no code with the model.
-    pub fn at_most<'a>(
+    pub fn upper_bound<'a>(
         map: &ClusterMap,
         rows: impl Iterator<Item = &'a StripeRow>,
         down: &BTreeSet<String>,
@@ -101,7 +101,7 @@ fn survived<D: Ord>(shards: &[Vec<TargetId>], domain_of: impl Fn(TargetId) -> D)
 #[derive(Clone, Debug)]
 pub struct Sample {
     /// When the query started, in µs.
-    pub began: u64,
+    pub started: u64,
     /// When it ended.
     pub ended: u64,
     /// Whether the state was `ok`.
@@ -115,30 +115,30 @@ pub struct Sample {
 /// Samples the model until `end`.
 pub async fn watch(cluster: &Cluster, metadata: &Metadata, journal: &Journal, end: Instant) -> Vec<Sample> {
     let mut samples = Vec::new();
-    let mut earlier = Table::read(metadata).await.ok();
+    let mut earlier = StripeTable::read(metadata).await.ok();
     while Instant::now() < end {
-        let (began, down_before) = (journal.now(), down(cluster));
+        let (started, down_before) = (journal.now(), down(cluster));
         let health = Health::collect(metadata, Budget::check()).await.ok();
         let (ended, down_after) = (journal.now(), down(cluster));
-        let later = Table::read(metadata).await.ok();
+        let later = StripeTable::read(metadata).await.ok();
         let down_throughout = down_before.intersection(&down_after).map(|(name, _)| name.clone()).collect();
         let bound = match (&earlier, &later) {
             (Some(earlier), Some(later)) => {
-                Losses::at_most(&earlier.map, unchanged(earlier, later), &down_throughout)
+                Losses::upper_bound(&earlier.map, unchanged(earlier, later), &down_throughout)
             }
-            _ => Losses::at_most(&ClusterMap::default(), std::iter::empty(), &down_throughout),
+            _ => Losses::upper_bound(&ClusterMap::default(), std::iter::empty(), &down_throughout),
         };
-        let is_ok = health.as_ref().is_some_and(|health| Verdict::of(health).state == State::Ok);
+        let is_ok = health.as_ref().is_some_and(|health| Verdict::new(health).state == State::Ok);
         let claimed = health.as_ref().map_or(Losses::NONE, Losses::claimed_by);
-        samples.push(Sample { began, ended, is_ok, claimed, bound });
+        samples.push(Sample { started, ended, is_ok, claimed, bound });
         earlier = later;
-        sleep(SAMPLE_PAUSE).await;
+        sleep(SAMPLE_INTERVAL).await;
     }
     samples
 }
 
 /// The live stripes whose shards are in the same places in both tables.
-fn unchanged<'a>(earlier: &'a Table, later: &'a Table) -> impl Iterator<Item = &'a StripeRow> {
+fn unchanged<'a>(earlier: &'a StripeTable, later: &'a StripeTable) -> impl Iterator<Item = &'a StripeRow> {
     earlier.rows.iter().filter(move |row| {
         let found = later.rows.binary_search_by_key(&row.id, |other| other.id).ok().map(|at| &later.rows[at]);
         found.is_some_and(|other| {
@@ -160,40 +160,41 @@ fn down(cluster: &Cluster) -> BTreeSet<(String, String)> {
 }
 
 /// The first overstatement, and the first outage during which the model was `ok`.
-pub fn check(samples: &[Sample], history: &[Record], faults: &[Done]) -> Vec<Violation> {
+pub fn check(samples: &[Sample], history: &[Record], faults: &[InjectedFault]) -> Vec<Violation> {
     let overstates = |run: &&[Sample]| run.iter().all(|sample| sample.claimed.exceeds(sample.bound));
     let overstated = samples.windows(SAMPLES_IN_A_ROW).find(overstates).map(|run| {
-        let Sample { began, claimed, bound, .. } = &run[0];
+        let Sample { started, claimed, bound, .. } = &run[0];
         let text = format!("the health model claimed {claimed:?}, but at most {bound:?} could be lost");
-        Violation { invariant: "I13", text, at: *began }
+        Violation { invariant: "I13", text, at: *started }
     });
     let mut healthy = samples.split(|sample| !sample.is_ok);
-    let outage = healthy.find_map(|run| outage(run.first()?.ended, run.last()?.began, history, faults));
+    let outage = healthy.find_map(|run| outage(run.first()?.ended, run.last()?.started, history, faults));
     overstated.into_iter().chain(outage).collect()
 }
 
 /// A stretch between two times in which writes through working gateways kept failing, and none succeeded.
-fn outage(from: u64, to: u64, history: &[Record], faults: &[Done]) -> Option<Violation> {
-    let is_put =
-        |record: &&Record| matches!(record.action, Action::Put { .. }) && record.client < BEHIND_A_BAD_LINE;
+fn outage(from: u64, to: u64, history: &[Record], faults: &[InjectedFault]) -> Option<Violation> {
+    let is_put = |record: &&Record| {
+        matches!(record.action, Action::Put { .. }) && record.client < FIRST_PROXIED_CLIENT
+    };
     let mut puts: Vec<&Record> = history.iter().filter(is_put).filter(|put| put.ended <= to).collect();
     puts.sort_by_key(|put| put.ended);
     let has_failed = |put: &Record| {
         matches!(put.outcome, Outcome::Failed(_) | Outcome::Unknown(_))
             && put.began >= from
-            && !is_gateway_hurt(put, faults)
+            && !is_gateway_faulted(put, faults)
     };
     puts.split(|put| put.outcome == Outcome::Done).find_map(|stretch| {
         let failed: Vec<&&Record> = stretch.iter().filter(|put| has_failed(put)).collect();
         let (first, last) = (failed.first()?, failed.last()?);
-        let lasted = last.began.saturating_sub(first.ended);
+        let duration = last.began.saturating_sub(first.ended);
         let text = format!(
             "the health model was ok while all {} PUTs in {} s failed; the first: {:?}",
             failed.len(),
-            lasted / 1_000_000,
+            duration / 1_000_000,
             first.outcome
         );
-        (lasted >= OUTAGE_MIN).then_some(Violation { invariant: "I13", text, at: first.ended })
+        (duration >= OUTAGE_MIN).then_some(Violation { invariant: "I13", text, at: first.ended })
     })
 }
 
@@ -211,7 +212,7 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
         pids.filter(|pid| kill_process(*pid, signal).is_ok()).count()
     };
     let stopped = signal_all(Signal::STOP);
-    let readable = convergence::until_readable(cluster, HEALED_WITHIN).await;
+    let readable = convergence::wait_until_readable(cluster, RECOVERY_TIMEOUT).await;
     signal_all(Signal::CONT);
     let names: Vec<String> = victims.iter().map(|(name, _)| (*name).clone()).collect();
     if stopped < nodes + replicas {
@@ -225,7 +226,7 @@ pub async fn drill(cluster: &Cluster, metadata: &Metadata, seed: u64) -> Result<
 
 /// The nodes and replicas that may be lost, as soon as the model gives both numbers.
 async fn claim(metadata: &Metadata) -> Result<(usize, usize)> {
-    let end = Instant::now() + HEALED_WITHIN;
+    let end = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let claimed =
             Health::collect(metadata, Budget::check()).await.map(|health| Losses::claimed_by(&health));
@@ -234,7 +235,7 @@ async fn claim(metadata: &Metadata) -> Result<(usize, usize)> {
             other if Instant::now() > end => {
                 bail!("all stripes are whole, but the health model reports {other:?}")
             }
-            _ => sleep(SAMPLE_PAUSE).await,
+            _ => sleep(SAMPLE_INTERVAL).await,
         }
     }
 }

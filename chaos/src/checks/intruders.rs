@@ -7,7 +7,7 @@ use crate::checks::Violation;
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
 use crate::load::history::{Action, Condition, Outcome, Record};
-use crate::load::sent::Versions;
+use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
 use crate::load::workload::{Journal, keys};
 use anyhow::{Context, Result};
@@ -25,30 +25,30 @@ const PAUSE_MS: std::ops::Range<u64> = 100..600;
 /// A presigned URL holds for a second, and is used so long after it was made.
 const STALE_AFTER: Duration = Duration::from_millis(2500);
 /// How long an answer is waited for.
-const PATIENCE: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 /// The longest body that is begun, bytes.
 const BYTES_MAX: u64 = 3 << 20;
 /// So many bytes are sent one by one, at most, with this pause after each.
 const DRIPS: (u32, Duration) = (6, Duration::from_secs(1));
 /// The number of the first of them.
-const FIRST: u16 = 2000;
+const FIRST_CLIENT: u16 = 2000;
 
 /// What came of them.
 #[derive(Clone, Debug, Default)]
-pub struct Intruders {
+pub struct IntruderReport {
     /// Requests that were refused as they had to be.
-    pub refused: usize,
+    pub rejected: usize,
     /// Bodies that were broken off.
-    pub broken_off: usize,
+    pub aborted: usize,
     /// Requests that should have been refused and were not.
     pub violations: Vec<Violation>,
 }
 
-impl Intruders {
+impl IntruderReport {
     /// Both together.
-    pub fn add(&mut self, other: Self) {
-        self.refused += other.refused;
-        self.broken_off += other.broken_off;
+    pub fn merge(&mut self, other: Self) {
+        self.rejected += other.rejected;
+        self.aborted += other.aborted;
         self.violations.extend(other.violations);
     }
 }
@@ -58,32 +58,38 @@ pub struct Intruder {
     number: u16,
     bucket: Bucket,
     journal: Journal,
-    versions: Versions,
+    versions: VersionRegistry,
     random: StdRng,
     sequence: u32,
-    came: Intruders,
+    report: IntruderReport,
 }
 
 impl Intruder {
     /// The `number`-th, at a gateway's address.
-    pub fn new(number: u16, address: &str, journal: Journal, versions: Versions, seed: u64) -> Result<Self> {
+    pub fn new(
+        number: u16,
+        address: &str,
+        journal: Journal,
+        versions: VersionRegistry,
+        seed: u64,
+    ) -> Result<Self> {
         let bucket = Bucket::new(address.parse()?, UrlStyle::Path, BUCKET, "us-east-1")?;
-        let number = FIRST + number;
+        let number = FIRST_CLIENT + number;
         let random = StdRng::seed_from_u64(seed ^ u64::from(number) << 40);
-        Ok(Self { number, bucket, journal, versions, random, sequence: 0, came: Intruders::default() })
+        Ok(Self { number, bucket, journal, versions, random, sequence: 0, report: IntruderReport::default() })
     }
 
     /// Goes on until then.
-    pub async fn work(mut self, end: Instant) -> Intruders {
+    pub async fn run(mut self, end: Instant) -> IntruderReport {
         while Instant::now() < end {
             match self.random.random_range(0..3) {
-                0 => self.break_off().await,
-                1 => self.ask("with a wrong secret", "a-wrong-secret", Duration::ZERO).await,
-                _ => self.ask("with a stale URL", KEYS.1, STALE_AFTER).await,
+                0 => self.abort_upload().await,
+                1 => self.send_unauthorized("with a wrong secret", "a-wrong-secret", Duration::ZERO).await,
+                _ => self.send_unauthorized("with a stale URL", KEYS.1, STALE_AFTER).await,
             }
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
         }
-        self.came
+        self.report
     }
 
     fn key(&mut self) -> String {
@@ -91,7 +97,7 @@ impl Intruder {
     }
 
     /// Asks for something with a URL that must not be good for anything.
-    async fn ask(&mut self, how: &str, secret: &str, wait: Duration) {
+    async fn send_unauthorized(&mut self, description: &str, secret: &str, wait: Duration) {
         let (key, credentials) = (self.key(), Credentials::new(KEYS.0, secret));
         let holds = Duration::from_secs(if wait.is_zero() { 60 } else { 1 });
         let method = *["GET", "PUT", "DELETE"].choose(&mut self.random).unwrap_or(&"GET");
@@ -102,36 +108,36 @@ impl Intruder {
         };
         sleep(wait).await;
         let body: &[u8] = if method == "PUT" { b"intruded" } else { b"" };
-        let asked = async {
-            let mut stream = begin(method, url.as_str(), body.len() as u64).await?;
+        let requested = async {
+            let mut stream = send_head(method, url.as_str(), body.len() as u64).await?;
             stream.write_all(body).await?;
-            status(&mut stream).await
+            read_status(&mut stream).await
         };
-        match timeout(PATIENCE, asked).await {
+        match timeout(TIMEOUT, requested).await {
             // Whoever may do nothing learns nothing either: not whether the object is there.
             Ok(Ok(status)) if status < 400 || status == 404 => {
-                let text = format!("{method} {key} {how} was answered with {status}");
+                let text = format!("{method} {key} {description} was answered with {status}");
                 let at = self.journal.now();
-                self.came.violations.push(Violation { invariant: "I10", text, at });
+                self.report.violations.push(Violation { invariant: "I10", text, at });
             }
-            Ok(Ok(403)) => self.came.refused += 1,
+            Ok(Ok(403)) => self.report.rejected += 1,
             _ => {}
         }
     }
 
     /// Begins to store an object and goes away before it is there: it never will be.
-    async fn break_off(&mut self) {
+    async fn abort_upload(&mut self) {
         self.sequence += 1;
         let (key, bytes) = (self.key(), self.random.random_range(1000..BYTES_MAX));
         let value = Value::new(self.number, self.sequence, bytes);
         self.versions.add(&key, value, value.etag());
-        let url = self.bucket.put_object(Some(&Credentials::new(KEYS.0, KEYS.1)), &key).sign(PATIENCE);
+        let url = self.bucket.put_object(Some(&Credentials::new(KEYS.0, KEYS.1)), &key).sign(TIMEOUT);
         let content = value.pattern().to_bytes();
         let sent = self.random.random_range(0..content.len());
         let drips = if self.random.random_ratio(1, 4) { DRIPS.0 } else { 0 };
-        let began = self.journal.now();
-        let asked = async {
-            let mut stream = begin("PUT", url.as_str(), bytes).await?;
+        let started = self.journal.now();
+        let requested = async {
+            let mut stream = send_head("PUT", url.as_str(), bytes).await?;
             stream.write_all(content.get(..sent).unwrap_or_default()).await?;
             // The last byte is never sent.
             for byte in content.iter().take(content.len() - 1).skip(sent).take(drips as usize) {
@@ -140,13 +146,13 @@ impl Intruder {
             }
             anyhow::Ok(())
         };
-        self.came.broken_off += usize::from(matches!(timeout(PATIENCE, asked).await, Ok(Ok(()))));
+        self.report.aborted += usize::from(matches!(timeout(TIMEOUT, requested).await, Ok(Ok(()))));
         self.journal.add(Record {
             client: self.number,
             endpoint: "a broken connection".to_owned(),
             key,
             action: Action::Put { value, condition: Condition::None, parts: false },
-            began,
+            began: started,
             ended: self.journal.now(),
             outcome: Outcome::Failed("broken off".to_owned()),
         });
@@ -154,7 +160,7 @@ impl Intruder {
 }
 
 /// Sends the head of a request for a URL.
-async fn begin(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
+async fn send_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
     let (host, path) =
         url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).context("a URL of HTTP")?;
     let mut stream = TcpStream::connect(host).await?;
@@ -167,7 +173,7 @@ async fn begin(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
 }
 
 /// The status of the answer.
-async fn status(stream: &mut TcpStream) -> Result<u16> {
+async fn read_status(stream: &mut TcpStream) -> Result<u16> {
     let mut line = [0; 12];
     stream.read_exact(&mut line).await?;
     let text = line.get(9..).and_then(|digits| std::str::from_utf8(digits).ok());

@@ -4,7 +4,7 @@
 //! it must not when its DELETE was and no PUT can have come after it. A listed version must have been stored there, and not certainly
 //! replaced before the listing began. What ran at the same time, or has an unknown outcome, excuses either.
 
-use crate::checks::versions::{is_impossible, is_removed, latest, may_be_removed};
+use crate::checks::versions::{is_impossible, is_removed, latest_effect_time, may_be_removed};
 use crate::load::history::{Action, Outcome, Record};
 use crate::load::value::Value;
 use crate::load::versioned::is_versioned;
@@ -31,8 +31,8 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
         for key in keys {
             let writes = writes.get(key).map_or(&[][..], Vec::as_slice);
             let fault = match listed.get(key) {
-                None => must_be_there(writes, listing),
-                Some(value) => must_not_be_that(writes, listing, *value),
+                None => check_missing(writes, listing),
+                Some(value) => check_listed(writes, listing, *value),
             };
             found.extend(fault.map(|fault| (format!("{key}: {fault}"), listing.clone())));
         }
@@ -41,33 +41,35 @@ pub fn check(history: &[Record]) -> Vec<(String, Record)> {
 }
 
 fn may_have_happened(record: &Record) -> bool {
-    let may_have = matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
-    record.action.is_write() && may_have && !is_impossible(record)
+    let is_possible = matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
+    record.action.is_write() && is_possible && !is_impossible(record)
 }
 
 /// Why a key that is not listed must be.
-fn must_be_there(writes: &[&Record], listing: &Record) -> Option<String> {
-    let stays = |put: &&&Record| match put.action {
-        Action::Put { value, .. } => latest(put) < listing.began && !may_be_removed(writes, value, listing),
+fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
+    let persists = |put: &&&Record| match put.action {
+        Action::Put { value, .. } => {
+            latest_effect_time(put) < listing.began && !may_be_removed(writes, value, listing)
+        }
         _ => false,
     };
-    let put = writes.iter().filter(stays).max_by_key(|put| put.began)?;
+    let put = writes.iter().filter(persists).max_by_key(|put| put.began)?;
     let may_hide = |write: &&Record| match write.action {
         Action::Delete => true,
         Action::Expire(value) => put.action.adds() == Some(value),
         Action::Mark(marker) => !is_removed(writes, marker, listing),
         _ => false,
     };
-    let may_be_gone = writes
-        .iter()
-        .any(|delete| may_hide(delete) && latest(delete) >= put.began && delete.began <= listing.ended);
+    let may_be_gone = writes.iter().any(|delete| {
+        may_hide(delete) && latest_effect_time(delete) >= put.began && delete.began <= listing.ended
+    });
     (!may_be_gone).then(|| "is missing, stored before and not deleted since".to_owned())
 }
 
 /// Why a version that is listed must not be.
-fn must_not_be_that(writes: &[&Record], listing: &Record, listed: Value) -> Option<String> {
-    let is_it = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed);
-    let Some(put) = writes.iter().find(is_it).filter(|put| put.began <= listing.ended) else {
+fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<String> {
+    let is_match = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed);
+    let Some(put) = writes.iter().find(is_match).filter(|put| put.began <= listing.ended) else {
         return Some("is listed with a version that nobody had stored there".to_owned());
     };
     if is_removed(writes, listed, listing) {
@@ -77,8 +79,9 @@ fn must_not_be_that(writes: &[&Record], listing: &Record, listed: Value) -> Opti
         Some(version) => !may_be_removed(writes, version, listing),
         None => write.action == Action::Delete,
     };
-    let is_after = |write: &Record| write.began > latest(put) && latest(write) < listing.began;
+    let is_after =
+        |write: &Record| write.began > latest_effect_time(put) && latest_effect_time(write) < listing.began;
     let after = writes.iter().find(|write| is_after(write) && covers(write))?;
-    let what = if matches!(after.action, Action::Put { .. }) { "replaced" } else { "deleted" };
-    Some(format!("is listed with a version that was {what} before"))
+    let change = if matches!(after.action, Action::Put { .. }) { "replaced" } else { "deleted" };
+    Some(format!("is listed with a version that was {change} before"))
 }

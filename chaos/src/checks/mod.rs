@@ -6,9 +6,9 @@ pub mod disks;
 pub mod health;
 pub mod intruders;
 pub mod listing;
+pub mod permissions;
 pub mod register;
 pub mod replicas;
-pub mod rights;
 pub mod versions;
 
 use crate::load::history::{Outcome, Record};
@@ -38,8 +38,9 @@ impl Violation {
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut found = Vec::new();
     for record in history {
-        if let Outcome::Wrong(what) = &record.outcome {
-            let text = format!("{} {} through {}: {what}", record.action.kind(), record.key, record.endpoint);
+        if let Outcome::Wrong(problem) = &record.outcome {
+            let text =
+                format!("{} {} through {}: {problem}", record.action.kind(), record.key, record.endpoint);
             found.push(Violation { invariant: "I3", text, at: record.ended });
         }
     }
@@ -49,14 +50,14 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
         keys.entry(&record.key).or_default().push(record);
     }
     for (key, records) in keys {
-        found.extend(unexplained(key, register::check(&records)));
+        found.extend(to_violation(key, register::check(&records)));
     }
-    for (key, version, records) in versions::lives(history) {
+    for (key, version, records) in versions::version_histories(history) {
         let records: Vec<&Record> = records.iter().collect();
-        found.extend(unexplained(&format!("{key}: {version:?}"), register::check(&records)));
+        found.extend(to_violation(&format!("{key}: {version:?}"), register::check(&records)));
     }
     found.extend(versions::check(history));
-    found.extend(rights::check(history));
+    found.extend(permissions::check(history));
     let lists = listing::check(history).into_iter();
     found.extend(lists.map(|(text, record)| Violation {
         invariant: "I2",
@@ -67,14 +68,14 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 }
 
 /// What the search found of an object or a version, if that breaks a promise.
-fn unexplained(of: &str, verdict: Verdict) -> Option<Violation> {
-    let (how, record) = match verdict {
+fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
+    let (reason, record) = match verdict {
         Verdict::Linearizable => return None,
         Verdict::Violation(record) => ("no order of the operations explains", record),
         Verdict::Undecided(record) => ("too many orders are possible; given up at", record),
     };
     let text = format!(
-        "{of}: {how} {} of client {} through {}, {:?}",
+        "{subject}: {reason} {} of client {} through {}, {:?}",
         record.action.kind(),
         record.client,
         record.endpoint,

@@ -14,7 +14,7 @@ use crate::load::value::Value;
 use std::collections::{BTreeSet, HashMap, HashSet, VecDeque};
 
 /// More situations than this at one moment are not followed: the key is reported as undecided, which is no success.
-const SITUATIONS_MAX: usize = 200_000;
+const STATES_MAX: usize = 200_000;
 
 /// What the search found.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -31,7 +31,7 @@ pub enum Verdict {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Effect {
     Write { new: Option<Value>, condition: Condition },
-    Refused { condition: Condition },
+    Rejected { condition: Condition },
     Read(Option<Value>),
     Remove(Value),
 }
@@ -39,16 +39,16 @@ enum Effect {
 struct Operation<'a> {
     effect: Effect,
     record: &'a Record,
-    returns: bool,
+    completes: bool,
     /// The unknown operation before it that does the same: used first.
     after: Option<usize>,
 }
 
 /// The register, and which of the open operations have happened.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Debug)]
-struct Situation {
+struct SearchState {
     state: Option<Value>,
-    happened: BTreeSet<usize>,
+    applied: BTreeSet<usize>,
 }
 
 /// Judges the records of one key, in any order; the object does not exist at first.
@@ -57,35 +57,36 @@ pub fn check(records: &[&Record]) -> Verdict {
     let mut events: Vec<(u64, bool, usize)> = Vec::new();
     for (number, operation) in operations.iter().enumerate() {
         events.push((operation.record.began, false, number));
-        if operation.returns {
+        if operation.completes {
             events.push((operation.record.ended, true, number));
         }
     }
     // At one and the same moment requests come before answers: what may overlap does.
     events.sort_unstable();
-    let (mut open, mut answered) = (BTreeSet::new(), BTreeSet::new());
-    let mut now = HashSet::from([Situation { state: None, happened: BTreeSet::new() }]);
-    for (_, is_answer, number) in events {
-        if !is_answer {
+    let (mut open, mut completed) = (BTreeSet::new(), BTreeSet::new());
+    let mut now = HashSet::from([SearchState { state: None, applied: BTreeSet::new() }]);
+    for (_, is_response, number) in events {
+        if !is_response {
             open.insert(number);
             continue;
         }
-        let record = || Box::new(operations.get(number).map_or_else(nobody, |it| it.record.clone()));
-        let Some(reached) = reach(&operations, (&open, &answered), now, number) else {
+        let record =
+            || Box::new(operations.get(number).map_or_else(placeholder_record, |it| it.record.clone()));
+        let Some(reached) = reachable_states(&operations, (&open, &completed), now, number) else {
             return Verdict::Undecided(record());
         };
         if reached.is_empty() {
             return Verdict::Violation(record());
         }
         open.remove(&number);
-        answered.insert(number);
+        completed.insert(number);
         now = without_dominated(reached, &operations);
     }
     Verdict::Linearizable
 }
 
 fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
-    let mut seen: HashSet<Value> = records.iter().filter_map(|record| seen(record)).collect();
+    let mut observed: HashSet<Value> = records.iter().filter_map(|record| observed_value(record)).collect();
     // What is certain to have been there may be missed by who looks, when it was removed although it had not expired.
     let done = records.iter().filter(|record| record.outcome == Outcome::Done);
     let done: HashSet<Value> = done.filter_map(|record| record.action.adds()).collect();
@@ -93,44 +94,44 @@ fn operations<'a>(records: &[&'a Record]) -> Vec<Operation<'a>> {
         Action::Expire(value) => done.contains(&value).then_some(value),
         _ => None,
     });
-    seen.extend(expiring);
+    observed.extend(expiring);
     let has_removals = records.iter().any(|record| record.action.removes().is_some());
     let mut sorted: Vec<&Record> = records.to_vec();
     sorted.sort_by_key(|record| record.began);
     let mut last_of_kind: HashMap<Effect, usize> = HashMap::new();
     let mut operations = Vec::new();
     for record in sorted {
-        let Some((mut effect, returns)) = effect(record) else { continue };
+        let Some((mut effect, completes)) = effect(record) else { continue };
         // What an unknown write needed may be gone when it is first seen: below a version that was removed.
         if let Effect::Write { condition, .. } = &mut effect
             && has_removals
-            && !returns
+            && !completes
         {
             *condition = Condition::None;
         }
-        let effect = anonymous(effect, &seen);
-        let after = (!returns).then(|| last_of_kind.insert(effect, operations.len())).flatten();
-        operations.push(Operation { effect, record, returns, after });
+        let effect = anonymize(effect, &observed);
+        let after = (!completes).then(|| last_of_kind.insert(effect, operations.len())).flatten();
+        operations.push(Operation { effect, record, completes, after });
     }
     operations
 }
 
 /// The version that a record speaks of as being there or having been there.
-fn seen(record: &Record) -> Option<Value> {
+fn observed_value(record: &Record) -> Option<Value> {
     match (&record.action, &record.outcome) {
-        (_, Outcome::Saw(seen)) => *seen,
+        (_, Outcome::Saw(observed)) => *observed,
         (Action::Put { condition: Condition::Is(value), .. }, _) => Some(*value),
         (action, _) => action.removes(),
     }
 }
 
 /// Versions that nobody saw are one and the same to everybody who looked, and so are markers.
-fn anonymous(effect: Effect, seen: &HashSet<Value>) -> Effect {
+fn anonymize(effect: Effect, observed_value: &HashSet<Value>) -> Effect {
     match effect {
-        Effect::Write { new: Some(value), condition } if !seen.contains(&value) => {
+        Effect::Write { new: Some(value), condition } if !observed_value.contains(&value) => {
             Effect::Write { new: Some(Value(value.bytes().min(1))), condition }
         }
-        Effect::Write { new: None, condition: Condition::Is(value) } if !seen.contains(&value) => {
+        Effect::Write { new: None, condition: Condition::Is(value) } if !observed_value.contains(&value) => {
             Effect::Write { new: None, condition: Condition::Is(Value(value.bytes().min(1))) }
         }
         effect => effect,
@@ -148,11 +149,11 @@ fn effect(record: &Record) -> Option<(Effect, bool)> {
         _ => Effect::Write { new: None, condition: Condition::None },
     };
     match (&record.outcome, &record.action) {
-        (Outcome::Saw(seen), _) => Some((Effect::Read(*seen), true)),
+        (Outcome::Saw(observed_value), _) => Some((Effect::Read(*observed_value), true)),
         (Outcome::Done, action) if action.is_write() => Some((write, true)),
         (Outcome::Unknown(_), action) if action.is_write() => Some((write, false)),
         (Outcome::Refused, Action::Put { condition, .. }) => {
-            Some((Effect::Refused { condition: *condition }, true))
+            Some((Effect::Rejected { condition: *condition }, true))
         }
         _ => None,
     }
@@ -162,7 +163,7 @@ fn effect(record: &Record) -> Option<(Effect, bool)> {
 fn apply(
     effect: Effect,
     state: Option<Value>,
-    below: impl FnOnce(Value) -> Vec<Option<Value>>,
+    underlying_versions: impl FnOnce(Value) -> Vec<Option<Value>>,
 ) -> Vec<Option<Value>> {
     let object = state.filter(|value| !value.is_marker());
     let holds = |condition: Condition| match condition {
@@ -172,22 +173,22 @@ fn apply(
     };
     let (is_possible, after) = match effect {
         Effect::Write { new, condition } => (holds(condition), new),
-        Effect::Refused { condition } => (!holds(condition), state),
-        Effect::Read(seen) => (seen == object, state),
-        Effect::Remove(value) if state == Some(value) => return below(value),
+        Effect::Rejected { condition } => (!holds(condition), state),
+        Effect::Read(observed_value) => (observed_value == object, state),
+        Effect::Remove(value) if state == Some(value) => return underlying_versions(value),
         Effect::Remove(_) => (true, state),
     };
     if is_possible { vec![after] } else { Vec::new() }
 }
 
 /// What can be the newest version when `top` is removed: each that is there, unless another began after it had ended.
-fn below(
+fn underlying_versions(
     operations: &[Operation<'_>],
-    answered: &BTreeSet<usize>,
-    happened: &BTreeSet<usize>,
+    completed: &BTreeSet<usize>,
+    applied: &BTreeSet<usize>,
     top: Value,
 ) -> Vec<Option<Value>> {
-    let done = || answered.iter().chain(happened).filter_map(|number| operations.get(*number));
+    let done = || completed.iter().chain(applied).filter_map(|number| operations.get(*number));
     let removed = done().filter_map(|operation| match operation.effect {
         Effect::Remove(value) => Some(value),
         _ => None,
@@ -199,7 +200,7 @@ fn below(
     });
     let left: Vec<(Value, &Operation<'_>)> = added.collect();
     let last = left.iter().map(|(_, operation)| operation.record.began).max().unwrap_or(0);
-    let is_uncovered = |operation: &Operation<'_>| !operation.returns || operation.record.ended >= last;
+    let is_uncovered = |operation: &Operation<'_>| !operation.completes || operation.record.ended >= last;
     let newest = left.iter().filter(|(_, operation)| is_uncovered(operation));
     let newest: HashSet<Option<Value>> = newest.map(|(value, _)| Some(*value)).collect();
     if newest.is_empty() { vec![None] } else { newest.into_iter().collect() }
@@ -207,44 +208,44 @@ fn below(
 
 /// Every situation in which `number` has happened, reached from `now` by open operations; `None` when there are too many.
 ///
-/// One that is dominated (see [`Known`]) is not followed: whatever comes of it comes of the other too.
-fn reach(
+/// One that is dominated (see [`VisitedStates`]) is not followed: whatever comes of it comes of the other too.
+fn reachable_states(
     operations: &[Operation<'_>],
-    (open, answered): (&BTreeSet<usize>, &BTreeSet<usize>),
-    now: HashSet<Situation>,
+    (open, completed): (&BTreeSet<usize>, &BTreeSet<usize>),
+    now: HashSet<SearchState>,
     number: usize,
-) -> Option<Vec<Situation>> {
+) -> Option<Vec<SearchState>> {
     let mut reached = Vec::new();
-    let mut known = Known::default();
+    let mut known = VisitedStates::default();
     // In the order of the number of operations that were used, so that the least comes first.
-    let mut next: VecDeque<Situation> = VecDeque::new();
-    let mut now: Vec<Situation> = now.into_iter().collect();
-    now.sort_by_key(|situation| situation.happened.len());
-    next.extend(now.into_iter().filter(|situation| known.add(situation, operations)));
-    while let Some(situation) = next.pop_front() {
-        if situation.happened.contains(&number) {
-            let mut situation = situation;
-            situation.happened.remove(&number);
-            reached.push(situation);
+    let mut next: VecDeque<SearchState> = VecDeque::new();
+    let mut now: Vec<SearchState> = now.into_iter().collect();
+    now.sort_by_key(|config| config.applied.len());
+    next.extend(now.into_iter().filter(|config| known.add(config, operations)));
+    while let Some(config) = next.pop_front() {
+        if config.applied.contains(&number) {
+            let mut config = config;
+            config.applied.remove(&number);
+            reached.push(config);
             continue;
         }
         for &candidate in open {
             let Some(operation) = operations.get(candidate) else { continue };
-            let is_in_turn = operation.after.is_none_or(|before| situation.happened.contains(&before));
-            if !is_in_turn || situation.happened.contains(&candidate) {
+            let is_enabled = operation.after.is_none_or(|before| config.applied.contains(&before));
+            if !is_enabled || config.applied.contains(&candidate) {
                 continue;
             }
-            let below = |top| below(operations, answered, &situation.happened, top);
-            for state in apply(operation.effect, situation.state, below) {
-                let mut happened = situation.happened.clone();
-                happened.insert(candidate);
-                let later = Situation { state, happened };
+            let below = |top| underlying_versions(operations, completed, &config.applied, top);
+            for state in apply(operation.effect, config.state, below) {
+                let mut applied = config.applied.clone();
+                applied.insert(candidate);
+                let later = SearchState { state, applied };
                 if known.add(&later, operations) {
                     next.push_back(later);
                 }
             }
         }
-        if known.situations > SITUATIONS_MAX {
+        if known.configs > STATES_MAX {
             return None;
         }
     }
@@ -254,37 +255,37 @@ fn reach(
 /// Situations that were met. One is dominated by another in the same state, with the same of those operations that will be answered, that used no
 /// other of the rest.
 #[derive(Default)]
-struct Known {
-    groups: HashMap<Situation, Vec<BTreeSet<usize>>>,
-    situations: usize,
+struct VisitedStates {
+    groups: HashMap<SearchState, Vec<BTreeSet<usize>>>,
+    configs: usize,
 }
 
-impl Known {
+impl VisitedStates {
     /// Adds one; false when it is dominated.
-    fn add(&mut self, situation: &Situation, operations: &[Operation<'_>]) -> bool {
-        let returns = |number: &usize| operations.get(*number).is_some_and(|operation| operation.returns);
-        let (answered, unknown): (BTreeSet<usize>, BTreeSet<usize>) =
-            situation.happened.iter().copied().partition(returns);
-        let group = self.groups.entry(Situation { state: situation.state, happened: answered }).or_default();
+    fn add(&mut self, config: &SearchState, operations: &[Operation<'_>]) -> bool {
+        let completes = |number: &usize| operations.get(*number).is_some_and(|operation| operation.completes);
+        let (completed, unknown): (BTreeSet<usize>, BTreeSet<usize>) =
+            config.applied.iter().copied().partition(completes);
+        let group = self.groups.entry(SearchState { state: config.state, applied: completed }).or_default();
         if group.iter().any(|fewer| fewer.is_subset(&unknown)) {
             return false;
         }
         group.push(unknown);
-        self.situations += 1;
+        self.configs += 1;
         true
     }
 }
 
 /// Drops a situation when another, in the same state and with the same of those operations that will be answered, used fewer of the others.
-fn without_dominated(situations: Vec<Situation>, operations: &[Operation<'_>]) -> HashSet<Situation> {
-    let returns = |number: &usize| operations.get(*number).is_some_and(|operation| operation.returns);
-    let mut groups: HashMap<Situation, Vec<BTreeSet<usize>>> = HashMap::new();
-    for Situation { state, happened } in situations {
-        let (answered, unknown) = happened.into_iter().partition(returns);
-        groups.entry(Situation { state, happened: answered }).or_default().push(unknown);
+fn without_dominated(configs: Vec<SearchState>, operations: &[Operation<'_>]) -> HashSet<SearchState> {
+    let completes = |number: &usize| operations.get(*number).is_some_and(|operation| operation.completes);
+    let mut groups: HashMap<SearchState, Vec<BTreeSet<usize>>> = HashMap::new();
+    for SearchState { state, applied } in configs {
+        let (completed, unknown) = applied.into_iter().partition(completes);
+        groups.entry(SearchState { state, applied: completed }).or_default().push(unknown);
     }
     let mut kept = HashSet::new();
-    for (Situation { state, happened: answered }, mut unknown) in groups {
+    for (SearchState { state, applied: completed }, mut unknown) in groups {
         unknown.sort_by_key(BTreeSet::len);
         let mut least: Vec<BTreeSet<usize>> = Vec::new();
         for used in unknown {
@@ -292,12 +293,12 @@ fn without_dominated(situations: Vec<Situation>, operations: &[Operation<'_>]) -
                 least.push(used);
             }
         }
-        kept.extend(least.into_iter().map(|used| Situation { state, happened: &answered | &used }));
+        kept.extend(least.into_iter().map(|used| SearchState { state, applied: &completed | &used }));
     }
     kept
 }
 
-fn nobody() -> Record {
+fn placeholder_record() -> Record {
     let (endpoint, key, outcome) = (String::new(), String::new(), Outcome::Refused);
     Record { client: 0, endpoint, key, action: Action::Head, began: 0, ended: 0, outcome }
 }

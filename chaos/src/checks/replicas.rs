@@ -12,18 +12,18 @@ use tenfour_types::{HostPort, MetaGroupId};
 use tokio::time::{Instant, sleep};
 
 /// How often the replicas are asked who leads.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// After so long there was a moment at which all replicas voted in every group: no fault hurts one for longer.
-const VOTING_WITHIN: Duration = Duration::from_secs(60);
+const VOTING_TIMEOUT: Duration = Duration::from_secs(60);
 /// Replicas that are asked at rest come to the same entry within this, or when they are asked so often: where each has many rows, it takes long to answer.
-const LEVEL_WITHIN: (Duration, u32) = (Duration::from_secs(20), 4);
+const CATCH_UP_LIMIT: (Duration, u32) = (Duration::from_secs(20), 4);
 
 /// Who led which group in which term.
 #[derive(Clone, Debug, Default)]
 pub struct Elections {
     leaders: BTreeMap<(MetaGroupId, u64), u64>,
     /// When all replicas last voted, µs; counted again once it was too long ago.
-    complete: u64,
+    last_all_voting: u64,
     /// What nobody may ever see.
     pub violations: Vec<Violation>,
 }
@@ -36,32 +36,32 @@ impl Elections {
 
     /// Looks on until then at a service of so many replicas.
     pub async fn watch(metadata: Metadata, replicas: usize, journal: Journal, end: Instant) -> Self {
-        let mut seen = Self { complete: journal.now(), ..Self::default() };
+        let mut seen = Self { last_all_voting: journal.now(), ..Self::default() };
         while Instant::now() < end {
             let status = metadata.status().await;
             if let Ok(status) = &status {
-                seen.see(status, journal.now());
+                seen.observe(status, journal.now());
             }
-            let survived = status.ok().and_then(|status| status.losses_survived());
-            seen.count(survived >= Some((replicas - 1) / 2), journal.now());
-            sleep(LOOK_EVERY).await;
+            let survived = status.ok().and_then(|status| status.tolerated_failures());
+            seen.record_voting(survived >= Some((replicas - 1) / 2), journal.now());
+            sleep(POLL_INTERVAL).await;
         }
         seen
     }
 
-    fn count(&mut self, all_vote: bool, at: u64) {
-        let missing = Duration::from_micros(at.saturating_sub(self.complete));
+    fn record_voting(&mut self, all_vote: bool, at: u64) {
+        let missing = Duration::from_micros(at.saturating_sub(self.last_all_voting));
         if all_vote {
-            self.complete = at;
-        } else if missing > VOTING_WITHIN {
+            self.last_all_voting = at;
+        } else if missing > VOTING_TIMEOUT {
             let text =
                 format!("for {} s never all metadata replicas voted in every group", missing.as_secs());
             self.violations.push(Violation { invariant: "I8", text, at });
-            self.complete = at;
+            self.last_all_voting = at;
         }
     }
 
-    fn see(&mut self, status: &MetadataStatus, at: u64) {
+    fn observe(&mut self, status: &MetadataStatus, at: u64) {
         for (_, replica) in &status.replicas {
             for view in &replica.groups {
                 let Some(leader) = view.leader else { continue };
@@ -81,20 +81,20 @@ impl Elections {
 pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
     let mut found = Vec::new();
     for group in std::iter::once(MetaGroupId(0)).chain(metadata.index_groups()) {
-        let (began, mut turns) = (Instant::now(), 0);
+        let (started, mut turns) = (Instant::now(), 0);
         let text = loop {
             let digests = metadata.digests(group).await;
             turns += 1;
-            match judge(&digests, replicas) {
+            match compare_digests(&digests, replicas) {
                 Some(Ok(())) => break None,
                 Some(Err(text)) => break Some(format!("{group}: {text}")),
-                None if began.elapsed() > LEVEL_WITHIN.0 && turns >= LEVEL_WITHIN.1 => {
+                None if started.elapsed() > CATCH_UP_LIMIT.0 && turns >= CATCH_UP_LIMIT.1 => {
                     let indexes: Vec<u64> = digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
                         "{group}: {replicas} replicas do not come to the same entry: {indexes:?}"
                     ));
                 }
-                None => sleep(LOOK_EVERY).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         };
         found.extend(text.map(|text| Violation::new("I8", text)));
@@ -103,7 +103,7 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
 }
 
 /// Whether all have the same; nothing when they are at different entries, or not all there.
-fn judge(digests: &[(HostPort, u64, [u8; 16])], replicas: usize) -> Option<Result<(), String>> {
+fn compare_digests(digests: &[(HostPort, u64, [u8; 16])], replicas: usize) -> Option<Result<(), String>> {
     let indexes: BTreeSet<u64> = digests.iter().map(|(_, index, _)| *index).collect();
     if digests.len() < replicas || indexes.len() != 1 {
         return None;
@@ -132,28 +132,28 @@ mod tests {
             };
             (HostPort::from(([127, 0, 0, 1], 1)), ReplicaStatus { replica, groups: vec![group] })
         };
-        MetadataStatus { replicas: views.iter().map(replica).collect(), silent: Vec::new() }
+        MetadataStatus { replicas: views.iter().map(replica).collect(), unreachable: Vec::new() }
     }
 
     #[test]
-    fn two_leaders_in_one_term_are_found_also_when_they_are_seen_at_different_times() {
+    fn detects_two_leaders_in_one_term_across_samples() {
         let mut seen = Elections::default();
-        seen.see(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
-        seen.see(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
+        seen.observe(&status(&[(1, 4, 1), (2, 4, 1), (3, 3, 2)]), 1);
+        seen.observe(&status(&[(1, 5, 3), (2, 4, 1)]), 2);
         assert_eq!((seen.terms(), seen.violations.len()), (3, 0));
-        seen.see(&status(&[(2, 5, 2)]), 3);
+        seen.observe(&status(&[(2, 5, 2)]), 3);
         assert_eq!(seen.violations.len(), 1);
     }
 
     #[test]
-    fn a_replica_that_does_not_vote_again_is_found() {
+    fn detects_replica_that_never_votes_again() {
         let mut seen = Elections::default();
         let votes = [(1, true), (30, false), (60, false), (61, true), (100, false), (121, false)];
         for (second, all_vote) in votes {
-            seen.count(all_vote, second * 1_000_000);
+            seen.record_voting(all_vote, second * 1_000_000);
             assert_eq!(seen.violations.len(), 0, "after {second} s");
         }
-        seen.count(false, 122_000_000);
+        seen.record_voting(false, 122_000_000);
         assert_eq!(seen.violations.len(), 1);
     }
 
@@ -161,12 +161,12 @@ mod tests {
     fn states_are_compared_at_the_same_entry_only() {
         let at = |port| HostPort::from(([127, 0, 0, 1], port));
         let same = [(at(1), 9, [1; 16]), (at(2), 9, [1; 16]), (at(3), 9, [1; 16])];
-        assert_eq!(judge(&same, 3), Some(Ok(())));
-        assert_eq!(judge(&same[..2], 3), None);
+        assert_eq!(compare_digests(&same, 3), Some(Ok(())));
+        assert_eq!(compare_digests(&same[..2], 3), None);
         let [first, second, _] = same;
         let mut other = [first, second, (at(3), 8, [2; 16])];
-        assert_eq!(judge(&other, 3), None);
+        assert_eq!(compare_digests(&other, 3), None);
         other[2].1 = 9;
-        assert!(matches!(judge(&other, 3), Some(Err(_))));
+        assert!(matches!(compare_digests(&other, 3), Some(Err(_))));
     }
 }

@@ -1,23 +1,25 @@
 //! Whether versions are what they were and are there for as long as they must, whatever becomes of their key.
 //!
-//! Each version by itself is a register that is written once and deleted once at most ([`lives`]). Locked versions are never removed (I11). A listing
+//! Each version by itself is a register that is written once and deleted once at most ([`version_histories`]). Locked versions are never removed (I11). A listing
 //! of versions is judged as those of keys are: by what is certain.
 
 use crate::checks::Violation;
-use crate::checks::availability::BEHIND_A_BAD_LINE;
-use crate::load::history::{Action, Condition, Listed, Outcome, Record};
+use crate::checks::availability::FIRST_PROXIED_CLIENT;
+use crate::load::history::{Action, Condition, ListedVersion, Outcome, Record};
 use crate::load::value::Value;
 use crate::load::versioned::{Lock, lock_of};
 use std::collections::BTreeMap;
 
 /// The last moment at which a write can have happened.
-pub fn latest(write: &Record) -> u64 {
+pub fn latest_effect_time(write: &Record) -> u64 {
     if write.outcome == Outcome::Done { write.ended } else { u64::MAX }
 }
 
 /// Whether a version is certainly gone for ever when a listing begins.
 pub fn is_removed(writes: &[&Record], version: Value, listing: &Record) -> bool {
-    writes.iter().any(|write| write.action.removes() == Some(version) && latest(write) < listing.began)
+    writes
+        .iter()
+        .any(|write| write.action.removes() == Some(version) && latest_effect_time(write) < listing.began)
 }
 
 /// Whether it may be gone when the listing ends.
@@ -38,13 +40,13 @@ pub fn is_impossible(record: &Record) -> bool {
 }
 
 /// What a version is by itself, an object or a marker: whoever reads it compares it with what it was.
-const THERE: Value = Value(1);
+const PRESENT: Value = Value(1);
 
 /// What became of each version that was asked for by its id, in the words of a key that has one version only.
-pub fn lives(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
+pub fn version_histories(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
     let mut lives: BTreeMap<(&str, Value), Vec<Record>> = BTreeMap::new();
     for record in history.iter().filter(|record| !is_impossible(record)) {
-        let added = Action::Put { value: THERE, condition: Condition::None, parts: false };
+        let added = Action::Put { value: PRESENT, condition: Condition::None, parts: false };
         let (version, action) = match record.action {
             Action::Put { value, .. } | Action::Mark(value) => (value, added),
             Action::GetVersion(version) => (version, Action::Get),
@@ -54,7 +56,7 @@ pub fn lives(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
         };
         let outcome = match &record.outcome {
             Outcome::Refused => continue,
-            Outcome::Saw(Some(_)) => Outcome::Saw(Some(THERE)),
+            Outcome::Saw(Some(_)) => Outcome::Saw(Some(PRESENT)),
             outcome => outcome.clone(),
         };
         lives.entry((&record.key, version)).or_default().push(Record { action, outcome, ..record.clone() });
@@ -68,32 +70,33 @@ pub fn lives(history: &[Record]) -> Vec<(&str, Value, Vec<Record>)> {
 /// Every removal that should have been refused, or should not have been, and every fault of a listing of versions.
 pub fn check(history: &[Record]) -> Vec<Violation> {
     let mut keys: BTreeMap<&str, Vec<&Record>> = BTreeMap::new();
-    let may_have = |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
-    let writes = history.iter().filter(|record| record.action.is_write()).filter(may_have);
+    let is_possible = |record: &&Record| matches!(record.outcome, Outcome::Done | Outcome::Unknown(_));
+    let writes = history.iter().filter(|record| record.action.is_write()).filter(is_possible);
     for record in writes.filter(|record| !is_impossible(record)) {
         keys.entry(&record.key).or_default().push(record);
     }
     let mut found = Vec::new();
     for record in history {
         let writes = keys.get(&*record.key).map_or(&[][..], Vec::as_slice);
-        if let Some(what) = judge_removal(record, writes) {
-            let text = format!("{}: {} through {} {what}", record.key, record.action.kind(), record.endpoint);
+        if let Some(problem) = check_removal(record, writes) {
+            let text =
+                format!("{}: {} through {} {problem}", record.key, record.action.kind(), record.endpoint);
             found.push(Violation { invariant: "I11", text, at: record.ended });
         }
         let Outcome::ListedVersions(listed) = &record.outcome else { continue };
-        let mut listed_of: BTreeMap<&str, Vec<&Listed>> = BTreeMap::new();
+        let mut listed_by_key: BTreeMap<&str, Vec<&ListedVersion>> = BTreeMap::new();
         for entry in listed {
-            listed_of.entry(&entry.key).or_default().push(entry);
+            listed_by_key.entry(&entry.key).or_default().push(entry);
         }
         let versioned = keys.iter().filter(|(key, _)| crate::load::versioned::is_versioned(key));
         for (key, writes) in versioned {
-            let listed = listed_of.remove(key).unwrap_or_default();
-            if let Some(what) = judge_listed(&listed, writes, record) {
-                let text = format!("{key}: LIST versions through {}: {what}", record.endpoint);
+            let listed = listed_by_key.remove(key).unwrap_or_default();
+            if let Some(problem) = check_listed(&listed, writes, record) {
+                let text = format!("{key}: LIST versions through {}: {problem}", record.endpoint);
                 found.push(Violation { invariant: "I2", text, at: record.ended });
             }
         }
-        if let Some(key) = listed_of.keys().next() {
+        if let Some(key) = listed_by_key.keys().next() {
             let text = format!("{key}: LIST versions has it, and nobody had stored it");
             found.push(Violation { invariant: "I2", text, at: record.ended });
         }
@@ -102,7 +105,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 }
 
 /// What is wrong with the answer to a removal; a version that was gone already is removed again without a word.
-fn judge_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
+fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
     let version = record.action.removes()?;
     let is_other = |write: &&&Record| {
         write.action.removes() == Some(version) && !is_forbidden(write) && write.began <= record.ended
@@ -112,7 +115,7 @@ fn judge_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
             Some("removed a locked version")
         }
         // A bad line may change what proves who asks.
-        Outcome::Refused if !is_forbidden(record) && record.client < BEHIND_A_BAD_LINE => {
+        Outcome::Refused if !is_forbidden(record) && record.client < FIRST_PROXIED_CLIENT => {
             Some("was refused, although nothing locks the version")
         }
         _ => None,
@@ -120,17 +123,18 @@ fn judge_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
 }
 
 /// What is wrong with the versions of one key in a listing.
-fn judge_listed(listed: &[&Listed], writes: &[&Record], listing: &Record) -> Option<String> {
+fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record) -> Option<String> {
     let adds = |version: Value| writes.iter().find(|write| write.action.adds() == Some(version));
-    for write in writes.iter().filter(|write| latest(write) < listing.began) {
+    for write in writes.iter().filter(|write| latest_effect_time(write) < listing.began) {
         let Some(version) = write.action.adds() else { continue };
-        let is_there = listed.iter().any(|entry| entry.version == version);
-        if !is_there && !may_be_removed(writes, version, listing) {
+        let is_listed = listed.iter().any(|entry| entry.version == version);
+        if !is_listed && !may_be_removed(writes, version, listing) {
             return Some(format!("{version:?} is missing, added before and not removed since"));
         }
     }
     // Markers of which nobody knows who made them are left out.
-    let known: Vec<&&Listed> = listed.iter().filter(|entry| entry.version != Value::default()).collect();
+    let known: Vec<&&ListedVersion> =
+        listed.iter().filter(|entry| entry.version != Value::default()).collect();
     for (at, entry) in known.iter().enumerate() {
         let version = entry.version;
         let Some(added) = adds(version).filter(|added| added.began <= listing.ended) else {
@@ -143,18 +147,18 @@ fn judge_listed(listed: &[&Listed], writes: &[&Record], listing: &Record) -> Opt
         if after.iter().any(|other| other.version == version) {
             return Some(format!("{version:?} is listed twice"));
         }
-        let is_newer = |other: &&&&Listed| {
+        let is_newer = |other: &&&&ListedVersion| {
             other.version.is_marker() == version.is_marker()
-                && adds(other.version).is_some_and(|other| other.began > latest(added))
+                && adds(other.version).is_some_and(|other| other.began > latest_effect_time(added))
         };
         if let Some(newer) = after.iter().find(is_newer) {
             return Some(format!("{version:?} is listed before {:?}, which is newer", newer.version));
         }
         let covers = |write: &&&Record| {
-            let stays = |version| !may_be_removed(writes, version, listing);
-            write.action.adds().is_some_and(stays)
-                && write.began > latest(added)
-                && latest(write) < listing.began
+            let persists = |version| !may_be_removed(writes, version, listing);
+            write.action.adds().is_some_and(persists)
+                && write.began > latest_effect_time(added)
+                && latest_effect_time(write) < listing.began
         };
         if entry.is_latest && writes.iter().any(|write| covers(&write)) {
             return Some(format!("{version:?} is listed as the newest, and was covered before"));

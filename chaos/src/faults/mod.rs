@@ -1,17 +1,17 @@
 //! Faults, done to the processes, files and network of a cluster as planned, with what was done and when.
 
+pub mod corruption;
 pub mod proxy;
-pub mod rot;
 
 use crate::cluster::{Cluster, SMALL_DISK_BYTES};
 use crate::load::workload::Journal;
-use crate::net::Cut;
-use crate::schedule::{Kind, NODES_DAMAGED_MAX, Planned};
+use crate::net::Partition;
+use crate::schedule::{Kind, NODES_DAMAGED_MAX, PlannedFault};
 use anyhow::{Context, Result, anyhow, bail};
+use corruption::flip_bits;
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 use rand::{RngExt, SeedableRng};
-use rot::flip_bits;
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
 use std::os::unix::fs::MetadataExt;
@@ -19,9 +19,9 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 use tenfour_daemon::connect::cluster_section_of;
-use tenfour_gateway::points::NAMES;
+use tenfour_gateway::failpoints::NAMES;
 use tenfour_metadata_client::Metadata;
-use tenfour_placement::{ClusterMap, nodes_to_lose};
+use tenfour_placement::{ClusterMap, node_tolerance};
 use tenfour_report::stripes::all_stripes;
 use tenfour_types::{ShardIndex, StripeRow};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -29,13 +29,13 @@ use tokio::time::{Instant, sleep, sleep_until};
 /// How long a slow process is paused, and then runs.
 const SLOW: (Duration, Duration) = (Duration::from_millis(80), Duration::from_millis(20));
 /// A folder into which a process still writes is removed so many times.
-const REMOVALS: usize = 50;
+const REMOVE_ATTEMPTS: usize = 50;
 /// A gateway ends at a named point when it comes there for this time at the latest: 14 shards are sent one by one.
-const TIMES_MAX: u32 = 15;
+const CRASH_POINT_HITS_MAX: u32 = 15;
 
 /// A fault that was done.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Done {
+pub struct InjectedFault {
     /// What.
     pub kind: Kind,
     /// To whom.
@@ -51,13 +51,13 @@ pub struct Done {
 }
 
 /// What ends a fault that lasts.
-enum End {
-    Nothing,
+enum Undo {
+    None,
     /// Nothing, but until then it is woken and paused by turns.
-    Hurry(Pid),
-    Room(PathBuf),
-    Wake(Pid),
-    Mend(Cut),
+    StopThrottling(Pid),
+    RestoreSpace(PathBuf),
+    Resume(Pid),
+    Heal(Partition),
 }
 
 /// Does all that is planned, counted from now, and returns when the last pause and the last cut are over.
@@ -65,55 +65,55 @@ enum End {
 pub async fn inject(
     cluster: &Cluster,
     metadata: &Metadata,
-    planned: Vec<Planned>,
+    planned: Vec<PlannedFault>,
     journal: &Journal,
     seed: u64,
-) -> Vec<Done> {
+) -> Vec<InjectedFault> {
     let zero = Instant::now();
     let mut random = StdRng::seed_from_u64(seed ^ 0xb175);
     let all = planned.into_iter().enumerate().map(|(number, mut fault)| {
         let mut random = StdRng::seed_from_u64(random.random());
         async move {
             sleep_until(zero + fault.at).await;
-            if fault.victim.starts_with("meta") && !fault.kind.is_too_much() && random.random_ratio(2, 3) {
+            if fault.victim.starts_with("meta") && !fault.kind.causes_outage() && random.random_ratio(2, 3) {
                 fault.victim = leader(cluster, metadata, &mut random).await.unwrap_or(fault.victim);
             }
             let at = journal.now();
-            let done = match fault.kind {
+            let injected = match fault.kind {
                 Kind::WipeMeta if !can_lose_a_store(metadata).await => Err(anyhow!(
                     "spared: with this store, a majority of some group would be lost, since another replica does not vote yet"
                 )),
                 Kind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
                     "spared: some stripe was written when so many nodes were down that two of them hold more than it can lose"
                 )),
-                _ => begin(cluster, &fault, number as u16, &mut random),
+                _ => start_fault(cluster, &fault, number as u16, &mut random),
             };
-            let (happened, mut note) = match &done {
+            let (happened, mut note) = match &injected {
                 Ok((_, note)) => (true, note.clone()),
                 Err(error) => (false, format!("{error:#}")),
             };
-            if let Ok((end, _)) = done
-                && !fault.lasts.is_zero()
+            if let Ok((end, _)) = injected
+                && !fault.duration.is_zero()
             {
                 match end {
-                    End::Hurry(pid) => slow_down(pid, fault.lasts).await,
-                    _ => sleep(fault.lasts).await,
+                    Undo::StopThrottling(pid) => slow_down(pid, fault.duration).await,
+                    _ => sleep(fault.duration).await,
                 }
-                if let Err(error) = finish(cluster, end) {
+                if let Err(error) = undo(cluster, end) {
                     note = format!("{note}; it could not be ended: {error:#}");
                 }
             }
-            Done { kind: fault.kind, victim: fault.victim, at, until: journal.now(), note, happened }
+            InjectedFault { kind: fault.kind, victim: fault.victim, at, until: journal.now(), note, happened }
         }
     });
     let mut all = futures::future::join_all(all).await;
-    all.sort_by_key(|done| done.at);
+    all.sort_by_key(|injected| injected.at);
     all
 }
 
 /// Whether the other replicas are a majority of every group.
 async fn can_lose_a_store(metadata: &Metadata) -> bool {
-    metadata.status().await.is_ok_and(|status| status.losses_survived() >= Some(1))
+    metadata.status().await.is_ok_and(|status| status.tolerated_failures() >= Some(1))
 }
 
 /// Whether every stripe can still lose what a plan takes.
@@ -124,9 +124,9 @@ async fn can_lose_shards(metadata: &Metadata) -> bool {
 
 /// Whether a stripe can be read without any two of the nodes that hold its shards.
 fn is_spread(map: &ClusterMap, row: &StripeRow) -> bool {
-    let target = |index| row.override_of(index).or_else(|| map.home(row, index));
+    let target = |index| row.override_for(index).or_else(|| map.home(row, index));
     let nodes = ShardIndex::all().filter_map(|index| map.node_of(target(index)?));
-    nodes_to_lose(nodes) >= Some(NODES_DAMAGED_MAX)
+    node_tolerance(nodes) >= Some(NODES_DAMAGED_MAX)
 }
 
 /// The process of the replica that leads one of the groups. One that was wiped has another id than it began with.
@@ -135,60 +135,65 @@ async fn leader(cluster: &Cluster, metadata: &Metadata, random: &mut StdRng) -> 
     let group = *metadata.index_groups().choose(random)?;
     let leader = status.group(group)?.leader?;
     let (address, _) = status.replicas.iter().find(|(_, replica)| replica.replica == leader)?;
-    let listed = cluster_section_of(&cluster.folder).ok()?.metadata;
+    let listed = cluster_section_of(&cluster.dir).ok()?.metadata;
     Some(format!("meta-{}", 1 + listed.iter().position(|known| known == address)?))
 }
 
-fn finish(cluster: &Cluster, end: End) -> Result<()> {
+fn undo(cluster: &Cluster, end: Undo) -> Result<()> {
     match end {
-        End::Nothing => Ok(()),
-        End::Room(disk) => resize(&disk, SMALL_DISK_BYTES),
-        End::Wake(pid) | End::Hurry(pid) => Ok(kill_process(pid, Signal::CONT)?),
-        End::Mend(cut) => cluster.network.as_ref().context("there is no network")?.mend(cut),
+        Undo::None => Ok(()),
+        Undo::RestoreSpace(disk) => resize(&disk, SMALL_DISK_BYTES),
+        Undo::Resume(pid) | Undo::StopThrottling(pid) => Ok(kill_process(pid, Signal::CONT)?),
+        Undo::Heal(cut) => cluster.network.as_ref().context("there is no network")?.heal(cut),
     }
 }
 
-fn begin(cluster: &Cluster, fault: &Planned, number: u16, random: &mut StdRng) -> Result<(End, String)> {
+fn start_fault(
+    cluster: &Cluster,
+    fault: &PlannedFault,
+    number: u16,
+    random: &mut StdRng,
+) -> Result<(Undo, String)> {
     let pid = cluster.pids().get(&fault.victim).copied();
     let pid = pid.and_then(Pid::from_raw).context("it was not there")?;
     let process = format!("process {}", pid.as_raw_nonzero());
     match fault.kind {
         Kind::KillNode | Kind::KillMeta | Kind::KillGateway | Kind::KillMany | Kind::KillAll => {
             kill_process(pid, Signal::KILL)?;
-            Ok((End::Nothing, process))
+            Ok((Undo::None, process))
         }
         Kind::PauseNode | Kind::PauseMeta | Kind::PauseGateway => {
             kill_process(pid, Signal::STOP)?;
-            Ok((End::Wake(pid), format!("{process} for {} ms", fault.lasts.as_millis())))
+            Ok((Undo::Resume(pid), format!("{process} for {} ms", fault.duration.as_millis())))
         }
         Kind::CutNode | Kind::CutMeta | Kind::CutGateway => cut(cluster, fault, number, random),
         Kind::FlipBits => {
-            Ok((End::Nothing, flip_bits(&cluster.folder.join(&fault.victim).join("target"), random)?))
+            Ok((Undo::None, flip_bits(&cluster.dir.join(&fault.victim).join("target"), random)?))
         }
         Kind::SlowNode => Ok((
-            End::Hurry(pid),
-            format!("{process} runs a fifth of the time for {} ms", fault.lasts.as_millis()),
+            Undo::StopThrottling(pid),
+            format!("{process} runs a fifth of the time for {} ms", fault.duration.as_millis()),
         )),
         Kind::FillDisk => {
-            let disk = cluster.folder.join(&fault.victim).join("target");
+            let disk = cluster.dir.join(&fault.victim).join("target");
             resize(&disk, 0)?;
-            Ok((End::Room(disk), format!("no more room for {} ms", fault.lasts.as_millis())))
+            Ok((Undo::RestoreSpace(disk), format!("no more room for {} ms", fault.duration.as_millis())))
         }
-        Kind::WipeNode => Ok((End::Nothing, wipe(&cluster.folder.join(&fault.victim).join("target"))?)),
-        Kind::WipeMeta => Ok((End::Nothing, wipe(&cluster.folder.join(&fault.victim).join("data"))?)),
+        Kind::WipeNode => Ok((Undo::None, wipe(&cluster.dir.join(&fault.victim).join("target"))?)),
+        Kind::WipeMeta => Ok((Undo::None, wipe(&cluster.dir.join(&fault.victim).join("data"))?)),
         Kind::StopGateway => {
             let point = NAMES.choose(random).context("there are points")?;
-            let point = format!("{point}:{}", random.random_range(1..=TIMES_MAX));
-            cluster.prepare(&fault.victim, "TENFOUR_STOP_AT", &point)?;
+            let point = format!("{point}:{}", random.random_range(1..=CRASH_POINT_HITS_MAX));
+            cluster.set_next_env(&fault.victim, "TENFOUR_STOP_AT", &point)?;
             kill_process(pid, Signal::KILL)?;
-            Ok((End::Nothing, format!("{process}; its next life ends at {point}")))
+            Ok((Undo::None, format!("{process}; its next life ends at {point}")))
         }
     }
 }
 
 /// Lets a process run for a part of the time only.
-async fn slow_down(pid: Pid, lasts: Duration) {
-    let end = Instant::now() + lasts;
+async fn slow_down(pid: Pid, duration: Duration) {
+    let end = Instant::now() + duration;
     while Instant::now() < end && kill_process(pid, Signal::STOP).is_ok() {
         sleep(SLOW.0).await;
         if kill_process(pid, Signal::CONT).is_err() {
@@ -203,15 +208,16 @@ fn resize(disk: &Path, bytes: u64) -> Result<()> {
     let status = rustix::fs::statvfs(disk).with_context(|| format!("{} is not there", disk.display()))?;
     let used = (status.f_blocks - status.f_bfree) * status.f_frsize;
     let size = format!("remount,size={}", bytes.max(used));
-    let done = Command::new("mount").args(["-o", &size]).arg(disk).output().context("mount cannot be run")?;
-    if !done.status.success() {
-        bail!("mount: {}", String::from_utf8_lossy(&done.stderr).trim());
+    let injected =
+        Command::new("mount").args(["-o", &size]).arg(disk).output().context("mount cannot be run")?;
+    if !injected.status.success() {
+        bail!("mount: {}", String::from_utf8_lossy(&injected.stderr).trim());
     }
     Ok(())
 }
 
 /// Cuts a process off from all others, or from some, in both directions or in one.
-fn cut(cluster: &Cluster, fault: &Planned, number: u16, random: &mut StdRng) -> Result<(End, String)> {
+fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng) -> Result<(Undo, String)> {
     let network = cluster.network.as_ref().context("the processes are in no network of their own")?;
     let victim = fault.victim.as_str();
     let mut peers: Vec<&str> =
@@ -232,52 +238,52 @@ fn cut(cluster: &Cluster, fault: &Planned, number: u16, random: &mut StdRng) -> 
         _ => {}
     }
     let sent = peers.iter().map(|peer| (victim, *peer));
-    let heard = peers.iter().map(|peer| (*peer, victim));
-    let (way, pairs): (&str, Vec<(&str, &str)>) = match random.random_range(0..3) {
+    let inbound = peers.iter().map(|peer| (*peer, victim));
+    let (direction, pairs): (&str, Vec<(&str, &str)>) = match random.random_range(0..3) {
         0 => ("what it sends to", sent.collect()),
-        1 => ("what it hears from", heard.collect()),
-        _ => ("everything between it and", sent.chain(heard).collect()),
+        1 => ("what it hears from", inbound.collect()),
+        _ => ("everything between it and", sent.chain(inbound).collect()),
     };
-    let whom = if peers.len() + 1 == cluster.names.len() { "all".to_owned() } else { peers.join(" ") };
+    let peer_names = if peers.len() + 1 == cluster.names.len() { "all".to_owned() } else { peers.join(" ") };
     let cut = network.cut(number, &pairs)?;
-    Ok((End::Mend(cut), format!("{way} {whom} is lost for {} ms", fault.lasts.as_millis())))
+    Ok((Undo::Heal(cut), format!("{direction} {peer_names} is lost for {} ms", fault.duration.as_millis())))
 }
 
 /// Takes a folder away from under its process.
 pub fn wipe(target: &Path) -> Result<String> {
     if is_mounted(target) {
-        let done =
+        let injected =
             Command::new("umount").arg("--lazy").arg(target).output().context("umount cannot be run")?;
-        if !done.status.success() {
-            bail!("umount: {}", String::from_utf8_lossy(&done.stderr).trim());
+        if !injected.status.success() {
+            bail!("umount: {}", String::from_utf8_lossy(&injected.stderr).trim());
         }
         return Ok("its disk was taken away under it".to_owned());
     }
-    let gone = target.with_file_name(format!("wiped-{}", rand::random::<u32>()));
-    std::fs::rename(target, &gone).with_context(|| format!("cannot move {}", target.display()))?;
+    let moved = target.with_file_name(format!("wiped-{}", rand::random::<u32>()));
+    std::fs::rename(target, &moved).with_context(|| format!("cannot move {}", target.display()))?;
     // Its process may still create files there.
-    let removed = (0..REMOVALS).map(|_| std::fs::remove_dir_all(&gone)).find(Result::is_ok);
-    removed.with_context(|| format!("cannot remove {}", gone.display()))??;
+    let removed = (0..REMOVE_ATTEMPTS).map(|_| std::fs::remove_dir_all(&moved)).find(Result::is_ok);
+    removed.with_context(|| format!("cannot remove {}", moved.display()))??;
     Ok("its folder was removed under it".to_owned())
 }
 
 /// Whether a folder is a disk of its own.
-pub fn is_mounted(folder: &Path) -> bool {
+pub fn is_mounted(dir: &Path) -> bool {
     let device = |path: &Path| std::fs::metadata(path).ok().map(|found| found.dev());
-    let around = folder.parent().and_then(device);
-    device(folder).is_some_and(|device| around.is_some_and(|around| around != device))
+    let parent_device = dir.parent().and_then(device);
+    device(dir).is_some_and(|device| parent_device.is_some_and(|parent_device| parent_device != device))
 }
 
 /// Waits until so many processes run; how long that took.
-pub async fn all_back(cluster: &Cluster, processes: usize, patience: Duration) -> Result<Duration> {
-    let began = Instant::now();
+pub async fn wait_for_processes(cluster: &Cluster, processes: usize, timeout: Duration) -> Result<Duration> {
+    let started = Instant::now();
     while cluster.pids().len() < processes {
-        if began.elapsed() > patience {
-            bail!("{} of {processes} processes run after {} s", cluster.pids().len(), patience.as_secs());
+        if started.elapsed() > timeout {
+            bail!("{} of {processes} processes run after {} s", cluster.pids().len(), timeout.as_secs());
         }
         sleep(Duration::from_millis(100)).await;
     }
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }
 
 #[cfg(test)]
@@ -287,7 +293,7 @@ mod tests {
     use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, StripeId, TargetId};
 
     #[test]
-    fn a_stripe_that_was_written_to_few_nodes_is_not_spread() {
+    fn stripe_on_few_nodes_is_not_spread() {
         let mut map = ClusterMap::default();
         for number in 1..=14 {
             let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };

@@ -12,9 +12,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 /// What is passed on at once, bytes.
-const PIECE_BYTES: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 /// Of so many pieces one is held back, one starts a break of the connection, and one, on its way to the gateway, is changed.
-const PIECES: (u32, u32, u32) = (40, 400, 200);
+const FAULT_ONE_IN: (u32, u32, u32) = (40, 400, 200);
 /// How long a piece is held back, ms.
 const DELAY_MS: std::ops::Range<u64> = 5..400;
 
@@ -22,7 +22,7 @@ const DELAY_MS: std::ops::Range<u64> = 5..400;
 pub struct Proxy {
     /// Where clients find it, as a URL.
     pub address: String,
-    _listening: JoinSet<()>,
+    _task: JoinSet<()>,
 }
 
 impl Proxy {
@@ -37,45 +37,45 @@ impl Proxy {
             for number in 0.. {
                 let Ok((client, _)) = listener.accept().await else { return };
                 let random = StdRng::seed_from_u64(seed ^ number << 20);
-                lines.spawn(join(client, to.clone(), random));
+                lines.spawn(proxy_connection(client, to.clone(), random));
                 while lines.try_join_next().is_some() {}
             }
         });
-        Ok(Self { address, _listening: listening })
+        Ok(Self { address, _task: listening })
     }
 }
 
 /// Carries both ways until one of them ends; then the whole connection does.
-async fn join(mut client: TcpStream, to: String, mut random: StdRng) {
+async fn proxy_connection(mut client: TcpStream, to: String, mut random: StdRng) {
     let Ok(mut gateway) = TcpStream::connect(&to).await else { return };
-    let back = StdRng::seed_from_u64(random.random());
+    let return_random = StdRng::seed_from_u64(random.random());
     let ((from_client, to_client), (from_gateway, to_gateway)) = (client.split(), gateway.split());
     tokio::select! {
-        () = carry(from_client, to_gateway, random, true) => {}
-        () = carry(from_gateway, to_client, back, false) => {}
+        () = forward(from_client, to_gateway, random, true) => {}
+        () = forward(from_gateway, to_client, return_random, false) => {}
     }
 }
 
-async fn carry(
+async fn forward(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
     mut random: StdRng,
-    may_change: bool,
+    may_corrupt: bool,
 ) {
-    let mut piece = vec![0; PIECE_BYTES];
-    while let Ok(bytes) = from.read(&mut piece).await {
-        let Some(piece) = piece.get_mut(..bytes).filter(|piece| !piece.is_empty()) else { return };
-        if random.random_ratio(1, PIECES.0) {
+    let mut chunk = vec![0; CHUNK_BYTES];
+    while let Ok(bytes) = from.read(&mut chunk).await {
+        let Some(chunk) = chunk.get_mut(..bytes).filter(|chunk| !chunk.is_empty()) else { return };
+        if random.random_ratio(1, FAULT_ONE_IN.0) {
             sleep(Duration::from_millis(random.random_range(DELAY_MS))).await;
         }
-        if random.random_ratio(1, PIECES.1) {
+        if random.random_ratio(1, FAULT_ONE_IN.1) {
             return;
         }
-        if may_change && random.random_ratio(1, PIECES.2) {
-            let at = random.random_range(0..piece.len());
-            piece[at] ^= 1 << random.random_range(0..8);
+        if may_corrupt && random.random_ratio(1, FAULT_ONE_IN.2) {
+            let at = random.random_range(0..chunk.len());
+            chunk[at] ^= 1 << random.random_range(0..8);
         }
-        if to.write_all(piece).await.is_err() {
+        if to.write_all(chunk).await.is_err() {
             return;
         }
     }

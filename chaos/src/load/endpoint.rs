@@ -5,9 +5,9 @@
 
 use crate::cluster::KEYS;
 use crate::load::history::{Condition, Outcome};
-use crate::load::sent::Versions;
+use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
-use crate::load::versioned::Versioned;
+use crate::load::versioned::VersionedBucket;
 use anyhow::Result;
 use std::time::Duration;
 use tenfour_client::native::{
@@ -28,15 +28,15 @@ pub struct Endpoint {
     /// For people.
     pub name: String,
     /// What all endpoints of the run know of its versions.
-    pub versions: Versions,
+    pub versions: VersionRegistry,
     /// The bucket that keeps versions, through the same gateway over HTTP.
-    pub versioned: Option<Versioned>,
+    pub versioned: Option<VersionedBucket>,
     client: Client,
 }
 
 impl Endpoint {
     /// Opens one at an address: `http://…` or an endpoint of the fabric.
-    pub async fn open(name: String, address: &str, versions: Versions) -> Result<Self> {
+    pub async fn open(name: String, address: &str, versions: VersionRegistry) -> Result<Self> {
         let mut config = ClientConfig::new(KEYS.0, KEYS.1);
         config.retry.attempts_max = 1;
         config.connect_deadline = Duration::from_secs(5);
@@ -52,7 +52,7 @@ impl Endpoint {
 
     /// With the bucket that keeps versions, if `address` is one of HTTP.
     pub fn with_versions(mut self, address: &str) -> Self {
-        self.versioned = Versioned::through(address, self.versions.clone());
+        self.versioned = VersionedBucket::new(address, self.versions.clone());
         self
     }
 
@@ -83,7 +83,7 @@ impl Endpoint {
     }
 
     /// Uploads a value in two parts, and calls `completing` before it asks for the object to be made of them.
-    pub async fn put_parts(&self, key: &str, value: Value, completing: impl FnOnce()) -> Outcome {
+    pub async fn put_parts(&self, key: &str, value: Value, on_complete: impl FnOnce()) -> Outcome {
         let content = value.pattern().to_bytes();
         let ends = [PART_BYTES.min(content.len()), content.len()];
         self.versions.add(key, value, value.etag_of_parts(&ends));
@@ -101,7 +101,7 @@ impl Endpoint {
                 }
             }
         }
-        completing();
+        on_complete();
         let options = CompleteOptions::default();
         let completed = self.client.complete_upload(BUCKET, key, &upload, &parts, &options);
         match completed.await {
@@ -147,28 +147,33 @@ impl Endpoint {
             Range::From(first, end) => (first, end.unwrap_or(u64::MAX).min(value.bytes())),
             _ => (0, value.bytes()),
         };
-        self.saw(key, &got.object, |value| {
+        self.observe(key, &got.object, |value| {
             if got.range != expected(value) || data.len() as u64 != got.range.1 - got.range.0 {
                 return Err(format!("{} bytes of {:?}, {range:?} was asked for", data.len(), got.range));
             }
-            let is_it = value.pattern().matches(got.range.0, data);
-            is_it.then_some(()).ok_or_else(|| format!("not the bytes of {value:?} in {:?}", got.range))
+            let matches = value.pattern().matches(got.range.0, data);
+            matches.then_some(()).ok_or_else(|| format!("not the bytes of {value:?} in {:?}", got.range))
         })
     }
 
     /// Asks for its ETag and size.
     pub async fn head(&self, key: &str) -> Outcome {
         match self.client.head_object(BUCKET, key, &GetOptions::default()).await {
-            Ok(head) => self.saw(key, &head.object, |_| Ok(())),
+            Ok(head) => self.observe(key, &head.object, |_| Ok(())),
             Err(error) => read_failed(&error),
         }
     }
 
-    fn saw(&self, key: &str, object: &ObjectInfo, same: impl Fn(Value) -> Result<(), String>) -> Outcome {
+    fn observe(
+        &self,
+        key: &str,
+        object: &ObjectInfo,
+        verify: impl Fn(Value) -> Result<(), String>,
+    ) -> Outcome {
         let value = self.versions.find(key, object.etag, object.size);
-        match value.and_then(|value| same(value).map(|()| value)) {
+        match value.and_then(|value| verify(value).map(|()| value)) {
             Ok(value) => Outcome::Saw(Some(value)),
-            Err(what) => Outcome::Wrong(what),
+            Err(problem) => Outcome::Wrong(problem),
         }
     }
 
@@ -187,7 +192,7 @@ impl Endpoint {
         };
         match listed.entries.into_iter().map(version).collect() {
             Ok(versions) => Outcome::Listed(versions),
-            Err(what) => Outcome::Wrong(what),
+            Err(problem) => Outcome::Wrong(problem),
         }
     }
 }
@@ -195,8 +200,10 @@ impl Endpoint {
 /// What an error says of a write. Only what certainly did not happen has failed.
 fn write_failed(error: &Error, has_condition: bool) -> Outcome {
     match error {
-        Error::Refused(refusal) if has_condition && is_false(&refusal.code) => Outcome::Refused,
-        Error::Refused(refusal) if refusal.retry != Retry::OutcomeUnknown => {
+        Error::Refused(rejection) if has_condition && is_precondition_failure(&rejection.code) => {
+            Outcome::Refused
+        }
+        Error::Refused(rejection) if rejection.retry != Retry::OutcomeUnknown => {
             Outcome::Failed(error.to_string())
         }
         Error::Broken | Error::Connect(_) | Error::Memory(_) | Error::Grant(_) => {
@@ -207,7 +214,7 @@ fn write_failed(error: &Error, has_condition: bool) -> Outcome {
 }
 
 /// Whether a code says that the condition did not hold: S3 answers `If-Match` on nothing with 404.
-fn is_false(code: &str) -> bool {
+fn is_precondition_failure(code: &str) -> bool {
     matches!(code, "PreconditionFailed" | "NoSuchKey")
 }
 

@@ -18,7 +18,7 @@ pub const PREFIX: &str = "expiring/";
 /// How many there are.
 pub const KEYS: u32 = 6;
 /// Whoever does not learn within this time that it is midnight is told at the next one.
-const TOLD_WITHIN: Duration = Duration::from_millis(500);
+const SET_TIME_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Every key.
 pub fn keys() -> impl Iterator<Item = String> {
@@ -27,7 +27,7 @@ pub fn keys() -> impl Iterator<Item = String> {
 
 /// The keys that are written today: every other one. So each has a day without writes, after which its object expires, and at that midnight
 /// others replace it.
-pub fn of_today() -> Vec<String> {
+pub fn todays_keys() -> Vec<String> {
     let day = now_ms() / DAY.as_millis() as u64;
     keys().skip((day % 2) as usize).step_by(2).collect()
 }
@@ -38,17 +38,17 @@ fn now_ms() -> u64 {
 }
 
 /// Tells the cluster at each midnight that it is: its own leader does so twice a minute, which is too seldom for days that are so short.
-pub async fn tell_midnights(metadata: Metadata) {
+pub async fn advance_days(metadata: Metadata) {
     let day_ms = DAY.as_millis() as u64;
     loop {
         sleep(Duration::from_millis(day_ms - now_ms() % day_ms)).await;
-        let told = metadata.cluster(ClusterCommand::SetTime { now_ms: now_ms() });
-        let _ = timeout(TOLD_WITHIN, told).await;
+        let command = metadata.cluster(ClusterCommand::SetTime { now_ms: now_ms() });
+        let _ = timeout(SET_TIME_TIMEOUT, command).await;
     }
 }
 
 /// Gives the bucket of the load its rule, at the address of a gateway.
-pub async fn rule(address: &str) -> Result<()> {
+pub async fn put_lifecycle_rule(address: &str) -> Result<()> {
     let rules = format!(
         "<LifecycleConfiguration><Rule><ID>chaos</ID><Status>Enabled</Status><Filter><Prefix>{PREFIX}</Prefix></Filter>\
          <Expiration><Days>1</Days></Expiration></Rule></LifecycleConfiguration>"
@@ -61,8 +61,8 @@ pub async fn rule(address: &str) -> Result<()> {
 
 /// What the rule may have done, as records whose outcome is unknown: each object may go a day after it was stored, and not before. Where
 /// clocks of gateways were wrong, what they stored may go at once.
-pub fn possible(history: &[Record], are_clocks_right: bool) -> Vec<Record> {
-    let day = if are_clocks_right { DAY } else { Duration::ZERO };
+pub fn possible_expirations(history: &[Record], are_clocks_correct: bool) -> Vec<Record> {
+    let day = if are_clocks_correct { DAY } else { Duration::ZERO };
     // Stores count in whole milliseconds.
     let after = u64::try_from(day.saturating_sub(Duration::from_millis(1)).as_micros()).unwrap_or(u64::MAX);
     let stored = history.iter().filter(|record| record.key.starts_with(PREFIX));
@@ -77,12 +77,12 @@ pub fn possible(history: &[Record], are_clocks_right: bool) -> Vec<Record> {
         record.outcome == Outcome::Done && later.any(|write| write.began >= record.ended && write.ended <= by)
     };
     let expires = stored.filter_map(|record| {
-        let began = record.began.saturating_add(after);
-        if is_replaced(record, began) {
+        let started = record.began.saturating_add(after);
+        if is_replaced(record, started) {
             return None;
         }
         let (action, outcome) = (Action::Expire(record.action.adds()?), Outcome::Unknown(String::new()));
-        Some(Record { action, began, ended: began, outcome, ..record.clone() })
+        Some(Record { action, began: started, ended: started, outcome, ..record.clone() })
     });
     expires.collect()
 }

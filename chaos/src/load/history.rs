@@ -21,22 +21,26 @@ pub enum Condition {
 }
 
 /// The folders of a bucket that is shared.
-pub const FOLDERS: [u8; 2] = [0, 1];
+pub const PREFIXES: [u8; 2] = [0, 1];
 
 /// What a visitor may be allowed to do in a bucket that is not its own.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Deed {
+pub enum VisitorOperation {
     /// Read what is in a folder.
     Read(u8),
     /// Put something there.
     Write(u8),
 }
 
-impl Deed {
+impl VisitorOperation {
     /// All of them.
-    pub const ALL: [Self; 4] =
-        [Self::Read(FOLDERS[0]), Self::Read(FOLDERS[1]), Self::Write(FOLDERS[0]), Self::Write(FOLDERS[1])];
+    pub const ALL: [Self; 4] = [
+        Self::Read(PREFIXES[0]),
+        Self::Read(PREFIXES[1]),
+        Self::Write(PREFIXES[0]),
+        Self::Write(PREFIXES[1]),
+    ];
 }
 
 /// What a client asked for.
@@ -84,9 +88,9 @@ pub enum Action {
     /// What the guest tries: to read there.
     Use,
     /// Let the visitor do this in the bucket, and nothing else.
-    Share(Vec<Deed>),
+    Share(Vec<VisitorOperation>),
     /// What the visitor tries there.
-    Visit(Deed),
+    Visit(VisitorOperation),
     /// List every key, where versions are kept.
     ListLatest,
     /// List every version of every key.
@@ -115,8 +119,8 @@ impl Action {
             Self::Forbid => "forbid",
             Self::Use => "GET of a guest",
             Self::Share(_) => "a bucket's policy",
-            Self::Visit(Deed::Read(_)) => "GET of a visitor",
-            Self::Visit(Deed::Write(_)) => "PUT of a visitor",
+            Self::Visit(VisitorOperation::Read(_)) => "GET of a visitor",
+            Self::Visit(VisitorOperation::Write(_)) => "PUT of a visitor",
             Self::ListLatest => "LIST, versioned",
             Self::ListVersions => "LIST versions",
         }
@@ -151,7 +155,7 @@ impl Action {
 
 /// A line of a listing of versions.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Listed {
+pub struct ListedVersion {
     /// Its key.
     pub key: String,
     /// Which version; [`Value::default`] for a marker whose DELETE was not answered.
@@ -173,7 +177,7 @@ pub enum Outcome {
     /// A listing: keys with their versions.
     Listed(Vec<(String, Value)>),
     /// A listing of versions, as it came.
-    ListedVersions(Vec<Listed>),
+    ListedVersions(Vec<ListedVersion>),
     /// What was seen is no version that anybody stored there, or its bytes are not.
     Wrong(String),
     /// It certainly did not happen.

@@ -3,8 +3,8 @@
 pub mod endpoint;
 pub mod expiry;
 pub mod history;
-pub mod patient;
-pub mod rights;
+pub mod permissions;
+pub mod retrying;
 pub mod sent;
 pub mod sharing;
 pub mod value;

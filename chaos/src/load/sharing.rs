@@ -4,7 +4,7 @@
 
 use crate::cluster::KEYS;
 use crate::load::endpoint::BUCKET;
-use crate::load::history::{Action, Deed, FOLDERS, Outcome, Record};
+use crate::load::history::{Action, Outcome, PREFIXES, Record, VisitorOperation};
 use crate::load::versioned::code;
 use crate::load::workload::Journal;
 use futures::future::join_all;
@@ -18,31 +18,31 @@ use tenfour_metadata_client::api::{ClusterCommand, User};
 use tokio::time::{Instant, sleep, timeout};
 
 /// For how long a policy stays as it is, ms.
-const STAYS_MS: std::ops::Range<u64> = 80..400;
+const HOLD_MS: std::ops::Range<u64> = 80..400;
 /// Between two requests of the visitor through one gateway, ms.
 const PAUSE_MS: std::ops::Range<u64> = 5..40;
 /// A request that took longer is given up.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// The number of the client that changes policies; after it come the visitor's, one for each gateway.
-const FIRST: u16 = 3100;
+const FIRST_CLIENT: u16 = 3100;
 /// The visitor, and its secret key.
 const VISITOR: (&str, &str) = ("visitor", "a-visitor-and-no-more");
 
 /// Goes on until then, with the visitor at each of these gateways.
-pub async fn play(metadata: Metadata, gateways: Vec<String>, journal: Journal, seed: u64, end: Instant) {
+pub async fn run(metadata: Metadata, gateways: Vec<String>, journal: Journal, seed: u64, end: Instant) {
     // Which bucket is there; 0: none yet.
     let bucket = AtomicU32::new(0);
-    let random = |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST + number) << 40);
+    let random = |number: u16| StdRng::seed_from_u64(seed ^ u64::from(FIRST_CLIENT + number) << 40);
     let visits = (1..).zip(&gateways).map(|(number, address)| {
         let visitor = Visitor { number, address, journal: &journal, random: random(number) };
-        visitor.work(&bucket, end)
+        visitor.run(&bucket, end)
     });
-    let host = Host { metadata, gateways: &gateways, journal: &journal, random: random(0) };
-    tokio::join!(host.work(&bucket, end), join_all(visits));
+    let host = Admin { metadata, gateways: &gateways, journal: &journal, random: random(0) };
+    tokio::join!(host.run(&bucket, end), join_all(visits));
 }
 
-fn object(folder: u8) -> String {
-    format!("{folder}/object")
+fn object(prefix: u8) -> String {
+    format!("{prefix}/object")
 }
 
 fn name(bucket: u32) -> String {
@@ -55,61 +55,68 @@ fn open(address: &str, bucket: u32, (access_key, secret_key): (&str, &str)) -> O
 
 /// A policy under which the visitor may do this and nothing else: each deed is allowed for itself, or all are and the others denied. `None`: no
 /// policy.
-pub fn policy(bucket: &str, may: &[Deed], denies: bool) -> Option<String> {
-    let statement = |effect: &str, (action, place): (&str, &str)| {
+pub fn policy(bucket: &str, allowed: &[VisitorOperation], denies: bool) -> Option<String> {
+    let statement = |effect: &str, (action, resource): (&str, &str)| {
         format!(
-            r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{action}","Resource":"arn:aws:s3:::{bucket}/{place}*"}}"#,
+            r#"{{"Effect":"{effect}","Principal":{{"AWS":"arn:aws:iam::000000000000:user/{}"}},"Action":"{action}","Resource":"arn:aws:s3:::{bucket}/{resource}*"}}"#,
             VISITOR.0
         )
     };
-    let of = |deed: &Deed| match deed {
-        Deed::Read(folder) => ("s3:GetObject", format!("{folder}/")),
-        Deed::Write(folder) => ("s3:PutObject", format!("{folder}/")),
+    let action_and_resource = |operation: &VisitorOperation| match operation {
+        VisitorOperation::Read(prefix) => ("s3:GetObject", format!("{prefix}/")),
+        VisitorOperation::Write(prefix) => ("s3:PutObject", format!("{prefix}/")),
     };
     let all: Vec<String> = if denies {
-        let others = Deed::ALL.iter().filter(|deed| !may.contains(deed)).map(of);
-        let others = others.map(|(action, place)| statement("Deny", (action, &place)));
+        let others = VisitorOperation::ALL
+            .iter()
+            .filter(|operation| !allowed.contains(operation))
+            .map(action_and_resource);
+        let others = others.map(|(action, resource)| statement("Deny", (action, &resource)));
         others.chain([statement("Allow", ("s3:*Object", ""))]).collect()
     } else {
-        may.iter().map(of).map(|(action, place)| statement("Allow", (action, &place))).collect()
+        allowed
+            .iter()
+            .map(action_and_resource)
+            .map(|(action, resource)| statement("Allow", (action, &resource)))
+            .collect()
     };
     (!all.is_empty()).then(|| format!(r#"{{"Version":"2012-10-17","Statement":[{}]}}"#, all.join(",")))
 }
 
 /// Who decides what the visitor may do.
-struct Host<'a> {
+struct Admin<'a> {
     metadata: Metadata,
     gateways: &'a [String],
     journal: &'a Journal,
     random: StdRng,
 }
 
-impl Host<'_> {
-    async fn work(mut self, bucket: &AtomicU32, end: Instant) {
+impl Admin<'_> {
+    async fn run(mut self, bucket: &AtomicU32, end: Instant) {
         while !self.add_visitor().await {
-            self.rest().await;
+            self.pause().await;
             if Instant::now() >= end {
                 return;
             }
         }
         for next in 1.. {
-            let mut is_certain = self.make(next).await && self.change(next).await;
+            let mut is_certain = self.create_bucket(next).await && self.change_policy(next).await;
             if is_certain {
                 bucket.store(next, Ordering::Relaxed);
             }
             while is_certain && Instant::now() < end {
-                self.rest().await;
-                is_certain = self.change(next).await;
+                self.pause().await;
+                is_certain = self.change_policy(next).await;
             }
-            self.rest().await;
+            self.pause().await;
             if Instant::now() >= end {
                 return;
             }
         }
     }
 
-    async fn rest(&mut self) {
-        sleep(Duration::from_millis(self.random.random_range(STAYS_MS))).await;
+    async fn pause(&mut self) {
+        sleep(Duration::from_millis(self.random.random_range(HOLD_MS))).await;
     }
 
     fn gateway(&mut self) -> &str {
@@ -130,12 +137,12 @@ impl Host<'_> {
     }
 
     /// Makes a bucket, which is root's, with an object in each folder: who may read and not list is not told that there is none.
-    async fn make(&mut self, bucket: u32) -> bool {
+    async fn create_bucket(&mut self, bucket: u32) -> bool {
         let Some(s3) = open(self.gateway(), bucket, KEYS) else { return false };
         let fill = async {
             s3.create_bucket().await?;
-            for folder in FOLDERS {
-                s3.put(&object(folder), String::new()).await?;
+            for prefix in PREFIXES {
+                s3.put(&object(prefix), String::new()).await?;
             }
             Ok::<_, ClientError>(())
         };
@@ -143,25 +150,26 @@ impl Host<'_> {
     }
 
     /// Gives it another policy, or none; says whether that certainly happened.
-    async fn change(&mut self, bucket: u32) -> bool {
-        let may: Vec<Deed> = Deed::ALL.into_iter().filter(|_| self.random.random_bool(0.5)).collect();
-        let text = policy(&name(bucket), &may, self.random.random_bool(0.3));
+    async fn change_policy(&mut self, bucket: u32) -> bool {
+        let allowed: Vec<VisitorOperation> =
+            VisitorOperation::ALL.into_iter().filter(|_| self.random.random_bool(0.5)).collect();
+        let text = policy(&name(bucket), &allowed, self.random.random_bool(0.3));
         let Some(s3) = open(self.gateway(), bucket, KEYS) else { return false };
         let method = if text.is_some() { "PUT" } else { "DELETE" };
-        let began = self.journal.now();
-        let asked = s3.ask(method, None, &[("policy", "")], &[], text.unwrap_or_default());
-        let outcome = match timeout(DEADLINE, asked).await {
+        let started = self.journal.now();
+        let request = s3.ask(method, None, &[("policy", "")], &[], text.unwrap_or_default());
+        let outcome = match timeout(DEADLINE, request).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => Outcome::Unknown(error.to_string()),
             Err(_) => Outcome::Unknown("no answer in time".to_owned()),
         };
         let is_done = outcome == Outcome::Done;
         self.journal.add(Record {
-            client: FIRST,
+            client: FIRST_CLIENT,
             endpoint: "a gateway".to_owned(),
             key: name(bucket),
-            action: Action::Share(may),
-            began,
+            action: Action::Share(allowed),
+            began: started,
             ended: self.journal.now(),
             outcome,
         });
@@ -178,41 +186,41 @@ struct Visitor<'a> {
 }
 
 impl Visitor<'_> {
-    async fn work(mut self, bucket: &AtomicU32, end: Instant) {
+    async fn run(mut self, bucket: &AtomicU32, end: Instant) {
         while Instant::now() < end {
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
-            let deed = Deed::ALL[self.random.random_range(0..Deed::ALL.len())];
+            let operation = VisitorOperation::ALL[self.random.random_range(0..VisitorOperation::ALL.len())];
             let bucket = bucket.load(Ordering::Relaxed);
             if let Some(s3) = open(self.address, bucket, VISITOR).filter(|_| bucket > 0) {
-                self.visit(&s3, deed).await;
+                self.visit(&s3, operation).await;
             }
         }
     }
 
-    async fn visit(&self, s3: &S3, deed: Deed) {
-        let (method, key) = match deed {
-            Deed::Read(folder) => ("GET", object(folder)),
-            Deed::Write(folder) => ("PUT", object(folder)),
+    async fn visit(&self, s3: &S3, operation: VisitorOperation) {
+        let (method, key) = match operation {
+            VisitorOperation::Read(prefix) => ("GET", object(prefix)),
+            VisitorOperation::Write(prefix) => ("PUT", object(prefix)),
         };
-        let began = self.journal.now();
+        let started = self.journal.now();
         let outcome = match timeout(DEADLINE, s3.ask(method, Some(&key), &[], &[], String::new())).await {
             Ok(Ok(_)) => Outcome::Done,
-            Ok(Err(error)) => told(&error),
+            Ok(Err(error)) => classify_error(&error),
             Err(_) => Outcome::Failed("no answer in time".to_owned()),
         };
         self.journal.add(Record {
-            client: FIRST + self.number,
+            client: FIRST_CLIENT + self.number,
             endpoint: format!("gateway-{}", self.number),
             key: s3.bucket().to_owned(),
-            action: Action::Visit(deed),
-            began,
+            action: Action::Visit(operation),
+            began: started,
             ended: self.journal.now(),
             outcome,
         });
     }
 }
 
-fn told(error: &ClientError) -> Outcome {
+fn classify_error(error: &ClientError) -> Outcome {
     match code(error) {
         "AccessDenied" => Outcome::Refused,
         _ => Outcome::Failed(error.to_string()),
@@ -222,43 +230,45 @@ fn told(error: &ClientError) -> Outcome {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_access::{Context, Named, Policy, Principal, PrincipalKind, Request, Rules, decide};
+    use tenfour_access::{
+        ApplicablePolicies, Context, NamedPolicy, Policy, Principal, PrincipalKind, Request, decide,
+    };
 
     #[test]
-    fn policies_allow_what_they_are_made_for() {
+    fn policies_allow_exactly_the_given_operations() {
         let visitor = Principal {
             kind: PrincipalKind::User,
             arn: "arn:aws:iam::000000000000:user/visitor".to_owned(),
             ..Principal::anonymous()
         };
         for (chosen, denies) in (0..16).flat_map(|chosen| [(chosen, false), (chosen, true)]) {
-            let may: Vec<Deed> = (0..)
-                .zip(Deed::ALL)
+            let allowed: Vec<VisitorOperation> = (0..)
+                .zip(VisitorOperation::ALL)
                 .filter(|(bit, _)| chosen >> bit & 1 == 1)
-                .map(|(_, deed)| deed)
+                .map(|(_, operation)| operation)
                 .collect();
-            let policy = policy("b", &may, denies).map(|text| Named {
+            let policy = policy("b", &allowed, denies).map(|text| NamedPolicy {
                 name: "the policy".to_owned(),
-                policy: Policy::of_bucket(&text, "b").unwrap(),
+                policy: Policy::parse_bucket(&text, "b").unwrap(),
             });
-            assert!(policy.is_some() || may.is_empty());
-            for deed in Deed::ALL {
-                let (action, folder) = match deed {
-                    Deed::Read(folder) => ("s3:GetObject", folder),
-                    Deed::Write(folder) => ("s3:PutObject", folder),
+            assert!(policy.is_some() || allowed.is_empty());
+            for operation in VisitorOperation::ALL {
+                let (action, prefix) = match operation {
+                    VisitorOperation::Read(prefix) => ("s3:GetObject", prefix),
+                    VisitorOperation::Write(prefix) => ("s3:PutObject", prefix),
                 };
-                let resource = format!("arn:aws:s3:::b/{}", object(folder));
+                let resource = format!("arn:aws:s3:::b/{}", object(prefix));
                 let request = Request {
                     principal: &visitor,
                     action,
                     resource: &resource,
                     context: &Context::default(),
                 };
-                let rules = Rules { resource: policy.as_ref(), ..Rules::default() };
+                let rules = ApplicablePolicies { resource: policy.as_ref(), ..ApplicablePolicies::default() };
                 assert_eq!(
                     decide(&rules, &request).is_allowed,
-                    may.contains(&deed),
-                    "{may:?} {denies} {deed:?}"
+                    allowed.contains(&operation),
+                    "{allowed:?} {denies} {operation:?}"
                 );
             }
         }

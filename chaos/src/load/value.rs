@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_is_in_the_bytes_and_the_etag_is_their_md5() {
+    fn content_embeds_number_and_etag_is_md5() {
         let value = Value::new(3, 9, 8);
         assert_eq!(value.bytes(), 8);
         assert_eq!(value.pattern().to_bytes(), value.0.to_le_bytes().as_slice());

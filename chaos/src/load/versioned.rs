@@ -4,8 +4,8 @@
 //! stay so.
 
 use crate::cluster::KEYS;
-use crate::load::history::{Condition, Listed, Outcome};
-use crate::load::sent::Versions;
+use crate::load::history::{Condition, ListedVersion, Outcome};
+use crate::load::sent::VersionRegistry;
 use crate::load::value::Value;
 use anyhow::{Result, bail};
 use tenfour_client::native::parse_etag;
@@ -14,7 +14,7 @@ use tenfour_client::{Answer, ClientError, S3};
 /// Its name.
 const BUCKET: &str = "chaos-versions";
 /// Keys whose versions come and go.
-pub const FREE_KEYS: u32 = 4;
+pub const UNLOCKED_KEYS: u32 = 4;
 /// Keys whose versions are locked, each in its way.
 pub const LOCKED_KEYS: [(&str, Lock); 3] =
     [("held/0", Lock::Hold), ("governed/0", Lock::Governance), ("compliant/0", Lock::Compliance)];
@@ -40,7 +40,7 @@ pub fn lock_of(key: &str) -> Option<Lock> {
 /// Its keys.
 pub fn keys() -> Vec<String> {
     let locked = LOCKED_KEYS.iter().map(|(key, _)| (*key).to_owned());
-    (0..FREE_KEYS).map(|number| format!("version/{number}")).chain(locked).collect()
+    (0..UNLOCKED_KEYS).map(|number| format!("version/{number}")).chain(locked).collect()
 }
 
 /// Whether a key of the history is one of this bucket.
@@ -50,14 +50,14 @@ pub fn is_versioned(key: &str) -> bool {
 
 /// The bucket, as a client sees it.
 #[derive(Clone)]
-pub struct Versioned {
+pub struct VersionedBucket {
     s3: S3,
-    versions: Versions,
+    versions: VersionRegistry,
 }
 
-impl Versioned {
+impl VersionedBucket {
     /// Through a gateway; `None` when the address is not one of HTTP.
-    pub fn through(address: &str, versions: Versions) -> Option<Self> {
+    pub fn new(address: &str, versions: VersionRegistry) -> Option<Self> {
         Some(Self { s3: client(address).ok()?, versions })
     }
 
@@ -103,30 +103,33 @@ impl Versioned {
             _ => {}
         }
         match self.s3.ask("PUT", Some(key), &[], &headers, value.pattern()).await {
-            Ok(answer) if answer.header("etag").map(|etag| etag.trim_matches('"')) != Some(&*etag) => {
-                Outcome::Wrong(format!("acknowledged with the ETag {:?}, not {etag}", answer.header("etag")))
+            Ok(response) if response.header("etag").map(|etag| etag.trim_matches('"')) != Some(&*etag) => {
+                Outcome::Wrong(format!(
+                    "acknowledged with the ETag {:?}, not {etag}",
+                    response.header("etag")
+                ))
             }
-            Ok(answer) => self.added(key, value, &answer),
+            Ok(response) => self.record_version(key, value, &response),
             Err(error) => write_failed(&error, condition != Condition::None),
         }
     }
 
     /// Removes the object, which leaves a marker.
-    pub async fn mark(&self, key: &str, marker: Value) -> Outcome {
+    pub async fn put_delete_marker(&self, key: &str, marker: Value) -> Outcome {
         match self.s3.ask("DELETE", Some(key), &[], &[], no_body()).await {
-            Ok(answer) if answer.header("x-amz-delete-marker") != Some("true") => {
+            Ok(response) if response.header("x-amz-delete-marker") != Some("true") => {
                 Outcome::Wrong("a DELETE that left no marker".to_owned())
             }
-            Ok(answer) => self.added(key, marker, &answer),
+            Ok(response) => self.record_version(key, marker, &response),
             Err(error) => write_failed(&error, false),
         }
     }
 
     /// Notes what the new version is called.
-    fn added(&self, key: &str, version: Value, answer: &Answer) -> Outcome {
-        match answer.header(VERSION_ID).map(|id| self.versions.name(key, version, id)) {
+    fn record_version(&self, key: &str, version: Value, response: &Answer) -> Outcome {
+        match response.header(VERSION_ID).map(|id| self.versions.record_id(key, version, id)) {
             Some(Ok(())) => Outcome::Done,
-            Some(Err(what)) => Outcome::Wrong(what),
+            Some(Err(problem)) => Outcome::Wrong(problem),
             None => Outcome::Wrong("a version without an id".to_owned()),
         }
     }
@@ -147,26 +150,28 @@ impl Versioned {
             id => id.flatten(),
         };
         let query: Vec<(&str, &str)> = id.iter().map(|id| ("versionId", &**id)).collect();
-        let answer = match self.s3.ask(method, Some(key), &query, &[], no_body()).await {
-            Ok(answer) => answer,
-            Err(error) => return missing(&error, version),
+        let response = match self.s3.ask(method, Some(key), &query, &[], no_body()).await {
+            Ok(response) => response,
+            Err(error) => return read_failed(&error, version),
         };
-        let (tag, size) = (answer.header("etag").and_then(parse_etag), answer.header("content-length"));
+        let (tag, size) = (response.header("etag").and_then(parse_etag), response.header("content-length"));
         let (Some(tag), Some(size)) = (tag, size.and_then(|size| size.parse().ok())) else {
             return Outcome::Wrong("an object without an ETag or a size".to_owned());
         };
-        let Some(told) = answer.header(VERSION_ID) else {
+        let Some(version_id) = response.header(VERSION_ID) else {
             return Outcome::Wrong("a version without an id".to_owned());
         };
         let seen = self.versions.find(key, tag, size).and_then(|seen| {
-            self.versions.name(key, seen, told)?;
-            let is_whole =
-                seen.bytes() == answer.body.len() as u64 && seen.pattern().matches(0, &answer.body);
-            if method == "GET" && !is_whole {
-                return Err(format!("{} bytes came, which are not those of {seen:?}", answer.body.len()));
+            self.versions.record_id(key, seen, version_id)?;
+            let is_intact =
+                seen.bytes() == response.body.len() as u64 && seen.pattern().matches(0, &response.body);
+            if method == "GET" && !is_intact {
+                return Err(format!("{} bytes came, which are not those of {seen:?}", response.body.len()));
             }
             match version {
-                Some(asked) if asked != seen => Err(format!("{seen:?}, and {asked:?} was asked for")),
+                Some(requested) if requested != seen => {
+                    Err(format!("{seen:?}, and {requested:?} was asked for"))
+                }
                 _ => Ok(seen),
             }
         });
@@ -174,7 +179,11 @@ impl Versioned {
     }
 
     fn id_of(&self, key: &str, version: Value) -> Option<String> {
-        self.versions.named(key).into_iter().find(|(named, _)| *named == version).map(|(_, id)| id)
+        self.versions
+            .version_ids(key)
+            .into_iter()
+            .find(|(candidate, _)| *candidate == version)
+            .map(|(_, id)| id)
     }
 
     /// Removes a version for ever.
@@ -218,15 +227,16 @@ impl Versioned {
             let id = text(entry, "VersionId").ok_or("a version without an id")?;
             let (key, version) = if is_marker {
                 let key = text(entry, "Key").ok_or("a marker without a key")?;
-                let named = self.versions.named(key).into_iter().find(|(_, named)| named == id);
-                (key, named.map(|(marker, _)| marker).unwrap_or_default())
+                let candidate =
+                    self.versions.version_ids(key).into_iter().find(|(_, candidate)| candidate == id);
+                (key, candidate.map(|(marker, _)| marker).unwrap_or_default())
             } else {
                 let (key, version) = self.entry(entry)?;
-                self.versions.name(key, version, id)?;
+                self.versions.record_id(key, version, id)?;
                 (key, version)
             };
             let is_latest = text(entry, "IsLatest") == Some("true");
-            Ok::<_, String>(Listed { key: key.to_owned(), version, is_latest })
+            Ok::<_, String>(ListedVersion { key: key.to_owned(), version, is_latest })
         };
         listed.map(entry).collect::<Result<_, _>>().map_or_else(Outcome::Wrong, Outcome::ListedVersions)
     }
@@ -249,8 +259,8 @@ impl Versioned {
             let mut query = query.to_vec();
             let last = pages.last().map(String::as_str).unwrap_or_default();
             query.extend(next.iter().filter_map(|(name, option)| Some((*option, text(last, name)?))));
-            let answer = self.s3.ask("GET", None, &query, &[], no_body()).await?;
-            let page = String::from_utf8_lossy(&answer.body).into_owned();
+            let response = self.s3.ask("GET", None, &query, &[], no_body()).await?;
+            let page = String::from_utf8_lossy(&response.body).into_owned();
             let is_last = text(&page, "IsTruncated") != Some("true");
             pages.push(page);
             if is_last {
@@ -307,7 +317,7 @@ fn write_failed(error: &ClientError, has_condition: bool) -> Outcome {
 }
 
 /// What an error says of a read. An answer to a HEAD has no code.
-fn missing(error: &ClientError, version: Option<Value>) -> Outcome {
+fn read_failed(error: &ClientError, version: Option<Value>) -> Outcome {
     let status = match error {
         ClientError::Status { status, .. } => status.as_u16(),
         _ => 0,

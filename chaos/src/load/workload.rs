@@ -4,7 +4,7 @@ use crate::load::endpoint::{BYTES_MAX, Endpoint, PART_BYTES};
 use crate::load::expiry;
 use crate::load::history::{Action, Condition, Outcome, Record};
 use crate::load::value::{BYTES_MIN, Value};
-use crate::load::versioned::{FREE_KEYS, LOCKED_KEYS, Versioned, is_versioned};
+use crate::load::versioned::{LOCKED_KEYS, UNLOCKED_KEYS, VersionedBucket, is_versioned};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use std::collections::HashMap;
@@ -18,7 +18,7 @@ const HOT_KEYS: u32 = 8;
 /// Keys that are touched now and then.
 const COLD_KEYS: u32 = 60;
 /// Keys that are written once, early, and only read after: what they share stripes with comes and goes.
-const KEPT_KEYS: u32 = 8;
+const WRITE_ONCE_KEYS: u32 = 8;
 /// The length of a body that shares its stripe with others, bytes.
 const SMALL_BYTES: u64 = 4 << 10;
 /// The longest body where versions are kept, bytes: what is replaced there goes on taking up space.
@@ -33,20 +33,20 @@ const PAUSE_MS: std::ops::Range<u64> = 5..60;
 /// The records of all clients, and the clock that they are measured by.
 #[derive(Clone)]
 pub struct Journal {
-    zero: Instant,
+    start: Instant,
     records: Arc<Mutex<Vec<Record>>>,
 }
 
 impl Default for Journal {
     fn default() -> Self {
-        Self { zero: Instant::now(), records: Arc::default() }
+        Self { start: Instant::now(), records: Arc::default() }
     }
 }
 
 impl Journal {
     /// Microseconds since the beginning.
     pub fn now(&self) -> u64 {
-        u64::try_from(self.zero.elapsed().as_micros()).unwrap_or(u64::MAX)
+        u64::try_from(self.start.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
     /// All records so far.
@@ -63,7 +63,7 @@ impl Journal {
 /// Every key of the workload.
 pub fn keys() -> Vec<String> {
     let of = |kind, count| (0..count).map(move |number| format!("{kind}/{number}"));
-    let stay = of("hot", HOT_KEYS).chain(of("cold", COLD_KEYS)).chain(of("kept", KEPT_KEYS));
+    let stay = of("hot", HOT_KEYS).chain(of("cold", COLD_KEYS)).chain(of("kept", WRITE_ONCE_KEYS));
     stay.chain(expiry::keys()).collect()
 }
 
@@ -95,11 +95,11 @@ impl Worker {
     }
 
     /// Works until then.
-    pub async fn work(mut self, end: Instant) {
+    pub async fn run(mut self, end: Instant) {
         while Instant::now() < end {
             let (key, action) = self.next_request();
             self.perform(&key, action).await;
-            self.rest().await;
+            self.pause().await;
         }
     }
 
@@ -110,10 +110,10 @@ impl Worker {
     }
 
     /// The same request once more: each version is sent once, so that a history tells which of them came to be.
-    pub(super) fn again(&mut self, action: Action) -> Action {
+    pub(super) fn retry_action(&mut self, action: Action) -> Action {
         match action {
             Action::Put { value, condition, parts } => {
-                Action::Put { value: self.next(value.bytes()), condition, parts }
+                Action::Put { value: self.next_value(value.bytes()), condition, parts }
             }
             Action::Mark(_) => Action::Mark(self.marker()),
             action => action,
@@ -121,7 +121,7 @@ impl Worker {
     }
 
     /// Between two operations.
-    pub(super) async fn rest(&mut self) {
+    pub(super) async fn pause(&mut self) {
         sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
     }
 
@@ -130,7 +130,7 @@ impl Worker {
             return self.choose_expiring();
         }
         let key = match self.random.random_range(0..20) {
-            0..2 => return self.choose_kept(),
+            0..2 => return self.choose_write_once(),
             2..15 => format!("hot/{}", self.random.random_range(0..HOT_KEYS)),
             _ => format!("cold/{}", self.random.random_range(0..COLD_KEYS)),
         };
@@ -150,7 +150,7 @@ impl Worker {
             _ if self.bytes_max <= PART_BYTES as u64 + 1 => put(self.value(), Condition::None),
             _ => {
                 let bytes = self.random.random_range(PART_BYTES as u64 + 1..self.bytes_max);
-                Action::Put { value: self.next(bytes), condition: Condition::None, parts: true }
+                Action::Put { value: self.next_value(bytes), condition: Condition::None, parts: true }
             }
         };
         (key, action)
@@ -158,13 +158,13 @@ impl Worker {
 
     fn choose_expiring(&mut self) -> (String, Action) {
         let is_put = self.random.random_ratio(1, 3);
-        let keys = if is_put { expiry::of_today() } else { expiry::keys().collect() };
+        let keys = if is_put { expiry::todays_keys() } else { expiry::keys().collect() };
         let key = keys[self.random.random_range(0..keys.len())].clone();
         (key, if is_put { self.put_small(Condition::None) } else { Action::Get })
     }
 
-    fn choose_kept(&mut self) -> (String, Action) {
-        let key = format!("kept/{}", self.random.random_range(0..KEPT_KEYS));
+    fn choose_write_once(&mut self) -> (String, Action) {
+        let key = format!("kept/{}", self.random.random_range(0..WRITE_ONCE_KEYS));
         let is_put = self.random.random_ratio(1, 3);
         (key, if is_put { self.put_small(Condition::Absent) } else { Action::Get })
     }
@@ -174,7 +174,7 @@ impl Worker {
         if let Some((key, _)) = LOCKED_KEYS.get(locked) {
             return ((*key).to_owned(), self.choose_locked(key));
         }
-        let key = format!("version/{}", self.random.random_range(0..FREE_KEYS));
+        let key = format!("version/{}", self.random.random_range(0..UNLOCKED_KEYS));
         let seen = self.seen.get(&key).copied();
         let action = match self.random.random_range(0..100) {
             0..18 => self.put_version(Condition::None),
@@ -185,8 +185,8 @@ impl Worker {
             56..62 => Action::Head,
             62..66 => Action::ListLatest,
             66..70 => Action::ListVersions,
-            70..80 => self.version_of(&key).map_or(Action::Get, Action::GetVersion),
-            80..85 => self.version_of(&key).map_or(Action::Head, Action::HeadVersion),
+            70..80 => self.pick_version(&key).map_or(Action::Get, Action::GetVersion),
+            80..85 => self.pick_version(&key).map_or(Action::Head, Action::HeadVersion),
             _ => self.remove_version(&key, false),
         };
         (key, action)
@@ -198,7 +198,7 @@ impl Worker {
             0..12 => self.put_version(Condition::None),
             12..15 => Action::Mark(self.marker()),
             15..30 => Action::Get,
-            30..50 => self.version_of(key).map_or(Action::Get, Action::GetVersion),
+            30..50 => self.pick_version(key).map_or(Action::Get, Action::GetVersion),
             50..90 => self.remove_version(key, false),
             _ => self.remove_version(key, true),
         }
@@ -206,11 +206,11 @@ impl Worker {
 
     fn put_version(&mut self, condition: Condition) -> Action {
         let bytes = self.random.random_range(BYTES_MIN..VERSION_BYTES_MAX.min(self.bytes_max));
-        Action::Put { value: self.next(bytes), condition, parts: false }
+        Action::Put { value: self.next_value(bytes), condition, parts: false }
     }
 
     fn remove_version(&mut self, key: &str, bypass: bool) -> Action {
-        let version = self.version_of(key);
+        let version = self.pick_version(key);
         version.map_or(Action::Get, |version| Action::RemoveVersion { version, bypass })
     }
 
@@ -220,37 +220,37 @@ impl Worker {
     }
 
     /// One that has a name, often the newest.
-    fn version_of(&mut self, key: &str) -> Option<Value> {
-        let named = self.endpoint.versions.named(key);
-        let back = if self.random.random() { 0 } else { self.random.random_range(0..RECENT_VERSIONS) };
-        named.iter().rev().nth(back.min(named.len().saturating_sub(1))).map(|(version, _)| *version)
+    fn pick_version(&mut self, key: &str) -> Option<Value> {
+        let ids = self.endpoint.versions.version_ids(key);
+        let age = if self.random.random() { 0 } else { self.random.random_range(0..RECENT_VERSIONS) };
+        ids.iter().rev().nth(age.min(ids.len().saturating_sub(1))).map(|(version, _)| *version)
     }
 
     /// To store a new value that shares its stripe with others.
     pub fn put_small(&mut self, condition: Condition) -> Action {
-        Action::Put { value: self.next(SMALL_BYTES), condition, parts: false }
+        Action::Put { value: self.next_value(SMALL_BYTES), condition, parts: false }
     }
 
     /// A new value, small as a rule.
     fn value(&mut self) -> Value {
-        let most = match self.random.random_range(0..100) {
+        let max_bytes = match self.random.random_range(0..100) {
             0..50 => 4 << 10,
             50..85 => 128 << 10,
             85..98 => 2 << 20,
             _ => BYTES_MAX,
         };
-        let bytes = self.random.random_range(BYTES_MIN..most.min(self.bytes_max));
-        self.next(bytes)
+        let bytes = self.random.random_range(BYTES_MIN..max_bytes.min(self.bytes_max));
+        self.next_value(bytes)
     }
 
-    fn next(&mut self, bytes: u64) -> Value {
+    fn next_value(&mut self, bytes: u64) -> Value {
         self.sequence += 1;
         Value::new(self.client, self.sequence, bytes)
     }
 
     /// Does it, writes it down, and returns what came of it.
     pub async fn perform(&mut self, key: &str, action: Action) -> Outcome {
-        let mut began = self.journal.now();
+        let mut started = self.journal.now();
         let range = Range::From(0, Some(self.random.random_range(1..BYTES_MIN)));
         let ranged = match self.seen.get(key) {
             Some(seen) => {
@@ -270,7 +270,7 @@ impl Worker {
             }
             match &action {
                 Action::Put { value, parts: true, .. } => {
-                    endpoint.put_parts(key, *value, || began = journal.now()).await
+                    endpoint.put_parts(key, *value, || started = journal.now()).await
                 }
                 Action::Put { value, condition, .. } => endpoint.put(key, *value, *condition).await,
                 Action::Delete => endpoint.delete(key).await,
@@ -282,8 +282,8 @@ impl Worker {
             }
         };
         let outcome = timeout(DEADLINE, operation).await.unwrap_or_else(|_| {
-            let what = format!("no answer within {} s", DEADLINE.as_secs());
-            if action.is_write() { Outcome::Unknown(what) } else { Outcome::Failed(what) }
+            let reason = format!("no answer within {} s", DEADLINE.as_secs());
+            if action.is_write() { Outcome::Unknown(reason) } else { Outcome::Failed(reason) }
         });
         match (&outcome, &action) {
             (Outcome::Saw(Some(value)), _) | (Outcome::Done, Action::Put { value, .. })
@@ -299,7 +299,7 @@ impl Worker {
             endpoint: self.endpoint.name.clone(),
             key: key.to_owned(),
             action,
-            began,
+            began: started,
             ended: self.journal.now(),
             outcome: outcome.clone(),
         });
@@ -307,10 +307,10 @@ impl Worker {
     }
 }
 
-async fn perform_versioned(versioned: &Versioned, key: &str, action: &Action) -> Outcome {
+async fn perform_versioned(versioned: &VersionedBucket, key: &str, action: &Action) -> Outcome {
     match *action {
         Action::Put { value, condition, .. } => versioned.put(key, value, condition).await,
-        Action::Mark(marker) => versioned.mark(key, marker).await,
+        Action::Mark(marker) => versioned.put_delete_marker(key, marker).await,
         Action::Get | Action::GetRange => versioned.get(key, None).await,
         Action::Head => versioned.head(key, None).await,
         Action::GetVersion(version) => versioned.get(key, Some(version)).await,

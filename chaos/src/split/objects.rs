@@ -17,7 +17,7 @@ use tenfour_types::{
 /// Their bucket: the load has one of its own.
 pub(super) const BUCKET: &str = "filled";
 /// The MD5 of nothing.
-const EMPTY: [u8; 16] =
+const EMPTY_MD5: [u8; 16] =
     [0xd4, 0x1d, 0x8c, 0xd9, 0x8f, 0x00, 0xb2, 0x04, 0xe9, 0x80, 0x09, 0x98, 0xec, 0xf8, 0x42, 0x7e];
 /// Commands are numbered from here on: the lease numbers others by itself.
 const FIRST_COMMAND: u64 = 1 << 32;
@@ -42,18 +42,18 @@ pub(super) fn key(number: u64) -> String {
 
 /// The ETag of each.
 pub(super) fn etag() -> ETag {
-    ETag { md5: EMPTY, parts: None }
+    ETag { md5: EMPTY_MD5, parts: None }
 }
 
 impl Objects {
     /// Makes their bucket, takes a lease, and stores the first one as a gateway does: the group knows the lease then, and takes such objects.
-    pub(super) async fn begin(cluster: &Cluster, count: u64) -> Result<Self> {
+    pub(super) async fn create(cluster: &Cluster, count: u64) -> Result<Self> {
         let http = cluster.http.first().context("no gateway serves HTTP")?;
         S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?.create_bucket().await?;
-        let metadata = connect(&cluster_section_of(&cluster.folder)?).await?;
+        let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
         // With so many objects the group would be split before the word comes, and once more while they are counted.
-        if let Err(refusal) = metadata.cluster(ClusterCommand::LimitGroups { objects: Some(0) }).await? {
-            bail!("groups go on to be split by themselves: {refusal}");
+        if let Err(error) = metadata.cluster(ClusterCommand::LimitGroups { objects: Some(0) }).await? {
+            bail!("groups go on to be split by themselves: {error}");
         }
         let config = metadata.refresh_config().await?;
         let bucket = config.buckets.values().find(|bucket| bucket.name.as_str() == BUCKET);
@@ -69,8 +69,8 @@ impl Objects {
         };
         ensure!(objects.slots.contains(&INDEX_GROUP), "{INDEX_GROUP} has no keys");
         let first = objects.numbers().next().context("there are no objects to store")?;
-        if let Err(refusal) = metadata.commit(INDEX_GROUP, objects.put(first)?).await? {
-            bail!("{INDEX_GROUP} does not take such objects: {refusal}");
+        if let Err(error) = metadata.commit(INDEX_GROUP, objects.put(first)?).await? {
+            bail!("{INDEX_GROUP} does not take such objects: {error}");
         }
         objects.end = objects.numbers().last().unwrap_or(first) + 1;
         Ok(objects)
@@ -79,11 +79,11 @@ impl Objects {
     /// Their numbers.
     pub(super) fn numbers(&self) -> impl Iterator<Item = u64> + '_ {
         let count = usize::try_from(self.count).unwrap_or(usize::MAX);
-        (0..self.end).filter(|number| self.has(*number)).take(count)
+        (0..self.end).filter(|number| self.contains(*number)).take(count)
     }
 
     /// Whether there is one with this number.
-    pub(super) fn has(&self, number: u64) -> bool {
+    pub(super) fn contains(&self, number: u64) -> bool {
         let slot = usize::from(key_slot(self.bucket, &key(number)));
         number < self.end && self.slots.get(slot) == Some(&INDEX_GROUP)
     }
@@ -112,7 +112,7 @@ impl Objects {
     }
 
     /// Lets the group forget its replies to commands up to this number.
-    pub(super) fn decided(&self, number: u64) -> Envelope<IndexCommand> {
+    pub(super) fn forget_replies(&self, number: u64) -> Envelope<IndexCommand> {
         let watermark = Watermark { commands_below: FIRST_COMMAND + number + 1, ..Watermark::default() };
         let command = IndexCommand::Watermark { lease: self.lease, watermark };
         let id = CommandId { lease: LeaseId(0), sequence: 0 };

@@ -12,15 +12,15 @@ use std::time::Instant;
 use tenfour_metadata::server::bench::IndexGroup;
 
 /// Commands that are applied together; the group forgets its replies after as many.
-const TOGETHER: usize = 4096;
+const BATCH_SIZE: usize = 4096;
 /// What an object takes on the disks of all replicas, with a copy of each, and what merging the tables needs beside them, bytes.
-const ROOM_PER_OBJECT: u64 = 1400;
+const BYTES_PER_OBJECT: u64 = 1400;
 /// What everything else takes, bytes.
-const ROOM_BESIDE: u64 = 4 << 30;
+const BASE_BYTES: u64 = 4 << 30;
 /// How often it is said how far the work is.
-const STEPS: u64 = 10;
+const PROGRESS_STEPS: u64 = 10;
 /// Which rows were changed by which entry, beside the tables: the next backup reads everything instead.
-const CHANGED: &str = "changed";
+const CHANGE_LOG_DIR: &str = "changed";
 
 /// The folder of each replica, in that of the cluster.
 pub(super) fn replicas(cluster: &Path) -> Vec<PathBuf> {
@@ -28,14 +28,14 @@ pub(super) fn replicas(cluster: &Path) -> Vec<PathBuf> {
 }
 
 /// Refuses what a disk has no room for, before anything is written.
-pub(super) fn check_room(folder: &Path, objects: u64) -> Result<()> {
-    let disk = rustix::fs::statvfs(folder).with_context(|| format!("cannot look at {}", folder.display()))?;
+pub(super) fn check_space(dir: &Path, objects: u64) -> Result<()> {
+    let disk = rustix::fs::statvfs(dir).with_context(|| format!("cannot look at {}", dir.display()))?;
     let (free, needed) =
-        (disk.f_bavail.saturating_mul(disk.f_frsize), objects * ROOM_PER_OBJECT + ROOM_BESIDE);
+        (disk.f_bavail.saturating_mul(disk.f_frsize), objects * BYTES_PER_OBJECT + BASE_BYTES);
     if free < needed {
-        let shown = folder.display();
+        let path = dir.display();
         bail!(
-            "{shown} has {} GiB free, and {objects} objects may need {}: give fewer by --objects, or a folder on another disk by --data",
+            "{path} has {} GiB free, and {objects} objects may need {}: give fewer by --objects, or a folder on another disk by --data",
             free >> 30,
             (needed >> 30) + 1
         );
@@ -55,39 +55,40 @@ pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
         (0..replicas.len()).max_by_key(|at| applied.get(*at).copied()).context("there are no replicas")?;
     let first = replicas.swap_remove(furthest);
 
-    let (mut group, began, mut stored) = (IndexGroup::open(&first)?, Instant::now(), 0);
-    let (mut numbers, mut together) = (objects.numbers().peekable(), Vec::with_capacity(TOGETHER + 1));
+    let (mut group, started, mut stored) = (IndexGroup::open(&first)?, Instant::now(), 0);
+    let (mut numbers, mut batch) = (objects.numbers().peekable(), Vec::with_capacity(BATCH_SIZE + 1));
     while let Some(number) = numbers.next() {
-        together.push(objects.put(number)?);
+        batch.push(objects.put(number)?);
         stored += 1;
-        if together.len() < TOGETHER && numbers.peek().is_some() {
+        if batch.len() < BATCH_SIZE && numbers.peek().is_some() {
             continue;
         }
-        together.push(objects.decided(number));
-        group.apply(&together)?;
-        let (before, steps) = (stored + 1 - together.len() as u64, objects.count / STEPS);
+        batch.push(objects.forget_replies(number));
+        group.apply(&batch)?;
+        let (before, steps) = (stored + 1 - batch.len() as u64, objects.count / PROGRESS_STEPS);
         if steps > 0 && before / steps < stored / steps {
-            println!("  {stored} of {} objects after {} s", objects.count, began.elapsed().as_secs());
+            println!("  {stored} of {} objects after {} s", objects.count, started.elapsed().as_secs());
         }
-        together.clear();
+        batch.clear();
     }
     group.checkpoint()?;
     drop(group);
 
     let tables = IndexGroup::tables_in(&first);
-    remove(&tables.join(CHANGED))?;
+    remove(&tables.join(CHANGE_LOG_DIR))?;
     for replica in &replicas {
-        let place = IndexGroup::tables_in(replica);
-        remove(&place)?;
-        copy(&tables, &place).with_context(|| format!("cannot copy the tables to {}", place.display()))?;
+        let destination = IndexGroup::tables_in(replica);
+        remove(&destination)?;
+        copy(&tables, &destination)
+            .with_context(|| format!("cannot copy the tables to {}", destination.display()))?;
     }
     Ok(())
 }
 
-fn remove(folder: &Path) -> Result<()> {
-    match fs::remove_dir_all(folder) {
+fn remove(dir: &Path) -> Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", folder.display()))
+            Err(error).with_context(|| format!("cannot remove {}", dir.display()))
         }
         _ => Ok(()),
     }
@@ -96,11 +97,11 @@ fn remove(folder: &Path) -> Result<()> {
 fn copy(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {
-        let (entry, place) = entry.map(|entry| (entry.path(), to.join(entry.file_name())))?;
+        let (entry, destination) = entry.map(|entry| (entry.path(), to.join(entry.file_name())))?;
         if entry.is_dir() {
-            copy(&entry, &place)?;
+            copy(&entry, &destination)?;
         } else {
-            fs::copy(&entry, &place)?;
+            fs::copy(&entry, &destination)?;
         }
     }
     Ok(())
@@ -111,8 +112,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_without_room_is_refused() {
-        let error = check_room(Path::new("/"), 1 << 50).unwrap_err().to_string();
+    fn insufficient_space_is_rejected() {
+        let error = check_space(Path::new("/"), 1 << 50).unwrap_err().to_string();
         assert!(error.contains("--objects") && error.contains("--data"), "{error}");
     }
 }

@@ -4,8 +4,10 @@ use proptest::prelude::*;
 use tenfour_chaos::checks::check;
 use tenfour_chaos::checks::health::{self, Losses, Sample};
 use tenfour_chaos::checks::register::{self, Verdict};
-use tenfour_chaos::faults::Done;
-use tenfour_chaos::load::history::{Action, Condition, Deed, Listed, Outcome, Record, load, save};
+use tenfour_chaos::faults::InjectedFault;
+use tenfour_chaos::load::history::{
+    Action, Condition, ListedVersion, Outcome, Record, VisitorOperation, load, save,
+};
 use tenfour_chaos::load::value::Value;
 use tenfour_chaos::schedule::Kind;
 use tenfour_placement::{ClusterMap, Node, NodeState, Target, TargetState, plan};
@@ -13,8 +15,16 @@ use tenfour_types::{
     Digest, Epoch, GroupId, LeaseId, MetaGroupId, NodeId, Override, ShardIndex, StripeId, StripeRow, TargetId,
 };
 
-fn record(key: &str, (began, ended): (u64, u64), action: Action, outcome: Outcome) -> Record {
-    Record { client: 1, endpoint: "test".to_owned(), key: key.to_owned(), action, began, ended, outcome }
+fn record(key: &str, (started, ended): (u64, u64), action: Action, outcome: Outcome) -> Record {
+    Record {
+        client: 1,
+        endpoint: "test".to_owned(),
+        key: key.to_owned(),
+        action,
+        began: started,
+        ended,
+        outcome,
+    }
 }
 
 fn value(number: u32) -> Value {
@@ -29,7 +39,7 @@ fn put(number: u32, when: (u64, u64)) -> Record {
     put_if(number, Condition::None, when, Outcome::Done)
 }
 
-fn lost(number: u32, when: (u64, u64)) -> Record {
+fn put_unknown(number: u32, when: (u64, u64)) -> Record {
     put_if(number, Condition::None, when, unknown())
 }
 
@@ -55,80 +65,89 @@ fn violations(history: &[Record]) -> Vec<String> {
 }
 
 #[track_caller]
-fn accepted(history: &[Record]) {
+fn assert_accepted(history: &[Record]) {
     assert_eq!(violations(history), [""; 0]);
 }
 
 #[track_caller]
-fn caught(history: &[Record], sentence: &str) {
+fn assert_caught(history: &[Record], message: &str) {
     let found = violations(history);
-    assert!(found.len() == 1 && found[0].contains(sentence), "{found:?}, not {sentence:?}");
+    assert!(found.len() == 1 && found[0].contains(message), "{found:?}, not {message:?}");
 }
 
 #[test]
 fn a_stale_read_is_caught() {
-    caught(&[put(1, (0, 10)), put(2, (20, 30)), get(Some(1), (40, 50))], "explains GET");
-    accepted(&[put(1, (0, 10)), put(2, (20, 45)), get(Some(1), (40, 50))]);
+    assert_caught(&[put(1, (0, 10)), put(2, (20, 30)), get(Some(1), (40, 50))], "explains GET");
+    assert_accepted(&[put(1, (0, 10)), put(2, (20, 45)), get(Some(1), (40, 50))]);
 }
 
 #[test]
-fn a_read_that_goes_back_is_caught() {
+fn non_monotonic_read_is_caught() {
     let both = [put(1, (0, 10)), put(2, (20, 100)), get(Some(2), (30, 40)), get(Some(1), (50, 60))];
-    caught(&both, "explains GET");
-    accepted(&[put(1, (0, 10)), put(2, (20, 100)), get(Some(1), (30, 40)), get(Some(2), (50, 60))]);
+    assert_caught(&both, "explains GET");
+    assert_accepted(&[put(1, (0, 10)), put(2, (20, 100)), get(Some(1), (30, 40)), get(Some(2), (50, 60))]);
 }
 
 #[test]
 fn a_lost_acknowledged_write_is_caught() {
-    caught(&[put(1, (0, 10)), get(None, (20, 30))], "explains GET");
-    caught(&[put(1, (0, 10)), lost(2, (20, 30)), get(None, (40, 50))], "explains GET");
+    assert_caught(&[put(1, (0, 10)), get(None, (20, 30))], "explains GET");
+    assert_caught(&[put(1, (0, 10)), put_unknown(2, (20, 30)), get(None, (40, 50))], "explains GET");
 }
 
 #[test]
 fn a_lost_update_is_caught() {
     let on = |number, when, outcome| put_if(number, Condition::Is(value(1)), when, outcome);
     let both = [put(1, (0, 10)), on(2, (20, 40), Outcome::Done), on(3, (25, 45), Outcome::Done)];
-    caught(&both, "explains PUT if-match");
-    accepted(&[put(1, (0, 10)), on(2, (20, 40), Outcome::Done), on(3, (25, 45), Outcome::Refused)]);
+    assert_caught(&both, "explains PUT if-match");
+    assert_accepted(&[put(1, (0, 10)), on(2, (20, 40), Outcome::Done), on(3, (25, 45), Outcome::Refused)]);
     let created = |number, when| put_if(number, Condition::Absent, when, Outcome::Done);
-    caught(&[created(1, (0, 10)), created(2, (5, 15))], "explains PUT if-none-match");
-    caught(&[on(2, (0, 10), Outcome::Done)], "explains PUT if-match");
+    assert_caught(&[created(1, (0, 10)), created(2, (5, 15))], "explains PUT if-none-match");
+    assert_caught(&[on(2, (0, 10), Outcome::Done)], "explains PUT if-match");
 }
 
 #[test]
-fn a_refusal_without_a_reason_is_caught() {
-    let refused = |when| put_if(2, Condition::Absent, when, Outcome::Refused);
-    caught(&[refused((0, 10))], "explains PUT if-none-match");
-    accepted(&[lost(1, (0, 5)), refused((10, 20))]);
-    caught(&[put(1, (0, 10)), delete((20, 30), Outcome::Done), refused((40, 50))], "explains PUT");
+fn spurious_precondition_failure_is_caught() {
+    let rejected = |when| put_if(2, Condition::Absent, when, Outcome::Refused);
+    assert_caught(&[rejected((0, 10))], "explains PUT if-none-match");
+    assert_accepted(&[put_unknown(1, (0, 5)), rejected((10, 20))]);
+    assert_caught(&[put(1, (0, 10)), delete((20, 30), Outcome::Done), rejected((40, 50))], "explains PUT");
 }
 
 #[test]
 fn a_resurrected_object_is_caught() {
-    caught(&[put(1, (0, 10)), delete((20, 30), Outcome::Done), get(Some(1), (40, 50))], "explains GET");
-    accepted(&[put(1, (0, 10)), delete((20, 30), unknown()), get(Some(1), (40, 50)), get(None, (60, 70))]);
-    let back = [put(1, (0, 9)), delete((20, 30), unknown()), get(None, (40, 50)), get(Some(1), (60, 70))];
-    caught(&back, "explains GET");
+    assert_caught(
+        &[put(1, (0, 10)), delete((20, 30), Outcome::Done), get(Some(1), (40, 50))],
+        "explains GET",
+    );
+    assert_accepted(&[
+        put(1, (0, 10)),
+        delete((20, 30), unknown()),
+        get(Some(1), (40, 50)),
+        get(None, (60, 70)),
+    ]);
+    let resurrected =
+        [put(1, (0, 9)), delete((20, 30), unknown()), get(None, (40, 50)), get(Some(1), (60, 70))];
+    assert_caught(&resurrected, "explains GET");
 }
 
 #[test]
-fn an_unknown_write_may_come_late_once_or_never() {
-    accepted(&[lost(1, (0, 10)), get(None, (20, 30)), get(Some(1), (40, 50))]);
-    accepted(&[lost(1, (0, 10)), get(None, (20, 30))]);
-    let twice = [lost(1, (0, 10)), get(Some(1), (20, 30)), put(2, (40, 50)), get(Some(1), (60, 70))];
-    caught(&twice, "explains GET");
-    caught(&[get(Some(1), (0, 10)), lost(1, (20, 30))], "explains GET");
+fn unknown_write_applies_at_most_once() {
+    assert_accepted(&[put_unknown(1, (0, 10)), get(None, (20, 30)), get(Some(1), (40, 50))]);
+    assert_accepted(&[put_unknown(1, (0, 10)), get(None, (20, 30))]);
+    let twice = [put_unknown(1, (0, 10)), get(Some(1), (20, 30)), put(2, (40, 50)), get(Some(1), (60, 70))];
+    assert_caught(&twice, "explains GET");
+    assert_caught(&[get(Some(1), (0, 10)), put_unknown(1, (20, 30))], "explains GET");
 }
 
 /// As after minutes of faults: writes of every kind whose outcome nobody knows, and others that overlap.
 #[test]
-fn many_unknown_outcomes_are_judged_and_hide_no_fault() {
+fn many_unknown_outcomes_hide_no_violation() {
     let mut history = Vec::new();
     for round in 0..150 {
         let at = u64::from(round) * 100;
         let number = |which: u32| 10 * round + which + 1;
         history.extend([
-            lost(number(0), (at, at + 10)),
+            put_unknown(number(0), (at, at + 10)),
             delete((at, at + 10), unknown()),
             put_if(number(1), Condition::Absent, (at, at + 10), unknown()),
             put(number(2), (at + 20, at + 60)),
@@ -137,50 +156,50 @@ fn many_unknown_outcomes_are_judged_and_hide_no_fault() {
             get(Some(number(2)), (at + 70, at + 80)),
         ]);
     }
-    accepted(&history);
+    assert_accepted(&history);
     let end = 20_000;
     let stale =
         [put(9001, (end, end + 1)), put(9002, (end + 2, end + 3)), get(Some(9001), (end + 4, end + 5))];
     history.extend(stale);
-    caught(&history, "explains GET");
+    assert_caught(&history, "explains GET");
 }
 
 #[test]
 fn a_write_that_certainly_failed_must_not_be_seen() {
     let failed = put_if(1, Condition::None, (0, 10), Outcome::Failed("refused".to_owned()));
-    accepted(&[failed.clone(), get(None, (20, 30))]);
-    caught(&[failed, get(Some(1), (20, 30))], "explains GET");
+    assert_accepted(&[failed.clone(), get(None, (20, 30))]);
+    assert_caught(&[failed, get(Some(1), (20, 30))], "explains GET");
 }
 
 #[test]
 fn wrong_bytes_are_caught() {
     let wrong = record("k", (20, 30), Action::Get, Outcome::Wrong("byte 7 differs".to_owned()));
-    caught(&[put(1, (0, 10)), wrong], "I3 GET k through test: byte 7 differs");
+    assert_caught(&[put(1, (0, 10)), wrong], "I3 GET k through test: byte 7 differs");
 }
 
 #[test]
-fn a_listing_shows_what_it_must() {
+fn listing_must_include_stored_keys() {
     let stored = [put(1, (0, 10))];
     let with = |more: &[Record]| [&stored[..], more].concat();
-    accepted(&with(&[list(&[("k", 1)], (20, 30))]));
-    caught(&with(&[list(&[], (20, 30))]), "k: is missing");
-    accepted(&with(&[list(&[], (5, 30))]));
-    accepted(&with(&[delete((15, 25), Outcome::Done), list(&[], (20, 30))]));
-    accepted(&with(&[delete((11, 12), unknown()), list(&[], (20, 30))]));
-    caught(&with(&[delete((31, 40), Outcome::Done), list(&[], (20, 30))]), "k: is missing");
+    assert_accepted(&with(&[list(&[("k", 1)], (20, 30))]));
+    assert_caught(&with(&[list(&[], (20, 30))]), "k: is missing");
+    assert_accepted(&with(&[list(&[], (5, 30))]));
+    assert_accepted(&with(&[delete((15, 25), Outcome::Done), list(&[], (20, 30))]));
+    assert_accepted(&with(&[delete((11, 12), unknown()), list(&[], (20, 30))]));
+    assert_caught(&with(&[delete((31, 40), Outcome::Done), list(&[], (20, 30))]), "k: is missing");
 }
 
 #[test]
-fn a_listing_shows_nothing_else() {
-    let gone = [put(1, (0, 10)), delete((12, 15), Outcome::Done)];
-    caught(&[&gone[..], &[list(&[("k", 1)], (20, 30))]].concat(), "deleted before");
-    accepted(&[&gone[..], &[list(&[("k", 1)], (14, 30))]].concat());
+fn listing_must_not_include_stale_entries() {
+    let deleted = [put(1, (0, 10)), delete((12, 15), Outcome::Done)];
+    assert_caught(&[&deleted[..], &[list(&[("k", 1)], (20, 30))]].concat(), "deleted before");
+    assert_accepted(&[&deleted[..], &[list(&[("k", 1)], (14, 30))]].concat());
     let replaced = [put(1, (0, 10)), put(2, (12, 15))];
-    caught(&[&replaced[..], &[list(&[("k", 1)], (20, 30))]].concat(), "replaced before");
-    accepted(&[&replaced[..], &[list(&[("k", 2)], (20, 30))]].concat());
-    caught(&[list(&[("ghost", 1)], (20, 30))], "nobody had stored");
-    caught(&[put(1, (0, 10)), list(&[("k", 1), ("k", 1)], (20, 30))], "listed twice");
-    accepted(&[lost(1, (0, 10)), list(&[], (20, 30)), list(&[("k", 1)], (40, 50))]);
+    assert_caught(&[&replaced[..], &[list(&[("k", 1)], (20, 30))]].concat(), "replaced before");
+    assert_accepted(&[&replaced[..], &[list(&[("k", 2)], (20, 30))]].concat());
+    assert_caught(&[list(&[("ghost", 1)], (20, 30))], "nobody had stored");
+    assert_caught(&[put(1, (0, 10)), list(&[("k", 1), ("k", 1)], (20, 30))], "listed twice");
+    assert_accepted(&[put_unknown(1, (0, 10)), list(&[], (20, 30)), list(&[("k", 1)], (40, 50))]);
 }
 
 fn add(number: u32, when: (u64, u64)) -> Record {
@@ -201,80 +220,86 @@ fn read(seen: Option<u32>, when: (u64, u64)) -> Record {
 }
 
 #[test]
-fn what_a_removed_version_covered_is_the_object_again() {
+fn removing_latest_version_exposes_previous() {
     let both = [add(1, (0, 10)), add(2, (20, 30)), remove(value(2), (40, 50), Outcome::Done)];
     let then = |seen, when| [&both[..], &[read(seen, when)]].concat();
-    accepted(&then(Some(1), (60, 70)));
-    accepted(&then(Some(2), (45, 70)));
-    caught(&then(Some(2), (60, 70)), "explains GET");
-    caught(&then(None, (60, 70)), "explains GET");
+    assert_accepted(&then(Some(1), (60, 70)));
+    assert_accepted(&then(Some(2), (45, 70)));
+    assert_caught(&then(Some(2), (60, 70)), "explains GET");
+    assert_caught(&then(None, (60, 70)), "explains GET");
     // Nobody knows which of two was first.
     let three =
         [add(1, (0, 10)), add(2, (0, 10)), add(3, (20, 30)), remove(value(3), (40, 50), Outcome::Done)];
     for seen in [1, 2] {
-        accepted(&[&three[..], &[read(Some(seen), (60, 70))]].concat());
+        assert_accepted(&[&three[..], &[read(Some(seen), (60, 70))]].concat());
     }
-    caught(&[&three[..], &[read(Some(1), (60, 70)), read(Some(2), (80, 90))]].concat(), "explains GET");
+    assert_caught(
+        &[&three[..], &[read(Some(1), (60, 70)), read(Some(2), (80, 90))]].concat(),
+        "explains GET",
+    );
 }
 
 #[test]
 fn a_lost_marker_is_caught() {
     let hidden =
         [add(1, (0, 10)), mark(2, (20, 30)), add(3, (40, 50)), remove(value(3), (60, 70), Outcome::Done)];
-    accepted(&[&hidden[..], &[read(None, (80, 90))]].concat());
-    caught(&[&hidden[..], &[read(Some(1), (80, 90))]].concat(), "explains GET");
+    assert_accepted(&[&hidden[..], &[read(None, (80, 90))]].concat());
+    assert_caught(&[&hidden[..], &[read(Some(1), (80, 90))]].concat(), "explains GET");
     let marker = Value::marker(1, 2);
-    let asked = |seen, when| record("version/0", when, Action::HeadVersion(marker), Outcome::Saw(seen));
-    accepted(&[&hidden[..], &[asked(Some(marker), (80, 90))]].concat());
-    caught(&[&hidden[..], &[asked(None, (80, 90))]].concat(), "explains HEAD");
+    let head_version =
+        |seen, when| record("version/0", when, Action::HeadVersion(marker), Outcome::Saw(seen));
+    assert_accepted(&[&hidden[..], &[head_version(Some(marker), (80, 90))]].concat());
+    assert_caught(&[&hidden[..], &[head_version(None, (80, 90))]].concat(), "explains HEAD");
     let uncovered = [&hidden[..], &[remove(marker, (80, 90), Outcome::Done), read(Some(1), (100, 110))]];
-    accepted(&uncovered.concat());
+    assert_accepted(&uncovered.concat());
 }
 
 #[test]
-fn a_version_is_there_until_somebody_removes_it() {
-    let asked = |seen: Option<u32>, when| {
+fn version_persists_until_removed() {
+    let head_version = |seen: Option<u32>, when| {
         record("version/0", when, Action::GetVersion(value(1)), Outcome::Saw(seen.map(value)))
     };
     let covered = [add(1, (0, 10)), add(2, (20, 30)), mark(3, (40, 50))];
-    accepted(&[&covered[..], &[asked(Some(1), (60, 70))]].concat());
-    caught(&[&covered[..], &[asked(None, (60, 70))]].concat(), "explains GET");
+    assert_accepted(&[&covered[..], &[head_version(Some(1), (60, 70))]].concat());
+    assert_caught(&[&covered[..], &[head_version(None, (60, 70))]].concat(), "explains GET");
     let removed = [&covered[..], &[remove(value(1), (60, 70), Outcome::Done)]].concat();
-    accepted(&[&removed[..], &[asked(None, (80, 90))]].concat());
-    caught(&[&removed[..], &[asked(Some(1), (80, 90))]].concat(), "explains GET");
+    assert_accepted(&[&removed[..], &[head_version(None, (80, 90))]].concat());
+    assert_caught(&[&removed[..], &[head_version(Some(1), (80, 90))]].concat(), "explains GET");
     let perhaps = [&covered[..], &[remove(value(1), (60, 70), unknown())]].concat();
-    accepted(&[&perhaps[..], &[asked(Some(1), (80, 90)), asked(None, (100, 110))]].concat());
+    assert_accepted(
+        &[&perhaps[..], &[head_version(Some(1), (80, 90)), head_version(None, (100, 110))]].concat(),
+    );
 }
 
 #[test]
-fn a_locked_version_that_goes_is_caught() {
+fn removal_of_locked_version_is_caught() {
     let stored = |key| {
         let action = Action::Put { value: value(1), condition: Condition::None, parts: false };
         record(key, (0, 10), action, Outcome::Done)
     };
-    let goes = |key, bypass, outcome| {
+    let removal = |key, bypass, outcome| {
         [stored(key), record(key, (20, 30), Action::RemoveVersion { version: value(1), bypass }, outcome)]
     };
     for key in ["held/0", "governed/0", "compliant/0"] {
-        caught(&goes(key, false, Outcome::Done), "removed a locked version");
-        accepted(&goes(key, false, Outcome::Refused));
-        let gone = record(key, (40, 50), Action::GetVersion(value(1)), Outcome::Saw(None));
+        assert_caught(&removal(key, false, Outcome::Done), "removed a locked version");
+        assert_accepted(&removal(key, false, Outcome::Refused));
+        let deleted = record(key, (40, 50), Action::GetVersion(value(1)), Outcome::Saw(None));
         // Whoever got no answer did not remove it either.
-        caught(&[&goes(key, false, unknown())[..], &[gone]].concat(), "explains GET");
+        assert_caught(&[&removal(key, false, unknown())[..], &[deleted]].concat(), "explains GET");
     }
-    caught(&goes("held/0", true, Outcome::Done), "removed a locked version");
-    caught(&goes("compliant/0", true, Outcome::Done), "removed a locked version");
-    accepted(&goes("governed/0", true, Outcome::Done));
-    caught(&goes("version/0", false, Outcome::Refused), "nothing locks the version");
+    assert_caught(&removal("held/0", true, Outcome::Done), "removed a locked version");
+    assert_caught(&removal("compliant/0", true, Outcome::Done), "removed a locked version");
+    assert_accepted(&removal("governed/0", true, Outcome::Done));
+    assert_caught(&removal("version/0", false, Outcome::Refused), "nothing locks the version");
 }
 
 #[test]
-fn a_listing_of_versions_shows_each_that_is_there() {
+fn version_listing_must_be_complete() {
     let stored =
         [add(1, (0, 10)), mark(2, (20, 30)), add(3, (40, 50)), remove(value(1), (60, 70), Outcome::Done)];
     let (marker, newest) = (Value::marker(1, 2), value(3));
     let with = |listed: &[(Value, bool)], when| {
-        let listed = listed.iter().map(|(version, is_latest)| Listed {
+        let listed = listed.iter().map(|(version, is_latest)| ListedVersion {
             key: "version/0".to_owned(),
             version: *version,
             is_latest: *is_latest,
@@ -282,37 +307,43 @@ fn a_listing_of_versions_shows_each_that_is_there() {
         let listing = record("", when, Action::ListVersions, Outcome::ListedVersions(listed.collect()));
         [&stored[..], &[listing]].concat()
     };
-    accepted(&with(&[(newest, true), (marker, false)], (80, 90)));
-    accepted(&with(&[(newest, true), (value(1), false), (marker, false)], (65, 90)));
-    caught(&with(&[(newest, true)], (80, 90)), "is missing");
-    caught(&with(&[(newest, true), (value(1), false), (marker, false)], (80, 90)), "was removed before");
-    caught(&with(&[(newest, false), (marker, true)], (80, 90)), "was covered before");
-    caught(&with(&[(value(1), false), (newest, true), (marker, false)], (55, 90)), "which is newer");
-    caught(&with(&[(newest, true), (marker, false), (value(9), false)], (80, 90)), "nobody had added it");
+    assert_accepted(&with(&[(newest, true), (marker, false)], (80, 90)));
+    assert_accepted(&with(&[(newest, true), (value(1), false), (marker, false)], (65, 90)));
+    assert_caught(&with(&[(newest, true)], (80, 90)), "is missing");
+    assert_caught(
+        &with(&[(newest, true), (value(1), false), (marker, false)], (80, 90)),
+        "was removed before",
+    );
+    assert_caught(&with(&[(newest, false), (marker, true)], (80, 90)), "was covered before");
+    assert_caught(&with(&[(value(1), false), (newest, true), (marker, false)], (55, 90)), "which is newer");
+    assert_caught(
+        &with(&[(newest, true), (marker, false), (value(9), false)], (80, 90)),
+        "nobody had added it",
+    );
     // Its objects are listed as those of any bucket.
     let latest = |seen: &[(&str, u32)]| {
         let listing = Record { action: Action::ListLatest, ..list(seen, (80, 90)) };
         [&stored[..], &[listing]].concat()
     };
-    accepted(&latest(&[("version/0", 3)]));
-    caught(&latest(&[]), "is missing");
-    caught(&latest(&[("version/0", 1)]), "was removed before");
+    assert_accepted(&latest(&[("version/0", 3)]));
+    assert_caught(&latest(&[]), "is missing");
+    assert_caught(&latest(&[("version/0", 1)]), "was removed before");
 }
 
 #[test]
-fn an_object_expires_when_it_may_and_no_other_does() {
+fn only_eligible_objects_may_expire() {
     let expires = |number, from| record("k", (from, from), Action::Expire(value(number)), unknown());
     let replaced = [put(1, (0, 10)), put(2, (90, 95)), expires(1, 100), expires(2, 190)];
     let then = |seen, when| [&replaced[..], &[get(seen, when)]].concat();
-    accepted(&then(Some(2), (110, 120)));
-    caught(&then(None, (110, 120)), "explains GET");
-    accepted(&then(None, (200, 210)));
-    caught(&[&replaced[..], &[list(&[], (110, 120))]].concat(), "k: is missing");
-    accepted(&[&replaced[..], &[list(&[], (200, 210))]].concat());
+    assert_accepted(&then(Some(2), (110, 120)));
+    assert_caught(&then(None, (110, 120)), "explains GET");
+    assert_accepted(&then(None, (200, 210)));
+    assert_caught(&[&replaced[..], &[list(&[], (110, 120))]].concat(), "k: is missing");
+    assert_accepted(&[&replaced[..], &[list(&[], (200, 210))]].concat());
 }
 
 #[test]
-fn a_guest_is_served_when_it_may_and_at_no_other_time() {
+fn guest_is_served_only_while_allowed() {
     let change = |action, when, outcome| record("guest-1", when, action, outcome);
     let history = [
         change(Action::Allow, (0, 10), Outcome::Done),
@@ -320,51 +351,62 @@ fn a_guest_is_served_when_it_may_and_at_no_other_time() {
         change(Action::Allow, (200, 210), unknown()),
     ];
     let then = |when, outcome| [&history[..], &[record("guest-1", when, Action::Use, outcome)]].concat();
-    accepted(&then((20, 30), Outcome::Done));
-    caught(&then((20, 30), Outcome::Refused), "I12 guest-1: GET of a guest through test was refused");
-    accepted(&then((120, 130), Outcome::Refused));
-    caught(&then((120, 130), Outcome::Done), "was served, although that was forbidden");
+    assert_accepted(&then((20, 30), Outcome::Done));
+    assert_caught(&then((20, 30), Outcome::Refused), "I12 guest-1: GET of a guest through test was refused");
+    assert_accepted(&then((120, 130), Outcome::Refused));
+    assert_caught(&then((120, 130), Outcome::Done), "was served, although that was forbidden");
     // What ran while the right changed may have come before or after, and what nobody knows judges nobody.
     for when in [(95, 120), (105, 130), (190, 205), (300, 310)] {
-        accepted(&then(when, Outcome::Done));
-        accepted(&then(when, Outcome::Refused));
+        assert_accepted(&then(when, Outcome::Done));
+        assert_accepted(&then(when, Outcome::Refused));
     }
-    accepted(&then((120, 130), Outcome::Failed("away".to_owned())));
+    assert_accepted(&then((120, 130), Outcome::Failed("away".to_owned())));
 }
 
 #[test]
-fn a_visitor_may_do_what_the_bucket_s_policy_says() {
-    let share = |may: &[Deed], when, outcome| record("shared-1", when, Action::Share(may.to_vec()), outcome);
-    let (read, write) = (Deed::Read(0), Deed::Write(1));
+fn visitor_access_follows_bucket_policy() {
+    let share = |allowed: &[VisitorOperation], when, outcome| {
+        record("shared-1", when, Action::Share(allowed.to_vec()), outcome)
+    };
+    let (read, write) = (VisitorOperation::Read(0), VisitorOperation::Write(1));
     let history = [
         share(&[read], (0, 10), Outcome::Done),
         share(&[read, write], (100, 110), Outcome::Done),
         share(&[], (200, 210), unknown()),
     ];
-    let then = |deed, when, outcome| {
-        [&history[..], &[record("shared-1", when, Action::Visit(deed), outcome)]].concat()
+    let then = |operation, when, outcome| {
+        [&history[..], &[record("shared-1", when, Action::Visit(operation), outcome)]].concat()
     };
-    accepted(&then(read, (20, 30), Outcome::Done));
-    accepted(&then(write, (20, 30), Outcome::Refused));
-    caught(&then(write, (20, 30), Outcome::Done), "PUT of a visitor through test was served");
-    caught(&then(Deed::Read(1), (20, 30), Outcome::Done), "GET of a visitor through test was served");
-    caught(&then(read, (20, 30), Outcome::Refused), "was refused, although it was allowed");
+    assert_accepted(&then(read, (20, 30), Outcome::Done));
+    assert_accepted(&then(write, (20, 30), Outcome::Refused));
+    assert_caught(&then(write, (20, 30), Outcome::Done), "PUT of a visitor through test was served");
+    assert_caught(
+        &then(VisitorOperation::Read(1), (20, 30), Outcome::Done),
+        "GET of a visitor through test was served",
+    );
+    assert_caught(&then(read, (20, 30), Outcome::Refused), "was refused, although it was allowed");
     // Both the policy before and the one after say the same of what ran while it changed.
-    caught(&then(read, (95, 105), Outcome::Refused), "was refused, although it was allowed");
-    caught(&then(Deed::Write(0), (95, 205), Outcome::Done), "was served, although that was forbidden");
-    accepted(&then(write, (95, 105), Outcome::Done));
-    accepted(&then(write, (95, 105), Outcome::Refused));
+    assert_caught(&then(read, (95, 105), Outcome::Refused), "was refused, although it was allowed");
+    assert_caught(
+        &then(VisitorOperation::Write(0), (95, 205), Outcome::Done),
+        "was served, although that was forbidden",
+    );
+    assert_accepted(&then(write, (95, 105), Outcome::Done));
+    assert_accepted(&then(write, (95, 105), Outcome::Refused));
     // Nobody knows when the last one counts.
-    accepted(&then(read, (300, 310), Outcome::Done));
-    accepted(&then(read, (300, 310), Outcome::Refused));
-    caught(&then(Deed::Write(0), (300, 310), Outcome::Done), "was served, although that was forbidden");
+    assert_accepted(&then(read, (300, 310), Outcome::Done));
+    assert_accepted(&then(read, (300, 310), Outcome::Refused));
+    assert_caught(
+        &then(VisitorOperation::Write(0), (300, 310), Outcome::Done),
+        "was served, although that was forbidden",
+    );
 }
 
 #[test]
-fn a_history_survives_its_file() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("history.jsonl");
-    let history = [put(1, (0, 10)), lost(2, (3, 4)), list(&[("k", 1)], (5, 6)), get(None, (7, 8))];
+fn history_file_round_trips() {
+    let dir = tempfile::tempdir().expect("a folder");
+    let path = dir.path().join("history.jsonl");
+    let history = [put(1, (0, 10)), put_unknown(2, (3, 4)), list(&[("k", 1)], (5, 6)), get(None, (7, 8))];
     save(&path, &history).expect("saved");
     assert_eq!(load(&path).expect("loaded"), history);
 }
@@ -379,19 +421,19 @@ fn simulated(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut number = 0;
     for steps in clients {
         let mut clock = 0;
-        for &(kind, pause, before, after, fate) in steps {
+        for &(kind, pause, before, after, disposition) in steps {
             number += 1;
-            let began = clock + pause;
-            let (moment, ended) = (began + before, began + before + after);
+            let started = clock + pause;
+            let (moment, ended) = (started + before, started + before + after);
             clock = ended + 1;
-            let is_lost = fate < 3 && kind < 5;
+            let is_lost = disposition < 3 && kind < 5;
             // 0: never, 1: late, 2: within the interval.
-            let moment = match fate {
+            let moment = match disposition {
                 0 if is_lost => None,
                 1 if is_lost => Some(ended + 100 * u64::from(kind)),
                 _ => Some(moment),
             };
-            pending.push((moment, number, kind, (began, ended), is_lost));
+            pending.push((moment, number, kind, (started, ended), is_lost));
         }
     }
     pending.sort_by_key(|(moment, number, ..)| (*moment, *number));
@@ -432,21 +474,21 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
     let mut number = 0;
     for steps in clients {
         let mut clock = 0;
-        for &(kind, pause, before, after, fate) in steps {
+        for &(kind, pause, before, after, disposition) in steps {
             number += 1;
-            let (began, ended) = (clock + pause, clock + pause + before + after);
+            let (started, ended) = (clock + pause, clock + pause + before + after);
             clock = ended + 1;
-            let moment = match fate {
+            let moment = match disposition {
                 0 if kind < 6 => None,
                 1 if kind < 6 => Some(ended + 100 * u64::from(kind)),
-                _ => Some(began + before),
+                _ => Some(started + before),
             };
             pending.push((
                 moment,
                 number,
                 kind,
-                (began, ended),
-                if fate < 3 && kind < 6 { unknown() } else { Outcome::Done },
+                (started, ended),
+                if disposition < 3 && kind < 6 { unknown() } else { Outcome::Done },
             ));
         }
     }
@@ -465,7 +507,7 @@ fn simulated_versions(clients: &[Vec<Step>]) -> Vec<Record> {
             3..=5 if !known.is_empty() => {
                 let version = known[known.len() - 1 - number as usize % 3 % known.len()];
                 if moment.is_some() {
-                    versions.retain(|there| *there != version);
+                    versions.retain(|existing| *existing != version);
                 }
                 (None, Action::RemoveVersion { version, bypass: false })
             }
@@ -539,8 +581,8 @@ fn losses(nodes: usize, disks: usize, replicas: usize) -> Losses {
 /// One `ok` sample per second, of a cluster that survives three nodes.
 fn samples(claims: &[Losses]) -> Vec<Sample> {
     let sample = |(second, claimed): (u64, &Losses)| {
-        let began = second * SECOND;
-        Sample { began, ended: began + 1, is_ok: true, claimed: *claimed, bound: losses(3, 3, 0) }
+        let started = second * SECOND;
+        Sample { started, ended: started + 1, is_ok: true, claimed: *claimed, bound: losses(3, 3, 0) }
     };
     (0..).zip(claims).map(sample).collect()
 }
@@ -558,7 +600,7 @@ fn health_bound_follows_shard_locations_and_dead_processes() {
     let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
     let row = StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides: Vec::new() };
     let bound = |row: &StripeRow, down: &[&str]| {
-        Losses::at_most(&map, std::iter::once(row), &down.iter().map(|name| (*name).to_owned()).collect())
+        Losses::upper_bound(&map, std::iter::once(row), &down.iter().map(|name| (*name).to_owned()).collect())
     };
     assert_eq!(bound(&row, &["gateway-1"]), losses(2, 4, 1));
     assert_eq!(bound(&row, &["node-03", "meta-2"]), losses(1, 2, 0));
@@ -585,9 +627,10 @@ fn health_claim_above_the_bound_is_a_violation_only_if_it_persists() {
 #[test]
 fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
     let when = |second: u64| (second * SECOND, second * SECOND + 10);
-    let failures = |seconds: u64| (1..=seconds).map(|second| lost(1, when(second))).collect::<Vec<_>>();
+    let failures =
+        |seconds: u64| (1..=seconds).map(|second| put_unknown(1, when(second))).collect::<Vec<_>>();
     let ok = samples(&[losses(3, 3, 0); 20]);
-    let count = |samples: &[Sample], history: &[Record], faults: &[Done]| {
+    let count = |samples: &[Sample], history: &[Record], faults: &[InjectedFault]| {
         health::check(samples, history, faults).len()
     };
     assert_eq!(count(&ok, &failures(15), &[]), 1);
@@ -596,7 +639,7 @@ fn health_that_is_ok_while_all_writes_fail_is_a_violation() {
     let mut noticed = ok.clone();
     noticed[8].is_ok = false;
     assert_eq!(count(&noticed, &failures(15), &[]), 0);
-    let fault = |kind, victim: &str| Done {
+    let fault = |kind, victim: &str| InjectedFault {
         kind,
         victim: victim.to_owned(),
         at: 0,

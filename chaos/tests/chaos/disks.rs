@@ -4,7 +4,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::mpsc::channel;
 use std::time::Duration;
-use tenfour_chaos::checks::convergence::Table;
+use tenfour_chaos::checks::convergence::StripeTable;
 use tenfour_chaos::checks::disks::compare;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, RealDisk};
@@ -60,8 +60,8 @@ fn row(map: &ClusterMap, counter: u64) -> StripeRow {
 fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
     for index in ShardIndex::all() {
         let id = map.groups[0].slot(index).target;
-        let folder = cluster.join(format!("node-{:02}", id.0)).join("target");
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = cluster.join(format!("node-{:02}", id.0)).join("target");
+        std::fs::create_dir_all(&dir).unwrap();
         let settings = TargetSettings {
             cluster: ClusterId([1; 16]),
             node: NodeId(id.0),
@@ -69,7 +69,7 @@ fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
             capacity_bytes: 4 * u64::from(SEGMENT),
             segment_bytes: SEGMENT,
         };
-        let disk = RealDisk::open_plain(&folder).unwrap();
+        let disk = RealDisk::open_plain(&dir).unwrap();
         let target = Target::create(disk, settings, Arc::new(|_| {})).unwrap();
         for stripe in stripes {
             let (payload, start) = (payload(index), header_bytes(PAYLOAD));
@@ -85,60 +85,60 @@ fn store(cluster: &Path, map: &ClusterMap, stripes: &[StripeId]) {
             assert!(header.write(&block_sums(&payload), crc64, &mut memory[..start]));
             memory[start..start + PAYLOAD].copy_from_slice(&payload);
             let record = Verified::verify(memory, start + PAYLOAD).ok().unwrap();
-            let (answer, answered) = channel();
-            target.store(record, Box::new(move |outcome| answer.send(outcome.result.map(drop)).unwrap()));
-            assert_eq!(answered.recv_timeout(Duration::from_secs(15)).unwrap(), Ok(()));
+            let (response, responded) = channel();
+            target.store(record, Box::new(move |outcome| response.send(outcome.result.map(drop)).unwrap()));
+            assert_eq!(responded.recv_timeout(Duration::from_secs(15)).unwrap(), Ok(()));
         }
     }
 }
 
 #[test]
-fn what_is_whole_damaged_missing_or_nobodys_is_told() {
-    let (folder, map) = (tempfile::tempdir().unwrap(), map());
-    store(folder.path(), &map, &[stripe(1), stripe(2)]);
-    let table = |rows| Table { map: map.clone(), rows };
+fn reports_intact_damaged_missing_and_orphaned_shards() {
+    let (dir, map) = (tempfile::tempdir().unwrap(), map());
+    store(dir.path(), &map, &[stripe(1), stripe(2)]);
+    let table = |rows| StripeTable { map: map.clone(), rows };
     let both = table(vec![row(&map, 1), row(&map, 2)]);
-    let found = compare(folder.path(), &both).unwrap();
-    assert_eq!((found.stripes, found.whole, found.orphans), (2, 2, 0), "{found:?}");
+    let found = compare(dir.path(), &both).unwrap();
+    assert_eq!((found.stripes, found.intact, found.orphans), (2, 2, 0), "{found:?}");
     assert!(found.violations(true).is_empty());
 
-    let found = compare(folder.path(), &table(vec![row(&map, 1)])).unwrap();
-    assert_eq!((found.whole, found.orphans), (1, 14));
+    let found = compare(dir.path(), &table(vec![row(&map, 1)])).unwrap();
+    assert_eq!((found.intact, found.orphans), (1, 14));
     assert!(found.violations(false).is_empty() && found.violations(true).len() == 1);
 
-    let found = compare(folder.path(), &table(vec![row(&map, 1), row(&map, 2), row(&map, 3)])).unwrap();
-    assert_eq!((found.stripes, found.whole), (3, 2));
+    let found = compare(dir.path(), &table(vec![row(&map, 1), row(&map, 2), row(&map, 3)])).unwrap();
+    assert_eq!((found.stripes, found.intact), (3, 2));
     assert_eq!(found.violations(true).len(), 1);
 
     // A bit of the last byte of the first shard on one disk.
-    let segment = folder.path().join("node-05/target/segment-00000000");
+    let segment = dir.path().join("node-05/target/segment-00000000");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8192 + header_bytes(PAYLOAD) + PAYLOAD - 1] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
-    let found = compare(folder.path(), &both).unwrap();
-    assert_eq!((found.stripes, found.whole, found.missing.len()), (2, 1, 1), "{found:?}");
+    let found = compare(dir.path(), &both).unwrap();
+    assert_eq!((found.stripes, found.intact, found.missing.len()), (2, 1, 1), "{found:?}");
     assert!(found.missing[0].contains("is damaged"), "{:?}", found.missing);
 }
 
 #[test]
-fn damage_costs_the_copy_that_it_hit_and_a_disk_that_was_given_up_holds_no_garbage() {
-    let (folder, mut map) = (tempfile::tempdir().unwrap(), map());
-    store(folder.path(), &map, &[stripe(1), stripe(2)]);
+fn damage_is_local_and_lost_disks_have_no_orphans() {
+    let (dir, mut map) = (tempfile::tempdir().unwrap(), map());
+    store(dir.path(), &map, &[stripe(1), stripe(2)]);
     // The head of the second record, in the payload of the first.
-    let segment = folder.path().join("node-05/target/segment-00000000");
+    let segment = dir.path().join("node-05/target/segment-00000000");
     let (mut bytes, second) = (std::fs::read(&segment).unwrap(), 8192 + record_bytes(PAYLOAD));
     bytes.copy_within(second..second + 4096, 8192 + 4096);
     std::fs::write(&segment, bytes).unwrap();
     // A bit of a block table: no node finds that record again.
-    let segment = folder.path().join("node-06/target/segment-00000000");
+    let segment = dir.path().join("node-06/target/segment-00000000");
     let mut bytes = std::fs::read(&segment).unwrap();
     bytes[8192 + TABLE_OFFSET] ^= 1;
     std::fs::write(&segment, bytes).unwrap();
     let rows = vec![row(&map, 1), row(&map, 2)];
-    let found = compare(folder.path(), &Table { map: map.clone(), rows }).unwrap();
-    assert_eq!((found.whole, found.missing.len()), (1, 2), "{found:?}");
+    let found = compare(dir.path(), &StripeTable { map: map.clone(), rows }).unwrap();
+    assert_eq!((found.intact, found.missing.len()), (1, 2), "{found:?}");
 
     map.targets.get_mut(&TargetId(5)).unwrap().state = TargetState::Poisoned;
-    let found = compare(folder.path(), &Table { map, rows: Vec::new() }).unwrap();
+    let found = compare(dir.path(), &StripeTable { map, rows: Vec::new() }).unwrap();
     assert_eq!(found.orphans, 25);
 }

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 
 #[test]
-fn a_filled_group_splits_while_clients_work_and_its_leaders_are_killed() {
+fn group_splits_under_load_and_leader_kills() {
     let program = Path::new(env!("CARGO_BIN_EXE_tenfour-chaos"));
     let mut command = Command::new(program);
     command.args(["split", "--objects", "20000", "--clients", "1", "--kill-leader"]);
@@ -14,17 +14,17 @@ fn a_filled_group_splits_while_clients_work_and_its_leaders_are_killed() {
         command.arg("--tenfour").arg(tenfour);
     }
     let output = command.output().unwrap();
-    let told = String::from_utf8_lossy(&output.stdout);
-    let why = String::from_utf8_lossy(&output.stderr);
-    assert!(output.status.success(), "{told}\n{why}");
-    assert!(told.contains("\n0 broken promises"), "{told}");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let reason = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{stdout}\n{reason}");
+    assert!(stdout.contains("\n0 broken promises"), "{stdout}");
     // Half of its slots are the new group's.
     let halves = ["metadata group 1", "metadata group 3"].map(|group| {
-        let line = told.lines().find_map(|line| line.trim().strip_prefix("of ")?.strip_prefix(group));
+        let line = stdout.lines().find_map(|line| line.trim().strip_prefix("of ")?.strip_prefix(group));
         line.and_then(|count| count.trim().parse::<u64>().ok())
     });
     assert!(
         matches!(halves, [Some(one), Some(other)] if one + other == 20_000 && one.min(other) > 8_000),
-        "{told}"
+        "{stdout}"
     );
 }

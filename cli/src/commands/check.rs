@@ -5,7 +5,7 @@ use std::time::Duration;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
 use tenfour_placement::{NodeState, Tolerance};
-use tenfour_report::disks::disks_out;
+use tenfour_report::disks::offline_disks;
 use tenfour_report::gateways::leases;
 use tenfour_report::model::{Budget, Health};
 use tenfour_report::repair;
@@ -25,76 +25,76 @@ pub struct Required {
 }
 
 /// Fails unless the cluster survives these losses, and that of a metadata replica, and accepts writes.
-pub async fn run(which: &ClusterArguments, required: Required) -> Result<()> {
-    match collect(which).await.and_then(|health| judge(&health, required)) {
-        Ok(told) => {
-            println!("OK: {told}");
+pub async fn run(cluster: &ClusterArguments, required: Required) -> Result<()> {
+    match collect(cluster).await.and_then(|health| evaluate(&health, required)) {
+        Ok(summary) => {
+            println!("OK: {summary}");
             Ok(())
         }
-        Err(why) => {
-            println!("FAILED: {why:#}");
+        Err(reason) => {
+            println!("FAILED: {reason:#}");
             Err(CheckFailed.into())
         }
     }
 }
 
-async fn collect(which: &ClusterArguments) -> Result<Health> {
-    let section = which.section()?;
+async fn collect(cluster: &ClusterArguments) -> Result<Health> {
+    let section = cluster.section()?;
     let deadline = DEADLINE.scaled();
     let health = async { anyhow::Ok(Health::collect(&connect(&section).await?, Budget::check()).await?) };
     tokio::time::timeout(deadline, health).await.map_err(|_| {
         let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
-        let within = deadline.as_secs_f32();
-        anyhow!("no majority of the metadata replicas answered within {within:.0} s ({})", peers.join(", "))
+        let seconds = deadline.as_secs_f32();
+        anyhow!("no majority of the metadata replicas answered within {seconds:.0} s ({})", peers.join(", "))
     })?
 }
 
 /// The line to print, as an error if the check fails.
-fn judge(health: &Health, required: Required) -> Result<String> {
-    let mut faults = Vec::new();
+fn evaluate(health: &Health, required: Required) -> Result<String> {
+    let mut problems = Vec::new();
     let required_disks = required.disks.unwrap_or(0);
     match health.tolerance {
-        _ if health.served.groups.is_empty() => {
-            faults.push("no placement groups are laid yet (`tenfour admin lay-groups`)".to_owned());
+        _ if health.effective_map.groups.is_empty() => {
+            problems.push("no placement groups are laid yet (`tenfour admin lay-groups`)".to_owned());
         }
-        None if health.served.nodes.values().all(|node| node.state == NodeState::Up) => {
-            faults.push("some objects cannot be read until disks return".to_owned());
+        None if health.effective_map.nodes.values().all(|node| node.state == NodeState::Up) => {
+            problems.push("some objects cannot be read until disks return".to_owned());
         }
-        None => faults.push("some objects cannot be read until nodes return".to_owned()),
+        None => problems.push("some objects cannot be read until nodes return".to_owned()),
         Some(Tolerance { nodes, .. }) if nodes < required.nodes => {
-            faults.push(format!("only {nodes} more nodes may be lost, not {}", required.nodes));
+            problems.push(format!("only {nodes} more nodes may be lost, not {}", required.nodes));
         }
         Some(Tolerance { disks, .. }) if disks < required_disks => {
-            faults.push(format!("only {disks} more disks may be lost, not {required_disks}"));
+            problems.push(format!("only {disks} more disks may be lost, not {required_disks}"));
         }
         Some(_) if !health.stripes.complete && health.unavailable_groups.is_empty() => {
-            faults.push("more shards are away from home than could be looked at in time".to_owned());
+            problems.push("more shards are away from home than could be looked at in time".to_owned());
         }
         Some(_) => {}
     }
-    match health.replicas_that_may_be_lost() {
-        None if health.metadata.losses_survived().is_some() => {
-            faults.push("a metadata group does not respond".to_owned());
+    match health.tolerated_replica_failures() {
+        None if health.metadata.tolerated_failures().is_some() => {
+            problems.push("a metadata group does not respond".to_owned());
         }
-        None => faults.push("a metadata group has no majority".to_owned()),
+        None => problems.push("a metadata group has no majority".to_owned()),
         // With all replicas present there are fewer than three, as on a single host.
         Some(0) if required.nodes == 0 && health.has_all_replicas() => {}
-        Some(0) => faults.push("no other metadata replica may be lost".to_owned()),
+        Some(0) => problems.push("no other metadata replica may be lost".to_owned()),
         Some(_) => {}
     }
     let status = &health.status;
-    if SpaceUsage::of_cluster(status).fullest.is_some() && object_bytes_left(status).all == 0 {
-        faults.push("disks are full, and PUTs are rejected".to_owned());
+    if SpaceUsage::for_cluster(status).fullest.is_some() && object_bytes_left(status).all == 0 {
+        problems.push("disks are full, and PUTs are rejected".to_owned());
     }
     if leases(status).next().is_some() && leases(status).all(|gateway| gateway.is_silent()) {
-        faults.push("no gateway responds".to_owned());
+        problems.push("no gateway responds".to_owned());
     }
-    let damage = damage(health);
-    if !faults.is_empty() {
-        bail!("{}{damage}", faults.join("; "));
+    let damage = describe_damage(health);
+    if !problems.is_empty() {
+        bail!("{}{damage}", problems.join("; "));
     }
     let Tolerance { nodes, disks } = health.tolerance.unwrap_or_default();
-    let replicas = health.replicas_that_may_be_lost().unwrap_or(0);
+    let replicas = health.tolerated_replica_failures().unwrap_or(0);
     let mut line = format!("{nodes} more nodes and {replicas} metadata replicas may be lost");
     if required.disks.is_some() || disks != nodes {
         line += &format!("; {disks} more disks may be lost");
@@ -103,16 +103,16 @@ fn judge(health: &Health, required: Required) -> Result<String> {
 }
 
 /// What is not there now, whether or not enough is left.
-fn damage(health: &Health) -> String {
+fn describe_damage(health: &Health) -> String {
     let status = &health.status;
-    let down = health.served.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
+    let down = health.effective_map.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
     let (silent, down): (Vec<NodeId>, Vec<NodeId>) =
-        down.map(|(id, _)| *id).partition(|id| health.unheard.contains(id));
+        down.map(|(id, _)| *id).partition(|id| health.silent_nodes.contains(id));
     let names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let lists = [
         ("down", names(down)),
         ("not heard of since the check began", names(silent)),
-        ("disks out of service", disks_out(status)),
+        ("disks out of service", offline_disks(status)),
     ];
     let mut damage = String::new();
     for (what, list) in lists.iter().filter(|(_, list)| !list.is_empty()) {
@@ -163,7 +163,7 @@ mod tests {
         };
         let replica =
             |replica| (([127, 0, 0, 1], 1).into(), ReplicaStatus { replica, groups: vec![group.clone()] });
-        MetadataStatus { replicas: (1..=present).map(replica).collect(), silent: Vec::new() }
+        MetadataStatus { replicas: (1..=present).map(replica).collect(), unreachable: Vec::new() }
     }
 
     fn health(status: ClusterStatus) -> Health {
@@ -171,7 +171,7 @@ mod tests {
     }
 
     fn line(health: &Health, nodes: usize, disks: Option<usize>) -> Result<String, String> {
-        judge(health, Required { nodes, disks }).map_err(|error| error.to_string())
+        evaluate(health, Required { nodes, disks }).map_err(|error| error.to_string())
     }
 
     fn fault(health: &Health, nodes: usize) -> String {

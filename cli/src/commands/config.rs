@@ -5,10 +5,10 @@ use rand::RngExt;
 use serde::Serialize;
 use std::fs;
 use std::path::{Path, PathBuf};
-use tenfour_daemon::config::{self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, Shared};
-use tenfour_daemon::files::{OfPath, write_private_text};
-use tenfour_daemon::local::keys::{access_key, make_master_key, secret_key};
-use tenfour_daemon::log::say;
+use tenfour_daemon::config::{self, Credentials, GatewayFile, MetaFile, NodeFile, ProcessFile, SharedConfig};
+use tenfour_daemon::files::{PathContext, write_private_text};
+use tenfour_daemon::local::keys::{access_key, create_master_key, secret_key};
+use tenfour_daemon::log::notice;
 use tenfour_daemon::table;
 use tenfour_placement::Tolerance;
 use tenfour_report::sizing;
@@ -77,21 +77,21 @@ pub struct ShowArguments {
 /// Runs one.
 pub fn run(command: ConfigCommand) -> Result<()> {
     match command {
-        ConfigCommand::New(arguments) => new(&arguments),
+        ConfigCommand::New(arguments) => create(&arguments),
         ConfigCommand::Check(CheckArguments { file }) => check(&file),
         ConfigCommand::Show(arguments) => show(&arguments),
     }
 }
 
-fn new(arguments: &NewArguments) -> Result<()> {
-    let NewArguments { folder, hosts, disks, capacity, replicas, gateways } = arguments;
-    fs::create_dir_all(folder).of(folder)?;
+fn create(arguments: &NewArguments) -> Result<()> {
+    let NewArguments { folder: dir, hosts, disks, capacity, replicas, gateways } = arguments;
+    fs::create_dir_all(dir).with_path(dir)?;
     let [file, key, master, credentials] =
-        ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| folder.join(name));
+        ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
     if let Some(known) = [&file, &key, &master, &credentials].into_iter().find(|path| path.exists()) {
         bail!("{} is there already: name another folder", known.display());
     }
-    let names = config::expanded(hosts)?;
+    let names = config::expand(hosts)?;
     let (replicas, nodes) = (*replicas as usize, names.len());
     if replicas > nodes {
         bail!("{hosts:?} stands for {nodes} hosts, and {replicas} are to keep the metadata");
@@ -114,17 +114,17 @@ fn new(arguments: &NewArguments) -> Result<()> {
         text += if position < replicas { "meta = true\n" } else { "" };
         text += if position >= first_gateway { "gateway = true\n" } else { "" };
     }
-    Shared::read(text.parse()?)?;
-    let disks_per_node = vec![config::expanded(disks)?.len(); nodes];
-    make_master_key(&master)?;
+    SharedConfig::read(text.parse()?)?;
+    let disks_per_node = vec![config::expand(disks)?.len(); nodes];
+    create_master_key(&master)?;
     write_private_text(&key, &format!("{}\n", hex::encode(random.random::<[u8; 32]>())))?;
     config::write_private(&credentials, &Credentials { access_key: access_key(), secret_key: secret_key() })?;
     write_private_text(&file, &text)?;
-    say(&format!(
+    notice(&format!(
         "The files are made in {}: copy them to /etc/tenfour on every host.\n\
          Keep copies of cluster.key and master.key somewhere else. Without the first nobody can read the backups of the metadata, without the \
          second nobody encrypted objects.",
-        folder.display()
+        dir.display()
     ));
     warn_if_small(&disks_per_node, replicas);
     Ok(())
@@ -133,30 +133,30 @@ fn new(arguments: &NewArguments) -> Result<()> {
 fn warn_if_small(disks_per_node: &[usize], replicas: usize) {
     // A file may describe no nodes at all.
     let tolerance =
-        if disks_per_node.is_empty() { Tolerance::MAX } else { Tolerance::of_layout(disks_per_node) };
-    sizing::warnings(tolerance, Some(replicas)).iter().for_each(|warning| say(warning));
+        if disks_per_node.is_empty() { Tolerance::MAX } else { Tolerance::for_layout(disks_per_node) };
+    sizing::warnings(tolerance, Some(replicas)).iter().for_each(|warning| notice(warning));
 }
 
 fn check(file: &Path) -> Result<()> {
     let table = config::read_table(file)?;
-    if !Shared::is_one(&table) {
+    if !SharedConfig::is_shared(&table) {
         let kind = match () {
             () if table.contains_key("peers") => "meta",
             () if table.contains_key("target") => "node",
             () => "gateway",
         };
-        part(kind, file, None)?;
-        say(&format!("{} is a valid configuration for `tenfour {kind}`", file.display()));
+        effective_options(kind, file, None)?;
+        notice(&format!("{} is a valid configuration for `tenfour {kind}`", file.display()));
         return Ok(());
     }
-    let shared = Shared::read(table).with_context(|| file.display().to_string())?;
+    let shared = SharedConfig::read(table).with_context(|| file.display().to_string())?;
     let (mut rows, mut disks_per_node, mut replicas) = (Vec::new(), Vec::new(), 0);
     for host in &shared.hosts {
         for role in host.roles() {
-            let part = part(role, file, Some(&host.name))?;
+            let part = effective_options(role, file, Some(&host.name))?;
             let listen = match part.get("listen") {
-                Some(toml::Value::Array(places)) => {
-                    places.iter().filter_map(toml::Value::as_str).collect::<Vec<_>>().join("  ")
+                Some(toml::Value::Array(endpoints)) => {
+                    endpoints.iter().filter_map(toml::Value::as_str).collect::<Vec<_>>().join("  ")
                 }
                 Some(place) => place.as_str().unwrap_or_default().to_owned(),
                 None => String::new(),
@@ -177,21 +177,21 @@ fn show(arguments: &ShowArguments) -> Result<()> {
     let text = if arguments.defaults {
         defaults(&arguments.process)?.to_string()
     } else {
-        part(&arguments.process, &arguments.config, arguments.host.as_deref())?.to_string()
+        effective_options(&arguments.process, &arguments.config, arguments.host.as_deref())?.to_string()
     };
-    say(text.trim_end());
+    notice(text.trim_end());
     Ok(())
 }
 
 /// All options of a process, read as it reads them.
-fn part(role: &str, file: &Path, host: Option<&str>) -> Result<Table> {
-    fn of<T: ProcessFile + Serialize>(file: &Path, host: Option<&str>) -> Result<Table> {
-        Ok(Table::try_from(config::read_part::<T>(file, host)?)?)
+fn effective_options(role: &str, file: &Path, host: Option<&str>) -> Result<Table> {
+    fn load<T: ProcessFile + Serialize>(file: &Path, host: Option<&str>) -> Result<Table> {
+        Ok(Table::try_from(config::read_process_config::<T>(file, host)?)?)
     }
     match role {
-        "meta" => of::<MetaFile>(file, host),
-        "node" => of::<NodeFile>(file, host),
-        _ => of::<GatewayFile>(file, host),
+        "meta" => load::<MetaFile>(file, host),
+        "node" => load::<NodeFile>(file, host),
+        _ => load::<GatewayFile>(file, host),
     }
 }
 
@@ -217,25 +217,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_made_is_valid_and_says_what_runs_where() {
-        let folder = tempfile::tempdir().unwrap();
+    fn generated_config_is_valid_and_lists_processes() {
+        let dir = tempfile::tempdir().unwrap();
         let arguments = NewArguments {
-            folder: folder.path().to_owned(),
+            folder: dir.path().to_owned(),
             hosts: "storage-{1...5}.lan".into(),
             disks: "/mnt/disk-{1...2}/tenfour".into(),
             capacity: ByteSize(18 << 40),
             replicas: 3,
             gateways: Some(2),
         };
-        new(&arguments).unwrap();
-        let file = folder.path().join("cluster.toml");
+        create(&arguments).unwrap();
+        let file = dir.path().join("cluster.toml");
         check(&file).unwrap();
-        let shared = Shared::read(config::read_table(&file).unwrap()).unwrap();
+        let shared = SharedConfig::read(config::read_table(&file).unwrap()).unwrap();
         let count = |role| shared.hosts.iter().filter(|host| host.roles().any(|known| known == role)).count();
         assert_eq!((count("meta"), count("node"), count("gateway")), (3, 5, 2));
-        let node: NodeFile = config::read_part(&file, Some("storage-5")).unwrap();
+        let node: NodeFile = config::read_process_config(&file, Some("storage-5")).unwrap();
         assert_eq!((node.targets[1].id, node.targets[1].capacity), (5002, ByteSize(18 << 40)));
-        assert!(new(&arguments).unwrap_err().to_string().contains("is there already"));
+        assert!(create(&arguments).unwrap_err().to_string().contains("is there already"));
     }
 
     #[test]

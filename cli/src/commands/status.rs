@@ -4,7 +4,7 @@ mod numbers;
 
 use crate::commands::check;
 use anyhow::Result;
-use numbers::UsedNumbers;
+use numbers::UsedIds;
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_daemon::connect::{ClusterArguments, connect};
@@ -17,11 +17,11 @@ use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::dates::iso_date;
 use tenfour_placement::{Node, NodeState};
-use tenfour_report::disks::disks_out;
+use tenfour_report::disks::offline_disks;
 use tenfour_report::health::state_of;
 use tenfour_report::metadata_groups::{MetadataGroup, groups};
 use tenfour_report::model::Health;
-use tenfour_report::overview::{Look, Overview};
+use tenfour_report::overview::{Overview, ScanDepth};
 use tenfour_report::space::SpaceUsage;
 use tenfour_report::verdict::Verdict;
 use tenfour_report::{backups, garbage, level, locations, repair, scrub, space, splitting, stripes};
@@ -50,15 +50,15 @@ pub async fn run(arguments: StatusArguments) -> Result<()> {
         return check::run(&arguments.which, required).await;
     }
     let metadata = connect(&arguments.which.section()?).await?;
-    let report = Report::of(&metadata, &arguments.which).await?;
-    let numbers = UsedNumbers::of(&metadata).await?;
+    let report = Report::collect(&metadata, &arguments.which).await?;
+    let numbers = UsedIds::fetch(&metadata).await?;
     if arguments.json {
-        let mut told = report.as_json();
-        told["used_numbers"] = numbers.as_json();
-        println!("{}", serde_json::to_string_pretty(&told)?);
+        let mut json = report.as_json();
+        json["used_numbers"] = numbers.as_json();
+        println!("{}", serde_json::to_string_pretty(&json)?);
     } else {
         report.print();
-        numbers.in_words().iter().for_each(|free| println!("\n{free}"));
+        numbers.to_text().iter().for_each(|free| println!("\n{free}"));
     }
     Ok(())
 }
@@ -72,36 +72,36 @@ struct Report {
 }
 
 impl Report {
-    async fn of(metadata: &Metadata, which: &ClusterArguments) -> Result<Self> {
+    async fn collect(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Self> {
         Ok(Self {
-            overview: Overview::of(metadata, Look::Whole).await?,
+            overview: Overview::collect(metadata, ScanDepth::Thorough).await?,
             config: metadata.refresh_config().await?,
-            counters: match which.config {
+            counters: match cluster.config {
                 Some(_) => None,
-                None => counters::sums(&counter_sockets(&which.data)?).await,
+                None => counters::sums(&counter_sockets(&cluster.data)?).await,
             },
         })
     }
 
     fn print(&self) {
         let overview = &self.overview;
-        let Health { status, served, .. } = &overview.health;
+        let Health { status, effective_map: served, .. } = &overview.health;
         let map = &status.map;
-        println!("cluster {}   epoch {}   {}", status.cluster, map.epoch.0, level::in_words(&overview.level));
+        println!("cluster {}   epoch {}   {}", status.cluster, map.epoch.0, level::to_text(&overview.level));
         println!("placement groups at full width: {} of {}", served.groups_at_full_width(), map.groups.len());
-        println!("{}", stripes::in_words(&overview.health.stripes));
-        println!("{}", space::in_words(status));
-        println!("{}", repair::in_words(status));
-        println!("{}", garbage::in_words(status));
-        println!("{}", backups::in_words(&overview.backups));
-        println!("{}", scrub::in_words(&scrub::sum(status)));
-        println!("{}", overview.left.in_words());
-        if let Some(lifecycle) = overview.lifecycle.in_words(iso_date) {
+        println!("{}", stripes::to_text(&overview.health.stripes));
+        println!("{}", space::to_text(status));
+        println!("{}", repair::to_text(status));
+        println!("{}", garbage::to_text(status));
+        println!("{}", backups::to_text(&overview.backups));
+        println!("{}", scrub::to_text(&scrub::sum(status)));
+        println!("{}", overview.remaining_moves.to_text());
+        if let Some(lifecycle) = overview.lifecycle.to_text(iso_date) {
             println!("{lifecycle}");
         }
-        splitting::in_words(&overview.splits).iter().for_each(|split| println!("{split}"));
-        locations::in_words(overview.locations.as_ref()).iter().for_each(|moves| println!("{moves}"));
-        keys::in_words(&self.config, self.counters.as_ref()).iter().for_each(|line| println!("{line}"));
+        splitting::to_text(&overview.splits).iter().for_each(|split| println!("{split}"));
+        locations::to_text(overview.locations.as_ref()).iter().for_each(|moves| println!("{moves}"));
+        keys::to_text(&self.config, self.counters.as_ref()).iter().for_each(|line| println!("{line}"));
         print_health(&overview.health);
         self.print_nodes();
         println!();
@@ -116,20 +116,21 @@ impl Report {
 
     fn print_nodes(&self) {
         let health = &self.overview.health;
-        let Health { status, served, .. } = health;
+        let Health { status, effective_map: served, .. } = health;
         let map = &status.map;
         let row = |(id, node): (&NodeId, &Node)| {
             let reported = status.targets.get(id).map(Vec::as_slice).unwrap_or_default();
             let is_replaced =
                 |target: TargetId| map.is_lost(target) && !reported.iter().any(|disk| disk.target == target);
-            let its = map.targets.iter().filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
-            let (usable, out): (Vec<_>, Vec<_>) = its.partition(|(target, _)| served.is_usable(**target));
+            let targets =
+                map.targets.iter().filter(|(disk, target)| target.node == *id && !is_replaced(**disk));
+            let (usable, out): (Vec<_>, Vec<_>) = targets.partition(|(target, _)| served.is_usable(**target));
             let silent = status.silent_ms.get(id).map_or("-".to_owned(), |silent| format!("{silent} ms"));
             vec![
                 id.to_string(),
                 if health.is_suspected(*id) { "suspect" } else { state_of(map, *id) }.to_owned(),
                 format!("{} of {}", usable.len(), usable.len() + out.len()),
-                SpaceUsage::of_node(status, *id)
+                SpaceUsage::for_node(status, *id)
                     .used_percent()
                     .map_or("-".to_owned(), |used| format!("{used:.1}")),
                 silent,
@@ -147,54 +148,54 @@ impl Report {
         let row = |group: MetadataGroup| {
             vec![
                 group.group.to_string(),
-                group.leader_in_words(),
+                group.leader_text(),
                 group.term.to_string(),
                 group.applied.to_string(),
-                group.voters_in_words(),
-                group.may_lose().to_string(),
+                group.voters_text(),
+                group.tolerated_failures().to_string(),
             ]
         };
         table::print(
             &["metadata group", "leader", "term", "applied", "voters", "may lose"],
             &groups(&self.overview.health.metadata).map(row).collect::<Vec<_>>(),
         );
-        for address in &self.overview.health.metadata.silent {
+        for address in &self.overview.health.metadata.unreachable {
             println!("  no answer from the metadata replica at {address}");
         }
     }
 
     fn as_json(&self) -> Value {
-        let mut told = self.overview.as_json();
-        told["encryption_keys"] = Keyring::of(&self.config).as_json();
-        told["gateways"] = json!(self.counters);
-        told
+        let mut json = self.overview.as_json();
+        json["encryption_keys"] = Keyring::from_config(&self.config).as_json();
+        json["gateways"] = json!(self.counters);
+        json
     }
 }
 
 fn print_health(health: &Health) {
-    let Verdict { state, sentence, findings, details } = Verdict::of(health);
+    let Verdict { state, sentence, findings, details } = Verdict::new(health);
     details.iter().for_each(|line| println!("{line}"));
     let may_be_lost = |unit: &str, count: Option<usize>| match count {
-        _ if health.served.groups.is_empty() => "no placement groups are laid yet".to_owned(),
+        _ if health.effective_map.groups.is_empty() => "no placement groups are laid yet".to_owned(),
         None => "some objects cannot be read".to_owned(),
         Some(0) => format!("NO further {unit} may be lost"),
         Some(more) => format!("any {more} more may be lost"),
     };
-    let down = health.served.nodes.values().filter(|node| node.state != NodeState::Up).count();
+    let down = health.effective_map.nodes.values().filter(|node| node.state != NodeState::Up).count();
     let (nodes, disks) = health.tolerance.map(|tolerance| (tolerance.nodes, tolerance.disks)).unzip();
     println!("nodes down: {down}; {}", may_be_lost("node", nodes));
-    println!("disks out: {}; {}", disks_out(&health.status).len(), may_be_lost("disk", disks));
+    println!("disks out: {}; {}", offline_disks(&health.status).len(), may_be_lost("disk", disks));
     println!("health: {}: {sentence}", state.name());
     findings.iter().for_each(|finding| println!("  {finding}"));
     println!();
 }
 
 /// What the gateways did, by transport and by stage, since they started.
-fn print_counters(counted: &Counters) {
-    let of = |name: &str| counted.get(name).copied().unwrap_or(0);
+fn print_counters(counters: &Counters) {
+    let counter = |name: &str| counters.get(name).copied().unwrap_or(0);
     println!();
     let transports = ["verbs", "shm", "tcp"].map(|name| {
-        let cell = |what: &str| of(&format!("{name}_{what}"));
+        let cell = |what: &str| counter(&format!("{name}_{what}"));
         let mib = |what: &str| format!("{:.1}", cell(what) as f64 / f64::from(1 << 20));
         vec![
             name.to_owned(),
@@ -206,7 +207,7 @@ fn print_counters(counted: &Counters) {
     });
     table::print(&["transport", "shards stored", "MiB", "shards fetched", "MiB"], &transports);
     println!();
-    let stages = counters::stages(&Counters::new(), counted).into_iter().map(|stage| {
+    let stages = counters::stages(&Counters::new(), counters).into_iter().map(|stage| {
         let each = |seconds: f64| format!("{:.3}", seconds * 1e3 / stage.times as f64);
         vec![
             stage.name.to_owned(),
@@ -218,33 +219,33 @@ fn print_counters(counted: &Counters) {
     table::print(&["stage", "times", "CPU ms each", "ms each"], &stages.collect::<Vec<_>>());
     println!(
         "\nputs {}   gets {}   hedges {} + {}   substitutes {}   reconstructions {}   bad shards {}   overloads {}",
-        of("puts"),
-        of("gets"),
-        of("write_hedges"),
-        of("read_hedges"),
-        of("substitutes"),
-        of("reconstructions"),
-        of("bad_shards"),
-        of("overloads")
+        counter("puts"),
+        counter("gets"),
+        counter("write_hedges"),
+        counter("read_hedges"),
+        counter("substitutes"),
+        counter("reconstructions"),
+        counter("bad_shards"),
+        counter("overloads")
     );
-    if of("lifecycle_rows") > 0 {
+    if counter("lifecycle_rows") > 0 {
         println!(
             "expired: objects {}   replaced versions {}   delete markers {}   unfinished uploads {}",
-            of("lifecycle_objects"),
-            of("lifecycle_versions"),
-            of("lifecycle_markers"),
-            of("lifecycle_uploads")
+            counter("lifecycle_objects"),
+            counter("lifecycle_versions"),
+            counter("lifecycle_markers"),
+            counter("lifecycle_uploads")
         );
     }
-    if counted.contains_key("gpu_stripes") {
+    if counters.contains_key("gpu_stripes") {
         println!(
             "gpu: stripes {}   batches {}   no room {}   taken over by the CPU {}   not chosen {}   given up {}",
-            of("gpu_stripes"),
-            of("gpu_batches"),
-            of("gpu_declined"),
-            of("gpu_taken_over"),
-            of("gpu_not_chosen"),
-            of("gpu_lost")
+            counter("gpu_stripes"),
+            counter("gpu_batches"),
+            counter("gpu_declined"),
+            counter("gpu_taken_over"),
+            counter("gpu_not_chosen"),
+            counter("gpu_lost")
         );
     }
 }

@@ -5,13 +5,13 @@ use std::io::Write;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use tenfour_daemon::config::{self, EventsFile, EventsSection, defaults, read_services};
-use tenfour_daemon::hosts::parse_to_listen;
+use tenfour_daemon::hosts::parse_listen_address;
 use tenfour_daemon::local::cluster::LocalCluster;
-use tenfour_daemon::local::console::ConsoleWish;
+use tenfour_daemon::local::console::ConsoleListen;
 use tenfour_daemon::local::fabric::FabricArguments;
 use tenfour_daemon::local::keys::root_credentials;
 use tenfour_daemon::local::layout::ClusterOptions;
-use tenfour_daemon::log::say;
+use tenfour_daemon::log::notice;
 use tenfour_daemon::process::gateway::lifecycle_day;
 use tenfour_daemon::process::{codec, console, shutdown_signal};
 use tenfour_report::units::{ByteSize, Period};
@@ -25,13 +25,13 @@ pub struct UpArguments {
     #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
     pub data: PathBuf,
     /// Where S3 is served; further gateways take the ports after it.
-    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9000", value_parser = parse_to_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9000", value_parser = parse_listen_address)]
     pub s3: SocketAddr,
     /// Where the console is served, to browsers; none: nowhere [default: 127.0.0.1:9001, or the next port that is free].
     #[arg(long, value_name = "ADDRESS:PORT")]
-    pub console_listen: Option<ConsoleWish>,
+    pub console_listen: Option<ConsoleListen>,
     /// Serve S3 over RDMA too, there and on a socket of this host; further gateways take the ports after it.
-    #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_to_listen)]
+    #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
     /// Serve S3 over TLS, with this certificate in PEM (and those that lead to one that clients know).
     #[arg(long, value_name = "FILE", requires = "tls_key")]
@@ -111,7 +111,7 @@ impl UpArguments {
     fn options(&self) -> Result<ClusterOptions> {
         Ok(ClusterOptions {
             s3: self.s3,
-            console: self.console_listen.unwrap_or(ConsoleWish::Anywhere),
+            console: self.console_listen.unwrap_or(ConsoleListen::Auto),
             rdma: self.rdma,
             tls: self.tls_files()?,
             nodes: self.nodes,
@@ -166,19 +166,19 @@ fn domain_or_none(text: &str) -> Result<String, tenfour_s3::DomainError> {
 pub async fn run(arguments: UpArguments) -> Result<()> {
     arguments.fabric.check()?;
     if let Some(level) = arguments.level {
-        Level(level).hold_process();
+        Level(level).set_process_max();
     }
     codec::check(&arguments.codec)?;
-    say(&format!("starting a cluster in {} …", arguments.data.display()));
+    notice(&format!("starting a cluster in {} …", arguments.data.display()));
     let mut cluster = LocalCluster::start(&arguments.data, arguments.options()?, true).await?;
     print_welcome(&cluster);
     tokio::select! {
-        asked = shutdown_signal(arguments.end_with_stdin) => asked?,
+        requested = shutdown_signal(arguments.end_with_stdin) => requested?,
         () = cluster.follow_plan() => {}
     }
-    say("\nstopping …");
+    notice("\nstopping …");
     cluster.stop().await;
-    say("stopped; `tenfour up` starts the same cluster again");
+    notice("stopped; `tenfour up` starts the same cluster again");
     Ok(())
 }
 
@@ -225,9 +225,9 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_domain_is_none() {
-        let domain = |given: &[&str]| {
-            let up = Up::try_parse_from(["up"].iter().chain(given)).map_err(|error| error.to_string())?;
+    fn empty_domain_disables_virtual_hosts() {
+        let domain = |arguments: &[&str]| {
+            let up = Up::try_parse_from(["up"].iter().chain(arguments)).map_err(|error| error.to_string())?;
             up.arguments.options().map(|options| options.domain).map_err(|error| error.to_string())
         };
         assert_eq!(domain(&[]), Ok(Some("localhost".to_owned())));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::io::Read;
 use std::path::PathBuf;
 use tenfour_client::{Pattern, S3};
-use tenfour_daemon::files::OfPath;
+use tenfour_daemon::files::PathContext;
 use tenfour_types::TimeScale;
 
 /// Objects read at the same time.
@@ -26,7 +26,7 @@ pub struct CompareArguments {
 
 /// What was stored, and where it can be read.
 #[derive(Serialize, Deserialize, Clone)]
-pub struct List {
+pub struct ObjectList {
     /// Where S3 is served.
     pub endpoint: String,
     /// The region to sign for.
@@ -38,12 +38,12 @@ pub struct List {
     /// The reader's secret key.
     pub secret_key: String,
     /// The objects.
-    pub objects: Vec<Stored>,
+    pub objects: Vec<StoredObject>,
 }
 
 /// One object.
 #[derive(Serialize, Deserialize, Clone)]
-pub struct Stored {
+pub struct StoredObject {
     /// Its key.
     pub key: String,
     /// Where its content came from.
@@ -68,13 +68,13 @@ impl Content {
     /// Its length, bytes.
     pub fn bytes(&self) -> Result<u64> {
         match self {
-            Self::File(path) => Ok(std::fs::metadata(path).of(path)?.len()),
+            Self::File(path) => Ok(std::fs::metadata(path).with_path(path)?.len()),
             Self::Pattern { len, .. } => Ok(*len),
         }
     }
 }
 
-impl List {
+impl ObjectList {
     /// A client of the bucket.
     pub fn client(&self) -> Result<S3> {
         Ok(S3::new(&self.endpoint, &self.region, &self.bucket, &self.access_key, &self.secret_key)?)
@@ -84,8 +84,9 @@ impl List {
 /// Reads and compares all of them; an error names the first that differs.
 pub async fn run(arguments: CompareArguments) -> Result<()> {
     arguments.timeout_scale.set_for_process();
-    let list: List =
-        serde_json::from_slice(&std::fs::read(&arguments.list).of(&arguments.list)?).context("the list")?;
+    let list: ObjectList =
+        serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
+            .context("the list")?;
     let client = list.client()?;
     let next = std::sync::atomic::AtomicUsize::new(0);
     let worker = async || -> Result<()> {
@@ -100,7 +101,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     Ok(())
 }
 
-async fn compare(client: &S3, object: &Stored) -> Result<()> {
+async fn compare(client: &S3, object: &StoredObject) -> Result<()> {
     match &object.content {
         Content::Pattern { seed, len } => {
             client.get_compare(&object.key, &Pattern::new(*seed, *len)).await?;
@@ -111,7 +112,7 @@ async fn compare(client: &S3, object: &Stored) -> Result<()> {
 }
 
 async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<()> {
-    let mut file = std::fs::File::open(path).of(path)?;
+    let mut file = std::fs::File::open(path).with_path(path)?;
     let mut body = client.get(key, None).await?.into_body();
     let mut expected = Vec::new();
     let mut position = 0u64;

@@ -1,7 +1,7 @@
 //! `tenfour demo`: the main job told as a story, every step checked.
 
 pub mod compare;
-mod story;
+mod steps;
 
 use anyhow::{Result, bail};
 use std::path::PathBuf;
@@ -37,18 +37,18 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
     }
     arguments.fabric.check()?;
     let seed = arguments.seed.unwrap_or_else(rand::random);
-    let folder = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
-    println!("tenfour demo   seed {seed}   {}", folder.path().display());
-    let told = tokio::select! {
-        told = story::tell(&arguments, seed, folder.path()) => Some(told),
-        asked = tenfour_daemon::process::shutdown_signal(false) => { asked?; None }
+    let dir = tempfile::Builder::new().prefix("tenfour-demo-").tempdir()?;
+    println!("tenfour demo   seed {seed}   {}", dir.path().display());
+    let result = tokio::select! {
+        result = steps::run(&arguments, seed, dir.path()) => Some(result),
+        requested = tenfour_daemon::process::shutdown_signal(false) => { requested?; None }
     };
-    let Some(failed) = told else {
+    let Some(failed) = result else {
         // The children end with this process; their folder goes with it.
         bail!("stopped");
     };
     if arguments.keep || !matches!(failed, Ok(0)) {
-        let kept = folder.keep();
+        let kept = dir.keep();
         println!("kept: {}", kept.display());
     }
     match failed? {
@@ -58,13 +58,13 @@ pub async fn run(arguments: DemoArguments) -> Result<()> {
 }
 
 /// How much is made up.
-struct Amount {
+struct DataSize {
     large: ByteSize,
     small_objects: u64,
 }
 
-impl Amount {
-    fn of(arguments: &DemoArguments) -> Self {
+impl DataSize {
+    fn from_arguments(arguments: &DemoArguments) -> Self {
         if arguments.small {
             Self { large: ByteSize::mib(8), small_objects: 50 }
         } else {

@@ -1,6 +1,6 @@
 //! The benchmarks of RDMA, as an operator runs them: they print their tables, and what they read is what was stored.
 
-use crate::common::{TestFolder, Up, free_ports, program};
+use crate::common::{TestCluster, TestDirectory, free_ports, program};
 use std::path::Path;
 use std::process::{Command, Output};
 use tenfour_daemon::config::Credentials;
@@ -17,9 +17,9 @@ fn succeeded(arguments: &[&str]) -> String {
 }
 
 #[test]
-fn the_fabric_is_measured_on_shm_and_tcp() {
+fn fabric_bench_runs_on_shm_and_tcp() {
     // The benchmark takes all cores, so no cluster may run meanwhile.
-    let _turn = TestFolder::new();
+    let _turn = TestDirectory::new();
     let text = succeeded(&["fabric", "--fabric", "shm,tcp", "--sizes", "4KiB", "--milliseconds", "50"]);
     for kind in ["WRITE", "WRITE+imm", "READ", "SEND", "grant"] {
         for fabric in ["shm", "tcp"] {
@@ -30,26 +30,26 @@ fn the_fabric_is_measured_on_shm_and_tcp() {
 }
 
 #[test]
-fn s3_over_rdma_is_measured_beside_http() {
-    let place = TestFolder::new();
+fn rdma_bench_compares_with_http() {
+    let place = TestDirectory::new();
     let rdma = format!("127.0.0.1:{}", free_ports(1));
     // Without a cache, so that every GET asks nodes, of whose time a part of the report speaks.
     let up = ["--nodes", "3", "--cache", "0", "--timeout-scale", "2", "--rdma", &rdma];
-    let up = Up::start(&place, 1, &up);
-    let (folder, json) = (up.folder.display().to_string(), place.path().join("rows.json"));
+    let up = TestCluster::start(&place, 1, &up);
+    let (dir, json) = (up.dir.display().to_string(), place.path().join("rows.json"));
     let json_file = json.display().to_string();
     let options = ["--concurrency", "2", "--seconds", "1", "--rounds", "2", "--json", &json_file];
-    let text = succeeded(&[&["rdma", "--data", &folder, "--fabric", "shm,tcp"], &options[..]].concat());
+    let text = succeeded(&[&["rdma", "--data", &dir, "--fabric", "shm,tcp"], &options[..]].concat());
     assert!(text.contains("native / http") && text.contains("where the time goes"), "{text}");
     let rows = rows(&json);
     let rows = rows["rows"].as_array().expect("rows");
     for operation in ["PUT", "GET"] {
         for bytes in [4 << 10, 1 << 20] {
-            for over in ["http", "shm", "tcp"] {
+            for transport in ["http", "shm", "tcp"] {
                 let row = rows.iter().find(|row| {
-                    row["operation"] == operation && row["object_bytes"] == bytes && row["over"] == over
+                    row["operation"] == operation && row["object_bytes"] == bytes && row["over"] == transport
                 });
-                let row = row.unwrap_or_else(|| panic!("{operation} {bytes} {over}: {text}"));
+                let row = row.unwrap_or_else(|| panic!("{operation} {bytes} {transport}: {text}"));
                 assert_eq!(row["failures"], 0);
                 for positive in ["operations_per_second", "p50_us", "client_and_gateway_cpu_us_per_operation"]
                 {
@@ -70,22 +70,23 @@ fn s3_over_rdma_is_measured_beside_http() {
     // By hand, as for a gateway of another machine.
     let endpoint = format!("tcp:{rdma}");
     let keys = ["--access-key", &up.credentials.access_key, "--secret-key", &up.credentials.secret_key];
-    let named = ["rdma", "--at", &endpoint, "--endpoint", &up.endpoints[0], "--sizes", "1B"];
-    let text =
-        succeeded(&[&named[..], &keys, &["--concurrency", "1", "--seconds", "1", "--rounds", "1"]].concat());
+    let explicit = ["rdma", "--at", &endpoint, "--endpoint", &up.endpoints[0], "--sizes", "1B"];
+    let text = succeeded(
+        &[&explicit[..], &keys, &["--concurrency", "1", "--seconds", "1", "--rounds", "1"]].concat(),
+    );
     assert!(text.contains("native / http"), "{text}");
-    let wrong = bench(&["rdma", "--data", &folder, "--fabric", "verbs"]).1;
+    let wrong = bench(&["rdma", "--data", &dir, "--fabric", "verbs"]).1;
     assert!(!wrong.status.success() && String::from_utf8_lossy(&wrong.stderr).contains("--fabric verbs"));
     up.stop();
 }
 
 #[test]
-fn encryption_is_measured_beside_plain_text_and_openssl() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1", "--timeout-scale", "2"]);
-    let (folder, json) = (up.folder.display().to_string(), place.path().join("rows.json"));
+fn encryption_bench_compares_with_plaintext_and_openssl() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "1", "--timeout-scale", "2"]);
+    let (dir, json) = (up.dir.display().to_string(), place.path().join("rows.json"));
     let json_file = json.display().to_string();
-    let options = ["encryption", "--data", &folder, "--size", "1MiB", "--rounds", "2", "--json", &json_file];
+    let options = ["encryption", "--data", &dir, "--size", "1MiB", "--rounds", "2", "--json", &json_file];
     let text = succeeded(&options);
     assert!(text.contains("added / openssl") && text.contains("One core encrypts"), "{text}");
     let found = rows(&json);
@@ -95,14 +96,15 @@ fn encryption_is_measured_beside_plain_text_and_openssl() {
             assert!(row[positive].as_f64().is_some_and(|value| value > 0.0), "{positive}: {row}");
         }
     }
-    let counted = Command::new(program()).args(["admin", "kms", "usage", "--data", &folder]).output();
+    let counted = Command::new(program()).args(["admin", "kms", "usage", "--data", &dir]).output();
     let counted = String::from_utf8_lossy(&counted.expect("it runs").stdout).into_owned();
     let buckets: Vec<Vec<&str>> =
         counted.lines().skip(1).map(|line| line.split_whitespace().take(2).collect()).collect();
     assert_eq!(buckets, [["tenfour-bench", "none"], ["tenfour-bench-sse", "SSE-S3"]]);
-    let refused = bench(&["encryption", "--data", &folder, "--bucket", "tenfour-bench-sse"]).1;
+    let rejected = bench(&["encryption", "--data", &dir, "--bucket", "tenfour-bench-sse"]).1;
     assert!(
-        !refused.status.success() && String::from_utf8_lossy(&refused.stderr).contains("nothing to compare")
+        !rejected.status.success()
+            && String::from_utf8_lossy(&rejected.stderr).contains("nothing to compare")
     );
     up.stop();
 }
@@ -112,11 +114,11 @@ fn rows(json: &Path) -> serde_json::Value {
 }
 
 #[test]
-fn training_is_measured_over_http_and_shm_and_its_data_is_used_again() {
-    let place = TestFolder::new();
+fn training_bench_runs_over_http_and_shm_and_reuses_data() {
+    let place = TestDirectory::new();
     let rdma = format!("127.0.0.1:{}", free_ports(1));
-    let up = Up::start(&place, 1, &["--nodes", "3", "--timeout-scale", "2", "--rdma", &rdma]);
-    let (folder, json) = (up.folder.display().to_string(), place.path().join("rows.json"));
+    let up = TestCluster::start(&place, 1, &["--nodes", "3", "--timeout-scale", "2", "--rdma", &rdma]);
+    let (dir, json) = (up.dir.display().to_string(), place.path().join("rows.json"));
     let json_file = json.display().to_string();
     // Some images share stripes, others do not; the shards are read by several ranges, and a checkpoint's last part is a short one.
     let data = ["--images", "150", "--image-size", "80KiB", "--shard-size", "9MiB", "--seed", "7"];
@@ -124,15 +126,15 @@ fn training_is_measured_over_http_and_shm_and_its_data_is_used_again() {
     let checkpoint = ["--ranks", "2", "--checkpoint", "12MiB", "--part", "5MiB"];
     let tenants = ["--tenants", "2", "--seconds", "1"];
     let options = [&data[..], &course, &checkpoint].concat();
-    let text = succeeded(&[&["train", "--data", &folder][..], &options, &tenants].concat());
+    let text = succeeded(&[&["train", "--data", &dir][..], &options, &tenants].concat());
     let found = rows(&json);
     assert_eq!(found["stored_objects"], 151, "150 images and a shard: {text}");
-    for over in ["http", "shm"] {
+    for transport in ["http", "shm"] {
         let row = |load: &str| {
-            let is_line = |line: &str| line.split_whitespace().take(2).eq([load, over]);
-            assert!(text.lines().any(is_line), "{load} over {over}: {text}");
+            let is_line = |line: &str| line.split_whitespace().take(2).eq([load, transport]);
+            assert!(text.lines().any(is_line), "{load} over {transport}: {text}");
             let mut rows = found["rows"].as_array().expect("rows").iter();
-            rows.find(|row| row["load"] == load && row["over"] == over).expect("a row")
+            rows.find(|row| row["load"] == load && row["over"] == transport).expect("a row")
         };
         let (images, shards) = (row("images"), row("shards"));
         assert_eq!((&images["operations"], &images["requests"]), (&300.into(), &300.into()));
@@ -161,14 +163,17 @@ fn training_is_measured_over_http_and_shm_and_its_data_is_used_again() {
     succeeded(&[&at[..], &[secret_key], &data, &course, &few].concat());
     let found = rows(&json);
     assert_eq!((&found["stored_objects"], found["rows"].as_array().map(Vec::len)), (&0.into(), Some(2)));
-    let refused = bench(&[&at[..], &["wrong"], &data, &few].concat()).1;
-    let said = String::from_utf8_lossy(&refused.stderr).into_owned();
-    assert!(!refused.status.success() && said.contains(&up.endpoints[0]) && said.contains("403"), "{said}");
+    let rejected = bench(&[&at[..], &["wrong"], &data, &few].concat()).1;
+    let stderr = String::from_utf8_lossy(&rejected.stderr).into_owned();
+    assert!(
+        !rejected.status.success() && stderr.contains(&up.endpoints[0]) && stderr.contains("403"),
+        "{stderr}"
+    );
     up.stop();
 }
 
 #[test]
-fn what_is_missing_is_said() {
+fn missing_prerequisites_are_reported() {
     let stderr = |arguments: &[&str]| {
         let output = bench(arguments).1;
         assert!(!output.status.success(), "{arguments:?}");

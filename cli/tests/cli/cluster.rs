@@ -1,6 +1,6 @@
 //! Whole clusters, driven from outside: S3 clients, two gateways, restarts, the demo, bad starts.
 
-use crate::common::{TestFolder, Up, block_on, fetched, program, python_tool, signal};
+use crate::common::{TestCluster, TestDirectory, block_on, http_get, program, python_tool, signal};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
@@ -12,40 +12,40 @@ use tenfour_client::{ClientError, Pattern};
 use tenfour_daemon::config::{self, Credentials};
 use tenfour_daemon::connect::cluster_section_of;
 use tenfour_daemon::internal_gateway::with_internal_gateway;
-use tenfour_daemon::verify::{Widths, widths};
+use tenfour_daemon::verify::{WidthSummary, widths};
 use tenfour_rdma::Fabric;
 use tenfour_report::stripes::all_stripes;
 
 #[test]
-fn the_demo_in_small() {
-    let _place = TestFolder::new();
+fn small_demo_passes() {
+    let _place = TestDirectory::new();
     let output =
         Command::new(program()).args(["demo", "--small", "--seed", "104"]).output().expect("the demo");
-    let told = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success(), "{told}\n{}", String::from_utf8_lossy(&output.stderr));
-    assert!(told.contains("4 of 14 nodes killed") && !told.contains('✘'), "{told}");
+    let output_text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{output_text}\n{}", String::from_utf8_lossy(&output.stderr));
+    assert!(output_text.contains("4 of 14 nodes killed") && !output_text.contains('✘'), "{output_text}");
 }
 
 /// What others than its owner may read, write or enter.
-fn open_to_others(folder: &Path) -> String {
-    let found = Command::new("find").arg(folder).args(["-perm", "/077"]).output().expect("find");
+fn open_to_others(dir: &Path) -> String {
+    let found = Command::new("find").arg(dir).args(["-perm", "/077"]).output().expect("find");
     String::from_utf8_lossy(&found.stdout).into_owned()
 }
 
 #[test]
-fn an_error_is_told_by_the_status_where_the_log_cannot_be_written() {
+fn exit_status_reports_error_when_log_is_unwritable() {
     let full = std::fs::File::options().write(true).open("/dev/full").expect("it is always full");
     let ended = Command::new(program()).args(["meta", "--config", "/nowhere"]).stderr(full).status();
     assert_eq!(ended.expect("it runs").code(), Some(1));
 }
 
 #[test]
-fn everything_is_there_after_a_restart() {
-    let place = TestFolder::new();
+fn data_survives_restart() {
+    let place = TestDirectory::new();
     let objects: Vec<(String, Pattern)> = [0, 1, 3904, 3905, 100_000, 10 << 20, (10 << 20) + 1, 25 << 20]
         .map(|len| (format!("object-{len}"), Pattern::new(len, len)))
         .to_vec();
-    let up = Up::start(&place, 1, &[]);
+    let up = TestCluster::start(&place, 1, &[]);
     block_on(async {
         let client = up.client(0, "kept");
         client.create_bucket().await.expect("bucket");
@@ -58,17 +58,17 @@ fn everything_is_there_after_a_restart() {
         client.delete("deleted").await.expect("delete");
     });
     let keys = up.credentials.clone();
-    assert_eq!(open_to_others(&up.folder), "", "the metadata holds all users' secret keys");
-    let replica = up.folder.join("meta-1");
+    assert_eq!(open_to_others(&up.dir), "", "the metadata holds all users' secret keys");
+    let replica = up.dir.join("meta-1");
     up.stop();
     // As earlier versions left it.
     std::fs::set_permissions(&replica, Permissions::from_mode(0o755)).expect("it is ours");
     // Whoever starts it was given the keys before the secret one was rotated.
     let older = [("TENFOUR_ACCESS_KEY", &*keys.access_key), ("TENFOUR_SECRET_KEY", "an-older-secret")];
-    let up = Up::try_start(&place, 1, &[], &older).expect("it starts");
-    let told = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
-    assert!(told.contains("TENFOUR_SECRET_KEY is out of date"), "{told}");
-    assert_eq!(open_to_others(&up.folder), "");
+    let up = TestCluster::try_start(&place, 1, &[], &older).expect("it starts");
+    let output_text = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
+    assert!(output_text.contains("TENFOUR_SECRET_KEY is out of date"), "{output_text}");
+    assert_eq!(open_to_others(&up.dir), "");
     assert_eq!(up.credentials.secret_key, keys.secret_key);
     block_on(async {
         let client = up.client(0, "kept");
@@ -85,8 +85,8 @@ fn everything_is_there_after_a_restart() {
 
 #[test]
 fn two_gateways_read_each_others_writes_at_once() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 2, &[]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 2, &[]);
     block_on(async {
         let clients = [up.client(0, "shared"), up.client(1, "shared")];
         clients[0].create_bucket().await.expect("bucket");
@@ -108,8 +108,8 @@ fn two_gateways_read_each_others_writes_at_once() {
 #[test]
 fn unmodified_s3_clients() {
     let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../gateway/tests/s3_clients.py");
     let keys = &up.credentials;
     let endpoint = &up.endpoints[0];
@@ -168,9 +168,9 @@ fn unmodified_s3_clients() {
 }
 
 #[test]
-fn who_trusts_the_certificate_is_served_over_tls() {
+fn client_trusting_the_certificate_is_served_over_tls() {
     let (Some(python), Some(aws)) = (python_tool("python"), python_tool("aws")) else { return };
-    let place = TestFolder::new();
+    let place = TestDirectory::new();
     let manual = include_str!("../../../docs/operations/deploying.md");
     let command = manual.split("```sh\n").find_map(|text| text.strip_prefix("openssl req -x509"));
     let command = command.and_then(|text| text.split_once("\ntenfour up")).expect("the manual's command").0;
@@ -179,7 +179,11 @@ fn who_trusts_the_certificate_is_served_over_tls() {
     succeeded(&shell.output().expect("openssl"));
     let [certificate, key] =
         ["cert.pem", "key.pem"].map(|name| place.path().join(name).display().to_string());
-    let up = Up::start(&place, 1, &["--nodes", "3", "--tls-certificate", &certificate, "--tls-key", &key]);
+    let up = TestCluster::start(
+        &place,
+        1,
+        &["--nodes", "3", "--tls-certificate", &certificate, "--tls-key", &key],
+    );
     let endpoint = up.endpoints[0].replace("http://", "https://");
     std::fs::write(place.path().join("sent"), Pattern::new(1, 20 << 20).to_bytes()).expect("file");
     for arguments in
@@ -217,45 +221,47 @@ fn who_trusts_the_certificate_is_served_over_tls() {
 }
 
 #[test]
-fn a_second_cluster_in_the_same_folder_or_on_the_same_port_is_refused() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "3"]);
-    let Err(refused) = Up::try_start(&place, 1, &[], &[]) else { panic!("two clusters in one folder") };
-    assert!(refused.contains("is running in"), "{refused}");
+fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    let Err(rejected) = TestCluster::try_start(&place, 1, &[], &[]) else {
+        panic!("two clusters in one folder")
+    };
+    assert!(rejected.contains("is running in"), "{rejected}");
     let port = up.endpoints[0].trim_start_matches("http://");
     let other = place.path().join("other");
     let output =
         Command::new(program()).args(["up", "--s3", port, "--data"]).arg(&other).output().expect("up");
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && told.contains("--s3"), "{told}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && output_text.contains("--s3"), "{output_text}");
     let port = "127.0.0.1:1";
     let output = Command::new(program())
         .args(["up", "--s3", port, "--rdma", port, "--data"])
         .arg(&other)
         .output()
         .expect("up");
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && told.contains("--s3 and --rdma both need"), "{told}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && output_text.contains("--s3 and --rdma both need"), "{output_text}");
     up.stop();
     let output = Command::new(program())
         .args(["up", "--nodes", "5", "--data"])
         .arg(place.path().join("data"))
         .output()
         .expect("up");
-    let told = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && told.contains("3 nodes"), "{told}");
+    let output_text = String::from_utf8_lossy(&output.stderr);
+    assert!(!output.status.success() && output_text.contains("3 nodes"), "{output_text}");
     let others = [("TENFOUR_ACCESS_KEY", "another"), ("TENFOUR_SECRET_KEY", "another-secret")];
-    let Err(refused) = Up::try_start(&place, 1, &[], &others) else { panic!("another root user") };
-    assert!(refused.contains("another access key"), "{refused}");
+    let Err(rejected) = TestCluster::try_start(&place, 1, &[], &others) else { panic!("another root user") };
+    assert!(rejected.contains("another access key"), "{rejected}");
 }
 
 #[test]
-fn every_process_may_open_as_many_files_as_the_hard_limit_says() {
-    let place = TestFolder::new();
-    let usual = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: Some(1000), ..usual }).expect("a lower limit");
-    let up = Up::start(&place, 1, &["--nodes", "3"]);
-    setrlimit(Resource::Nofile, usual).expect("the usual limit");
+fn processes_raise_open_file_limit_to_hard_limit() {
+    let place = TestDirectory::new();
+    let original_limit = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: Some(1000), ..original_limit }).expect("a lower limit");
+    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    setrlimit(Resource::Nofile, original_limit).expect("the usual limit");
     for pid in ["meta", "node", "gateway"].into_iter().flat_map(|role| up.pids(role)) {
         let limits = std::fs::read_to_string(format!("/proc/{pid}/limits")).expect("its limits");
         let files = limits.lines().find_map(|line| line.strip_prefix("Max open files")).expect("a limit");
@@ -265,41 +271,41 @@ fn every_process_may_open_as_many_files_as_the_hard_limit_says() {
 }
 
 #[test]
-fn objects_deleted_while_shards_are_verified_are_no_damage() {
-    let place = TestFolder::new();
+fn objects_deleted_during_verify_are_not_reported_as_damage() {
+    let place = TestDirectory::new();
     // A backup would keep what is deleted.
-    let up = Up::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
-    let section = cluster_section_of(&up.folder).expect("its plan");
+    let up = TestCluster::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let section = cluster_section_of(&up.dir).expect("its plan");
     let client = up.client(0, "verified");
     let check = with_internal_gateway(&section, Fabric::Auto, async |gateway| {
         client.create_bucket().await?;
         client.put("kept", Pattern::new(1, 1 << 20)).await?;
         client.put("deleted", Pattern::new(2, 1 << 20)).await?;
         let rows = all_stripes(gateway.metadata()).await?;
-        assert_eq!(widths(gateway, &rows).await?, Widths { stripes: 2, full: 2, narrowest: 14 });
+        assert_eq!(widths(gateway, &rows).await?, WidthSummary { stripes: 2, full: 2, min_intact: 14 });
         client.delete("deleted").await?;
-        let began = Instant::now();
+        let started = Instant::now();
         while gateway.verify(&rows).await.iter().all(|whole| *whole == 14) {
-            assert!(began.elapsed() < Duration::from_secs(120), "its shards are not collected");
+            assert!(started.elapsed() < Duration::from_secs(120), "its shards are not collected");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        assert_eq!(widths(gateway, &rows).await?, Widths { stripes: 1, full: 1, narrowest: 14 });
+        assert_eq!(widths(gateway, &rows).await?, WidthSummary { stripes: 1, full: 1, min_intact: 14 });
         Ok(())
     });
     block_on(check).expect("no failure");
 }
 
 #[test]
-fn a_command_that_is_interrupted_holds_nothing_back() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "3"]);
-    let section = cluster_section_of(&up.folder).expect("its plan");
+fn interrupted_command_releases_its_lease() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
+    let section = cluster_section_of(&up.dir).expect("its plan");
     let interrupted = with_internal_gateway(&section, Fabric::Auto, async |_| {
         signal(&[std::process::id()], "-INT");
         std::future::pending::<anyhow::Result<()>>().await
     });
     assert_eq!(block_on(interrupted).expect_err("it never ends").to_string(), "interrupted");
-    let status = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.folder).output();
+    let status = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.dir).output();
     let status: serde_json::Value =
         serde_json::from_slice(&status.expect("the status").stdout).expect("JSON");
     let leases = status["leases"].as_array().expect("leases");
@@ -308,34 +314,34 @@ fn a_command_that_is_interrupted_holds_nothing_back() {
 }
 
 #[test]
-fn a_reader_that_has_seen_enough_ends_the_status_without_a_word() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "3"]);
+fn status_exits_silently_on_broken_pipe() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
-    let told = Command::new(program()).args(["status", "--data"]).arg(&up.folder).stdout(writer).output();
-    let told = told.expect("status");
-    let said = String::from_utf8_lossy(&told.stderr);
-    assert_eq!((told.status.code(), &*said), (Some(141), ""));
+    let output_text = Command::new(program()).args(["status", "--data"]).arg(&up.dir).stdout(writer).output();
+    let output_text = output_text.expect("status");
+    let stderr = String::from_utf8_lossy(&output_text.stderr);
+    assert_eq!((output_text.status.code(), &*stderr), (Some(141), ""));
 }
 
 #[test]
-fn prometheus_is_told_how_the_cluster_is() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "3"]);
+fn exporter_reports_cluster_state() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
     let client = up.client(0, "measured");
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client.put("object", Pattern::new(1, 11 << 20)).await.expect("put");
     });
     let mut exporter = Command::new(program());
-    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.folder).stdout(Stdio::piped());
+    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
     let mut exporter = exporter.spawn().expect("it starts");
-    let mut told = BufReader::new(exporter.stdout.take().expect("piped")).lines();
-    let told = told.next().expect("a line").expect("text");
-    let address = told.split('/').nth(2).expect("an address").to_owned();
+    let mut output_text = BufReader::new(exporter.stdout.take().expect("piped")).lines();
+    let output_text = output_text.next().expect("a line").expect("text");
+    let address = output_text.split('/').nth(2).expect("an address").to_owned();
     let value = |name: &str| {
-        let page = fetched(&address, "/metrics");
+        let page = http_get(&address, "/metrics");
         assert!(page.starts_with("HTTP/1.1 200") && page.ends_with("# EOF\n"), "{page}");
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.map(|value| value.parse::<f64>().expect("a number"))
@@ -347,11 +353,11 @@ fn prometheus_is_told_how_the_cluster_is() {
     assert_eq!(value("tenfour_node_up{node=\"3\",rack=\"rack-1\"}"), Some(1.0));
     assert_eq!(value("tenfour_gateway_puts_total{gateway=\"gateway-1\"}"), Some(1.0));
     // Of fourteen shards of 1.1 MiB this one has four or five; nodes tell of them with their next heartbeat.
-    let began = Instant::now();
+    let started = Instant::now();
     while value("tenfour_target_used_bytes{node=\"1\",target=\"1\"}") < Some(f64::from(4 << 20)) {
-        assert!(began.elapsed() < Duration::from_secs(60), "{}", fetched(&address, "/metrics"));
+        assert!(started.elapsed() < Duration::from_secs(60), "{}", http_get(&address, "/metrics"));
     }
-    assert!(fetched(&address, "/").starts_with("HTTP/1.1 404"));
+    assert!(http_get(&address, "/").starts_with("HTTP/1.1 404"));
     up.stop();
     assert_eq!(value("tenfour_metadata_answers"), Some(0.0), "it goes on without the cluster");
     signal(&[exporter.id()], "-TERM");
@@ -359,48 +365,47 @@ fn prometheus_is_told_how_the_cluster_is() {
 }
 
 /// Exit status and standard output of a check, which says nothing elsewhere.
-fn check(nodes: &str, which: &[&str]) -> (Option<i32>, String) {
-    let output = Command::new(program()).args(["status", "--check", nodes]).args(which).output();
+fn check(nodes: &str, cluster_args: &[&str]) -> (Option<i32>, String) {
+    let output = Command::new(program()).args(["status", "--check", nodes]).args(cluster_args).output();
     let output = output.expect("the check");
     assert_eq!(String::from_utf8_lossy(&output.stderr), "");
     (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[test]
-fn a_check_tells_by_its_exit_status_what_may_be_lost() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "7"]);
-    let folder = up.folder.to_str().expect("a plain name").to_owned();
-    let began = Instant::now();
+fn check_exit_status_reflects_tolerance() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "7"]);
+    let dir = up.dir.to_str().expect("a plain name").to_owned();
+    let started = Instant::now();
     let wait_for = |nodes, code, text: &str| {
         // A busy machine may be late once.
-        while check(nodes, &["--data", &folder]) != (Some(code), format!("{text}\n")) {
-            assert!(began.elapsed() < Duration::from_secs(120), "{:?}", check(nodes, &["--data", &folder]));
+        while check(nodes, &["--data", &dir]) != (Some(code), format!("{text}\n")) {
+            assert!(started.elapsed() < Duration::from_secs(120), "{:?}", check(nodes, &["--data", &dir]));
         }
     };
     wait_for("2", 0, "OK: 2 more nodes and 1 metadata replicas may be lost");
     wait_for("3", 1, "FAILED: only 2 more nodes may be lost, not 3");
     up.stop();
-    let (config, hurried) =
-        (Path::new(&folder).join("meta-1/config.toml"), place.path().join("hurried.toml"));
+    let (config, hurried) = (Path::new(&dir).join("meta-1/config.toml"), place.path().join("hurried.toml"));
     let text = std::fs::read_to_string(config).expect("its configuration");
     std::fs::write(&hurried, text.replace("timeout_scale = 1.0", "timeout_scale = 0.1")).expect("written");
-    let (code, told) = check("0", &["--config", hurried.to_str().expect("a plain name")]);
+    let (code, output_text) = check("0", &["--config", hurried.to_str().expect("a plain name")]);
     assert_eq!(code, Some(1));
     // Of a majority, or of any: a busy machine may find both limits passed.
-    assert!(told.starts_with("FAILED: no "), "{told}");
+    assert!(output_text.starts_with("FAILED: no "), "{output_text}");
 }
 
 #[test]
 fn users_own_their_buckets() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 2, &["--nodes", "3"]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 2, &["--nodes", "3"]);
     let admin = |arguments: &[&str]| {
         let output = Command::new(program())
             .arg("admin")
             .args(arguments)
             .arg("--data")
-            .arg(&up.folder)
+            .arg(&up.dir)
             .output()
             .expect("admin");
         succeeded(&output);
@@ -446,16 +451,17 @@ fn users_own_their_buckets() {
 
         let old = up.client(0, "alices");
         let rotated = |key: &str| {
-            let told = admin(&["user", "rotate-secret", key]);
-            told.lines()
+            let output_text = admin(&["user", "rotate-secret", key]);
+            output_text
+                .lines()
                 .find_map(|line| line.trim().strip_prefix("secret key  "))
                 .expect("a secret")
                 .to_owned()
         };
         let secret = rotated("alice");
         for gateway in 0..2 {
-            let refused = client(gateway, "alice", "a-secret-of-sixteen").get_bytes("key", None).await;
-            assert!(denied(refused), "a secret that was replaced");
+            let rejected = client(gateway, "alice", "a-secret-of-sixteen").get_bytes("key", None).await;
+            assert!(denied(rejected), "a secret that was replaced");
             let alice = client(gateway, "alice", &secret);
             alice.get_compare("key", &Pattern::new(1, 10)).await.expect("still her bucket");
         }
@@ -464,16 +470,16 @@ fn users_own_their_buckets() {
         drop(reader);
         let unread = Command::new(program())
             .args(["admin", "user", "rotate-secret", &up.credentials.access_key, "--data"])
-            .arg(&up.folder)
+            .arg(&up.dir)
             .env("TENFOUR_USER_SECRET_KEY", "another-secret-of-root")
             .stdout(writer)
             .status();
         assert_eq!(unread.expect("admin").code(), Some(141));
         assert!(denied(old.get_bytes("key", None).await), "a leaked secret of root");
-        let kept: Credentials = config::read(&up.folder.join("credentials")).expect("root's keys");
-        assert_eq!(kept.access_key, up.credentials.access_key);
-        assert_eq!(kept.secret_key, "another-secret-of-root");
-        let root = client(0, &kept.access_key, &kept.secret_key);
+        let saved: Credentials = config::read(&up.dir.join("credentials")).expect("root's keys");
+        assert_eq!(saved.access_key, up.credentials.access_key);
+        assert_eq!(saved.secret_key, "another-secret-of-root");
+        let root = client(0, &saved.access_key, &saved.secret_key);
         root.get_compare("key", &Pattern::new(1, 10)).await.expect("root");
     });
 }

@@ -11,9 +11,9 @@ use tenfour_client::{ClientError, S3};
 use tenfour_daemon::config::{self, Credentials};
 
 /// How long a cluster may take to start or to stop.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// One cluster at a time: a cluster is 18 processes, and test machines are small.
-static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+static CLUSTER_LOCK: Mutex<()> = Mutex::new(());
 
 /// The binary under test.
 pub fn program() -> &'static str {
@@ -21,8 +21,8 @@ pub fn program() -> &'static str {
 }
 
 /// A cluster that `tenfour up` runs.
-pub struct Up {
-    pub folder: PathBuf,
+pub struct TestCluster {
+    pub dir: PathBuf,
     pub credentials: Credentials,
     /// S3 endpoints, one a gateway.
     pub endpoints: Vec<String>,
@@ -32,46 +32,46 @@ pub struct Up {
 }
 
 /// Keeps other clusters of this test binary waiting, and holds the folder.
-pub struct TestFolder {
-    _turn: MutexGuard<'static, ()>,
-    folder: TempDir,
+pub struct TestDirectory {
+    _guard: MutexGuard<'static, ()>,
+    dir: TempDir,
 }
 
-impl TestFolder {
+impl TestDirectory {
     pub fn new() -> Self {
-        let turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
-        Self { _turn: turn, folder: tempfile::tempdir().expect("a temporary folder") }
+        let guard = CLUSTER_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+        Self { _guard: guard, dir: tempfile::tempdir().expect("a temporary folder") }
     }
     pub fn path(&self) -> &Path {
-        self.folder.path()
+        self.dir.path()
     }
 }
 
-impl Up {
+impl TestCluster {
     /// Starts a cluster in `place`; the same place again is the same cluster.
-    pub fn start(place: &TestFolder, gateways: u16, more: &[&str]) -> Self {
-        Self::try_start(place, gateways, more, &[])
+    pub fn start(test_dir: &TestDirectory, gateways: u16, extra_args: &[&str]) -> Self {
+        Self::try_start(test_dir, gateways, extra_args, &[])
             .unwrap_or_else(|text| panic!("the cluster did not start: {text}"))
     }
 
     /// Starts it with variables in its environment, which its processes inherit.
     pub fn try_start(
-        place: &TestFolder,
+        test_dir: &TestDirectory,
         gateways: u16,
-        more: &[&str],
+        extra_args: &[&str],
         variables: &[(&str, &str)],
     ) -> Result<Self, String> {
-        let folder = place.path().join("data");
+        let dir = test_dir.path().join("data");
         let ports = free_ports(gateways);
         let mut child = Command::new(program())
             .args(["up", "--end-with-stdin", "--segment", "8MiB", "--data"])
-            .arg(&folder)
+            .arg(&dir)
             .args(["--s3", &format!("127.0.0.1:{ports}"), "--gateways", &gateways.to_string()])
-            .args(more)
+            .args(extra_args)
             .envs(variables.iter().copied())
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(std::fs::File::create(place.path().join("up.log")).map_err(|error| error.to_string())?)
+            .stderr(std::fs::File::create(test_dir.path().join("up.log")).map_err(|error| error.to_string())?)
             .spawn()
             .map_err(|error| error.to_string())?;
         let mut stdout = BufReader::new(child.stdout.take().expect("piped"));
@@ -79,12 +79,12 @@ impl Up {
             stdout.by_ref().lines().map_while(Result::ok).any(|line| line.starts_with("tenfour is up"));
         if !is_up {
             child.wait().map_err(|error| error.to_string())?;
-            return std::fs::read_to_string(place.path().join("up.log"))
+            return std::fs::read_to_string(test_dir.path().join("up.log"))
                 .map_or_else(|error| Err(error.to_string()), Err);
         }
-        let credentials = config::read(&folder.join("credentials")).map_err(|error| error.to_string())?;
+        let credentials = config::read(&dir.join("credentials")).map_err(|error| error.to_string())?;
         let endpoints = (0..gateways).map(|offset| format!("http://127.0.0.1:{}", ports + offset)).collect();
-        Ok(Self { folder, credentials, endpoints, child, _stdout: stdout })
+        Ok(Self { dir, credentials, endpoints, child, _stdout: stdout })
     }
 
     pub fn client(&self, gateway: usize, bucket: &str) -> S3 {
@@ -95,7 +95,7 @@ impl Up {
 
     /// Stops it in order.
     pub fn stop(mut self) {
-        self.end();
+        self.shut_down();
     }
 
     /// Process ids of this cluster by role, from /proc.
@@ -110,10 +110,10 @@ impl Up {
 
     /// The process id of a process of this cluster, by the name of its folder; none while it does not run.
     pub fn pids_of(&self, name: &str) -> Vec<u32> {
-        let folder = self.folder.join(name);
+        let dir = self.dir.join(name);
         let role = name.split('-').next().unwrap_or_default();
         let processes = self.processes(role).into_iter();
-        processes.filter(|(_, config)| config.starts_with(&folder)).map(|(pid, _)| pid).collect()
+        processes.filter(|(_, config)| config.starts_with(&dir)).map(|(pid, _)| pid).collect()
     }
 
     /// Processes of this cluster by role, with the file that each was configured by.
@@ -127,7 +127,7 @@ impl Up {
             let command = String::from_utf8_lossy(&command).into_owned();
             let words: Vec<&str> = command.split('\0').collect();
             let config = words.get(3).map(PathBuf::from).unwrap_or_default();
-            if words.get(1) == Some(&role) && config.starts_with(&self.folder) {
+            if words.get(1) == Some(&role) && config.starts_with(&self.dir) {
                 found.push((pid, config));
             }
         }
@@ -136,14 +136,14 @@ impl Up {
 
     /// What a process has logged.
     pub fn log(&self, process: &str) -> String {
-        std::fs::read_to_string(self.folder.join("logs").join(format!("{process}.log"))).unwrap_or_default()
+        std::fs::read_to_string(self.dir.join("logs").join(format!("{process}.log"))).unwrap_or_default()
     }
 
-    fn end(&mut self) {
+    fn shut_down(&mut self) {
         drop(self.child.stdin.take());
-        let began = Instant::now();
+        let started = Instant::now();
         while matches!(self.child.try_wait(), Ok(None)) {
-            if began.elapsed() > PATIENCE {
+            if started.elapsed() > TIMEOUT {
                 let _ = self.child.kill();
             }
             std::thread::sleep(Duration::from_millis(20));
@@ -151,11 +151,11 @@ impl Up {
     }
 }
 
-impl Drop for Up {
+impl Drop for TestCluster {
     fn drop(&mut self) {
-        self.end();
+        self.shut_down();
         if std::thread::panicking() {
-            for log in std::fs::read_dir(self.folder.join("logs")).into_iter().flatten().flatten() {
+            for log in std::fs::read_dir(self.dir.join("logs")).into_iter().flatten().flatten() {
                 let text = std::fs::read_to_string(log.path()).unwrap_or_default();
                 let tail: Vec<&str> = text.lines().rev().take(8).collect();
                 eprintln!(
@@ -179,40 +179,40 @@ impl Drop for Process {
 }
 
 /// Sends a signal, by the name that `kill` knows it by.
-pub fn signal(pids: &[u32], which: &str) {
+pub fn signal(pids: &[u32], name: &str) {
     let pids = pids.iter().map(u32::to_string);
-    let status = Command::new("kill").arg(which).args(pids).status().expect("kill");
+    let status = Command::new("kill").arg(name).args(pids).status().expect("kill");
     assert!(status.success());
 }
 
 /// Removes the folder of a process that runs, and may still create files in it.
-pub fn wipe(folder: &Path) {
-    let gone = folder.with_extension("wiped");
-    std::fs::rename(folder, &gone).expect("moved away");
-    let began = Instant::now();
-    while let Err(error) = std::fs::remove_dir_all(&gone) {
-        assert!(began.elapsed() < PATIENCE, "{}: {error}", gone.display());
+pub fn wipe(dir: &Path) {
+    let renamed = dir.with_extension("wiped");
+    std::fs::rename(dir, &renamed).expect("moved away");
+    let started = Instant::now();
+    while let Err(error) = std::fs::remove_dir_all(&renamed) {
+        assert!(started.elapsed() < TIMEOUT, "{}: {error}", renamed.display());
     }
 }
 
 /// What `attempt` gives when it succeeds, which it may not while metadata elects a leader.
-pub async fn soon<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) -> T {
-    let began = Instant::now();
+pub async fn eventually<T>(attempt: impl AsyncFn() -> Result<T, ClientError>) -> T {
+    let started = Instant::now();
     loop {
         match attempt().await {
             Ok(done) => return done,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
     }
 }
 
 /// The body that a web server answers, with the status before it.
-pub fn fetched(address: &str, path: &str) -> String {
+pub fn http_get(address: &str, path: &str) -> String {
     let mut stream = TcpStream::connect(address).expect("it listens");
     write!(stream, "GET {path} HTTP/1.1\r\nHost: here\r\nConnection: close\r\n\r\n").expect("asked");
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).expect("an answer");
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).expect("an answer");
+    response
 }
 
 /// The first of so many free ports in a row.

@@ -1,16 +1,16 @@
 //! The choice of transport, as an operator and a client see it.
 
-use crate::common::{TestFolder, Up, block_on, program, python_tool};
+use crate::common::{TestCluster, TestDirectory, block_on, program, python_tool};
 use std::process::Command;
 use tenfour_client::Pattern;
 
-fn transport_of(up: &Up, key: &str) -> String {
+fn transport_of(up: &TestCluster, key: &str) -> String {
     let client = up.client(0, "moved");
-    let answer = block_on(async move { client.get(key, None).await.expect("get") });
-    answer.headers()["x-tenfour-transport"].to_str().expect("text").to_owned()
+    let response = block_on(async move { client.get(key, None).await.expect("get") });
+    response.headers()["x-tenfour-transport"].to_str().expect("text").to_owned()
 }
 
-fn store(up: &Up, key: &str) {
+fn store(up: &TestCluster, key: &str) {
     let client = up.client(0, "moved");
     block_on(async {
         // There after a restart.
@@ -20,18 +20,18 @@ fn store(up: &Up, key: &str) {
     });
 }
 
-fn status(up: &Up) -> serde_json::Value {
-    let output = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.folder).output();
+fn status(up: &TestCluster) -> serde_json::Value {
+    let output = Command::new(program()).args(["status", "--json", "--data"]).arg(&up.dir).output();
     serde_json::from_slice(&output.expect("status").stdout).expect("JSON")
 }
 
 /// `auto` is shared memory on one machine; the same cluster serves over TCP when that is named, and then never otherwise.
 #[test]
-fn what_moved_a_request_is_told() {
-    let place = TestFolder::new();
-    for (fabric, others) in [("auto", "tcp"), ("tcp", "shm")] {
+fn transport_used_is_reported() {
+    let place = TestDirectory::new();
+    for (fabric, unused_transport) in [("auto", "tcp"), ("tcp", "shm")] {
         let carried = if fabric == "auto" { "shm" } else { fabric };
-        let up = Up::start(&place, 1, &["--nodes", "3", "--fabric", fabric, "--timeout-scale", "2"]);
+        let up = TestCluster::start(&place, 1, &["--nodes", "3", "--fabric", fabric, "--timeout-scale", "2"]);
         store(&up, "object");
         assert_eq!(transport_of(&up, "object"), format!("http; fabric={carried}"));
         let counters = &status(&up)["gateways"];
@@ -41,14 +41,14 @@ fn what_moved_a_request_is_told() {
             count(format!("{carried}_fetched_bytes")) > 0 && count("encode_times".to_owned()) > 0,
             "{counters}"
         );
-        assert_eq!(count(format!("{others}_stored_shards")), 0);
+        assert_eq!(count(format!("{unused_transport}_stored_shards")), 0);
         up.stop();
     }
 }
 
 #[test]
-fn what_cannot_be_had_is_said_before_anything_starts() {
-    let place = TestFolder::new();
+fn unavailable_fabric_is_reported_before_startup() {
+    let place = TestDirectory::new();
     let up = |arguments: &[&str]| {
         let data = place.path().join("never");
         let output =
@@ -58,20 +58,20 @@ fn what_cannot_be_had_is_said_before_anything_starts() {
     };
     assert!(up(&["--fabric", "infiniband"]).contains("it is auto, verbs, shm or tcp"));
     assert!(up(&["--timeout-scale", "0"]).contains("between 0.1 and 1000"));
-    let told = up(&["--fabric", "verbs"]);
-    assert!(told.contains("fabric = verbs: ") || told.contains("--node-addresses"), "{told}");
+    let stderr = up(&["--fabric", "verbs"]);
+    assert!(stderr.contains("fabric = verbs: ") || stderr.contains("--node-addresses"), "{stderr}");
 }
 
 /// Recorded in a network of its own, which only root can make.
 #[test]
-fn what_is_encrypted_is_found_neither_on_the_network_nor_in_disks_logs_or_memory() {
+fn plaintext_is_absent_from_network_disks_logs_and_memory() {
     let Some(python) = python_tool("python") else { return };
     // One cluster at a time.
-    let _place = TestFolder::new();
+    let _place = TestDirectory::new();
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plain_text.py");
     let mut command = Command::new("unshare");
     command.args(["--net", "sh", "-c", "ip link set lo up && exec \"$0\" \"$@\""]).arg(python);
     let output = command.args([script, program()]).output().expect("unshare (util-linux)");
-    let told = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(output.status.success(), "{told}");
+    let stderr = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(output.status.success(), "{stderr}");
 }

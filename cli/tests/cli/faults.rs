@@ -1,38 +1,38 @@
 //! What a PUT leaves behind when its gateway dies, and what happened on the disks before it was acknowledged.
 
-use crate::common::{TestFolder, Up, block_on, program};
+use crate::common::{TestCluster, TestDirectory, block_on, program};
 use std::io::{BufRead, BufReader};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_client::{ClientError, Pattern, S3};
 use tenfour_daemon::config::{self, GatewayFile};
-use tenfour_gateway::points;
+use tenfour_gateway::failpoints;
 
 /// Two stripes, so that a crash can fall between them.
 const OBJECT_BYTES: u64 = 11 << 20;
 
 /// A gateway beside the cluster's own, with a point at which it dies.
-struct Armed {
+struct CrashingGateway {
     child: Child,
     endpoint: String,
     file: PathBuf,
 }
 
-impl Armed {
-    fn start(up: &Up, place: &TestFolder, stop_at: &str) -> Self {
-        Self::start_as("armed", up, place, stop_at)
+impl CrashingGateway {
+    fn start(up: &TestCluster, test_dir: &TestDirectory, stop_at: &str) -> Self {
+        Self::start_as("armed", up, test_dir, stop_at)
     }
 
-    fn start_as(name: &str, up: &Up, place: &TestFolder, stop_at: &str) -> Self {
+    fn start_as(name: &str, up: &TestCluster, test_dir: &TestDirectory, stop_at: &str) -> Self {
         let mut config: GatewayFile =
-            config::read(&up.folder.join("gateway-1/config.toml")).expect("a configuration");
+            config::read(&up.dir.join("gateway-1/config.toml")).expect("a configuration");
         config.name = Some(name.to_owned());
         config.listen = std::net::TcpListener::bind("127.0.0.1:0")
             .and_then(|socket| socket.local_addr())
             .expect("a port")
             .into();
-        let file = place.path().join("armed.toml");
+        let file = test_dir.path().join("armed.toml");
         config::write_private(&file, &config).expect("written");
         let mut child = Command::new(program())
             .args(["gateway", "--end-with-stdin", "--config"])
@@ -51,8 +51,8 @@ impl Armed {
 
     /// Waits until it has ended; whether it died by itself.
     fn died(mut self) -> bool {
-        let began = Instant::now();
-        while began.elapsed() < Duration::from_secs(10) {
+        let started = Instant::now();
+        while started.elapsed() < Duration::from_secs(10) {
             if self.child.try_wait().expect("a child").is_some() {
                 return true;
             }
@@ -64,7 +64,7 @@ impl Armed {
     }
 }
 
-impl Drop for Armed {
+impl Drop for CrashingGateway {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
@@ -73,18 +73,18 @@ impl Drop for Armed {
 }
 
 #[test]
-fn two_gateways_of_one_name_are_told_of_each_other() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "3"]);
+fn duplicate_gateway_name_is_reported() {
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &["--nodes", "3"]);
     let client = up.client(0, "shared");
-    let other = Armed::start_as("gateway-1", &up, &place, "nowhere");
+    let other = CrashingGateway::start_as("gateway-1", &up, &test_dir, "nowhere");
     let keys = &up.credentials;
     let others = S3::new(&other.endpoint, "us-east-1", "shared", &keys.access_key, &keys.secret_key);
     let others = others.expect("client");
     block_on(async {
-        let began = Instant::now();
+        let started = Instant::now();
         while !up.log("gateway-1").contains("does another gateway run under this name?") {
-            assert!(began.elapsed() < Duration::from_secs(120), "{}", up.log("gateway-1"));
+            assert!(started.elapsed() < Duration::from_secs(120), "{}", up.log("gateway-1"));
             // Each may fail, by the other's doing.
             let _ = client.create_bucket().await;
             let _ =
@@ -94,49 +94,53 @@ fn two_gateways_of_one_name_are_told_of_each_other() {
 }
 
 /// Where the gateway dies, and what may be found afterwards.
-fn crashes() -> Vec<(String, Found)> {
-    let before = points::NAMES.iter().take_while(|name| **name != points::COMMITTING);
-    let mut crashes: Vec<(String, Found)> = before.map(|name| ((*name).to_owned(), Found::Old)).collect();
-    crashes.extend((1..=15).map(|time| (format!("{}:{time}", points::SENDING), Found::Old)));
-    crashes.push((format!("{}:2", points::DURABLE), Found::Old));
-    crashes.push((points::COMMITTING.to_owned(), Found::Either));
-    crashes.push((points::COMMITTED.to_owned(), Found::New));
+fn crash_points() -> Vec<(String, ExpectedVersion)> {
+    let before = failpoints::NAMES.iter().take_while(|name| **name != failpoints::COMMITTING);
+    let mut crashes: Vec<(String, ExpectedVersion)> =
+        before.map(|name| ((*name).to_owned(), ExpectedVersion::Old)).collect();
+    crashes.extend((1..=15).map(|time| (format!("{}:{time}", failpoints::SENDING), ExpectedVersion::Old)));
+    crashes.push((format!("{}:2", failpoints::DURABLE), ExpectedVersion::Old));
+    crashes.push((failpoints::COMMITTING.to_owned(), ExpectedVersion::Either));
+    crashes.push((failpoints::COMMITTED.to_owned(), ExpectedVersion::New));
     crashes
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Found {
+enum ExpectedVersion {
     Old,
     New,
     Either,
 }
 
 #[test]
-fn a_gateway_that_dies_at_any_step_of_a_put_leaves_all_or_nothing() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
+fn put_is_atomic_at_every_gateway_crash_point() {
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
         let client = up.client(0, "crash");
         client.create_bucket().await.expect("bucket");
-        for (number, (stop_at, found)) in crashes().into_iter().enumerate() {
+        for (number, (stop_at, found)) in crash_points().into_iter().enumerate() {
             let (replaced, created) = (format!("replaced-{number}"), format!("created-{number}"));
             let old = Pattern::new(number as u64, 70_000);
             let new = Pattern::new(1000 + number as u64, OBJECT_BYTES);
             client.put(&replaced, old).await.expect("the first version");
             for (key, old) in [(&replaced, Some(&old)), (&created, None)] {
-                let armed = Armed::start(&up, &place, &stop_at);
+                let armed = CrashingGateway::start(&up, &test_dir, &stop_at);
                 let keys = &up.credentials;
-                let doomed =
+                let crashing =
                     S3::new(&armed.endpoint, "us-east-1", "crash", &keys.access_key, &keys.secret_key)
                         .expect("client");
-                let answer = doomed.put(key, new).await;
-                assert!(answer.is_err(), "{stop_at}: acknowledged by a gateway that died before it answered");
+                let response = crashing.put(key, new).await;
+                assert!(
+                    response.is_err(),
+                    "{stop_at}: acknowledged by a gateway that died before it answered"
+                );
                 assert!(armed.died(), "{stop_at}: the gateway did not reach the point");
                 let is_new = read(&client, key, old, &new)
                     .await
                     .unwrap_or_else(|what| panic!("{stop_at}: {key}: {what}"));
                 assert!(
-                    found == Found::Either || (found == Found::New) == is_new,
+                    found == ExpectedVersion::Either || (found == ExpectedVersion::New) == is_new,
                     "{stop_at}: {key}: new is {is_new}, {found:?} expected"
                 );
                 let listed = client.list(key, None, None).await.expect("list").objects;
@@ -145,16 +149,17 @@ fn a_gateway_that_dies_at_any_step_of_a_put_leaves_all_or_nothing() {
                 };
                 let (replaced, kept) = (entries(Some(new.len())), entries(old.map(Pattern::len)));
                 // A commit that its gateway did not live to see may still be on its way between the read and the listing.
-                let may_come = found == Found::Either && !is_new;
+                let may_still_commit = found == ExpectedVersion::Either && !is_new;
                 assert!(
-                    listed == if is_new { replaced.clone() } else { kept } || may_come && listed == replaced,
+                    listed == if is_new { replaced.clone() } else { kept }
+                        || may_still_commit && listed == replaced,
                     "{stop_at}: new is {is_new}, but listed is {listed:?}"
                 );
             }
         }
     });
     let verify =
-        Command::new(program()).args(["admin", "verify", "--data"]).arg(&up.folder).output().expect("verify");
+        Command::new(program()).args(["admin", "verify", "--data"]).arg(&up.dir).output().expect("verify");
     assert!(verify.status.success(), "{}", String::from_utf8_lossy(&verify.stderr));
 }
 
@@ -164,7 +169,7 @@ async fn read(client: &S3, key: &str, old: Option<&Pattern>, new: &Pattern) -> R
         Err(ClientError::Status { status, .. }) if old.is_none() && status == 404 => return Ok(false),
         found => found.map_err(|error| error.to_string())?,
     };
-    let holds = |wanted: &Pattern| wanted.len() == bytes.len() as u64 && wanted.matches(0, &bytes);
+    let holds = |requested: &Pattern| requested.len() == bytes.len() as u64 && requested.matches(0, &bytes);
     match (holds(new), old.is_some_and(holds)) {
         (true, _) => Ok(true),
         (false, true) => Ok(false),
@@ -174,22 +179,22 @@ async fn read(client: &S3, key: &str, old: Option<&Pattern>, new: &Pattern) -> R
 
 /// Seen from outside, by the system calls: each of the 14 nodes has flushed between the request and the answer.
 #[test]
-fn fourteen_flushes_precede_the_answer() {
+fn fourteen_flushes_precede_the_response() {
     if Command::new("strace").arg("-V").output().is_err() {
         assert!(std::env::var_os("CI").is_none(), "strace is missing: run ./check, which installs it");
         eprintln!("SKIPPED: strace is missing");
         return;
     }
-    let place = TestFolder::new();
+    let test_dir = TestDirectory::new();
     // Traced nodes are slow, and none may be taken for a straggler, whose shard goes elsewhere.
-    let up = Up::start(&place, 1, &["--timeout-scale", "10"]);
+    let up = TestCluster::start(&test_dir, 1, &["--timeout-scale", "10"]);
     let client = up.client(0, "flushed");
     block_on(client.create_bucket()).expect("bucket");
     block_on(client.put("warm", Pattern::new(1, 5000))).expect("put");
     let nodes = up.pids("node");
     assert_eq!(nodes.len(), 14);
     for bytes in [1, 5000, 3 << 20] {
-        let log = place.path().join("strace.log");
+        let log = test_dir.path().join("strace.log");
         let mut strace = Command::new("strace");
         strace.args(["-f", "-ttt", "-q", "-e", "trace=fdatasync", "-o"]).arg(&log);
         for pid in &nodes {
@@ -197,14 +202,17 @@ fn fourteen_flushes_precede_the_answer() {
         }
         let mut strace = strace.stderr(Stdio::null()).spawn().expect("strace");
         wait_until_traced(&nodes);
-        let began = now();
+        let started = now();
         block_on(client.put("traced", Pattern::new(2, bytes))).expect("put");
-        let answered = now();
+        let responded = now();
         Command::new("kill").args(["-INT", &strace.id().to_string()]).status().expect("kill");
         strace.wait().expect("strace");
-        let told = std::fs::read_to_string(&log).expect("its log");
-        let flushed = flushed_nodes(&told, &nodes, began, answered);
-        assert_eq!(flushed, 14, "{bytes} bytes: nodes that flushed between {began} and {answered}:\n{told}");
+        let trace = std::fs::read_to_string(&log).expect("its log");
+        let flushed = flushed_nodes(&trace, &nodes, started, responded);
+        assert_eq!(
+            flushed, 14,
+            "{bytes} bytes: nodes that flushed between {started} and {responded}:\n{trace}"
+        );
     }
 }
 
@@ -217,16 +225,16 @@ fn wait_until_traced(pids: &[u32]) {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         status.lines().any(|line| line.starts_with("TracerPid:") && !line.ends_with("\t0"))
     };
-    let began = Instant::now();
+    let started = Instant::now();
     while !pids.iter().all(traced) {
-        assert!(began.elapsed() < Duration::from_secs(10), "strace does not attach");
+        assert!(started.elapsed() < Duration::from_secs(10), "strace does not attach");
         std::thread::sleep(Duration::from_millis(20));
     }
     std::thread::sleep(Duration::from_millis(300));
 }
 
 /// How many of the processes have a successful fdatasync that ended in that time; a line is `thread time fdatasync(fd) = 0`.
-fn flushed_nodes(log: &str, pids: &[u32], began: f64, answered: f64) -> usize {
+fn flushed_nodes(log: &str, pids: &[u32], started: f64, responded: f64) -> usize {
     let flushing: Vec<u32> = log
         .lines()
         .filter(|line| line.contains("fdatasync") && line.trim_end().ends_with("= 0"))
@@ -234,7 +242,7 @@ fn flushed_nodes(log: &str, pids: &[u32], began: f64, answered: f64) -> usize {
             let mut words = line.split_whitespace();
             let thread: u32 = words.next()?.parse().ok()?;
             let time: f64 = words.next()?.parse().ok()?;
-            (began..=answered).contains(&time).then_some(thread)
+            (started..=responded).contains(&time).then_some(thread)
         })
         .collect();
     let belongs =

@@ -1,6 +1,6 @@
 //! Disks of unequal size are filled to the brim: what was acknowledged survives the loss of two nodes, and everybody says so.
 
-use crate::common::{Process, TestFolder, Up, block_on, fetched, program, signal};
+use crate::common::{Process, TestCluster, TestDirectory, block_on, http_get, program, signal};
 use std::fs::Permissions;
 use std::io::{BufRead, BufReader};
 use std::os::unix::fs::PermissionsExt;
@@ -15,10 +15,10 @@ const CLIENTS: u64 = 3;
 /// More than fit, for each.
 const OBJECTS_MAX: u64 = 400;
 /// Each has been refused so often when the disks are full to the brim.
-const REFUSED: usize = 3;
+const REJECTIONS: usize = 3;
 /// Longer than a gateway remembers that a disk was full.
-const ASKED_AGAIN_AFTER: Duration = Duration::from_secs(6);
-const PATIENCE: Duration = Duration::from_secs(90);
+const RETRY_DELAY: Duration = Duration::from_secs(6);
+const TIMEOUT: Duration = Duration::from_secs(90);
 
 /// Gives nodes 1 to 5 small disks, 12 to 14 large ones, and the others something between, before each starts.
 const LAUNCHER: &str = r#"#!/bin/sh
@@ -39,8 +39,8 @@ fn object(number: u64) -> (String, Pattern) {
 
 /// Stores objects until no more are taken; the numbers of those that were acknowledged.
 async fn fill(client: S3, first: u64) -> Vec<u64> {
-    let (mut stored, mut refused) = (Vec::new(), 0);
-    for number in (0..OBJECTS_MAX).map(|turn| first + turn * CLIENTS) {
+    let (mut stored, mut rejected) = (Vec::new(), 0);
+    for number in (0..OBJECTS_MAX).map(|round| first + round * CLIENTS) {
         let (key, body) = object(number);
         match client.put(&key, body).await {
             Ok(_) => stored.push(number),
@@ -49,11 +49,11 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
                     text.contains("InsufficientStorage") && text.contains("these disks are full"),
                     "{text}"
                 );
-                refused += 1;
-                if refused == REFUSED {
+                rejected += 1;
+                if rejected == REJECTIONS {
                     return stored;
                 }
-                tokio::time::sleep(ASKED_AGAIN_AFTER).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             // It was not acknowledged: a busy machine may be too slow for it.
             Err(ClientError::Status { status, text }) if status.as_u16() == 503 => println!("{key}: {text}"),
@@ -63,22 +63,22 @@ async fn fill(client: S3, first: u64) -> Vec<u64> {
     panic!("the disks never filled up");
 }
 
-fn told(up: &Up, arguments: &[&str]) -> String {
-    let output = Command::new(program()).arg("status").args(arguments).arg("--data").arg(&up.folder).output();
+fn run_command(up: &TestCluster, arguments: &[&str]) -> String {
+    let output = Command::new(program()).arg("status").args(arguments).arg("--data").arg(&up.dir).output();
     String::from_utf8_lossy(&output.expect("the status").stdout).into_owned()
 }
 
 #[test]
-fn any_two_nodes_may_be_lost_of_a_cluster_of_unequal_disks_that_is_filled_to_the_brim() {
-    let place = TestFolder::new();
+fn full_cluster_of_unequal_disks_survives_any_two_node_losses() {
+    let place = TestDirectory::new();
     let launcher = place.path().join("launcher");
     std::fs::write(&launcher, LAUNCHER).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("it is ours");
     let launcher = launcher.to_str().expect("a plain name");
-    let up =
-        Up::try_start(&place, 1, &["--cache", "0"], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
+    let up = TestCluster::try_start(&place, 1, &["--cache", "0"], &[("TENFOUR_LAUNCHER", launcher)])
+        .expect("it starts");
     let client = up.client(0, "brim");
-    let began = Instant::now();
+    let started = Instant::now();
     let stored: Vec<u64> = block_on(async {
         client.create_bucket().await.expect("bucket");
         let filling: Vec<_> =
@@ -90,14 +90,14 @@ fn any_two_nodes_may_be_lost_of_a_cluster_of_unequal_disks_that_is_filled_to_the
         stored
     });
     let bytes: u64 = stored.iter().map(|number| object(*number).1.len()).sum();
-    println!("{} objects of {} MiB in {:?}", stored.len(), bytes >> 20, began.elapsed());
+    println!("{} objects of {} MiB in {:?}", stored.len(), bytes >> 20, started.elapsed());
     // The small disks are full after 280 MiB, and the others take some more.
     assert!(bytes > 290 << 20, "{bytes}");
 
-    let status: serde_json::Value = serde_json::from_str(&told(&up, &["--json"])).expect("JSON");
+    let status: serde_json::Value = serde_json::from_str(&run_command(&up, &["--json"])).expect("JSON");
     assert!(status["nodes_that_may_be_lost"].as_u64() >= Some(2), "{status:#}");
     assert!(status["worst_stripe_survives"].as_u64() >= Some(2), "{status:#}");
-    let check = told(&up, &["--check", "2"]);
+    let check = run_command(&up, &["--check", "2"]);
     // Garbage collection may have freed a little space since the last rejection.
     assert!(check.starts_with("FAILED: disks are full") || check.starts_with("OK: "), "{check}");
     let free = status["space"]["capacity_bytes"].as_u64().zip(status["space"]["used_bytes"].as_u64());
@@ -120,31 +120,31 @@ fn any_two_nodes_may_be_lost_of_a_cluster_of_unequal_disks_that_is_filled_to_the
         });
         signal(&pids, "-CONT");
     }
-    everybody_says_that_objects_cannot_be_read(&up, &[12, 13, 14]);
+    assert_all_outputs_report_unreadable(&up, &[12, 13, 14]);
 }
 
 /// These nodes fall silent, and take more shards of some objects along than those can lose.
-fn everybody_says_that_objects_cannot_be_read(up: &Up, silent: &[u32]) {
+fn assert_all_outputs_report_unreadable(up: &TestCluster, silent: &[u32]) {
     let mut exporter = Command::new(program());
-    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.folder).stdout(Stdio::piped());
+    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
     let mut exporter = Process(exporter.spawn().expect("it starts"));
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let address = lines.next().expect("a line").expect("text");
     let address = address.split('/').nth(2).expect("an address");
     let pids = up.node_pids(silent);
     signal(&pids, "-STOP");
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        let page = fetched(address, "/metrics");
+        let page = http_get(address, "/metrics");
         if page.lines().any(|line| line == "tenfour_nodes_that_may_be_lost -1.0") {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{page}");
+        assert!(started.elapsed() < TIMEOUT, "{page}");
         std::thread::sleep(Duration::from_millis(200));
     }
-    let check = told(up, &["--check", "0"]);
+    let check = run_command(up, &["--check", "0"]);
     assert!(check.starts_with("FAILED: some objects cannot be read until nodes return"), "{check}");
-    let status: serde_json::Value = serde_json::from_str(&told(up, &["--json"])).expect("JSON");
+    let status: serde_json::Value = serde_json::from_str(&run_command(up, &["--json"])).expect("JSON");
     assert!(status["nodes_that_may_be_lost"].is_null(), "{status:#}");
     signal(&pids, "-CONT");
 }

@@ -1,7 +1,7 @@
 //! A cluster grows from 3 nodes to 15, gives one up and has one replaced, while clients write and read: every object stays what it was, and
 //! little more moves than has to. A metadata replica moves as well.
 
-use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon};
+use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, free_ports, program, signal};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -12,8 +12,8 @@ use tenfour_daemon::config::{self, MetaFile, Plan};
 
 const OBJECTS: u64 = 200;
 /// What moves, to what has to.
-const MOVED_MAX: f64 = 1.3;
-const PATIENCE: Duration = Duration::from_secs(120);
+const MOVED_RATIO_MAX: f64 = 1.3;
+const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn objects() -> impl Iterator<Item = (String, Pattern)> {
     (0..OBJECTS).map(|number| {
@@ -22,56 +22,56 @@ fn objects() -> impl Iterator<Item = (String, Pattern)> {
     })
 }
 
-fn tenfour(up: &Up, arguments: &[&str]) -> Result<String, String> {
+fn tenfour(up: &TestCluster, arguments: &[&str]) -> Result<String, String> {
     let output =
-        Command::new(program()).args(arguments).arg("--data").arg(&up.folder).output().expect("tenfour");
+        Command::new(program()).args(arguments).arg("--data").arg(&up.dir).output().expect("tenfour");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     if output.status.success() { Ok(text(&output.stdout)) } else { Err(text(&output.stderr)) }
 }
 
-fn admin(up: &Up, arguments: &[&str]) -> String {
+fn admin(up: &TestCluster, arguments: &[&str]) -> String {
     tenfour(up, &[&["admin", "node"], arguments].concat())
         .unwrap_or_else(|error| panic!("{arguments:?}: {error}"))
 }
 
-fn status(up: &Up) -> serde_json::Value {
+fn status(up: &TestCluster) -> serde_json::Value {
     serde_json::from_str(&tenfour(up, &["status", "--json"]).expect("the status")).expect("JSON")
 }
 
 /// The status once everything is where it belongs.
-fn settled(up: &Up) -> serde_json::Value {
-    let began = Instant::now();
+fn wait_until_settled(up: &TestCluster) -> serde_json::Value {
+    let started = Instant::now();
     loop {
         let status = status(up);
         let left = &status["rebalancing"];
         let is_settled = left["slots_moving"] == 0 && left["slots_waiting"] == 0;
         if is_settled && status["stripes_below_full_width"] == 0 {
             // What a node tells was looked up before it is heard: only its second word from now on is sure to count everything.
-            heard(up);
-            return heard(up);
+            fresh_status(up);
+            return fresh_status(up);
         }
-        assert!(began.elapsed() < PATIENCE, "not settled: {status:#}");
+        assert!(started.elapsed() < TIMEOUT, "not settled: {status:#}");
         std::thread::sleep(Duration::from_millis(200));
     }
 }
 
 /// The status once every node has told anew how far it is.
-fn heard(up: &Up) -> serde_json::Value {
-    let began = Instant::now();
+fn fresh_status(up: &TestCluster) -> serde_json::Value {
+    let started = Instant::now();
     loop {
-        let before = began.elapsed().as_millis() as u64;
+        let before = started.elapsed().as_millis() as u64;
         let status = status(up);
         let nodes = status["nodes"].as_array().expect("nodes");
         if nodes.iter().all(|node| node["silent_ms"].as_u64().is_some_and(|silent| silent < before)) {
             return status;
         }
-        assert!(began.elapsed() < PATIENCE, "a node is silent: {status:#}");
+        assert!(started.elapsed() < TIMEOUT, "a node is silent: {status:#}");
         std::thread::sleep(Duration::from_millis(100));
     }
 }
 
 /// Bytes that nodes have stored to bring shards home.
-fn moved(status: &serde_json::Value) -> f64 {
+fn moved_bytes(status: &serde_json::Value) -> f64 {
     status["repair"]["bytes_rebuilt"].as_f64().expect("a number")
 }
 
@@ -96,9 +96,9 @@ async fn compare(client: &S3) {
 
 #[test]
 fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
-    let place = TestFolder::new();
+    let place = TestDirectory::new();
     // A backup keeps what is replaced after it, which would be moved too.
-    let up = Up::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
+    let up = TestCluster::start(&place, 1, &["--nodes", "3", "--metadata-backup-every", "0"]);
     let client = up.client(0, "growth");
     block_on(async {
         client.create_bucket().await.expect("bucket");
@@ -110,41 +110,41 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
     let (stop, done) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
         scope.spawn(|| block_on(load(&client, &stop, &done)));
-        let stops = Stop(&stop);
+        let stops = StopOnDrop(&stop);
 
-        let began = Instant::now();
+        let started = Instant::now();
         let text = admin(&up, &["add", "--count", "12"]);
         assert!(text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 let in"), "{text}");
-        let grown = settled(&up);
+        let grown = wait_until_settled(&up);
         assert_eq!(grown["nodes_that_may_be_lost"], 4, "fourteen shards on fourteen nodes: {grown:#}");
-        let ratio = moved(&grown) / (stored * 12.0 / 15.0);
-        eprintln!("3 to 15 nodes in {:.1?}: moved {ratio:.2} of the minimum", began.elapsed());
-        assert!(ratio <= MOVED_MAX, "{ratio}");
+        let ratio = moved_bytes(&grown) / (stored * 12.0 / 15.0);
+        eprintln!("3 to 15 nodes in {:.1?}: moved {ratio:.2} of the minimum", started.elapsed());
+        assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
 
         for wait in [None, Some("--wait")] {
             let remove = ["admin", "node", "remove", "2"].into_iter().chain(wait).collect::<Vec<_>>();
-            let refused = tenfour(&up, &remove).expect_err("it holds shards, and nobody empties it");
-            assert!(refused.contains("tenfour admin node drain 2"), "{refused}");
+            let rejected = tenfour(&up, &remove).expect_err("it holds shards, and nobody empties it");
+            assert!(rejected.contains("tenfour admin node drain 2"), "{rejected}");
         }
-        let began = Instant::now();
+        let started = Instant::now();
         admin(&up, &["drain", "2", "--wait"]);
-        let drained = settled(&up);
-        let ratio = (moved(&drained) - moved(&grown)) / (stored / 15.0);
-        eprintln!("one drained in {:.1?}: moved {ratio:.2} of the minimum", began.elapsed());
-        assert!(ratio <= MOVED_MAX, "{ratio}");
+        let drained = wait_until_settled(&up);
+        let ratio = (moved_bytes(&drained) - moved_bytes(&grown)) / (stored / 15.0);
+        eprintln!("one drained in {:.1?}: moved {ratio:.2} of the minimum", started.elapsed());
+        assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
         assert_eq!(drained["nodes_that_may_be_lost"], 4);
         admin(&up, &["remove", "2"]);
-        let refused = tenfour(&up, &["admin", "node", "drain", "3"]).expect_err("thirteen nodes");
-        assert!(refused.contains("survive the loss of"), "{refused}");
+        let rejected = tenfour(&up, &["admin", "node", "drain", "3"]).expect_err("thirteen nodes");
+        assert!(rejected.contains("survive the loss of"), "{rejected}");
 
         // Without what the removed node had stored.
-        let before = moved(&status(&up));
-        let began = Instant::now();
+        let before = moved_bytes(&status(&up));
+        let started = Instant::now();
         admin(&up, &["replace", "3", "--wait"]);
-        let replaced = settled(&up);
-        let ratio = (moved(&replaced) - before) / (stored / 14.0);
-        eprintln!("one replaced in {:.1?}: moved {ratio:.2} of the minimum", began.elapsed());
-        assert!(ratio <= MOVED_MAX, "{ratio}");
+        let replaced = wait_until_settled(&up);
+        let ratio = (moved_bytes(&replaced) - before) / (stored / 14.0);
+        eprintln!("one replaced in {:.1?}: moved {ratio:.2} of the minimum", started.elapsed());
+        assert!(ratio <= MOVED_RATIO_MAX, "{ratio}");
         admin(&up, &["remove", "3"]);
         let nodes = status(&up)["nodes"].as_array().expect("nodes").len();
         assert_eq!(nodes, 14);
@@ -158,30 +158,30 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
 }
 
 #[test]
-fn a_node_that_was_removed_by_somebody_without_the_folder_is_not_started_again() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "3"]);
+fn remotely_removed_node_is_not_restarted() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "3"]);
     admin(&up, &["add", "--hold"]);
     let mut remove = Command::new(program());
-    remove.args(["admin", "node", "remove", "4", "--config"]).arg(up.folder.join("gateway-1/config.toml"));
+    remove.args(["admin", "node", "remove", "4", "--config"]).arg(up.dir.join("gateway-1/config.toml"));
     assert!(remove.status().expect("it runs").success());
     // Service managers leave it at that.
     let mut node = Command::new(program());
-    let node = node.args(["node", "--config"]).arg(up.folder.join("node-04/config.toml")).output();
+    let node = node.args(["node", "--config"]).arg(up.dir.join("node-04/config.toml")).output();
     let node = node.expect("it runs");
-    let why = String::from_utf8_lossy(&node.stderr);
-    assert!(node.status.code() == Some(77) && why.contains("was removed from the cluster"), "{why}");
+    let reason = String::from_utf8_lossy(&node.stderr);
+    assert!(node.status.code() == Some(77) && reason.contains("was removed from the cluster"), "{reason}");
     up.stop();
-    let up = Up::start(&place, 1, &[]);
-    let plan: Plan = config::read(&up.folder.join("cluster.toml")).expect("its plan");
+    let up = TestCluster::start(&place, 1, &[]);
+    let plan: Plan = config::read(&up.dir.join("cluster.toml")).expect("its plan");
     assert_eq!(plan.node_numbers(), [1, 2, 3]);
     assert_eq!(up.pids("node").len(), 3);
 }
 
 #[test]
 fn a_metadata_replica_moves_to_another_machine() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
     let client = up.client(0, "moved");
     let (key, pattern) = objects().nth(2).expect("an object");
     block_on(async {
@@ -192,10 +192,10 @@ fn a_metadata_replica_moves_to_another_machine() {
 
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
     let address = format!("localhost:{}", listen.port());
-    let refused = replica(&["replace", "1", &address]).expect_err("nobody is there");
-    assert!(refused.contains("start it there first"), "{refused}");
+    let rejected = replica(&["replace", "1", &address]).expect_err("nobody is there");
+    assert!(rejected.contains("start it there first"), "{rejected}");
 
-    let mut file: MetaFile = config::read(&up.folder.join("meta-2/config.toml")).expect("a replica's file");
+    let mut file: MetaFile = config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
     (file.id, file.listen, file.folder) = (9, listen.into(), place.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
     let config_file = place.path().join("meta-9.toml");
@@ -205,39 +205,39 @@ fn a_metadata_replica_moves_to_another_machine() {
     let [stdout, stderr] = [(); 2].map(|()| File::create("/dev/full").expect("it is always there"));
     new.arg("meta").arg("--config").arg(&config_file).stdout(stdout).stderr(stderr);
     let _new = Process(new.spawn().expect("it starts"));
-    let began = Instant::now();
-    let moved = loop {
+    let started = Instant::now();
+    let moved_bytes = loop {
         match replica(&["replace", "1", &address]) {
             Ok(text) => break text,
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
     };
-    assert!(moved.contains("votes in the place of 1"), "{moved}");
+    assert!(moved_bytes.contains("votes in the place of 1"), "{moved_bytes}");
 
     // The old one is out: the cluster goes on without it, and without one more.
     signal(&up.pids_of("meta-1"), "-STOP");
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        let refused = replica(&["remove", "2"]).expect_err("two survive no loss");
-        if refused.contains("--force") {
+        let rejected = replica(&["remove", "2"]).expect_err("two survive no loss");
+        if rejected.contains("--force") {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "{refused}");
+        assert!(started.elapsed() < TIMEOUT, "{rejected}");
     }
-    let refused = replica(&["replace", "2", &address]).expect_err("it votes already");
-    assert!(refused.contains("give the address of a new one"), "{refused}");
+    let rejected = replica(&["replace", "2", &address]).expect_err("it votes already");
+    assert!(rejected.contains("give the address of a new one"), "{rejected}");
     signal(&up.pids_of("meta-2"), "-STOP");
     block_on(async {
-        soon(async || client.get_compare(&key, &pattern).await).await;
-        soon(async || client.put("after", pattern).await).await;
+        eventually(async || client.get_compare(&key, &pattern).await).await;
+        eventually(async || client.put("after", pattern).await).await;
     });
     signal(&[up.pids_of("meta-1"), up.pids_of("meta-2")].concat(), "-CONT");
 }
 
 /// Ends the load however the test ends.
-struct Stop<'a>(&'a AtomicBool);
+struct StopOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for Stop<'_> {
+impl Drop for StopOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }

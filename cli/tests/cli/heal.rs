@@ -2,7 +2,9 @@
 
 mod health;
 
-use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal, soon, wipe};
+use crate::common::{
+    Process, TestCluster, TestDirectory, block_on, eventually, free_ports, program, signal, wipe,
+};
 use std::fs::Permissions;
 use std::os::unix::fs::{FileExt, PermissionsExt};
 use std::path::Path;
@@ -19,7 +21,7 @@ use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::{Level, NodeId};
 
 /// One wiped node of 14 is back to full width within this.
-const HEALED_WITHIN: Duration = Duration::from_secs(90);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const OBJECTS: u64 = 24;
 
 /// From an empty object to one of several stripes.
@@ -32,10 +34,10 @@ fn objects() -> Vec<(String, Pattern)> {
         .collect()
 }
 
-fn status(up: &Up) -> serde_json::Value {
+fn status(up: &TestCluster) -> serde_json::Value {
     let output = Command::new(program())
         .args(["status", "--json", "--data"])
-        .arg(&up.folder)
+        .arg(&up.dir)
         .output()
         .expect("the status");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -46,22 +48,26 @@ fn is_full(status: &serde_json::Value) -> bool {
     status["groups"] == status["groups_at_full_width"] && status["stripes_below_full_width"] == 0
 }
 
-fn wait_until(up: &Up, what: &str, holds: impl Fn(&serde_json::Value) -> bool) -> serde_json::Value {
-    let began = Instant::now();
+fn wait_until(
+    up: &TestCluster,
+    what: &str,
+    condition: impl Fn(&serde_json::Value) -> bool,
+) -> serde_json::Value {
+    let started = Instant::now();
     loop {
         let status = status(up);
-        if holds(&status) {
+        if condition(&status) {
             return status;
         }
-        assert!(began.elapsed() < HEALED_WITHIN, "{what}: not after {HEALED_WITHIN:?}: {status:#}");
+        assert!(started.elapsed() < REPAIR_TIMEOUT, "{what}: not after {REPAIR_TIMEOUT:?}: {status:#}");
         std::thread::sleep(Duration::from_millis(300));
     }
 }
 
 #[test]
-fn a_wiped_node_is_made_whole_unasked_and_four_others_may_die_then() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
+fn wiped_node_is_repaired_and_four_more_can_fail() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
     let client = up.client(0, "healed");
     block_on(async {
         client.create_bucket().await.expect("bucket");
@@ -70,7 +76,7 @@ fn a_wiped_node_is_made_whole_unasked_and_four_others_may_die_then() {
         }
     });
     let before = wait_until(&up, "at first", is_full);
-    wipe(&up.folder.join("node-05"));
+    wipe(&up.dir.join("node-05"));
     wait_until(&up, "the loss is noticed", |status| {
         status["stripes_below_full_width"].as_u64() > Some(0) && status["worst_stripe_survives"] == 3
             || status["repair"]["shards_rebuilt"].as_u64() > Some(0)
@@ -80,7 +86,7 @@ fn a_wiped_node_is_made_whole_unasked_and_four_others_may_die_then() {
         is_full(status) && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
     });
     assert!(after["epoch"].as_u64() > before["epoch"].as_u64());
-    let verify = Command::new(program()).args(["admin", "verify", "--data"]).arg(&up.folder).output();
+    let verify = Command::new(program()).args(["admin", "verify", "--data"]).arg(&up.dir).output();
     let verify = verify.expect("verify");
     assert!(verify.status.success(), "{}", String::from_utf8_lossy(&verify.stderr));
 
@@ -97,10 +103,10 @@ fn a_wiped_node_is_made_whole_unasked_and_four_others_may_die_then() {
 }
 
 #[test]
-fn a_cluster_starts_with_a_damaged_target_and_without_a_node_that_cannot() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
-    let (body, node) = (Pattern::new(5, 3 << 20), up.folder.join("node-05"));
+fn cluster_starts_despite_damaged_target_and_failing_node() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
+    let (body, node) = (Pattern::new(5, 3 << 20), up.dir.join("node-05"));
     block_on(async {
         let client = up.client(0, "damaged");
         client.create_bucket().await.expect("bucket");
@@ -113,9 +119,9 @@ fn a_cluster_starts_with_a_damaged_target_and_without_a_node_that_cannot() {
     std::fs::write(&launcher, script).expect("a script");
     std::fs::set_permissions(&launcher, Permissions::from_mode(0o700)).expect("it is ours");
     let launcher = launcher.to_str().expect("a plain name");
-    let up = Up::try_start(&place, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
-    let told = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
-    assert!(told.contains("without a node: node-06"), "{told}");
+    let up = TestCluster::try_start(&place, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
+    let log_text = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
+    assert!(log_text.contains("without a node: node-06"), "{log_text}");
     wait_until(&up, "node-05 serves, and what was left is kept", |status| {
         status["nodes"][4]["state"] == "up" && node.join("target.lost/superblock").exists()
     });
@@ -127,32 +133,32 @@ fn a_cluster_starts_with_a_damaged_target_and_without_a_node_that_cannot() {
 }
 
 #[test]
-fn a_node_that_is_taken_out_serves_nobody_is_not_started_again_and_returns_when_it_is_let_in() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
+fn out_node_idles_until_returned_to_service() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
     let client = up.client(0, "outside");
     let (body, pid) = (Pattern::new(1, 3 << 20), up.node_pids(&[7]));
-    let says = |what| {
-        let began = Instant::now();
+    let log_contains = |what| {
+        let started = Instant::now();
         while !up.log("node-07").contains(what) {
-            assert!(began.elapsed() < HEALED_WITHIN, "{what}: {}", up.log("node-07"));
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "{what}: {}", up.log("node-07"));
             std::thread::sleep(Duration::from_millis(50));
         }
     };
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client.put("before", body).await.expect("put");
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let command = ClusterCommand::SetNodeState { node: NodeId(7), state: NodeState::Out };
         metadata.cluster(command).await.expect("metadata").expect("taken out");
-        says("was taken out of the cluster");
+        log_contains("was taken out of the cluster");
         client.put("meanwhile", body).await.expect("put");
         client.get_compare("before", &body).await.expect("get");
     });
-    let mut let_in = Command::new(program());
-    let_in.args(["admin", "node", "return", "7", "--data"]).arg(&up.folder);
-    assert!(let_in.status().expect("the command").success());
-    says("was let in again");
+    let mut readmit = Command::new(program());
+    readmit.args(["admin", "node", "return", "7", "--data"]).arg(&up.dir);
+    assert!(readmit.status().expect("the command").success());
+    log_contains("was let in again");
     wait_until(&up, "whole again", |status| is_full(status) && status["nodes"][6]["state"] == "up");
     assert_eq!(up.node_pids(&[7]), pid, "the same process all the time");
     block_on(async {
@@ -161,32 +167,32 @@ fn a_node_that_is_taken_out_serves_nobody_is_not_started_again_and_returns_when_
 }
 
 #[test]
-fn a_node_waits_for_its_only_disk_makes_none_that_is_not_mounted_and_misses_one_that_got_another_id() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
+fn node_handles_missing_unmounted_and_renumbered_disks() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
     let [config_file, log, mounted, elsewhere, unmounted] =
         ["node.toml", "node.log", "disk-21", "elsewhere", "disk-22"].map(|name| place.path().join(name));
-    let mut file: NodeFile = config::read(&up.folder.join("node-01/config.toml")).expect("a node's file");
+    let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
     file.targets = vec![target(21, &mounted, 128 << 20), target(22, &unmounted, 1 << 60)];
-    let start = |file: &NodeFile, says: &str| {
+    let start = |file: &NodeFile, log_contains: &str| {
         config::write_private(&config_file, file).expect("its file");
-        let told = std::fs::File::create(&log).expect("its log");
+        let log_text = std::fs::File::create(&log).expect("its log");
         let mut node = Command::new(program());
         node.arg("node")
             .arg("--config")
             .arg(&config_file)
-            .stdout(told.try_clone().expect("a file"))
-            .stderr(told);
+            .stdout(log_text.try_clone().expect("a file"))
+            .stderr(log_text);
         let node = Process(node.spawn().expect("it starts"));
-        (node, wait_for(&log, says))
+        (node, wait_for(&log, log_contains))
     };
     let end = |mut node: Process| {
         signal(&[node.0.id()], "-TERM");
         assert!(node.0.wait().expect("it ends").success());
     };
-    let (node, told) = start(&file, READY_LINE);
-    assert!(told.contains("is its disk mounted?") && !unmounted.exists(), "{told}");
+    let (node, log_text) = start(&file, READY_LINE);
+    assert!(log_text.contains("is its disk mounted?") && !unmounted.exists(), "{log_text}");
     end(node);
 
     std::fs::rename(&mounted, &elsewhere).expect("not mounted");
@@ -206,41 +212,41 @@ fn a_node_waits_for_its_only_disk_makes_none_that_is_not_mounted_and_misses_one_
     assert!(!copied.0.wait().expect("it ends").success() && !new.exists());
     file.listen = moved;
     let (node, _) = start(&file, READY_LINE);
-    let told = wait_for(&log, "does not name this target");
-    assert!(told.contains("target_id=t21"), "{told}");
+    let log_text = wait_for(&log, "does not name this target");
+    assert!(log_text.contains("target_id=t21"), "{log_text}");
     end(node);
 }
 
-fn target(id: u32, folder: &Path, capacity: u64) -> TargetSection {
-    let (folder, capacity) = (folder.join("tenfour"), ByteSize(capacity));
-    TargetSection { id, folder, capacity, replace_lost: false }
+fn target(id: u32, dir: &Path, capacity: u64) -> TargetSection {
+    let (dir, capacity) = (dir.join("tenfour"), ByteSize(capacity));
+    TargetSection { id, folder: dir, capacity, replace_lost: false }
 }
 
 #[test]
-fn a_node_is_up_with_the_disks_that_are_open_and_one_that_takes_long_is_late() {
+fn node_is_up_while_slow_disk_is_still_opening() {
     if Command::new("strace").arg("-V").output().is_err() {
         assert!(std::env::var_os("CI").is_none(), "strace is missing: run ./check, which installs it");
         eprintln!("SKIPPED: strace is missing");
         return;
     }
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
     let [config_file, log, open, slow] =
         ["node.toml", "node.log", "disk-21", "disk-22"].map(|name| place.path().join(name));
-    let mut file: NodeFile = config::read(&up.folder.join("node-01/config.toml")).expect("a node's file");
+    let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", free_ports(1))]);
     file.targets = vec![target(21, &open, 128 << 20), target(22, &slow, 128 << 20)];
     config::write_private(&config_file, &file).expect("its file");
     let start = |mut command: Command| {
-        let told = std::fs::File::create(&log).expect("its log");
+        let log_text = std::fs::File::create(&log).expect("its log");
         command.arg("node").arg("--config").arg(&config_file);
-        command.stdout(told.try_clone().expect("a file")).stderr(told);
+        command.stdout(log_text.try_clone().expect("a file")).stderr(log_text);
         let node = Process(command.spawn().expect("it starts"));
         wait_for(&log, READY_LINE);
         node
     };
     let mut node = start(Command::new(program()));
-    let add = Command::new(program()).args(["admin", "node", "add", "2", "--data"]).arg(&up.folder).output();
+    let add = Command::new(program()).args(["admin", "node", "add", "2", "--data"]).arg(&up.dir).output();
     let add = add.expect("the command");
     assert!(add.status.success(), "{}", String::from_utf8_lossy(&add.stderr));
     signal(&[node.0.id()], "-TERM");
@@ -255,8 +261,11 @@ fn a_node_is_up_with_the_disks_that_are_open_and_one_that_takes_long_is_late() {
         status["nodes"][1]["state"] == "up"
             && status["disks_out"].as_array().is_some_and(|out| !out.is_empty())
     });
-    let told = status["disks_out"][0].as_str().expect("a text");
-    assert!(told.starts_with("t22 of n2 in ") && told.contains("disk-22/tenfour (late: "), "{told}");
+    let log_text = status["disks_out"][0].as_str().expect("a text");
+    assert!(
+        log_text.starts_with("t22 of n2 in ") && log_text.contains("disk-22/tenfour (late: "),
+        "{log_text}"
+    );
     let children = format!("/proc/{0}/task/{0}/children", strace.0.id());
     let children = std::fs::read_to_string(children).expect("the node");
     let traced: Vec<u32> = children.split_whitespace().map(|pid| pid.parse().expect("a number")).collect();
@@ -265,34 +274,34 @@ fn a_node_is_up_with_the_disks_that_are_open_and_one_that_takes_long_is_late() {
 
 /// What a process has logged, once that says `what`.
 fn wait_for(log: &Path, what: &str) -> String {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        let told = std::fs::read_to_string(log).expect("a log");
-        if told.contains(what) {
-            return told;
+        let log_text = std::fs::read_to_string(log).expect("a log");
+        if log_text.contains(what) {
+            return log_text;
         }
-        assert!(began.elapsed() < HEALED_WITHIN, "{what}: {told}");
+        assert!(started.elapsed() < REPAIR_TIMEOUT, "{what}: {log_text}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn a_metadata_replica_that_is_wiped_votes_again_unasked_and_another_may_go_then() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
+fn wiped_replica_rejoins_and_another_can_fail() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
     let client = up.client(0, "metadata");
     let body = Pattern::new(3, 70_000);
     block_on(async {
         client.create_bucket().await.expect("bucket");
         client.put("before", body).await.expect("put");
     });
-    wipe(&up.folder.join("meta-2"));
-    let began = Instant::now();
+    wipe(&up.dir.join("meta-2"));
+    let started = Instant::now();
     while !up.log("meta-2").contains("this replica has its place in every group id=4") {
-        assert!(began.elapsed() < HEALED_WITHIN, "{}", up.log("meta-2"));
+        assert!(started.elapsed() < REPAIR_TIMEOUT, "{}", up.log("meta-2"));
         std::thread::sleep(Duration::from_millis(100));
     }
-    println!("three replicas vote again after {:?}", began.elapsed());
+    println!("three replicas vote again after {:?}", started.elapsed());
     let all_vote = |status: &serde_json::Value| {
         let groups = status["metadata_groups"].as_array().expect("groups");
         groups.iter().all(|group| group["voters"] == "3 of 3")
@@ -302,17 +311,17 @@ fn a_metadata_replica_that_is_wiped_votes_again_unasked_and_another_may_go_then(
     let hung = up.pids_of("meta-3");
     signal(&hung, "-STOP");
     block_on(async {
-        soon(async || client.get_compare("before", &body).await).await;
-        soon(async || client.put("after", body).await).await;
+        eventually(async || client.get_compare("before", &body).await).await;
+        eventually(async || client.put("after", body).await).await;
         client.get_compare("after", &body).await.expect("get");
     });
     signal(&hung, "-CONT");
 }
 
 /// Flips a bit in every third block of a target's records, as a bad disk would, and says how many.
-fn rot(folder: &Path) -> usize {
+fn corrupt(dir: &Path) -> usize {
     let mut flipped = 0;
-    for entry in std::fs::read_dir(folder).expect("the target").flatten() {
+    for entry in std::fs::read_dir(dir).expect("the target").flatten() {
         if !entry.file_name().to_string_lossy().starts_with("segment-") {
             continue;
         }
@@ -330,17 +339,17 @@ fn rot(folder: &Path) -> usize {
 
 /// Nodes verify what a gateway fetches, or leave that to it, by the level of their cluster.
 #[test]
-fn bits_that_rotted_are_mended_when_a_client_reads_them_at_an_older_level_and_at_the_newest() {
+fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
     for level in [VERIFY_AT_READER.0 - 1, Level::NEWEST.0] {
-        let place = TestFolder::new();
-        let up = Up::start(&place, 1, &["--level", &level.to_string()]);
+        let place = TestDirectory::new();
+        let up = TestCluster::start(&place, 1, &["--level", &level.to_string()]);
         let (client, body) = (up.client(0, "rotten"), Pattern::new(1, 35 << 20));
         block_on(async {
             client.create_bucket().await.expect("bucket");
             client.put("object", body).await.expect("put");
         });
         for node in 2..=5 {
-            assert!(rot(&up.folder.join(format!("node-{node:02}/target"))) > 20);
+            assert!(corrupt(&up.dir.join(format!("node-{node:02}/target"))) > 20);
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
         wait_until(&up, "mended", |status| {
@@ -351,9 +360,9 @@ fn bits_that_rotted_are_mended_when_a_client_reads_them_at_an_older_level_and_at
 }
 
 #[test]
-fn bits_that_rotted_on_four_nodes_are_found_by_a_scrub_and_mended() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
+fn scrub_finds_and_repairs_bit_rot_on_four_nodes() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
     let client = up.client(0, "scrubbed");
     block_on(async {
         client.create_bucket().await.expect("bucket");
@@ -364,14 +373,14 @@ fn bits_that_rotted_on_four_nodes_are_found_by_a_scrub_and_mended() {
     let rebuilt = |status: &serde_json::Value| status["repair"]["shards_rebuilt"].as_u64().expect("a number");
     let before = rebuilt(&wait_until(&up, "at first", is_full));
     let flipped: Vec<usize> =
-        (2..=5).map(|node| rot(&up.folder.join(format!("node-{node:02}/target")))).collect();
+        (2..=5).map(|node| corrupt(&up.dir.join(format!("node-{node:02}/target")))).collect();
     assert!(flipped.iter().all(|count| *count > 20), "{flipped:?}");
     let admin = |command: &str| {
-        let output = Command::new(program()).args(["admin", command, "--data"]).arg(&up.folder).output();
+        let output = Command::new(program()).args(["admin", command, "--data"]).arg(&up.dir).output();
         let output = output.expect(command);
-        let told = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert!(output.status.success(), "{command}: {told}{}", String::from_utf8_lossy(&output.stderr));
-        told
+        let log_text = String::from_utf8_lossy(&output.stdout).into_owned();
+        assert!(output.status.success(), "{command}: {log_text}{}", String::from_utf8_lossy(&output.stderr));
+        log_text
     };
     println!("{}", admin("scrub"));
     let status = status(&up);
@@ -383,6 +392,6 @@ fn bits_that_rotted_on_four_nodes_are_found_by_a_scrub_and_mended() {
     let stripes: u64 =
         verified.split_whitespace().next().and_then(|word| word.parse().ok()).expect("a number");
     // More than the scrubs found may be mended: repair of one node reads on others, and finds what is damaged there.
-    let mended = rebuilt(&status) - before;
-    assert!((21..=4 * stripes).contains(&mended), "nothing good is rebuilt: {mended}, {verified}");
+    let repaired = rebuilt(&status) - before;
+    assert!((21..=4 * stripes).contains(&repaired), "nothing good is rebuilt: {repaired}, {verified}");
 }

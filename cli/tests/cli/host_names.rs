@@ -2,7 +2,7 @@
 //!
 //! Each process has a file of the test's own in the place of `/etc/hosts`, and asks nobody else for names. Only root can do that.
 
-use crate::common::{Process, TestFolder, block_on, free_ports, program, signal, soon};
+use crate::common::{Process, TestDirectory, block_on, eventually, free_ports, program, signal};
 use std::fs::File;
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,20 +12,20 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 
 /// However slow the machine is.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 /// Puts the files in their places, and becomes the program.
-const INSIDE: &str =
+const NAMESPACE_SCRIPT: &str =
     "mount --bind \"$0\" /etc/hosts && mount --bind \"$1\" /etc/nsswitch.conf && shift && exec \"$@\"";
 
 /// The cluster's files, and the ports of its processes.
 struct HostFiles {
-    folder: TestFolder,
+    dir: TestDirectory,
     ports: u16,
 }
 
 impl HostFiles {
     fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
     fn write(&self, name: &str, text: &str) {
@@ -34,13 +34,13 @@ impl HostFiles {
     }
 
     /// From now on these are where they are.
-    fn hosts(&self, others: &str) {
+    fn write_hosts(&self, others: &str) {
         self.write("hosts", &format!("127.0.0.1 localhost\n{others}"));
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new("unshare");
-        command.args(["--mount", "--propagation", "private", "sh", "-c", INSIDE]);
+        command.args(["--mount", "--propagation", "private", "sh", "-c", NAMESPACE_SCRIPT]);
         command.args([self.path("hosts"), self.path("nsswitch")]).arg(program()).args(arguments);
         command.stdin(Stdio::null());
         command
@@ -63,25 +63,25 @@ impl HostFiles {
         self.wait_for(role, || self.log(role).contains("tenfour: ready"));
     }
 
-    fn wait_for(&self, what: &str, is_so: impl Fn() -> bool) {
-        let began = Instant::now();
-        while !is_so() {
+    fn wait_for(&self, what: &str, condition: impl Fn() -> bool) {
+        let started = Instant::now();
+        while !condition() {
             let logs =
                 ["meta.log", "node.log", "gateway.log"].map(|log| std::fs::read_to_string(self.path(log)));
-            assert!(began.elapsed() < PATIENCE, "{what}: {logs:?}");
+            assert!(started.elapsed() < TIMEOUT, "{what}: {logs:?}");
             std::thread::sleep(Duration::from_millis(100));
         }
     }
 
     /// What the gateway says of itself.
     fn readiness(&self) -> String {
-        let ask = || {
+        let probe = || {
             let mut stream = TcpStream::connect(("127.0.0.1", self.ports + 2))?;
             stream.write_all(b"GET /-/ready HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n")?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).map(|_| answer)
+            let mut response = String::new();
+            stream.read_to_string(&mut response).map(|_| response)
         };
-        ask().unwrap_or_default()
+        probe().unwrap_or_default()
     }
 }
 
@@ -92,9 +92,9 @@ fn stop(mut process: Process) {
 }
 
 fn cluster() -> HostFiles {
-    let place = HostFiles { folder: TestFolder::new(), ports: free_ports(3) };
+    let place = HostFiles { dir: TestDirectory::new(), ports: free_ports(3) };
     let (root, meta, node, gateway) =
-        (place.folder.path().display(), place.ports, place.ports + 1, place.ports + 2);
+        (place.dir.path().display(), place.ports, place.ports + 1, place.ports + 2);
     place.write("nsswitch", "hosts: files\n");
     place.write("key", &"5e".repeat(32));
     place.write("credentials", "access_key = 'names-root'\nsecret_key = 'names-secret-key'\n");
@@ -115,18 +115,18 @@ fn cluster() -> HostFiles {
 }
 
 #[test]
-fn names_are_waited_for_and_looked_up_again_when_their_hosts_have_moved() {
+fn host_names_are_awaited_and_resolved_again_after_move() {
     if !rustix::process::geteuid().is_root() {
         assert!(std::env::var_os("TENFOUR_MUST_RUN").is_none(), "only root can mount a file");
         eprintln!("SKIPPED: only root can mount a file");
         return;
     }
     let place = cluster();
-    place.hosts("");
+    place.write_hosts("");
     let config = place.path("meta").display().to_string();
     let early = place.command(&["meta", "--config", &config]).output().expect("it runs");
-    let told = String::from_utf8_lossy(&early.stderr);
-    assert!(told.contains("listen: the host name \"meta-1.localhost\" is not known"), "{told}");
+    let stderr = String::from_utf8_lossy(&early.stderr);
+    assert!(stderr.contains("listen: the host name \"meta-1.localhost\" is not known"), "{stderr}");
     let (node, gateway) = (place.start("node"), place.start("gateway"));
     for role in ["node", "gateway"] {
         place.wait_for("why it waits", || {
@@ -135,13 +135,14 @@ fn names_are_waited_for_and_looked_up_again_when_their_hosts_have_moved() {
     }
     assert!(place.readiness().starts_with("HTTP/1.1 503"), "{}", place.readiness());
 
-    place.hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
+    place.write_hosts("127.0.0.1 meta-1.localhost node-1.localhost\n");
     let meta = place.start("meta");
     place.wait_until_ready("meta");
     place.wait_until_ready("node");
     let config = place.path("node").display().to_string();
-    let laid = place.command(&["admin", "lay-groups", "--config", &config]).output().expect("it runs");
-    assert!(laid.status.success(), "{laid:?}");
+    let groups_created =
+        place.command(&["admin", "lay-groups", "--config", &config]).output().expect("it runs");
+    assert!(groups_created.status.success(), "{groups_created:?}");
     place.wait_for("it is ready", || place.readiness().starts_with("HTTP/1.1 200"));
     let client = S3::new(
         &format!("http://127.0.0.1:{}", place.ports + 2),
@@ -152,23 +153,23 @@ fn names_are_waited_for_and_looked_up_again_when_their_hosts_have_moved() {
     );
     let (client, object) = (client.expect("a client"), Pattern::new(1, 300_000));
     block_on(async {
-        soon(async || client.create_bucket().await).await;
-        soon(async || client.put("object", object).await).await;
+        eventually(async || client.create_bucket().await).await;
+        eventually(async || client.put("object", object).await).await;
     });
 
     stop(node);
-    place.hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
+    place.write_hosts("127.0.0.1 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
     let node = place.start("node");
     place.wait_until_ready("node");
-    block_on(soon(async || client.get_compare("object", &object).await));
+    block_on(eventually(async || client.get_compare("object", &object).await));
 
     stop(meta);
-    place.hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
+    place.write_hosts("127.0.0.3 meta-1.localhost\n127.0.0.2 node-1.localhost\n");
     let meta = place.start("meta");
     place.wait_until_ready("meta");
     block_on(async {
-        soon(async || client.put("after", object).await).await;
-        soon(async || client.get_compare("after", &object).await).await;
+        eventually(async || client.put("after", object).await).await;
+        eventually(async || client.get_compare("after", &object).await).await;
     });
     for process in [gateway, node, meta] {
         stop(process);

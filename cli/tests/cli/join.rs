@@ -1,7 +1,7 @@
 //! A cluster on hosts with files of their own, of which all metadata replicas are lost for good, one after the other: machines with other addresses take
 //! their places by one command each, and nobody's file is edited.
 
-use crate::common::{Process, TestFolder, block_on, program, signal, soon};
+use crate::common::{Process, TestDirectory, block_on, eventually, program, signal};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -13,7 +13,7 @@ use tenfour_daemon::connect::connect;
 use tenfour_types::MetaGroupId;
 
 /// However slow the machine is.
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// `ETC` is the folder of a host's own files.
 const FILE: &str = r#"
@@ -44,11 +44,11 @@ node = { disks = ["ETC/disk-1"], capacity = "256MiB", listen = ["127.78.0.4:9201
 gateway = true
 "#;
 
-struct Hosts(TestFolder);
+struct Hosts(TestDirectory);
 
 impl Hosts {
     fn new() -> Self {
-        let place = Self(TestFolder::new());
+        let place = Self(TestDirectory::new());
         for host in ["meta-1", "meta-2", "meta-3", "store"] {
             let etc = place.etc(host);
             fs::create_dir(&etc).expect("its folder");
@@ -78,46 +78,49 @@ impl Hosts {
 
     fn wait_until_ready(&self, host: &str, role: &str) {
         let log = self.etc(host).join(format!("{role}.log"));
-        until(|| fs::read_to_string(&log).is_ok_and(|text| text.contains("tenfour: ready")), &log);
+        wait_until(|| fs::read_to_string(&log).is_ok_and(|text| text.contains("tenfour: ready")), &log);
     }
 
     /// Brings a machine in at the next address.
-    fn join(&self, host: &str, number: u32, by: &str, token: &str, more: &[&str]) -> Output {
+    fn join(&self, host: &str, number: u32, via: &str, token: &str, extra_args: &[&str]) -> Output {
         let (into, address) = (self.etc(host).display().to_string(), format!("127.78.0.{number}"));
         let mut command = Command::new(program());
-        command.args(["join", by, "--host", host, "--into", &into, "--address", &address]).args(more);
+        command.args(["join", via, "--host", host, "--into", &into, "--address", &address]).args(extra_args);
         command.env("TENFOUR_TOKEN", token).output().expect("it runs")
     }
 
     /// Waits until these replicas vote, as a command says that has the file of the host that was there from the beginning.
     fn wait_for_voters(&self, voters: &[u64]) {
         let file = self.etc("store").join("cluster.toml");
-        let is_so = || {
+        let condition = || {
             block_on(async {
                 let mut section = read_cluster_section(&file).expect("its file");
                 section.add_known_replicas(&file);
                 let status = connect(&section).await.ok()?.status().await.ok()?;
                 let votes =
                     |group| status.group(MetaGroupId(group)).is_some_and(|view| view.voters == voters);
-                Some(votes(0) && votes(1) && status.losses_survived() == Some(1))
+                Some(votes(0) && votes(1) && status.tolerated_failures() == Some(1))
             })
         };
-        until(|| is_so() == Some(true), &self.etc("store").join("node.log"));
+        wait_until(|| condition() == Some(true), &self.etc("store").join("node.log"));
     }
 
     /// Waits until the host of node and gateway has noted exactly these addresses.
-    fn wait_for_note(&self, last: &[u32]) {
-        let note = self.etc("store").join("metadata-replicas");
-        let wanted: BTreeSet<String> = last.iter().map(|last| format!("127.78.0.{last}:9101")).collect();
-        let noted = || fs::read_to_string(&note).unwrap_or_default();
-        until(|| noted().lines().skip(1).map(str::to_owned).collect::<BTreeSet<_>>() == wanted, &note);
+    fn wait_for_cached_replicas(&self, last: &[u32]) {
+        let cache_file = self.etc("store").join("metadata-replicas");
+        let requested: BTreeSet<String> = last.iter().map(|last| format!("127.78.0.{last}:9101")).collect();
+        let cached = || fs::read_to_string(&cache_file).unwrap_or_default();
+        wait_until(
+            || cached().lines().skip(1).map(str::to_owned).collect::<BTreeSet<_>>() == requested,
+            &cache_file,
+        );
     }
 }
 
-fn until(is_so: impl Fn() -> bool, shown: &Path) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "{}", fs::read_to_string(shown).unwrap_or_default());
+fn wait_until(condition: impl Fn() -> bool, shown: &Path) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{}", fs::read_to_string(shown).unwrap_or_default());
         std::thread::sleep(Duration::from_millis(200));
     }
 }
@@ -129,12 +132,12 @@ fn admin(arguments: &[&str], file: &str) -> String {
     String::from_utf8(output.stdout).expect("text").trim().to_owned()
 }
 
-fn told(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     String::from_utf8_lossy(&[&output.stdout[..], &output.stderr].concat()).into_owned()
 }
 
 #[test]
-fn every_metadata_replica_is_lost_and_replaced_and_nobody_edits_a_file() {
+fn all_replicas_are_replaced_without_editing_files() {
     let hosts = Hosts::new();
     let names = ["meta-1", "meta-2", "meta-3"];
     let [first, second, third] = names.map(|host| hosts.start(host, "meta"));
@@ -147,27 +150,30 @@ fn every_metadata_replica_is_lost_and_replaced_and_nobody_edits_a_file() {
     let client = S3::new("http://127.78.0.4:9000", "us-east-1", "joined", "join-root", "join-secret-key");
     let (client, object) = (client.expect("a client"), Pattern::new(3, 300_000));
     block_on(async {
-        soon(async || client.create_bucket().await).await;
-        soon(async || client.put("object", object).await).await;
+        eventually(async || client.create_bucket().await).await;
+        eventually(async || client.put("object", object).await).await;
     });
 
     // Who has no token that counts is given nothing.
     let revoked = admin(&["token", "create"], &hosts.file("meta-1"));
     admin(&["token", "revoke", &revoked], &hosts.file("meta-2"));
-    let refused = hosts.join("new-node", 5, "127.78.0.3", &revoked, &[]);
-    assert!(!refused.status.success() && told(&refused).contains("revoked"), "{refused:?}");
+    let rejected = hosts.join("new-node", 5, "127.78.0.3", &revoked, &[]);
+    assert!(!rejected.status.success() && output_text(&rejected).contains("revoked"), "{rejected:?}");
     let foreign = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
-    assert!(!foreign.status.success() && told(&foreign).contains("does not know this token"), "{foreign:?}");
+    assert!(
+        !foreign.status.success() && output_text(&foreign).contains("does not know this token"),
+        "{foreign:?}"
+    );
     assert!(!hosts.etc("new-node").exists());
 
     let token = admin(&["token", "create", "--for", "30min", "--roles", "meta,node"], &hosts.file("meta-1"));
     let listed = admin(&["token", "list"], &hosts.file("meta-1"));
     assert!(listed.contains(&token[..16]) && !listed.contains(&token[16..]), "{listed}");
     let gateway_too = hosts.join("new-node", 5, "127.78.0.1", &token, &["--roles", "node,gateway"]);
-    assert!(told(&gateway_too).contains("not for gateway"), "{gateway_too:?}");
+    assert!(output_text(&gateway_too).contains("not for gateway"), "{gateway_too:?}");
     let disk = hosts.etc("new-node").join("disk-7").display().to_string();
     let joined = hosts.join("new-node", 5, "127.78.0.1", &token, &["--disks", &disk, "--capacity", "256MiB"]);
-    assert!(joined.status.success() && told(&joined).contains("host 5"), "{joined:?}");
+    assert!(joined.status.success() && output_text(&joined).contains("host 5"), "{joined:?}");
     let new_node = hosts.start("new-node", "node");
     hosts.wait_until_ready("new-node", "node");
     admin(&["node", "add", "5"], &hosts.file("new-node"));
@@ -179,14 +185,14 @@ fn every_metadata_replica_is_lost_and_replaced_and_nobody_edits_a_file() {
         (second, "meta-2", "127.78.0.3", [3, 6, 7]),
         (third, "3", "127.78.0.6", [6, 7, 8]),
     ];
-    for ((old, gone, by, voters), number) in losses.into_iter().zip(6..) {
+    for ((old, lost, via, voters), number) in losses.into_iter().zip(6..) {
         drop(old);
         let host = format!("new-meta-{number}");
-        let joined = hosts.join(&host, number, by, &token, &["--replace", gone]);
+        let joined = hosts.join(&host, number, via, &token, &["--replace", lost]);
         assert!(joined.status.success(), "{joined:?}");
         replicas.push(hosts.start(&host, "meta"));
         hosts.wait_for_voters(&voters);
-        hosts.wait_for_note(&voters.map(|id| id as u32));
+        hosts.wait_for_cached_replicas(&voters.map(|id| id as u32));
     }
     let table = read_table(Path::new(&hosts.file("store"))).expect("its file");
     assert_eq!(table["host"].as_array().map(Vec::len), Some(2), "it is as it was");
@@ -201,8 +207,8 @@ fn every_metadata_replica_is_lost_and_replaced_and_nobody_edits_a_file() {
     let gateway = hosts.start("store", "gateway");
     hosts.wait_until_ready("store", "gateway");
     block_on(async {
-        soon(async || client.get_compare("object", &object).await).await;
-        soon(async || client.put("after", object).await).await;
+        eventually(async || client.get_compare("object", &object).await).await;
+        eventually(async || client.put("after", object).await).await;
     });
     drop((gateway, node, new_node, replicas));
 }

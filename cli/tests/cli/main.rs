@@ -1,17 +1,17 @@
-//! Tests of the `tenfour` binary. Most run a real cluster; `common::TestFolder` lets only one run at a time.
+//! Tests of the `tenfour` binary. Most run a real cluster; `common::TestDirectory` lets only one run at a time.
 
 mod bench;
 mod cluster;
 mod common;
 mod fabric;
 mod faults;
-mod figures;
 mod full;
 mod growth;
 mod heal;
 mod host_names;
 mod join;
 mod messages;
+mod metrics;
 mod one_file;
 mod operators;
 mod quotas;

@@ -10,14 +10,14 @@ use std::process::{Command, Stdio};
 const CLUSTER: &str = "[cluster]\nid = '00000000000000000000000000000001'\nmetadata = ['127.0.0.1:1']\n";
 
 /// Runs it to its end, which has to be an error, and returns what it said.
-fn refused(arguments: &[&str]) -> String {
+fn run_expecting_failure(arguments: &[&str]) -> String {
     let output = Command::new(program()).args(arguments).stdin(Stdio::null()).output().expect("it runs");
     assert!(!output.status.success(), "{arguments:?}");
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
 #[test]
-fn an_error_of_the_system_says_which_file_or_folder_it_is_about() {
+fn io_errors_name_the_path() {
     let place = tempfile::tempdir().expect("a temporary folder");
     let path = |name: &str| place.path().join(name).display().to_string();
     let (key, file) = (path("cluster.key"), path("a-file"));
@@ -33,12 +33,12 @@ fn an_error_of_the_system_says_which_file_or_folder_it_is_about() {
     };
     let target = "[[target]]\nid = 1\nfolder = '/tmp'\ncapacity = '1GiB'";
     let node = configured("node", &format!("id = 1\nlisten = ['127.0.0.1:0']\n{target}"), &below);
-    let meta = |folder: &str| {
-        format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{folder}'\npeers = {{ 1 = '127.0.0.1:1' }}")
+    let meta = |dir: &str| {
+        format!("id = 1\nlisten = '127.0.0.1:0'\nfolder = '{dir}'\npeers = {{ 1 = '127.0.0.1:1' }}")
     };
     let replica = configured("meta", &meta(&below), &key);
-    let founder = format!("bootstrap = true\ncredentials_file = '{below}'\n{}", meta(&path("replica")));
-    let founder = configured("founder", &founder, &key);
+    let bootstrap = format!("bootstrap = true\ncredentials_file = '{below}'\n{}", meta(&path("replica")));
+    let bootstrap = configured("founder", &bootstrap, &key);
     let gateway = "listen = '127.0.0.1:0'";
     let tls = format!("{gateway}\ntls = {{ certificate = '{below}', key = '{key}' }}");
     let tls = configured("tls", &tls, &key);
@@ -51,23 +51,23 @@ fn an_error_of_the_system_says_which_file_or_folder_it_is_about() {
         &["admin", "restore-metadata", "--data", &below],
         &["admin", "user", "list", "--config", &node],
         &["meta", "--config", &replica],
-        &["meta", "--config", &founder],
+        &["meta", "--config", &bootstrap],
         &["gateway", "--config", &tls],
         &["gateway", "--config", &counters],
     ] {
-        let said = refused(arguments);
-        assert!(said.contains(&below), "{arguments:?}: {said}");
+        let stderr = run_expecting_failure(arguments);
+        assert!(stderr.contains(&below), "{arguments:?}: {stderr}");
     }
 }
 
 #[test]
-fn an_address_that_is_none_names_its_option() {
-    let said = refused(&["up", "--s3", "10.0.0:9000"]);
-    assert!(said.contains("--s3") && said.contains("write it like"), "{said}");
+fn invalid_address_error_names_its_option() {
+    let stderr = run_expecting_failure(&["up", "--s3", "10.0.0:9000"]);
+    assert!(stderr.contains("--s3") && stderr.contains("write it like"), "{stderr}");
 }
 
 /// What it says when nothing is there, with its log where the journal is believed to be.
-fn said_to(log: &Path, journal: &str) -> String {
+fn stderr_with_journal(log: &Path, journal: &str) -> String {
     let stderr = File::create(log).expect("the log");
     let mut command = Command::new(program());
     command.args(["node", "--config", "/no/such/file"]).env("JOURNAL_STREAM", journal).stderr(stderr);
@@ -76,36 +76,36 @@ fn said_to(log: &Path, journal: &str) -> String {
 }
 
 #[test]
-fn what_goes_to_the_journal_has_its_priority_and_nothing_else_has() {
+fn only_journal_output_has_priority_prefix() {
     let place = tempfile::tempdir().expect("a temporary folder");
     let log = place.path().join("log");
     let is = File::create(&log).and_then(|log| log.metadata()).expect("the log");
-    let said = said_to(&log, &format!("{}:{}", is.dev(), is.ino()));
-    assert!(said.starts_with("<3>tenfour: cannot read /no/such/file"), "{said}");
+    let stderr = stderr_with_journal(&log, &format!("{}:{}", is.dev(), is.ino()));
+    assert!(stderr.starts_with("<3>tenfour: cannot read /no/such/file"), "{stderr}");
     // A child inherits the variable, and its standard error is elsewhere.
-    let said = said_to(&log, &format!("{}:{}", is.dev(), is.ino() + 1));
-    assert!(said.starts_with("tenfour: cannot read /no/such/file"), "{said}");
+    let stderr = stderr_with_journal(&log, &format!("{}:{}", is.dev(), is.ino() + 1));
+    assert!(stderr.starts_with("tenfour: cannot read /no/such/file"), "{stderr}");
 }
 
 #[test]
-fn a_command_whose_reader_has_gone_ends_as_others_do() {
+fn broken_pipe_gives_conventional_exit_status() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     let arguments = ["bench", "encode", "--shards", "4KiB", "--rounds", "1", "--milliseconds", "1"];
-    let (mut said, errors) = std::io::pipe().expect("a pipe");
+    let (mut stderr, errors) = std::io::pipe().expect("a pipe");
     let mut command = Command::new(program());
     command.args(arguments).stdin(Stdio::null()).stdout(writer).stderr(errors);
     drop(reader);
     let status = command.status().expect("it runs");
     drop(command);
     let mut text = String::new();
-    said.read_to_string(&mut text).expect("its errors");
+    stderr.read_to_string(&mut text).expect("its errors");
     // How far it is goes to standard error.
     let is_quiet = !text.contains("panicked") && !text.contains("Broken pipe");
     assert!(status.code() == Some(128 + libc::SIGPIPE) && is_quiet, "{status}: {text}");
 }
 
 #[test]
-fn the_doctor_fails_where_a_cluster_cannot_run() {
+fn doctor_fails_on_fatal_findings() {
     let place = tempfile::tempdir().expect("a temporary folder");
     let (host, config) = (place.path().join("host"), place.path().join("node.toml"));
     std::fs::create_dir_all(host.join("etc")).expect("a folder that stands for a host");
@@ -121,14 +121,14 @@ fn the_doctor_fails_where_a_cluster_cannot_run() {
         let output = command.stdin(Stdio::null()).output().expect("it runs");
         (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
-    let (status, said) = doctor(&[]);
-    assert_eq!(status, Some(0), "{said}");
-    assert_eq!(doctor(&["--strict"]).0, Some(1), "there are warnings: {said}");
+    let (status, stderr) = doctor(&[]);
+    assert_eq!(status, Some(0), "{stderr}");
+    assert_eq!(doctor(&["--strict"]).0, Some(1), "there are warnings: {stderr}");
     std::fs::write(host.join("etc/fstab"), "LABEL=disk-1 /mnt/disk-1 ext4 noatime 0 2\n").expect("a table");
-    let (status, said) = doctor(&["--fix"]);
-    assert_eq!(status, Some(1), "{said}");
-    assert!(said.lines().any(|line| line == "mount /mnt/disk-1"), "{said}");
-    let (_, told) = doctor(&["--json"]);
-    let told: serde_json::Value = serde_json::from_str(&told).expect("JSON");
-    assert_eq!(told["findings"][0]["about"], "disks", "{told}");
+    let (status, stderr) = doctor(&["--fix"]);
+    assert_eq!(status, Some(1), "{stderr}");
+    assert!(stderr.lines().any(|line| line == "mount /mnt/disk-1"), "{stderr}");
+    let (_, reported) = doctor(&["--json"]);
+    let reported: serde_json::Value = serde_json::from_str(&reported).expect("JSON");
+    assert_eq!(reported["findings"][0]["about"], "disks", "{reported}");
 }

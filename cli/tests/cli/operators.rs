@@ -1,6 +1,6 @@
 //! What operators and their load balancers meet at a cluster that runs: gateways that start, stop and fail to, and commands.
 
-use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
+use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, program, signal};
 use std::collections::BTreeMap;
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -12,34 +12,34 @@ use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, Credentials, GatewayFile};
 use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::cluster::BucketChange;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
 use tenfour_ops::now_ms;
 use tenfour_report::units::Period;
 use tenfour_types::LeaseId;
 
 /// However slow the machine is.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SSE: &str = "x-amz-server-side-encryption";
 const SSE_KEY: &str = "x-amz-server-side-encryption-aws-kms-key-id";
 
 /// A command with `--data`, and what it says.
-fn tenfour(up: &Up, arguments: &[&str]) -> Output {
+fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
     let mut command = Command::new(program());
-    command.args(arguments).arg("--data").arg(&up.folder).stdin(Stdio::null());
+    command.args(arguments).arg("--data").arg(&up.dir).stdin(Stdio::null());
     command.output().expect("it runs")
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     [&output.stdout, &output.stderr].map(|text| String::from_utf8_lossy(text)).concat()
 }
 
 /// The leases that hold garbage collection back, and whose they are.
-fn leases(up: &Up) -> BTreeMap<LeaseId, String> {
+fn leases(up: &TestCluster) -> BTreeMap<LeaseId, String> {
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         match metadata.cluster_query(ClusterQuery::Status).await.expect("an answer") {
-            ClusterAnswer::Status(status) => {
+            ClusterResponse::Status(status) => {
                 status.gateways().map(|(lease, name)| (lease, name.to_owned())).collect()
             }
             other => panic!("{other:?}"),
@@ -47,34 +47,34 @@ fn leases(up: &Up) -> BTreeMap<LeaseId, String> {
     })
 }
 
-fn ask(port: u16, path: &str) -> std::io::Result<String> {
+fn http_get(port: u16, path: &str) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
     stream.write_all(format!("GET {path} HTTP/1.1\r\nhost: x\r\nconnection: close\r\n\r\n").as_bytes())?;
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).map(|_| answer)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).map(|_| response)
 }
 
-fn wait_until(what: &str, is_so: impl Fn() -> bool) {
-    let began = Instant::now();
-    while !is_so() {
-        assert!(began.elapsed() < PATIENCE, "{what}");
+fn wait_until(what: &str, condition: impl Fn() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{what}");
         std::thread::sleep(Duration::from_millis(50));
     }
 }
 
 /// One more gateway of the cluster, beside those of `up`, and the file that it has.
-struct Another<'a> {
-    up: &'a Up,
-    place: &'a TestFolder,
+struct ExtraGateway<'a> {
+    up: &'a TestCluster,
+    test_dir: &'a TestDirectory,
 }
 
-impl Another<'_> {
+impl ExtraGateway<'_> {
     fn start(&self, change: impl FnOnce(&mut GatewayFile)) -> (Child, PathBuf) {
         let mut file: GatewayFile =
-            config::read(&self.up.folder.join("gateway-1/config.toml")).expect("a gateway's file");
+            config::read(&self.up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
         (file.name, file.counters) = (Some("another".to_owned()), None);
         change(&mut file);
-        let [path, log] = ["another.toml", "another.log"].map(|name| self.place.path().join(name));
+        let [path, log] = ["another.toml", "another.log"].map(|name| self.test_dir.path().join(name));
         config::write_private(&path, &file).expect("its file");
         let mut command = Command::new(program());
         command.arg("gateway").arg("--config").arg(path).stdin(Stdio::null()).stdout(Stdio::null());
@@ -91,18 +91,26 @@ impl Another<'_> {
 }
 
 #[test]
-fn the_console_is_where_it_is_wanted_and_s3_does_not_depend_on_it() {
-    let place = TestFolder::new();
+fn console_listens_as_configured_and_s3_is_independent() {
+    let test_dir = TestDirectory::new();
     let ports = free_ports(2);
-    let up = Up::start(&place, 1, &["--nodes", "1", "--console-listen", &format!("127.0.0.1:{ports}")]);
-    let serves = |port, path: &str| ask(port, path).is_ok_and(|answer| answer.starts_with("HTTP/1.1 200"));
+    let up = TestCluster::start(
+        &test_dir,
+        1,
+        &["--nodes", "1", "--console-listen", &format!("127.0.0.1:{ports}")],
+    );
+    let serves =
+        |port, path: &str| http_get(port, path).is_ok_and(|response| response.starts_with("HTTP/1.1 200"));
     wait_until("the console is served", || serves(ports, "/-/console/"));
     let status = tenfour(&up, &["status", "--json"]).stdout;
     let status: serde_json::Value = serde_json::from_slice(&status).expect("JSON");
-    assert!(status["health"]["sentence"].as_str().is_some_and(|told| told.ends_with('.')), "{status:#}");
+    assert!(
+        status["health"]["sentence"].as_str().is_some_and(|reported| reported.ends_with('.')),
+        "{status:#}"
+    );
 
     // Its file names the same console, whose port is taken.
-    let another = Another { up: &up, place: &place };
+    let another = ExtraGateway { up: &up, test_dir: &test_dir };
     let (child, log) = another.start(|file| file.listen = ([127, 0, 0, 1], ports + 1).into());
     let child = Process(child);
     wait_until("it serves without a console", || serves(ports + 1, "/-/ready"));
@@ -113,22 +121,22 @@ fn the_console_is_where_it_is_wanted_and_s3_does_not_depend_on_it() {
 }
 
 #[test]
-fn gateways_turn_clients_away_in_order_and_leave_nothing_behind() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
+fn gateways_drain_gracefully_and_release_leases() {
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let names = || leases(&up).into_values().collect::<Vec<_>>();
-    let (before, another) = (leases(&up), Another { up: &up, place: &place });
+    let (before, another) = (leases(&up), ExtraGateway { up: &up, test_dir: &test_dir });
 
     // The one that runs is disturbed by none of its own name, and its port is taken.
     let log = another.fail(|file| file.name = Some("gateway-1".to_owned()));
     assert!(log.contains("Another process has the port"), "{log}");
     assert_eq!(leases(&up), before);
     // This one finds out when it has its lease.
-    let taken = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = free_ports(1);
     let log = another.fail(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
-        file.rdma_listen = vec![format!("tcp:{}", taken.local_addr().expect("its address"))];
+        file.rdma_listen = vec![format!("tcp:{}", occupied.local_addr().expect("its address"))];
     });
     assert!(log.contains("is in use"), "{log}");
     assert_eq!(names(), ["gateway-1"]);
@@ -138,30 +146,34 @@ fn gateways_turn_clients_away_in_order_and_leave_nothing_behind() {
         file.drain = Period(Duration::from_secs(3600));
     });
     let mut child = Process(child);
-    let says = |status: &str, path: &str| ask(port, path).is_ok_and(|answer| answer.starts_with(status));
-    wait_until("it is ready", || says("HTTP/1.1 200", "/-/ready"));
+    let has_status =
+        |status: &str, path: &str| http_get(port, path).is_ok_and(|response| response.starts_with(status));
+    wait_until("it is ready", || has_status("HTTP/1.1 200", "/-/ready"));
     assert_eq!(names(), ["gateway-1", "another"]);
     signal(&[child.0.id()], "-TERM");
-    wait_until("it is not", || says("HTTP/1.1 503", "/-/ready"));
-    assert!(says("HTTP/1.1 200", "/-/health") && says("HTTP/1.1 403", "/"), "it serves all the same");
+    wait_until("it is not", || has_status("HTTP/1.1 503", "/-/ready"));
+    assert!(
+        has_status("HTTP/1.1 200", "/-/health") && has_status("HTTP/1.1 403", "/"),
+        "it serves all the same"
+    );
     signal(&[child.0.id()], "-TERM");
     assert!(child.0.wait().expect("it ends").success());
     assert_eq!(names(), ["gateway-1"], "its lease is given back");
 }
 
 #[test]
-fn lifecycle_rules_can_be_tried_within_seconds() {
-    let place = TestFolder::new();
-    let refused = Up::try_start(&place, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
-    assert!(refused.is_some_and(|text| text.contains("lifecycle_day = 0: it is 1s to 24h long")));
-    let up = Up::start(&place, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
+fn short_lifecycle_day_expires_objects_in_seconds() {
+    let test_dir = TestDirectory::new();
+    let rejected = TestCluster::try_start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
+    assert!(rejected.is_some_and(|text| text.contains("lifecycle_day = 0: it is 1s to 24h long")));
+    let up = TestCluster::start(&test_dir, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
     block_on(async {
         let (client, keys) = (up.client(0, "logs"), ["1", "2", "3", "4", "5", "6", "7", "8"]);
         client.create_bucket().await.expect("a bucket");
         for key in keys {
             client.put(key, Pattern::new(1, 1)).await.expect("put");
         }
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let command = async |command| {
             metadata.cluster(command).await.expect("an answer").expect("it is done");
         };
@@ -172,25 +184,25 @@ fn lifecycle_rules_can_be_tried_within_seconds() {
         let text = Some(Lifecycle { rules, transition_minimum: None }.to_text());
         let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
         command(ClusterCommand::ChangeBucket { bucket: bucket.id, change }).await;
-        let began = Instant::now();
+        let started = Instant::now();
         while !client.list("", None, None).await.expect("list").objects.is_empty() {
-            assert!(began.elapsed() < PATIENCE, "they expire");
+            assert!(started.elapsed() < TIMEOUT, "they expire");
             command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     });
-    let status = said(&tenfour(&up, &["status"]));
+    let status = output_text(&tenfour(&up, &["status"]));
     assert!(status.contains("lifecycle: round of 2") && status.contains("expired: objects 8 "), "{status}");
 }
 
 #[test]
-fn commands_say_what_to_do() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
+fn command_errors_suggest_a_fix() {
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
     let add = |arguments: &[&str]| tenfour(&up, &[&["admin", "user", "add"], arguments].concat());
     assert!(add(&["alice"]).status.success());
     let again = add(&["alice"]);
-    let text = said(&again);
+    let text = output_text(&again);
     assert!(
         !again.status.success() && text.contains("rotate-secret") && text.contains("--access-key"),
         "{text}"
@@ -199,7 +211,7 @@ fn commands_say_what_to_do() {
 
     let bucket = |arguments: &[&str]| {
         let output = tenfour(&up, &[&["admin", "bucket"], arguments].concat());
-        (output.status.success(), said(&output))
+        (output.status.success(), output_text(&output))
     };
     assert!(bucket(&["create", "photos"]).0 && bucket(&["create", "hers", "--owner", "ALICE-2"]).0);
     let (made, text) = bucket(&["create", "photos"]);
@@ -218,11 +230,11 @@ fn commands_say_what_to_do() {
     let (reader, writer) = std::io::pipe().expect("a pipe");
     drop(reader);
     let mut status = Command::new(program());
-    status.arg("status").arg("--data").arg(&up.folder).stdin(Stdio::null()).stdout(writer);
+    status.arg("status").arg("--data").arg(&up.dir).stdin(Stdio::null()).stdout(writer);
     let status = status.output().expect("it runs");
-    assert_eq!((status.status.code(), said(&status).as_str()), (Some(128 + libc::SIGPIPE), ""));
+    assert_eq!((status.status.code(), output_text(&status).as_str()), (Some(128 + libc::SIGPIPE), ""));
 
-    let [config, target] = ["meta-1/config.toml", "node-01/target"].map(|path| up.folder.join(path));
+    let [config, target] = ["meta-1/config.toml", "node-01/target"].map(|path| up.dir.join(path));
     up.stop();
     let restore = |more: &[&str]| {
         let mut restore = Command::new(program());
@@ -230,16 +242,20 @@ fn commands_say_what_to_do() {
         restore.args(more).output().expect("it runs")
     };
     let listed = restore(&["--list"]);
-    assert!(listed.status.success() && said(&listed).contains("backup"), "{}", said(&listed));
-    let refused = restore(&[]);
-    assert!(!refused.status.success() && said(&refused).contains("--into DIR"), "{}", said(&refused));
+    assert!(listed.status.success() && output_text(&listed).contains("backup"), "{}", output_text(&listed));
+    let rejected = restore(&[]);
+    assert!(
+        !rejected.status.success() && output_text(&rejected).contains("--into DIR"),
+        "{}",
+        output_text(&rejected)
+    );
 }
 
 #[test]
-fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
-    let master = up.folder.join("master.key");
+fn kms_commands_work_and_wrong_master_key_is_reported() {
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1"]);
+    let master = up.dir.join("master.key");
     let secret = std::fs::read_to_string(&master).expect("the master key");
     assert_eq!(master.metadata().expect("a file").permissions().mode() & 0o777, 0o600);
     let gateway = up.pids("gateway")[0];
@@ -248,22 +264,22 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
 
     let kms = |words: &[&str]| {
         let output = tenfour(&up, &[&["admin", "kms"], words].concat());
-        (output.status.success(), said(&output))
+        (output.status.success(), output_text(&output))
     };
     let done = |words: &[&str]| {
         let (is_done, said) = kms(words);
         assert!(is_done, "{words:?}: {said}");
         said
     };
-    let refused = |words: &[&str], why: &str| {
+    let rejected = |words: &[&str], reason: &str| {
         let (is_done, said) = kms(words);
-        assert!(!is_done && said.contains(why), "{words:?}: {said}");
+        assert!(!is_done && said.contains(reason), "{words:?}: {said}");
     };
     assert!(done(&["list"]).contains("no key yet"));
     done(&["create", "orders", "--description", "of the shop"]);
-    refused(&["create", "orders"], "there is a key orders already");
-    refused(&["create", "a/b"], "cannot be the id of a key");
-    refused(&["rotate", "none"], "the key none does not exist");
+    rejected(&["create", "orders"], "there is a key orders already");
+    rejected(&["create", "a/b"], "cannot be the id of a key");
+    rejected(&["rotate", "none"], "the key none does not exist");
     let shop = up.client(0, "shop");
     let by_key = [(SSE, "aws:kms"), (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders")];
     block_on(async {
@@ -310,11 +326,11 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
     let words = |line: &str| line.split_whitespace().take(5).eq(["shop", "SSE-KMS", "orders", "1", "1020"]);
     assert!(done(&["usage"]).lines().any(words), "{}", done(&["usage"]));
     assert!(done(&["usage", "other"]).contains("no object is encrypted by a key other"));
-    refused(&["usage", "--bucket", "none"], "there is no bucket none");
+    rejected(&["usage", "--bucket", "none"], "there is no bucket none");
     done(&["rotate", "orders"]);
     assert_eq!(read(&shop), "secret", "what older key material wrapped");
     done(&["disable", "orders"]);
-    refused(&["rotate", "orders"], "disabled");
+    rejected(&["rotate", "orders"], "disabled");
     assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));
     done(&["enable", "orders"]);
     done(&["restrict", "orders"]);
@@ -323,27 +339,26 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
     done(&["unrestrict", "orders"]);
     let listed = done(&["list"]);
     assert!(listed.lines().any(|line| line.contains("orders") && line.contains("shop  ")), "{listed}");
-    refused(&["delete", "orders", "--confirm", "order"], "nothing was changed");
-    refused(&["delete", "orders"], "unreadable for good");
+    rejected(&["delete", "orders", "--confirm", "order"], "nothing was changed");
+    rejected(&["delete", "orders"], "unreadable for good");
     done(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
-    refused(&["enable", "orders"], "cancel-deletion");
+    rejected(&["enable", "orders"], "cancel-deletion");
     assert!(done(&["list"]).contains("gone in "), "{}", done(&["list"]));
     done(&["cancel-deletion", "orders"]);
-    refused(&["cancel-deletion", "orders"], "not about to be deleted");
+    rejected(&["cancel-deletion", "orders"], "not about to be deleted");
     assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));
     done(&["enable", "orders"]);
     assert!(done(&["status"]).contains("key orders: can be opened"));
 
-    let status = || said(&tenfour(&up, &["status"]));
+    let status = || output_text(&tenfour(&up, &["status"]));
     assert!(status().contains("encryption keys: 1, sealed by the master key"), "{}", status());
     assert!(!status().contains("another master key"), "{}", status());
-    let other = place.path().join("other.key");
+    let other = test_dir.path().join("other.key");
     std::fs::write(&other, "5e".repeat(32)).expect("written");
-    let first: GatewayFile =
-        config::read(&up.folder.join("gateway-1/config.toml")).expect("a gateway's file");
+    let first: GatewayFile = config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
     let counters = first.counters.expect("its socket").with_file_name("another.counters");
     let port = free_ports(1);
-    let (child, log) = Another { up: &up, place: &place }.start(|file| {
+    let (child, log) = ExtraGateway { up: &up, test_dir: &test_dir }.start(|file| {
         file.listen = ([127, 0, 0, 1], port).into();
         (file.master_key_file, file.counters) = (Some(other.clone()), Some(counters));
     });
@@ -361,9 +376,9 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
     let both = format!("{secret}\n{}\n", "5e".repeat(32));
     std::fs::write(&other, both).expect("written");
     let other = other.to_str().expect("a path");
-    refused(&["status", "--master-key-file", "/nowhere/key"], "/nowhere/key");
+    rejected(&["status", "--master-key-file", "/nowhere/key"], "/nowhere/key");
     done(&["reseal", "--master-key-file", other]);
-    refused(&["status"], "does not have the master key");
+    rejected(&["status"], "does not have the master key");
     assert_eq!(read(&others), "secret");
     assert!(read(&shop).contains("does not have the master key"), "{}", read(&shop));
     assert!(!status().contains(secret.trim()) && !up.log("gateway-1").contains(secret.trim()));
@@ -373,8 +388,8 @@ fn keys_are_managed_by_commands_and_a_wrong_master_key_is_told_of() {
 #[test]
 fn retentions_and_lifecycle_days_end_on_time() {
     let Some(python) = crate::common::python_tool("python") else { return };
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "1s"]);
     let mut script = Command::new(python);
     script.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster_time.py"));
     script.args([&up.endpoints[0], &up.credentials.access_key, &up.credentials.secret_key]);

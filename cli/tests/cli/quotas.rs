@@ -1,6 +1,6 @@
 //! Quotas of buckets and users: whatever clients do at once, a bucket holds no more than it may, and is filled up to that.
 
-use crate::common::{TestFolder, Up, block_on, program, python_tool, soon};
+use crate::common::{TestCluster, TestDirectory, block_on, eventually, program, python_tool};
 use futures::future::join_all;
 use std::path::Path;
 use std::process::Command;
@@ -10,25 +10,25 @@ use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::api::index::Usage;
 
 /// However slow the machine is.
-const PATIENCE: Duration = Duration::from_secs(120);
+const TIMEOUT: Duration = Duration::from_secs(120);
 const MIB: u64 = 1 << 20;
 
 /// A command with `--data`, whether it succeeds, and what it says.
-fn admin(up: &Up, arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(program()).arg("admin").args(arguments).arg("--data").arg(&up.folder).output();
+fn admin(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
+    let output = Command::new(program()).arg("admin").args(arguments).arg("--data").arg(&up.dir).output();
     let output = output.expect("it runs");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-fn done(up: &Up, arguments: &[&str]) -> String {
+fn admin_ok(up: &TestCluster, arguments: &[&str]) -> String {
     let (succeeded, text) = admin(up, arguments);
     assert!(succeeded, "{arguments:?}: {text}");
     text
 }
 
-fn used(up: &Up, bucket: &str) -> Usage {
-    let text = done(up, &["usage", "--exact", "--bucket", bucket]);
+fn used(up: &TestCluster, bucket: &str) -> Usage {
+    let text = admin_ok(up, &["usage", "--exact", "--bucket", bucket]);
     let line = text.lines().find(|line| line.trim_start().starts_with(bucket)).expect("its line");
     let numbers: Vec<u64> = line.split_whitespace().filter_map(|word| word.parse().ok()).collect();
     Usage { objects: numbers[0], bytes: numbers[1] }
@@ -36,7 +36,7 @@ fn used(up: &Up, bucket: &str) -> Usage {
 
 /// Whether an object was stored; everything but a quota is tried again.
 async fn put(client: &S3, key: &str, bytes: u64) -> bool {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match client.put(key, Pattern::new(bytes, bytes)).await {
             Ok(_) => return true,
@@ -45,7 +45,7 @@ async fn put(client: &S3, key: &str, bytes: u64) -> bool {
                 assert!(text.contains("The quota of ") && text.contains(" are in use"), "{text}");
                 return false;
             }
-            Err(error) => assert!(began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -53,31 +53,31 @@ async fn put(client: &S3, key: &str, bytes: u64) -> bool {
 
 #[test]
 fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 2, &["--nodes", "1"]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 2, &["--nodes", "1"]);
     let clients = [0, 1].map(|gateway| up.client(gateway, "full"));
-    let user = done(&up, &["user", "add", "ann", "--access-key", "ann-key-1234"]);
+    let user = admin_ok(&up, &["user", "add", "ann", "--access-key", "ann-key-1234"]);
     let secret = user.lines().find_map(|line| line.trim().strip_prefix("secret key")).expect("a key").trim();
     let of_user = |bucket: &str| {
         S3::new(&up.endpoints[0], "us-east-1", bucket, "ann-key-1234", secret).expect("a client")
     };
     block_on(async {
         clients[0].create_bucket().await.expect("bucket");
-        let (succeeded, why) = admin(&up, &["quota", "set", "--bucket", "none", "--bytes", "1MiB"]);
-        assert!(!succeeded && why.contains("there is no bucket none"), "{why}");
-        let set = done(&up, &["quota", "set", "--bucket", "full", "--bytes", "4MiB"]);
+        let (succeeded, reason) = admin(&up, &["quota", "set", "--bucket", "none", "--bytes", "1MiB"]);
+        assert!(!succeeded && reason.contains("there is no bucket none"), "{reason}");
+        let set = admin_ok(&up, &["quota", "set", "--bucket", "full", "--bytes", "4MiB"]);
         assert!(set.contains("0B of 4MiB"), "{set}");
 
         // Twice as many as there is room for.
         let bytes = 100_000;
-        let room = 4 * MIB / bytes;
-        let names: Vec<String> = (0..2 * room).map(|number| format!("object-{number:03}")).collect();
+        let capacity = 4 * MIB / bytes;
+        let names: Vec<String> = (0..2 * capacity).map(|number| format!("object-{number:03}")).collect();
         let puts = names.iter().zip(clients.iter().cycle()).map(|(name, client)| put(client, name, bytes));
         let stored: Vec<bool> = join_all(puts).await;
         let count = stored.iter().filter(|stored| **stored).count() as u64;
-        assert_eq!(count, room, "all that there is room for, in whichever group");
-        assert_eq!(used(&up, "full"), Usage { objects: room, bytes: room * bytes });
-        let rest = 4 * MIB - room * bytes;
+        assert_eq!(count, capacity, "all that there is room for, in whichever group");
+        assert_eq!(used(&up, "full"), Usage { objects: capacity, bytes: capacity * bytes });
+        let rest = 4 * MIB - capacity * bytes;
         assert!(!put(&clients[1], "more", rest + 1).await);
         assert!(put(&clients[1], "rest", rest).await, "to the last byte");
         assert!(!put(&clients[0], "more", 1).await);
@@ -85,32 +85,32 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
 
         // What was deleted makes room at once, also for an object that needs all of it in one group.
         for name in names.iter().zip(&stored).filter(|(_, stored)| **stored).map(|(name, _)| name) {
-            soon(async || clients[0].delete(name).await).await;
+            eventually(async || clients[0].delete(name).await).await;
         }
         assert!(put(&clients[1], "large", 4 * MIB - rest).await);
         assert!(!put(&clients[0], "more", 1).await);
-        let set = done(&up, &["quota", "set", "--bucket", "full", "--bytes", "none", "--objects", "3"]);
+        let set = admin_ok(&up, &["quota", "set", "--bucket", "full", "--bytes", "none", "--objects", "3"]);
         assert!(set.contains("4MiB of any") && set.contains("2 of 3"), "{set}");
         assert!(put(&clients[0], "more", 1).await);
         assert!(!put(&clients[0], "too many", 0).await);
-        done(&up, &["quota", "remove", "--bucket", "full"]);
+        admin_ok(&up, &["quota", "remove", "--bucket", "full"]);
         assert!(put(&clients[0], "too many", 0).await);
 
         // Of a user, over all its buckets.
         let limits = ["quota", "set", "--user", "ann-key-1234", "--buckets", "2", "--bytes", "1MiB"];
-        done(&up, &limits);
+        admin_ok(&up, &limits);
         let [first, second, third] = ["ann-1", "ann-2", "ann-3"].map(of_user);
         first.create_bucket().await.expect("a bucket");
         second.create_bucket().await.expect("another");
-        let refused = third.create_bucket().await.expect_err("too many").to_string();
-        assert!(refused.contains("TooManyBuckets"), "{refused}");
+        let rejected = third.create_bucket().await.expect_err("too many").to_string();
+        assert!(rejected.contains("TooManyBuckets"), "{rejected}");
         assert!(put(&first, "half", MIB / 2).await);
         assert!(!put(&second, "more", MIB / 2 + 1).await);
         assert!(put(&second, "half", MIB / 2).await);
         assert!(!put(&first, "more", 1).await);
-        soon(async || second.delete("half").await).await;
+        eventually(async || second.delete("half").await).await;
         assert!(put(&first, "more", 1).await);
-        let shown = done(&up, &["quota", "show"]);
+        let shown = admin_ok(&up, &["quota", "show"]);
         assert!(shown.contains("user ann-key-1234") && shown.contains("2 of 2"), "{shown}");
     });
 }
@@ -125,25 +125,25 @@ fn released() -> Usage {
 }
 
 #[test]
-fn what_the_first_release_stored_is_counted() {
+fn first_release_data_is_counted() {
     let Some(python) = python_tool("python") else { return };
-    let place = TestFolder::new();
+    let place = TestDirectory::new();
     let store = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released/store.tar.xz");
     let mut unpack = Command::new(python);
     unpack.args(["-m", "tarfile", "--extract"]).arg(store).arg(place.path().join("data"));
     assert!(unpack.status().expect("python").success());
-    let up = Up::start(&place, 1, &[]);
+    let up = TestCluster::start(&place, 1, &[]);
     // It may have been raised already, where a start takes long.
-    let (succeeded, why) = admin(&up, &["usage"]);
-    assert!(succeeded || why.contains("this needs level 3"), "{why}");
-    let began = Instant::now();
+    let (succeeded, reason) = admin(&up, &["usage"]);
+    assert!(succeeded || reason.contains("this needs level 3"), "{reason}");
+    let started = Instant::now();
     while !admin(&up, &["level", "--raise"]).0 {
-        assert!(began.elapsed() < PATIENCE, "{}", admin(&up, &["level"]).1);
+        assert!(started.elapsed() < TIMEOUT, "{}", admin(&up, &["level"]).1);
         std::thread::sleep(Duration::from_millis(200));
     }
     assert_eq!(used(&up, "released"), released());
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let bucket = metadata.config().buckets.values().next().expect("its bucket").id;
         up.client(0, "released").delete("11M").await.expect("deleted");
         let used = metadata.usage(&[bucket]).await.expect("an answer").expect("counted");
@@ -154,11 +154,11 @@ fn what_the_first_release_stored_is_counted() {
 #[test]
 fn any_access_key_names_its_user_and_names_are_printable() {
     let Some(aws) = python_tool("aws") else { return };
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
     for name in ["ann\x1b[31m", "ann\nbob", " "] {
-        let (succeeded, why) = admin(&up, &["user", "add", name]);
-        assert!(!succeeded && !why.contains('\x1b'), "{why}");
+        let (succeeded, reason) = admin(&up, &["user", "add", name]);
+        assert!(!succeeded && !reason.contains('\x1b'), "{reason}");
     }
     let iam = |arguments: &[&str]| {
         let mut command = Command::new(&aws);
@@ -170,18 +170,19 @@ fn any_access_key_names_its_user_and_names_are_printable() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
-    done(&up, &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"]);
+    admin_ok(&up, &["user", "add", "ann", "--access-key", "FIRSTKEYOFUSERANN"]);
     let second = iam(&["create-access-key", "--query", "AccessKey.AccessKeyId"]);
     iam(&["delete-access-key", "--access-key-id", "FIRSTKEYOFUSERANN"]);
     assert!(
-        done(&up, &["quota", "set", "--user", &second, "--buckets", "1"]).contains("user FIRSTKEYOFUSERANN")
+        admin_ok(&up, &["quota", "set", "--user", &second, "--buckets", "1"])
+            .contains("user FIRSTKEYOFUSERANN")
     );
-    done(&up, &["bucket", "create", "one", "--owner", &second]);
+    admin_ok(&up, &["bucket", "create", "one", "--owner", &second]);
     assert!(!admin(&up, &["bucket", "create", "two", "--owner", "ann"]).0, "the quota applies");
     for command in ["enable", "rotate-secret"] {
         assert!(!admin(&up, &["user", command, "FIRSTKEYOFUSERANN"]).0, "a deleted key stays deleted");
     }
-    done(&up, &["user", "remove", "FIRSTKEYOFUSERANN"]);
-    assert!(!done(&up, &["user", "list"]).contains("ann"));
+    admin_ok(&up, &["user", "remove", "FIRSTKEYOFUSERANN"]);
+    assert!(!admin_ok(&up, &["user", "list"]).contains("ann"));
     up.stop();
 }

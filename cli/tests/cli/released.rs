@@ -3,13 +3,13 @@
 //! `released/` has the files of release d270f17, and `released/be64bb09/` those of be64bb09. They are frozen: never adapt them to a change.
 //! Programs that use the SDKs are in `client/tests/released`.
 
-use crate::common::{TestFolder, Up, program, python_tool};
+use crate::common::{TestCluster, TestDirectory, program, python_tool};
 use std::path::Path;
 use std::process::Command;
 
 fn passes(mut command: Command) {
     // One cluster at a time.
-    let _place = TestFolder::new();
+    let _place = TestDirectory::new();
     succeeds(command.env("TENFOUR", program()));
 }
 
@@ -26,7 +26,7 @@ fn released(name: &str) -> String {
 }
 
 #[test]
-fn its_store_opens_whole() {
+fn released_store_opens_intact() {
     let Some(python) = python_tool("python") else { return };
     let mut command = Command::new(python);
     command.args([&released("store.py"), program()]);
@@ -34,14 +34,14 @@ fn its_store_opens_whole() {
 }
 
 #[test]
-fn its_configuration_files_are_taken() {
+fn released_config_files_are_accepted() {
     let mut command = Command::new("bash");
     command.arg(released("config.sh"));
     passes(command);
 }
 
 #[test]
-fn what_scripts_call_works_on() {
+fn released_scripts_keep_working() {
     let mut command = Command::new("bash");
     command.args([&released("cli.sh"), "--short"]);
     passes(command);
@@ -49,13 +49,13 @@ fn what_scripts_call_works_on() {
 
 /// The directory was created elsewhere, so this also shows that a directory of `tenfour up` can be moved.
 #[test]
-fn the_store_of_be64bb09_opens_whole() {
+fn store_of_be64bb09_opens_intact() {
     let Some(python) = python_tool("python") else { return };
-    let place = TestFolder::new();
+    let place = TestDirectory::new();
     let data = place.path().join("data");
     std::fs::create_dir(&data).expect("the data directory");
     succeeds(Command::new("tar").arg("-xf").arg(released("be64bb09/store.tar.xz")).arg("-C").arg(&data));
-    let up = Up::start(&place, 1, &["--sse-c-without-tls"]);
+    let up = TestCluster::start(&place, 1, &["--sse-c-without-tls"]);
     succeeds(
         Command::new(python)
             .args([&released("be64bb09/data.py"), "check"])

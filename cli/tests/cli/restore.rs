@@ -2,7 +2,7 @@
 
 mod recovery;
 
-use crate::common::{Process, TestFolder, Up, block_on, program, signal, soon};
+use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, program, signal};
 use bytes::Bytes;
 use rustix::process::geteuid;
 use std::fs;
@@ -18,11 +18,11 @@ fn body(key: usize) -> Bytes {
     (0..key * 50_021 + 1).map(|at| (at * 31 + key * 7) as u8).collect()
 }
 
-fn admin(folder: &Path, words: &[&str]) -> Output {
-    Command::new(program()).arg("admin").args(words).arg("--data").arg(folder).output().expect("it runs")
+fn admin(dir: &Path, arguments: &[&str]) -> Output {
+    Command::new(program()).arg("admin").args(arguments).arg("--data").arg(dir).output().expect("it runs")
 }
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     [&output.stdout[..], &output.stderr[..]].map(String::from_utf8_lossy).concat()
 }
 
@@ -33,17 +33,17 @@ async fn versions_of_a_deleted_object(bucket: &S3) -> Vec<String> {
     bucket.ask("PUT", None, &[("versioning", "")], &[], enabled).await.expect("it keeps versions");
     let mut ids = Vec::new();
     for (method, body) in [("PUT", body(0)), ("PUT", body(1)), ("DELETE", Bytes::new())] {
-        let answer = bucket.ask(method, Some("k"), &[], &[], body).await.expect("done");
-        ids.push(answer.header("x-amz-version-id").expect("an id").to_owned());
+        let response = bucket.ask(method, Some("k"), &[], &[], body).await.expect("done");
+        ids.push(response.header("x-amz-version-id").expect("an id").to_owned());
     }
     ids
 }
 
 #[test]
-fn metadata_comes_back_from_the_disks_after_all_of_it_was_lost() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
-    let folder = up.folder.clone();
+fn metadata_is_restored_from_disks_after_total_loss() {
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &[]);
+    let dir = up.dir.clone();
     block_on(async {
         let client = up.client(0, "kept");
         client.create_bucket().await.expect("a bucket");
@@ -52,93 +52,108 @@ fn metadata_comes_back_from_the_disks_after_all_of_it_was_lost() {
         }
     });
     let versions = block_on(versions_of_a_deleted_object(&up.client(0, "history")));
-    let kept = admin(&folder, &["kms", "create", "orders"]);
-    assert!(kept.status.success(), "{}", said(&kept));
+    let kept = admin(&dir, &["kms", "create", "orders"]);
+    assert!(kept.status.success(), "{}", output_text(&kept));
     let by_key = [
         ("x-amz-server-side-encryption", "aws:kms"),
         ("x-amz-server-side-encryption-aws-kms-key-id", "orders"),
     ];
     let stored = async { up.client(0, "kept").ask("PUT", Some("secret"), &[], &by_key, body(2)).await };
     block_on(stored).expect("stored");
-    let taken = admin(&folder, &["backup-metadata"]);
-    assert!(taken.status.success(), "{}", said(&taken));
+    let backup = admin(&dir, &["backup-metadata"]);
+    assert!(backup.status.success(), "{}", output_text(&backup));
     block_on(async { up.client(0, "kept").put("new", body(3)).await.expect("stored") });
     // A node that the backup does not know, and that has met the metadata which is lost; and the notes that say that the cluster was founded.
-    let added = admin(&folder, &["node", "add", "--count", "1", "--hold"]);
-    assert!(added.status.success(), "{}", said(&added));
-    let began = Instant::now();
-    let noted = ["node-15/target/metadata", "meta-1/config.toml.founded", "meta-1/data.founded"];
-    while !noted.iter().all(|file| folder.join(file).exists()) {
-        assert!(began.elapsed() < Duration::from_secs(60), "{}", up.log("node-15"));
+    let added = admin(&dir, &["node", "add", "--count", "1", "--hold"]);
+    assert!(added.status.success(), "{}", output_text(&added));
+    let started = Instant::now();
+    let markers = ["node-15/target/metadata", "meta-1/config.toml.founded", "meta-1/data.founded"];
+    while !markers.iter().all(|file| dir.join(file).exists()) {
+        assert!(started.elapsed() < Duration::from_secs(60), "{}", up.log("node-15"));
         sleep(Duration::from_millis(100));
     }
 
-    let refused = admin(&folder, &["restore-metadata"]);
-    assert!(!refused.status.success() && said(&refused).contains("running"), "{}", said(&refused));
+    let rejected = admin(&dir, &["restore-metadata"]);
+    assert!(
+        !rejected.status.success() && output_text(&rejected).contains("running"),
+        "{}",
+        output_text(&rejected)
+    );
     // All of it at once, under the eyes of the supervisor, which starts the replicas again.
     let replicas = up.pids("meta");
     signal(&replicas, "-STOP");
     for replica in 1..=3 {
-        fs::remove_dir_all(folder.join(format!("meta-{replica}/data"))).expect("removed");
+        fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
     }
     signal(&replicas, "-KILL");
     // An empty cluster in its place would soon say that there is no such bucket.
-    let asked = async { up.client(0, "kept").get_bytes("old/1", None).await };
-    let answer = block_on(async { tokio::time::timeout(Duration::from_secs(15), asked).await });
-    assert!(!matches!(answer, Ok(Ok(_))) && !format!("{answer:?}").contains("NoSuch"), "{answer:?}");
+    let read = async { up.client(0, "kept").get_bytes("old/1", None).await };
+    let response = block_on(async { tokio::time::timeout(Duration::from_secs(15), read).await });
+    assert!(!matches!(response, Ok(Ok(_))) && !format!("{response:?}").contains("NoSuch"), "{response:?}");
     up.stop();
     // Started again, it does not found one either: the new service would number its backups as the lost one did.
-    let Err(refused) = Up::try_start(&place, 1, &[], &[]) else { panic!("an empty cluster over full nodes") };
-    assert!(refused.contains("metadata of this cluster is gone"), "{refused}");
-    assert!(refused.contains("restore-metadata --replace"), "{refused}");
-    let first = fs::read_to_string(folder.join("meta-1/config.toml")).expect("its configuration");
+    let Err(rejected) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
+        panic!("an empty cluster over full nodes")
+    };
+    assert!(rejected.contains("metadata of this cluster is gone"), "{rejected}");
+    assert!(rejected.contains("restore-metadata --replace"), "{rejected}");
+    let first = fs::read_to_string(dir.join("meta-1/config.toml")).expect("its configuration");
     assert!(first.contains("bootstrap = false"), "{first}");
-    let refused = admin(&folder, &["restore-metadata"]);
-    assert!(!refused.status.success() && said(&refused).contains("--replace"), "{}", said(&refused));
+    let rejected = admin(&dir, &["restore-metadata"]);
+    assert!(
+        !rejected.status.success() && output_text(&rejected).contains("--replace"),
+        "{}",
+        output_text(&rejected)
+    );
 
     for replica in 2..=3 {
-        fs::remove_dir_all(folder.join(format!("meta-{replica}"))).expect("removed");
+        fs::remove_dir_all(dir.join(format!("meta-{replica}"))).expect("removed");
     }
     // What the superuser restored would be closed to the user whose cluster it is.
     if geteuid().is_root() {
-        let plan = folder.join("cluster.toml");
+        let plan = dir.join("cluster.toml");
         chown(&plan, Some(65_534), None).expect("given away");
-        let refused = admin(&folder, &["restore-metadata", "--replace"]);
-        assert!(!refused.status.success() && said(&refused).contains("as user 65534"), "{}", said(&refused));
+        let rejected = admin(&dir, &["restore-metadata", "--replace"]);
+        assert!(
+            !rejected.status.success() && output_text(&rejected).contains("as user 65534"),
+            "{}",
+            output_text(&rejected)
+        );
         chown(&plan, Some(0), None).expect("taken back");
     }
     // Any ten of fourteen disks will do.
     for node in ["node-03", "node-14"] {
-        fs::rename(folder.join(node).join("target"), folder.join(node).join("away")).expect("moved");
+        fs::rename(dir.join(node).join("target"), dir.join(node).join("away")).expect("moved");
     }
     // The master key is lost as well; a copy of it is not.
-    let (master, copy) = (folder.join("master.key"), folder.join("copy-of-master.key"));
+    let (master, copy) = (dir.join("master.key"), dir.join("copy-of-master.key"));
     fs::rename(&master, &copy).expect("moved");
-    let restored = admin(&folder, &["restore-metadata", "--replace"]);
-    assert!(restored.status.success(), "{}", said(&restored));
-    let keys = said(&restored);
+    let restored = admin(&dir, &["restore-metadata", "--replace"]);
+    assert!(restored.status.success(), "{}", output_text(&restored));
+    let keys = output_text(&restored);
     assert!(
         keys.contains("1 encryption keys are back, but THE MASTER KEY") && keys.contains("MISSING"),
         "{keys}"
     );
     fs::rename(&copy, &master).expect("moved back");
     assert!(
-        said(&restored).contains("1 stripes (") && said(&restored).contains("written after the backup"),
+        output_text(&restored).contains("1 stripes (")
+            && output_text(&restored).contains("written after the backup"),
         "{}",
-        said(&restored)
+        output_text(&restored)
     );
-    let differences = fs::read_to_string(folder.join("restored-metadata.txt")).expect("the list of stripes");
+    let differences = fs::read_to_string(dir.join("restored-metadata.txt")).expect("the list of stripes");
     assert_eq!(differences.lines().filter(|line| line.starts_with("newer ")).count(), 1, "{differences}");
     for node in ["node-03", "node-14"] {
-        fs::rename(folder.join(node).join("away"), folder.join(node).join("target")).expect("moved");
+        fs::rename(dir.join(node).join("away"), dir.join(node).join("target")).expect("moved");
     }
-    let metas = [1, 2, 3].map(|replica| folder.join(format!("meta-{replica}")));
+    let metas = [1, 2, 3].map(|replica| dir.join(format!("meta-{replica}")));
     for meta in &metas {
         let copied = Command::new("cp").arg("-a").args([meta.join("data"), meta.join("built")]).status();
         assert!(copied.expect("it runs").success());
     }
 
-    let up = Up::start(&place, 1, &[]);
+    let up = TestCluster::start(&test_dir, 1, &[]);
     block_on(async {
         let client = up.client(0, "kept");
         for key in 0..12 {
@@ -163,44 +178,48 @@ fn metadata_comes_back_from_the_disks_after_all_of_it_was_lost() {
         client.put("after", body(5)).await.expect("stored");
         assert_eq!(client.get_bytes("after", None).await.expect("there"), body(5));
     });
-    let keys = admin(&folder, &["kms", "status"]);
-    assert!(keys.status.success() && said(&keys).contains("key orders: can be opened"), "{}", said(&keys));
+    let keys = admin(&dir, &["kms", "status"]);
+    assert!(
+        keys.status.success() && output_text(&keys).contains("key orders: can be opened"),
+        "{}",
+        output_text(&keys)
+    );
     let status =
-        Command::new(program()).args(["status", "--json", "--data"]).arg(&folder).output().expect("it runs");
+        Command::new(program()).args(["status", "--json", "--data"]).arg(&dir).output().expect("it runs");
     let status: serde_json::Value = serde_json::from_slice(&status.stdout).expect("JSON");
     assert_eq!(status["nodes"].as_array().map(Vec::len), Some(15), "{status:#}");
-    let again = admin(&folder, &["backup-metadata"]);
-    assert!(again.status.success(), "{}", said(&again));
+    let again = admin(&dir, &["backup-metadata"]);
+    assert!(again.status.success(), "{}", output_text(&again));
     up.stop();
     // As if the restoration had left its replicas beside their places, and the cluster had gone on without them.
     for meta in &metas {
         fs::remove_dir_all(meta.join("data")).expect("removed");
         fs::rename(meta.join("built"), meta.join("data.restoring")).expect("moved");
     }
-    let restored = admin(&folder, &["restore-metadata"]);
-    assert!(restored.status.success(), "{}", said(&restored));
-    assert!(said(&restored).contains("the metadata is that of backup"), "{}", said(&restored));
+    let restored = admin(&dir, &["restore-metadata"]);
+    assert!(restored.status.success(), "{}", output_text(&restored));
+    assert!(output_text(&restored).contains("the metadata is that of backup"), "{}", output_text(&restored));
 }
 
 #[test]
-fn no_node_that_served_stays_with_metadata_that_was_begun_anew_and_emptied_folders_begin_a_cluster() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &[]);
-    let folder = up.folder.clone();
-    let wait_until = |what: &str, is_so: &dyn Fn() -> bool| {
-        let began = Instant::now();
-        while !is_so() {
-            assert!(began.elapsed() < Duration::from_secs(60), "{what}: {}", up.log("node-01"));
+fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 1, &[]);
+    let dir = up.dir.clone();
+    let wait_until = |what: &str, condition: &dyn Fn() -> bool| {
+        let started = Instant::now();
+        while !condition() {
+            assert!(started.elapsed() < Duration::from_secs(60), "{what}: {}", up.log("node-01"));
             sleep(Duration::from_millis(100));
         }
     };
-    let notes = ["config.toml.founded", "data.founded"].map(|name| folder.join("meta-1").join(name));
-    let is_noted = || notes.iter().all(|note| note.exists());
-    let has_met = || folder.join("node-01/target/metadata").exists();
-    wait_until("a cluster, and a node that knows it", &|| is_noted() && has_met());
+    let markers = ["config.toml.founded", "data.founded"].map(|name| dir.join("meta-1").join(name));
+    let has_markers = || markers.iter().all(|marker| marker.exists());
+    let has_met = || dir.join("node-01/target/metadata").exists();
+    wait_until("a cluster, and a node that knows it", &|| has_markers() && has_met());
     let remove_metadata = || {
         for replica in 1..=3 {
-            fs::remove_dir_all(folder.join(format!("meta-{replica}/data"))).expect("removed");
+            fs::remove_dir_all(dir.join(format!("meta-{replica}/data"))).expect("removed");
         }
     };
 
@@ -208,65 +227,69 @@ fn no_node_that_served_stays_with_metadata_that_was_begun_anew_and_emptied_folde
     let replicas = up.pids("meta");
     signal(&replicas, "-STOP");
     remove_metadata();
-    notes.iter().for_each(|note| fs::remove_file(note).expect("removed"));
-    let config = folder.join("meta-1/config.toml");
+    markers.iter().for_each(|marker| fs::remove_file(marker).expect("removed"));
+    let config = dir.join("meta-1/config.toml");
     let text = fs::read_to_string(&config).expect("its configuration");
     fs::write(&config, text.replace("bootstrap = false", "bootstrap = true")).expect("written");
     signal(&replicas, "-KILL");
     wait_until("the node leaves", &|| up.log("node-01").contains("has never heard of it"));
-    wait_until("it is noted again", &is_noted);
+    wait_until("it is noted again", &has_markers);
     up.stop();
 
     // Somebody empties all folders, to begin afresh.
     remove_metadata();
     for node in 1..=14 {
-        fs::remove_dir_all(folder.join(format!("node-{node:02}"))).expect("removed");
+        fs::remove_dir_all(dir.join(format!("node-{node:02}"))).expect("removed");
     }
-    let up = Up::start(&place, 1, &[]);
+    let up = TestCluster::start(&test_dir, 1, &[]);
     block_on(async { up.client(0, "first").create_bucket().await.expect("a bucket") });
     up.stop();
 }
 
 /// Three hosts with addresses of their own, which keep metadata and shards, and a gateway on the third.
 struct Hosts {
-    place: TestFolder,
+    test_dir: TestDirectory,
 }
 
 impl Hosts {
     fn new() -> Self {
-        let place = TestFolder::new();
-        let folder = place.path().display();
+        let test_dir = TestDirectory::new();
+        let dir = test_dir.path().display();
         let host = |number: u32| {
             format!(
                 "[[host]]\nname = \"host-{number}\"\nid = {number}\naddress = \"127.79.0.{number}\"\ngateway = {}\n\
-                 meta = {{ folder = \"{folder}/meta-{number}\" }}\n\
-                 node = {{ disks = [\"{folder}/{number}/disk-{{1...2}}\"], listen = [\"127.79.0.{number}:9201\"] }}\n",
+                 meta = {{ folder = \"{dir}/meta-{number}\" }}\n\
+                 node = {{ disks = [\"{dir}/{number}/disk-{{1...2}}\"], listen = [\"127.79.0.{number}:9201\"] }}\n",
                 number == 3
             )
         };
         let text = format!(
-            "[cluster]\nid = \"{}\"\nkey_file = \"{folder}/cluster.key\"\n[meta]\nfolder = \"{folder}/meta\"\ncredentials_file = \"{folder}/credentials\"\n\
+            "[cluster]\nid = \"{}\"\nkey_file = \"{dir}/cluster.key\"\n[meta]\nfolder = \"{dir}/meta\"\ncredentials_file = \"{dir}/credentials\"\n\
              [node]\ncapacity = \"256MiB\"\nsegment = \"8MiB\"\n[gateway]\ndrain = \"0\"\nmetadata_backup_every = \"0\"\n{}{}{}",
             "7d".repeat(16),
             host(1),
             host(2),
             host(3)
         );
-        fs::write(place.path().join("cluster.toml"), text).expect("written");
-        fs::write(place.path().join("cluster.key"), "5e".repeat(32)).expect("written");
+        fs::write(test_dir.path().join("cluster.toml"), text).expect("written");
+        fs::write(test_dir.path().join("cluster.key"), "5e".repeat(32)).expect("written");
         let keys = "access_key = \"root\"\nsecret_key = \"a-secret-of-root\"\n";
-        fs::write(place.path().join("credentials"), keys).expect("written");
-        Self { place }
+        fs::write(test_dir.path().join("credentials"), keys).expect("written");
+        Self { test_dir }
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(program());
-        command.args(words).arg("--config").arg(self.place.path().join("cluster.toml")).stdin(Stdio::null());
+        command
+            .args(arguments)
+            .arg("--config")
+            .arg(self.test_dir.path().join("cluster.toml"))
+            .stdin(Stdio::null());
         command
     }
 
     fn log(&self, role: &str, host: u32) -> String {
-        fs::read_to_string(self.place.path().join(format!("{role}-{host}.log"))).unwrap_or_default()
+        fs::read_to_string(self.test_dir.path().join(format!("{role}-{host}.log"))).unwrap_or_default()
     }
 
     /// Starts a process, which need not become ready.
@@ -275,7 +298,7 @@ impl Hosts {
     }
 
     fn spawn(&self, mut command: Command, role: &str, host: u32, timeout_scale: &str) -> Process {
-        let log = fs::File::create(self.place.path().join(format!("{role}-{host}.log"))).expect("its log");
+        let log = fs::File::create(self.test_dir.path().join(format!("{role}-{host}.log"))).expect("its log");
         command
             .env("TENFOUR_HOST", format!("host-{host}"))
             .env("TENFOUR__CLUSTER__TIMEOUT_SCALE", timeout_scale);
@@ -284,9 +307,9 @@ impl Hosts {
     }
 
     fn wait_for(&self, role: &str, host: u32, what: &str) {
-        let began = Instant::now();
+        let started = Instant::now();
         while !self.log(role, host).contains(what) {
-            assert!(began.elapsed() < Duration::from_secs(120), "{}", self.log(role, host));
+            assert!(started.elapsed() < Duration::from_secs(120), "{}", self.log(role, host));
             sleep(Duration::from_millis(100));
         }
     }
@@ -298,39 +321,39 @@ impl Hosts {
     }
 
     /// Whether it succeeded, and what it said.
-    fn admin(&self, words: &[&str]) -> (bool, String) {
-        let output = self.command(&[&["admin"], words].concat()).output().expect("it runs");
-        (output.status.success(), said(&output))
+    fn admin(&self, arguments: &[&str]) -> (bool, String) {
+        let output = self.command(&[&["admin"], arguments].concat()).output().expect("it runs");
+        (output.status.success(), output_text(&output))
     }
 }
 
 #[test]
-fn hosts_go_on_from_their_last_replica_and_without_any_from_a_backup_that_the_nodes_give() {
+fn hosts_restore_from_last_replica_or_from_node_backup() {
     let hosts = Hosts::new();
     let mut metas = hosts.start_all("meta");
     let mut nodes = hosts.start_all("node");
-    let (laid, text) = hosts.admin(&["lay-groups"]);
-    assert!(laid, "{text}");
+    let (groups_created, text) = hosts.admin(&["lay-groups"]);
+    assert!(groups_created, "{text}");
     let _gateway = hosts.start("gateway", 3, "1.0");
     hosts.wait_for("gateway", 3, "tenfour: ready");
     let client = S3::new("http://127.79.0.3:9000", "us-east-1", "kept", "root", "a-secret-of-root");
     let client = client.expect("a client");
     let stored = async |key: &str, number| {
-        soon(async || client.put(key, body(number)).await).await;
+        eventually(async || client.put(key, body(number)).await).await;
     };
-    let is_there = async |key: &str, number| {
-        assert_eq!(soon(async || client.get_bytes(key, None).await).await, body(number), "{key}");
+    let is_readable = async |key: &str, number| {
+        assert_eq!(eventually(async || client.get_bytes(key, None).await).await, body(number), "{key}");
     };
     block_on(async {
-        soon(async || client.create_bucket().await).await;
+        eventually(async || client.create_bucket().await).await;
         stored("old", 3).await;
     });
-    let (taken, text) = hosts.admin(&["backup-metadata"]);
-    assert!(taken, "{text}");
+    let (backup, text) = hosts.admin(&["backup-metadata"]);
+    assert!(backup, "{text}");
     // Two of three are gone for good; what was stored while only the first was, the last one has.
     drop(metas.remove(0));
     block_on(stored("newer", 4));
-    let last = hosts.place.path().join("meta-3").display().to_string();
+    let last = hosts.test_dir.path().join("meta-3").display().to_string();
     let take = ["restore-metadata", "--host", "host-3", "--from-replica", last.as_str()];
     let (done, text) = hosts.admin(&take);
     assert!(!done && text.contains("runs: stop it first"), "{text}");
@@ -344,15 +367,15 @@ fn hosts_go_on_from_their_last_replica_and_without_any_from_a_backup_that_the_no
     assert!(done && text.contains("0 of them cannot be read"), "{text}");
     metas.push(hosts.start("meta", 3, "1.0"));
     block_on(async {
-        is_there("newer", 4).await;
+        is_readable("newer", 4).await;
         stored("newest", 5).await;
-        is_there("newest", 5).await;
+        is_readable("newest", 5).await;
     });
 
     // All are. The third node is started again, and without its shards no stripe is whole.
     metas.clear();
     for host in 1..=3 {
-        fs::remove_dir_all(hosts.place.path().join(format!("meta-{host}"))).expect("removed");
+        fs::remove_dir_all(hosts.test_dir.path().join(format!("meta-{host}"))).expect("removed");
     }
     drop(nodes.pop());
     nodes.push(hosts.start("node", 3, "0.3"));
@@ -364,9 +387,9 @@ fn hosts_go_on_from_their_last_replica_and_without_any_from_a_backup_that_the_no
     metas.push(hosts.start("meta", 1, "1.0"));
     hosts.wait_for("node", 3, "tenfour: ready");
     block_on(async {
-        is_there("old", 3).await;
+        is_readable("old", 3).await;
         assert!(client.get_bytes("newer", None).await.is_err(), "it was stored after the backup");
         stored("after", 6).await;
-        is_there("after", 6).await;
+        is_readable("after", 6).await;
     });
 }

@@ -1,6 +1,6 @@
 //! Groups of the metadata are split, and move to another replica, while clients write, read and list, and while whoever leads them is killed.
 
-use crate::common::{Process, TestFolder, Up, block_on, free_ports, program, signal};
+use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, program, signal};
 use std::fs::File;
 use std::net::SocketAddr;
 use std::process::Command;
@@ -10,24 +10,24 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::config::{self, MetaFile};
 
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 /// What a client does by itself: tries again, for so long.
-const RETRIED_FOR: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn tenfour(up: &Up, arguments: &[&str]) -> (bool, String) {
-    let output = Command::new(program()).args(arguments).arg("--data").arg(&up.folder).output();
+fn tenfour(up: &TestCluster, arguments: &[&str]) -> (bool, String) {
+    let output = Command::new(program()).args(arguments).arg("--data").arg(&up.dir).output();
     let output = output.expect("the command");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
-fn status(up: &Up) -> serde_json::Value {
-    let began = Instant::now();
+fn status(up: &TestCluster) -> serde_json::Value {
+    let started = Instant::now();
     loop {
         // Without a leader there may be none for a moment.
         match tenfour(up, &["status", "--json"]) {
             (true, text) => return serde_json::from_str(&text).expect("JSON"),
-            (false, why) => assert!(began.elapsed() < PATIENCE, "{why}"),
+            (false, reason) => assert!(started.elapsed() < TIMEOUT, "{reason}"),
         }
     }
 }
@@ -38,9 +38,9 @@ fn pattern(number: u64) -> Pattern {
 }
 
 /// Ends a load, also when a test fails: its thread would be waited for.
-struct Ended(Arc<AtomicBool>);
+struct StopOnDrop(Arc<AtomicBool>);
 
-impl Drop for Ended {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
@@ -50,15 +50,15 @@ impl Drop for Ended {
 async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
     let mut number = 0;
     while !stop.load(Ordering::Relaxed) {
-        let (key, begun) = (format!("object-{number:05}"), Instant::now());
-        for turn in 0.. {
-            let client = &clients[turn % clients.len()];
+        let (key, started) = (format!("object-{number:05}"), Instant::now());
+        for round in 0.. {
+            let client = &clients[round % clients.len()];
             let done = async {
                 client.put(&key, pattern(number)).await?;
                 client.get_compare(&key, &pattern(number)).await
             };
             let Err(error) = done.await else { break };
-            assert!(begun.elapsed() < RETRIED_FOR, "{key}, after {turn} retries: {error}");
+            assert!(started.elapsed() < RETRY_TIMEOUT, "{key}, after {round} retries: {error}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         number += 1;
@@ -67,7 +67,7 @@ async fn load(clients: Vec<S3>, stop: Arc<AtomicBool>) -> u64 {
 }
 
 /// Kills the replica that leads a group, if one does. It is started again by itself.
-fn kill_leader(up: &Up, group: u64) -> bool {
+fn kill_leader(up: &TestCluster, group: u64) -> bool {
     let status = status(up);
     let groups = status["metadata_groups"].as_array().expect("groups");
     let leader = groups.iter().find(|known| known["group_id"] == group).map(|known| &known["leader_id"]);
@@ -100,55 +100,55 @@ fn check(client: &S3, objects: u64) {
 }
 
 /// Starts a replica that has only the groups that move to it.
-fn start_host(place: &TestFolder, up: &Up) -> Process {
+fn start_host(test_dir: &TestDirectory, up: &TestCluster) -> Process {
     let listen = SocketAddr::from(([127, 0, 0, 1], free_ports(1)));
-    let mut file: MetaFile = config::read(&up.folder.join("meta-2/config.toml")).expect("a replica's file");
-    (file.id, file.listen, file.folder) = (9, listen.into(), place.path().join("meta-9"));
+    let mut file: MetaFile = config::read(&up.dir.join("meta-2/config.toml")).expect("a replica's file");
+    (file.id, file.listen, file.folder) = (9, listen.into(), test_dir.path().join("meta-9"));
     file.peers.insert("9".to_owned(), listen.into());
     // An empty folder is that of a new replica.
     file.replace_lost = false;
-    let config_file = place.path().join("meta-9.toml");
+    let config_file = test_dir.path().join("meta-9.toml");
     config::write_private(&config_file, &file).expect("the new replica's file");
-    let log = File::create(place.path().join("meta-9.log")).expect("its log");
+    let log = File::create(test_dir.path().join("meta-9.log")).expect("its log");
     let mut new = Command::new(program());
     new.arg("meta").arg("--config").arg(&config_file).stdout(log.try_clone().expect("its log")).stderr(log);
     let new = Process(new.spawn().expect("it starts"));
-    let began = Instant::now();
-    while let (false, why) = tenfour(up, &["admin", "replica", "add", "--learner", &listen.to_string()]) {
-        assert!(began.elapsed() < PATIENCE, "{why}");
+    let started = Instant::now();
+    while let (false, reason) = tenfour(up, &["admin", "replica", "add", "--learner", &listen.to_string()]) {
+        assert!(started.elapsed() < TIMEOUT, "{reason}");
     }
     new
 }
 
 #[test]
 fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 2, &[]);
-    let _host = start_host(&place, &up);
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 2, &[]);
+    let _host = start_host(&test_dir, &up);
     let moves = |arguments: &[&str]| tenfour(&up, &[&["admin", "move-group"], arguments].concat());
     let (_, shown) = moves(&["--spread", "off"]);
     assert!(shown.contains("1, 2, 3") && shown.contains("no group moves by itself"), "{shown}");
-    let (is_begun, refused) = moves(&["1", "--from", "1", "--to", "7"]);
-    assert!(!is_begun && refused.contains("there is no replica 7"), "{refused}");
+    let (is_started, rejected) = moves(&["1", "--from", "1", "--to", "7"]);
+    assert!(!is_started && rejected.contains("there is no replica 7"), "{rejected}");
 
     let stop = Arc::new(AtomicBool::new(false));
     let clients = vec![up.client(0, "moved"), up.client(1, "moved")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let objects = std::thread::scope(|scope| {
-        let (its, ended) = (Arc::clone(&stop), Ended(stop));
-        let writing = scope.spawn(move || block_on(load(clients, its)));
+        let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
+        let writing = scope.spawn(move || block_on(load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
         // There, and back to where it was.
         for (from, to) in [("1", "9"), ("9", "1")] {
-            let (is_begun, text) = moves(&["1", "--from", from, "--to", to]);
-            assert!(is_begun, "{text}");
-            let (began, mut killed) = (Instant::now(), 0);
+            let (is_started, text) = moves(&["1", "--from", from, "--to", to]);
+            assert!(is_started, "{text}");
+            let (started, mut killed) = (Instant::now(), 0);
             loop {
                 let current = status(&up)["metadata_move"].clone();
                 if current.is_null() {
                     break;
                 }
-                assert!(began.elapsed() < PATIENCE, "{current:#}");
+                assert!(started.elapsed() < TIMEOUT, "{current:#}");
                 killed += u64::from(killed < 3 && kill_leader(&up, 1));
                 std::thread::sleep(Duration::from_millis(300));
             }
@@ -158,7 +158,7 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
             assert!(row.is_some_and(|row| row.contains(expected)), "{shown}");
         }
         std::thread::sleep(Duration::from_secs(1));
-        drop(ended);
+        drop(stop_guard);
         writing.join().expect("no failure after retries")
     });
     assert!(objects > 20, "{objects}");
@@ -170,8 +170,8 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
 
 #[test]
 fn a_metadata_group_splits_while_its_leaders_are_killed() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 2, &[]);
+    let test_dir = TestDirectory::new();
+    let up = TestCluster::start(&test_dir, 2, &[]);
     let (_, shown) = tenfour(&up, &["admin", "split-group"]);
     assert!(
         shown.contains("key slots") && shown.contains("more than 20000000 objects is split by itself"),
@@ -179,32 +179,32 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
     );
     let (_, plan) = tenfour(&up, &["admin", "split-group", "1"]);
     assert!(plan.contains("To begin, add --yes"), "{plan}");
-    let (is_done, refused) = tenfour(&up, &["admin", "split-group", "9", "--yes"]);
-    assert!(!is_done && refused.contains("there is no metadata group 9"), "{refused}");
+    let (is_done, rejected) = tenfour(&up, &["admin", "split-group", "9", "--yes"]);
+    assert!(!is_done && rejected.contains("there is no metadata group 9"), "{rejected}");
 
     let stop = Arc::new(AtomicBool::new(false));
     let clients = vec![up.client(0, "split"), up.client(1, "split")];
     block_on(async { clients[0].create_bucket().await.expect("bucket") });
     let objects = std::thread::scope(|scope| {
-        let (its, ended) = (Arc::clone(&stop), Ended(stop));
-        let writing = scope.spawn(move || block_on(load(clients, its)));
+        let (load_stop, stop_guard) = (Arc::clone(&stop), StopOnDrop(stop));
+        let writing = scope.spawn(move || block_on(load(clients, load_stop)));
         std::thread::sleep(Duration::from_secs(2));
         for (group, kills) in [(1, 3), (2, 0)] {
-            let (is_begun, text) = tenfour(&up, &["admin", "split-group", &group.to_string(), "--yes"]);
-            assert!(is_begun, "{text}");
-            let (began, mut killed) = (Instant::now(), 0);
+            let (is_started, text) = tenfour(&up, &["admin", "split-group", &group.to_string(), "--yes"]);
+            assert!(is_started, "{text}");
+            let (started, mut killed) = (Instant::now(), 0);
             loop {
                 let split = status(&up)["metadata_split"]["current"].clone();
                 if split.is_null() {
                     break;
                 }
-                assert!(began.elapsed() < PATIENCE, "{split:#}");
+                assert!(started.elapsed() < TIMEOUT, "{split:#}");
                 killed += u64::from(killed < kills && kill_leader(&up, group));
                 std::thread::sleep(Duration::from_millis(300));
             }
         }
         std::thread::sleep(Duration::from_secs(1));
-        drop(ended);
+        drop(stop_guard);
         writing.join().expect("no failure after retries")
     });
     assert_eq!(status(&up)["metadata_groups"].as_array().expect("groups").len(), 5);

@@ -3,7 +3,7 @@
 //! The upgrade from be64bb09 runs that release's own binary, which `tools/build-release` builds. For older levels, this build is held at the
 //! level: it sends and stores nothing that a newer level brought, and says so.
 
-use crate::common::{TestFolder, Up, block_on, installed_tool, program, signal, soon};
+use crate::common::{TestCluster, TestDirectory, block_on, eventually, installed_tool, program, signal};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::sync::Arc;
@@ -12,16 +12,18 @@ use std::time::{Duration, Instant};
 use tenfour_client::{Pattern, S3};
 use tenfour_daemon::connect::{cluster_section_of, connect};
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery, IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterQuery, ClusterResponse, IndexQuery, IndexResponse,
+};
 use tenfour_placement::NodeState;
 use tenfour_types::{GroupId, Level, NodeId};
 
 /// The level of release d270f17.
 const RELEASED: Level = Level(2);
 /// A process is back within this after it was asked to end.
-const BACK_WITHIN: Duration = Duration::from_secs(60);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 /// What a client does by itself: tries again, for so long.
-const RETRIED_FOR: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Writes and reads through all gateways until it is told to stop.
 struct Load {
@@ -33,23 +35,23 @@ struct Load {
 impl Load {
     fn start(clients: Vec<S3>) -> Self {
         let (stop, retries) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-        let (told, counted) = (Arc::clone(&stop), Arc::clone(&retries));
+        let (stop_flag, retry_count) = (Arc::clone(&stop), Arc::clone(&retries));
         let task = tokio::spawn(async move {
             let mut number = 0;
-            while !told.load(Ordering::Relaxed) {
+            while !stop_flag.load(Ordering::Relaxed) {
                 number += 1;
                 let (key, body) =
                     (format!("object-{number}"), Pattern::new(number, 1 + number * 7_001 % 400_000));
-                let begun = Instant::now();
-                for turn in 0.. {
-                    let client = &clients[(number as usize + turn) % clients.len()];
+                let started = Instant::now();
+                for round in 0.. {
+                    let client = &clients[(number as usize + round) % clients.len()];
                     let done = async {
                         client.put(&key, body).await.map_err(|error| format!("{error:#}"))?;
                         client.get_compare(&key, &body).await.map(drop).map_err(|error| format!("{error:#}"))
                     };
                     let Err(error) = done.await else { break };
-                    assert!(begun.elapsed() < RETRIED_FOR, "{key}, after {turn} retries: {error}");
-                    counted.fetch_add(1, Ordering::Relaxed);
+                    assert!(started.elapsed() < RETRY_TIMEOUT, "{key}, after {round} retries: {error}");
+                    retry_count.fetch_add(1, Ordering::Relaxed);
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             }
@@ -59,16 +61,16 @@ impl Load {
     }
 
     /// How many objects were written and read, and how many tries that took beyond the first.
-    async fn end(self) -> (u64, u64) {
+    async fn finish(self) -> (u64, u64) {
         self.stop.store(true, Ordering::Relaxed);
         (self.task.await.expect("no failure after retries"), self.retries.load(Ordering::Relaxed))
     }
 }
 
 /// Has processes started again, of the version that speaks this level.
-async fn restart(up: &Up, metadata: &Metadata, names: &[String], level: Option<Level>) {
+async fn restart(up: &TestCluster, metadata: &Metadata, names: &[String], level: Option<Level>) {
     for name in names {
-        let file = up.folder.join(name).join("config.toml");
+        let file = up.dir.join(name).join("config.toml");
         let text = std::fs::read_to_string(&file).expect("its configuration");
         let plain: Vec<&str> = text.lines().filter(|line| !line.starts_with("level = ")).collect();
         let held = level.map_or(String::new(), |level| format!("[cluster]\nlevel = {level}"));
@@ -80,16 +82,16 @@ async fn restart(up: &Up, metadata: &Metadata, names: &[String], level: Option<L
 }
 
 /// Terminates processes, and waits until the supervisor has restarted them and they serve again.
-async fn restart_unchanged(up: &Up, metadata: &Metadata, names: &[String]) {
+async fn restart_unchanged(up: &TestCluster, metadata: &Metadata, names: &[String]) {
     let before: Vec<u32> = names.iter().flat_map(|name| up.pids_of(name)).collect();
     assert_eq!(before.len(), names.len(), "{names:?}");
     signal(&before, "-TERM");
-    let began = Instant::now();
+    let started = Instant::now();
     for name in names {
         while up.pids_of(name).first().is_none_or(|pid| before.contains(pid))
-            || !serves(metadata, name, began).await
+            || !serves(metadata, name, started).await
         {
-            assert!(began.elapsed() < BACK_WITHIN, "{name} is not back: {}", up.log(name));
+            assert!(started.elapsed() < RESTART_TIMEOUT, "{name} is not back: {}", up.log(name));
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -99,7 +101,7 @@ async fn restart_unchanged(up: &Up, metadata: &Metadata, names: &[String]) {
 async fn serves(metadata: &Metadata, name: &str, since: Instant) -> bool {
     match name.split_once('-') {
         Some(("node", number)) => match metadata.cluster_query(ClusterQuery::Status).await {
-            Ok(ClusterAnswer::Status(status)) => {
+            Ok(ClusterResponse::Status(status)) => {
                 let node = NodeId(number.parse().expect("a number"));
                 status
                     .silent_ms
@@ -108,26 +110,28 @@ async fn serves(metadata: &Metadata, name: &str, since: Instant) -> bool {
             }
             _ => false,
         },
-        Some(("meta", _)) => metadata.status().await.is_ok_and(|status| status.losses_survived() == Some(1)),
+        Some(("meta", _)) => {
+            metadata.status().await.is_ok_and(|status| status.tolerated_failures() == Some(1))
+        }
         _ => true,
     }
 }
 
-fn admin_level(up: &Up, more: &[&str]) -> (bool, String) {
+fn admin_level(up: &TestCluster, extra_args: &[&str]) -> (bool, String) {
     let output =
-        Command::new(program()).args(["admin", "level", "--data"]).arg(&up.folder).args(more).output();
+        Command::new(program()).args(["admin", "level", "--data"]).arg(&up.dir).args(extra_args).output();
     let output = output.expect("the command");
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
 
 /// Raises the cluster to the newest level, as soon as all processes are heard to speak it.
-async fn raise(up: &Up, metadata: &Metadata) {
-    let deadline = Instant::now() + BACK_WITHIN;
+async fn raise(up: &TestCluster, metadata: &Metadata) {
+    let deadline = Instant::now() + RESTART_TIMEOUT;
     loop {
         match admin_level(up, &["--raise"]) {
             (true, _) => break,
-            (false, why) => assert!(Instant::now() < deadline, "{why}"),
+            (false, reason) => assert!(Instant::now() < deadline, "{reason}"),
         }
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
@@ -135,27 +139,28 @@ async fn raise(up: &Up, metadata: &Metadata) {
 }
 
 /// The stripes that were written at the first level are found by place, once the cluster is at the next.
-async fn stripes_are_listed(metadata: &Metadata) {
+async fn assert_stripe_index_is_built(metadata: &Metadata) {
     let groups: Vec<GroupId> =
         (0..).map(GroupId).zip(&metadata.map().groups).map(|(group, _)| group).collect();
-    let (began, most) = (Instant::now(), 4096);
+    let (started, limit) = (Instant::now(), 4096);
     for group in metadata.index_groups() {
-        let ask = async |query| metadata.query(group, query).await.expect("an answer").answer;
+        let run_query = async |query| metadata.query(group, query).await.expect("an answer").response;
         loop {
-            let listed = IndexQuery::StripeIds { groups: groups.clone(), after: None, upto: None, most };
-            let (listed, rows) = (ask(listed).await, ask(IndexQuery::Stripes { after: None, most }).await);
+            let listed = IndexQuery::StripeIds { groups: groups.clone(), after: None, up_to: None, limit };
+            let (listed, rows) =
+                (run_query(listed).await, run_query(IndexQuery::Stripes { after: None, limit }).await);
             // What is let go in between may be in one of them alone.
-            if let (IndexAnswer::StripeIds(Some(listed)), IndexAnswer::Stripes(rows)) = (listed, rows)
-                && !listed.found.is_empty()
-                && (listed.upto.is_some() || listed.found.len() == rows.len())
+            if let (IndexResponse::StripeIds(Some(listed)), IndexResponse::Stripes(rows)) = (listed, rows)
+                && !listed.items.is_empty()
+                && (listed.up_to.is_some() || listed.items.len() == rows.len())
                 && rows
                     .iter()
-                    .zip(&listed.found)
+                    .zip(&listed.items)
                     .all(|(row, (stripe, group))| (row.id, row.group) == (*stripe, *group))
             {
                 break;
             }
-            assert!(began.elapsed() < BACK_WITHIN, "the stripes of {group} are not listed");
+            assert!(started.elapsed() < RESTART_TIMEOUT, "the stripes of {group} are not listed");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -163,64 +168,64 @@ async fn stripes_are_listed(metadata: &Metadata) {
 
 /// Whose nodes speak no newer level can say neither how fast shards move nor what pace was set.
 #[test]
-fn the_status_of_a_cluster_at_the_first_level_is_told_while_shards_move() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "5", "--level", "1"]);
+fn status_works_at_first_level_while_shards_move() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "5", "--level", "1"]);
     // So that what begins to move does not arrive.
     signal(&up.pids("node"), "-STOP");
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let out = ClusterCommand::SetNodeState { node: NodeId(5), state: NodeState::Out };
         metadata.cluster(out).await.expect("an answer").expect("it is taken out");
     });
-    let told = Command::new(program()).args(["status", "--data"]).arg(&up.folder).output().expect("status");
+    let stop_flag = Command::new(program()).args(["status", "--data"]).arg(&up.dir).output().expect("status");
     signal(&up.pids("node"), "-CONT");
-    let told = String::from_utf8_lossy(&[told.stdout, told.stderr].concat()).into_owned();
-    assert!(told.contains("time left unknown"), "{told}");
+    let stop_flag = String::from_utf8_lossy(&[stop_flag.stdout, stop_flag.stderr].concat()).into_owned();
+    assert!(stop_flag.contains("time left unknown"), "{stop_flag}");
 }
 
 /// A cluster that was held at the first level is raised past the second, and has what that brought.
 #[test]
-fn the_first_level_is_left_for_the_newest() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1", "--level", "1"]);
+fn cluster_is_raised_from_first_to_newest_level() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "1", "--level", "1"]);
     block_on(async {
         let client = up.client(0, "old");
         client.create_bucket().await.expect("bucket");
         for number in 1..=5 {
             client.put(&format!("object-{number}"), Pattern::new(number, 100_000)).await.expect("a PUT");
         }
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         for name in ["meta-1", "meta-2", "meta-3", "node-01", "gateway-1"] {
             restart(&up, &metadata, &[name.to_owned()], None).await;
         }
         raise(&up, &metadata).await;
-        stripes_are_listed(&metadata).await;
+        assert_stripe_index_is_built(&metadata).await;
     });
 }
 
 #[test]
-fn a_rolling_upgrade_there_and_back_and_there_fails_nobody() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 2, &["--level", &RELEASED.to_string()]);
+fn rolling_upgrade_and_rollback_fail_no_requests() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 2, &["--level", &RELEASED.to_string()]);
     let nodes =
         |numbers: std::ops::RangeInclusive<u32>| numbers.map(|number| format!("node-{number:02}")).collect();
     block_on(async {
         let client = up.client(0, "upgraded");
         client.create_bucket().await.expect("bucket");
         client.put("before", Pattern::new(1, 100_000)).await.expect("a PUT");
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         assert_eq!(metadata.level(), RELEASED);
         let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
-        let began = Instant::now();
+        let started = Instant::now();
         let to = |names: Vec<String>, level| {
             let (up, metadata) = (&up, &metadata);
             async move { restart(up, metadata, &names, level).await }
         };
         to(vec!["meta-1".to_owned()], None).await;
         to(nodes(1..=3), None).await;
-        let (raised, why) = admin_level(&up, &["--raise"]);
-        assert!(!raised && why.contains("the cluster stays at level 2"), "{why}");
+        let (raised, reason) = admin_level(&up, &["--raise"]);
+        assert!(!raised && reason.contains("the cluster stays at level 2"), "{reason}");
         // Back, as if something were wrong with the new version.
         to(vec!["meta-1".to_owned()], Some(RELEASED)).await;
         to(nodes(1..=1), Some(RELEASED)).await;
@@ -237,8 +242,8 @@ fn a_rolling_upgrade_there_and_back_and_there_fails_nobody() {
         let early = client.enable_versioning().await.expect_err("older versions would not understand it");
         assert!(early.to_string().contains("this needs level 3"), "{early}");
         raise(&up, &metadata).await;
-        let (objects, retries) = load.end().await;
-        println!("{objects} objects written and read meanwhile, {retries} retries, {:?}", began.elapsed());
+        let (objects, retries) = load.finish().await;
+        println!("{objects} objects written and read meanwhile, {retries} retries, {:?}", started.elapsed());
         assert!(objects > 10);
 
         // What was stored before is the null version of its key, and stays beside what is written now.
@@ -250,7 +255,7 @@ fn a_rolling_upgrade_there_and_back_and_there_fails_nobody() {
         // The groups of the older release can be split from now on.
         for group in ["1", "2"] {
             let split = ["admin", "split-group", group, "--yes", "--wait", "--data"];
-            let split = Command::new(program()).args(split).arg(&up.folder).output().expect("the command");
+            let split = Command::new(program()).args(split).arg(&up.dir).output().expect("the command");
             assert!(split.status.success(), "{}", String::from_utf8_lossy(&split.stderr));
         }
         client.get_compare("before", &Pattern::new(7, 100)).await.expect("the new version");
@@ -260,14 +265,14 @@ fn a_rolling_upgrade_there_and_back_and_there_fails_nobody() {
         }
     });
     // Whoever comes back old now is told so.
-    let old = up.folder.join("node-05/config.toml");
+    let old = up.dir.join("node-05/config.toml");
     let text = std::fs::read_to_string(&old).expect("its configuration");
     std::fs::write(&old, text.replace("[cluster]", "[cluster]\nlevel = 2")).expect("its configuration");
     signal(&up.pids_of("node-05"), "-TERM");
-    let began = Instant::now();
+    let started = Instant::now();
     let rejection = format!("the cluster is at level {}: start a newer version of tenfour", Level::NEWEST);
     while !up.log("node-05").contains(&rejection) {
-        assert!(began.elapsed() < BACK_WITHIN, "{}", up.log("node-05"));
+        assert!(started.elapsed() < RESTART_TIMEOUT, "{}", up.log("node-05"));
         std::thread::sleep(Duration::from_millis(100));
     }
 }
@@ -276,7 +281,7 @@ fn a_rolling_upgrade_there_and_back_and_there_fails_nobody() {
 #[test]
 fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     let Some(release) = installed_tool("released/be64bb09/tenfour") else { return };
-    let place = TestFolder::new();
+    let place = TestDirectory::new();
     // The launcher runs this build for the processes that have a marker file, and the release for the others.
     let (launcher, markers) = (place.path().join("launcher"), place.path().join("upgraded"));
     std::fs::create_dir(&markers).expect("a directory");
@@ -288,7 +293,8 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     std::fs::write(&launcher, script).expect("the launcher");
     std::fs::set_permissions(&launcher, std::fs::Permissions::from_mode(0o755)).expect("the launcher");
     let variables = [("TENFOUR_LAUNCHER", launcher.to_str().expect("UTF-8"))];
-    let up = Up::try_start(&place, 2, &["--nodes", "5"], &variables).expect("a cluster of the release");
+    let up =
+        TestCluster::try_start(&place, 2, &["--nodes", "5"], &variables).expect("a cluster of the release");
     let names = |role: &str, count: u32, width: usize| -> Vec<String> {
         (1..=count).map(|number| format!("{role}-{number:0width$}")).collect()
     };
@@ -298,7 +304,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
     block_on(async {
         let client = up.client(0, "upgraded");
         client.create_bucket().await.expect("bucket");
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         assert_eq!(metadata.level(), Level(3));
         let load = Load::start(vec![up.client(0, "upgraded"), up.client(1, "upgraded")]);
         let switch = async |name: &String, upgrade: bool| {
@@ -316,16 +322,16 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
             let tags = format!(
                 "<Tagging><TagSet><Tag><Key>phase</Key><Value>{phase}</Value></Tag></TagSet></Tagging>"
             );
-            soon(async || client.create_bucket().await).await;
+            eventually(async || client.create_bucket().await).await;
             let body = bytes::Bytes::from(tags);
-            soon(async || client.ask("PUT", None, &[("tagging", "")], &[], body.clone()).await).await;
+            eventually(async || client.ask("PUT", None, &[("tagging", "")], &[], body.clone()).await).await;
         };
         let assert_tagged = async |phases: &[&str]| {
             for (gateway, phase) in
                 (0..2).flat_map(|gateway| phases.iter().map(move |phase| (gateway, phase)))
             {
                 let client = up.client(gateway, phase);
-                let tags = soon(async || {
+                let tags = eventually(async || {
                     client.ask("GET", None, &[("tagging", "")], &[], bytes::Bytes::new()).await
                 })
                 .await;
@@ -339,8 +345,8 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         }
         tag_bucket("mixed").await;
         assert_tagged(&["before", "mixed"]).await;
-        let (raised, why) = admin_level(&up, &["--raise"]);
-        assert!(!raised && why.contains("the cluster stays at level 3"), "{why}");
+        let (raised, reason) = admin_level(&up, &["--raise"]);
+        assert!(!raised && reason.contains("the cluster stays at level 3"), "{reason}");
 
         for name in all_but_last.iter().rev() {
             switch(name, false).await;
@@ -354,7 +360,7 @@ fn rolling_upgrade_from_be64bb09_and_back_keeps_serving() {
         raise(&up, &metadata).await;
         tag_bucket("after").await;
         assert_tagged(&["before", "mixed", "back", "after"]).await;
-        let (objects, _) = load.end().await;
+        let (objects, _) = load.finish().await;
         assert!(objects > 10);
         for number in 1..objects {
             let body = Pattern::new(number, 1 + number * 7_001 % 400_000);

@@ -5,10 +5,10 @@
 #![allow(unsafe_code)] // Functions that C finds by name.
 
 use crate::client::{Client, tell};
-use crate::memory::Lent;
-use crate::problem::Problem;
-use crate::raw::{Context, Handle, Out, Shown};
-use crate::views::{ErrorView, error, returned, returned_or};
+use crate::error::CallError;
+use crate::memory::Borrowed;
+use crate::raw::{Handle, OutPtr, UserData, ViewPtr};
+use crate::views::{ErrorView, catch_or, error, returned};
 use std::collections::VecDeque;
 use std::future::{pending, poll_fn};
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,27 +17,27 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::watch;
 
-type Outcome = Result<(), Problem>;
+type Outcome = Result<(), CallError>;
 /// `tenfour_done`
-type Done = extern "C" fn(Context, Shown<ErrorView>);
+type DoneCallback = extern "C" fn(UserData, ViewPtr<ErrorView>);
 
 /// `tenfour_call`
 pub struct Call {
     is_cancelled: watch::Sender<bool>,
     /// Who is told; nobody, when the caller waits.
-    told: Option<Told>,
+    completion: Option<Completion>,
 }
 
 #[derive(Clone)]
-enum Told {
-    Function(Done, Context),
-    Queue(Arc<Queue>, Context),
+enum Completion {
+    Callback(DoneCallback, UserData),
+    Queue(Arc<Queue>, UserData),
 }
 
 /// `tenfour_queue`: calls that are through, and that nobody has asked for yet.
 #[derive(Default)]
 pub struct Queue {
-    through: Mutex<VecDeque<(Context, Outcome)>>,
+    completed: Mutex<VecDeque<(UserData, Outcome)>>,
     arrived: Condvar,
 }
 
@@ -46,87 +46,92 @@ pub struct Work<C> {
     /// It tells its results as its last step.
     pub call: C,
     /// The memory.
-    pub lent: Option<Lent>,
+    pub borrowed: Option<Borrowed>,
     /// Whether it may have changed something when it is cancelled.
     pub changes: bool,
 }
 
 impl<C> Work<C> {
     /// That works in no memory of the caller.
-    pub fn without_memory(call: C, changes: bool) -> Self {
-        Self { call, lent: None, changes }
+    pub fn without_memory(call: C, is_mutating: bool) -> Self {
+        Self { call, borrowed: None, changes: is_mutating }
     }
 }
 
 /// Makes a call. What is wrong with its arguments `begin` says, and nobody else is told.
 pub fn make<C: Future<Output = Outcome> + Send + 'static>(
-    client: Result<Arc<Client>, Problem>,
-    how: &Handle<Call>,
-    begin: impl FnOnce(&Arc<Client>) -> Result<Work<C>, Problem>,
-) -> Shown<ErrorView> {
+    client: Result<Arc<Client>, CallError>,
+    call_handle: &Handle<Call>,
+    prepare: impl FnOnce(&Arc<Client>) -> Result<Work<C>, CallError>,
+) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client?;
         let running = client.enter()?;
-        let work = begin(&client)?;
-        let how = how.share();
+        let work = prepare(&client)?;
+        let call_handle = call_handle.share();
         let threads = client.threads.clone();
-        let Some(told) = how.as_ref().and_then(|how| how.told.clone()) else {
-            return threads.block_on(through(&client, how.as_deref(), work));
+        let Some(completion) = call_handle.as_ref().and_then(|call_handle| call_handle.completion.clone())
+        else {
+            return threads.block_on(run_to_completion(&client, call_handle.as_deref(), work));
         };
         threads.spawn(async move {
-            let outcome = through(&client, how.as_deref(), work).await;
-            told.tell(client, outcome).await;
+            let outcome = run_to_completion(&client, call_handle.as_deref(), work).await;
+            completion.notify(client, outcome).await;
             drop(running);
         });
         Ok(())
     })
 }
 
-async fn through<C: Future<Output = Outcome>>(client: &Client, how: Option<&Call>, work: Work<C>) -> Outcome {
-    let Work { call, lent, changes } = work;
+async fn run_to_completion<C: Future<Output = Outcome>>(
+    client: &Client,
+    call_handle: Option<&Call>,
+    work: Work<C>,
+) -> Outcome {
+    let Work { call, borrowed, changes: is_mutating } = work;
     let cancelled = async {
-        match how.map(|how| how.is_cancelled.subscribe()) {
+        match call_handle.map(|call_handle| call_handle.is_cancelled.subscribe()) {
             // The sender is held by who asks.
-            Some(mut told) => drop(told.wait_for(|is_cancelled| *is_cancelled).await),
+            Some(mut completion) => drop(completion.wait_for(|is_cancelled| *is_cancelled).await),
             None => pending().await,
         }
     };
-    let outcome = if how.is_some_and(|how| *how.is_cancelled.borrow()) {
+    let outcome = if call_handle.is_some_and(|call_handle| *call_handle.is_cancelled.borrow()) {
         drop(call);
-        Err(Problem::cancelled(false))
+        Err(CallError::cancelled(false))
     } else {
         let mut call = Box::pin(call);
         let call = poll_fn(move |context| {
             let polled = catch_unwind(AssertUnwindSafe(|| call.as_mut().poll(context)));
-            polled.unwrap_or_else(|_| Poll::Ready(Err(Problem::bug())))
+            polled.unwrap_or_else(|_| Poll::Ready(Err(CallError::bug())))
         });
         tokio::select! {
             biased;
             outcome = call => outcome,
-            () = cancelled => Err(Problem::cancelled(changes)),
-            () = client.ended() => Err(Problem::cancelled(changes)),
+            () = cancelled => Err(CallError::cancelled(is_mutating)),
+            () = client.wait_closed() => Err(CallError::cancelled(is_mutating)),
         }
     };
-    if let Some(lent) = lent {
+    if let Some(borrowed) = borrowed {
         if outcome.is_ok() {
-            lent.back().set();
+            borrowed.back().set();
         }
-        client.memory.take_back(lent).await;
+        client.memory.wait_for_release(borrowed).await;
     }
     outcome
 }
 
-impl Told {
-    async fn tell(self, client: Arc<Client>, outcome: Outcome) {
+impl Completion {
+    async fn notify(self, client: Arc<Client>, outcome: Outcome) {
         match self {
-            Self::Function(done, context) => {
-                let told =
-                    move || done(context, outcome.map_or_else(|problem| error(&problem), |()| Shown::NULL));
+            Self::Callback(done, context) => {
+                let completion =
+                    move || done(context, outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL));
                 // It may wait, and make calls.
-                drop(tokio::task::spawn_blocking(move || tell(&client, told)).await);
+                drop(tokio::task::spawn_blocking(move || tell(&client, completion)).await);
             }
             Self::Queue(queue, context) => {
-                queue.through.lock().unwrap_or_else(PoisonError::into_inner).push_back((context, outcome));
+                queue.completed.lock().unwrap_or_else(PoisonError::into_inner).push_back((context, outcome));
                 queue.arrived.notify_one();
             }
         }
@@ -135,37 +140,37 @@ impl Told {
 
 impl Queue {
     /// The next that is through; none within this time.
-    fn next(&self, within: Option<Duration>) -> Option<(Context, Outcome)> {
-        let through = self.through.lock().unwrap_or_else(PoisonError::into_inner);
-        let is_empty = |through: &mut VecDeque<_>| through.is_empty();
-        let mut through = match within {
-            Some(within) => {
-                let waited = self.arrived.wait_timeout_while(through, within, is_empty);
+    fn next(&self, timeout: Option<Duration>) -> Option<(UserData, Outcome)> {
+        let completed = self.completed.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_empty = |completed: &mut VecDeque<_>| completed.is_empty();
+        let mut completed = match timeout {
+            Some(timeout) => {
+                let waited = self.arrived.wait_timeout_while(completed, timeout, is_empty);
                 waited.unwrap_or_else(PoisonError::into_inner).0
             }
-            None => self.arrived.wait_while(through, is_empty).unwrap_or_else(PoisonError::into_inner),
+            None => self.arrived.wait_while(completed, is_empty).unwrap_or_else(PoisonError::into_inner),
         };
-        through.pop_front()
+        completed.pop_front()
     }
 }
 
-fn call(told: Option<Told>) -> Handle<Call> {
-    Handle::new(Call { is_cancelled: watch::Sender::new(false), told })
+fn call(completion: Option<Completion>) -> Handle<Call> {
+    Handle::new(Call { is_cancelled: watch::Sender::new(false), completion })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_call_new(done: Option<Done>, context: Context) -> Handle<Call> {
-    call(done.map(|done| Told::Function(done, context)))
+extern "C" fn tenfour_call_new(done: Option<DoneCallback>, context: UserData) -> Handle<Call> {
+    call(done.map(|done| Completion::Callback(done, context)))
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_call_queued(queue: Handle<Queue>, context: Context) -> Handle<Call> {
-    call(queue.share().map(|queue| Told::Queue(queue, context)))
+extern "C" fn tenfour_call_queued(queue: Handle<Queue>, context: UserData) -> Handle<Call> {
+    call(queue.share().map(|queue| Completion::Queue(queue, context)))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_cancel(call: Handle<Call>) {
-    returned_or((), || {
+    catch_or((), || {
         if let Some(call) = call.share() {
             call.is_cancelled.send_replace(true);
         }
@@ -174,7 +179,7 @@ extern "C" fn tenfour_call_cancel(call: Handle<Call>) {
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_call_free(call: Handle<Call>) {
-    returned_or((), || drop(call.take()));
+    catch_or((), || drop(call.take()));
 }
 
 #[unsafe(no_mangle)]
@@ -186,21 +191,21 @@ extern "C" fn tenfour_queue_new() -> Handle<Queue> {
 extern "C" fn tenfour_queue_next(
     queue: Handle<Queue>,
     timeout_ms: i64,
-    context: Out<Context>,
-    problem: Out<Shown<ErrorView>>,
+    context: OutPtr<UserData>,
+    err: OutPtr<ViewPtr<ErrorView>>,
 ) -> bool {
-    returned_or(false, || {
+    catch_or(false, || {
         let next = queue
             .share()
             .and_then(|queue| queue.next(u64::try_from(timeout_ms).ok().map(Duration::from_millis)));
-        let Some((told, outcome)) = next else { return false };
-        context.set(|| told);
-        problem.set(|| outcome.map_or_else(|problem| error(&problem), |()| Shown::NULL));
+        let Some((completion, outcome)) = next else { return false };
+        context.set(|| completion);
+        err.set(|| outcome.map_or_else(|err| error(&err), |()| ViewPtr::NULL));
         true
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_queue_free(queue: Handle<Queue>) {
-    returned_or((), || drop(queue.take()));
+    catch_or((), || drop(queue.take()));
 }

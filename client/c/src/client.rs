@@ -4,11 +4,11 @@
 //! but for the one that it is being told of.
 #![allow(unsafe_code)] // Functions that C finds by name.
 
-use crate::memory::{KnownBuffer, Memory};
-use crate::options::ForClient;
-use crate::problem::Problem;
-use crate::raw::{Data, Handle, In, Out, Shown};
-use crate::views::{ErrorView, returned, returned_or};
+use crate::error::CallError;
+use crate::memory::{Memory, RegisteredBuffer};
+use crate::options::CClientOptions;
+use crate::raw::{Data, Handle, In, OutPtr, ViewPtr};
+use crate::views::{ErrorView, catch_or, returned};
 use std::cell::Cell;
 use std::ffi::c_char;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// The end of a connection, and of threads, is waited for so long.
-const END: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 const VERSION: &str = concat!(env!("CARGO_PKG_VERSION"), "\0");
 
 thread_local! {
@@ -38,20 +38,20 @@ pub struct Client {
     runtime: Mutex<Option<Runtime>>,
     /// Calls that run.
     running: watch::Sender<usize>,
-    has_ended: watch::Sender<bool>,
+    is_closed: watch::Sender<bool>,
 }
 
 /// A call runs.
-pub struct Running(Arc<Client>);
+pub struct CallGuard(Arc<Client>);
 
-impl Drop for Running {
+impl Drop for CallGuard {
     fn drop(&mut self) {
         self.0.running.send_modify(|count| *count -= 1);
     }
 }
 
 impl Client {
-    fn connect(options: ForClient) -> Result<Self, Problem> {
+    fn connect(options: CClientOptions) -> Result<Self, CallError> {
         let config = options.config()?;
         let cores = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         let runtime = Builder::new_multi_thread()
@@ -59,7 +59,7 @@ impl Client {
             .thread_name("tenfour")
             .enable_all()
             .build()
-            .map_err(|error| Problem::argument(format!("no threads can be had: {error}")))?;
+            .map_err(|error| CallError::argument(format!("no threads can be had: {error}")))?;
         let sdk = runtime.block_on(tenfour_client::native::Client::connect(config))?;
         Ok(Self {
             memory: Arc::new(Memory::new(sdk.clone())),
@@ -67,51 +67,54 @@ impl Client {
             threads: runtime.handle().clone(),
             runtime: Mutex::new(Some(runtime)),
             running: watch::Sender::new(0),
-            has_ended: watch::Sender::new(false),
+            is_closed: watch::Sender::new(false),
         })
     }
 
     /// Begins a call, if there can be one.
-    pub fn enter(self: &Arc<Self>) -> Result<Running, Problem> {
+    pub fn enter(self: &Arc<Self>) -> Result<CallGuard, CallError> {
         if self.memory.is_inherited() {
             let text = "this client was made before a fork: make another one in the child";
-            return Err(Problem::argument(text.to_owned()));
+            return Err(CallError::argument(text.to_owned()));
         }
         self.running.send_modify(|count| *count += 1);
-        let running = Running(self.clone());
-        if *self.has_ended.borrow() { Err(Problem::cancelled(false)) } else { Ok(running) }
+        let running = CallGuard(self.clone());
+        if *self.is_closed.borrow() { Err(CallError::cancelled(false)) } else { Ok(running) }
     }
 
     /// Until the client is freed.
-    pub async fn ended(&self) {
+    pub async fn wait_closed(&self) {
         // The sender is ours.
-        drop(self.has_ended.subscribe().wait_for(|has_ended| *has_ended).await);
+        drop(self.is_closed.subscribe().wait_for(|is_closed| *is_closed).await);
     }
 
     /// Cancels the calls that run, until no more than so many are left.
-    fn cancel_all_but(&self, left: usize) {
-        self.has_ended.send_replace(true);
-        drop(self.threads.block_on(self.running.subscribe().wait_for(|count| *count <= left)));
+    fn cancel_all_but(&self, remaining: usize) {
+        self.is_closed.send_replace(true);
+        drop(self.threads.block_on(self.running.subscribe().wait_for(|count| *count <= remaining)));
     }
 
-    fn end(&self) {
+    fn close(&self) {
         let runtime = self.runtime.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(runtime) = runtime else { return };
         self.cancel_all_but(0);
-        runtime.block_on(async { drop(timeout(END.scaled(), self.sdk.disconnect()).await) });
-        runtime.shutdown_timeout(END);
+        runtime.block_on(async { drop(timeout(SHUTDOWN_TIMEOUT.scaled(), self.sdk.disconnect()).await) });
+        runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     }
 }
 
 /// Tells C of a call. Meanwhile this thread may make calls, and even free the client.
-pub fn tell(client: &Client, told: impl FnOnce()) {
+pub fn tell(client: &Client, callback: impl FnOnce()) {
     TELLS.set(client);
-    returned_or((), told);
+    catch_or((), callback);
     TELLS.set(std::ptr::null());
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_client_new(options: In<ForClient>, client: Out<Handle<Client>>) -> Shown<ErrorView> {
+extern "C" fn tenfour_client_new(
+    options: In<CClientOptions>,
+    client: OutPtr<Handle<Client>>,
+) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
         let made = Client::connect(options.read()?)?;
@@ -122,18 +125,18 @@ extern "C" fn tenfour_client_new(options: In<ForClient>, client: Out<Handle<Clie
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_client_free(client: Handle<Client>) {
-    returned_or((), || {
+    catch_or((), || {
         let Some(client) = client.take() else { return };
         if client.memory.is_inherited() {
-            client.memory.leave_to_parent();
+            client.memory.close_inherited();
             // Its threads are the parent's, and so is what devices know of it: nothing can be ended here.
             std::mem::forget(client);
         } else if std::ptr::eq(TELLS.get(), &*client) {
             client.cancel_all_but(1);
             // The last of its calls is through when this has returned.
-            drop(std::thread::Builder::new().name("tenfour-end".to_owned()).spawn(move || client.end()));
+            drop(std::thread::Builder::new().name("tenfour-end".to_owned()).spawn(move || client.close()));
         } else {
-            client.end();
+            client.close();
         }
     });
 }
@@ -147,8 +150,8 @@ extern "C" fn tenfour_version() -> *const c_char {
 extern "C" fn tenfour_buffer_new(
     client: Handle<Client>,
     size: usize,
-    buffer: Out<Handle<KnownBuffer>>,
-) -> Shown<ErrorView> {
+    buffer: OutPtr<Handle<RegisteredBuffer>>,
+) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
         let _running = client.enter()?;
@@ -164,8 +167,8 @@ extern "C" fn tenfour_buffer_of(
     client: Handle<Client>,
     data: Data,
     size: usize,
-    buffer: Out<Handle<KnownBuffer>>,
-) -> Shown<ErrorView> {
+    buffer: OutPtr<Handle<RegisteredBuffer>>,
+) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
         let _running = client.enter()?;
@@ -181,8 +184,8 @@ extern "C" fn tenfour_buffer_of_device(
     client: Handle<Client>,
     data: Data,
     size: usize,
-    buffer: Out<Handle<KnownBuffer>>,
-) -> Shown<ErrorView> {
+    buffer: OutPtr<Handle<RegisteredBuffer>>,
+) -> ViewPtr<ErrorView> {
     returned(|| {
         let client = client.required("client")?;
         let _running = client.enter()?;
@@ -194,18 +197,18 @@ extern "C" fn tenfour_buffer_of_device(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_buffer_data(buffer: Handle<KnownBuffer>) -> Data {
+extern "C" fn tenfour_buffer_data(buffer: Handle<RegisteredBuffer>) -> Data {
     buffer.share().map_or(Data::NULL, |buffer| Data::of(buffer.place()))
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_buffer_size(buffer: Handle<KnownBuffer>) -> usize {
+extern "C" fn tenfour_buffer_size(buffer: Handle<RegisteredBuffer>) -> usize {
     buffer.share().map_or(0, |buffer| buffer.place().bytes)
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_buffer_free(buffer: Handle<KnownBuffer>) {
-    returned_or((), || {
+extern "C" fn tenfour_buffer_free(buffer: Handle<RegisteredBuffer>) {
+    catch_or((), || {
         let Some(buffer) = buffer.take() else { return };
         if buffer.is_inherited() {
             // A device knows it for the parent.

@@ -8,11 +8,11 @@
 
 mod call;
 mod client;
+mod error;
 mod lists;
 mod memory;
 mod objects;
 mod options;
-mod problem;
 mod raw;
 mod uploads;
 mod views;

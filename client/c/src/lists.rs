@@ -3,18 +3,18 @@
 
 use crate::call::{Call, Work, make};
 use crate::client::Client;
-use crate::options::ForList;
-use crate::raw::{Handle, In, Out, Shown, Text};
+use crate::options::CListOptions;
+use crate::raw::{CStrPtr, Handle, In, OutPtr, ViewPtr};
 use crate::views::{ErrorView, ListingView, listing as shown};
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_list_objects(
     client: Handle<Client>,
-    bucket: Text,
-    options: In<ForList>,
-    listing: Out<Shown<ListingView>>,
+    bucket: CStrPtr,
+    options: In<CListOptions>,
+    listing: OutPtr<ViewPtr<ListingView>>,
     call: Handle<Call>,
-) -> Shown<ErrorView> {
+) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let (bucket, listing) = (bucket.required("bucket")?, listing.required("listing")?);
         let (options, versions) = options.read()?.options()?;
@@ -36,9 +36,9 @@ extern "C" fn tenfour_list_objects(
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_list_buckets(
     client: Handle<Client>,
-    listing: Out<Shown<ListingView>>,
+    listing: OutPtr<ViewPtr<ListingView>>,
     call: Handle<Call>,
-) -> Shown<ErrorView> {
+) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let listing = listing.required("listing")?;
         let sdk = client.sdk.clone();
@@ -54,9 +54,9 @@ extern "C" fn tenfour_list_buckets(
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_create_bucket(
     client: Handle<Client>,
-    bucket: Text,
+    bucket: CStrPtr,
     call: Handle<Call>,
-) -> Shown<ErrorView> {
+) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let (bucket, sdk) = (bucket.required("bucket")?, client.sdk.clone());
         Ok(Work::without_memory(async move { Ok(sdk.create_bucket(&bucket).await?) }, true))
@@ -66,9 +66,9 @@ extern "C" fn tenfour_create_bucket(
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_delete_bucket(
     client: Handle<Client>,
-    bucket: Text,
+    bucket: CStrPtr,
     call: Handle<Call>,
-) -> Shown<ErrorView> {
+) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let (bucket, sdk) = (bucket.required("bucket")?, client.sdk.clone());
         Ok(Work::without_memory(async move { Ok(sdk.delete_bucket(&bucket).await?) }, true))

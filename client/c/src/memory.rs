@@ -1,6 +1,6 @@
 //! Memory of the caller, lent to calls, and how it is known that it is the caller's again.
 //!
-//! Whatever the fabric makes of it (grants, operations, registrations) holds a [`Described`], and who waits for the memory learns when the last of
+//! Whatever the fabric makes of it (grants, operations, registrations) holds a [`CallerMemory`], and who waits for the memory learns when the last of
 //! them is gone. Memory that is used again (`tenfour_buffer`) is described once for all calls, so that a device gets to know it once: there each call
 //! waits for what was made of its own part, however long others work beside it.
 //!
@@ -8,8 +8,8 @@
 //! freed, or pages of ours that the description holds.
 #![allow(unsafe_code)] // Memory comes as a pointer and a length.
 
-use crate::problem::Problem;
-use crate::raw::Place;
+use crate::error::CallError;
+use crate::raw::RawSlice;
 use std::alloc::{Layout, alloc_zeroed, dealloc};
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -26,14 +26,14 @@ use tokio::time::timeout;
 /// Buffers begin at the beginning of a page.
 const PAGE_BYTES: usize = 4096;
 /// How often the end of the last call is looked for when a buffer is freed.
-const LOOK_EVERY: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A gateway may take so long to let go of memory before it is hung up on.
-const LET_GO: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Told by its end: nobody touches the memory any more.
 type Freed = watch::Receiver<()>;
 /// The first address of a buffer, and the one behind its last.
-type Ends = (usize, usize);
+type AddressRange = (usize, usize);
 
 /// Pages of ours.
 struct Pages {
@@ -47,11 +47,11 @@ unsafe impl Send for Pages {}
 unsafe impl Sync for Pages {}
 
 impl Pages {
-    fn new(bytes: usize) -> Result<Self, Problem> {
-        let none = || Problem::argument(format!("no {bytes} bytes of memory can be had"));
-        let layout = Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| none())?;
+    fn new(bytes: usize) -> Result<Self, CallError> {
+        let allocation_error = || CallError::argument(format!("no {bytes} bytes of memory can be had"));
+        let layout = Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
         // SAFETY: the layout has at least one byte.
-        let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or_else(none)?;
+        let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or_else(allocation_error)?;
         Ok(Self { start, layout })
     }
 }
@@ -64,15 +64,15 @@ impl Drop for Pages {
 }
 
 /// Memory as the SDK takes it.
-struct Described {
-    place: Place,
+struct CallerMemory {
+    place: RawSlice,
     is_writable: bool,
     _pages: Option<Pages>,
-    _end: watch::Sender<()>,
+    _freed_sender: watch::Sender<()>,
 }
 
 // SAFETY: `tenfour.h` asks for memory that is there until the call is through or the buffer is freed, and both wait for the end of this.
-unsafe impl HostMemory for Described {
+unsafe impl HostMemory for CallerMemory {
     fn start(&self) -> NonNull<u8> {
         self.place.start
     }
@@ -87,7 +87,7 @@ unsafe impl HostMemory for Described {
 }
 
 // SAFETY: as above; the driver is asked what lies there.
-unsafe impl CudaMemory for Described {
+unsafe impl CudaMemory for CallerMemory {
     fn address(&self) -> u64 {
         self.place.start.addr().get() as u64
     }
@@ -108,13 +108,13 @@ enum Region {
 }
 
 /// What is known of a buffer.
-struct Known {
+struct RegisteredRegion {
     region: Region,
     freed: Freed,
 }
 
 /// Memory to read into.
-pub enum ToFill {
+pub enum ReadTarget {
     /// Of the host.
     Host(Buffer),
     /// Of a GPU.
@@ -122,7 +122,7 @@ pub enum ToFill {
 }
 
 /// Memory to send.
-pub enum ToSend {
+pub enum WriteSource {
     /// Of the host.
     Host(Frozen),
     /// Of a GPU.
@@ -132,42 +132,42 @@ pub enum ToSend {
 /// The memory that one client's calls work in.
 pub struct Memory {
     sdk: Client,
-    known: Mutex<BTreeMap<Ends, Known>>,
+    registered: Mutex<BTreeMap<AddressRange, RegisteredRegion>>,
     process: u32,
 }
 
 /// Memory that a call works in.
-pub struct Lent {
+pub struct Borrowed {
     freed: Freed,
     /// It lies in a buffer.
-    is_known: bool,
-    is_back: Back,
+    is_registered: bool,
+    released: ReleaseFlag,
 }
 
 /// Set by a call when it is certain that nobody works in its part of a buffer any more, which a device may say a little later.
 #[derive(Clone, Default)]
-pub struct Back(Arc<AtomicBool>);
+pub struct ReleaseFlag(Arc<AtomicBool>);
 
-impl Back {
+impl ReleaseFlag {
     /// It is free.
     pub fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-impl Lent {
+impl Borrowed {
     /// For the call to say so.
-    pub fn back(&self) -> Back {
-        self.is_back.clone()
+    pub fn back(&self) -> ReleaseFlag {
+        self.released.clone()
     }
 
     /// Whether a device may know it from the last call.
-    pub fn is_known(&self) -> bool {
-        self.is_known
+    pub fn is_registered(&self) -> bool {
+        self.is_registered
     }
 }
 
-fn ends(place: Place) -> Ends {
+fn address_range(place: RawSlice) -> AddressRange {
     let first = place.start.addr().get();
     (first, first + place.bytes)
 }
@@ -175,7 +175,7 @@ fn ends(place: Place) -> Ends {
 impl Memory {
     /// Of this client.
     pub fn new(sdk: Client) -> Self {
-        Self { sdk, known: Mutex::default(), process: std::process::id() }
+        Self { sdk, registered: Mutex::default(), process: std::process::id() }
     }
 
     /// Whether this process is a child of the one that connected: it has the memory, but none of the threads, and the devices are not its own.
@@ -184,127 +184,127 @@ impl Memory {
     }
 
     /// In such a child, once: closes what would keep gateways from noticing that the parent is gone.
-    pub fn leave_to_parent(&self) {
+    pub fn close_inherited(&self) {
         for descriptor in self.sdk.lifelines() {
             // SAFETY: nothing else of this process uses it or closes it: the client is never dropped here.
             drop(unsafe { OwnedFd::from_raw_fd(descriptor) });
         }
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<Ends, Known>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn registered(&self) -> MutexGuard<'_, BTreeMap<AddressRange, RegisteredRegion>> {
+        self.registered.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn describe(&self, place: Place, is_writable: bool, pages: Option<Pages>) -> (Region, Freed) {
+    fn describe(&self, place: RawSlice, is_writable: bool, pages: Option<Pages>) -> (Region, Freed) {
         let (end, freed) = watch::channel(());
-        let described = Described { place, is_writable, _pages: pages, _end: end };
+        let described = CallerMemory { place, is_writable, _pages: pages, _freed_sender: end };
         (Region::Host(self.sdk.adopt(described)), freed)
     }
 
-    fn lend(&self, place: Place, is_writable: bool) -> (Region, Range<usize>, Lent) {
-        let (first, end) = ends(place);
-        let known = self.known();
+    fn lend(&self, place: RawSlice, is_writable: bool) -> (Region, Range<usize>, Borrowed) {
+        let (first, end) = address_range(place);
+        let known = self.registered();
         let buffer = known.range(..=(first, usize::MAX)).next_back().filter(|(ends, _)| end <= ends.1);
-        if let Some((ends, Known { region, .. })) = buffer {
+        if let Some((ends, RegisteredRegion { region, .. })) = buffer {
             let (offset, (end, freed)) = (first - ends.0, watch::channel(()));
-            let lent = Lent { freed, is_known: true, is_back: Back::default() };
+            let borrowed = Borrowed { freed, is_registered: true, released: ReleaseFlag::default() };
             let region = match region {
                 Region::Host(region) => Region::Host(region.holding(end)),
                 Region::Device(region) => Region::Device(region.holding(end)),
             };
-            return (region, offset..offset + place.bytes, lent);
+            return (region, offset..offset + place.bytes, borrowed);
         }
         drop(known);
         let (region, freed) = self.describe(place, is_writable, None);
-        (region, 0..place.bytes, Lent { freed, is_known: false, is_back: Back::default() })
+        (region, 0..place.bytes, Borrowed { freed, is_registered: false, released: ReleaseFlag::default() })
     }
 
     /// Memory to read into.
-    pub fn lend_to_fill(&self, place: Place) -> Result<(ToFill, Lent), Problem> {
-        let (region, range, lent) = self.lend(place, true);
+    pub fn borrow_for_read(&self, place: RawSlice) -> Result<(ReadTarget, Borrowed), CallError> {
+        let (region, range, borrowed) = self.lend(place, true);
         let memory = match region {
             // SAFETY: the header asks that nobody touches it during the call. Who does gets bytes that are anything; no decision about memory is
             // made by them.
-            Region::Host(region) => unsafe { region.buffer(range) }.map(ToFill::Host),
-            Region::Device(region) => region.slice(range).map(ToFill::Device),
+            Region::Host(region) => unsafe { region.buffer(range) }.map(ReadTarget::Host),
+            Region::Device(region) => region.slice(range).map(ReadTarget::Device),
         };
-        Ok((memory.ok_or_else(Problem::bug)?, lent))
+        Ok((memory.ok_or_else(CallError::bug)?, borrowed))
     }
 
     /// Memory to send.
-    pub fn lend_to_send(&self, place: Place) -> Result<(ToSend, Lent), Problem> {
-        let (region, range, lent) = self.lend(place, false);
+    pub fn borrow_for_write(&self, place: RawSlice) -> Result<(WriteSource, Borrowed), CallError> {
+        let (region, range, borrowed) = self.lend(place, false);
         let memory = match region {
             // SAFETY: as above.
-            Region::Host(region) => unsafe { region.frozen(range) }.map(ToSend::Host),
-            Region::Device(region) => region.slice(range).map(ToSend::Device),
+            Region::Host(region) => unsafe { region.frozen(range) }.map(WriteSource::Host),
+            Region::Device(region) => region.slice(range).map(WriteSource::Device),
         };
-        Ok((memory.ok_or_else(Problem::bug)?, lent))
+        Ok((memory.ok_or_else(CallError::bug)?, borrowed))
     }
 
     /// Waits until nobody touches it any more; for a gateway that takes too long, until the connection is closed.
-    pub async fn take_back(&self, lent: Lent) {
-        let Lent { mut freed, is_known, is_back } = lent;
-        if is_known && is_back.0.load(Ordering::Relaxed) {
+    pub async fn wait_for_release(&self, borrowed: Borrowed) {
+        let Borrowed { mut freed, is_registered, released } = borrowed;
+        if is_registered && released.0.load(Ordering::Relaxed) {
             return;
         }
-        if timeout(LET_GO.scaled(), gone(&mut freed)).await.is_err() {
+        if timeout(RELEASE_TIMEOUT.scaled(), wait_until_freed(&mut freed)).await.is_err() {
             self.sdk.disconnect().await;
-            gone(&mut freed).await;
+            wait_until_freed(&mut freed).await;
         }
     }
 
     /// New memory, zeroed, that is used again.
-    pub fn allocate(self: &Arc<Self>, bytes: usize) -> Result<KnownBuffer, Problem> {
+    pub fn allocate(self: &Arc<Self>, bytes: usize) -> Result<RegisteredBuffer, CallError> {
         let pages = Pages::new(bytes)?;
-        let place = Place { start: pages.start, bytes };
-        self.know(place, true, self.describe(place, true, Some(pages)))
+        let place = RawSlice { start: pages.start, bytes };
+        self.register(place, true, self.describe(place, true, Some(pages)))
     }
 
     /// Memory of the caller that is used again.
-    pub fn adopt(self: &Arc<Self>, place: Place) -> Result<KnownBuffer, Problem> {
-        self.know(place, false, self.describe(place, true, None))
+    pub fn adopt(self: &Arc<Self>, place: RawSlice) -> Result<RegisteredBuffer, CallError> {
+        self.register(place, false, self.describe(place, true, None))
     }
 
     /// The same for memory of a GPU.
-    pub fn adopt_device(self: &Arc<Self>, place: Place) -> Result<KnownBuffer, Problem> {
+    pub fn adopt_device(self: &Arc<Self>, place: RawSlice) -> Result<RegisteredBuffer, CallError> {
         let (end, freed) = watch::channel(());
-        let described = Described { place, is_writable: true, _pages: None, _end: end };
+        let described = CallerMemory { place, is_writable: true, _pages: None, _freed_sender: end };
         let region = self.sdk.adopt_device(described);
-        let region = region.map_err(|error| Problem::argument(error.to_string()))?;
-        self.know(place, false, (Region::Device(region), freed))
+        let region = region.map_err(|error| CallError::argument(error.to_string()))?;
+        self.register(place, false, (Region::Device(region), freed))
     }
 
-    fn know(
+    fn register(
         self: &Arc<Self>,
-        place: Place,
-        is_ours: bool,
+        place: RawSlice,
+        is_owned: bool,
         (region, freed): (Region, Freed),
-    ) -> Result<KnownBuffer, Problem> {
-        let mut known = self.known();
-        if known.contains_key(&ends(place)) {
-            return Err(Problem::argument("this memory is a buffer of this client already".to_owned()));
+    ) -> Result<RegisteredBuffer, CallError> {
+        let mut known = self.registered();
+        if known.contains_key(&address_range(place)) {
+            return Err(CallError::argument("this memory is a buffer of this client already".to_owned()));
         }
-        known.insert(ends(place), Known { region, freed });
-        Ok(KnownBuffer { memory: self.clone(), place, is_ours })
+        known.insert(address_range(place), RegisteredRegion { region, freed });
+        Ok(RegisteredBuffer { memory: self.clone(), place, is_owned })
     }
 }
 
 /// Until the last who holds the memory is gone.
-async fn gone(freed: &mut Freed) {
+async fn wait_until_freed(freed: &mut Freed) {
     while freed.changed().await.is_ok() {}
 }
 
 /// A buffer that C holds (`tenfour_buffer`).
-pub struct KnownBuffer {
+pub struct RegisteredBuffer {
     memory: Arc<Memory>,
-    place: Place,
-    is_ours: bool,
+    place: RawSlice,
+    is_owned: bool,
 }
 
-impl KnownBuffer {
+impl RegisteredBuffer {
     /// Where it lies.
-    pub fn place(&self) -> Place {
+    pub fn place(&self) -> RawSlice {
         self.place
     }
 
@@ -315,12 +315,14 @@ impl KnownBuffer {
 
     /// Lets go of it. Memory of the caller is waited for.
     pub fn end(&self) {
-        let Some(Known { region, freed }) = self.memory.known().remove(&ends(self.place)) else {
+        let Some(RegisteredRegion { region, freed }) =
+            self.memory.registered().remove(&address_range(self.place))
+        else {
             return;
         };
         drop(region);
-        while !self.is_ours && freed.has_changed().is_ok() {
-            std::thread::sleep(LOOK_EVERY);
+        while !self.is_owned && freed.has_changed().is_ok() {
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }

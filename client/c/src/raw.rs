@@ -4,7 +4,7 @@
 //! for C.
 #![allow(unsafe_code)] // Pointers of C.
 
-use crate::problem::Problem;
+use crate::error::CallError;
 use std::ffi::{CStr, c_char, c_void};
 use std::mem::MaybeUninit;
 use std::ptr::NonNull;
@@ -13,23 +13,23 @@ use std::sync::Arc;
 /// A text that ends with a zero byte, or NULL.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub struct Text(*const c_char);
+pub struct CStrPtr(*const c_char);
 
-impl Text {
+impl CStrPtr {
     /// A copy of it, if there is one.
-    pub fn optional(self, what: &str) -> Result<Option<String>, Problem> {
+    pub fn optional(self, name: &str) -> Result<Option<String>, CallError> {
         if self.0.is_null() {
             return Ok(None);
         }
         // SAFETY: the header asks for a text that ends with a zero byte, and that nobody changes during the call.
         let text = unsafe { CStr::from_ptr(self.0) };
-        let text = text.to_str().map_err(|_| Problem::argument(format!("{what} is no UTF-8")))?;
+        let text = text.to_str().map_err(|_| CallError::argument(format!("{name} is no UTF-8")))?;
         Ok(Some(text.to_owned()))
     }
 
     /// The same; there must be one.
-    pub fn required(self, what: &str) -> Result<String, Problem> {
-        self.optional(what)?.ok_or_else(|| Problem::null(what))
+    pub fn required(self, name: &str) -> Result<String, CallError> {
+        self.optional(name)?.ok_or_else(|| CallError::null(name))
     }
 }
 
@@ -46,21 +46,21 @@ impl<T: Copy> Array<T> {
     }
 
     /// A copy of so many.
-    pub fn copied(self, count: usize, what: &str) -> Result<Vec<T>, Problem> {
+    pub fn copied(self, count: usize, name: &str) -> Result<Vec<T>, CallError> {
         if count == 0 {
             return Ok(Vec::new());
         }
         if self.0.is_null() {
-            return Err(Problem::null(what));
+            return Err(CallError::null(name));
         }
         // SAFETY: the header asks for so many.
         Ok((0..count).map(|index| unsafe { *self.0.add(index) }).collect())
     }
 }
 
-impl Array<Text> {
+impl Array<CStrPtr> {
     /// The texts before the first NULL.
-    pub fn texts(self, what: &str) -> Result<Vec<String>, Problem> {
+    pub fn to_strings(self, name: &str) -> Result<Vec<String>, CallError> {
         let mut found = Vec::new();
         if self.0.is_null() {
             return Ok(found);
@@ -68,7 +68,7 @@ impl Array<Text> {
         loop {
             // SAFETY: the header asks for a NULL behind the last; it was not reached yet.
             let next = unsafe { *self.0.add(found.len()) };
-            match next.optional(what)? {
+            match next.optional(name)? {
                 Some(text) => found.push(text),
                 None => return Ok(found),
             }
@@ -90,13 +90,13 @@ pub struct In<T>(*const T);
 
 impl<T: Options> In<T> {
     /// A copy of them. Programs that were compiled with the header of an older release know fewer fields.
-    pub fn read(self) -> Result<T, Problem> {
+    pub fn read(self) -> Result<T, CallError> {
         let mut options = MaybeUninit::<T>::zeroed();
         if !self.0.is_null() {
             // SAFETY: it begins with its size.
             let bytes = unsafe { *self.0.cast::<usize>() };
             if !(size_of::<usize>()..=4096).contains(&bytes) {
-                return Err(Problem::argument(format!(
+                return Err(CallError::argument(format!(
                     "struct_size of the options is {bytes}: set it to the size of the structure"
                 )));
             }
@@ -106,7 +106,7 @@ impl<T: Options> In<T> {
             unsafe { from.copy_to_nonoverlapping(options.as_mut_ptr().cast(), known) };
             // SAFETY: as above.
             if (known..bytes).any(|index| unsafe { *from.add(index) } != 0) {
-                return Err(Problem::argument(
+                return Err(CallError::argument(
                     "an option is set that this library does not know: it is older than the header"
                         .to_owned(),
                 ));
@@ -119,15 +119,15 @@ impl<T: Options> In<T> {
 
 /// Where a result is to be told; may be NULL.
 #[repr(transparent)]
-pub struct Out<T>(*mut T);
+pub struct OutPtr<T>(*mut T);
 
 // SAFETY: the header asks that the place stays until the call is through; nobody else touches it meanwhile.
-unsafe impl<T> Send for Out<T> {}
+unsafe impl<T> Send for OutPtr<T> {}
 
-impl<T> Out<T> {
+impl<T> OutPtr<T> {
     /// The same, where there must be a place.
-    pub fn required(self, what: &str) -> Result<Self, Problem> {
-        if self.0.is_null() { Err(Problem::null(what)) } else { Ok(self) }
+    pub fn required(self, name: &str) -> Result<Self, CallError> {
+        if self.0.is_null() { Err(CallError::null(name)) } else { Ok(self) }
     }
 
     /// Tells it, if somebody wants to know.
@@ -161,8 +161,8 @@ impl<T> Handle<T> {
     }
 
     /// The same; there must be something.
-    pub fn required(&self, what: &str) -> Result<Arc<T>, Problem> {
-        self.share().ok_or_else(|| Problem::null(what))
+    pub fn required(&self, name: &str) -> Result<Arc<T>, CallError> {
+        self.share().ok_or_else(|| CallError::null(name))
     }
 
     /// Takes it back.
@@ -180,28 +180,28 @@ pub trait View {
 
 /// Such a structure in the hands of C, or NULL.
 #[repr(transparent)]
-pub struct Shown<V>(*const V);
+pub struct ViewPtr<V>(*const V);
 
 #[repr(C)]
-struct Given<V, O> {
+struct OwnedView<V, O> {
     view: V,
     owner: O,
 }
 
-impl<V: View> Shown<V> {
+impl<V: View> ViewPtr<V> {
     /// Nothing.
     pub const NULL: Self = Self(std::ptr::null());
 
     /// Gives it to C.
     pub fn new(view: V, owner: V::Owner) -> Self {
-        Self(Box::into_raw(Box::new(Given { view, owner })).cast_const().cast())
+        Self(Box::into_raw(Box::new(OwnedView { view, owner })).cast_const().cast())
     }
 
     /// Takes it back, and lets it go.
     pub fn free(self) {
         if !self.0.is_null() {
             // SAFETY: made by `new`, where the view is at the beginning, and freed once.
-            drop(unsafe { Box::from_raw(self.0.cast::<Given<V, V::Owner>>().cast_mut()) });
+            drop(unsafe { Box::from_raw(self.0.cast::<OwnedView<V, V::Owner>>().cast_mut()) });
         }
     }
 }
@@ -209,12 +209,12 @@ impl<V: View> Shown<V> {
 /// What C wants to be told with a result, and what we never look at.
 #[repr(transparent)]
 #[derive(Clone, Copy)]
-pub struct Context(*mut c_void);
+pub struct UserData(*mut c_void);
 
 // SAFETY: it is only given back.
-unsafe impl Send for Context {}
+unsafe impl Send for UserData {}
 // SAFETY: as above.
-unsafe impl Sync for Context {}
+unsafe impl Sync for UserData {}
 
 /// Memory of the caller, whose length is another argument.
 #[repr(transparent)]
@@ -223,7 +223,7 @@ pub struct Data(*const c_void);
 
 /// The same, with its length.
 #[derive(Clone, Copy)]
-pub struct Place {
+pub struct RawSlice {
     /// The first byte.
     pub start: NonNull<u8>,
     /// How many.
@@ -231,28 +231,28 @@ pub struct Place {
 }
 
 // SAFETY: plain memory; who may touch it when is the header's to say.
-unsafe impl Send for Place {}
+unsafe impl Send for RawSlice {}
 // SAFETY: as above.
-unsafe impl Sync for Place {}
+unsafe impl Sync for RawSlice {}
 
 impl Data {
     /// None.
     pub const NULL: Self = Self(std::ptr::null());
 
     /// So many bytes from there.
-    pub fn place(self, bytes: usize) -> Result<Place, Problem> {
+    pub fn place(self, bytes: usize) -> Result<RawSlice, CallError> {
         let start = NonNull::new(self.0.cast_mut().cast::<u8>());
-        let is_possible = bytes <= isize::MAX as usize && self.0.addr().checked_add(bytes).is_some();
+        let is_valid = bytes <= isize::MAX as usize && self.0.addr().checked_add(bytes).is_some();
         match start {
-            _ if !is_possible => Err(Problem::argument(format!("no memory has {bytes} bytes there"))),
-            None if bytes > 0 => Err(Problem::argument(format!("data is NULL, and size is {bytes}"))),
-            start => Ok(Place { start: start.unwrap_or(NonNull::dangling()), bytes }),
+            _ if !is_valid => Err(CallError::argument(format!("no memory has {bytes} bytes there"))),
+            None if bytes > 0 => Err(CallError::argument(format!("data is NULL, and size is {bytes}"))),
+            start => Ok(RawSlice { start: start.unwrap_or(NonNull::dangling()), bytes }),
         }
     }
 
     /// Shows where our memory begins.
-    pub fn of(place: Place) -> Self {
-        Self(place.start.as_ptr().cast_const().cast())
+    pub fn of(slice: RawSlice) -> Self {
+        Self(slice.start.as_ptr().cast_const().cast())
     }
 }
 
@@ -262,38 +262,38 @@ mod tests {
 
     #[repr(C)]
     #[derive(Clone, Copy, Debug)]
-    struct Two {
+    struct SampleOptions {
         struct_size: usize,
         first: usize,
         second: usize,
     }
 
     // SAFETY: numbers.
-    unsafe impl Options for Two {}
+    unsafe impl Options for SampleOptions {}
 
-    fn read(struct_size: usize, second: usize) -> Result<(usize, usize), Problem> {
-        let two = Two { struct_size, first: 1, second };
+    fn read(struct_size: usize, second: usize) -> Result<(usize, usize), CallError> {
+        let two = SampleOptions { struct_size, first: 1, second };
         In(&raw const two).read().map(|two| (two.first, two.second))
     }
 
     #[test]
-    fn options_may_be_shorter_and_not_longer_than_is_known() {
-        assert_eq!(In::<Two>(std::ptr::null()).read().unwrap().first, 0);
+    fn options_may_be_shorter_but_not_set_unknown_fields() {
+        assert_eq!(In::<SampleOptions>(std::ptr::null()).read().unwrap().first, 0);
         assert_eq!(read(24, 2).unwrap(), (1, 2));
         assert_eq!(read(16, 2).unwrap(), (1, 0), "the second is not the caller's");
         for wrong in [0, 7, 5000] {
             assert!(read(wrong, 2).unwrap_err().text.contains("struct_size"));
         }
         let newer = [24 + 8, 1, 2, 3_usize];
-        assert!(In(newer.as_ptr().cast::<Two>()).read().unwrap_err().text.contains("older"));
+        assert!(In(newer.as_ptr().cast::<SampleOptions>()).read().unwrap_err().text.contains("older"));
         let newer = [24 + 8, 1, 2, 0_usize];
-        assert_eq!(In(newer.as_ptr().cast::<Two>()).read().unwrap().second, 2);
+        assert_eq!(In(newer.as_ptr().cast::<SampleOptions>()).read().unwrap().second, 2);
     }
 
     #[test]
-    fn lengths_that_no_memory_has_are_refused() {
+    fn impossible_lengths_are_rejected() {
         let byte = 0_u8;
-        let data = |pointer: *const u8, bytes| Data(pointer.cast()).place(bytes).map(|place| place.bytes);
+        let data = |pointer: *const u8, bytes| Data(pointer.cast()).place(bytes).map(|slice| slice.bytes);
         assert_eq!(data(&raw const byte, 1).unwrap(), 1);
         assert_eq!(data(std::ptr::null(), 0).unwrap(), 0);
         assert!(data(std::ptr::null(), 1).unwrap_err().text.contains("NULL"));
@@ -303,10 +303,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_text_is_told() {
-        assert!(Text(std::ptr::null()).required("bucket").unwrap_err().text.contains("bucket"));
-        assert!(Text(c"\xff".as_ptr()).optional("key").unwrap_err().text.contains("UTF-8"));
-        let texts = [Text(c"a".as_ptr()), Text(c"b".as_ptr()), Text(std::ptr::null())];
-        assert_eq!(Array(texts.as_ptr()).texts("endpoints").unwrap(), ["a", "b"]);
+    fn invalid_strings_are_reported() {
+        assert!(CStrPtr(std::ptr::null()).required("bucket").unwrap_err().text.contains("bucket"));
+        assert!(CStrPtr(c"\xff".as_ptr()).optional("key").unwrap_err().text.contains("UTF-8"));
+        let texts = [CStrPtr(c"a".as_ptr()), CStrPtr(c"b".as_ptr()), CStrPtr(std::ptr::null())];
+        assert_eq!(Array(texts.as_ptr()).to_strings("endpoints").unwrap(), ["a", "b"]);
     }
 }

@@ -3,11 +3,11 @@
 
 use crate::call::{Call, Work, make};
 use crate::client::Client;
-use crate::memory::ToSend;
-use crate::options::ForPut;
-use crate::problem::Problem;
-use crate::raw::{Data, Handle, In, Out, Shown, Text};
-use crate::views::{ErrorView, ObjectView, returned_or, stored};
+use crate::error::CallError;
+use crate::memory::WriteSource;
+use crate::options::CPutOptions;
+use crate::raw::{CStrPtr, Data, Handle, In, OutPtr, ViewPtr};
+use crate::views::{ErrorView, ObjectView, catch_or, stored};
 use std::collections::BTreeMap;
 use std::ffi::{CString, c_char};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,7 +20,7 @@ pub struct Upload {
     key: String,
     id: String,
     /// The same, for C.
-    shown: CString,
+    c_id: CString,
     /// What must hold when it becomes the object.
     precondition: Precondition,
     /// By number, with their sizes.
@@ -36,12 +36,12 @@ impl Upload {
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_new(
     client: Handle<Client>,
-    bucket: Text,
-    key: Text,
-    options: In<ForPut>,
-    upload: Out<Handle<Upload>>,
+    bucket: CStrPtr,
+    key: CStrPtr,
+    options: In<CPutOptions>,
+    upload: OutPtr<Handle<Upload>>,
     call: Handle<Call>,
-) -> Shown<ErrorView> {
+) -> ViewPtr<ErrorView> {
     make(client.required("client"), &call, |client| {
         let (bucket, key) = (bucket.required("bucket")?, key.required("key")?);
         let upload = upload.required("upload")?;
@@ -49,9 +49,9 @@ extern "C" fn tenfour_upload_new(
         let client = client.clone();
         let call = async move {
             let id = client.sdk.create_upload(&bucket, &key, &headers, None).await?;
-            let shown = CString::new(id.as_str()).unwrap_or_default();
+            let c_id = CString::new(id.as_str()).unwrap_or_default();
             let parts = Mutex::default();
-            upload.set(|| Handle::new(Upload { client, bucket, key, id, shown, precondition, parts }));
+            upload.set(|| Handle::new(Upload { client, bucket, key, id, c_id, precondition, parts }));
             Ok(())
         };
         Ok(Work::without_memory(call, true))
@@ -65,17 +65,17 @@ extern "C" fn tenfour_upload_part(
     data: Data,
     size: usize,
     call: Handle<Call>,
-) -> Shown<ErrorView> {
+) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
     make(upload.as_ref().map(|upload| upload.client.clone()).map_err(Clone::clone), &call, |client| {
         let upload = upload?;
-        let (body, lent) = client.memory.lend_to_send(data.place(size)?)?;
+        let (body, loan) = client.memory.borrow_for_write(data.place(size)?)?;
         let call = async move {
             let Upload { client, bucket, key, id, .. } = &*upload;
             let (sdk, options) = (&client.sdk, PutOptions::default());
             let sent = match &body {
-                ToSend::Host(bytes) => sdk.upload_part(bucket, key, id, number, bytes, &options).await?,
-                ToSend::Device(region) => {
+                WriteSource::Host(bytes) => sdk.upload_part(bucket, key, id, number, bytes, &options).await?,
+                WriteSource::Device(region) => {
                     sdk.upload_part_from_device(bucket, key, id, number, region, &options).await?
                 }
             };
@@ -83,30 +83,32 @@ extern "C" fn tenfour_upload_part(
             upload.parts().insert(number, (part, size as u64));
             Ok(())
         };
-        Ok(Work { call, lent: Some(lent), changes: true })
+        Ok(Work { call, borrowed: Some(loan), changes: true })
     })
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_complete(
     upload: Handle<Upload>,
-    object: Out<Shown<ObjectView>>,
+    object: OutPtr<ViewPtr<ObjectView>>,
     call: Handle<Call>,
-) -> Shown<ErrorView> {
+) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
     make(upload.as_ref().map(|upload| upload.client.clone()).map_err(Clone::clone), &call, |_| {
         let upload = upload?;
         let (parts, sizes): (Vec<NamedPart>, Vec<u64>) = upload.parts().values().cloned().unzip();
         if parts.is_empty() {
-            return Err(Problem::argument("no part was sent: send one, or abort the upload".to_owned()));
+            return Err(CallError::argument("no part was sent: send one, or abort the upload".to_owned()));
         }
         let call = async move {
             let Upload { client, bucket, key, id, .. } = &*upload;
             let size = sizes.iter().sum();
             let precondition = upload.precondition.clone();
-            let whole = CompleteOptions { precondition, size: Some(size), ..CompleteOptions::default() };
-            let (told, version) = client.sdk.complete_version(bucket, key, id, &parts, &whole).await?;
-            object.set(|| stored(size, &told.etag.to_string(), version.as_deref(), &told.served.carrier));
+            let options = CompleteOptions { precondition, size: Some(size), ..CompleteOptions::default() };
+            let (completed, version) = client.sdk.complete_version(bucket, key, id, &parts, &options).await?;
+            object.set(|| {
+                stored(size, &completed.etag.to_string(), version.as_deref(), &completed.served.carrier)
+            });
             Ok(())
         };
         Ok(Work::without_memory(call, true))
@@ -114,7 +116,7 @@ extern "C" fn tenfour_upload_complete(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn tenfour_upload_abort(upload: Handle<Upload>, call: Handle<Call>) -> Shown<ErrorView> {
+extern "C" fn tenfour_upload_abort(upload: Handle<Upload>, call: Handle<Call>) -> ViewPtr<ErrorView> {
     let upload = upload.required("upload");
     make(upload.as_ref().map(|upload| upload.client.clone()).map_err(Clone::clone), &call, |_| {
         let upload = upload?;
@@ -129,10 +131,10 @@ extern "C" fn tenfour_upload_abort(upload: Handle<Upload>, call: Handle<Call>) -
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_id(upload: Handle<Upload>) -> *const c_char {
     // C holds it, and the text with it.
-    upload.share().map_or(std::ptr::null(), |upload| upload.shown.as_ptr())
+    upload.share().map_or(std::ptr::null(), |upload| upload.c_id.as_ptr())
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn tenfour_upload_free(upload: Handle<Upload>) {
-    returned_or((), || drop(upload.take()));
+    catch_or((), || drop(upload.take()));
 }

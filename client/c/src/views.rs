@@ -1,9 +1,9 @@
 //! What C is returned: errors, what is known of an object, listings.
 //!
-//! Invariant: what a structure points to is owned by what lies behind it (`raw::Shown`), in vectors that nobody changes any more.
+//! Invariant: what a structure points to is owned by what lies behind it (`raw::ViewPtr`), in vectors that nobody changes any more.
 
-use crate::problem::Problem;
-use crate::raw::{Shown, View};
+use crate::error::CallError;
+use crate::raw::{View, ViewPtr};
 use std::ffi::{c_char, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use tenfour_client::native::{Bucket, Entry, ObjectInfo, VersionEntry};
@@ -45,31 +45,31 @@ impl View for ErrorView {
 }
 
 /// Why a call failed.
-pub fn error(problem: &Problem) -> Shown<ErrorView> {
-    let mut texts = Texts::default();
+pub fn error(problem: &CallError) -> ViewPtr<ErrorView> {
+    let mut strings = Texts::default();
     let view = ErrorView {
         kind: problem.kind as c_int,
         is_retryable: problem.is_retryable,
         outcome_unknown: problem.outcome_unknown,
         needed: problem.needed,
-        text: texts.add(&problem.text),
-        code: texts.add_optional(problem.code.as_deref()),
+        text: strings.add(&problem.text),
+        code: strings.add_optional(problem.code.as_deref()),
     };
-    Shown::new(view, texts)
+    ViewPtr::new(view, strings)
 }
 
 /// What a function returns: nothing when it went well.
-pub fn returned(call: impl FnOnce() -> Result<(), Problem>) -> Shown<ErrorView> {
+pub fn returned(call: impl FnOnce() -> Result<(), CallError>) -> ViewPtr<ErrorView> {
     match catch_unwind(AssertUnwindSafe(call)) {
-        Ok(Ok(())) => Shown::NULL,
+        Ok(Ok(())) => ViewPtr::NULL,
         Ok(Err(problem)) => error(&problem),
-        Err(_) => error(&Problem::bug()),
+        Err(_) => error(&CallError::bug()),
     }
 }
 
 /// The same of one that cannot fail, and returns something else if it does.
-pub fn returned_or<T>(otherwise: T, call: impl FnOnce() -> T) -> T {
-    catch_unwind(AssertUnwindSafe(call)).unwrap_or(otherwise)
+pub fn catch_or<T>(fallback: T, call: impl FnOnce() -> T) -> T {
+    catch_unwind(AssertUnwindSafe(call)).unwrap_or(fallback)
 }
 
 /// `tenfour_header`
@@ -98,42 +98,42 @@ impl View for ObjectView {
 }
 
 /// An object that was read, or looked at.
-pub fn object(object: &ObjectInfo, range: (u64, u64), carrier: &str) -> Shown<ObjectView> {
-    let mut texts = Texts::default();
+pub fn object(object: &ObjectInfo, range: (u64, u64), carrier: &str) -> ViewPtr<ObjectView> {
+    let mut strings = Texts::default();
     let header =
-        |(name, value): &(String, String)| HeaderView { name: texts.add(name), value: texts.add(value) };
+        |(name, value): &(String, String)| HeaderView { name: strings.add(name), value: strings.add(value) };
     // The version has a field of its own.
-    let kept = object.headers.0.iter().filter(|(name, _)| name != "x-amz-version-id");
-    let headers: Vec<HeaderView> = kept.map(header).collect();
+    let stored_headers = object.headers.0.iter().filter(|(name, _)| name != "x-amz-version-id");
+    let headers: Vec<HeaderView> = stored_headers.map(header).collect();
     let view = ObjectView {
         size: object.size,
         start: range.0,
         count: range.1.saturating_sub(range.0),
         modified_ms: milliseconds(object.modified_ms),
-        etag: texts.add(&object.etag.to_string()),
-        version_id: texts.add_optional(object.version_id()),
-        transport: texts.add(carrier),
-        headers: first(&headers),
+        etag: strings.add(&object.etag.to_string()),
+        version_id: strings.add_optional(object.version_id()),
+        transport: strings.add(carrier),
+        headers: first_or_null(&headers),
         headers_count: headers.len(),
     };
-    Shown::new(view, (texts, headers))
+    ViewPtr::new(view, (strings, headers))
 }
 
 /// An object that was stored.
-pub fn stored(size: u64, etag: &str, version: Option<&str>, carrier: &str) -> Shown<ObjectView> {
-    let mut texts = Texts::default();
+pub fn stored(size: u64, etag: &str, version: Option<&str>, carrier: &str) -> ViewPtr<ObjectView> {
+    let mut strings = Texts::default();
     let view = ObjectView {
         size,
         start: 0,
         count: size,
         modified_ms: 0,
-        etag: texts.add(etag),
-        version_id: texts.add_optional(version),
-        transport: texts.add(carrier),
+        etag: strings.add(etag),
+        version_id: strings.add_optional(version),
+        transport: strings.add(carrier),
         headers: std::ptr::null(),
         headers_count: 0,
     };
-    Shown::new(view, (texts, Vec::new()))
+    ViewPtr::new(view, (strings, Vec::new()))
 }
 
 /// `tenfour_entry`
@@ -163,14 +163,14 @@ impl View for ListingView {
 }
 
 /// What becomes an entry of a listing.
-pub trait Listed {
+pub trait ToEntry {
     /// The entry; its texts are kept there.
-    fn entry(&self, texts: &mut Texts) -> EntryView;
+    fn entry(&self, strings: &mut Texts) -> EntryView;
 }
 
-fn named(key: &str, texts: &mut Texts) -> EntryView {
+fn entry_for_key(key: &str, strings: &mut Texts) -> EntryView {
     EntryView {
-        key: texts.add(key),
+        key: strings.add(key),
         key_length: key.len(),
         is_prefix: false,
         is_latest: false,
@@ -182,80 +182,84 @@ fn named(key: &str, texts: &mut Texts) -> EntryView {
     }
 }
 
-impl Listed for Entry {
-    fn entry(&self, texts: &mut Texts) -> EntryView {
+impl ToEntry for Entry {
+    fn entry(&self, strings: &mut Texts) -> EntryView {
         match self {
             Self::Object { key, size, etag, modified_ms, .. } => EntryView {
                 size: *size,
                 is_latest: true,
                 modified_ms: milliseconds(*modified_ms),
-                etag: texts.add(&etag.to_string()),
-                ..named(key, texts)
+                etag: strings.add(&etag.to_string()),
+                ..entry_for_key(key, strings)
             },
-            Self::CommonPrefix(prefix) => EntryView { is_prefix: true, ..named(prefix, texts) },
+            Self::CommonPrefix(prefix) => EntryView { is_prefix: true, ..entry_for_key(prefix, strings) },
         }
     }
 }
 
-impl Listed for VersionEntry {
-    fn entry(&self, texts: &mut Texts) -> EntryView {
+impl ToEntry for VersionEntry {
+    fn entry(&self, strings: &mut Texts) -> EntryView {
         match self {
             Self::Version { key, version, is_latest, is_marker, size, etag, modified_ms } => EntryView {
                 size: *size,
                 is_latest: *is_latest,
                 is_marker: *is_marker,
                 modified_ms: milliseconds(*modified_ms),
-                etag: texts.add(&etag.to_string()),
-                version_id: texts.add(version),
-                ..named(key, texts)
+                etag: strings.add(&etag.to_string()),
+                version_id: strings.add(version),
+                ..entry_for_key(key, strings)
             },
-            Self::CommonPrefix(prefix) => EntryView { is_prefix: true, ..named(prefix, texts) },
+            Self::CommonPrefix(prefix) => EntryView { is_prefix: true, ..entry_for_key(prefix, strings) },
         }
     }
 }
 
-impl Listed for Bucket {
-    fn entry(&self, texts: &mut Texts) -> EntryView {
-        EntryView { modified_ms: milliseconds(self.created_ms), ..named(&self.name, texts) }
+impl ToEntry for Bucket {
+    fn entry(&self, strings: &mut Texts) -> EntryView {
+        EntryView { modified_ms: milliseconds(self.created_ms), ..entry_for_key(&self.name, strings) }
     }
 }
 
 /// Where they begin; NULL when there are none, as some languages take other pointers for ones that they may follow.
-fn first<T>(all: &[T]) -> *const T {
+fn first_or_null<T>(all: &[T]) -> *const T {
     if all.is_empty() { std::ptr::null() } else { all.as_ptr() }
 }
 
 /// A listing, and where the next page begins.
-pub fn listing(found: &[impl Listed], next: Option<&str>) -> Shown<ListingView> {
-    let mut texts = Texts::default();
-    let entries: Vec<EntryView> = found.iter().map(|entry| entry.entry(&mut texts)).collect();
-    let places: Vec<*const EntryView> = entries.iter().map(std::ptr::from_ref).collect();
-    let view = ListingView { entries: first(&places), count: places.len(), next: texts.add_optional(next) };
-    Shown::new(view, (texts, entries, places))
+pub fn listing(items: &[impl ToEntry], next: Option<&str>) -> ViewPtr<ListingView> {
+    let mut strings = Texts::default();
+    let entries: Vec<EntryView> = items.iter().map(|entry| entry.entry(&mut strings)).collect();
+    let pointers: Vec<*const EntryView> = entries.iter().map(std::ptr::from_ref).collect();
+    let view = ListingView {
+        entries: first_or_null(&pointers),
+        count: pointers.len(),
+        next: strings.add_optional(next),
+    };
+    ViewPtr::new(view, (strings, entries, pointers))
 }
 
-fn milliseconds(since_1970: u64) -> i64 {
-    i64::try_from(since_1970).unwrap_or(i64::MAX)
+fn milliseconds(unix_ms: u64) -> i64 {
+    i64::try_from(unix_ms).unwrap_or(i64::MAX)
 }
 
 /// What C frees.
 mod freed {
     #![allow(unsafe_code)] // Functions that C finds by name.
 
-    use super::{ErrorView, ListingView, ObjectView, Shown, returned_or};
+    use super::{ErrorView, ListingView, ObjectView, ViewPtr, catch_or};
 
     #[unsafe(no_mangle)]
-    extern "C" fn tenfour_error_free(error: Shown<ErrorView>) {
-        returned_or((), || error.free());
+    extern "C" fn tenfour_error_free(error: ViewPtr<ErrorView>) {
+        catch_or((), || error.free());
     }
 
     #[unsafe(no_mangle)]
-    extern "C" fn tenfour_object_free(object: Shown<ObjectView>) {
-        returned_or((), || object.free());
+    extern "C" fn tenfour_object_free(object: ViewPtr<ObjectView>) {
+        catch_or((), || object.free());
     }
 
     #[unsafe(no_mangle)]
-    extern "C" fn tenfour_listing_free(listing: Shown<ListingView>) {
-        returned_or((), || listing.free());
+    extern "C" fn tenfour_listing_free(listing: ViewPtr<ListingView>) {
+        catch_or((), || listing.free());
     }
 }

@@ -15,8 +15,8 @@ fn every_transport_of_a_cluster() {
     let client = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut checks = Command::new("python3");
     checks.arg(client.join("tests/check_sdks.py")).arg("--tenfour").arg(program).arg("--build").arg(&built);
-    let told = checks.output().unwrap();
-    print!("{}", String::from_utf8_lossy(&told.stdout));
-    eprint!("{}", String::from_utf8_lossy(&told.stderr));
-    assert!(told.status.success(), "{}", told.status);
+    let output = checks.output().unwrap();
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{}", output.status);
 }

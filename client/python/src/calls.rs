@@ -1,9 +1,9 @@
 //! Calls of a client, and the ways that objects take into and out of memory of Python. How they are waited for is in `waiting`.
 
 use crate::errors;
-use crate::memory::{Memory, PythonMemory, part_to_fill, part_to_send};
+use crate::memory::{Memory, PythonMemory, readable_slice, writable_slice};
 use crate::parts::{Body, Upload};
-use crate::registrations::{Found, IDLE_MAX, Registrations};
+use crate::registrations::{IDLE_MAX, RegionSlice, RegistrationCache};
 use crate::waiting::{Shutdown, disconnect, wait_on};
 use pyo3::exceptions::PyBufferError;
 use pyo3::prelude::{PyResult, Python};
@@ -17,39 +17,39 @@ use tenfour_client::native::{
 use tokio::runtime::{Builder, Handle, Runtime};
 
 /// What is read at once of an object whose size is not known: most objects are smaller, and are there after one round trip.
-pub const FIRST_BYTES: usize = 64 << 10;
+pub const INITIAL_READ_BYTES: usize = 64 << 10;
 /// An object that was replaced while it was read is read again so often.
-const REPLACED_MAX: u32 = 5;
+const REPLACED_RETRIES_MAX: u32 = 5;
 /// Tries to read an object that is read in pieces.
-pub const TRIES: RangeInclusive<u32> = 0..=REPLACED_MAX;
+pub const READ_ATTEMPTS: RangeInclusive<u32> = 0..=REPLACED_RETRIES_MAX;
 /// Most bytes of one GET; more are several.
 const GET_BYTES_MAX: usize = 1 << 30;
 /// The code of a refusal that is this client's own.
 pub const TOO_SMALL: &str = "BufferTooSmall";
 
 /// What a client is made of.
-pub struct Calls {
+pub struct ClientCore {
     pub client: Client,
-    registrations: Arc<Registrations>,
+    registrations: Arc<RegistrationCache>,
     /// Smaller objects are copied, over a device too: to register them costs more.
     zero_copy_from: usize,
     /// Larger objects are stored in parts.
     part_bytes: usize,
     /// Of those that are copied.
     copied_bytes: AtomicU64,
-    threads: Handle,
+    runtime_handle: Handle,
     /// Until it is ended.
     runtime: Option<Runtime>,
 }
 
 /// Memory that a call is about to work in.
-pub enum Place {
+pub enum Destination {
     Host(PythonMemory),
     Device(DeviceRegion),
 }
 
 /// Which bytes of which object.
-pub struct Wanted<'a> {
+pub struct ReadRequest<'a> {
     pub bucket: &'a str,
     pub key: &'a str,
     pub start: u64,
@@ -57,7 +57,7 @@ pub struct Wanted<'a> {
     pub etag: Option<ETag>,
 }
 
-impl Wanted<'_> {
+impl ReadRequest<'_> {
     fn options(&self) -> GetOptions {
         let range = match (self.start, self.stop) {
             (0, None) => Range::All,
@@ -69,11 +69,11 @@ impl Wanted<'_> {
 
     /// Whether a piece could not be read because the object was replaced since the first, and all is to be read again.
     pub fn is_replaced(&self, error: &Error, attempt: u32) -> bool {
-        error.code() == Some("PreconditionFailed") && self.etag.is_none() && attempt < REPLACED_MAX
+        error.code() == Some("PreconditionFailed") && self.etag.is_none() && attempt < REPLACED_RETRIES_MAX
     }
 }
 
-impl Calls {
+impl ClientCore {
     /// Connects; waits without Python's lock.
     pub fn connect(
         py: Python<'_>,
@@ -90,7 +90,7 @@ impl Calls {
             .build()?;
         let client = wait_on(py, runtime.handle(), || Client::connect(config))?
             .map_err(|error| errors::raise(py, &error))?;
-        let registrations = Registrations::new(kept_bytes);
+        let registrations = RegistrationCache::new(kept_bytes);
         let weak = Arc::downgrade(&registrations);
         runtime.spawn(async move {
             while let Some(registrations) = weak.upgrade() {
@@ -99,9 +99,9 @@ impl Calls {
                 tokio::time::sleep(IDLE_MAX / 4).await;
             }
         });
-        let (threads, copied_bytes) = (runtime.handle().clone(), AtomicU64::new(0));
+        let (runtime_handle, copied_bytes) = (runtime.handle().clone(), AtomicU64::new(0));
         let runtime = Some(runtime);
-        Ok(Self { client, registrations, zero_copy_from, part_bytes, copied_bytes, threads, runtime })
+        Ok(Self { client, registrations, zero_copy_from, part_bytes, copied_bytes, runtime_handle, runtime })
     }
 
     /// Waits for a call.
@@ -110,37 +110,37 @@ impl Calls {
         py: Python<'_>,
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<T> {
-        self.outcome(py, call)?.map_err(|error| errors::raise(py, &error))
+        self.wait_for_result(py, call)?.map_err(|error| errors::raise(py, &error))
     }
 
     /// The same; an error of the call is the caller's to judge. What is raised is the interruption.
-    pub fn outcome<T: Send, C: Future<Output = Result<T, Error>>>(
+    pub fn wait_for_result<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<Result<T, Error>> {
-        wait_on(py, &self.threads, call)
+        wait_on(py, &self.runtime_handle, call)
     }
 
     /// The same for a call that writes into memory of the caller: when it is interrupted, the connection ends with it, so that nobody
     /// writes there any more when the caller goes on. Other calls that run make a new one.
-    pub fn outcome_or_let_go<T: Send, C: Future<Output = Result<T, Error>>>(
+    pub fn wait_or_disconnect<T: Send, C: Future<Output = Result<T, Error>>>(
         &self,
         py: Python<'_>,
         call: impl FnOnce() -> C + Send,
     ) -> PyResult<Result<T, Error>> {
-        self.outcome(py, call).inspect_err(|_| {
-            py.detach(|| disconnect(&self.threads, &self.client));
+        self.wait_for_result(py, call).inspect_err(|_| {
+            py.detach(|| disconnect(&self.runtime_handle, &self.client));
         })
     }
 
     /// Asks the GPU's driver about memory that is said to be a device's, and waits until it is ready.
-    pub fn place(&self, py: Python<'_>, memory: Memory) -> PyResult<Place> {
+    pub fn resolve_memory(&self, py: Python<'_>, memory: Memory) -> PyResult<Destination> {
         match memory {
-            Memory::Host(memory) => Ok(Place::Host(memory)),
+            Memory::Host(memory) => Ok(Destination::Host(memory)),
             Memory::Device(array) => {
                 let region = py.detach(|| self.client.adopt_device(array));
-                region.map(Place::Device).map_err(|error| PyBufferError::new_err(error.to_string()))
+                region.map(Destination::Device).map_err(|error| PyBufferError::new_err(error.to_string()))
             }
         }
     }
@@ -155,11 +155,11 @@ impl Calls {
         options: &PutOptions,
     ) -> PyResult<(Stored, Option<String>)> {
         let upload = Upload::new(&self.client, bucket, key);
-        let place = self.place(py, memory)?;
+        let destination = self.resolve_memory(py, memory)?;
         let stored = self.wait(py, || async {
-            let body = match place {
-                Place::Host(memory) => Body::Host(self.body(memory).await?),
-                Place::Device(region) => Body::Device(region),
+            let body = match destination {
+                Destination::Host(memory) => Body::Host(self.body(memory).await?),
+                Destination::Device(region) => Body::Device(region),
             };
             if body.len() > self.part_bytes {
                 return upload.store(&body, options, self.part_bytes).await;
@@ -168,46 +168,48 @@ impl Calls {
         });
         if stored.is_err() {
             // The first error tells more than what this one may say; an interruption ends this too.
-            drop(self.outcome(py, || upload.abort())?);
+            drop(self.wait_for_result(py, || upload.abort())?);
         }
         stored
     }
 
     async fn body(&self, memory: PythonMemory) -> Result<Frozen, Error> {
         let bytes = memory.bytes();
-        if !self.is_device().await? {
-            return part_to_send(&self.client.adopt(memory), 0..bytes);
+        if !self.uses_rdma_device().await? {
+            return readable_slice(&self.client.adopt(memory), 0..bytes);
         }
         if bytes < self.zero_copy_from {
             let mut buffer = self.client.buffer(bytes).await?;
-            buffer.copy_from_slice(&part_to_send(&self.client.adopt(memory), 0..bytes)?);
-            self.copied(bytes);
+            buffer.copy_from_slice(&readable_slice(&self.client.adopt(memory), 0..bytes)?);
+            self.record_copy(bytes);
             return Ok(buffer.freeze());
         }
-        let Found { region, offset } = self.registrations.get(&self.client, memory);
-        part_to_send(&region, offset..offset + bytes)
+        let RegionSlice { region, offset } = self.registrations.get(&self.client, memory);
+        readable_slice(&region, offset..offset + bytes)
     }
 
     /// The first bytes of what is wanted, at the beginning of a buffer, and what object it is.
-    pub async fn first(&self, wanted: &Wanted<'_>) -> Result<(Buffer, ObjectRead), Error> {
-        let Wanted { bucket, key, start, stop, etag } = *wanted;
-        let end = start.saturating_add(FIRST_BYTES as u64);
+    pub async fn read_first(&self, request: &ReadRequest<'_>) -> Result<(Buffer, ObjectRead), Error> {
+        let ReadRequest { bucket, key, start, stop, etag } = *request;
+        let end = start.saturating_add(INITIAL_READ_BYTES as u64);
         let stop = Some(stop.map_or(end, |stop| stop.min(end)));
-        let buffer = self.client.buffer(FIRST_BYTES).await?;
-        let first = Wanted { bucket, key, start, stop, etag };
+        let buffer = self.client.buffer(INITIAL_READ_BYTES).await?;
+        let first = ReadRequest { bucket, key, start, stop, etag };
         let (buffer, got) = self.client.get_object(bucket, key, buffer, &first.options()).await;
         match (got, buffer) {
             (Ok(got), Some(buffer)) => {
-                self.copied(got.bytes);
+                self.record_copy(got.bytes);
                 Ok((buffer, got.into()))
             }
             // Of an empty object no range can be had.
-            (Err(Error::Refused(refusal)), Some(buffer)) if refusal.code == "InvalidRange" && start == 0 => {
-                let head = Wanted { stop: None, ..first };
+            (Err(Error::Refused(rejection)), Some(buffer))
+                if rejection.code == "InvalidRange" && start == 0 =>
+            {
+                let head = ReadRequest { stop: None, ..first };
                 let head = self.client.head_object(bucket, key, &head.options()).await?;
                 match head.object.size {
                     0 => Ok((buffer, ObjectRead { object: head.object, range: (0, 0), served: head.served })),
-                    _ => Err(Error::Refused(refusal)),
+                    _ => Err(Error::Refused(rejection)),
                 }
             }
             (Err(error), _) => Err(error),
@@ -218,18 +220,18 @@ impl Calls {
     /// Reads bytes of an object from `start` into a part of a region, all of it.
     pub async fn fill(
         &self,
-        wanted: &Wanted<'_>,
+        request: &ReadRequest<'_>,
         region: &HostRegion,
         part: std::ops::Range<usize>,
     ) -> Result<Option<Got>, Error> {
-        let Wanted { bucket, key, etag, .. } = *wanted;
-        let (mut start, mut last) = (wanted.start, None);
+        let ReadRequest { bucket, key, etag, .. } = *request;
+        let (mut start, mut last) = (request.start, None);
         for begin in part.clone().step_by(GET_BYTES_MAX) {
             let end = part.end.min(begin + GET_BYTES_MAX);
             let stop = start + (end - begin) as u64;
-            let piece = Wanted { bucket, key, start, stop: Some(stop), etag };
-            let into = part_to_fill(region, begin..end)?;
-            let got = self.client.get_object(bucket, key, into, &piece.options()).await.1?;
+            let chunk = ReadRequest { bucket, key, start, stop: Some(stop), etag };
+            let into = writable_slice(region, begin..end)?;
+            let got = self.client.get_object(bucket, key, into, &chunk.options()).await.1?;
             if got.bytes != end - begin {
                 return Err(Error::Broken);
             }
@@ -239,69 +241,73 @@ impl Calls {
     }
 
     /// Reads what is wanted to the beginning of memory of the caller.
-    pub async fn read_into(&self, wanted: &Wanted<'_>, place: Place) -> Result<(usize, ObjectRead), Error> {
-        let (room, read) = match place {
-            Place::Host(memory) => (memory.bytes(), self.read_into_room(wanted, memory).await),
-            Place::Device(region) => {
-                let Wanted { bucket, key, .. } = *wanted;
-                let got = self.client.get_to_device(bucket, key, &region, &wanted.options()).await;
+    pub async fn read_into(
+        &self,
+        request: &ReadRequest<'_>,
+        destination: Destination,
+    ) -> Result<(usize, ObjectRead), Error> {
+        let (capacity, read) = match destination {
+            Destination::Host(memory) => (memory.bytes(), self.read_into_host(request, memory).await),
+            Destination::Device(region) => {
+                let ReadRequest { bucket, key, .. } = *request;
+                let got = self.client.get_to_device(bucket, key, &region, &request.options()).await;
                 (region.len(), got.map(|got| (got.bytes, got.into())))
             }
         };
         match read {
             // What the gateway says of a range that does not fit, among other things.
-            Err(Error::Refused(refusal)) if refusal.code == "InvalidRequest" => {
-                let head = self.client.head_object(wanted.bucket, wanted.key, &wanted.options()).await?;
+            Err(Error::Refused(error)) if error.code == "InvalidRequest" => {
+                let head = self.client.head_object(request.bucket, request.key, &request.options()).await?;
                 let bytes = head.range.1.saturating_sub(head.range.0);
-                Err(Error::Refused(if bytes > room as u64 { too_small(bytes, room) } else { refusal }))
+                Err(Error::Refused(if bytes > capacity as u64 { too_small(bytes, capacity) } else { error }))
             }
             read => read,
         }
     }
 
-    async fn read_into_room(
+    async fn read_into_host(
         &self,
-        wanted: &Wanted<'_>,
+        request: &ReadRequest<'_>,
         memory: PythonMemory,
     ) -> Result<(usize, ObjectRead), Error> {
-        let room = memory.bytes();
-        let is_device = self.is_device().await?;
-        let Found { region, offset } = match is_device && room >= self.zero_copy_from {
+        let capacity = memory.bytes();
+        let uses_rdma_device = self.uses_rdma_device().await?;
+        let RegionSlice { region, offset } = match uses_rdma_device && capacity >= self.zero_copy_from {
             true => self.registrations.get(&self.client, memory),
-            false => Found { region: self.client.adopt(memory), offset: 0 },
+            false => RegionSlice { region: self.client.adopt(memory), offset: 0 },
         };
-        if room > GET_BYTES_MAX {
-            return self.read_long(wanted, &region, offset..offset + room).await;
+        if capacity > GET_BYTES_MAX {
+            return self.read_large(request, &region, offset..offset + capacity).await;
         }
-        let into = part_to_fill(&region, offset..offset + room)?;
-        if is_device && room < self.zero_copy_from {
-            let (buffer, got) = self.get(wanted, self.client.buffer(room).await?).await;
+        let into = writable_slice(&region, offset..offset + capacity)?;
+        if uses_rdma_device && capacity < self.zero_copy_from {
+            let (buffer, got) = self.get(request, self.client.buffer(capacity).await?).await;
             let (got, buffer) = (got?, buffer.ok_or(Error::Broken)?);
             let mut into = into;
-            if let (Some(place), Some(bytes)) = (into.get_mut(..got.bytes), buffer.get(..got.bytes)) {
-                place.copy_from_slice(bytes);
+            if let (Some(destination), Some(bytes)) = (into.get_mut(..got.bytes), buffer.get(..got.bytes)) {
+                destination.copy_from_slice(bytes);
             }
-            self.copied(got.bytes);
+            self.record_copy(got.bytes);
             return Ok((got.bytes, got.into()));
         }
-        let got = self.get(wanted, into).await.1?;
+        let got = self.get(request, into).await.1?;
         Ok((got.bytes, got.into()))
     }
 
-    async fn get(&self, wanted: &Wanted<'_>, into: Buffer) -> (Option<Buffer>, Result<Got, Error>) {
-        self.client.get_object(wanted.bucket, wanted.key, into, &wanted.options()).await
+    async fn get(&self, request: &ReadRequest<'_>, into: Buffer) -> (Option<Buffer>, Result<Got, Error>) {
+        self.client.get_object(request.bucket, request.key, into, &request.options()).await
     }
 
     /// Into more memory than one GET fills.
-    async fn read_long(
+    async fn read_large(
         &self,
-        wanted: &Wanted<'_>,
+        request: &ReadRequest<'_>,
         region: &HostRegion,
         part: std::ops::Range<usize>,
     ) -> Result<(usize, ObjectRead), Error> {
-        for attempt in TRIES {
-            match self.read_version(wanted, region, part.clone()).await {
-                Err(error) if wanted.is_replaced(&error, attempt) => {}
+        for attempt in READ_ATTEMPTS {
+            match self.read_version(request, region, part.clone()).await {
+                Err(error) if request.is_replaced(&error, attempt) => {}
                 read => return read,
             }
         }
@@ -311,26 +317,26 @@ impl Calls {
     /// The same, of the version that is there now.
     async fn read_version(
         &self,
-        wanted: &Wanted<'_>,
+        request: &ReadRequest<'_>,
         region: &HostRegion,
         part: std::ops::Range<usize>,
     ) -> Result<(usize, ObjectRead), Error> {
-        let Wanted { bucket, key, .. } = *wanted;
-        let head = self.client.head_object(bucket, key, &wanted.options()).await?;
+        let ReadRequest { bucket, key, .. } = *request;
+        let head = self.client.head_object(bucket, key, &request.options()).await?;
         let bytes = head.range.1.saturating_sub(head.range.0);
         let count = usize::try_from(bytes).ok().filter(|count| *count <= part.len());
         let count = count.ok_or_else(|| Error::Refused(too_small(bytes, part.len())))?;
-        let all = Wanted { bucket, key, start: head.range.0, stop: None, etag: Some(head.object.etag) };
+        let all = ReadRequest { bucket, key, start: head.range.0, stop: None, etag: Some(head.object.etag) };
         self.fill(&all, region, part.start..part.start + count).await?;
         Ok((count, ObjectRead { object: head.object, range: head.range, served: head.served }))
     }
 
     /// Whether an RDMA device carries calls now.
-    async fn is_device(&self) -> Result<bool, Error> {
+    async fn uses_rdma_device(&self) -> Result<bool, Error> {
         Ok(self.client.transport().await? == "verbs")
     }
 
-    fn copied(&self, bytes: usize) {
+    fn record_copy(&self, bytes: usize) {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
@@ -352,7 +358,7 @@ impl Calls {
     }
 
     /// Ends the connection in order, and the threads. Waits.
-    pub fn end(mut self) {
+    pub fn close(mut self) {
         let shutdown = self.shutdown();
         drop(self);
         if let Some(shutdown) = shutdown {
@@ -366,7 +372,7 @@ impl Calls {
     }
 }
 
-impl Drop for Calls {
+impl Drop for ClientCore {
     /// Whoever drops it last may hold Python's lock, and has other things to do than to wait.
     fn drop(&mut self) {
         let Some(shutdown) = self.shutdown() else { return };
@@ -395,8 +401,8 @@ impl From<Got> for ObjectRead {
     }
 }
 
-fn too_small(bytes: u64, room: usize) -> Refusal {
+fn too_small(bytes: u64, capacity: usize) -> Refusal {
     let message =
-        format!("{bytes} bytes are to be read, the buffer has {room}: offer more, or ask for a range");
+        format!("{bytes} bytes are to be read, the buffer has {capacity}: offer more, or ask for a range");
     Refusal { code: TOO_SMALL.to_owned(), message, retry: Retry::Never }
 }

@@ -1,8 +1,8 @@
 //! `tenfour._native.NativeClient`: arguments in, plain values out. `python/tenfour` gives them names.
 
-use crate::calls::{Calls, FIRST_BYTES, ObjectRead, TOO_SMALL, TRIES, Wanted};
+use crate::calls::{ClientCore, INITIAL_READ_BYTES, ObjectRead, READ_ATTEMPTS, ReadRequest, TOO_SMALL};
 use crate::errors;
-use crate::memory::{Memory, PythonMemory, part_to_fill};
+use crate::memory::{Memory, PythonMemory, writable_slice};
 use parking_lot::Mutex;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::{Bound, Py, PyAny, PyErr, PyResult, Python, pyclass, pymethods};
@@ -15,11 +15,11 @@ use tenfour_client::native::{
     ListOptions, Precondition, PutMode, PutOptions, VersionEntry, parse_etag,
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PUT_BYTES_MAX};
-use tenfour_types::native::Versions;
+use tenfour_types::native::VersionSelector;
 
 /// What is known of an object: size, ETag, milliseconds since 1970, headers, the range that was read, what carried it to the gateway and
 /// to the nodes.
-type Info = (u64, String, u64, Vec<(String, String)>, (u64, u64), String, String);
+type ObjectInfoTuple = (u64, String, u64, Vec<(String, String)>, (u64, u64), String, String);
 /// Objects (key, size, ETag, milliseconds since 1970), common prefixes, and where to go on.
 type Page = (Vec<(String, u64, String, u64)>, Vec<String>, Option<String>);
 /// A version: its id, whether it is the latest, whether it is a delete marker, size, ETag, milliseconds since 1970.
@@ -30,7 +30,7 @@ type VersionPage = (Vec<(String, Option<Version>)>, Option<String>);
 /// One client; its methods may be called from any number of threads at once.
 #[pyclass(frozen, module = "tenfour._native")]
 pub struct NativeClient {
-    calls: Mutex<Option<Arc<Calls>>>,
+    calls: Mutex<Option<Arc<ClientCore>>>,
     /// A child after a fork has the memory, but none of the threads.
     process: u32,
 }
@@ -60,13 +60,13 @@ impl NativeClient {
         wire_encryption: &str,
         customer_key: Option<&[u8]>,
     ) -> PyResult<Self> {
-        if pool_bytes < FIRST_BYTES {
-            let told = format!("pool_bytes is {pool_bytes}: a client needs {FIRST_BYTES} at least");
-            return Err(PyValueError::new_err(told));
+        if pool_bytes < INITIAL_READ_BYTES {
+            let message = format!("pool_bytes is {pool_bytes}: a client needs {INITIAL_READ_BYTES} at least");
+            return Err(PyValueError::new_err(message));
         }
         if !(PART_BYTES_MIN..=PUT_BYTES_MAX).contains(&(part_bytes as u64)) {
-            let told = format!("part_bytes is {part_bytes}: it is {PART_BYTES_MIN} to {PUT_BYTES_MAX}");
-            return Err(PyValueError::new_err(told));
+            let message = format!("part_bytes is {part_bytes}: it is {PART_BYTES_MIN} to {PUT_BYTES_MAX}");
+            return Err(PyValueError::new_err(message));
         }
         let mut config = ClientConfig { session_token, ..ClientConfig::new(access_key, secret_key) };
         let parse = |text: &String| text.parse::<Endpoint>();
@@ -76,13 +76,13 @@ impl NativeClient {
         config.tunables.traffic_class = traffic_class;
         config.encryption =
             wire_encryption.parse().map_err(|error| PyValueError::new_err(format!("wire_{error}")))?;
-        config.customer_key = customer_key.map(key_of).transpose()?;
+        config.customer_key = customer_key.map(parse_customer_key).transpose()?;
         config.connect_deadline = seconds(connect_timeout_s)?;
         config.answer_deadline = seconds(answer_timeout_s)?;
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
         config.retry.patience = Duration::try_from_secs_f64(patience_s)
             .map_err(|_| PyValueError::new_err(format!("a patience of {patience_s} seconds")))?;
-        let calls = Calls::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
+        let calls = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
         Ok(Self { calls: Mutex::new(Some(Arc::new(calls))), process: std::process::id() })
     }
 
@@ -115,7 +115,7 @@ impl NativeClient {
             "pull" => PutMode::Pull,
             _ => return Err(PyValueError::new_err(format!("mode {mode:?}: it is auto, push or pull"))),
         };
-        let memory = Memory::of(data)?;
+        let memory = Memory::from_object(data)?;
         let options = PutOptions { headers: Headers(headers), precondition, mode, ..PutOptions::default() };
         let (stored, version) = calls.put(py, bucket, key, memory, &options)?;
         Ok((stored.etag.to_string(), stored.served.carrier, stored.served.fabric, version))
@@ -132,31 +132,32 @@ impl NativeClient {
         stop: Option<u64>,
         if_match: Option<&str>,
         version: Option<&str>,
-    ) -> PyResult<(Py<PyBytes>, Info)> {
+    ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
         let calls = self.calls(py)?;
-        let bucket = &of_version(bucket, version);
+        let bucket = &versioned_bucket(bucket, version);
         let etag = if_match.map(etag).transpose()?;
-        let wanted = Wanted { bucket, key, start, stop, etag };
-        for attempt in TRIES {
-            let (buffer, read) = calls.wait(py, || calls.first(&wanted))?;
+        let requested = ReadRequest { bucket, key, start, stop, etag };
+        for attempt in READ_ATTEMPTS {
+            let (buffer, read) = calls.wait(py, || calls.read_first(&requested))?;
             let first = buffer.get(..read.bytes()).unwrap_or_default();
             let end = stop.map_or(read.object.size, |stop| stop.min(read.object.size));
             let count = usize::try_from(end.saturating_sub(start)).unwrap_or(usize::MAX);
             if first.len() >= count {
                 return Ok((PyBytes::new(py, first).unbind(), info(read)));
             }
-            let (bytes, memory) = PythonMemory::of_new_bytes(py, count)?;
+            let (bytes, memory) = PythonMemory::new_bytes(py, count)?;
             let region = calls.client.adopt(memory);
             let raised = |error: Error| errors::raise(py, &error);
-            part_to_fill(&region, 0..first.len()).map_err(raised)?.copy_from_slice(first);
+            writable_slice(&region, 0..first.len()).map_err(raised)?.copy_from_slice(first);
             let rest_from = start + first.len() as u64;
-            let rest = Wanted { start: rest_from, stop: None, etag: Some(read.object.etag), ..wanted };
-            let filled = calls.outcome(py, || calls.fill(&rest, &region, first.len()..count));
+            let rest =
+                ReadRequest { start: rest_from, stop: None, etag: Some(read.object.etag), ..requested };
+            let filled = calls.wait_for_result(py, || calls.fill(&rest, &region, first.len()..count));
             // A device takes its time to let go.
             py.detach(move || drop(region));
             match filled? {
                 Ok(_) => return Ok((bytes, info(ObjectRead { range: (start, end), ..read }))),
-                Err(error) if wanted.is_replaced(&error, attempt) => {}
+                Err(error) if requested.is_replaced(&error, attempt) => {}
                 Err(error) => return Err(raised(error)),
             }
         }
@@ -170,11 +171,11 @@ impl NativeClient {
         bucket: &str,
         key: &str,
         version: Option<&str>,
-    ) -> PyResult<(Py<PyBytes>, Info)> {
+    ) -> PyResult<(Py<PyBytes>, ObjectInfoTuple)> {
         let calls = self.calls(py)?;
-        let bucket = &of_version(bucket, version);
-        let wanted = Wanted { bucket, key, start: 0, stop: None, etag: None };
-        let (buffer, read) = calls.wait(py, || calls.first(&wanted))?;
+        let bucket = &versioned_bucket(bucket, version);
+        let requested = ReadRequest { bucket, key, start: 0, stop: None, etag: None };
+        let (buffer, read) = calls.wait(py, || calls.read_first(&requested))?;
         let first = buffer.get(..read.bytes()).unwrap_or_default();
         Ok((PyBytes::new(py, first).unbind(), info(read)))
     }
@@ -191,24 +192,30 @@ impl NativeClient {
         stop: Option<u64>,
         if_match: Option<&str>,
         version: Option<&str>,
-    ) -> PyResult<(usize, Info)> {
+    ) -> PyResult<(usize, ObjectInfoTuple)> {
         let calls = self.calls(py)?;
-        let bucket = &of_version(bucket, version);
-        let wanted = Wanted { bucket, key, start, stop, etag: if_match.map(etag).transpose()? };
-        let place = calls.place(py, Memory::writable(buffer)?)?;
-        match calls.outcome_or_let_go(py, || calls.read_into(&wanted, place))? {
+        let bucket = &versioned_bucket(bucket, version);
+        let requested = ReadRequest { bucket, key, start, stop, etag: if_match.map(etag).transpose()? };
+        let place = calls.resolve_memory(py, Memory::writable(buffer)?)?;
+        match calls.wait_or_disconnect(py, || calls.read_into(&requested, place))? {
             Ok((count, read)) => Ok((count, info(read))),
-            Err(Error::Refused(refusal)) if refusal.code == TOO_SMALL => {
-                Err(errors::exception(py, TOO_SMALL, &refusal.message, None, false))
+            Err(Error::Refused(rejection)) if rejection.code == TOO_SMALL => {
+                Err(errors::exception(py, TOO_SMALL, &rejection.message, None, false))
             }
             Err(error) => Err(errors::raise(py, &error)),
         }
     }
 
     /// What is known of an object.
-    fn head(&self, py: Python<'_>, bucket: &str, key: &str, version: Option<&str>) -> PyResult<Info> {
+    fn head(
+        &self,
+        py: Python<'_>,
+        bucket: &str,
+        key: &str,
+        version: Option<&str>,
+    ) -> PyResult<ObjectInfoTuple> {
         let calls = self.calls(py)?;
-        let bucket = &of_version(bucket, version);
+        let bucket = &versioned_bucket(bucket, version);
         let options = GetOptions::default();
         let head = calls.wait(py, || calls.client.head_object(bucket, key, &options))?;
         Ok(info(ObjectRead { object: head.object, range: head.range, served: head.served }))
@@ -246,7 +253,7 @@ impl NativeClient {
         most: u64,
     ) -> PyResult<Page> {
         let calls = self.calls(py)?;
-        let options = ListOptions { prefix, delimiter, from: begin(token, after), most };
+        let options = ListOptions { prefix, delimiter, from: list_start(token, after), most };
         let listed = calls.wait(py, || calls.client.list(bucket, &options))?;
         let (mut objects, mut prefixes) = (Vec::new(), Vec::new());
         for entry in listed.entries {
@@ -274,15 +281,15 @@ impl NativeClient {
         most: u64,
     ) -> PyResult<VersionPage> {
         let calls = self.calls(py)?;
-        let options = ListOptions { prefix, delimiter, from: begin(token, after), most };
+        let options = ListOptions { prefix, delimiter, from: list_start(token, after), most };
         let listed = calls.wait(py, || calls.client.list_versions(bucket, &options))?;
-        let shown = |entry| match entry {
+        let to_tuple = |entry| match entry {
             VersionEntry::Version { key, version, is_latest, is_marker, size, etag, modified_ms } => {
                 (key, Some((version, is_latest, is_marker, size, etag.to_string(), modified_ms)))
             }
             VersionEntry::CommonPrefix(prefix) => (prefix, None),
         };
-        Ok((listed.entries.into_iter().map(shown).collect(), listed.next))
+        Ok((listed.entries.into_iter().map(to_tuple).collect(), listed.next))
     }
 
     /// Creates a bucket, if the user does not have it already.
@@ -337,19 +344,19 @@ impl NativeClient {
             return;
         }
         let calls = self.calls.lock().take();
-        py.detach(|| calls.and_then(Arc::into_inner).map_or((), Calls::end));
+        py.detach(|| calls.and_then(Arc::into_inner).map_or((), ClientCore::close));
     }
 }
 
 impl NativeClient {
-    fn calls(&self, py: Python<'_>) -> PyResult<Arc<Calls>> {
-        let refuse = |text| errors::exception(py, "InvalidRequest", text, None, false);
+    fn calls(&self, py: Python<'_>) -> PyResult<Arc<ClientCore>> {
+        let reject = |text| errors::exception(py, "InvalidRequest", text, None, false);
         if self.is_forked() {
-            return Err(refuse(
+            return Err(reject(
                 "this client was made before a fork: make one in the child, or take client.in_this_process()",
             ));
         }
-        self.calls.lock().clone().ok_or_else(|| refuse("this client is closed"))
+        self.calls.lock().clone().ok_or_else(|| reject("this client is closed"))
     }
 
     fn is_forked(&self) -> bool {
@@ -367,11 +374,11 @@ impl Drop for NativeClient {
 }
 
 /// A bucket as a call names it that is of one version.
-fn of_version(bucket: &str, version: Option<&str>) -> String {
-    version.map_or(Versions::None, Versions::Id).of(bucket)
+fn versioned_bucket(bucket: &str, version: Option<&str>) -> String {
+    version.map_or(VersionSelector::None, VersionSelector::Id).append_to(bucket)
 }
 
-fn begin(token: Option<String>, after: Option<String>) -> ListFrom {
+fn list_start(token: Option<String>, after: Option<String>) -> ListFrom {
     match (token, after) {
         (Some(token), _) => ListFrom::Token(token),
         (None, Some(key)) => ListFrom::After(key),
@@ -379,7 +386,7 @@ fn begin(token: Option<String>, after: Option<String>) -> ListFrom {
     }
 }
 
-fn info(read: ObjectRead) -> Info {
+fn info(read: ObjectRead) -> ObjectInfoTuple {
     let ObjectRead { object, range, served } = read;
     let etag = object.etag.to_string();
     (object.size, etag, object.modified_ms, object.headers.0, range, served.carrier, served.fabric)
@@ -389,9 +396,10 @@ fn etag(text: &str) -> PyResult<ETag> {
     parse_etag(text).ok_or_else(|| PyValueError::new_err(format!("{text:?} is no ETag")))
 }
 
-fn key_of(bytes: &[u8]) -> PyResult<CustomerKey> {
-    let told = |_| format!("customer_key has {} bytes: it is 32, neither in hex nor in base64", bytes.len());
-    bytes.try_into().map(CustomerKey).map_err(|error| PyValueError::new_err(told(error)))
+fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
+    let message =
+        |_| format!("customer_key has {} bytes: it is 32, neither in hex nor in base64", bytes.len());
+    bytes.try_into().map(CustomerKey).map_err(|error| PyValueError::new_err(message(error)))
 }
 
 fn seconds(number: f64) -> Result<Duration, PyErr> {

@@ -21,7 +21,7 @@ pub fn exception(py: Python<'_>, class: &str, text: &str, code: Option<&str>, is
 
 fn class_of(error: &Error) -> &'static str {
     match error {
-        Error::Refused(refusal) => class_of_code(&refusal.code),
+        Error::Refused(rejection) => class_of_code(&rejection.code),
         Error::Connect(_)
         | Error::Broken
         | Error::Http(ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut) => {
@@ -39,7 +39,7 @@ fn class_of(error: &Error) -> &'static str {
     }
 }
 
-/// S3's codes, as `api/ops/src/refusal.rs` makes them.
+/// S3's codes, as `api/ops/src/rejection.rs` makes them.
 fn class_of_code(code: &str) -> &'static str {
     match code {
         "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => "NotFound",

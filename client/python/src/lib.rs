@@ -30,10 +30,10 @@ fn set_timeout_scale(factor: f64) -> PyResult<()> {
 /// What this build knows to carry calls, each with the reason why this machine cannot use it, if it cannot.
 #[pyfunction]
 fn transports() -> Vec<(String, Option<String>)> {
-    let told = |provider: Provider| {
+    let describe = |provider: Provider| {
         (provider.to_string(), provider.available().err().map(|reason| reason.to_string()))
     };
-    [Provider::Verbs, Provider::Shm, Provider::Tcp].map(told).into()
+    [Provider::Verbs, Provider::Shm, Provider::Tcp].map(describe).into()
 }
 
 /// `tenfour._native`

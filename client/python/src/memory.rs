@@ -32,21 +32,21 @@ pub enum Memory {
 
 impl Memory {
     /// That of an object with the buffer protocol, or of an array on a CUDA device.
-    pub fn of(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         // SAFETY: it only looks at the type of a live object.
         let has_buffer = unsafe { ffi::PyObject_CheckBuffer(object.as_ptr()) } != 0;
-        let array = if has_buffer { None } else { CudaArray::of(object)? };
+        let array = if has_buffer { None } else { CudaArray::from_object(object)? };
         match array {
             // Nothing lies anywhere.
-            Some(array) if array.bytes() == 0 => Ok(Self::Host(PythonMemory::nothing())),
+            Some(array) if array.bytes() == 0 => Ok(Self::Host(PythonMemory::empty())),
             Some(array) => Ok(Self::Device(array)),
-            None => PythonMemory::of(object).map(Self::Host),
+            None => PythonMemory::from_object(object).map(Self::Host),
         }
     }
 
     /// The same, for writing.
     pub fn writable(object: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let memory = Self::of(object)?;
+        let memory = Self::from_object(object)?;
         let is_writable = match &memory {
             Self::Host(memory) => memory.is_writable,
             Self::Device(array) => array.is_writable(),
@@ -90,12 +90,12 @@ unsafe impl HostMemory for PythonMemory {
 }
 
 impl PythonMemory {
-    fn nothing() -> Self {
+    fn empty() -> Self {
         Self { start: NonNull::dangling(), bytes: 0, is_writable: true, _owner: Owner(None) }
     }
 
     /// That of any object with the buffer protocol whose memory is in one piece, in the order in which it lies there.
-    pub fn of(object: &Bound<'_, PyAny>) -> PyResult<Self> {
+    pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Self> {
         let py = object.py();
         let view = PyMemoryView::from(object).map_err(|error| not_a_buffer(object, error))?;
         let view = match view.getattr("ndim")?.extract::<usize>()? {
@@ -104,7 +104,7 @@ impl PythonMemory {
             _ => view.into_any(),
         };
         let buffer = PyUntypedBuffer::get(&view)?;
-        let is_in_one_piece = buffer.is_c_contiguous() || buffer.is_fortran_contiguous();
+        let is_contiguous = buffer.is_c_contiguous() || buffer.is_fortran_contiguous();
         let described = Self {
             start: NonNull::new(buffer.buf_ptr().cast()).unwrap_or(NonNull::dangling()),
             bytes: buffer.len_bytes(),
@@ -112,7 +112,7 @@ impl PythonMemory {
             _owner: Owner(Some(view.unbind())),
         };
         buffer.release(py);
-        if !is_in_one_piece {
+        if !is_contiguous {
             return Err(PyBufferError::new_err(
                 "the memory is not in one piece: make a contiguous copy (bytes(view), numpy.ascontiguousarray(array))",
             ));
@@ -121,7 +121,7 @@ impl PythonMemory {
     }
 
     /// That of new `bytes`, zeroed, which nobody may see before it is filled.
-    pub fn of_new_bytes(py: Python<'_>, bytes: usize) -> PyResult<(Py<PyBytes>, Self)> {
+    pub fn new_bytes(py: Python<'_>, bytes: usize) -> PyResult<(Py<PyBytes>, Self)> {
         let count = ffi::Py_ssize_t::try_from(bytes)
             .map_err(|_| PyMemoryError::new_err(format!("no {bytes} bytes can be had")))?;
         // SAFETY: it makes a `bytes` object, or says why not.
@@ -148,9 +148,9 @@ impl PythonMemory {
 impl Drop for Owner {
     fn drop(&mut self) {
         // SAFETY: it only looks whether Python knows this thread.
-        let is_strange = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
+        let is_foreign_thread = unsafe { ffi::PyGILState_GetThisThreadState() }.is_null();
         if let Ok(threads) = Handle::try_current()
-            && is_strange
+            && is_foreign_thread
             && let Some(owner) = self.0.take()
         {
             // No Python to attach to: it has ended, and the object with it.
@@ -170,14 +170,14 @@ fn not_a_buffer(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
 }
 
 /// A part of adopted memory to read into.
-pub fn part_to_fill(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
+pub fn writable_slice(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
     // SAFETY: Python cannot promise that no other thread touches an object; the contract foresees that: its bytes are then anything.
     // They are hashed, copied and compared, and no decision about memory is made by them.
     unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is not inside the buffer"))
 }
 
 /// A part of adopted memory to send.
-pub fn part_to_send(region: &HostRegion, range: Range<usize>) -> Result<Frozen, Error> {
+pub fn readable_slice(region: &HostRegion, range: Range<usize>) -> Result<Frozen, Error> {
     // SAFETY: as above.
     unsafe { region.frozen(range) }.ok_or(Error::Buffer("the range is not inside the buffer"))
 }

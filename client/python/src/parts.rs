@@ -1,7 +1,7 @@
 //! Objects that are stored in parts, because one PUT does not take them or the user wants to send less again when a connection breaks.
 //!
 //! Invariant: an upload that does not become an object is aborted before the caller goes on, who may be about to end the process. What is
-//! left behind when no gateway answers for [`ABORT_WITHIN`], or when the process is killed, is any S3 client's to abort. No upload is given up
+//! left behind when no gateway answers for [`ABORT_TIMEOUT`], or when the process is killed, is any S3 client's to abort. No upload is given up
 //! because a gateway restarts: each of its calls is made again for as long as the client has patience.
 
 use std::sync::OnceLock;
@@ -14,9 +14,9 @@ use tenfour_types::limits::PARTS_MAX;
 use tokio::time::{sleep, timeout};
 
 /// An upload is tried to be aborted for so long: a gateway may be started again meanwhile.
-const ABORT_WITHIN: Duration = Duration::from_secs(10);
+const ABORT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two of those tries.
-const PAUSE: Duration = Duration::from_millis(200);
+const ABORT_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// What is stored, wherever it lies.
 pub enum Body {
@@ -121,10 +121,10 @@ impl<'a> Upload<'a> {
                 if !error.is_retryable() {
                     return Err(error);
                 }
-                sleep(PAUSE).await;
+                sleep(ABORT_RETRY_DELAY).await;
             }
             Ok(())
         };
-        timeout(ABORT_WITHIN.scaled(), aborting).await.unwrap_or(Err(Error::Broken))
+        timeout(ABORT_TIMEOUT.scaled(), aborting).await.unwrap_or(Err(Error::Broken))
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! What is kept is held: an entry has an export of its object, so that the address cannot come to mean other memory. That is why it is
 //! bounded three ways: in bytes and in number, the longest unused going first, and in time, so that an object that a program has let go
-//! of goes soon. A kept object cannot be resized meanwhile (`bytearray.extend` says so); [`Registrations::clear`] lets go of all.
+//! of goes soon. A kept object cannot be resized meanwhile (`bytearray.extend` says so); [`RegistrationCache::clear`] lets go of all.
 //!
 //! Invariant: an entry that a transfer uses is not ended by leaving here: the transfer has a share of it.
 
@@ -19,7 +19,7 @@ const ENTRIES_MAX: usize = 128;
 pub const IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// See the head of this file.
-pub struct Registrations {
+pub struct RegistrationCache {
     bytes_max: usize,
     /// Longest unused first.
     entries: Mutex<VecDeque<Entry>>,
@@ -27,82 +27,82 @@ pub struct Registrations {
 
 struct Entry {
     region: HostRegion,
-    used: Instant,
+    last_used: Instant,
 }
 
 /// Where memory lies in a region.
-pub struct Found {
+pub struct RegionSlice {
     pub region: HostRegion,
     pub offset: usize,
 }
 
-impl Registrations {
+impl RegistrationCache {
     pub fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { bytes_max, entries: Mutex::default() })
     }
 
     /// The region that this memory lies in: one that is kept, or a new one, which is kept if there may be so much.
-    pub fn get(&self, client: &Client, memory: PythonMemory) -> Found {
-        let gone;
+    pub fn get(&self, client: &Client, memory: PythonMemory) -> RegionSlice {
+        let evicted;
         let found = {
             let mut entries = self.entries.lock();
             match entries.iter().position(|entry| offset_in(&entry.region, &memory).is_some()) {
                 Some(at) => {
-                    gone = Vec::new();
+                    evicted = Vec::new();
                     let entry = entries.remove(at);
                     let found = entry.and_then(|entry| {
                         let offset = offset_in(&entry.region, &memory)?;
                         let region = entry.region.clone();
-                        entries.push_back(Entry { used: Instant::now(), ..entry });
-                        Some(Found { region, offset })
+                        entries.push_back(Entry { last_used: Instant::now(), ..entry });
+                        Some(RegionSlice { region, offset })
                     });
-                    found.unwrap_or_else(|| Found { region: client.adopt(memory), offset: 0 })
+                    found.unwrap_or_else(|| RegionSlice { region: client.adopt(memory), offset: 0 })
                 }
                 None => {
                     let region = client.adopt(memory);
-                    gone = self.keep(&mut entries, &region);
-                    Found { region, offset: 0 }
+                    evicted = self.insert(&mut entries, &region);
+                    RegionSlice { region, offset: 0 }
                 }
             }
         };
         // A device takes its time to let go: not under the lock.
-        drop(gone);
+        drop(evicted);
         found
     }
 
     /// Keeps a region, and returns what has to go for it.
-    fn keep(&self, entries: &mut VecDeque<Entry>, region: &HostRegion) -> Vec<Entry> {
+    fn insert(&self, entries: &mut VecDeque<Entry>, region: &HostRegion) -> Vec<Entry> {
         if region.bytes() > self.bytes_max {
             return Vec::new();
         }
-        entries.push_back(Entry { region: region.clone(), used: Instant::now() });
+        entries.push_back(Entry { region: region.clone(), last_used: Instant::now() });
         let mut bytes: usize = entries.iter().map(|entry| entry.region.bytes()).sum();
-        let mut gone = Vec::new();
+        let mut evicted = Vec::new();
         while bytes > self.bytes_max || entries.len() > ENTRIES_MAX {
             let Some(oldest) = entries.pop_front() else { break };
             bytes -= oldest.region.bytes();
-            gone.push(oldest);
+            evicted.push(oldest);
         }
-        gone
+        evicted
     }
 
     /// Lets go of what was not used for long; what a transfer works in is in use.
     pub fn sweep(&self) {
         let mut entries = self.entries.lock();
         for entry in entries.iter_mut().filter(|entry| entry.region.is_in_use()) {
-            entry.used = Instant::now();
+            entry.last_used = Instant::now();
         }
-        let is_idle = |entry: &Entry| entry.used.elapsed() >= IDLE_MAX;
-        let (gone, kept): (Vec<Entry>, Vec<Entry>) = entries.drain(..).partition(is_idle);
+        let is_idle = |entry: &Entry| entry.last_used.elapsed() >= IDLE_MAX;
+        let (evicted, kept): (Vec<Entry>, Vec<Entry>) = entries.drain(..).partition(is_idle);
         entries.extend(kept);
         drop(entries);
-        drop(gone);
+        drop(evicted);
     }
 
     /// Lets go of everything.
     pub fn clear(&self) {
-        let gone = std::mem::take(&mut *self.entries.lock());
-        drop(gone);
+        let evicted = std::mem::take(&mut *self.entries.lock());
+        drop(evicted);
     }
 }
 

@@ -6,7 +6,7 @@
 //!
 //! Invariant: whoever waits here holds no lock of Python's, and is not inside of the runtime while Python runs.
 
-use crate::registrations::Registrations;
+use crate::registrations::RegistrationCache;
 use pyo3::exceptions::PyInterruptedError;
 use pyo3::prelude::{Bound, Py, PyAny, PyAnyMethods as _, PyResult, Python, pyclass, pymethods};
 use std::cell::RefCell;
@@ -20,9 +20,9 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// How often a wait looks for signals.
-const SIGNALS_EVERY: Duration = Duration::from_millis(100);
+const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// A connection is waited for so long to let go of memory.
-const LET_GO: Duration = Duration::from_secs(5);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(5);
 
 thread_local! {
     /// What may cancel the calls of this thread.
@@ -60,23 +60,23 @@ impl Cancellation {
 #[allow(clippy::redundant_closure_for_method_calls, reason = "the method is not general over lifetimes")]
 pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
     py: Python<'_>,
-    threads: &Handle,
+    runtime_handle: &Handle,
     call: impl FnOnce() -> C + Send,
 ) -> PyResult<Result<T, Error>> {
     let cancelled = CANCELLED.with_borrow(Option::clone);
     py.detach(|| {
         // What a call that is given up leaves to be done is done by its runtime.
-        let _inside = threads.enter();
+        let _inside = runtime_handle.enter();
         let mut call = pin!(call());
         loop {
             let step = async {
                 tokio::select! {
                     biased;
-                    done = timeout(SIGNALS_EVERY, call.as_mut()) => Some(done),
-                    () = async { if let Some(asked) = &cancelled { asked.notified().await } else { pending().await } } => None,
+                    done = timeout(SIGNAL_POLL_INTERVAL, call.as_mut()) => Some(done),
+                    () = async { if let Some(requested) = &cancelled { requested.notified().await } else { pending().await } } => None,
                 }
             };
-            match threads.block_on(step) {
+            match runtime_handle.block_on(step) {
                 Some(Ok(done)) => return Ok(done),
                 Some(Err(_)) => {}
                 None => return Err(PyInterruptedError::new_err("the call was cancelled")),
@@ -90,7 +90,7 @@ pub fn wait_on<T: Send, C: Future<Output = Result<T, Error>>>(
 /// The parts of a client that take time to end.
 pub struct Shutdown {
     pub client: Client,
-    pub registrations: Arc<Registrations>,
+    pub registrations: Arc<RegistrationCache>,
     pub runtime: Runtime,
 }
 
@@ -100,15 +100,15 @@ impl Shutdown {
         self.registrations.clear();
         disconnect(self.runtime.handle(), &self.client);
         drop(self.client);
-        self.runtime.shutdown_timeout(LET_GO);
+        self.runtime.shutdown_timeout(RELEASE_TIMEOUT);
         // What was let go of here is Python's from now on, and not from its next call of this package.
         let _ = Python::try_attach(|_| ());
     }
 }
 
 /// Ends a connection, and waits until it has let go of memory, or for long enough.
-pub fn disconnect(threads: &Handle, client: &Client) {
-    let disconnected = threads.block_on(async { timeout(LET_GO, client.disconnect()).await });
+pub fn disconnect(runtime_handle: &Handle, client: &Client) {
+    let disconnected = runtime_handle.block_on(async { timeout(RELEASE_TIMEOUT, client.disconnect()).await });
     // Elapsed: what it still holds is held until it lets go.
     drop(disconnected);
 }

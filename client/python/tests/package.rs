@@ -8,15 +8,16 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// The folder of this test program.
-fn built() -> PathBuf {
+fn build_dir() -> PathBuf {
     std::env::current_exe().unwrap().parent().unwrap().to_path_buf()
 }
 
 /// Python with what the checks import, which `./check` installs; `None` with a loud word when it is not there.
 fn python() -> Option<PathBuf> {
     let python = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../target/venv/bin/python");
-    let ask = |modules: &str| Command::new(&python).args(["-c", &format!("import {modules}")]).output();
-    if ask("numpy, boto3").is_ok_and(|told| told.status.success()) {
+    let try_import =
+        |modules: &str| Command::new(&python).args(["-c", &format!("import {modules}")]).output();
+    if try_import("numpy, boto3").is_ok_and(|output| output.status.success()) {
         return Some(python);
     }
     let missing = "target/venv with numpy and boto3 is missing: run ./check, which installs them";
@@ -25,54 +26,51 @@ fn python() -> Option<PathBuf> {
     None
 }
 
-fn passes(script: &str, arguments: &[&Path]) {
+fn assert_passes(script: &str, arguments: &[&Path]) {
     let Some(python) = python() else { return };
-    let library = built().join("lib_native.so");
+    let library = build_dir().join("lib_native.so");
     assert!(library.is_file(), "{} is missing", library.display());
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests").join(script);
-    let told =
+    let output =
         Command::new(python).arg(script).arg("--native").arg(library).args(arguments).output().unwrap();
-    print!("{}", String::from_utf8_lossy(&told.stdout));
-    eprint!("{}", String::from_utf8_lossy(&told.stderr));
-    assert!(told.status.success(), "{}", told.status);
+    print!("{}", String::from_utf8_lossy(&output.stdout));
+    eprint!("{}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.status.success(), "{}", output.status);
 }
 
 #[test]
 fn arrays() {
-    passes("check_arrays.py", &[]);
+    assert_passes("check_arrays.py", &[]);
 }
 
 #[test]
 fn type_hints() {
     let Some(python) = python() else { return };
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut mypy = Command::new(python);
-    mypy.args(["-m", "mypy", "--strict"]).arg(folder.join("tests/check_types.py"));
-    let told = mypy
-        .env("MYPYPATH", folder.join("python"))
-        .current_dir(env!("CARGO_TARGET_TMPDIR"))
-        .output()
-        .unwrap();
+    mypy.args(["-m", "mypy", "--strict"]).arg(dir.join("tests/check_types.py"));
+    let output =
+        mypy.env("MYPYPATH", dir.join("python")).current_dir(env!("CARGO_TARGET_TMPDIR")).output().unwrap();
     assert!(
-        told.status.success(),
+        output.status.success(),
         "{}{}",
-        String::from_utf8_lossy(&told.stdout),
-        String::from_utf8_lossy(&told.stderr)
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr)
     );
 }
 
-fn passes_with_a_cluster(script: &str) {
-    let program = built().parent().unwrap().join("tenfour");
+fn assert_passes_with_cluster(script: &str) {
+    let program = build_dir().parent().unwrap().join("tenfour");
     assert!(program.is_file(), "{} is missing: cargo test --workspace builds it", program.display());
-    passes(script, &[Path::new("--tenfour"), &program]);
+    assert_passes(script, &[Path::new("--tenfour"), &program]);
 }
 
 #[test]
 fn every_transport_of_a_cluster() {
-    passes_with_a_cluster("check_client.py");
+    assert_passes_with_cluster("check_client.py");
 }
 
 #[test]
 fn arrays_on_a_gpu() {
-    passes_with_a_cluster("check_gpu.py");
+    assert_passes_with_cluster("check_gpu.py");
 }

@@ -3,21 +3,23 @@
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected};
 use super::link::{Event, Link};
-use super::objects::request;
+use super::objects::object_request;
 use super::results::Bucket;
 use super::retry::{Attempts, RetrySafety};
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_types::BucketName;
-use tenfour_types::native::{Answer, Content, Entry, How, Operation, Precondition, Refusal, Retry, buckets};
+use tenfour_types::native::{
+    Content, Entry, Operation, Precondition, Refusal, Response, Retry, TransferMode, buckets,
+};
 
 /// Whether a gateway took a request of a bucket itself for one of a bucket with a wrong name.
-fn knows_none(bucket: &str, failure: &Failure) -> bool {
+fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
     failure.error.code() == Some("InvalidBucketName")
         && (bucket.is_empty() || BucketName::new(bucket).is_ok())
 }
 
-fn too_old() -> Failure {
+fn gateway_too_old() -> Failure {
     let message = "The gateway serves no buckets over RDMA: it is of an older release. Upgrade it, or give the client its address for HTTP.";
     let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
     Refusal { code, message, retry: Retry::Never }.into()
@@ -31,20 +33,22 @@ impl Client {
             match route {
                 Route::Http(http) => http.create_bucket(bucket).await,
                 Route::Rdma(link) => {
-                    let how = How::Pull(Vec::new());
+                    let mode = TransferMode::Pull(Vec::new());
                     let digest = *blake3::hash(&[]).as_bytes();
-                    let content = Content { size: 0, digest, md5: None, checksum: None, keep: None, how };
+                    let content =
+                        Content { size: 0, digest, md5: None, checksum: None, checksum_kind: None, mode };
                     let operation = Operation::Put {
                         headers: Default::default(),
                         precondition: Precondition::None,
                         content,
                     };
-                    match self.ask_bucket(&link, bucket, operation).await {
-                        Ok(Answer::Stored { .. }) => Ok(()),
+                    match self.bucket_request(&link, bucket, operation).await {
+                        Ok(Response::Stored { .. }) => Ok(()),
                         Ok(_) => Err(unexpected()),
-                        Err(failure) if knows_none(bucket, &failure) => match &self.inner.http {
+                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => match &self.inner.http
+                        {
                             Some(http) => http.create_bucket(bucket).await,
-                            None => Err(too_old()),
+                            None => Err(gateway_too_old()),
                         },
                         Err(failure) => Err(failure),
                     }
@@ -52,8 +56,8 @@ impl Client {
             }
         };
         match self.with_retries(&mut attempts, call).await {
-            Err(Error::Refused(refusal)) if refusal.code == "BucketAlreadyOwnedByYou" => Ok(()),
-            Err(Error::OutcomeUnknown) if attempts.found("BucketAlreadyOwnedByYou") => Ok(()),
+            Err(Error::Refused(error)) if error.code == "BucketAlreadyOwnedByYou" => Ok(()),
+            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("BucketAlreadyOwnedByYou") => Ok(()),
             created => created,
         }
     }
@@ -67,12 +71,13 @@ impl Client {
                 Route::Http(http) => http.delete_bucket(bucket).await,
                 Route::Rdma(link) => {
                     let operation = Operation::Delete { precondition: Precondition::None };
-                    match self.ask_bucket(&link, bucket, operation).await {
-                        Ok(Answer::Deleted) => Ok(()),
+                    match self.bucket_request(&link, bucket, operation).await {
+                        Ok(Response::Deleted) => Ok(()),
                         Ok(_) => Err(unexpected()),
-                        Err(failure) if knows_none(bucket, &failure) => match &self.inner.http {
+                        Err(failure) if is_unsupported_by_gateway(bucket, &failure) => match &self.inner.http
+                        {
                             Some(http) => http.delete_bucket(bucket).await,
-                            None => Err(too_old()),
+                            None => Err(gateway_too_old()),
                         },
                         Err(failure) => Err(failure),
                     }
@@ -80,20 +85,22 @@ impl Client {
             }
         };
         match self.with_retries(&mut attempts, call).await {
-            Err(Error::OutcomeUnknown) if attempts.found("NoSuchBucket") => Ok(()),
+            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchBucket") => Ok(()),
             deleted => deleted,
         }
     }
 
     /// The buckets that this user sees, by name.
     pub async fn list_buckets(&self) -> Result<Vec<Bucket>, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {
             match route {
                 Route::Http(http) => http.list_buckets().await,
-                Route::Rdma(link) => match (self.buckets_over(&link).await, &self.inner.http) {
-                    (Err(failure), Some(http)) if knows_none("", &failure) => http.list_buckets().await,
-                    (Err(failure), None) if knows_none("", &failure) => Err(too_old()),
+                Route::Rdma(link) => match (self.list_buckets_over(&link).await, &self.inner.http) {
+                    (Err(failure), Some(http)) if is_unsupported_by_gateway("", &failure) => {
+                        http.list_buckets().await
+                    }
+                    (Err(failure), None) if is_unsupported_by_gateway("", &failure) => Err(gateway_too_old()),
                     (listed, _) => listed,
                 },
             }
@@ -101,16 +108,19 @@ impl Client {
         self.with_retries(&mut attempts, call).await
     }
 
-    async fn ask_bucket(
+    async fn bucket_request(
         &self,
         link: &Arc<Link>,
         bucket: &str,
         operation: Operation,
-    ) -> Result<Answer, Failure> {
-        Ok(self.ask(link, request(&buckets::itself(bucket), "", operation), true).await?.0)
+    ) -> Result<Response, Failure> {
+        Ok(self
+            .simple_request(link, object_request(&buckets::resource(bucket), "", operation), true)
+            .await?
+            .0)
     }
 
-    async fn buckets_over(&self, link: &Arc<Link>) -> Result<Vec<Bucket>, Failure> {
+    async fn list_buckets_over(&self, link: &Arc<Link>) -> Result<Vec<Bucket>, Failure> {
         let mut found = Vec::new();
         let all = ListOptions { most: u64::MAX, ..ListOptions::default() };
         let take = &mut |event| {
@@ -122,7 +132,7 @@ impl Client {
             }));
             Some(count)
         };
-        self.stream_over(link, &buckets::itself(""), &all, take).await?;
+        self.stream_over(link, &buckets::resource(""), &all, take).await?;
         Ok(found)
     }
 }
@@ -132,14 +142,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_that_knows_no_such_requests_is_told_from_a_wrong_name() {
-        let refused = |code: &str| {
+    fn old_gateway_is_distinguished_from_invalid_name() {
+        let rejected = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Failure::from(Refusal { code, message, retry: Retry::Never })
         };
-        assert!(knows_none("photos", &refused("InvalidBucketName")));
-        assert!(knows_none("", &refused("InvalidBucketName")));
-        assert!(!knows_none("No_Bucket", &refused("InvalidBucketName")));
-        assert!(!knows_none("photos", &refused("NoSuchBucket")));
+        assert!(is_unsupported_by_gateway("photos", &rejected("InvalidBucketName")));
+        assert!(is_unsupported_by_gateway("", &rejected("InvalidBucketName")));
+        assert!(!is_unsupported_by_gateway("No_Bucket", &rejected("InvalidBucketName")));
+        assert!(!is_unsupported_by_gateway("photos", &rejected("NoSuchBucket")));
     }
 }

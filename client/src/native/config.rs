@@ -75,12 +75,12 @@ impl ClientConfig {
     }
 
     /// Has connections encrypted where a key is to be sent, and refuses what could bring plain text about all the same.
-    pub(super) fn settle_encryption(&mut self) -> Result<(), Error> {
-        let why = match (&self.customer_key, self.encryption) {
+    pub(super) fn resolve_encryption(&mut self) -> Result<(), Error> {
+        let reason = match (&self.customer_key, self.encryption) {
             (Some(_), WireEncryption::Never) => {
-                let told =
+                let message =
                     "a customer key is only sent over encrypted connections, and their encryption is `never`";
-                return Err(Error::Config(told.to_owned()));
+                return Err(Error::Config(message.to_owned()));
             }
             (Some(_), _) => "a customer key is only sent over encrypted connections",
             (None, WireEncryption::Always) => "encryption is `always`",
@@ -88,9 +88,9 @@ impl ClientConfig {
         };
         self.encryption = WireEncryption::Always;
         match &self.fallback_http {
-            Some(url) => {
-                Err(Error::Config(format!("{why}, and {url} is plain text: leave the address for HTTP out")))
-            }
+            Some(url) => Err(Error::Config(format!(
+                "{reason}, and {url} is plain text: leave the address for HTTP out"
+            ))),
             None => Ok(()),
         }
     }
@@ -112,8 +112,8 @@ pub struct RetryPolicy {
 
 impl Default for RetryPolicy {
     fn default() -> Self {
-        let (patience, pause) = (Duration::from_secs(60), Duration::from_millis(50));
-        Self { attempts_max: 5, patience, pause, overwrite: false }
+        let (timeout, pause) = (Duration::from_secs(60), Duration::from_millis(50));
+        Self { attempts_max: 5, patience: timeout, pause, overwrite: false }
     }
 }
 
@@ -161,7 +161,7 @@ pub struct CompleteOptions {
 
 /// Where the bytes of a PUT go.
 #[derive(Clone, Copy)]
-pub(super) enum Target<'a> {
+pub(super) enum PutTarget<'a> {
     Object,
     Part(&'a str, u32),
 }

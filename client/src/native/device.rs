@@ -6,15 +6,15 @@
 //!
 //! Invariant: as of memory of the host (`host`), nobody touches it any more when its owner is dropped.
 
-use super::config::{GetOptions, PutMode, PutOptions, Target};
+use super::config::{GetOptions, PutMode, PutOptions, PutTarget};
 use super::error::{Error, Failure, unexpected};
 use super::link::{GRANT_EXPIRES, Link, RANGE_BYTES_MAX, RequestGrants};
-use super::objects::{request, written};
-use super::put::{PutCall, StoredAs, answered};
+use super::objects::{object_request, parse_read_response};
+use super::put::{PutCall, StoredVersion, await_stored};
+use super::ranged_read::PinnedVersion;
 use super::results::{Got, Served, Stored};
 use super::retry::{Attempts, RetrySafety};
-use super::version::Version;
-use super::versions::{knows_none, told};
+use super::versions::{explain_error, is_unsupported_by_gateway};
 use super::{Client, Route};
 use std::fmt;
 use std::ops::Range;
@@ -22,22 +22,22 @@ use std::sync::{Arc, Once, OnceLock};
 use tenfour_gpu::{CudaMemory, CudaRegion, PointerError};
 use tenfour_rdma::{DeviceGrant, DeviceMemory, DeviceRegion as Grantable, Frozen, GrantError, Pool};
 use tenfour_types::Scaled as _;
-use tenfour_types::native::{How, Operation, Versions};
+use tenfour_types::native::{Operation, TransferMode, VersionSelector};
 use tokio::time::timeout;
 
 /// Less is copied: to show it to a card takes longer.
-const DIRECT_FROM: usize = 64 << 10;
+const DIRECT_BYTES_MIN: usize = 64 << 10;
 /// The beginning of what is digested on the GPU is a multiple of this.
 const ALIGN_BYTES: usize = 16;
 /// What is read at once to be copied.
-const PIECE_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 4 << 20;
 
 /// Memory of a CUDA device, or a part of it, for the calls of one client. Clones share it.
 #[derive(Clone)]
 pub struct DeviceRegion {
     shared: Arc<Shared>,
     range: Range<usize>,
-    held: Option<Arc<dyn Send + Sync>>,
+    keepalive: Option<Arc<dyn Send + Sync>>,
 }
 
 struct Shared {
@@ -50,13 +50,13 @@ impl Shared {
     fn grantable(&self, pool: &Pool) -> Option<Grantable> {
         let show = || {
             let memory = &self.memory;
-            let shown = memory.share().inspect_err(|error| tell_of_copies(&error.to_string())).ok()?;
+            let dma_buf = memory.share().inspect_err(|error| log_copy_fallback(&error.to_string())).ok()?;
             Some(pool.adopt_device(DeviceMemory {
                 address: memory.address(),
                 bytes: memory.bytes(),
                 is_writable: memory.is_writable(),
-                file: shown.file,
-                offset: shown.offset,
+                file: dma_buf.file,
+                offset: dma_buf.offset,
                 owner: Box::new(memory.clone()),
             }))
         };
@@ -84,8 +84,8 @@ impl DeviceRegion {
 
     /// The same memory, which holds something: that is dropped when nobody works in this region or a part of it any more, whoever works in others
     /// of the same memory.
-    pub fn holding(&self, what: impl Send + Sync + 'static) -> Self {
-        Self { held: Some(Arc::new(what)), ..self.clone() }
+    pub fn holding(&self, call: impl Send + Sync + 'static) -> Self {
+        Self { keepalive: Some(Arc::new(call)), ..self.clone() }
     }
 }
 
@@ -95,13 +95,13 @@ impl fmt::Debug for DeviceRegion {
     }
 }
 
-fn tell_of_copies(reason: &str) {
-    static TOLD: Once = Once::new();
-    TOLD.call_once(|| tracing::info!(reason, "memory of a GPU is copied through the host's"));
+fn log_copy_fallback(reason: &str) {
+    static LOGGED: Once = Once::new();
+    LOGGED.call_once(|| tracing::info!(reason, "memory of a GPU is copied through the host's"));
 }
 
-fn failed(error: &PointerError) -> Failure {
-    Failure::before(Error::Config(format!("memory of a GPU cannot be used: {error}")))
+fn gpu_failure(error: &PointerError) -> Failure {
+    Failure::not_applied(Error::Config(format!("memory of a GPU cannot be used: {error}")))
 }
 
 impl Client {
@@ -111,7 +111,7 @@ impl Client {
         let memory = Arc::new(self.inner.cuda.region(memory)?);
         let range = 0..memory.bytes();
         let shared = Arc::new(Shared { memory, grantable: OnceLock::new() });
-        Ok(DeviceRegion { shared, range, held: None })
+        Ok(DeviceRegion { shared, range, keepalive: None })
     }
 
     /// Reads an object, or a range of it, to the beginning of memory of a device, as [`Client::get_object`] does.
@@ -125,15 +125,17 @@ impl Client {
         if !into.shared.memory.is_writable() {
             return Err(Error::Buffer("the memory may only be read"));
         }
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         loop {
             let got = match self.route().await {
                 Ok(route) => self.get_once(&route, (bucket, key), into, options).await,
                 Err(failure) => Err(failure),
             };
-            match got.and_then(|got| got.asked(options)) {
+            match got.and_then(|got| got.check_range(options)) {
                 Ok(got) => return Ok(got),
-                Err(failure) => attempts.after(failure).await.map_err(|error| told(bucket, error))?,
+                Err(failure) => {
+                    attempts.wait_for_retry(failure).await.map_err(|error| explain_error(bucket, error))?
+                }
             }
         }
     }
@@ -146,11 +148,11 @@ impl Client {
         from: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
-        let asked = Versions::Told.of(bucket);
-        let what = PutCall { target: Target::Object, bucket: &asked, key, options };
-        match self.put_device(self.attempts_to_put(options), what, from).await {
-            Err(error) if knows_none(&asked, &error) => {
-                self.put_device(self.attempts_to_put(options), PutCall { bucket, ..what }, from).await
+        let resource = VersionSelector::Report.append_to(bucket);
+        let call = PutCall { target: PutTarget::Object, bucket: &resource, key, options };
+        match self.put_device(self.put_attempts(options), call, from).await {
+            Err(error) if is_unsupported_by_gateway(&resource, &error) => {
+                self.put_device(self.put_attempts(options), PutCall { bucket, ..call }, from).await
             }
             stored => stored,
         }
@@ -166,32 +168,32 @@ impl Client {
         from: &DeviceRegion,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
-        let what = PutCall { target: Target::Part(upload, number), bucket, key, options };
-        Ok(self.put_device(Attempts::new(self, RetrySafety::Safe), what, from).await?.0)
+        let call = PutCall { target: PutTarget::Part(upload, number), bucket, key, options };
+        Ok(self.put_device(Attempts::new(self, RetrySafety::Safe), call, from).await?.0)
     }
 
     async fn put_device(
         &self,
         mut attempts: Attempts,
-        what: PutCall<'_>,
+        call: PutCall<'_>,
         from: &DeviceRegion,
-    ) -> Result<StoredAs, Error> {
-        what.check_size(from.len())?;
+    ) -> Result<StoredVersion, Error> {
+        call.check_size(from.len())?;
         let mut digest = None;
         loop {
             let stored = match self.route().await {
-                Ok(Route::Rdma(link)) => self.pull_from_device(&link, what, from, &mut digest).await,
+                Ok(Route::Rdma(link)) => self.pull_from_device(&link, call, from, &mut digest).await,
                 Ok(Route::Http(_)) => Ok(None),
                 Err(failure) => Err(failure),
             };
             match stored {
                 Ok(Some(stored)) => return Ok(stored),
                 Ok(None) => break,
-                Err(failure) => attempts.after(failure).await?,
+                Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }
-        let copy = self.copied_out(from).await?;
-        self.put(&mut attempts, what, &copy).await
+        let copy = self.copy_to_host(from).await?;
+        self.put(&mut attempts, call, &copy).await
     }
 
     /// Has the gateway read the memory where it lies; `None` when it has to be copied.
@@ -201,7 +203,7 @@ impl Client {
         what: PutCall<'_>,
         from: &DeviceRegion,
         digest: &mut Option<[u8; 32]>,
-    ) -> Result<Option<StoredAs>, Failure> {
+    ) -> Result<Option<StoredVersion>, Failure> {
         if what.options.mode == PutMode::Push {
             return Ok(None);
         }
@@ -210,17 +212,17 @@ impl Client {
             Some(digest) => digest,
             None => *digest.insert(self.digest(from, from.len()).await?),
         };
-        let mut held = RequestGrants::default();
+        let mut keepalive = RequestGrants::default();
         for begin in from.range.clone().step_by(RANGE_BYTES_MAX) {
             let range = begin..from.range.end.min(begin + RANGE_BYTES_MAX);
             let granted = link.core.connection.grant_device_read(&grantable, range, GRANT_EXPIRES);
-            let Some(granted) = taken(granted)? else { return Ok(None) };
-            held.on_device.push(granted);
+            let Some(granted) = optional_grant(granted)? else { return Ok(None) };
+            keepalive.on_device.push(granted);
         }
-        let ranges = held.on_device.iter().map(DeviceGrant::remote).collect();
-        let mut call = link.begin(held).await?;
-        call.send(what.request(from.len(), digest, How::Pull(ranges))).await?;
-        answered(self, link, &mut call, from.len()).await.map(Some)
+        let ranges = keepalive.on_device.iter().map(DeviceGrant::remote).collect();
+        let mut call = link.register_call(keepalive).await?;
+        call.send(what.request(from.len(), digest, TransferMode::Pull(ranges))).await?;
+        await_stored(self, link, &mut call, from.len()).await.map(Some)
     }
 
     async fn get_once(
@@ -236,7 +238,7 @@ impl Client {
         {
             return Ok(got);
         }
-        let longest = PIECE_BYTES.min(self.inner.domain.pool().capacity_bytes());
+        let longest = CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes());
         if into.len() <= longest {
             return self.get_copied(route, names, into, options).await;
         }
@@ -244,13 +246,13 @@ impl Client {
             Route::Rdma(link) => self.head_over(link, names.0, names.1, options).await?,
             Route::Http(http) => http.head(names.0, names.1, options).await?,
         };
-        let version = Version::of(head, into.len())?;
-        for piece in version.pieces(longest) {
-            let place = into.slice(piece.clone()).ok_or_else(unexpected)?;
-            let got = self.get_copied(route, names, &place, &version.options(&piece)).await;
-            version.check(&piece, got)?;
+        let version = PinnedVersion::from_head(head, into.len())?;
+        for chunk in version.chunks(longest) {
+            let place = into.slice(chunk.clone()).ok_or_else(unexpected)?;
+            let got = self.get_copied(route, names, &place, &version.options(&chunk)).await;
+            version.check(&chunk, got)?;
         }
-        Ok(version.got())
+        Ok(version.into_result())
     }
 
     /// Has the gateway write to the memory itself; `None` when the card does not take it.
@@ -264,14 +266,14 @@ impl Client {
         if into.len() <= RANGE_BYTES_MAX {
             return self.get_granted(link, names, (grantable, into), options).await;
         }
-        let version = Version::find(self, link, names, options, into.len()).await?;
-        for piece in version.pieces(RANGE_BYTES_MAX) {
-            let place = into.slice(piece.clone()).ok_or_else(unexpected)?;
-            let got = self.get_granted(link, names, (grantable, &place), &version.options(&piece)).await;
+        let version = PinnedVersion::find(self, link, names, options, into.len()).await?;
+        for chunk in version.chunks(RANGE_BYTES_MAX) {
+            let place = into.slice(chunk.clone()).ok_or_else(unexpected)?;
+            let got = self.get_granted(link, names, (grantable, &place), &version.options(&chunk)).await;
             let Some(got) = got.transpose() else { return Ok(None) };
-            version.check(&piece, got)?;
+            version.check(&chunk, got)?;
         }
-        Ok(Some(version.got()))
+        Ok(Some(version.into_result()))
     }
 
     async fn get_granted(
@@ -282,24 +284,24 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Option<Got>, Failure> {
         let granted = link.core.connection.grant_device_write(grantable, into.range.clone(), GRANT_EXPIRES);
-        let Some(granted) = taken(granted)? else { return Ok(None) };
+        let Some(granted) = optional_grant(granted)? else { return Ok(None) };
         let operation = Operation::Get { read: options.into(), into: Some(granted.remote()) };
-        let held = RequestGrants { on_device: vec![granted], ..RequestGrants::default() };
-        let mut call = link.begin(held).await?;
-        call.send(request(bucket, key, operation)).await?;
-        let reply = call.reply(self.answer_within(into.len())).await;
+        let keepalive = RequestGrants { on_device: vec![granted], ..RequestGrants::default() };
+        let mut call = link.register_call(keepalive).await?;
+        call.send(object_request(bucket, key, operation)).await?;
+        let reply = call.reply(self.response_timeout(into.len())).await;
         let reply = reply.map_err(|_| Failure::broken(false))?;
-        for granted in reply.held.on_device {
+        for granted in reply.grants.on_device {
             granted.end().await;
         }
         let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
-        let (got, digest) = written(reply.result?, into.len(), served)?;
+        let (got, digest) = parse_read_response(reply.result?, into.len(), served)?;
         // Nobody can change the bytes from here on.
-        self.ask_gpu(into, 0, |shared, _| Ok(shared.memory.order_writes()?)).await?;
+        self.call_gpu(into, 0, |shared, _| Ok(shared.memory.order_writes()?)).await?;
         if self.digest(into, got.bytes).await? == digest {
             Ok(Some(got))
         } else {
-            Err(Failure::before(Error::Corrupt))
+            Err(Failure::not_applied(Error::Corrupt))
         }
     }
 
@@ -318,13 +320,13 @@ impl Client {
         };
         let (got, mut buffer) = (got?, buffer.ok_or_else(unexpected)?);
         buffer.truncate(got.bytes);
-        self.ask_gpu(into, got.bytes, move |shared, begin| shared.memory.write(begin, &buffer)).await?;
-        self.inner.copied(got.bytes);
+        self.call_gpu(into, got.bytes, move |shared, begin| shared.memory.write(begin, &buffer)).await?;
+        self.inner.record_copy(got.bytes);
         Ok(got)
     }
 
     /// A copy for an ordinary PUT.
-    async fn copied_out(&self, from: &DeviceRegion) -> Result<Frozen, Error> {
+    async fn copy_to_host(&self, from: &DeviceRegion) -> Result<Frozen, Error> {
         let bytes = from.len();
         let copy = move |shared: &Shared, begin: usize| {
             let mut copy = Vec::new();
@@ -334,34 +336,34 @@ impl Client {
             copy.resize(bytes, 0);
             shared.memory.read(begin, &mut copy).map(|()| Some(copy))
         };
-        let copy = self.ask_gpu(from, bytes, copy).await?;
+        let copy = self.call_gpu(from, bytes, copy).await?;
         let copy = copy.ok_or(Error::Buffer("the host has no memory for a copy: upload smaller parts"))?;
-        self.inner.copied(bytes);
+        self.inner.record_copy(bytes);
         Ok(self.adopt_bytes(copy.into_boxed_slice()).freeze())
     }
 
     /// What the gateway's card could reach over this connection; `None`, and a word in the log, when bytes have to be copied.
     async fn grantable(&self, link: &Link, region: &DeviceRegion) -> Result<Option<Grantable>, Failure> {
-        if region.len() < DIRECT_FROM {
+        if region.len() < DIRECT_BYTES_MIN {
             return Ok(None);
         }
         if !link.is_device() {
-            tell_of_copies("no RDMA device carries the connection");
+            log_copy_fallback("no RDMA device carries the connection");
             return Ok(None);
         }
         if !region.range.start.is_multiple_of(ALIGN_BYTES) {
-            tell_of_copies("a part does not begin on a multiple of 16");
+            log_copy_fallback("a part does not begin on a multiple of 16");
             return Ok(None);
         }
         let known = match region.shared.grantable.get() {
             Some(known) => known.clone(),
             None => {
                 let pool = self.inner.domain.pool().clone();
-                self.ask_gpu(region, 0, move |shared, _| Ok(shared.grantable(&pool))).await?
+                self.call_gpu(region, 0, move |shared, _| Ok(shared.grantable(&pool))).await?
             }
         };
-        let holding = |grantable: Grantable| match &region.held {
-            Some(held) => grantable.holding(held.clone()),
+        let holding = |grantable: Grantable| match &region.keepalive {
+            Some(keepalive) => grantable.with_keepalive(keepalive.clone()),
             None => grantable,
         };
         Ok(known.map(holding))
@@ -370,33 +372,33 @@ impl Client {
     /// BLAKE3 of the first so many bytes.
     async fn digest(&self, region: &DeviceRegion, bytes: usize) -> Result<[u8; 32], Failure> {
         let digest = move |shared: &Shared, begin: usize| shared.memory.blake3(begin..begin + bytes);
-        self.ask_gpu(region, bytes, digest).await
+        self.call_gpu(region, bytes, digest).await
     }
 
     /// Asks the driver on a thread that may wait; as long as for a gateway that moves so many bytes. `ask` is told where the region begins.
-    async fn ask_gpu<T: Send + 'static>(
+    async fn call_gpu<T: Send + 'static>(
         &self,
         region: &DeviceRegion,
         bytes: usize,
-        ask: impl FnOnce(&Shared, usize) -> Result<T, PointerError> + Send + 'static,
+        call: impl FnOnce(&Shared, usize) -> Result<T, PointerError> + Send + 'static,
     ) -> Result<T, Failure> {
         let region = region.clone();
-        let asked = tokio::task::spawn_blocking(move || ask(&region.shared, region.range.start));
-        match timeout(self.answer_within(bytes).scaled(), asked).await {
-            Ok(Ok(answer)) => answer.map_err(|error| failed(&error)),
+        let resource = tokio::task::spawn_blocking(move || call(&region.shared, region.range.start));
+        match timeout(self.response_timeout(bytes).scaled(), resource).await {
+            Ok(Ok(response)) => response.map_err(|error| gpu_failure(&error)),
             Ok(Err(_)) | Err(_) => {
-                Err(Failure::before(Error::Config("the GPU's driver does not answer".to_owned())))
+                Err(Failure::not_applied(Error::Config("the GPU's driver does not answer".to_owned())))
             }
         }
     }
 }
 
 /// A grant, if the card takes the memory.
-fn taken(granted: Result<DeviceGrant, GrantError>) -> Result<Option<DeviceGrant>, Failure> {
+fn optional_grant(granted: Result<DeviceGrant, GrantError>) -> Result<Option<DeviceGrant>, Failure> {
     match granted {
         Ok(granted) => Ok(Some(granted)),
         Err(error @ (GrantError::NotShared | GrantError::NoResources)) => {
-            tell_of_copies(match error {
+            log_copy_fallback(match error {
                 GrantError::NotShared => "the connection is encrypted",
                 _ => "the RDMA device does not take it",
             });

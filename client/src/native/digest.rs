@@ -5,11 +5,11 @@ use crc_fast::CrcAlgorithm;
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// Bytes at once; some milliseconds on a slow processor.
-const PIECE_BYTES: usize = 4 << 20;
+const CHUNK_BYTES: usize = 4 << 20;
 
-async fn each_piece(bytes: &[u8], mut take: impl FnMut(&[u8])) {
-    for piece in bytes.chunks(PIECE_BYTES) {
-        take(piece);
+async fn for_each_chunk(bytes: &[u8], mut consume: impl FnMut(&[u8])) {
+    for chunk in bytes.chunks(CHUNK_BYTES) {
+        consume(chunk);
         tokio::task::yield_now().await;
     }
 }
@@ -17,8 +17,8 @@ async fn each_piece(bytes: &[u8], mut take: impl FnMut(&[u8])) {
 /// What the native protocol compares.
 pub(super) async fn blake3_of(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    each_piece(bytes, |piece| {
-        hasher.update(piece);
+    for_each_chunk(bytes, |chunk| {
+        hasher.update(chunk);
     })
     .await;
     *hasher.finalize().as_bytes()
@@ -27,7 +27,7 @@ pub(super) async fn blake3_of(bytes: &[u8]) -> [u8; 32] {
 /// What a signature over HTTP covers.
 pub(super) async fn sha256_of(bytes: &[u8]) -> [u8; 32] {
     let mut hasher = Context::new(&SHA256);
-    each_piece(bytes, |piece| hasher.update(piece)).await;
+    for_each_chunk(bytes, |chunk| hasher.update(chunk)).await;
     let mut sha256 = [0; 32];
     sha256.copy_from_slice(hasher.finish().as_ref());
     sha256
@@ -47,7 +47,7 @@ enum Hasher {
 
 impl ChecksumVerifier {
     /// With the first of these that can be compared.
-    pub(super) fn with(checksums: &[Checksum]) -> Option<Self> {
+    pub(super) fn for_checksums(checksums: &[Checksum]) -> Option<Self> {
         checksums.iter().filter(|checksum| checksum.parts.is_none()).find_map(|checksum| {
             let crc = |algorithm| Some(Hasher::Crc(crc_fast::Digest::new(algorithm)));
             let hasher = match checksum.kind {
@@ -69,7 +69,7 @@ impl ChecksumVerifier {
     }
 
     /// Whether what arrived is what was stored.
-    pub(super) fn agrees(self) -> bool {
+    pub(super) fn matches(self) -> bool {
         match self.hasher {
             // A CRC is the last bytes of the number.
             Hasher::Crc(digest) => digest.finalize().to_be_bytes().ends_with(&self.expected),
@@ -82,15 +82,16 @@ impl ChecksumVerifier {
 mod tests {
     use super::*;
 
-    fn agrees(kind: ChecksumKind, value: &[u8], bytes: &[u8]) -> Option<bool> {
-        let mut verifier = ChecksumVerifier::with(&[Checksum { kind, value: value.to_vec(), parts: None }])?;
-        bytes.chunks(3).for_each(|piece| verifier.update(piece));
-        Some(verifier.agrees())
+    fn matches(kind: ChecksumKind, value: &[u8], bytes: &[u8]) -> Option<bool> {
+        let mut verifier =
+            ChecksumVerifier::for_checksums(&[Checksum { kind, value: value.to_vec(), parts: None }])?;
+        bytes.chunks(3).for_each(|chunk| verifier.update(chunk));
+        Some(verifier.matches())
     }
 
     /// The check values of the catalogue of CRCs, and the SHA-256 of the same.
     #[tokio::test]
-    async fn what_arrives_is_compared_with_every_kind_but_one() {
+    async fn verifies_every_checksum_kind_except_sha1() {
         let digits = b"123456789";
         let sha256 = sha256_of(digits).await;
         for (kind, value) in [
@@ -99,17 +100,17 @@ mod tests {
             (ChecksumKind::Crc64Nvme, &[0xae, 0x8b, 0x14, 0x86, 0x0a, 0x79, 0x98, 0x88]),
             (ChecksumKind::Sha256, &sha256),
         ] {
-            assert_eq!(agrees(kind, value, digits), Some(true), "{kind:?}");
-            assert_eq!(agrees(kind, value, b"123456780"), Some(false), "{kind:?}");
+            assert_eq!(matches(kind, value, digits), Some(true), "{kind:?}");
+            assert_eq!(matches(kind, value, b"123456780"), Some(false), "{kind:?}");
         }
-        assert_eq!(agrees(ChecksumKind::Sha1, &[0; 20], digits), None);
+        assert_eq!(matches(ChecksumKind::Sha1, &[0; 20], digits), None);
         let composite = Checksum { kind: ChecksumKind::Crc32, value: vec![0; 4], parts: Some(2) };
-        assert!(ChecksumVerifier::with(&[composite]).is_none());
+        assert!(ChecksumVerifier::for_checksums(&[composite]).is_none());
     }
 
     #[tokio::test]
-    async fn pieces_make_the_digest_of_the_whole() {
-        let bytes = vec![7; 2 * PIECE_BYTES + 1];
+    async fn chunked_digest_matches_one_shot() {
+        let bytes = vec![7; 2 * CHUNK_BYTES + 1];
         assert_eq!(blake3_of(&bytes).await, *blake3::hash(&bytes).as_bytes());
         assert_eq!(sha256_of(&bytes).await[..], *aws_lc_rs::digest::digest(&SHA256, &bytes).as_ref());
     }

@@ -56,7 +56,7 @@ impl Error {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Connect(error) => error.is_retryable(),
-            Self::Refused(refusal) => refusal.retry != Retry::Never,
+            Self::Refused(rejection) => rejection.retry != Retry::Never,
             Self::Memory(error) => error.is_retryable(),
             Self::Grant(error) => error.is_retryable(),
             Self::Broken | Self::OutcomeUnknown | Self::Corrupt => true,
@@ -69,7 +69,7 @@ impl Error {
     }
 
     /// The same, and which gateway could not be reached.
-    pub(super) fn at(self, endpoint: &Endpoint) -> Self {
+    pub(super) fn with_endpoint(self, endpoint: &Endpoint) -> Self {
         match self {
             Self::Connect(NotConnected { error, .. }) => {
                 Self::Connect(NotConnected { endpoint: Some(endpoint.clone()), error })
@@ -81,7 +81,7 @@ impl Error {
     /// The S3 code, when the gateway said no.
     pub fn code(&self) -> Option<&str> {
         match self {
-            Self::Refused(refusal) => Some(&refusal.code),
+            Self::Refused(error) => Some(&error.code),
             _ => None,
         }
     }
@@ -133,7 +133,7 @@ pub(crate) struct Failure {
 
 impl Failure {
     /// Nothing happened.
-    pub(crate) fn before(error: Error) -> Self {
+    pub(crate) fn not_applied(error: Error) -> Self {
         Self { error, may_have_happened: false }
     }
 
@@ -145,9 +145,9 @@ impl Failure {
 }
 
 impl From<Refusal> for Failure {
-    fn from(refusal: Refusal) -> Self {
-        let may_have_happened = refusal.retry == Retry::OutcomeUnknown;
-        Self { error: Error::Refused(refusal), may_have_happened }
+    fn from(error: Refusal) -> Self {
+        let may_have_happened = error.retry == Retry::OutcomeUnknown;
+        Self { error: Error::Refused(error), may_have_happened }
     }
 }
 
@@ -156,9 +156,9 @@ impl From<GrantError> for Failure {
         match error {
             GrantError::Disconnected => Self::broken(false),
             GrantError::OtherDomain => {
-                Self::before(Error::Buffer("the buffer is of another client's memory"))
+                Self::not_applied(Error::Buffer("the buffer is of another client's memory"))
             }
-            error => Self::before(Error::Grant(error)),
+            error => Self::not_applied(Error::Grant(error)),
         }
     }
 }
@@ -171,7 +171,7 @@ impl From<ConnectError> for Error {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
-        Self::before(error)
+        Self::not_applied(error)
     }
 }
 
@@ -183,13 +183,13 @@ impl From<Failure> for Error {
 
 /// An answer that does not belong to the request.
 pub(super) fn unexpected() -> Failure {
-    Failure::before(Error::Untrusted("its answer is none to this request"))
+    Failure::not_applied(Error::Untrusted("its answer is none to this request"))
 }
 
 /// What a gateway, too, says of a range that does not fit.
-pub(super) fn too_long(bytes: u64, room: usize) -> Failure {
+pub(super) fn buffer_too_small(bytes: u64, capacity: usize) -> Failure {
     let message =
-        format!("The range has {bytes} bytes, the client's buffer {room}: offer more, or ask for less.");
+        format!("The range has {bytes} bytes, the client's buffer {capacity}: offer more, or ask for less.");
     Refusal { code: "InvalidRequest".to_owned(), message, retry: Retry::Never }.into()
 }
 
@@ -198,9 +198,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_reason_is_matched_on_as_ever_and_the_text_says_where() {
-        let error = Error::from(ConnectError::Timeout).at(&"tcp:127.0.0.1:9".parse().unwrap());
-        assert!(matches!(&error, Error::Connect(why) if matches!(**why, ConnectError::Timeout)));
+    fn connect_error_is_matchable_and_names_endpoint() {
+        let error = Error::from(ConnectError::Timeout).with_endpoint(&"tcp:127.0.0.1:9".parse().unwrap());
+        assert!(matches!(&error, Error::Connect(reason) if matches!(**reason, ConnectError::Timeout)));
         let text = "cannot connect: tcp:127.0.0.1:9: no connection before the deadline";
         assert_eq!((error.to_string().as_str(), error.is_retryable()), (text, true));
     }

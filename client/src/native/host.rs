@@ -11,8 +11,8 @@
 use super::config::GetOptions;
 use super::error::{Failure, unexpected};
 use super::link::Link;
+use super::ranged_read::PinnedVersion;
 use super::results::{Got, Served};
-use super::version::Version;
 use super::{Client, Inner};
 use std::ops::Range;
 use std::pin::Pin;
@@ -21,12 +21,12 @@ use std::sync::atomic::Ordering;
 use tenfour_rdma::{Buffer, Frozen, HostMemory, HostRegion};
 
 /// A GET, as a value.
-type Reading<'a> = Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
+type GetFuture<'a> = Pin<Box<dyn Future<Output = (Option<Buffer>, Result<Got, Failure>)> + Send + 'a>>;
 
 /// What is read at once into memory that the device did not take, bytes.
-const PIECE_BYTES: usize = 512 << 10;
+const CHUNK_BYTES: usize = 512 << 10;
 /// The carrier that copies nothing.
-const DEVICE: &str = "verbs";
+const DEVICE_TRANSPORT: &str = "verbs";
 
 /// What became of calls with memory that the caller owns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -68,9 +68,9 @@ impl Client {
     }
 
     /// Counts what a call has moved by a carrier that copies.
-    pub(super) fn note(&self, is_host: bool, served: &Served, bytes: usize) {
-        if is_host && served.carrier != DEVICE {
-            self.inner.copied(bytes);
+    pub(super) fn record_transfer(&self, is_host: bool, served: &Served, bytes: usize) {
+        if is_host && served.carrier != DEVICE_TRANSPORT {
+            self.inner.record_copy(bytes);
         }
     }
 
@@ -82,7 +82,7 @@ impl Client {
         let mut buffer = self.buffer(source.len()).await?;
         buffer.copy_from_slice(&source);
         if link.is_device() {
-            self.inner.copied(source.len());
+            self.inner.record_copy(source.len());
         }
         Ok(buffer.freeze())
     }
@@ -93,47 +93,47 @@ impl Client {
         &'a self,
         link: &'a Arc<Link>,
         names: (&'a str, &'a str),
-        (mut into, place): (Buffer, Range<usize>),
+        (mut into, range): (Buffer, Range<usize>),
         options: &'a GetOptions,
-    ) -> Reading<'a> {
+    ) -> GetFuture<'a> {
         Box::pin(async move {
-            let got = self.copy_pieces(link, names, into.get_mut(place).unwrap_or_default(), options).await;
+            let got = self.copy_chunks(link, names, into.get_mut(range).unwrap_or_default(), options).await;
             (Some(into), got)
         })
     }
 
-    async fn copy_pieces(
+    async fn copy_chunks(
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
         into: &mut [u8],
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let version = Version::find(self, link, (bucket, key), options, into.len()).await?;
-        for piece in version.pieces(PIECE_BYTES.min(self.inner.domain.pool().capacity_bytes())) {
-            let buffer = self.buffer(piece.len()).await?;
-            let options = version.options(&piece);
+        let version = PinnedVersion::find(self, link, (bucket, key), options, into.len()).await?;
+        for chunk in version.chunks(CHUNK_BYTES.min(self.inner.domain.pool().capacity_bytes())) {
+            let buffer = self.buffer(chunk.len()).await?;
+            let options = version.options(&chunk);
             let (buffer, got) = self.get_over(link, bucket, key, buffer, &options).await;
-            version.check(&piece, got)?;
-            let place = into.get_mut(piece).ok_or_else(unexpected)?;
-            place.copy_from_slice(&buffer.ok_or_else(unexpected)?);
+            version.check(&chunk, got)?;
+            let range = into.get_mut(chunk).ok_or_else(unexpected)?;
+            range.copy_from_slice(&buffer.ok_or_else(unexpected)?);
         }
-        let got = version.got();
-        self.inner.copied(got.bytes);
+        let got = version.into_result();
+        self.inner.record_copy(got.bytes);
         Ok(got)
     }
 }
 
 impl Inner {
     /// Counts what was copied out of, or into, memory of the caller.
-    pub(super) fn copied(&self, bytes: usize) {
+    pub(super) fn record_copy(&self, bytes: usize) {
         self.copied_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 }
 
 impl Link {
-    /// Whether a device carries it. Of other carriers, [`Client::note`] counts what they copy.
+    /// Whether a device carries it. Of other carriers, [`Client::record_transfer`] counts what they copy.
     pub(super) fn is_device(&self) -> bool {
-        self.carrier() == DEVICE
+        self.carrier() == DEVICE_TRANSPORT
     }
 }

@@ -8,25 +8,26 @@ mod error;
 pub(super) mod headers;
 mod xml;
 
-use self::error::{failed, refusal};
+use self::error::{rejection, to_failure};
 use self::headers::{
-    CHECKSUM_MODE, KINDS, Named, base64, checksum_header, checksum_name, checksums, conditions, etag, iso_ms,
-    kept, object, parse_checksum, parse_etag, precondition, type_name, unnameable,
+    CHECKSUM_MODE, HeaderList, KINDS, base64, checksum_header, checksum_name, checksums, conditions, etag,
+    invalid_name, iso_ms, parse_checksum, parse_etag, parse_object_info, precondition, stored_headers,
+    type_name,
 };
-use super::config::{ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, Target};
+use super::config::{ClientConfig, CompleteOptions, GetOptions, ListOptions, PutOptions, PutTarget};
 use super::digest::{ChecksumVerifier, sha256_of};
-use super::error::{Error, Failure, too_long, unexpected};
-use super::put::StoredAs;
+use super::error::{Error, Failure, buffer_too_small, unexpected};
+use super::put::StoredVersion;
 use super::results::{Bucket, Completed, Deleted, Got, Head, Served, Stored};
-use crate::signed::{Access, Call, Service, bucket_path, object_path};
+use crate::signed::{Call, Service, ServiceConfig, bucket_path, object_path};
 use crate::xml::{object_page, text_of, upload_id};
-use crate::{Body, ClientError, all_of, next_frame};
+use crate::{Body, ClientError, next_frame, read_body};
 use bytes::Bytes;
 use http::{HeaderMap, Method, Response};
 use hyper::body::Incoming;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_rdma::{Buffer, Frozen};
-use tenfour_types::native::{Entry, From, NamedPart, Precondition, Range, VersionEntry, Versions};
+use tenfour_types::native::{Entry, From, NamedPart, Precondition, Range, VersionEntry, VersionSelector};
 use tenfour_types::{ChecksumKind, Headers};
 
 /// Most keys of one page.
@@ -35,14 +36,14 @@ const PAGE_KEYS: u64 = 1000;
 /// S3 over HTTP at one address.
 pub(crate) struct HttpClient {
     service: Service,
-    has_answered: AtomicBool,
+    has_responded: AtomicBool,
 }
 
 /// A call of an object, or of one of its versions.
 fn call(method: Method, bucket: &str, key: &str) -> Result<Call<'static>, Failure> {
-    let (bucket, versions) = Versions::split(bucket);
-    let mut call = Call::new(method, object_path(bucket, key).map_err(unnameable)?);
-    if let Versions::Id(id) = versions {
+    let (bucket, versions) = VersionSelector::split(bucket);
+    let mut call = Call::new(method, object_path(bucket, key).map_err(invalid_name)?);
+    if let VersionSelector::Id(id) = versions {
         call.query.push(("versionId", id.to_owned()));
     }
     Ok(call)
@@ -54,7 +55,12 @@ fn version_id(headers: &HeaderMap) -> Option<String> {
 }
 
 /// A call that reads one, or of it what is asked for.
-fn reading(method: Method, bucket: &str, key: &str, options: &GetOptions) -> Result<Call<'static>, Failure> {
+fn read_call(
+    method: Method,
+    bucket: &str,
+    key: &str,
+    options: &GetOptions,
+) -> Result<Call<'static>, Failure> {
     let mut call = call(method, bucket, key)?;
     call.headers = conditions(options)?;
     if let Range::Part(number) = options.range {
@@ -67,30 +73,30 @@ impl HttpClient {
     pub(super) fn new(url: &str, config: &ClientConfig) -> Result<Self, Error> {
         let ClientConfig { region, access_key, secret_key, .. } = config;
         let session_token = config.session_token.as_deref();
-        let access = Access { endpoint: url, region, access_key, secret_key, session_token };
+        let access = ServiceConfig { endpoint: url, region, access_key, secret_key, session_token };
         let service = Service::new(&access, config.connect_deadline, config.answer_deadline);
         let service = service.map_err(|error| Error::Config(error.to_string()))?;
-        Ok(Self { service, has_answered: AtomicBool::new(false) })
+        Ok(Self { service, has_responded: AtomicBool::new(false) })
     }
 
     /// Whether there has ever been a server at this address.
-    pub(super) fn has_answered(&self) -> bool {
-        self.has_answered.load(Ordering::Relaxed)
+    pub(super) fn has_responded(&self) -> bool {
+        self.has_responded.load(Ordering::Relaxed)
     }
 
     /// Sends a call, which changes something or does not.
-    async fn send(&self, call: Call<'_>, changes: bool) -> Result<Response<Incoming>, Failure> {
-        let answer = self.service.send(call).await;
-        if matches!(answer, Ok(_) | Err(ClientError::Status { .. })) {
-            self.has_answered.store(true, Ordering::Relaxed);
+    async fn send(&self, call: Call<'_>, is_mutation: bool) -> Result<Response<Incoming>, Failure> {
+        let response = self.service.send(call).await;
+        if matches!(response, Ok(_) | Err(ClientError::Status { .. })) {
+            self.has_responded.store(true, Ordering::Relaxed);
         }
         // The caller is told only that nothing happened, and the address may be wrong.
-        if let Err(error @ ClientError::Unreachable(_)) = &answer
-            && !self.has_answered()
+        if let Err(error @ ClientError::Unreachable(_)) = &response
+            && !self.has_responded()
         {
             tracing::warn!(%error, "nobody has answered over HTTP yet");
         }
-        answer.map_err(|error| failed(error, changes))
+        response.map_err(|error| to_failure(error, is_mutation))
     }
 
     pub(super) async fn get(
@@ -111,15 +117,15 @@ impl HttpClient {
         into: &mut [u8],
         options: &GetOptions,
     ) -> Result<Got, Failure> {
-        let response = self.send(reading(Method::GET, bucket, key, options)?, false).await?;
-        let (object, range) = object(response.headers())?;
+        let response = self.send(read_call(Method::GET, bucket, key, options)?, false).await?;
+        let (object, range) = parse_object_info(response.headers())?;
         let bytes = usize::try_from(range.1 - range.0).map_err(|_| unexpected())?;
-        let room = into.len();
-        let mut rest = into.get_mut(..bytes).ok_or_else(|| too_long(range.1 - range.0, room))?;
+        let capacity = into.len();
+        let mut rest = into.get_mut(..bytes).ok_or_else(|| buffer_too_small(range.1 - range.0, capacity))?;
         let is_all = range == (0, object.size);
-        let mut verifier = ChecksumVerifier::with(&object.checksums).filter(|_| is_all);
+        let mut verifier = ChecksumVerifier::for_checksums(&object.checksums).filter(|_| is_all);
         let mut body = response.into_body();
-        while let Some(frame) = next_frame(&mut body).await.map_err(|error| failed(error, false))? {
+        while let Some(frame) = next_frame(&mut body).await.map_err(|error| to_failure(error, false))? {
             let Ok(data) = frame.into_data() else { continue };
             let (now, later) = rest.split_at_mut_checked(data.len()).ok_or_else(unexpected)?;
             now.copy_from_slice(&data);
@@ -131,35 +137,35 @@ impl HttpClient {
         if !rest.is_empty() {
             return Err(Failure::broken(false));
         }
-        if !verifier.is_none_or(ChecksumVerifier::agrees) {
-            return Err(Failure::before(Error::Corrupt));
+        if !verifier.is_none_or(ChecksumVerifier::matches) {
+            return Err(Failure::not_applied(Error::Corrupt));
         }
         Ok(Got { object, range, bytes, served: served() })
     }
 
     /// Who may not use the key of an object is refused its checksums alone, as natively.
     pub(super) async fn head(&self, bucket: &str, key: &str, options: &GetOptions) -> Result<Head, Failure> {
-        let mut answer = self.send(reading(Method::HEAD, bucket, key, options)?, false).await;
+        let mut response = self.send(read_call(Method::HEAD, bucket, key, options)?, false).await;
         // The answer to a HEAD does not say why.
-        let is_refused =
+        let is_rejected =
             |failure: &Failure| matches!(failure.error.code(), Some("AccessDenied" | "InvalidRequest"));
-        if answer.as_ref().is_err_and(is_refused) {
-            let mut call = reading(Method::HEAD, bucket, key, options)?;
+        if response.as_ref().is_err_and(is_rejected) {
+            let mut call = read_call(Method::HEAD, bucket, key, options)?;
             call.headers.retain(|(name, _)| name != CHECKSUM_MODE);
-            answer = self.send(call, false).await;
+            response = self.send(call, false).await;
         }
-        let (object, range) = object(answer?.headers())?;
+        let (object, range) = parse_object_info(response?.headers())?;
         Ok(Head { object, range, served: served() })
     }
 
     pub(super) async fn put(
         &self,
-        target: Target<'_>,
+        target: PutTarget<'_>,
         bucket: &str,
         key: &str,
         body: &Frozen,
         options: &PutOptions,
-    ) -> Result<StoredAs, Failure> {
+    ) -> Result<StoredVersion, Failure> {
         let mut call = call(Method::PUT, bucket, key)?;
         if let Some(checksum) = &options.checksum {
             call.headers.push((checksum_header(checksum.kind), base64(&checksum.value)));
@@ -169,11 +175,11 @@ impl HttpClient {
         }
         call.headers.extend(options.md5.map(|md5| ("content-md5".to_owned(), base64(&md5))));
         match target {
-            Target::Object => {
-                call.headers.extend(kept(&options.headers)?);
+            PutTarget::Object => {
+                call.headers.extend(stored_headers(&options.headers)?);
                 call.headers.extend(precondition(&options.precondition));
             }
-            Target::Part(upload, number) => {
+            PutTarget::Part(upload, number) => {
                 call.query = vec![("partNumber", number.to_string()), ("uploadId", upload.to_owned())];
             }
         }
@@ -190,28 +196,28 @@ impl HttpClient {
         &self,
         bucket: &str,
         key: &str,
-        given: &Precondition,
+        condition: &Precondition,
     ) -> Result<Deleted, Failure> {
         let mut call = call(Method::DELETE, bucket, key)?;
-        call.headers.extend(precondition(given));
+        call.headers.extend(precondition(condition));
         let response = self.send(call, true).await?;
-        let is_marker = response.headers().get("x-amz-delete-marker").is_some_and(|told| told == "true");
+        let is_marker = response.headers().get("x-amz-delete-marker").is_some_and(|value| value == "true");
         Ok(Deleted { version_id: version_id(response.headers()), is_marker })
     }
 
     pub(super) async fn create_bucket(&self, bucket: &str) -> Result<(), Failure> {
-        let call = Call::new(Method::PUT, bucket_path(bucket).map_err(unnameable)?);
+        let call = Call::new(Method::PUT, bucket_path(bucket).map_err(invalid_name)?);
         self.send(call, true).await.map(drop)
     }
 
     pub(super) async fn delete_bucket(&self, bucket: &str) -> Result<(), Failure> {
-        let call = Call::new(Method::DELETE, bucket_path(bucket).map_err(unnameable)?);
+        let call = Call::new(Method::DELETE, bucket_path(bucket).map_err(invalid_name)?);
         self.send(call, true).await.map(drop)
     }
 
     pub(super) async fn list_buckets(&self) -> Result<Vec<Bucket>, Failure> {
         let call = Call::new(Method::GET, "/".to_owned());
-        let text = text(self.send(call, false).await?, false).await?;
+        let text = response_text(self.send(call, false).await?, false).await?;
         xml::buckets(&text).ok_or_else(unexpected)
     }
 
@@ -221,7 +227,7 @@ impl HttpClient {
         bucket: &str,
         options: &ListOptions,
     ) -> Result<(Vec<VersionEntry>, Option<String>), Failure> {
-        let mut call = Call::new(Method::GET, bucket_path(bucket).map_err(unnameable)?);
+        let mut call = Call::new(Method::GET, bucket_path(bucket).map_err(invalid_name)?);
         call.query = vec![("versions", String::new()), ("encoding-type", "url".to_owned())];
         call.query.push(("max-keys", options.most.min(PAGE_KEYS).to_string()));
         call.query.push(("prefix", options.prefix.clone()));
@@ -239,7 +245,7 @@ impl HttpClient {
                 }
             }
         }
-        let text = text(self.send(call, false).await?, false).await?;
+        let text = response_text(self.send(call, false).await?, false).await?;
         xml::versions(&text).ok_or_else(unexpected)
     }
 
@@ -247,9 +253,9 @@ impl HttpClient {
         &self,
         bucket: &str,
         options: &ListOptions,
-        take: &mut (dyn FnMut(Vec<Entry>) + Send),
+        on_page: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
-        let path = bucket_path(bucket).map_err(unnameable)?;
+        let path = bucket_path(bucket).map_err(invalid_name)?;
         let (mut from, mut left) = (options.from.clone(), options.most);
         loop {
             let mut call = Call::new(Method::GET, path.clone());
@@ -264,7 +270,7 @@ impl HttpClient {
                 From::After(key) => call.query.push(("start-after", key.clone())),
                 From::Token(token) => call.query.push(("continuation-token", token.clone())),
             }
-            let text = text(self.send(call, false).await?, false).await?;
+            let text = response_text(self.send(call, false).await?, false).await?;
             let page = object_page(&text).map_err(|_| unexpected())?;
             let mut entries: Vec<Entry> = Vec::new();
             for object in page.objects {
@@ -279,7 +285,7 @@ impl HttpClient {
             entries.extend(page.prefixes.into_iter().map(Entry::CommonPrefix));
             entries.sort_by(|a, b| sort_key(a).cmp(sort_key(b)));
             left = left.saturating_sub(entries.len() as u64);
-            take(entries);
+            on_page(entries);
             match page.next_token {
                 Some(token) if left > 0 => from = From::Token(token),
                 next => return Ok((next, served())),
@@ -296,12 +302,12 @@ impl HttpClient {
     ) -> Result<String, Failure> {
         let mut call = call(Method::POST, bucket, key)?;
         call.query.push(("uploads", String::new()));
-        call.headers = kept(headers)?;
+        call.headers = stored_headers(headers)?;
         if let Some((kind, full_object)) = checksum {
             call.headers.push(("x-amz-checksum-algorithm".to_owned(), checksum_name(kind).to_uppercase()));
             call.headers.push(("x-amz-checksum-type".to_owned(), type_name(full_object).to_owned()));
         }
-        let text = text(self.send(call, true).await?, true).await?;
+        let text = response_text(self.send(call, true).await?, true).await?;
         upload_id(&text).map_err(|_| unexpected())
     }
 
@@ -315,7 +321,7 @@ impl HttpClient {
     ) -> Result<(Completed, Option<String>), Failure> {
         let mut call = call(Method::POST, bucket, key)?;
         call.query.push(("uploadId", upload.to_owned()));
-        let mut headers: Named = precondition(&options.precondition).into_iter().collect();
+        let mut headers: HeaderList = precondition(&options.precondition).into_iter().collect();
         if let Some(checksum) = &options.checksum {
             headers.push((checksum_header(checksum.kind), base64(&checksum.value)));
         }
@@ -324,15 +330,15 @@ impl HttpClient {
         );
         headers.extend(options.size.map(|size| ("x-amz-mp-object-size".to_owned(), size.to_string())));
         call.headers = headers;
-        let body = xml::complete(parts);
+        let body = xml::complete_upload_body(parts);
         call.sha256 = Some(sha256_of(body.as_bytes()).await);
         call.body = Body::from(Bytes::from(body));
         let response = self.send(call, true).await?;
         let version = version_id(response.headers());
-        let text = text(response, true).await?;
+        let text = response_text(response, true).await?;
         // A completion that takes long is answered 200, and its error stands in the body.
         if let Some(code) = text_of(&text, "Code") {
-            return Err(refusal(code, text_of(&text, "Message").unwrap_or_default()).into());
+            return Err(rejection(code, text_of(&text, "Message").unwrap_or_default()).into());
         }
         let etag =
             text_of(&text, "ETag").as_deref().and_then(parse_etag).ok_or_else(|| Failure::broken(true))?;
@@ -362,8 +368,8 @@ fn sort_key(entry: &Entry) -> &str {
 }
 
 /// The text of an answer.
-async fn text(response: Response<Incoming>, changes: bool) -> Result<String, Failure> {
-    let bytes = all_of(response.into_body()).await.map_err(|error| failed(error, changes))?;
+async fn response_text(response: Response<Incoming>, is_mutation: bool) -> Result<String, Failure> {
+    let bytes = read_body(response.into_body()).await.map_err(|error| to_failure(error, is_mutation))?;
     String::from_utf8(bytes).map_err(|_| unexpected())
 }
 

@@ -22,10 +22,10 @@ use tenfour_rdma::{
     Buffer, ConnectError, ConnectOptions, Connection, DeviceGrant, Domain, Endpoint, Frozen, Grant, Open,
     OperationError, ReadGrant, Received, Remote,
 };
-use tenfour_types::native::login::{Secrets, SigningKey, date_of, with_token};
+use tenfour_types::native::login::{Secrets, SigningKey, format_date, with_token};
 use tenfour_types::native::{
-    Answer, CustomerKey, Entry, Greeting, HEAD_BYTES, Login, LoginAnswer, Opener, Refusal, Sealer, Slot,
-    ToClient, ToGateway, VersionEntry, Welcome, answer, slot_body_offset,
+    CustomerKey, Entry, Greeting, HEADER_BYTES, Login, LoginResponse, Opener, Refusal, Response, Sealer,
+    Slot, ToClient, ToGateway, VersionEntry, Welcome, response, slot_body_offset,
 };
 use tenfour_types::{Scaled, Wire as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
@@ -54,8 +54,8 @@ pub(super) enum Event {
 
 pub(super) struct Reply {
     pub(super) fabric: String,
-    pub(super) result: Result<Answer, Refusal>,
-    pub(super) held: RequestGrants,
+    pub(super) result: Result<Response, Refusal>,
+    pub(super) grants: RequestGrants,
 }
 
 /// What is granted for a request.
@@ -78,22 +78,22 @@ impl RequestGrants {
 }
 
 /// A request that nobody heard of, and what was granted for it.
-pub(super) struct NotBegun {
+pub(super) struct NotStarted {
     pub(super) failure: Failure,
-    pub(super) held: RequestGrants,
+    pub(super) grants: RequestGrants,
 }
 
-impl From<NotBegun> for Failure {
-    fn from(not_begun: NotBegun) -> Self {
-        not_begun.failure
+impl From<NotStarted> for Failure {
+    fn from(not_started: NotStarted) -> Self {
+        not_started.failure
     }
 }
 
 pub(super) struct Pending {
     /// At most 4 chunks, 16 messages of a listing and one answer wait in it: the protocol bounds what the gateway may say.
     pub(super) events: mpsc::UnboundedSender<Event>,
-    pub(super) held: RequestGrants,
-    pub(super) _place: OwnedSemaphorePermit,
+    pub(super) grants: RequestGrants,
+    pub(super) _permit: OwnedSemaphorePermit,
 }
 
 /// What the sending and the receiving side share.
@@ -109,9 +109,9 @@ pub(super) struct State {
     pub(super) slots: Vec<Slot>,
     pub(super) dead: bool,
     /// The gateway stops: what runs goes on, and nothing new is served.
-    pub(super) stops: bool,
+    pub(super) is_stopping: bool,
     /// Since when every answer was that the gateway cannot serve.
-    pub(super) in_trouble_since: Option<Instant>,
+    pub(super) failing_since: Option<Instant>,
     last_id: u32,
 }
 
@@ -125,15 +125,15 @@ impl Core {
 pub(crate) struct Link {
     pub(super) core: Arc<Core>,
     sealer: tokio::sync::Mutex<Sealer>,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// Goes with requests of objects; the connection is encrypted then.
     customer_key: Option<CustomerKey>,
-    receiving: JoinHandle<()>,
+    receive_task: JoinHandle<()>,
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        self.receiving.abort();
+        self.receive_task.abort();
         let pending = {
             let mut state = self.core.state();
             state.dead = true;
@@ -157,25 +157,28 @@ impl Link {
         endpoint: &Endpoint,
         config: &ClientConfig,
     ) -> Result<Arc<Self>, Error> {
-        let connecting = timeout(config.connect_deadline.scaled(), Self::enter(domain, endpoint, config));
+        let connecting = timeout(config.connect_deadline.scaled(), Self::log_in(domain, endpoint, config));
         connecting.await.unwrap_or(Err(ConnectError::Timeout.into()))
     }
 
-    async fn enter(domain: &Domain, endpoint: &Endpoint, config: &ClientConfig) -> Result<Arc<Self>, Error> {
-        let ours = encryption::greeting(nonce(), config);
-        let options =
-            ConnectOptions { private_data: ours.encode().to_vec(), deadline: config.connect_deadline };
+    async fn log_in(domain: &Domain, endpoint: &Endpoint, config: &ClientConfig) -> Result<Arc<Self>, Error> {
+        let our_greeting = encryption::greeting(nonce(), config);
+        let options = ConnectOptions {
+            private_data: our_greeting.encode().to_vec(),
+            deadline: config.connect_deadline,
+        };
         let connection = domain.connect(endpoint, options).await?;
-        let theirs = Greeting::decode(connection.peer_private_data());
-        let theirs = theirs.map_err(|_| Error::Untrusted("it is no gateway of this protocol's version"))?;
+        let peer_greeting = Greeting::decode(connection.peer_private_data());
+        let peer_greeting =
+            peer_greeting.map_err(|_| Error::Untrusted("it is no gateway of this protocol's version"))?;
         let days =
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / SECONDS_PER_DAY;
-        let date = date_of(i64::try_from(days).unwrap_or(0));
+        let date = format_date(i64::try_from(days).unwrap_or(0));
         let key = SigningKey::derive(&config.secret_key, &date, &config.region);
         let access_key = with_token(&config.access_key, config.session_token.as_deref());
         let names = (access_key.as_str(), date.as_str(), config.region.as_str());
-        let carrier = encryption::carrier(&connection, &theirs)?;
-        let secrets = Secrets::new(key, &ours, &theirs, carrier, names);
+        let carrier = encryption::transport_binding(&connection, &peer_greeting)?;
+        let secrets = Secrets::new(key, &our_greeting, &peer_greeting, carrier, names);
         let login = Login {
             access_key: access_key.clone(),
             date: date.clone(),
@@ -185,12 +188,12 @@ impl Link {
         let broken = |_| Error::Broken;
         drop(connection.post_send(Bytes::from(login.to_bytes())).await.map_err(broken)?);
         let message = message(&connection).await?;
-        match LoginAnswer::from_bytes(&message) {
-            Ok(LoginAnswer::Proved(proof)) if secrets.is_gateway_proof(proof) => {}
-            Ok(LoginAnswer::Proved(_)) => {
+        match LoginResponse::from_bytes(&message) {
+            Ok(LoginResponse::Accepted(proof)) if secrets.verify_gateway_proof(proof) => {}
+            Ok(LoginResponse::Accepted(_)) => {
                 return Err(Error::Untrusted("it does not know this user's secret"));
             }
-            Ok(LoginAnswer::Refused(refusal)) => return Err(Error::Refused(refusal)),
+            Ok(LoginResponse::Rejected(error)) => return Err(Error::Refused(error)),
             Err(_) => return Err(Error::Untrusted("its answer to the login is malformed")),
         }
         let keys = secrets.session_keys();
@@ -198,7 +201,7 @@ impl Link {
         let frame = self::message(&connection).await?;
         let welcome = match open(&mut opener, &frame)? {
             ToClient::Welcome(welcome) => welcome,
-            ToClient::Closing(refusal) => return Err(Error::Refused(refusal)),
+            ToClient::Closing(error) => return Err(Error::Refused(error)),
             _ => return Err(Error::Untrusted("it does not say welcome")),
         };
         let customer_key = encryption::customer_key(&connection, config)?;
@@ -213,15 +216,15 @@ impl Link {
     ) -> Arc<Self> {
         let state = State { slots: welcome.slots, ..State::default() };
         let core = Arc::new(Core { connection, state: Mutex::new(state), carrier: welcome.carrier });
-        let receiving = tokio::spawn(receive::run(core.clone(), opener));
-        let places = Arc::new(Semaphore::new(welcome.requests_max as usize));
-        Arc::new(Self { core, sealer: tokio::sync::Mutex::new(sealer), places, customer_key, receiving })
+        let receive_task = tokio::spawn(receive::run(core.clone(), opener));
+        let permits = Arc::new(Semaphore::new(welcome.requests_max as usize));
+        Arc::new(Self { core, sealer: tokio::sync::Mutex::new(sealer), permits, customer_key, receive_task })
     }
 
     /// Whether new calls may be made on it.
-    pub(super) fn serves(&self) -> bool {
+    pub(super) fn is_usable(&self) -> bool {
         let state = self.core.state();
-        !state.dead && !state.stops && self.core.connection.is_connected()
+        !state.dead && !state.is_stopping && self.core.connection.is_connected()
     }
 
     pub(super) fn carrier(&self) -> &str {
@@ -229,13 +232,13 @@ impl Link {
     }
 
     /// A request in the table of those that are not answered. It is not on its way yet.
-    pub(super) async fn begin(self: &Arc<Self>, held: RequestGrants) -> Result<Call, NotBegun> {
-        let place = self.places.clone().acquire_owned().await;
+    pub(super) async fn register_call(self: &Arc<Self>, grants: RequestGrants) -> Result<Call, NotStarted> {
+        let place = self.permits.clone().acquire_owned().await;
         let (events, received) = mpsc::unbounded_channel();
         let mut state = self.core.state();
         let place = match place {
             Ok(place) if !state.dead => place,
-            _ => return Err(NotBegun { failure: Failure::broken(false), held }),
+            _ => return Err(NotStarted { failure: Failure::broken(false), grants }),
         };
         let id = loop {
             state.last_id = state.last_id.wrapping_add(1);
@@ -243,15 +246,15 @@ impl Link {
                 break state.last_id;
             }
         };
-        state.pending.insert(id, Pending { events, held, _place: place });
+        state.pending.insert(id, Pending { events, grants, _permit: place });
         drop(state);
         Ok(Call { link: self.clone(), id, events: received, sent: false })
     }
 
     /// A slot for a small PUT, if there is one now.
-    pub(super) fn take_slot(&self) -> Option<TakenSlot<'_>> {
+    pub(super) fn take_slot(&self) -> Option<SlotGuard<'_>> {
         let slot = self.core.state().slots.pop()?;
-        Some(TakenSlot { core: &self.core, slot, is_written: false })
+        Some(SlotGuard { core: &self.core, slot, is_written: false })
     }
 
     async fn send(&self, message: &ToGateway) -> Result<(), OperationError> {
@@ -259,7 +262,7 @@ impl Link {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, &message)?;
         self.core.connection.post_send(frame).await?;
-        sealer.sent();
+        sealer.advance();
         Ok(())
     }
 
@@ -273,7 +276,7 @@ impl Link {
         let mut sealer = self.sealer.lock().await;
         let frame = frame(&sealer, &message)?;
         self.core.connection.post_write_then_send(source, to, frame).await?;
-        sealer.sent();
+        sealer.advance();
         Ok(())
     }
 
@@ -281,12 +284,12 @@ impl Link {
     async fn write_slot(
         &self,
         mut into: Buffer,
-        mut taken: TakenSlot<'_>,
+        mut guard: SlotGuard<'_>,
         message: &[u8],
         content: &[u8],
     ) -> Result<(), OperationError> {
         let begin = slot_body_offset(message.len());
-        let (bytes, slot) = (into.len(), taken.slot);
+        let (bytes, slot) = (into.len(), guard.slot);
         let to = u32::try_from(bytes).ok().and_then(|bytes| slot.remote.sub(0, bytes));
         let to = to.filter(|_| bytes == begin + content.len()).ok_or(OperationError::LocalProtection)?;
         let mut place = |range: std::ops::Range<usize>, from: &[u8]| {
@@ -294,30 +297,30 @@ impl Link {
                 place.copy_from_slice(from);
             }
         };
-        place(HEAD_BYTES..HEAD_BYTES + message.len(), message);
-        place(HEAD_BYTES + message.len()..begin, &[0; 64][..begin - HEAD_BYTES - message.len()]);
+        place(HEADER_BYTES..HEADER_BYTES + message.len(), message);
+        place(HEADER_BYTES + message.len()..begin, &[0; 64][..begin - HEADER_BYTES - message.len()]);
         place(begin..bytes, content);
         let mut sealer = self.sealer.lock().await;
-        let head = sealer.head(message).map_err(|_| OperationError::MessageTooLong)?;
-        if let Some(place) = into.get_mut(..HEAD_BYTES) {
+        let head = sealer.header(message).map_err(|_| OperationError::MessageTooLong)?;
+        if let Some(place) = into.get_mut(..HEADER_BYTES) {
             place.copy_from_slice(&head);
         }
         self.core.connection.post_write(into.freeze(), to, Some(u32::from(slot.index))).await?;
-        sealer.sent();
-        taken.is_written = true;
+        sealer.advance();
+        guard.is_written = true;
         Ok(())
     }
 }
 
 /// A slot that one request is to be written to. If it is not, whatever the reason, the next one may use it: the gateway grants a slot
 /// anew only after it was written.
-pub(super) struct TakenSlot<'a> {
+pub(super) struct SlotGuard<'a> {
     core: &'a Core,
     slot: Slot,
     is_written: bool,
 }
 
-impl Drop for TakenSlot<'_> {
+impl Drop for SlotGuard<'_> {
     fn drop(&mut self) {
         if !self.is_written {
             self.core.state().slots.push(self.slot);
@@ -337,15 +340,15 @@ async fn message(connection: &Connection) -> Result<Bytes, Error> {
 pub(super) fn open(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error> {
     match opener.open(frame) {
         Ok((message, [])) => {
-            answer::decode(message).map_err(|_| Error::Untrusted("it sent a malformed message"))
+            response::decode(message).map_err(|_| Error::Untrusted("it sent a malformed message"))
         }
         _ => Err(Error::Untrusted("a message is not the next one of this session")),
     }
 }
 
 fn frame(sealer: &Sealer, message: &[u8]) -> Result<Bytes, OperationError> {
-    let head = sealer.head(message).map_err(|_| OperationError::MessageTooLong)?;
-    let mut frame = BytesMut::with_capacity(HEAD_BYTES + message.len());
+    let head = sealer.header(message).map_err(|_| OperationError::MessageTooLong)?;
+    let mut frame = BytesMut::with_capacity(HEADER_BYTES + message.len());
     frame.put_slice(&head);
     frame.put_slice(message);
     Ok(frame.freeze())

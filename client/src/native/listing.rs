@@ -3,23 +3,23 @@
 use super::config::ListOptions;
 use super::error::{Error, Failure, unexpected};
 use super::link::{Event, Link, RequestGrants};
-use super::objects::request;
+use super::objects::object_request;
 use super::results::{Listed, Served};
 use super::retry::{Attempts, RetrySafety};
 use super::{Client, Route};
 use std::sync::Arc;
-use tenfour_types::native::{Answer, Entry, LIST_WINDOW_MAX, Operation, ToGateway};
+use tenfour_types::native::{Entry, LIST_WINDOW_MAX, Operation, Response, ToGateway};
 
 impl Client {
     /// Lists keys, and holds them in memory: bound `most`, or use [`Client::list_each`].
     pub async fn list(&self, bucket: &str, options: &ListOptions) -> Result<Listed, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {
             let mut entries = Vec::new();
-            let take = &mut |more: Vec<Entry>| entries.extend(more);
+            let on_entries = &mut |more: Vec<Entry>| entries.extend(more);
             let (next, served) = match route {
-                Route::Http(http) => http.list(bucket, options, take).await?,
-                Route::Rdma(link) => self.list_over(&link, bucket, options, take).await?,
+                Route::Http(http) => http.list(bucket, options, on_entries).await?,
+                Route::Rdma(link) => self.list_over(&link, bucket, options, on_entries).await?,
             };
             Ok(Listed { entries, next, served })
         };
@@ -32,24 +32,24 @@ impl Client {
         &self,
         bucket: &str,
         options: &ListOptions,
-        take: &mut (dyn FnMut(Vec<Entry>) + Send),
+        on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<Option<String>, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let mut has_come = false;
         loop {
-            let take = &mut |entries| {
+            let on_entries = &mut |entries| {
                 has_come = true;
-                take(entries);
+                on_entries(entries);
             };
             let listed = match self.route().await {
-                Ok(Route::Http(http)) => http.list(bucket, options, take).await,
-                Ok(Route::Rdma(link)) => self.list_over(&link, bucket, options, take).await,
+                Ok(Route::Http(http)) => http.list(bucket, options, on_entries).await,
+                Ok(Route::Rdma(link)) => self.list_over(&link, bucket, options, on_entries).await,
                 Err(failure) => Err(failure),
             };
             match listed {
                 Ok((next, _)) => return Ok(next),
                 Err(failure) if has_come => return Err(failure.error),
-                Err(failure) => attempts.after(failure).await?,
+                Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }
     }
@@ -59,17 +59,17 @@ impl Client {
         link: &Arc<Link>,
         bucket: &str,
         options: &ListOptions,
-        take: &mut (dyn FnMut(Vec<Entry>) + Send),
+        on_entries: &mut (dyn FnMut(Vec<Entry>) + Send),
     ) -> Result<(Option<String>, Served), Failure> {
-        let take = &mut |event| match event {
+        let on_entries = &mut |event| match event {
             Event::Entries(entries) => {
                 let count = entries.len();
-                take(entries);
+                on_entries(entries);
                 Some(count)
             }
             _ => None,
         };
-        self.stream_over(link, bucket, options, take).await
+        self.stream_over(link, bucket, options, on_entries).await
     }
 
     /// A listing of either kind: `take` says how many entries an event brought, if it is one of those that are expected.
@@ -78,33 +78,33 @@ impl Client {
         link: &Arc<Link>,
         bucket: &str,
         options: &ListOptions,
-        take: &mut (dyn FnMut(Event) -> Option<usize> + Send),
+        on_entries: &mut (dyn FnMut(Event) -> Option<usize> + Send),
     ) -> Result<(Option<String>, Served), Failure> {
         let operation = Operation::List {
             prefix: options.prefix.clone(),
             delimiter: options.delimiter.clone(),
             from: options.from.clone(),
-            most: options.most,
+            limit: options.most,
             window: LIST_WINDOW_MAX,
         };
-        let mut call = link.begin(RequestGrants::default()).await?;
-        call.send(request(bucket, "", operation)).await?;
-        let (mut count, mut taken) = (0, 0);
+        let mut call = link.register_call(RequestGrants::default()).await?;
+        call.send(object_request(bucket, "", operation)).await?;
+        let (mut count, mut consumed) = (0, 0);
         loop {
-            match call.next(self.config().answer_deadline).await {
+            match call.next_event(self.config().answer_deadline).await {
                 event @ (Event::Entries(_) | Event::Versions(_)) => {
-                    count += take(event).ok_or_else(unexpected)? as u64;
-                    taken += 1;
-                    if taken == LIST_WINDOW_MAX / 2 {
-                        let more = ToGateway::MoreEntries { id: call.id, messages: taken };
-                        call.follow(&more).await.map_err(|_| Failure::broken(false))?;
-                        taken = 0;
+                    count += on_entries(event).ok_or_else(unexpected)? as u64;
+                    consumed += 1;
+                    if consumed == LIST_WINDOW_MAX / 2 {
+                        let more = ToGateway::MoreEntries { id: call.id, messages: consumed };
+                        call.send_followup(&more).await.map_err(|_| Failure::broken(false))?;
+                        consumed = 0;
                     }
                 }
                 Event::Reply(reply) => {
                     let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
                     return match reply.result? {
-                        Answer::Listed { entries, next } if entries == count => Ok((next, served)),
+                        Response::Listed { entries, next } if entries == count => Ok((next, served)),
                         _ => Err(unexpected()),
                     };
                 }

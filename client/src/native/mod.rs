@@ -37,11 +37,11 @@ mod link;
 mod listing;
 mod objects;
 mod put;
+mod ranged_read;
 mod results;
 pub mod retry;
 mod shared_link;
 mod uploads;
-mod version;
 mod versions;
 
 pub use config::{ClientConfig, CompleteOptions, GetOptions, ListOptions, PutMode, PutOptions, RetryPolicy};
@@ -66,7 +66,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tenfour_gpu::CudaDevices;
 use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider, nearest_first};
-use tenfour_types::native::OPEN_DOOR_KEY_IS_PUBLIC;
+use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
 /// A client of one cluster, for one user. A clone is the same client.
 #[derive(Clone)]
@@ -89,7 +89,7 @@ impl Client {
     /// Registers memory and connects to the first gateway that can be reached; over HTTP alone when there is none and the
     /// configuration allows it. Else it is tried again as a call is, for [`ClientConfig::connect_deadline`].
     pub async fn connect(mut config: ClientConfig) -> Result<Self, Error> {
-        config.settle_encryption()?;
+        config.resolve_encryption()?;
         config.endpoints = nearest_first(config.endpoints);
         let mut providers: Vec<Provider> = Vec::new();
         for provider in config.endpoints.iter().map(Endpoint::provider) {
@@ -101,19 +101,19 @@ impl Client {
             && config.fallback_http.is_none()
             && let Some(endpoint) = config.endpoints.first()
         {
-            let told = |reason| Error::Config(format!("{endpoint} cannot be used: {reason}"));
-            endpoint.provider().available().map_err(told)?;
+            let unusable = |reason| Error::Config(format!("{endpoint} cannot be used: {reason}"));
+            endpoint.provider().available().map_err(unusable)?;
         }
         if providers.is_empty() || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp)) {
             // For memory alone.
             providers.push(Provider::Tcp);
         }
-        let key = ClusterKey::from_bytes(OPEN_DOOR_KEY_IS_PUBLIC);
-        let mut domain = DomainConfig::carrying(providers, "client", key, config.pool_bytes);
+        let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
+        let mut domain = DomainConfig::with_providers(providers, "client", key, config.pool_bytes);
         domain.tunables = config.tunables.clone();
         (domain.encryption, domain.encrypts_payloads) = (config.encryption, true);
         // A device that does not take the memory is as good as one that is not there.
-        let domain = Domain::open_without(domain, &[Provider::Verbs]);
+        let domain = Domain::open_with_fallback(domain, &[Provider::Verbs]);
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
         let http = config.fallback_http.as_ref().map(|url| HttpClient::new(url, &config)).transpose()?;
         if config.endpoints.is_empty() && http.is_none() {
@@ -123,9 +123,9 @@ impl Client {
         let cuda = CudaDevices::default();
         let inner = Inner { config, domain, http, shared_link, copied_bytes, cuda };
         let client = Self { inner: Arc::new(inner) };
-        let mut attempts = Attempts::new(&client, RetrySafety::Reads);
-        while let Err(failure) = client.route_within(Duration::MAX).await {
-            attempts.after(failure).await?;
+        let mut attempts = Attempts::new(&client, RetrySafety::ReadOnly);
+        while let Err(failure) = client.route_with_timeout(Duration::MAX).await {
+            attempts.wait_for_retry(failure).await?;
         }
         Ok(client)
     }
@@ -142,12 +142,12 @@ impl Client {
 
     /// What carries calls now: `shm`, `tcp` or `verbs`, or `http`.
     pub async fn transport(&self) -> Result<String, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         loop {
             match self.route().await {
                 Ok(Route::Rdma(link)) => return Ok(link.carrier().to_owned()),
                 Ok(Route::Http(_)) => return Ok("http".to_owned()),
-                Err(failure) => attempts.after(failure).await?,
+                Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }
     }
@@ -157,7 +157,7 @@ impl Client {
     }
 
     /// How long an answer is waited for that so many bytes are moved for.
-    pub(crate) fn answer_within(&self, bytes: usize) -> Duration {
-        crate::answer_within(self.config().answer_deadline, bytes as u64)
+    pub(crate) fn response_timeout(&self, bytes: usize) -> Duration {
+        crate::response_timeout(self.config().answer_deadline, bytes as u64)
     }
 }

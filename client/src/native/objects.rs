@@ -3,17 +3,17 @@
 use super::config::GetOptions;
 use super::digest::blake3_of;
 use super::error::{Error, Failure, unexpected};
-use super::link::{GRANT_EXPIRES, Link, NotBegun, RANGE_BYTES_MAX, Reply, RequestGrants};
+use super::link::{GRANT_EXPIRES, Link, NotStarted, RANGE_BYTES_MAX, Reply, RequestGrants};
 use super::results::{Deleted, Got, Head, Served};
 use super::retry::{Attempts, RetrySafety};
-use super::versions::told;
+use super::versions::explain_error;
 use super::{Client, Route};
 use std::sync::Arc;
 use tenfour_rdma::{Buffer, GrantError};
-use tenfour_types::native::{Answer, Operation, Precondition, Read, Request};
+use tenfour_types::native::{Operation, Precondition, Read, Request, Response};
 
 /// A request of an object.
-pub(super) fn request(bucket: &str, key: &str, operation: Operation) -> Request {
+pub(super) fn object_request(bucket: &str, key: &str, operation: Operation) -> Request {
     Request { bucket: bucket.to_owned(), key: key.to_owned(), expected_owner: None, operation }
 }
 
@@ -34,25 +34,25 @@ impl Client {
         into: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let is_host = into.is_host();
         let mut buffer = Some(into);
         loop {
             let Some(into) = buffer.take() else { return (None, Err(Error::Broken)) };
-            let (back, got) = match self.route().await {
+            let (returned, got) = match self.route().await {
                 Ok(Route::Rdma(link)) => self.get_over(&link, bucket, key, into, options).await,
                 Ok(Route::Http(http)) => http.get(bucket, key, into, options).await,
                 Err(failure) => (Some(into), Err(failure)),
             };
-            buffer = back;
-            match got.and_then(|got| got.asked(options)) {
+            buffer = returned;
+            match got.and_then(|got| got.check_range(options)) {
                 Ok(got) => {
-                    self.note(is_host, &got.served, got.bytes);
+                    self.record_transfer(is_host, &got.served, got.bytes);
                     return (buffer, Ok(got));
                 }
                 Err(failure) => {
-                    if let Err(error) = attempts.after(failure).await {
-                        return (buffer, Err(told(bucket, error)));
+                    if let Err(error) = attempts.wait_for_retry(failure).await {
+                        return (buffer, Err(explain_error(bucket, error)));
                     }
                 }
             }
@@ -79,35 +79,35 @@ impl Client {
         &self,
         link: &Arc<Link>,
         (bucket, key): (&str, &str),
-        (into, place): (Buffer, std::ops::Range<usize>),
+        (into, range): (Buffer, std::ops::Range<usize>),
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Failure>) {
-        let bytes = place.len();
-        let grant = match link.core.connection.grant_write(into, place.clone(), GRANT_EXPIRES) {
+        let bytes = range.len();
+        let grant = match link.core.connection.grant_write(into, range.clone(), GRANT_EXPIRES) {
             Ok(grant) => grant,
-            Err(refused) if refused.error == GrantError::NoResources && refused.buffer.is_host() => {
-                return self.get_by_copy(link, (bucket, key), (refused.buffer, place), options).await;
+            Err(rejected) if rejected.error == GrantError::NoResources && rejected.buffer.is_host() => {
+                return self.get_by_copy(link, (bucket, key), (rejected.buffer, range), options).await;
             }
-            Err(refused) => return (Some(refused.buffer), Err(refused.error.into())),
+            Err(rejected) => return (Some(rejected.buffer), Err(rejected.error.into())),
         };
         let operation = Operation::Get { read: options.into(), into: (bytes > 0).then(|| grant.remote()) };
         let held = RequestGrants { into: Some(grant), ..RequestGrants::default() };
-        let mut call = match link.begin(held).await {
+        let mut call = match link.register_call(held).await {
             Ok(call) => call,
-            Err(NotBegun { failure, held }) => return (held.into_buffer().await, Err(failure)),
+            Err(NotStarted { failure, grants: held }) => return (held.into_buffer().await, Err(failure)),
         };
-        if let Err(failure) = call.send(request(bucket, key, operation)).await {
-            return (call.take_back().await.into_buffer().await, Err(failure));
+        if let Err(failure) = call.send(object_request(bucket, key, operation)).await {
+            return (call.reclaim_grants().await.into_buffer().await, Err(failure));
         }
-        match call.reply(self.answer_within(bytes)).await {
-            Ok(Reply { fabric, result, held }) => {
+        match call.reply(self.response_timeout(bytes)).await {
+            Ok(Reply { fabric, result, grants: held }) => {
                 let Some(grant) = held.into else { return (None, Err(Failure::broken(false))) };
                 // Nobody can change the bytes from here on.
                 let buffer = grant.seal().await.into_buffer();
                 let served = Served { carrier: link.carrier().to_owned(), fabric };
                 let got = match result {
-                    Ok(answer) => got(answer, buffer.get(place).unwrap_or_default(), served).await,
-                    Err(refusal) => Err(refusal.into()),
+                    Ok(response) => got(response, buffer.get(range).unwrap_or_default(), served).await,
+                    Err(error) => Err(error.into()),
                 };
                 (Some(buffer), got)
             }
@@ -117,14 +117,14 @@ impl Client {
 
     /// What is known of an object.
     pub async fn head_object(&self, bucket: &str, key: &str, options: &GetOptions) -> Result<Head, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         let call = |route| async move {
             match route {
                 Route::Http(http) => http.head(bucket, key, options).await,
                 Route::Rdma(link) => self.head_over(&link, bucket, key, options).await,
             }
         };
-        self.with_retries(&mut attempts, call).await.map_err(|error| told(bucket, error))
+        self.with_retries(&mut attempts, call).await.map_err(|error| explain_error(bucket, error))
     }
 
     pub(super) async fn head_over(
@@ -135,10 +135,11 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Head, Failure> {
         let operation = Operation::Head(options.into());
-        let (answer, served) = self.ask(link, request(bucket, key, operation), false).await?;
-        match answer {
-            Answer::Object { object, range } => Ok(Head { object, range, served }),
-            Answer::NotModified { .. } => Err(Failure::before(Error::NotModified)),
+        let (response, served) =
+            self.simple_request(link, object_request(bucket, key, operation), false).await?;
+        match response {
+            Response::Object { object, range } => Ok(Head { object, range, served }),
+            Response::NotModified { .. } => Err(Failure::not_applied(Error::NotModified)),
             _ => Err(unexpected()),
         }
     }
@@ -150,11 +151,11 @@ impl Client {
         key: &str,
         precondition: &Precondition,
     ) -> Result<(), Error> {
-        self.delete_named(bucket, key, precondition, false).await.map(drop)
+        self.delete_resource(bucket, key, precondition, false).await.map(drop)
     }
 
     /// The same, in a bucket that may come with what is asked of versions. `is_version`: one that goes for ever, and never comes again.
-    pub(super) async fn delete_named(
+    pub(super) async fn delete_resource(
         &self,
         bucket: &str,
         key: &str,
@@ -169,9 +170,9 @@ impl Client {
                 Route::Http(http) => http.delete(bucket, key, precondition).await,
                 Route::Rdma(link) => {
                     let operation = Operation::Delete { precondition: precondition.clone() };
-                    match self.ask(&link, request(bucket, key, operation), true).await?.0 {
-                        Answer::Deleted => Ok(Deleted::default()),
-                        Answer::VersionDeleted { version, is_marker } => {
+                    match self.simple_request(&link, object_request(bucket, key, operation), true).await?.0 {
+                        Response::Deleted => Ok(Deleted::default()),
+                        Response::VersionDeleted { version, is_marker } => {
                             Ok(Deleted { version_id: version, is_marker })
                         }
                         _ => Err(unexpected()),
@@ -180,40 +181,45 @@ impl Client {
             }
         };
         match self.with_retries(&mut attempts, call).await {
-            Err(Error::OutcomeUnknown) if attempts.found("NoSuchKey") => Ok(Deleted::default()),
+            Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchKey") => Ok(Deleted::default()),
             done => done,
         }
     }
 
     /// A request that is answered by one message and moves no bytes.
-    pub(super) async fn ask(
+    pub(super) async fn simple_request(
         &self,
         link: &Arc<Link>,
-        request: Request,
-        changes: bool,
-    ) -> Result<(Answer, Served), Failure> {
-        let mut call = link.begin(RequestGrants::default()).await?;
-        call.send(request).await?;
-        let reply = call.reply(self.config().answer_deadline).await.map_err(|_| Failure::broken(changes))?;
+        object_request: Request,
+        is_mutation: bool,
+    ) -> Result<(Response, Served), Failure> {
+        let mut call = link.register_call(RequestGrants::default()).await?;
+        call.send(object_request).await?;
+        let reply =
+            call.reply(self.config().answer_deadline).await.map_err(|_| Failure::broken(is_mutation))?;
         let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
         Ok((reply.result?, served))
     }
 }
 
 /// What an answer says was written to so many bytes of memory, and the digest that they have then.
-pub(super) fn written(answer: Answer, room: usize, served: Served) -> Result<(Got, [u8; 32]), Failure> {
-    let (object, range, digest) = match answer {
-        Answer::Read { object, range, digest } => (object, range, digest),
-        Answer::NotModified { .. } => return Err(Failure::before(Error::NotModified)),
+pub(super) fn parse_read_response(
+    response: Response,
+    capacity: usize,
+    served: Served,
+) -> Result<(Got, [u8; 32]), Failure> {
+    let (object, range, digest) = match response {
+        Response::Read { object, range, digest } => (object, range, digest),
+        Response::NotModified { .. } => return Err(Failure::not_applied(Error::NotModified)),
         _ => return Err(unexpected()),
     };
     let bytes = range.1.checked_sub(range.0).and_then(|bytes| usize::try_from(bytes).ok());
-    let bytes = bytes.filter(|bytes| *bytes <= room).ok_or_else(unexpected)?;
+    let bytes = bytes.filter(|bytes| *bytes <= capacity).ok_or_else(unexpected)?;
     Ok((Got { object, range, bytes, served }, digest))
 }
 
-async fn got(answer: Answer, buffer: &[u8], served: Served) -> Result<Got, Failure> {
-    let (got, digest) = written(answer, buffer.len(), served)?;
+async fn got(response: Response, buffer: &[u8], served: Served) -> Result<Got, Failure> {
+    let (got, digest) = parse_read_response(response, buffer.len(), served)?;
     let read = buffer.get(..got.bytes).ok_or_else(unexpected)?;
-    if blake3_of(read).await == digest { Ok(got) } else { Err(Failure::before(Error::Corrupt)) }
+    if blake3_of(read).await == digest { Ok(got) } else { Err(Failure::not_applied(Error::Corrupt)) }
 }

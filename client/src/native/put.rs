@@ -1,10 +1,10 @@
 //! Storing objects and parts: in a slot, by push or by pull.
 
-use super::config::{PutMode, PutOptions, Target};
+use super::config::{PutMode, PutOptions, PutTarget};
 use super::digest::blake3_of;
 use super::error::{Error, Failure, unexpected};
 use super::link::{Call, Event, GRANT_EXPIRES, Link, RANGE_BYTES_MAX, Reply, RequestGrants};
-use super::objects::request;
+use super::objects::object_request;
 use super::results::{Served, Stored};
 use super::retry::{Attempts, RetrySafety};
 use super::{Client, Route};
@@ -12,13 +12,14 @@ use std::sync::Arc;
 use tenfour_rdma::{Frozen, GrantError, LeaseError};
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::native::{
-    Answer, Content, How, Operation, PULL_RANGES_MAX, Precondition, Request, SLOT_BYTES, slot_body_offset,
+    Content, Operation, PULL_RANGES_MAX, Precondition, Request, Response, SLOT_BYTES, TransferMode,
+    slot_body_offset,
 };
 use tenfour_types::{Scaled as _, Wire as _};
 use tokio::time::timeout;
 
 /// What was stored, and what the version is called, if that was asked and there is one.
-pub(super) type StoredAs = (Stored, Option<String>);
+pub(super) type StoredVersion = (Stored, Option<String>);
 
 impl Client {
     /// Stores all bytes of `body` as an object. When it returns, the object is durable and visible. Dropping the future does not undo
@@ -30,23 +31,23 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<Stored, Error> {
-        Ok(self.put_named(bucket, key, body, options).await?.0)
+        Ok(self.put_resource(bucket, key, body, options).await?.0)
     }
 
     /// The same, in a bucket that may come with what is asked of versions.
-    pub(super) async fn put_named(
+    pub(super) async fn put_resource(
         &self,
         bucket: &str,
         key: &str,
         body: &Frozen,
         options: &PutOptions,
-    ) -> Result<StoredAs, Error> {
-        let mut attempts = self.attempts_to_put(options);
-        self.put(&mut attempts, PutCall { target: Target::Object, bucket, key, options }, body).await
+    ) -> Result<StoredVersion, Error> {
+        let mut attempts = self.put_attempts(options);
+        self.put(&mut attempts, PutCall { target: PutTarget::Object, bucket, key, options }, body).await
     }
 
     /// How often an object may be sent.
-    pub(super) fn attempts_to_put(&self, options: &PutOptions) -> Attempts {
+    pub(super) fn put_attempts(&self, options: &PutOptions) -> Attempts {
         let is_bound = matches!(options.precondition, Precondition::Absent | Precondition::Match(_));
         let is_safe = is_bound || self.config().retry.overwrite;
         Attempts::new(self, if is_safe { RetrySafety::Safe } else { RetrySafety::Unsafe })
@@ -55,30 +56,30 @@ impl Client {
     pub(super) async fn put(
         &self,
         attempts: &mut Attempts,
-        what: PutCall<'_>,
+        put_call: PutCall<'_>,
         body: &Frozen,
-    ) -> Result<StoredAs, Error> {
-        what.check_size(body.len())?;
-        let PutCall { target, bucket, key, options } = what;
+    ) -> Result<StoredVersion, Error> {
+        put_call.check_size(body.len())?;
+        let PutCall { target, bucket, key, options } = put_call;
         let mut known = None;
         loop {
-            let stored = match self.route().await {
+            let parse_stored = match self.route().await {
                 Ok(Route::Http(http)) => http.put(target, bucket, key, body, options).await,
                 Ok(Route::Rdma(link)) => {
                     let digest = match known {
                         Some(digest) => digest,
                         None => *known.insert(blake3_of(body).await),
                     };
-                    PutAttempt { client: self, link, what, body, digest }.run().await
+                    PutAttempt { client: self, link, put_call, body, digest }.run().await
                 }
                 Err(failure) => Err(failure),
             };
-            match stored {
-                Ok(stored) => {
-                    self.note(body.is_host(), &stored.0.served, body.len());
-                    return Ok(stored);
+            match parse_stored {
+                Ok(parse_stored) => {
+                    self.record_transfer(body.is_host(), &parse_stored.0.served, body.len());
+                    return Ok(parse_stored);
                 }
-                Err(failure) => attempts.after(failure).await?,
+                Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }
     }
@@ -87,7 +88,7 @@ impl Client {
 /// What is to become of some bytes.
 #[derive(Clone, Copy)]
 pub(super) struct PutCall<'a> {
-    pub(super) target: Target<'a>,
+    pub(super) target: PutTarget<'a>,
     pub(super) bucket: &'a str,
     pub(super) key: &'a str,
     pub(super) options: &'a PutOptions,
@@ -102,27 +103,27 @@ impl PutCall<'_> {
     }
 
     /// The request to store so many bytes with this digest.
-    pub(super) fn request(&self, bytes: usize, digest: [u8; 32], how: How) -> Request {
+    pub(super) fn request(&self, bytes: usize, digest: [u8; 32], mode: TransferMode) -> Request {
         let options = self.options;
         let content = Content {
             size: bytes as u64,
             digest,
             md5: options.md5,
             checksum: options.checksum.clone(),
-            keep: options.keep,
-            how,
+            checksum_kind: options.keep,
+            mode,
         };
         let operation = match self.target {
-            Target::Object => Operation::Put {
+            PutTarget::Object => Operation::Put {
                 headers: options.headers.clone(),
                 precondition: options.precondition.clone(),
                 content,
             },
-            Target::Part(upload, number) => {
+            PutTarget::Part(upload, number) => {
                 Operation::UploadPart { upload: upload.to_owned(), number, content }
             }
         };
-        request(self.bucket, self.key, operation)
+        object_request(self.bucket, self.key, operation)
     }
 }
 
@@ -130,18 +131,18 @@ impl PutCall<'_> {
 struct PutAttempt<'a> {
     client: &'a Client,
     link: Arc<Link>,
-    what: PutCall<'a>,
+    put_call: PutCall<'a>,
     body: &'a Frozen,
     digest: [u8; 32],
 }
 
 impl PutAttempt<'_> {
-    async fn run(self) -> Result<StoredAs, Failure> {
-        let mode = self.what.options.mode;
+    async fn run(self) -> Result<StoredVersion, Failure> {
+        let mode = self.put_call.options.mode;
         if mode != PutMode::Pull
-            && let Some(stored) = self.in_slot().await?
+            && let Some(parse_stored) = self.in_slot().await?
         {
-            return Ok(stored);
+            return Ok(parse_stored);
         }
         match mode {
             PutMode::Push => self.push().await,
@@ -149,17 +150,17 @@ impl PutAttempt<'_> {
         }
     }
 
-    fn request(&self, how: How) -> Request {
-        self.what.request(self.body.len(), self.digest, how)
+    fn request(&self, mode: TransferMode) -> Request {
+        self.put_call.request(self.body.len(), self.digest, mode)
     }
 
     /// One WRITE with everything; `None` when the object is too large, or no slot or memory for a copy is free now.
-    async fn in_slot(&self) -> Result<Option<StoredAs>, Failure> {
+    async fn in_slot(&self) -> Result<Option<StoredVersion>, Failure> {
         if self.body.len() >= SLOT_BYTES {
             return Ok(None);
         }
-        let mut call = self.link.begin(RequestGrants::default()).await?;
-        let message = call.message(self.request(How::Here)).to_bytes();
+        let mut call = self.link.register_call(RequestGrants::default()).await?;
+        let message = call.message(self.request(TransferMode::Inline)).to_bytes();
         let bytes = slot_body_offset(message.len()) + self.body.len();
         if bytes > SLOT_BYTES {
             return Ok(None);
@@ -168,12 +169,12 @@ impl PutAttempt<'_> {
         let Some(slot) = self.link.take_slot() else { return Ok(None) };
         call.send_in_slot(buffer, slot, &message, self.body).await?;
         if self.body.is_host() && self.link.is_device() {
-            self.client.inner.copied(self.body.len());
+            self.client.inner.record_copy(self.body.len());
         }
-        self.answered(&mut call).await.map(Some)
+        self.await_stored(&mut call).await.map(Some)
     }
 
-    async fn pull(&self) -> Result<StoredAs, Failure> {
+    async fn pull(&self) -> Result<StoredVersion, Failure> {
         let mut held = RequestGrants::default();
         let mut ranges = Vec::new();
         for begin in (0..self.body.len()).step_by(RANGE_BYTES_MAX) {
@@ -190,17 +191,17 @@ impl PutAttempt<'_> {
             held.from.push(grant);
         }
         debug_assert!(ranges.len() <= PULL_RANGES_MAX);
-        let mut call = self.link.begin(held).await?;
-        call.send(self.request(How::Pull(ranges))).await?;
-        self.answered(&mut call).await
+        let mut call = self.link.register_call(held).await?;
+        call.send(self.request(TransferMode::Pull(ranges))).await?;
+        self.await_stored(&mut call).await
     }
 
-    async fn push(&self) -> Result<StoredAs, Failure> {
-        let mut call = self.link.begin(RequestGrants::default()).await?;
-        call.send(self.request(How::Push)).await?;
+    async fn push(&self) -> Result<StoredVersion, Failure> {
+        let mut call = self.link.register_call(RequestGrants::default()).await?;
+        call.send(self.request(TransferMode::Push)).await?;
         let mut written = 0;
         loop {
-            match call.next(self.client.config().answer_deadline).await {
+            match call.next_event(self.client.config().answer_deadline).await {
                 Event::WriteHere(chunk, remote) => {
                     let bytes = (remote.bytes as usize).min(self.body.len() - written);
                     let source = self.body.slice(written..written + bytes);
@@ -214,34 +215,34 @@ impl PutAttempt<'_> {
                     let sent = call.write(source, to, chunk).await;
                     sent.map_err(|_| Failure::broken(written == self.body.len()))?;
                 }
-                Event::Reply(reply) => return stored(&self.link, *reply),
+                Event::Reply(reply) => return parse_stored(&self.link, *reply),
                 Event::Broken(_) => return Err(Failure::broken(written == self.body.len())),
                 Event::Entries(_) | Event::Versions(_) => return Err(unexpected()),
             }
         }
     }
 
-    async fn answered(&self, call: &mut Call) -> Result<StoredAs, Failure> {
-        answered(self.client, &self.link, call, self.body.len()).await
+    async fn await_stored(&self, call: &mut Call) -> Result<StoredVersion, Failure> {
+        await_stored(self.client, &self.link, call, self.body.len()).await
     }
 }
 
 /// What a gateway says that has all that it needs to store so many bytes.
-pub(super) async fn answered(
+pub(super) async fn await_stored(
     client: &Client,
     link: &Link,
     call: &mut Call,
     bytes: usize,
-) -> Result<StoredAs, Failure> {
-    let reply = call.reply(client.answer_within(bytes)).await;
-    stored(link, reply.map_err(|_| Failure::broken(true))?)
+) -> Result<StoredVersion, Failure> {
+    let reply = call.reply(client.response_timeout(bytes)).await;
+    parse_stored(link, reply.map_err(|_| Failure::broken(true))?)
 }
 
-fn stored(link: &Link, reply: Reply) -> Result<StoredAs, Failure> {
+fn parse_stored(link: &Link, reply: Reply) -> Result<StoredVersion, Failure> {
     let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
     match reply.result? {
-        Answer::Stored { etag, checksums } => Ok((Stored { etag, checksums, served }, None)),
-        Answer::VersionStored { etag, checksums, version } => {
+        Response::Stored { etag, checksums } => Ok((Stored { etag, checksums, served }, None)),
+        Response::VersionStored { etag, checksums, version } => {
             Ok((Stored { etag, checksums, served }, version))
         }
         _ => Err(unexpected()),

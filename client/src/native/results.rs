@@ -100,17 +100,17 @@ pub struct Listed {
 
 impl Got {
     /// The same, if it is the range that was asked for.
-    pub(super) fn asked(self, options: &GetOptions) -> Result<Self, Failure> {
+    pub(super) fn check_range(self, options: &GetOptions) -> Result<Self, Failure> {
         let size = self.object.size;
         let all = (0, size);
-        let asked = match options.range {
+        let requested = match options.range {
             Range::All => all,
             Range::From(first, end) => (first, end.unwrap_or(size).min(size)),
             Range::Last(bytes) => (size.saturating_sub(bytes), size),
             Range::Part(_) => self.range,
         };
         // Of another object than it was to be, all is sent.
-        let is_asked = self.range == asked || (options.if_range.is_some() && self.range == all);
-        if is_asked { Ok(self) } else { Err(unexpected()) }
+        let is_expected = self.range == requested || (options.if_range.is_some() && self.range == all);
+        if is_expected { Ok(self) } else { Err(unexpected()) }
     }
 }

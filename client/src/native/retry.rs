@@ -32,13 +32,13 @@ use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
 /// Longest pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const BACKOFF_MAX: Duration = Duration::from_secs(1);
 
 /// Whether a call may be made again when its outcome is unknown.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RetrySafety {
     /// It changes nothing: there is no outcome to be unknown.
-    Reads,
+    ReadOnly,
     /// It cannot do harm.
     Safe,
     /// It could undo what somebody else did.
@@ -48,54 +48,54 @@ pub(super) enum RetrySafety {
 /// Counts the tries of one call.
 pub(super) struct Attempts {
     safety: RetrySafety,
-    left: u32,
-    patience: Duration,
-    pause: Duration,
+    remaining: u32,
+    timeout: Duration,
+    backoff: Duration,
     /// When the first failed.
     failing_since: Option<Instant>,
     /// A try may have made the change.
     may_have_happened: bool,
     /// The code with which the last try was refused.
-    refused: Option<String>,
+    last_error_code: Option<String>,
 }
 
 impl Attempts {
     pub(super) fn new(client: &Client, safety: RetrySafety) -> Self {
         let ClientConfig { retry: policy, connect_deadline, .. } = client.config();
-        let patience_max = if client.is_answered() { Duration::MAX } else { *connect_deadline };
+        let timeout_max = if client.has_reached_server() { Duration::MAX } else { *connect_deadline };
         Self {
             safety,
-            left: policy.attempts_max.max(1),
-            patience: policy.patience.min(patience_max).scaled(),
-            pause: policy.pause,
+            remaining: policy.attempts_max.max(1),
+            timeout: policy.patience.min(timeout_max).scaled(),
+            backoff: policy.pause,
             failing_since: None,
             may_have_happened: false,
-            refused: None,
+            last_error_code: None,
         }
     }
 
     /// Waits, and returns for the next try; fails when there is none.
-    pub(super) async fn after(&mut self, failure: Failure) -> Result<(), Error> {
-        let is_patient = self.failing_since.is_some_and(|since| since.elapsed() < self.patience);
+    pub(super) async fn wait_for_retry(&mut self, failure: Failure) -> Result<(), Error> {
+        let is_within_timeout = self.failing_since.is_some_and(|since| since.elapsed() < self.timeout);
         self.failing_since.get_or_insert_with(Instant::now);
         // No gateway is away that sends wrong bytes.
-        self.left -= u32::from(!is_patient || matches!(failure.error, Error::Corrupt));
-        let may_have_happened = failure.may_have_happened && self.safety != RetrySafety::Reads;
+        self.remaining -= u32::from(!is_within_timeout || matches!(failure.error, Error::Corrupt));
+        let may_have_happened = failure.may_have_happened && self.safety != RetrySafety::ReadOnly;
         self.may_have_happened |= may_have_happened;
         let is_barred = may_have_happened && self.safety == RetrySafety::Unsafe;
-        if self.left == 0 || is_barred || !failure.error.is_retryable() {
-            self.refused = failure.error.code().map(str::to_owned);
+        if self.remaining == 0 || is_barred || !failure.error.is_retryable() {
+            self.last_error_code = failure.error.code().map(str::to_owned);
             return Err(if self.may_have_happened { Error::OutcomeUnknown } else { failure.error });
         }
         let fraction = 0.5 + rand::random::<f64>() / 2.0;
-        tokio::time::sleep(self.pause.mul_f64(fraction)).await;
-        self.pause = (self.pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(self.backoff.mul_f64(fraction)).await;
+        self.backoff = (self.backoff * 2).min(BACKOFF_MAX);
         Ok(())
     }
 
     /// Whether the outcome of a try was unknown and another was then refused with this code.
-    pub(super) fn found(&self, code: &str) -> bool {
-        self.may_have_happened && self.refused.as_deref() == Some(code)
+    pub(super) fn retry_failed_with(&self, code: &str) -> bool {
+        self.may_have_happened && self.last_error_code.as_deref() == Some(code)
     }
 }
 
@@ -114,7 +114,7 @@ impl Client {
             };
             match tried {
                 Ok(done) => return Ok(done),
-                Err(failure) => attempts.after(failure).await?,
+                Err(failure) => attempts.wait_for_retry(failure).await?,
             }
         }
     }

@@ -19,11 +19,11 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 /// After no gateway could be reached, calls that have another way take it for so long before one is tried again.
-const AGAIN_AFTER: Duration = Duration::from_secs(5);
+const RECONNECT_INTERVAL: Duration = Duration::from_secs(5);
 /// So long after somebody began to make a connection, those calls wait for it no more.
-const PATIENCE: Duration = Duration::from_secs(1);
+const FALLBACK_TIMEOUT: Duration = Duration::from_secs(1);
 /// An hour before the gateway ends a session, whatever runs on it.
-const REPLACED_AFTER: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
+const REPLACE_AFTER: Duration = Duration::from_millis(SESSION_MS_MAX - 3_600_000);
 
 /// How a call travels.
 pub(crate) enum Route<'a> {
@@ -43,11 +43,11 @@ pub(super) struct SharedLink {
     /// A gateway has let us in.
     has_connected: bool,
     /// When a gateway in trouble was left for another.
-    left: Option<Instant>,
+    last_failover: Option<Instant>,
     /// When no gateway could be reached, if that was so the last time.
-    failed: Option<Instant>,
+    last_connect_failure: Option<Instant>,
     /// What is left of the connections that were made: each until it has let go of memory.
-    made: Vec<Weak<Core>>,
+    connections: Vec<Weak<Core>>,
 }
 
 /// A connection that is being made.
@@ -59,7 +59,7 @@ struct Connecting {
 
 impl Connecting {
     /// Waits for it.
-    async fn done(mut self) -> Result<Arc<Link>, Error> {
+    async fn wait(mut self) -> Result<Arc<Link>, Error> {
         // The task that makes it may have ended with its runtime: then what stands there from the beginning is the result.
         let _ = self.result.changed().await;
         self.result.borrow().clone()
@@ -76,26 +76,29 @@ impl SharedLink {
     }
 
     /// Leaves a gateway that has served nothing for a while for the next one. Not again soon: what it cannot do may be nobody's to do.
-    fn leave_trouble(&mut self, endpoints: usize) {
-        let since = self.link.as_ref().and_then(|link| link.core.state().in_trouble_since);
-        let is_in_trouble = since.is_some_and(|since| since.elapsed() >= PATIENCE.scaled());
-        if is_in_trouble && endpoints > 1 && self.left.is_none_or(|at| at.elapsed() >= AGAIN_AFTER) {
-            (self.link, self.left) = (None, Some(Instant::now()));
+    fn fail_over_if_unhealthy(&mut self, endpoints: usize) {
+        let since = self.link.as_ref().and_then(|link| link.core.state().failing_since);
+        let is_unhealthy = since.is_some_and(|since| since.elapsed() >= FALLBACK_TIMEOUT.scaled());
+        if is_unhealthy
+            && endpoints > 1
+            && self.last_failover.is_none_or(|at| at.elapsed() >= RECONNECT_INTERVAL)
+        {
+            (self.link, self.last_failover) = (None, Some(Instant::now()));
             self.endpoint = (self.endpoint + 1) % endpoints;
         }
     }
 
-    pub(super) fn settle(&mut self, result: &Result<(Arc<Link>, usize), Error>) {
+    pub(super) fn record_result(&mut self, result: &Result<(Arc<Link>, usize), Error>) {
         self.connecting = None;
         match result {
             Ok((link, endpoint)) => {
-                self.made.retain(|core| core.strong_count() > 0);
-                self.made.push(Arc::downgrade(&link.core));
-                (self.link, self.endpoint, self.failed) = (Some(link.clone()), *endpoint, None);
-                (self.replace_at, self.has_connected) = (Some(Instant::now() + REPLACED_AFTER), true);
+                self.connections.retain(|core| core.strong_count() > 0);
+                self.connections.push(Arc::downgrade(&link.core));
+                (self.link, self.endpoint, self.last_connect_failure) = (Some(link.clone()), *endpoint, None);
+                (self.replace_at, self.has_connected) = (Some(Instant::now() + REPLACE_AFTER), true);
             }
             Err(error) if is_final(error) => {}
-            Err(_) => self.failed = Some(Instant::now()),
+            Err(_) => self.last_connect_failure = Some(Instant::now()),
         }
     }
 }
@@ -107,21 +110,21 @@ impl Inner {
 
     /// Makes a connection as long as somebody wants it.
     fn connect(self: &Arc<Self>, shared: &mut SharedLink) -> Connecting {
-        let (tell, result) = watch::channel(Err(Error::Broken));
+        let (sender, result) = watch::channel(Err(Error::Broken));
         let connecting = Connecting { since: Instant::now(), result };
         shared.connecting = Some(connecting.clone());
         let order = shared.order(&self.config.endpoints);
         let (domain, config, inner) = (self.domain.clone(), self.config.clone(), Arc::downgrade(self));
         tokio::spawn(async move {
             let result = tokio::select! {
-                result = first_of(&domain, &config, order) => result,
-                () = tell.closed() => return,
+                result = connect_first(&domain, &config, order) => result,
+                () = sender.closed() => return,
             };
             if let Some(inner) = inner.upgrade() {
-                inner.shared_link().settle(&result);
+                inner.shared_link().record_result(&result);
             }
             // Nobody may wait any more.
-            let _ = tell.send(result.map(|(link, _)| link));
+            let _ = sender.send(result.map(|(link, _)| link));
         });
         connecting
     }
@@ -131,11 +134,11 @@ impl Client {
     /// Ends the connection, and those that it replaced and that still have something to do. Calls that run fail, later ones make a new
     /// one.
     pub async fn disconnect(&self) {
-        let (link, made) = {
+        let (link, connections) = {
             let mut shared = self.inner.shared_link();
-            (shared.link.take(), std::mem::take(&mut shared.made))
+            (shared.link.take(), std::mem::take(&mut shared.connections))
         };
-        let open = made.iter().filter_map(Weak::upgrade);
+        let open = connections.iter().filter_map(Weak::upgrade);
         let closing: JoinSet<()> = open.map(|core| async move { core.connection.close().await }).collect();
         closing.join_all().await;
         drop(link);
@@ -146,75 +149,76 @@ impl Client {
     pub fn lifelines(&self) -> Vec<RawFd> {
         // A thread that the child does not have may hold it.
         let Ok(shared) = self.inner.shared_link.try_lock() else { return Vec::new() };
-        let open = shared.made.iter().filter_map(Weak::upgrade);
-        open.map(|core| core.connection.lifeline().as_raw_fd()).collect()
+        let open = shared.connections.iter().filter_map(Weak::upgrade);
+        open.map(|core| core.connection.liveness_fd().as_raw_fd()).collect()
     }
 
     /// Whether anybody has answered yet, over RDMA or HTTP.
-    pub(super) fn is_answered(&self) -> bool {
-        self.inner.http.as_ref().is_some_and(HttpClient::has_answered)
+    pub(super) fn has_reached_server(&self) -> bool {
+        self.inner.http.as_ref().is_some_and(HttpClient::has_responded)
             || self.inner.shared_link().has_connected
     }
 
     /// The way that a call takes.
     pub(crate) async fn route(&self) -> Result<Route<'_>, Failure> {
-        self.route_within(PATIENCE.scaled()).await
+        self.route_with_timeout(FALLBACK_TIMEOUT.scaled()).await
     }
 
     /// The same. When there is another way, a connection that is being made is waited for so long.
-    pub(super) async fn route_within(&self, patience: Duration) -> Result<Route<'_>, Failure> {
+    pub(super) async fn route_with_timeout(&self, max_wait: Duration) -> Result<Route<'_>, Failure> {
         let Inner { config, http, .. } = &*self.inner;
-        let (connecting, other, patience) = {
+        let (connecting, other, max_wait) = {
             let mut shared = self.inner.shared_link();
-            drop(shared.link.take_if(|link| !link.serves()));
-            shared.leave_trouble(config.endpoints.len());
+            drop(shared.link.take_if(|link| !link.is_usable()));
+            shared.fail_over_if_unhealthy(config.endpoints.len());
             let is_old = shared.replace_at.is_some_and(|at| at <= Instant::now());
             let other = match shared.link.clone() {
                 Some(link) if !is_old => return Ok(Route::Rdma(link)),
                 Some(link) => Some(Route::Rdma(link)),
                 None => http.as_ref().map(Route::Http),
             };
-            let is_too_soon = shared.failed.is_some_and(|at| at.elapsed() < AGAIN_AFTER);
+            let is_too_soon = shared.last_connect_failure.is_some_and(|at| at.elapsed() < RECONNECT_INTERVAL);
             // One whose runtime has ended comes to nothing.
-            let begun =
+            let started =
                 shared.connecting.clone().filter(|connecting| connecting.result.has_changed().is_ok());
-            match (begun, other) {
+            match (started, other) {
                 (None, Some(other)) if is_too_soon || config.endpoints.is_empty() => return Ok(other),
-                (begun, other) => {
-                    let patience = if shared.failed.is_some() { Duration::ZERO } else { patience };
-                    (begun.unwrap_or_else(|| self.inner.connect(&mut shared)), other, patience)
+                (started, other) => {
+                    let max_wait =
+                        if shared.last_connect_failure.is_some() { Duration::ZERO } else { max_wait };
+                    (started.unwrap_or_else(|| self.inner.connect(&mut shared)), other, max_wait)
                 }
             }
         };
-        let patience = patience.saturating_sub(connecting.since.elapsed());
+        let max_wait = max_wait.saturating_sub(connecting.since.elapsed());
         let Some(other) = other else {
-            return connecting.done().await.map(Route::Rdma).map_err(Failure::before);
+            return connecting.wait().await.map(Route::Rdma).map_err(Failure::not_applied);
         };
-        match timeout(patience, connecting.done()).await {
+        match timeout(max_wait, connecting.wait()).await {
             Ok(Ok(link)) => Ok(Route::Rdma(link)),
-            Ok(Err(error)) if is_final(&error) => Err(Failure::before(error)),
+            Ok(Err(error)) if is_final(&error) => Err(Failure::not_applied(error)),
             Ok(Err(_)) | Err(_) => Ok(other),
         }
     }
 }
 
 /// Connects to the first endpoint that lets this user in.
-async fn first_of(
+async fn connect_first(
     domain: &Domain,
     config: &ClientConfig,
     order: Vec<(usize, Endpoint)>,
 ) -> Result<(Arc<Link>, usize), Error> {
-    let mut last = Error::Config("give an endpoint".to_owned());
+    let mut last_error = Error::Config("give an endpoint".to_owned());
     for (number, endpoint) in order {
-        match Link::connect(domain, &endpoint, config).await.map_err(|error| error.at(&endpoint)) {
+        match Link::connect(domain, &endpoint, config).await.map_err(|error| error.with_endpoint(&endpoint)) {
             Ok(link) => return Ok((link, number)),
             Err(error) if is_final(&error) => return Err(error),
             // Who is away now may be there later; a device that this machine does not have will not.
-            Err(error) if error.is_retryable() || !last.is_retryable() => last = error,
+            Err(error) if error.is_retryable() || !last_error.is_retryable() => last_error = error,
             Err(_) => {}
         }
     }
-    Err(last)
+    Err(last_error)
 }
 
 /// Whether a gateway does not know this user: no other will, and HTTP neither. Or whether the other end is not to be trusted: who stands

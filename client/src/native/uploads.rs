@@ -1,15 +1,15 @@
 //! Multipart uploads.
 
-use super::config::{CompleteOptions, PutOptions, Target};
+use super::config::{CompleteOptions, PutOptions, PutTarget};
 use super::error::{Error, Failure, unexpected};
 use super::link::RequestGrants;
-use super::objects::request;
+use super::objects::object_request;
 use super::put::PutCall;
 use super::results::{Completed, Served, Stored};
 use super::retry::{Attempts, RetrySafety};
 use super::{Client, Route};
 use tenfour_rdma::Frozen;
-use tenfour_types::native::{Answer, NamedPart, Operation, PARTS_PER_MESSAGE_MAX, ToGateway};
+use tenfour_types::native::{NamedPart, Operation, PARTS_PER_MESSAGE_MAX, Response, ToGateway};
 use tenfour_types::{ChecksumKind, Headers};
 
 impl Client {
@@ -27,8 +27,8 @@ impl Client {
                 Route::Http(http) => http.create_upload(bucket, key, headers, checksum).await,
                 Route::Rdma(link) => {
                     let operation = Operation::CreateUpload { headers: headers.clone(), checksum };
-                    match self.ask(&link, request(bucket, key, operation), true).await?.0 {
-                        Answer::UploadCreated { upload } => Ok(upload),
+                    match self.simple_request(&link, object_request(bucket, key, operation), true).await?.0 {
+                        Response::UploadCreated { upload } => Ok(upload),
                         _ => Err(unexpected()),
                     }
                 }
@@ -48,8 +48,8 @@ impl Client {
         options: &PutOptions,
     ) -> Result<Stored, Error> {
         let mut attempts = Attempts::new(self, RetrySafety::Safe);
-        let what = PutCall { target: Target::Part(upload, number), bucket, key, options };
-        Ok(self.put(&mut attempts, what, body).await?.0)
+        let put_call = PutCall { target: PutTarget::Part(upload, number), bucket, key, options };
+        Ok(self.put(&mut attempts, put_call, body).await?.0)
     }
 
     /// Makes the parts the object, in ascending order.
@@ -61,11 +61,11 @@ impl Client {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<Completed, Error> {
-        Ok(self.complete_named(bucket, key, upload, parts, options).await?.0)
+        Ok(self.complete_resource(bucket, key, upload, parts, options).await?.0)
     }
 
     /// The same, in a bucket that may come with what is asked of versions.
-    pub(super) async fn complete_named(
+    pub(super) async fn complete_resource(
         &self,
         bucket: &str,
         key: &str,
@@ -88,20 +88,20 @@ impl Client {
                         full_object: options.full_object,
                         size: options.size,
                     };
-                    let mut call = link.begin(RequestGrants::default()).await?;
-                    call.send(request(bucket, key, operation)).await?;
+                    let mut call = link.register_call(RequestGrants::default()).await?;
+                    call.send(object_request(bucket, key, operation)).await?;
                     for parts in lists {
                         let more = ToGateway::MoreParts { id: call.id, parts: parts.to_vec() };
-                        call.follow(&more).await.map_err(|_| Failure::broken(false))?;
+                        call.send_followup(&more).await.map_err(|_| Failure::broken(false))?;
                     }
                     let reply = call.reply(self.config().answer_deadline).await;
                     let reply = reply.map_err(|_| Failure::broken(true))?;
                     let served = Served { carrier: link.carrier().to_owned(), fabric: reply.fabric };
                     match reply.result? {
-                        Answer::Completed { etag, checksum } => {
+                        Response::Completed { etag, checksum } => {
                             Ok((Completed { etag, checksum, served }, None))
                         }
-                        Answer::VersionCompleted { etag, checksum, version } => {
+                        Response::VersionCompleted { etag, checksum, version } => {
                             Ok((Completed { etag, checksum, served }, version))
                         }
                         _ => Err(unexpected()),
@@ -120,14 +120,14 @@ impl Client {
                 Ok(Route::Http(http)) => http.abort_upload(bucket, key, upload).await,
                 Ok(Route::Rdma(link)) => {
                     let operation = Operation::AbortUpload { upload: upload.to_owned() };
-                    self.ask(&link, request(bucket, key, operation), true).await.map(drop)
+                    self.simple_request(&link, object_request(bucket, key, operation), true).await.map(drop)
                 }
                 Err(failure) => Err(failure),
             };
             let Err(failure) = aborted else { return Ok(()) };
-            match attempts.after(failure).await {
-                Err(Error::OutcomeUnknown) if attempts.found("NoSuchUpload") => return Ok(()),
-                again => again?,
+            match attempts.wait_for_retry(failure).await {
+                Err(Error::OutcomeUnknown) if attempts.retry_failed_with("NoSuchUpload") => return Ok(()),
+                result => result?,
             }
         }
     }

@@ -10,17 +10,19 @@ use super::retry::{Attempts, RetrySafety};
 use super::{Buffer, Client, Route};
 use tenfour_rdma::Frozen;
 use tenfour_types::BucketName;
-use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, Versions};
+use tenfour_types::native::{NamedPart, Precondition, Refusal, Retry, VersionSelector};
 
 /// Whether a gateway took what was asked of versions for a part of the bucket's name.
-pub(super) fn knows_none(asked: &str, error: &Error) -> bool {
-    let (bucket, versions) = Versions::split(asked);
-    versions != Versions::None && error.code() == Some("InvalidBucketName") && BucketName::new(bucket).is_ok()
+pub(super) fn is_unsupported_by_gateway(resource: &str, error: &Error) -> bool {
+    let (bucket, versions) = VersionSelector::split(resource);
+    versions != VersionSelector::None
+        && error.code() == Some("InvalidBucketName")
+        && BucketName::new(bucket).is_ok()
 }
 
 /// The error of a call in such a bucket, or what it means.
-pub(super) fn told(asked: &str, error: Error) -> Error {
-    if !knows_none(asked, &error) {
+pub(super) fn explain_error(resource: &str, error: Error) -> Error {
+    if !is_unsupported_by_gateway(resource, &error) {
         return error;
     }
     let message =
@@ -41,9 +43,11 @@ impl Client {
         body: &Frozen,
         options: &PutOptions,
     ) -> Result<(Stored, Option<String>), Error> {
-        let asked = Versions::Told.of(bucket);
-        match self.put_named(&asked, key, body, options).await {
-            Err(error) if knows_none(&asked, &error) => self.put_named(bucket, key, body, options).await,
+        let resource = VersionSelector::Report.append_to(bucket);
+        match self.put_resource(&resource, key, body, options).await {
+            Err(error) if is_unsupported_by_gateway(&resource, &error) => {
+                self.put_resource(bucket, key, body, options).await
+            }
             stored => stored,
         }
     }
@@ -57,10 +61,10 @@ impl Client {
         parts: &[NamedPart],
         options: &CompleteOptions,
     ) -> Result<(Completed, Option<String>), Error> {
-        let asked = Versions::Told.of(bucket);
-        match self.complete_named(&asked, key, upload, parts, options).await {
-            Err(error) if knows_none(&asked, &error) => {
-                self.complete_named(bucket, key, upload, parts, options).await
+        let resource = VersionSelector::Report.append_to(bucket);
+        match self.complete_resource(&resource, key, upload, parts, options).await {
+            Err(error) if is_unsupported_by_gateway(&resource, &error) => {
+                self.complete_resource(bucket, key, upload, parts, options).await
             }
             completed => completed,
         }
@@ -75,7 +79,7 @@ impl Client {
         into: Buffer,
         options: &GetOptions,
     ) -> (Option<Buffer>, Result<Got, Error>) {
-        self.get_object(&Versions::Id(version).of(bucket), key, into, options).await
+        self.get_object(&VersionSelector::Id(version).append_to(bucket), key, into, options).await
     }
 
     /// [`Client::head_object`], of one version.
@@ -86,7 +90,7 @@ impl Client {
         version: &str,
         options: &GetOptions,
     ) -> Result<Head, Error> {
-        self.head_object(&Versions::Id(version).of(bucket), key, options).await
+        self.head_object(&VersionSelector::Id(version).append_to(bucket), key, options).await
     }
 
     /// Removes one version for ever; without one the object, as [`Client::delete_object`] does. Says which version that was, or which delete
@@ -98,22 +102,22 @@ impl Client {
         version: Option<&str>,
         precondition: &Precondition,
     ) -> Result<Deleted, Error> {
-        let asked = version.map_or(Versions::Told, Versions::Id).of(bucket);
+        let resource = version.map_or(VersionSelector::Report, VersionSelector::Id).append_to(bucket);
         // The null version can be written again.
         let is_for_ever = version.is_some_and(|version| version != "null");
-        match self.delete_named(&asked, key, precondition, is_for_ever).await {
-            Err(error) if version.is_none() && knows_none(&asked, &error) => {
-                self.delete_named(bucket, key, precondition, false).await
+        match self.delete_resource(&resource, key, precondition, is_for_ever).await {
+            Err(error) if version.is_none() && is_unsupported_by_gateway(&resource, &error) => {
+                self.delete_resource(bucket, key, precondition, false).await
             }
-            deleted => deleted.map_err(|error| told(&asked, error)),
+            deleted => deleted.map_err(|error| explain_error(&resource, error)),
         }
     }
 
     /// Lists versions and delete markers, and holds them in memory: bound `most`. Over HTTP a page has at most 1,000.
     pub async fn list_versions(&self, bucket: &str, options: &ListOptions) -> Result<ListedVersions, Error> {
-        let mut attempts = Attempts::new(self, RetrySafety::Reads);
-        let asked = Versions::Told.of(bucket);
-        let asked = &*asked;
+        let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
+        let resource = VersionSelector::Report.append_to(bucket);
+        let resource = &*resource;
         let call = |route| async move {
             match route {
                 Route::Http(http) => {
@@ -130,13 +134,13 @@ impl Client {
                         }
                         _ => None,
                     };
-                    let next = self.stream_over(&link, asked, options, take).await?.0;
+                    let next = self.stream_over(&link, resource, options, take).await?.0;
                     Ok(ListedVersions { entries, next })
                 }
             }
         };
         let listed = self.with_retries(&mut attempts, call).await;
-        listed.map_err(|error| told(asked, error))
+        listed.map_err(|error| explain_error(resource, error))
     }
 }
 
@@ -145,20 +149,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_that_knows_no_versions_is_told_from_a_wrong_name() {
-        let refused = |code: &str| {
+    fn old_gateway_is_distinguished_from_invalid_name() {
+        let rejected = |code: &str| {
             let (code, message) = (code.to_owned(), String::new());
             Error::Refused(Refusal { code, message, retry: Retry::Never })
         };
-        let code = |asked: &str, error: &str| told(asked, refused(error)).code().map(str::to_owned);
-        for (asked, error, expected) in [
+        let code =
+            |resource: &str, error: &str| explain_error(resource, rejected(error)).code().map(str::to_owned);
+        for (resource, error, expected) in [
             ("photos?versionId=null", "InvalidBucketName", "NotImplemented"),
             ("photos?versions", "InvalidBucketName", "NotImplemented"),
             ("photos?versions", "NoSuchBucket", "NoSuchBucket"),
             ("P?versions", "InvalidBucketName", "InvalidBucketName"),
             ("photos", "InvalidBucketName", "InvalidBucketName"),
         ] {
-            assert_eq!(code(asked, error).as_deref(), Some(expected), "{asked} {error}");
+            assert_eq!(code(resource, error).as_deref(), Some(expected), "{resource} {error}");
         }
     }
 }

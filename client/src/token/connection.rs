@@ -1,7 +1,8 @@
 //! A connection for many requests: the gateway reads and writes memory that each request names.
 
 use super::{
-    Answer, TokenCallError, TokenClient, TokenRead, TokenStored, moved, pair_address, pair_token, unquoted,
+    ResponseHeaders, TokenCallError, TokenClient, TokenRead, TokenStored, moved, pair_address, pair_token,
+    unquoted,
 };
 use crate::signed::object_path;
 use http::{HeaderMap, Method};
@@ -21,12 +22,12 @@ pub struct TokenConnection<'a> {
 impl TokenClient {
     /// Connects a queue pair.
     pub async fn connect(&self) -> Result<TokenConnection<'_>, TokenCallError> {
-        let pair = self.domain.queue_pair(Admits::Everything, None)?;
+        let pair = self.domain.queue_pair(Admits::ReadWrite, None)?;
         let local = pair.local();
-        let asked = Connect { pair: pair_token(&local), psn: Psn::of(local.psn) };
-        let answer = self.control(CONNECT_PATH, &asked.words()).await?;
-        let connected = Connected::read(&Answer(&answer))?;
-        pair.connect(pair_address(&connected.pair, connected.psn)).await?;
+        let request = Connect { queue_pair: pair_token(&local), psn: Psn::new(local.psn) };
+        let response = self.control(CONNECT_PATH, &request.to_headers()).await?;
+        let connected = Connected::from_headers(&ResponseHeaders(&response))?;
+        pair.connect(pair_address(&connected.queue_pair, connected.psn)).await?;
         Ok(TokenConnection { client: self, pair, session: connected.session })
     }
 }
@@ -38,8 +39,8 @@ impl TokenConnection<'_> {
     }
 
     /// The descriptor of memory that is exposed to the gateway over this connection.
-    pub fn token(&self, place: RemoteAddress, bytes: u64) -> RcToken {
-        RcToken { session: self.session, address: place.address, bytes, key: place.key }
+    pub fn token(&self, remote: RemoteAddress, bytes: u64) -> RcToken {
+        RcToken { session: self.session, address: remote.address, bytes, key: remote.key }
     }
 
     /// Stores memory as an object. `headers` are lower-case names of what goes with it.
@@ -72,16 +73,16 @@ impl TokenConnection<'_> {
         headers: &[(&str, &str)],
     ) -> Result<TokenStored, TokenCallError> {
         let exposed = self.pair.expose_to_read(body.clone())?;
-        let wanted = body.len() as u64;
+        let requested = body.len() as u64;
         let mut words: Vec<(&str, String)> =
             headers.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
-        words.push((TOKEN, self.token(exposed.place(), wanted).to_string()));
-        let answer = self.client.call(Method::PUT, path, query, &words).await;
+        words.push((TOKEN, self.token(exposed.place(), requested).to_string()));
+        let response = self.client.call(Method::PUT, path, query, &words).await;
         exposed.end();
-        let headers = served(answer?)?;
+        let headers = check_rdma_reply(response?)?;
         let moved = moved(&headers)?;
-        if moved != wanted {
-            return Err(TokenCallError::Length { moved, wanted });
+        if moved != requested {
+            return Err(TokenCallError::Length { moved, wanted: requested });
         }
         Ok(TokenStored { etag: unquoted(&headers, "etag")?, headers })
     }
@@ -94,7 +95,7 @@ impl TokenConnection<'_> {
         into: Buffer,
         range: Option<Range<u64>>,
     ) -> Result<TokenRead, (Option<Buffer>, TokenCallError)> {
-        let room = into.len() as u64;
+        let capacity = into.len() as u64;
         let path = match object_path(bucket, key) {
             Ok(path) => path,
             Err(error) => return Err((Some(into), error.into())),
@@ -103,20 +104,20 @@ impl TokenConnection<'_> {
             Ok(exposed) => exposed,
             Err(error) => return Err((None, error.into())),
         };
-        let mut words = vec![(TOKEN, self.token(exposed.place(), room).to_string())];
+        let mut words = vec![(TOKEN, self.token(exposed.place(), capacity).to_string())];
         words.extend(
             range.map(|range| ("range", format!("bytes={}-{}", range.start, range.end.saturating_sub(1)))),
         );
-        let answer = self.client.call(Method::GET, path, Vec::new(), &words).await;
+        let response = self.client.call(Method::GET, path, Vec::new(), &words).await;
         // What was written after this is refused: only now are the bytes what the answer says.
         let buffer = exposed.end();
-        let read = answer.and_then(served).and_then(|headers| Ok((moved(&headers)?, headers)));
+        let read = response.and_then(check_rdma_reply).and_then(|headers| Ok((moved(&headers)?, headers)));
         match (read, buffer) {
-            (Ok((moved, headers)), Some(buffer)) if moved <= room => {
+            (Ok((moved, headers)), Some(buffer)) if moved <= capacity => {
                 let bytes = usize::try_from(moved).unwrap_or(usize::MAX);
                 Ok(TokenRead { buffer, bytes, headers })
             }
-            (Ok((moved, _)), buffer) => Err((buffer, TokenCallError::Length { moved, wanted: room })),
+            (Ok((moved, _)), buffer) => Err((buffer, TokenCallError::Length { moved, wanted: capacity })),
             (Err(error), buffer) => Err((buffer, error)),
         }
     }
@@ -129,7 +130,7 @@ impl TokenConnection<'_> {
 }
 
 /// An answer whose body did go by RDMA.
-fn served(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
+fn check_rdma_reply(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
     match headers.get(REPLY).and_then(|reply| reply.to_str().ok()) {
         Some("200" | "206") => Ok(headers),
         Some("501") => {

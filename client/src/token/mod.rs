@@ -8,13 +8,13 @@
 //! It never retries, and never falls back to a body in HTTP: who asked for RDMA is told when there is none. In a build without the feature
 //! `verbs` of `tenfour-rdma`, [`TokenClient::open`] says so.
 
-mod agreed;
 mod connection;
+mod hipobj;
 
 pub use connection::TokenConnection;
 
-use crate::signed::{Access, Call, Service};
-use crate::{ANSWER_DEADLINE, CONNECT_DEADLINE, ClientError};
+use crate::signed::{Call, Service, ServiceConfig};
+use crate::{CONNECT_DEADLINE, ClientError, RESPONSE_DEADLINE};
 use http::{HeaderMap, Method, StatusCode};
 use std::net::IpAddr;
 use tenfour_rdma::{
@@ -22,7 +22,7 @@ use tenfour_rdma::{
     Tunables,
 };
 use tenfour_types::NameError;
-use tenfour_types::rdma_token::control::{ControlError, Lookup, Words};
+use tenfour_types::rdma_token::control::{ControlError, HeaderList, HeaderLookup};
 use tenfour_types::rdma_token::{Psn, QueuePairToken};
 use thiserror::Error;
 
@@ -167,8 +167,8 @@ impl TokenClient {
     pub fn open(config: TokenClientConfig) -> Result<Self, TokenCallError> {
         let TokenClientConfig { endpoint, access_key, secret_key, region, .. } = &config;
         let session_token = config.session_token.as_deref();
-        let access = Access { endpoint, region, access_key, secret_key, session_token };
-        let http = Service::new(&access, CONNECT_DEADLINE, ANSWER_DEADLINE)?;
+        let access = ServiceConfig { endpoint, region, access_key, secret_key, session_token };
+        let http = Service::new(&access, CONNECT_DEADLINE, RESPONSE_DEADLINE)?;
         let domain = ForeignDomain::open(ForeignConfig {
             name: "client-tokens".to_owned(),
             pool_bytes: config.pool_bytes,
@@ -194,11 +194,11 @@ impl TokenClient {
         method: Method,
         path: String,
         query: Vec<(&str, String)>,
-        words: &[(&str, String)],
+        extra_headers: &[(&str, String)],
     ) -> Result<HeaderMap, TokenCallError> {
-        let headers = words.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+        let headers = extra_headers.iter().map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
         match self.http.send(Call { query, headers, ..Call::new(method, path) }).await {
-            Ok(answer) => Ok(answer.headers().clone()),
+            Ok(response) => Ok(response.headers().clone()),
             Err(ClientError::Status { status: StatusCode::NOT_IMPLEMENTED, text }) => {
                 Err(TokenCallError::Declined(text))
             }
@@ -206,22 +206,22 @@ impl TokenClient {
         }
     }
 
-    async fn control(&self, path: &str, words: &Words) -> Result<HeaderMap, TokenCallError> {
-        self.call(Method::POST, path.to_owned(), Vec::new(), words).await
+    async fn control(&self, path: &str, extra_headers: &HeaderList) -> Result<HeaderMap, TokenCallError> {
+        self.call(Method::POST, path.to_owned(), Vec::new(), extra_headers).await
     }
 }
 
 /// A gateway's headers.
-struct Answer<'a>(&'a HeaderMap);
+struct ResponseHeaders<'a>(&'a HeaderMap);
 
-impl Lookup for Answer<'_> {
+impl HeaderLookup for ResponseHeaders<'_> {
     fn header(&self, name: &str) -> Option<&str> {
         self.0.get(name).and_then(|value| value.to_str().ok())
     }
 }
 
 fn pair_token(local: &PairAddress) -> QueuePairToken {
-    QueuePairToken::of(local.number, local.gid, local.port, local.lid)
+    QueuePairToken::new(local.number, local.gid, local.port, local.lid)
 }
 
 fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
@@ -231,11 +231,11 @@ fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
 /// How many bytes were moved, as the gateway says.
 fn moved(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
-    let number = Answer(headers).header(name).and_then(|text| text.parse().ok());
+    let number = ResponseHeaders(headers).header(name).and_then(|text| text.parse().ok());
     number.ok_or_else(|| TokenCallError::Malformed(format!("{name} is missing")))
 }
 
 fn unquoted(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
-    let etag = Answer(headers).header(name).map(|etag| etag.trim_matches('"').to_owned());
+    let etag = ResponseHeaders(headers).header(name).map(|etag| etag.trim_matches('"').to_owned());
     etag.ok_or_else(|| TokenCallError::Malformed(format!("{name} is missing")))
 }

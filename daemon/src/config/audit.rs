@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_has_one_target() {
+    fn audit_log_needs_exactly_one_target() {
         let file = config("file = \"/var/log/audit.log\"\nkeep = 3\non_failure = \"refuse\"").unwrap();
         let AuditTarget::File(target) = file.target else { panic!("{file:?}") };
         assert_eq!((target.keep, target.rotate_bytes, file.on_failure), (3, 100 << 20, OnFailure::Refuse));

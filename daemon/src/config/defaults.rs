@@ -79,7 +79,7 @@ pub(crate) fn pool() -> ByteSize {
     ByteSize(tenfour_gateway::POOL_BYTES_DEFAULT as u64)
 }
 pub(crate) fn rdma_memory() -> ByteSize {
-    ByteSize(tenfour_api_rdma::DOOR_BYTES_DEFAULT as u64)
+    ByteSize(tenfour_api_rdma::CLIENT_MEMORY_BYTES_DEFAULT as u64)
 }
 /// Size of a gateway's cache.
 pub fn cache() -> ByteSize {
@@ -111,5 +111,5 @@ pub(crate) fn kms_cache() -> Period {
     Period(Duration::from_mins(5))
 }
 pub(crate) fn bucket_logs_every() -> Period {
-    Period(tenfour_ops::audit::buckets::DELIVER_EVERY)
+    Period(tenfour_ops::audit::buckets::DELIVERY_INTERVAL)
 }

@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_one_of_three_kinds() {
+    fn target_must_be_exactly_one_kind() {
         let webhook = EventTarget::Webhook { url: "http://h/".into(), token: None };
         assert_eq!(target("webhook = \"http://h/\"").unwrap(), webhook);
         assert_eq!(target("nats = \"nats://h\"\nsubject = \"s3\"").unwrap().kind(), "nats");

@@ -101,7 +101,7 @@ impl KmsSection {
             default_key: self.default_key.clone(),
             ca_file: self.ca_file.clone(),
             timeout: self.timeout.0,
-            cached_for: self.cache.0,
+            cache_ttl: self.cache.0,
         })
     }
 
@@ -131,18 +131,18 @@ pub fn services(sections: &[KmsSection]) -> Result<Vec<ServiceConfig>> {
 mod tests {
     use super::*;
 
-    fn checked(text: &str) -> Result<Vec<ServiceConfig>> {
+    fn parse_services(text: &str) -> Result<Vec<ServiceConfig>> {
         services(&toml::from_str::<KmsFile>(text)?.kms)
     }
 
     #[test]
-    fn a_service_is_one_of_two_kinds_and_has_keys_of_its_own() {
+    fn service_must_be_one_kind_with_distinct_keys() {
         let vault = "[[kms]]\nvault = \"http://127.0.0.1:8200\"\ntoken_file = \"t\"\nkeys = [\"a\", \"b\"]\n";
         let aws = "[[kms]]\naws = \"http://127.0.0.1:1\"\nregion = \"r\"\ncredentials_file = \"c\"\nkeys = [\"*\"]\n";
-        let both = checked(&format!("{vault}default_key = \"a\"\n{aws}")).unwrap();
-        assert_eq!((both[0].timeout.as_secs(), both[0].cached_for.as_secs()), (5, 300));
+        let both = parse_services(&format!("{vault}default_key = \"a\"\n{aws}")).unwrap();
+        assert_eq!((both[0].timeout.as_secs(), both[0].cache_ttl.as_secs()), (5, 300));
         assert!(matches!(&both[0].engine, EngineConfig::Vault { mount, .. } if mount == "transit"));
-        for (wrong, why) in [
+        for (wrong, reason) in [
             ("[[kms]]\nkeys = [\"a\"]\n".to_owned(), "either `vault`"),
             (format!("{vault}region = \"r\"\n"), "either `vault`"),
             (format!("{aws}mount = \"m\"\n"), "either `vault`"),
@@ -154,8 +154,8 @@ mod tests {
             (format!("{vault}mount = \"a b\"\n"), "`mount`"),
             (format!("{vault}ca_file = \"/nowhere/ca.pem\"\n"), "/nowhere/ca.pem"),
         ] {
-            let error = checked(&wrong).unwrap_err().to_string();
-            assert!(error.starts_with("kms: ") && error.contains(why), "{wrong}: {error}");
+            let error = parse_services(&wrong).unwrap_err().to_string();
+            assert!(error.starts_with("kms: ") && error.contains(reason), "{wrong}: {error}");
         }
     }
 }

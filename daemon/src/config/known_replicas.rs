@@ -11,7 +11,7 @@ use tenfour_types::HostPort;
 
 const FILE: &str = "metadata-replicas";
 
-fn note_beside(config: &Path) -> PathBuf {
+fn cache_path(config: &Path) -> PathBuf {
     config.with_file_name(FILE)
 }
 
@@ -22,20 +22,20 @@ fn text(cluster: &str, replicas: &[HostPort]) -> String {
 }
 
 /// Notes them, where that is news. The folder may be read-only, as in a container: what is configured counts alone then.
-pub fn note_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
-    let (note, text) = (note_beside(config), text(cluster, replicas));
-    if std::fs::read_to_string(&note).is_ok_and(|known| known == text) {
+pub fn save_replicas(config: &Path, cluster: &str, replicas: &[HostPort]) -> Result<()> {
+    let (path, text) = (cache_path(config), text(cluster, replicas));
+    if std::fs::read_to_string(&path).is_ok_and(|known| known == text) {
         return Ok(());
     }
-    replace_private_text(&note, &text)
+    replace_private_text(&path, &text)
 }
 
 /// What is noted beside a configuration file; nothing of another cluster.
 pub fn known_replicas(config: &Path, cluster: &str) -> Vec<HostPort> {
-    let text = std::fs::read_to_string(note_beside(config)).unwrap_or_default();
+    let text = std::fs::read_to_string(cache_path(config)).unwrap_or_default();
     let mut lines = text.lines();
-    let is_ours = lines.next() == Some(cluster);
-    lines.filter(|_| is_ours).filter_map(|line| line.parse().ok()).collect()
+    let is_same_cluster = lines.next() == Some(cluster);
+    lines.filter(|_| is_same_cluster).filter_map(|line| line.parse().ok()).collect()
 }
 
 impl ClusterSection {
@@ -54,9 +54,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_seen_last_comes_first_and_what_is_configured_stays() {
-        let folder = tempfile::tempdir().unwrap();
-        let config = folder.path().join("node.toml");
+    fn cached_replicas_precede_configured_ones() {
+        let dir = tempfile::tempdir().unwrap();
+        let config = dir.path().join("node.toml");
         let section = |id: &str| -> ClusterSection {
             let text = format!("id = '{id}'\nkey_file = 'k'\nmetadata = ['10.0.0.1:9101', 'meta-2:9101']");
             toml::from_str(&text).unwrap()
@@ -68,11 +68,11 @@ mod tests {
         };
         assert_eq!(known("5f"), ["10.0.0.1:9101", "meta-2:9101"]);
         let seen = ["meta-2:9101", "10.0.0.9:9101"].map(|text| text.parse().unwrap());
-        note_replicas(&config, "5f", &seen).unwrap();
+        save_replicas(&config, "5f", &seen).unwrap();
         assert_eq!(known("5f"), ["meta-2:9101", "10.0.0.9:9101", "10.0.0.1:9101"]);
         assert_eq!(known("60"), ["10.0.0.1:9101", "meta-2:9101"], "that is another cluster's");
-        note_replicas(&config, "5f", &seen[..1]).unwrap();
+        save_replicas(&config, "5f", &seen[..1]).unwrap();
         assert_eq!(known("5f"), ["meta-2:9101", "10.0.0.1:9101"]);
-        assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 1);
+        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
     }
 }

@@ -1,7 +1,7 @@
 //! Where the master keys come from: a file, a systemd credential, or the environment, in this order.
 
-use super::{KmsSection, ProcessFile, Shared, read_part, read_table, services};
-use crate::files::OfPath;
+use super::{KmsSection, ProcessFile, SharedConfig, read_process_config, read_table, services};
+use crate::files::PathContext;
 use anyhow::{Context, Result};
 use serde::Deserialize;
 use std::env;
@@ -50,22 +50,26 @@ impl ProcessFile for GatewayKeys {
 
 /// Reads that of any process's file, or of this host's gateway in a file for all hosts.
 pub fn gateway_keys(file: &Path) -> Result<GatewayKeys> {
-    match read_part(file, None) {
+    match read_process_config(file, None) {
         // There is no gateway here: the environment may have master keys all the same.
-        Err(_) if Shared::is_one(&read_table(file)?) => Ok(GatewayKeys::default()),
+        Err(_) if SharedConfig::is_shared(&read_table(file)?) => Ok(GatewayKeys::default()),
         read => read,
     }
 }
 
 impl GatewayKeys {
     /// The master keys that the gateway has, if it has the environment of this process.
-    pub fn masters(&self) -> Result<MasterKeys> {
+    pub fn master_keys(&self) -> Result<MasterKeys> {
         master_keys(self.master_key_file.as_deref())
     }
 
     /// All that it has, checked.
     pub fn config(&self) -> Result<KeysConfig> {
-        Ok(KeysConfig { masters: self.masters()?, services: services(&self.kms)?, ..KeysConfig::default() })
+        Ok(KeysConfig {
+            masters: self.master_keys()?,
+            services: services(&self.kms)?,
+            ..KeysConfig::default()
+        })
     }
 }
 
@@ -75,12 +79,12 @@ pub fn are_in_environment() -> Result<bool> {
 }
 
 fn credential() -> Result<Option<PathBuf>> {
-    let Some(folder) = env::var_os("CREDENTIALS_DIRECTORY") else { return Ok(None) };
-    let path = Path::new(&folder).join(CREDENTIAL);
+    let Some(dir) = env::var_os("CREDENTIALS_DIRECTORY") else { return Ok(None) };
+    let path = Path::new(&dir).join(CREDENTIAL);
     match fs::metadata(&path) {
         Ok(_) => Ok(Some(path)),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(error).of(&path),
+        Err(error) => Err(error).with_path(&path),
     }
 }
 
@@ -101,13 +105,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_has_the_keys_or_is_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("master.key");
-        let why = || format!("{:#}", master_keys(Some(&path)).unwrap_err());
-        assert!(why().contains("master.key") && why().contains("No such file"), "{}", why());
+    fn key_file_is_read_and_errors_name_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("master.key");
+        let reason = || format!("{:#}", master_keys(Some(&path)).unwrap_err());
+        assert!(reason().contains("master.key") && reason().contains("No such file"), "{}", reason());
         fs::write(&path, "not one").unwrap();
-        assert!(why().contains("master.key") && why().contains("64 hexadecimal digits"), "{}", why());
+        assert!(
+            reason().contains("master.key") && reason().contains("64 hexadecimal digits"),
+            "{}",
+            reason()
+        );
         fs::write(&path, format!("{}\n{}\n", "0a".repeat(32), "0b".repeat(32))).unwrap();
         assert_eq!(master_keys(Some(&path)).unwrap().iter().count(), 2);
     }

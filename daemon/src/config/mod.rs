@@ -20,14 +20,14 @@ pub use audit::AuditSection;
 pub use events::{EventsFile, EventsSection};
 pub use identity_providers::{IdentityProviderSection, identity_providers};
 pub use kms::{KmsSection, read_services, services};
-pub use known_replicas::{known_replicas, note_replicas};
+pub use known_replicas::{known_replicas, save_replicas};
 pub use master_key::{GatewayKeys, are_in_environment, gateway_keys, master_keys};
 pub use plan::Plan;
 pub use process::{GatewayFile, LogOptions, MetaFile, NodeFile, TargetSection};
 pub use proxies::ProxiesSection;
 pub use shared::{
-    Host, NoFile, NotHere, ProcessFile, SHARED_FILE, Shared, expanded, file_of, own_name,
-    read_cluster_section, read_part, read_table,
+    Host, NoConfigFile, ProcessFile, RoleNotOnHost, SHARED_FILE, SharedConfig, default_config_path, expand,
+    hostname, read_cluster_section, read_process_config, read_table,
 };
 pub use sign_in::SignInSection;
 pub use traces::TracingSection;
@@ -80,13 +80,13 @@ fn service_level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Er
 
 impl ClusterSection {
     /// Applies `timeout_scale`, `level`, `wire_encryption` and the class of RDMA's packets to this process.
-    pub fn set_for_process(&self) {
+    pub fn apply_to_process(&self) {
         self.timeout_scale.set_for_process();
         self.wire_encryption.set_for_process();
         let class = self.rdma_traffic_class.unwrap_or(TRAFFIC_CLASS);
         set_class_for_process(class, self.rdma_service_level.unwrap_or(0));
         if let Some(level) = self.level {
-            level.hold_process();
+            level.set_process_max();
         }
     }
 
@@ -101,7 +101,7 @@ impl ClusterSection {
         let shown = self.key_file.display();
         let text = std::fs::read_to_string(&self.key_file)
             .with_context(|| format!("cannot read the cluster key {shown}"))?;
-        ClusterKey::from_hex(without_mark(&text).trim())
+        ClusterKey::from_hex(strip_bom(&text).trim())
             .ok()
             .with_context(|| format!("{shown} is not a cluster key (64 hexadecimal digits)"))
     }
@@ -133,12 +133,12 @@ impl std::fmt::Debug for Credentials {
 /// Reads a TOML file; errors name its path and line.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    toml::from_str(without_mark(&text))
+    toml::from_str(strip_bom(&text))
         .with_context(|| format!("{} is not a valid configuration", path.display()))
 }
 
 /// Some editors begin a file with a byte order mark.
-fn without_mark(text: &str) -> &str {
+fn strip_bom(text: &str) -> &str {
     text.trim_start_matches('\u{feff}')
 }
 

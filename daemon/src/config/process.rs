@@ -296,14 +296,14 @@ mod tests {
     use tenfour_types::TimeScale;
 
     #[test]
-    fn an_unknown_option_is_an_error_that_names_it() {
+    fn unknown_option_is_named_in_error() {
         let text = "id = 1\nlisten = []\ntarget = []\nstagging = \"1MiB\"\n[cluster]\nid = \"\"\nkey_file = \"k\"\nmetadata = []\n";
         let error = toml::from_str::<NodeFile>(text).expect_err("stagging is no option").to_string();
         assert!(error.contains("stagging"), "{error}");
     }
 
     #[test]
-    fn defaults_fill_what_is_left_out() {
+    fn omitted_options_get_defaults() {
         let text = "listen = \"127.0.0.1:9000\"\n[cluster]\nid = \"00\"\nkey_file = \"k\"\nmetadata = []\n";
         let file: GatewayFile = toml::from_str(text).expect("valid");
         assert_eq!((file.pool, file.codec.as_str()), (ByteSize::mib(256), "auto"));

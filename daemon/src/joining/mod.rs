@@ -3,21 +3,21 @@
 //! Tokens and places are documents in group 0, among those of users and keys: the metadata service keeps them and does not read them. A place is the
 //! host's section of `cluster.toml`, so that each host that joins has those of all that joined before.
 
-mod hand_out;
+mod bundle;
 pub mod tokens;
 
-pub use hand_out::{HandedOut, Request, hand_out};
+pub use bundle::{BundleRequest, JoinBundle, join_handler};
 
 use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config};
 
 /// What the names of places begin with; the host's id follows.
-const HOST: &str = "host/";
+const HOST_PREFIX: &str = "host/";
 /// So often a change is decided anew when others were faster.
-pub const ATTEMPTS: usize = 10;
+pub const ATTEMPTS_MAX: usize = 10;
 
 /// A change of documents: by name, with `None` for one that goes.
 pub type Documents = Vec<(String, Option<String>)>;
@@ -30,31 +30,31 @@ fn documents<'a>(config: &'a Config, prefix: &'a str) -> impl Iterator<Item = (&
 
 /// The sections of the hosts that joined, by their ids.
 pub fn hosts(config: &Config) -> BTreeMap<u32, String> {
-    let all = documents(config, HOST);
+    let all = documents(config, HOST_PREFIX);
     all.filter_map(|(id, section)| Some((id.parse().ok()?, section.to_owned()))).collect()
 }
 
 /// Gives a host its place.
-pub fn host(id: u32, section: &str) -> (String, Option<String>) {
-    (format!("{HOST}{id}"), Some(section.to_owned()))
+pub fn host_document(id: u32, section: &str) -> (String, Option<String>) {
+    (format!("{HOST_PREFIX}{id}"), Some(section.to_owned()))
 }
 
 /// Changes documents, unless somebody has changed any since the cluster was read: false then.
-pub async fn put(metadata: &Metadata, read: &Config, documents: Documents) -> Result<bool> {
-    let change =
-        IdentityChange { revision: read.identities.revision, documents, ..IdentityChange::default() };
-    match metadata.cluster(ClusterCommand::ChangeIdentities { change }).await? {
+pub async fn try_update(metadata: &Metadata, snapshot: &Config, documents: Documents) -> Result<bool> {
+    let update =
+        IdentityChange { revision: snapshot.identities.revision, documents, ..IdentityChange::default() };
+    match metadata.cluster(ClusterCommand::ChangeIdentities { change: update }).await? {
         Ok(_) => Ok(true),
-        Err(ClusterRefusal::IdentitiesChanged) => Ok(false),
-        Err(refusal) => bail!("refused: {refusal}"),
+        Err(ClusterRejection::IdentitiesChanged) => Ok(false),
+        Err(error) => bail!("refused: {error}"),
     }
 }
 
 /// Changes documents by what they are now.
-pub async fn change(metadata: &Metadata, decide: impl Fn(&Config) -> Result<Documents>) -> Result<()> {
-    for _ in 0..ATTEMPTS {
+pub async fn update(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<Documents>) -> Result<()> {
+    for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        if put(metadata, &config, decide(&config)?).await? {
+        if try_update(metadata, &config, build_change(&config)?).await? {
             return Ok(());
         }
     }

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::Config;
 use tenfour_report::units::age;
 
 /// What the names of tokens begin with; the id follows.
-const TOKEN: &str = "join-token/";
+const TOKEN_PREFIX: &str = "join-token/";
 
 /// What a host can run.
 pub const ROLES: [&str; 3] = ["meta", "node", "gateway"];
@@ -27,12 +27,12 @@ pub struct Token {
 /// All that were not revoked, by their ids.
 pub fn all(config: &Config) -> BTreeMap<u64, Token> {
     let read = |(id, text)| Some((u64::from_str_radix(id, 16).ok()?, serde_json::from_str(text).ok()?));
-    documents(config, TOKEN).filter_map(read).collect()
+    documents(config, TOKEN_PREFIX).filter_map(read).collect()
 }
 
 /// The document of a token; `None` removes it.
 pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String>)> {
-    Ok((format!("{TOKEN}{id:016x}"), token.map(serde_json::to_string).transpose()?))
+    Ok((format!("{TOKEN_PREFIX}{id:016x}"), token.map(serde_json::to_string).transpose()?))
 }
 
 const REMEDY: &str = "make another one with `tenfour admin token create`";
@@ -42,7 +42,7 @@ const REMEDY: &str = "make another one with `tenfour admin token create`";
 pub enum InvalidToken {
     /// The cluster has no such token.
     #[error("the token was revoked, or expired long ago: {}", REMEDY)]
-    Unknown,
+    UnknownFormat,
     /// It expired at this time, in milliseconds since 1970.
     #[error("the token expired {} ago: {}", age(*.0), REMEDY)]
     Expired(u64),
@@ -54,7 +54,7 @@ pub enum InvalidToken {
 /// Whether a machine may join by a token and run this, and why not.
 pub fn check(config: &Config, id: u64, roles: &[String], now_ms: u64) -> Result<(), InvalidToken> {
     let Some(token) = all(config).remove(&id) else {
-        return Err(InvalidToken::Unknown);
+        return Err(InvalidToken::UnknownFormat);
     };
     if token.until_ms <= now_ms {
         return Err(InvalidToken::Expired(token.until_ms));
@@ -72,7 +72,7 @@ mod tests {
     use tenfour_metadata_client::api::cluster::Identities;
 
     #[test]
-    fn a_token_counts_until_it_expires_and_for_its_roles() {
+    fn token_is_valid_until_expiry_and_only_for_its_roles() {
         let token = Token { created_ms: 0, until_ms: 1000, roles: vec!["node".to_owned()] };
         let mut identities = Identities::default();
         let (name, text) = document(7, Some(&token)).unwrap();
@@ -82,10 +82,10 @@ mod tests {
         assert_eq!(all(&config), BTreeMap::from([(7, token)]));
         let check = |id, role: &str, now| check(&config, id, &[role.to_owned()], now);
         assert_eq!(check(7, "node", 999), Ok(()));
-        for (id, role, now, why) in
+        for (id, role, now, reason) in
             [(8, "node", 0, "revoked"), (7, "node", 1000, "expired"), (7, "gateway", 0, "not for gateway")]
         {
-            assert!(check(id, role, now).unwrap_err().to_string().contains(why), "{why}");
+            assert!(check(id, role, now).unwrap_err().to_string().contains(reason), "{reason}");
         }
     }
 }

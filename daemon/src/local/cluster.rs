@@ -1,13 +1,13 @@
 //! A whole cluster of processes on this machine: metadata replicas, nodes, gateways.
 
 use crate::config::Credentials;
-use crate::connect::{READY_DEADLINE, connect_within};
+use crate::connect::{READY_TIMEOUT, connect_within};
 use crate::local::layout::{ClusterOptions, Layout, remove_node};
-use crate::local::lost_metadata::refuse_lost_metadata;
+use crate::local::lost_metadata::ensure_metadata_not_lost;
 use crate::local::rdma_endpoints::RdmaEndpoints;
-use crate::local::stopped::refuse_unfinished_restoration;
-use crate::local::supervisor::{Process, Spec};
-use crate::process::departed::was_removed;
+use crate::local::stopped::ensure_no_unfinished_restore;
+use crate::local::supervisor::{Process, ProcessSpec};
+use crate::process::removed::was_removed;
 use anyhow::{Context, Result, bail};
 use futures::future::join_all;
 use std::net::SocketAddr;
@@ -15,18 +15,18 @@ use std::path::Path;
 use std::time::Duration;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::ClusterDone;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_placement::NodeState;
 use tenfour_report::health::is_unreadable;
 use tenfour_types::{Level, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// How long the start of an existing cluster waits for a node that it can do without.
-const NODE_PATIENCE: Duration = Duration::from_secs(20);
+const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How often a wait looks again.
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the plan is looked at for nodes that came or went.
-const PLAN_POLL: Duration = Duration::from_millis(500);
+const PLAN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The processes of a cluster, all children of this one.
 pub struct LocalCluster {
@@ -47,61 +47,61 @@ impl LocalCluster {
     /// before also without nodes that cannot start, as long as every object can be read.
     pub async fn start(root: &Path, options: ClusterOptions, restart: bool) -> Result<Self> {
         let mut layout = Layout::open_or_create(root, options)?;
-        refuse_unfinished_restoration(&layout.root, layout.metas().len())?;
+        ensure_no_unfinished_restore(&layout.root, layout.metas().len())?;
         // `--level` applies to the processes of the cluster, through their configurations, not to this supervisor.
-        Level::NEWEST.hold_process();
-        refuse_lost_metadata(&layout.root, &layout.metas(), &layout.nodes())?;
+        Level::NEWEST.set_process_max();
+        ensure_metadata_not_lost(&layout.root, &layout.metas(), &layout.nodes())?;
         let (http, rdma) = (layout.s3_addresses(), layout.rdma()?);
         let rdma: Vec<_> = rdma.iter().map(|place| place.address).collect();
         if let Some(address) = http.iter().find(|address| rdma.contains(address)) {
             bail!("--s3 and --rdma both need {address}: choose another address for one of them");
         }
-        free_to_listen(&http, "S3 cannot be served", "choose another address with --s3 ADDRESS:PORT")?;
-        free_to_listen(
+        ensure_ports_free(&http, "S3 cannot be served", "choose another address with --s3 ADDRESS:PORT")?;
+        ensure_ports_free(
             &rdma,
             "S3 cannot be served over RDMA",
             "choose another address with --rdma ADDRESS:PORT",
         )?;
-        free_to_listen(
+        ensure_ports_free(
             layout.console().as_slice(),
             "the console cannot be served",
             "choose another address with --console-listen ADDRESS:PORT",
         )?;
-        let edit = format!("choose other ports in {}", layout.root.join("cluster.toml").display());
-        free_to_listen(&layout.plan.metadata, "a metadata replica cannot listen", &edit)?;
+        let hint = format!("choose other ports in {}", layout.root.join("cluster.toml").display());
+        ensure_ports_free(&layout.plan.metadata, "a metadata replica cannot listen", &hint)?;
         let spawn_all = |layout: &Layout, kind: &str, names: Vec<String>| -> Vec<Process> {
             names.into_iter().map(|name| spawn(layout, kind, name, restart)).collect()
         };
         let metas = spawn_all(&layout, "meta", layout.metas());
-        all_ready(&metas).await?;
-        let metadata = connect_within(&layout.cluster_section(), READY_DEADLINE.scaled()).await?;
+        wait_for_all(&metas).await?;
+        let metadata = connect_within(&layout.cluster_section(), READY_TIMEOUT.scaled()).await?;
         follow_removals(&mut layout, &metadata).await?;
         let nodes = spawn_all(&layout, "node", layout.nodes());
-        enough_ready(&nodes, &layout.plan.node_numbers(), &metadata).await?;
+        wait_for_enough_nodes(&nodes, &layout.plan.node_numbers(), &metadata).await?;
         match metadata.cluster(ClusterCommand::BuildGroups { count: None }).await? {
-            Ok(ClusterDone::Epoch(_) | _) | Err(ClusterRefusal::GroupsExist) => {}
-            Err(refusal) => bail!("the placement groups cannot be laid: {refusal}"),
+            Ok(ClusterDone::Epoch(_) | _) | Err(ClusterRejection::GroupsExist) => {}
+            Err(error) => bail!("the placement groups cannot be laid: {error}"),
         }
         let gateways = spawn_all(&layout, "gateway", layout.gateways());
-        all_ready(&gateways).await?;
-        layout.begun()?;
+        wait_for_all(&gateways).await?;
+        layout.mark_bootstrapped()?;
         Ok(Self { layout, metas, nodes, gateways, metadata, restart })
     }
 
     /// Starts nodes that an operator adds to the plan in the cluster's folder, and stops those that are taken off it, until it is dropped.
     pub async fn follow_plan(&mut self) {
         loop {
-            sleep(PLAN_POLL).await;
-            if let Err(error) = self.layout.follow() {
+            sleep(PLAN_POLL_INTERVAL).await;
+            if let Err(error) = self.layout.reload_plan() {
                 tracing::warn!("the changed plan cannot be followed: {error:#}");
                 continue;
             }
-            let wanted = self.layout.nodes();
-            while let Some(at) = self.nodes.iter().position(|process| !wanted.contains(&process.name)) {
+            let requested = self.layout.nodes();
+            while let Some(at) = self.nodes.iter().position(|process| !requested.contains(&process.name)) {
                 self.nodes[at].stop().await;
                 self.nodes.remove(at);
             }
-            for name in wanted {
+            for name in requested {
                 if !self.nodes.iter().any(|process| process.name == name) {
                     self.nodes.push(spawn(&self.layout, "node", name, self.restart));
                 }
@@ -146,7 +146,7 @@ impl LocalCluster {
             if Instant::now() > end {
                 bail!("{full} of {all} placement groups are at full width after {} s", deadline.as_secs());
             }
-            sleep(POLL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -167,50 +167,50 @@ async fn follow_removals(layout: &mut Layout, metadata: &Metadata) -> Result<()>
             remove_node(&layout.root, number)?;
         }
     }
-    layout.follow()
+    layout.reload_plan()
 }
 
 fn spawn(layout: &Layout, kind: &str, name: String, restart: bool) -> Process {
     let config = layout.config_file(&name);
-    Process::spawn(Spec {
+    Process::spawn(ProcessSpec {
         arguments: [kind, "--config", &config.display().to_string(), "--end-with-stdin"]
             .map(str::to_owned)
             .to_vec(),
         // The first configuration of meta-1 lets it found the cluster, which it must not do twice.
-        kept: (name != "meta-1").then_some(config),
+        config_file: (name != "meta-1").then_some(config),
         log: layout.log_file(&name),
         restart,
         name,
     })
 }
 
-async fn all_ready(processes: &[Process]) -> Result<()> {
+async fn wait_for_all(processes: &[Process]) -> Result<()> {
     for process in processes {
-        process.ready(READY_DEADLINE.scaled()).await?;
+        process.ready(READY_TIMEOUT.scaled()).await?;
     }
     Ok(())
 }
 
 /// Waits for the nodes. Once there are placement groups, those that are late or cannot start are told of, and not waited for while every group
 /// can be read without them: they are started again and again.
-async fn enough_ready(nodes: &[Process], numbers: &[u32], metadata: &Metadata) -> Result<()> {
+async fn wait_for_enough_nodes(nodes: &[Process], numbers: &[u32], metadata: &Metadata) -> Result<()> {
     if metadata.refresh_map().await?.groups.is_empty() {
-        return all_ready(nodes).await;
+        return wait_for_all(nodes).await;
     }
-    let ready = join_all(nodes.iter().map(|node| node.ready(NODE_PATIENCE.scaled()))).await;
+    let ready = join_all(nodes.iter().map(|node| node.ready(NODE_TIMEOUT.scaled()))).await;
     let mut map = (*metadata.refresh_map().await?).clone();
     for (number, ready) in numbers.iter().zip(ready) {
-        let Err(why) = ready else { continue };
-        tracing::warn!("the cluster starts without a node: {why:#}");
+        let Err(reason) = ready else { continue };
+        tracing::warn!("the cluster starts without a node: {reason:#}");
         if let Some(node) = map.nodes.get_mut(&NodeId(*number)) {
             node.state = NodeState::Down;
         }
     }
-    if is_unreadable(&map) { all_ready(nodes).await } else { Ok(()) }
+    if is_unreadable(&map) { wait_for_all(nodes).await } else { Ok(()) }
 }
 
 /// A port in use is found before 18 processes are started.
-fn free_to_listen(addresses: &[SocketAddr], what: &str, help: &str) -> Result<()> {
+fn ensure_ports_free(addresses: &[SocketAddr], what: &str, help: &str) -> Result<()> {
     for address in addresses {
         std::net::TcpListener::bind(address)
             .with_context(|| format!("{what} on {address}; stop what uses it, or {help}"))?;

@@ -3,8 +3,8 @@
 use crate::config::{
     Credentials, GatewayKeys, are_in_environment, gateway_keys, master_keys, read_cluster_section,
 };
-use crate::files::{OfPath, folder_of, write_private_text};
-use crate::log::say;
+use crate::files::{PathContext, parent_dir, write_private_text};
+use crate::log::notice;
 use anyhow::{Context, Result, bail};
 use rand::RngExt;
 use std::path::{Path, PathBuf};
@@ -29,29 +29,30 @@ fn random_text(alphabet: &[u8], length: usize) -> String {
 
 /// The file with the master keys for the gateways of the cluster in this folder: the one that is named now, or was at the last start, else the
 /// cluster's own, which is made when there is none. `None`: the gateways find them in their environment.
-pub fn master_key_file(root: &Path, named: Option<&Path>) -> Result<Option<PathBuf>> {
-    let own = root.join("master.key");
+pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<PathBuf>> {
+    let default_path = root.join("master.key");
     let last = last_gateway_keys(root).ok().and_then(|keys| keys.master_key_file);
-    let elsewhere =
-        named.map(|named| in_root(root, named)).or_else(|| last.clone().filter(|last| *last != own));
-    let file = match elsewhere {
+    let external = explicit
+        .map(|explicit| in_root(root, explicit))
+        .or_else(|| last.clone().filter(|last| *last != default_path));
+    let file = match external {
         Some(file) => file,
-        None if own.try_exists().of(&own)? => own,
+        None if default_path.try_exists().with_path(&default_path)? => default_path,
         None if are_in_environment()? => return master_keys(None).map(|_| None),
         None => {
-            make_master_key(&own)?;
+            create_master_key(&default_path)?;
             if last.is_some() {
-                say(&format!(
+                notice(&format!(
                     "{0} was gone, and a new one is made: put your copy of the old one in its place, or what is encrypted stays unreadable",
-                    own.display()
+                    default_path.display()
                 ));
             }
-            own
+            default_path
         }
     };
     // What 18 processes would stumble over.
     let checked = master_keys(Some(&file)).map(|_| Some(file));
-    match named {
+    match explicit {
         Some(_) => checked,
         None => checked.context(
             "the master key of the last start is not usable (if it has moved, pass --master-key-file)",
@@ -77,12 +78,12 @@ pub fn last_gateway_keys(root: &Path) -> Result<GatewayKeys> {
 
 /// Spells a path through the canonical `root` if it leads there by `..` or a symbolic link, so that it can later be recognized as inside.
 fn in_root(root: &Path, file: &Path) -> PathBuf {
-    let folder = folder_of(file).canonicalize().ok().filter(|folder| folder.starts_with(root));
-    folder.zip(file.file_name()).map_or_else(|| file.to_owned(), |(folder, name)| folder.join(name))
+    let dir = parent_dir(file).canonicalize().ok().filter(|dir| dir.starts_with(root));
+    dir.zip(file.file_name()).map_or_else(|| file.to_owned(), |(dir, name)| dir.join(name))
 }
 
 /// Writes a new one.
-pub fn make_master_key(file: &Path) -> Result<()> {
+pub fn create_master_key(file: &Path) -> Result<()> {
     let bytes = Zeroizing::new(rand::random::<[u8; 32]>());
     // A whole line, so that another key can be appended.
     let mut line = Zeroizing::new([b'\n'; 65]);
@@ -121,17 +122,17 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn a_master_key_is_made_once_and_found_again() {
-        let (root, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let own = root.path().join("master.key");
-        let find = |named: Option<&Path>| master_key_file(root.path(), named).map(Option::unwrap);
-        assert_eq!(find(None).unwrap(), own);
-        let made = fs::read_to_string(&own).unwrap();
+    fn master_key_is_created_once_and_reused() {
+        let (root, external) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let default_path = root.path().join("master.key");
+        let find = |explicit: Option<&Path>| master_key_file(root.path(), explicit).map(Option::unwrap);
+        assert_eq!(find(None).unwrap(), default_path);
+        let made = fs::read_to_string(&default_path).unwrap();
         assert!(made.len() == 65 && made.ends_with('\n'), "another line can be appended");
-        assert_eq!(find(None).unwrap(), own);
-        assert_eq!(fs::read_to_string(&own).unwrap(), made);
+        assert_eq!(find(None).unwrap(), default_path);
+        assert_eq!(fs::read_to_string(&default_path).unwrap(), made);
 
-        let other = elsewhere.path().join("key");
+        let other = external.path().join("key");
         assert!(find(Some(&other)).unwrap_err().to_string().contains("cannot read the master key"));
         fs::write(&other, &made).unwrap();
         assert_eq!(find(Some(&other)).unwrap(), other);
@@ -140,19 +141,19 @@ mod tests {
         let text = format!("master_key_file = {:?}\n", other.display().to_string());
         fs::write(root.path().join("gateway-1/config.toml"), text).unwrap();
         assert_eq!(find(None).unwrap(), other);
-        assert_eq!(find(Some(&own)).unwrap(), own);
+        assert_eq!(find(Some(&default_path)).unwrap(), default_path);
     }
 
     #[test]
     fn master_key_follows_a_moved_or_copied_directory() {
-        let folder = tempfile::tempdir().unwrap();
-        let [old, new, outside] = ["old", "new", "outside.key"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let [old, new, outside] = ["old", "new", "outside.key"].map(|name| dir.path().join(name));
         for root in [&old, &new] {
             fs::create_dir_all(root.join("gateway-1")).unwrap();
-            make_master_key(&root.join("master.key")).unwrap();
-            make_master_key(&root.join("other.key")).unwrap();
+            create_master_key(&root.join("master.key")).unwrap();
+            create_master_key(&root.join("other.key")).unwrap();
         }
-        make_master_key(&outside).unwrap();
+        create_master_key(&outside).unwrap();
         let find_after = |last: &Path| {
             let key_file = old.join("cluster.key");
             let text = format!(
@@ -167,7 +168,7 @@ mod tests {
         assert_eq!(find_after(&old.join("other.key")).unwrap(), new.join("other.key"));
         assert_eq!(find_after(&outside).unwrap(), outside);
         assert!(
-            find_after(&folder.path().join("gone/master.key")).is_err(),
+            find_after(&dir.path().join("gone/master.key")).is_err(),
             "another key must not be used instead"
         );
     }

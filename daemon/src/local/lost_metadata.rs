@@ -2,20 +2,20 @@
 
 use anyhow::{Result, bail};
 use std::path::Path;
-use tenfour_metadata::restore::is_unfounded;
+use tenfour_metadata::restore::is_uninitialised;
 use tenfour_node::store::SUPERBLOCK;
 
 /// How many of these nodes have made their targets, which they do only in a cluster that was founded.
-pub fn full_nodes(root: &Path, nodes: &[String]) -> usize {
+pub fn initialised_nodes(root: &Path, nodes: &[String]) -> usize {
     nodes.iter().filter(|name| root.join(name).join("target").join(SUPERBLOCK).exists()).count()
 }
 
 /// Refuses to found a new cluster where all metadata is gone and the nodes' folders are not: the new cluster would know none of their shards. Blocks.
-pub fn refuse_lost_metadata(root: &Path, metas: &[String], nodes: &[String]) -> Result<()> {
-    let full = full_nodes(root, nodes);
+pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String]) -> Result<()> {
+    let full = initialised_nodes(root, nodes);
     // What cannot be read is no proof that nothing is there.
-    let is_gone = |name: &String| is_unfounded(&root.join(name).join("data")).unwrap_or(false);
-    if full == 0 || !metas.iter().all(is_gone) {
+    let is_missing = |name: &String| is_uninitialised(&root.join(name).join("data")).unwrap_or(false);
+    if full == 0 || !metas.iter().all(is_missing) {
         return Ok(());
     }
     let shown = root.display();
@@ -29,13 +29,13 @@ pub fn refuse_lost_metadata(root: &Path, metas: &[String], nodes: &[String]) -> 
 }
 
 /// Refuses to go on from what one replica has while most of these folders hold one: started, they lose nothing. Blocks.
-pub fn refuse_whole_majority<'a>(folders: impl Iterator<Item = &'a Path>) -> Result<()> {
+pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Result<()> {
     // What cannot be read is none to count on.
-    let is_there: Vec<bool> = folders.map(|folder| !is_unfounded(folder).unwrap_or(true)).collect();
-    let (there, all) = (is_there.iter().filter(|is_there| **is_there).count(), is_there.len());
-    if there > all / 2 {
+    let is_present: Vec<bool> = dirs.map(|dir| !is_uninitialised(dir).unwrap_or(true)).collect();
+    let (present, all) = (is_present.iter().filter(|is_present| **is_present).count(), is_present.len());
+    if present > all / 2 {
         bail!(
-            "{there} of {all} metadata replicas have their folders, and are a majority: nothing is lost, start the cluster. To go on from what one of \
+            "{present} of {all} metadata replicas have their folders, and are a majority: nothing is lost, start the cluster. To go on from what one of \
              them has all the same, add --replace"
         );
     }
@@ -47,19 +47,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_empty_cluster_is_not_begun_over_full_nodes() {
-        let folder = tempfile::tempdir().unwrap();
+    fn bootstrap_is_rejected_if_nodes_hold_data() {
+        let dir = tempfile::tempdir().unwrap();
         let names = |what: &str| (1..=3).map(|number| format!("{what}-{number}")).collect::<Vec<_>>();
         let (metas, nodes) = (names("meta"), names("node"));
-        let check = || refuse_lost_metadata(folder.path(), &metas, &nodes);
+        let check = || ensure_metadata_not_lost(dir.path(), &metas, &nodes);
         check().unwrap();
-        let target = folder.path().join("node-2/target");
+        let target = dir.path().join("node-2/target");
         std::fs::create_dir_all(&target).unwrap();
         check().unwrap();
         std::fs::write(target.join(SUPERBLOCK), b"x").unwrap();
-        let why = check().unwrap_err().to_string();
-        assert!(why.contains("meta-1, meta-2, meta-3 hold none") && why.contains("1 nodes hold"), "{why}");
-        std::fs::create_dir_all(folder.path().join("meta-3/data/log")).unwrap();
+        let reason = check().unwrap_err().to_string();
+        assert!(
+            reason.contains("meta-1, meta-2, meta-3 hold none") && reason.contains("1 nodes hold"),
+            "{reason}"
+        );
+        std::fs::create_dir_all(dir.path().join("meta-3/data/log")).unwrap();
         check().unwrap();
     }
 }

@@ -14,7 +14,7 @@ pub struct RdmaEndpoints {
 
 impl RdmaEndpoints {
     /// As a gateway's configuration lists it.
-    pub fn listed(&self) -> Vec<String> {
+    pub fn to_config(&self) -> Vec<String> {
         vec![self.address.to_string(), self.socket.display().to_string()]
     }
 
@@ -39,12 +39,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_rise_and_sockets_have_the_gateways_names() {
+    fn ports_increment_and_sockets_are_named_after_gateways() {
         let names = ["gateway-1".to_owned(), "gateway-2".to_owned()];
         let first = "127.0.0.1:9100".parse().unwrap();
         assert_eq!(rdma_endpoints(None, &names, Path::new("/run")), []);
-        let places = rdma_endpoints(Some(first), &names, Path::new("/run"));
-        assert_eq!(places[1].listed(), ["127.0.0.1:9101", "/run/gateway-2.s3"]);
-        assert_eq!(places[0].endpoints(), "tcp:127.0.0.1:9100  shm:/run/gateway-1.s3");
+        let endpoints = rdma_endpoints(Some(first), &names, Path::new("/run"));
+        assert_eq!(endpoints[1].to_config(), ["127.0.0.1:9101", "/run/gateway-2.s3"]);
+        assert_eq!(endpoints[0].endpoints(), "tcp:127.0.0.1:9100  shm:/run/gateway-1.s3");
     }
 }

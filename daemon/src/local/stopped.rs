@@ -1,8 +1,8 @@
 //! The folder of a cluster of this machine while the cluster does not run: where its replicas and targets are.
 
 use crate::config::{self, Plan};
-use crate::files::OfPath;
-use crate::local::layout::{lock, meta_folder, target_folder};
+use crate::files::PathContext;
+use crate::local::layout::{lock, meta_dir, target_dir};
 use anyhow::{Result, bail};
 use std::fs::File;
 use std::net::SocketAddr;
@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use tenfour_metadata::restore::is_unfinished;
 
 /// Refuses to start a cluster of which only some replicas were put into their places.
-pub fn refuse_unfinished_restoration(root: &Path, replicas: usize) -> Result<()> {
-    if (1..=replicas as u64).any(|number| is_unfinished(&meta_folder(root, number))) {
+pub fn ensure_no_unfinished_restore(root: &Path, replicas: usize) -> Result<()> {
+    if (1..=replicas as u64).any(|number| is_unfinished(&meta_dir(root, number))) {
         bail!(
             "the restoration of the metadata was cut off: run `tenfour admin restore-metadata --data {}` again, or, if all replicas \
              are in their places, remove what is left of it (meta-*/data.restoring)",
@@ -31,19 +31,18 @@ pub struct StoppedCluster {
 impl StoppedCluster {
     /// Locks it.
     pub fn lock(root: &Path) -> Result<Self> {
-        let root = root.canonicalize().of(root)?;
+        let root = root.canonicalize().with_path(root)?;
         Ok(Self { plan: config::read(&root.join("cluster.toml"))?, _lock: lock(&root)?, root })
     }
 
     /// The metadata replicas: number, address, and folder of the data.
     pub fn replicas(&self) -> Vec<(u64, SocketAddr, PathBuf)> {
-        let place =
-            |(number, address): (u64, &SocketAddr)| (number, *address, meta_folder(&self.root, number));
+        let place = |(number, address): (u64, &SocketAddr)| (number, *address, meta_dir(&self.root, number));
         (1..).zip(&self.plan.metadata).map(place).collect()
     }
 
     /// The folders of all targets.
     pub fn targets(&self) -> Vec<PathBuf> {
-        self.plan.node_numbers().into_iter().map(|number| target_folder(&self.root, number)).collect()
+        self.plan.node_numbers().into_iter().map(|number| target_dir(&self.root, number)).collect()
     }
 }

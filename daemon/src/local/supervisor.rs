@@ -3,7 +3,7 @@
 //! A child tells that it is ready by a line on its standard output. Its standard input is a pipe that this process holds, so
 //! that it ends by itself when this process is gone, however that came about.
 
-use crate::files::{OfPath, free_bytes, write_private_text};
+use crate::files::{PathContext, free_bytes, write_private_text};
 use crate::process::READY_LINE;
 use anyhow::{Context, Result, bail};
 use std::ffi::OsString;
@@ -19,11 +19,11 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long an orderly stop may take before the child is killed.
-const STOP_DEADLINE: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 /// How much of a log's end is searched for the reason why a process ended.
 const LOG_TAIL_BYTES: u64 = 4096;
 /// The pause before a process that died is started again: doubled each time up to the second, back to the first after a minute of life.
-const RESTART_PAUSES: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
+const RESTART_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(10));
 
 /// Environment variable: a program that is started instead of each process, with the process's name and command line, and executes that itself.
 /// The test harness uses it to enter network namespaces and mount small disks.
@@ -31,7 +31,7 @@ const LAUNCHER: &str = "TENFOUR_LAUNCHER";
 
 /// What to run.
 #[derive(Clone, Debug)]
-pub struct Spec {
+pub struct ProcessSpec {
     /// Its name, for people.
     pub name: String,
     /// Arguments of this same binary.
@@ -41,7 +41,7 @@ pub struct Spec {
     /// Whether it is started again when it dies.
     pub restart: bool,
     /// A file that it is started with: written again, as it was at first, when somebody removed it together with its folder.
-    pub kept: Option<PathBuf>,
+    pub config_file: Option<PathBuf>,
 }
 
 /// How it stands.
@@ -63,7 +63,7 @@ enum State {
     },
 }
 
-enum Order {
+enum Control {
     Start,
     Kill(oneshot::Sender<()>),
     Stop(oneshot::Sender<()>),
@@ -74,20 +74,22 @@ pub struct Process {
     /// Its name.
     pub name: String,
     restart: bool,
-    orders: mpsc::Sender<Order>,
+    control: mpsc::Sender<Control>,
     state: watch::Receiver<State>,
 }
 
 impl Process {
     /// Starts it.
-    pub fn spawn(spec: Spec) -> Self {
-        let (orders, inbox) = mpsc::channel(8);
+    pub fn spawn(spec: ProcessSpec) -> Self {
+        let (control, inbox) = mpsc::channel(8);
         let (report, state) = watch::channel(State::Starting);
         let (name, restart) = (spec.name.clone(), spec.restart);
-        let kept =
-            spec.kept.clone().and_then(|path| std::fs::read_to_string(&path).ok().map(|text| (path, text)));
-        tokio::spawn(Supervisor { spec, kept, report }.run(inbox));
-        Self { name, restart, orders, state }
+        let config_file = spec
+            .config_file
+            .clone()
+            .and_then(|path| std::fs::read_to_string(&path).ok().map(|text| (path, text)));
+        tokio::spawn(Supervisor { spec, config_file, report }.run(inbox));
+        Self { name, restart, control, state }
     }
 
     /// Its process id while it serves.
@@ -108,7 +110,7 @@ impl Process {
                 match state.borrow_and_update().clone() {
                     State::Ready { pid } => return Ok(pid),
                     State::Died { reason } if !self.restart => bail!("{} ended: {reason}", self.name),
-                    State::Died { reason: told } => reason = Some(told),
+                    State::Died { reason: last_reason } => reason = Some(last_reason),
                     State::Starting | State::Stopped => {}
                 }
                 state.changed().await.with_context(|| format!("{}: its supervisor ended", self.name))?;
@@ -123,76 +125,76 @@ impl Process {
 
     /// SIGKILL, and it stays dead until it is started.
     pub async fn kill(&self) {
-        self.order(Order::Kill).await;
+        self.send_control(Control::Kill).await;
     }
 
     /// An orderly stop.
     pub async fn stop(&self) {
-        self.order(Order::Stop).await;
+        self.send_control(Control::Stop).await;
     }
 
     /// Starts it again after a kill or a stop.
     pub async fn start(&self) {
-        let _ = self.orders.send(Order::Start).await;
+        let _ = self.control.send(Control::Start).await;
     }
 
-    async fn order(&self, order: impl FnOnce(oneshot::Sender<()>) -> Order) {
+    async fn send_control(&self, make_control: impl FnOnce(oneshot::Sender<()>) -> Control) {
         let (done, wait) = oneshot::channel();
-        if self.orders.send(order(done)).await.is_ok() {
+        if self.control.send(make_control(done)).await.is_ok() {
             let _ = wait.await;
         }
     }
 }
 
 struct Supervisor {
-    spec: Spec,
-    kept: Option<(PathBuf, String)>,
+    spec: ProcessSpec,
+    config_file: Option<(PathBuf, String)>,
     report: watch::Sender<State>,
 }
 
-enum Ended {
-    ByOrder,
-    ByItself(String),
+enum ExitCause {
+    Requested,
+    Unexpected(String),
 }
 
 impl Supervisor {
-    async fn run(self, mut inbox: mpsc::Receiver<Order>) {
-        let mut pause = RESTART_PAUSES.0;
+    async fn run(self, mut inbox: mpsc::Receiver<Control>) {
+        let mut pause = RESTART_BACKOFF.0;
         loop {
-            let began = Instant::now();
+            let started = Instant::now();
             let ended = match self.launch() {
-                Ok((child, logged)) => self.watch(child, logged, &mut inbox).await,
-                Err(error) => Ended::ByItself(format!("{error:#}")),
+                Ok((child, log_offset)) => self.watch(child, log_offset, &mut inbox).await,
+                Err(error) => ExitCause::Unexpected(format!("{error:#}")),
             };
-            let again = match ended {
-                Ended::ByOrder => {
+            let restart_delay = match ended {
+                ExitCause::Requested => {
                     self.report.send_replace(State::Stopped);
                     false
                 }
-                Ended::ByItself(reason) => {
+                ExitCause::Unexpected(reason) => {
                     tracing::warn!(process = self.spec.name, reason, "a process ended");
                     self.report.send_replace(State::Died { reason });
                     self.spec.restart
                 }
             };
-            pause = if began.elapsed() > Duration::from_secs(60) { RESTART_PAUSES.0 } else { pause };
-            if !wait_for_start(&mut inbox, again.then_some(pause)).await {
+            pause = if started.elapsed() > Duration::from_secs(60) { RESTART_BACKOFF.0 } else { pause };
+            if !wait_for_start(&mut inbox, restart_delay.then_some(pause)).await {
                 return;
             }
-            pause = (pause * 2).min(RESTART_PAUSES.1);
+            pause = (pause * 2).min(RESTART_BACKOFF.1);
             self.report.send_replace(State::Starting);
         }
     }
 
     /// The process, and how long its log was before.
     fn launch(&self) -> Result<(Child, u64)> {
-        if let Some((path, text)) = self.kept.as_ref().filter(|(path, _)| !path.exists()) {
-            path.parent().map_or(Ok(()), std::fs::create_dir_all).of(path)?;
+        if let Some((path, text)) = self.config_file.as_ref().filter(|(path, _)| !path.exists()) {
+            path.parent().map_or(Ok(()), std::fs::create_dir_all).with_path(path)?;
             write_private_text(path, text)?;
         }
         let log = File::options().create(true).append(true).open(&self.spec.log);
         let log = log.with_context(|| format!("cannot open {}", self.spec.log.display()))?;
-        let logged = log.metadata().of(&self.spec.log)?.len();
+        let log_offset = log.metadata().with_path(&self.spec.log)?.len();
         let program = std::env::current_exe().context("cannot find this program's own file")?;
         let child = command(std::env::var_os(LAUNCHER), &self.spec.name, program)
             .args(&self.spec.arguments)
@@ -203,10 +205,15 @@ impl Supervisor {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot start {}", self.spec.name))?;
-        Ok((child, logged))
+        Ok((child, log_offset))
     }
 
-    async fn watch(&self, mut child: Child, logged: u64, inbox: &mut mpsc::Receiver<Order>) -> Ended {
+    async fn watch(
+        &self,
+        mut child: Child,
+        log_offset: u64,
+        inbox: &mut mpsc::Receiver<Control>,
+    ) -> ExitCause {
         let pid = child.id().unwrap_or(0);
         // Held here: waiting for a child that still has its standard input would close it.
         let mut stdin = child.stdin.take();
@@ -215,32 +222,32 @@ impl Supervisor {
             tokio::select! {
                 status = child.wait() => {
                     let how = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-                    return Ended::ByItself(format!("{how}; {}", last_line(&self.spec.log, logged)));
+                    return ExitCause::Unexpected(format!("{how}; {}", last_line(&self.spec.log, log_offset)));
                 }
                 line = next_line(&mut lines) => match line {
                     Some(line) if line == READY_LINE => { self.report.send_replace(State::Ready { pid }); }
                     Some(_) => {}
                     None => lines = None,
                 },
-                order = inbox.recv() => match order {
-                    Some(Order::Start) => {}
-                    Some(Order::Kill(done)) => {
+                send_control = inbox.recv() => match send_control {
+                    Some(Control::Start) => {}
+                    Some(Control::Kill(done)) => {
                         let _ = child.kill().await;
                         self.report.send_replace(State::Stopped);
                         let _ = done.send(());
-                        return Ended::ByOrder;
+                        return ExitCause::Requested;
                     }
-                    Some(Order::Stop(done)) => {
+                    Some(Control::Stop(done)) => {
                         drop(stdin.take());
-                        self.end(&mut child).await;
+                        self.wait_or_kill(&mut child).await;
                         self.report.send_replace(State::Stopped);
                         let _ = done.send(());
-                        return Ended::ByOrder;
+                        return ExitCause::Requested;
                     }
                     None => {
                         drop(stdin.take());
-                        self.end(&mut child).await;
-                        return Ended::ByOrder;
+                        self.wait_or_kill(&mut child).await;
+                        return ExitCause::Requested;
                     }
                 },
             }
@@ -248,10 +255,10 @@ impl Supervisor {
     }
 
     /// Waits for a child whose standard input was closed; kills it when that takes too long.
-    async fn end(&self, child: &mut Child) {
-        let patience = STOP_DEADLINE.scaled();
-        if timeout(patience, child.wait()).await.is_err() {
-            let (process, seconds) = (&self.spec.name, patience.as_secs());
+    async fn wait_or_kill(&self, child: &mut Child) {
+        let max_wait = STOP_TIMEOUT.scaled();
+        if timeout(max_wait, child.wait()).await.is_err() {
+            let (process, seconds) = (&self.spec.name, max_wait.as_secs());
             tracing::warn!(process, seconds, "a process did not end in time, and is killed");
             let _ = child.kill().await;
         }
@@ -275,7 +282,7 @@ async fn next_line<R: tokio::io::AsyncBufRead + Unpin>(
 }
 
 /// Waits for an order to start, or for the pause before a restart; `false` when nobody can order any more.
-async fn wait_for_start(inbox: &mut mpsc::Receiver<Order>, pause: Option<Duration>) -> bool {
+async fn wait_for_start(inbox: &mut mpsc::Receiver<Control>, pause: Option<Duration>) -> bool {
     let mut pause = pause;
     loop {
         let elapsed = async {
@@ -286,9 +293,9 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Order>, pause: Option<Duratio
         };
         tokio::select! {
             () = elapsed => return true,
-            order = inbox.recv() => match order {
-                Some(Order::Start) => return true,
-                Some(Order::Kill(done) | Order::Stop(done)) => {
+            send_control = inbox.recv() => match send_control {
+                Some(Control::Start) => return true,
+                Some(Control::Kill(done) | Control::Stop(done)) => {
                     pause = None;
                     let _ = done.send(());
                 }
@@ -299,23 +306,23 @@ async fn wait_for_start(inbox: &mut mpsc::Receiver<Order>, pause: Option<Duratio
 }
 
 /// The last line of the log, without the first `logged` bytes, which an earlier run wrote: most likely it says why the process ended.
-fn last_line(log: &Path, logged: u64) -> String {
-    let (tail, shown) = (tail(log, logged).unwrap_or_default(), log.display());
-    let said = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
+fn last_line(log: &Path, log_offset: u64) -> String {
+    let (tail, shown) = (tail(log, log_offset).unwrap_or_default(), log.display());
+    let summary = match tail.lines().rev().find(|line| !line.trim().is_empty()) {
         Some(line) => format!("{shown} ends with: {}", line.trim()),
         None => format!("it wrote nothing to {shown}"),
     };
     match free_bytes(log) {
-        Ok(free) if free < LOG_TAIL_BYTES => format!("{said}; the file system of {shown} is full"),
-        _ => said,
+        Ok(free) if free < LOG_TAIL_BYTES => format!("{summary}; the file system of {shown} is full"),
+        _ => summary,
     }
 }
 
-fn tail(log: &Path, logged: u64) -> std::io::Result<String> {
+fn tail(log: &Path, log_offset: u64) -> std::io::Result<String> {
     let mut file = File::open(log)?;
     let length = file.metadata()?.len();
     // A log that is shorter than it was has been truncated since.
-    let begin = if length < logged { 0 } else { logged };
+    let begin = if length < log_offset { 0 } else { log_offset };
     file.seek(SeekFrom::Start(length.saturating_sub(LOG_TAIL_BYTES).max(begin)))?;
     let mut tail = Vec::new();
     file.read_to_end(&mut tail)?;
@@ -327,14 +334,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_this_life_logged_is_its_reason() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = folder.path().join("log");
+    fn exit_reason_uses_only_this_runs_log() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = dir.path().join("log");
         std::fs::write(&log, "the network is down\n").unwrap();
         assert!(last_line(&log, 0).contains("ends with: the network is down"));
-        let logged = std::fs::metadata(&log).unwrap().len();
-        assert!(last_line(&log, logged).starts_with("it wrote nothing to"));
+        let log_offset = std::fs::metadata(&log).unwrap().len();
+        assert!(last_line(&log, log_offset).starts_with("it wrote nothing to"));
         std::fs::write(&log, "the network is down\nno such disk\n\n").unwrap();
-        assert!(last_line(&log, logged).contains("ends with: no such disk"));
+        assert!(last_line(&log, log_offset).contains("ends with: no such disk"));
     }
 }

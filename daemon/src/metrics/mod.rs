@@ -2,10 +2,10 @@
 //!
 //! `tenfour exporter` shows the whole cluster, a gateway with the option `metrics` itself.
 
-mod figures;
+mod latency;
 mod page;
 
-pub use page::Page;
+pub use page::MetricsPage;
 
 use crate::http_server::{self, text_reply};
 use hyper::StatusCode;
@@ -15,7 +15,7 @@ use tokio::net::TcpListener;
 const FORMAT: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// Shows the page to whoever asks, for as long as this is polled.
-pub async fn serve(listener: &TcpListener, page: impl AsyncFn() -> Page) {
+pub async fn serve(listener: &TcpListener, page: impl AsyncFn() -> MetricsPage) {
     let respond = async || {
         let mut response = text_reply(StatusCode::OK, page().await.into_text());
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(FORMAT));

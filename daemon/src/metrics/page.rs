@@ -17,7 +17,7 @@ use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_report::lifecycle::Lifecycle;
 use tenfour_report::model::Health;
 use tenfour_report::space::{SpaceUsage, object_bytes_left};
-use tenfour_report::usage::Held;
+use tenfour_report::usage::BucketUsageReport;
 use tenfour_report::verdict::{State, Verdict};
 
 pub(super) type Labels = Vec<(&'static str, String)>;
@@ -26,9 +26,9 @@ type Totals = Family<Labels, Counter<f64, AtomicU64>>;
 
 /// Metrics with their values of this moment.
 #[derive(Default)]
-pub struct Page(pub(super) Registry);
+pub struct MetricsPage(pub(super) Registry);
 
-impl Page {
+impl MetricsPage {
     /// As Prometheus reads it.
     pub fn into_text(self) -> String {
         let mut text = String::new();
@@ -59,10 +59,10 @@ impl Page {
     }
 
     /// Whether the metadata service does.
-    pub fn metadata_answers(&mut self, does: bool) {
+    pub fn metadata_up(&mut self, is_up: bool) {
         let help = "1 when the metadata service has answered this scrape; else there is nothing but what gateways count";
-        self.gauge("metadata_answers", help, f64::from(u8::from(does)));
-        if !does {
+        self.gauge("metadata_answers", help, f64::from(u8::from(is_up)));
+        if !is_up {
             self.health_state(State::Critical);
         }
     }
@@ -74,8 +74,8 @@ impl Page {
 
     /// All metrics that derive from the health model.
     pub fn health(&mut self, health: &Health) {
-        self.health_state(Verdict::of(health).state);
-        self.nodes(&health.status, &health.served);
+        self.health_state(Verdict::new(health).state);
+        self.nodes(&health.status, &health.effective_map);
         self.targets(&health.status);
         self.disks(&health.status);
         self.events(&health.events);
@@ -118,27 +118,28 @@ impl Page {
     }
 
     /// What buckets hold, by their names.
-    pub fn buckets(&mut self, buckets: &[Held]) {
-        let each = |value: fn(&Held) -> Option<u64>| {
-            let named =
-                |held: &Held| Some((vec![("bucket", held.bucket.name.to_string())], value(held)? as f64));
-            buckets.iter().filter_map(named).collect::<Vec<_>>()
+    pub fn buckets(&mut self, buckets: &[BucketUsageReport]) {
+        let each = |value: fn(&BucketUsageReport) -> Option<u64>| {
+            let labels_of = |usage: &BucketUsageReport| {
+                Some((vec![("bucket", usage.bucket.name.to_string())], value(usage)? as f64))
+            };
+            buckets.iter().filter_map(labels_of).collect::<Vec<_>>()
         };
         let help = "Objects in the bucket, with all versions and delete markers";
-        self.gauges("bucket_objects", help, each(|held| Some(held.used.objects)));
+        self.gauges("bucket_objects", help, each(|usage| Some(usage.used.objects)));
         let help = "Bytes of these, and of the parts of unfinished uploads";
-        self.gauges("bucket_bytes", help, each(|held| Some(held.used.bytes)));
+        self.gauges("bucket_bytes", help, each(|usage| Some(usage.used.bytes)));
         let help = "How many objects there may be, where the bucket has such a quota";
-        self.gauges("bucket_quota_objects", help, each(|held| held.quota.objects));
+        self.gauges("bucket_quota_objects", help, each(|usage| usage.quota.objects));
         let help = "How many bytes there may be, where the bucket has such a quota";
-        self.gauges("bucket_quota_bytes", help, each(|held| held.quota.bytes));
+        self.gauges("bucket_quota_bytes", help, each(|usage| usage.quota.bytes));
     }
 
     /// Of each metadata replica and group.
     pub fn flushes(&mut self, waits: &[FlushWait]) {
         let values = waits.iter().map(|wait| {
             let labels = vec![("replica", wait.replica.to_string()), ("group", wait.group.0.to_string())];
-            (labels, wait.waits.as_secs_f64())
+            (labels, wait.duration.as_secs_f64())
         });
         let help = "For how long a metadata replica has had rows to write out to a group's tables, and has written none; minutes: it has stopped, and \
                     its memory and disk fill up";
@@ -146,10 +147,10 @@ impl Page {
     }
 
     fn redundancy(&mut self, health: &Health) {
-        let Health { served, stripes, tolerance, .. } = health;
+        let Health { effective_map, stripes, tolerance, .. } = health;
         // Numbers can be compared, and a metric that is missing wakes nobody.
-        let or_none = |most: Option<usize>| most.map_or(-1.0, |most| most as f64);
-        if !served.groups.is_empty() {
+        let or_none = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
+        if !effective_map.groups.is_empty() {
             let help =
                 "How many more nodes may be lost, whichever they are; -1: some objects cannot be read now";
             self.gauge("nodes_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.nodes)));
@@ -160,20 +161,21 @@ impl Page {
         let help = "1 when all stripes were looked at that it takes to tell how many nodes may be lost; else it may be fewer";
         self.gauge("stripes_counted_all", help, f64::from(u8::from(stripes.complete)));
         let help = "How many more metadata replicas may be lost; -1: some metadata group is unavailable now";
-        self.gauge("metadata_replicas_that_may_be_lost", help, or_none(health.replicas_that_may_be_lost()));
-        self.gauge("placement_groups", "Placement groups", served.groups.len() as f64);
+        self.gauge("metadata_replicas_that_may_be_lost", help, or_none(health.tolerated_replica_failures()));
+        self.gauge("placement_groups", "Placement groups", effective_map.groups.len() as f64);
         let help = "Placement groups all of whose 14 targets are in service";
-        self.gauge("placement_groups_at_full_width", help, served.groups_at_full_width() as f64);
+        self.gauge("placement_groups_at_full_width", help, effective_map.groups_at_full_width() as f64);
         self.gauge(
             "slots_moving",
             "Slots whose shards are on their way to another target",
-            served.slots_moving() as f64,
+            effective_map.slots_moving() as f64,
         );
-        self.gauge("epoch", "Version of the cluster map", served.epoch.0 as f64);
+        self.gauge("epoch", "Version of the cluster map", effective_map.epoch.0 as f64);
     }
 
-    fn nodes(&mut self, status: &ClusterStatus, served: &ClusterMap) {
-        let nodes = || served.nodes.iter().map(|(id, node)| (vec![("node", id.0.to_string())], id, node));
+    fn nodes(&mut self, status: &ClusterStatus, effective_map: &ClusterMap) {
+        let nodes =
+            || effective_map.nodes.iter().map(|(id, node)| (vec![("node", id.0.to_string())], id, node));
         let up = nodes().map(|(mut labels, _, node)| {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
@@ -194,33 +196,34 @@ impl Page {
     }
 
     fn targets(&mut self, status: &ClusterStatus) {
-        let told = || {
-            let told = status.targets.iter();
-            told.flat_map(|(node, targets)| targets.iter().map(|target| (node.0, target))).map(
+        let reported = || {
+            let reported = status.targets.iter();
+            reported.flat_map(|(node, targets)| targets.iter().map(|target| (node.0, target))).map(
                 |(node, target)| {
                     (vec![("node", node.to_string()), ("target", target.target.0.to_string())], target)
                 },
             )
         };
-        let healthy = told().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
+        let healthy = reported().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
         self.gauges("target_healthy", "1 when the disk is in service", healthy);
-        let is_late =
+        let is_opening =
             |target| status.disks_out.values().flatten().any(|disk| disk.is_late && disk.target == target);
-        let late = told().map(|(labels, target)| (labels, f64::from(u8::from(is_late(target.target)))));
+        let opening =
+            reported().map(|(labels, target)| (labels, f64::from(u8::from(is_opening(target.target)))));
         let help =
             "1 while the disk is being opened or its index is rebuilt: it is in service when that is done";
-        self.gauges("target_late", help, late);
-        let used = told().map(|(labels, target)| (labels, target.used_bytes as f64));
+        self.gauges("target_late", help, opening);
+        let used = reported().map(|(labels, target)| (labels, target.used_bytes as f64));
         self.gauges("target_used_bytes", "Bytes that shards take on the disk", used);
-        let capacity = told().map(|(labels, target)| (labels, target.capacity_bytes as f64));
+        let capacity = reported().map(|(labels, target)| (labels, target.capacity_bytes as f64));
         self.gauges("target_capacity_bytes", "Bytes that shards may take on the disk in all", capacity);
-        let room = SpaceUsage::of_cluster(status);
+        let usage = SpaceUsage::for_cluster(status);
         let help = "Bytes that shards take on all disks that are given some";
-        self.gauge("space_used_bytes", help, room.used_bytes as f64);
+        self.gauge("space_used_bytes", help, usage.used_bytes as f64);
         self.gauge(
             "space_capacity_bytes",
             "Bytes that they may take there in all",
-            room.capacity_bytes as f64,
+            usage.capacity_bytes as f64,
         );
         let left = object_bytes_left(status);
         let help = "Bytes of objects that can still be stored before PUTs are refused";
@@ -233,11 +236,12 @@ impl Page {
     pub fn gateways(&mut self, gateways: &[(String, Counters)]) {
         let names = gateways.first().into_iter().flat_map(|(_, counters)| counters.keys());
         for name in names {
-            let of = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
+            let backlog = |counters: &Counters| counters.get(name).copied().unwrap_or(0) as f64;
             let values = |unit: f64| {
                 let values = gateways.iter();
-                values
-                    .map(move |(gateway, counters)| (vec![("gateway", gateway.clone())], of(counters) * unit))
+                values.map(move |(gateway, counters)| {
+                    (vec![("gateway", gateway.clone())], backlog(counters) * unit)
+                })
             };
             let help = "See `Counters` in api/ops/src/counters.rs";
             match name.strip_suffix("_nanos") {

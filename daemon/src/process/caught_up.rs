@@ -3,7 +3,7 @@
 use super::readiness::{NotReady, Readiness};
 use std::convert::Infallible;
 use std::time::Duration;
-use tenfour_metadata::restore::answering;
+use tenfour_metadata::restore::running_replicas;
 use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::time::sleep;
@@ -14,7 +14,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn monitor(config: &MetadataConfig, own: &HostPort, readiness: &Readiness) -> Infallible {
     let mut previous = None;
     loop {
-        let status = answering(config).await;
+        let status = running_replicas(config).await;
         readiness.set(match &status {
             Some(status) => check(status, previous.as_ref().unwrap_or(status), own),
             None => Err(NotReady::NoReplicas),
@@ -80,7 +80,7 @@ mod tests {
                 ReplicaStatus { replica: id, groups: vec![view(0, &[1, 2, 3]), view(1, index_voters)] },
             )
         };
-        MetadataStatus { replicas: applied.iter().map(replica).collect(), silent: Vec::new() }
+        MetadataStatus { replicas: applied.iter().map(replica).collect(), unreachable: Vec::new() }
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub fn check(name: &str) -> Result<()> {
     }
 }
 
-/// The codec of that name. A GPU that `auto` finds is used after [`Encoder::settle`].
+/// The codec of that name. A GPU that `auto` finds is used after [`Encoder::calibrate`].
 pub fn open(name: &str) -> Result<Encoder> {
     let cpu = tenfour_erasure::best;
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
@@ -44,8 +44,8 @@ fn by_name(name: &str) -> Result<Arc<dyn Codec>> {
     })
 }
 
-fn on_cpu(codec: Arc<dyn Codec>, why: &str) -> Encoder {
-    tracing::info!(codec = codec.name(), why, "encoding on the CPU");
+fn on_cpu(codec: Arc<dyn Codec>, reason: &str) -> Encoder {
+    tracing::info!(codec = codec.name(), why = reason, "encoding on the CPU");
     Encoder { codec, gpu: None }
 }
 
@@ -57,7 +57,7 @@ impl Encoder {
 
     /// Once the gateway has its memory: lets the GPU read it where it is, and measures both sides. Under a second. A GPU that is never used
     /// is let go of: others may want it.
-    pub fn settle(&mut self, gateway: &Gateway) {
+    pub fn calibrate(&mut self, gateway: &Gateway) {
         let Some(gpu) = &self.gpu else { return };
         let pool = gateway.pool().clone();
         let addresses = pool.addresses();
@@ -81,9 +81,9 @@ impl Encoder {
     }
 
     /// What the GPU's counters are, where there is one.
-    pub fn counted(&self) -> impl Iterator<Item = (String, u64)> {
-        let counted = self.gpu.iter().flat_map(Gpu::counted);
-        counted.map(|(name, value)| (name.to_owned(), value))
+    pub fn counters(&self) -> impl Iterator<Item = (String, u64)> {
+        let counters = self.gpu.iter().flat_map(Gpu::counted);
+        counters.map(|(name, value)| (name.to_owned(), value))
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_taken_or_answered() {
+    fn codec_names_are_validated() {
         for name in ["auto", "cpu", "scalar"] {
             check(name).unwrap();
         }
@@ -104,12 +104,12 @@ mod tests {
 
     /// On a machine with a GPU it is one, and elsewhere the error says what was looked for.
     #[test]
-    fn a_gpu_is_there_or_what_was_looked_for_is_named() {
-        let is_there = Gpu::look().is_ok();
-        assert_eq!(check("gpu").is_ok(), is_there);
+    fn gpu_opens_or_error_names_what_is_missing() {
+        let has_gpu = Gpu::look().is_ok();
+        assert_eq!(check("gpu").is_ok(), has_gpu);
         if let Err(error) = check("gpu") {
-            let told = format!("{error:#}");
-            assert!(tenfour_gpu::LOOKED_FOR.iter().all(|library| told.contains(library)), "{told}");
+            let message = format!("{error:#}");
+            assert!(tenfour_gpu::LOOKED_FOR.iter().all(|library| message.contains(library)), "{message}");
             assert!(open("gpu").is_err() && open("auto").is_ok());
         }
     }

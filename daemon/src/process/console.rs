@@ -1,7 +1,7 @@
 //! The console of a gateway: a listener of its own, with pages beside S3.
 
 use crate::config::{GatewayFile, SignInSection};
-use crate::hosts::to_listen;
+use crate::hosts::listen_address;
 use anyhow::{Context, Result};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::time::sleep;
 /// People's browsers take a few connections each.
 const CONNECTIONS_MAX: usize = 256;
 /// While its port is in use, it is tried again so often.
-const TRIED_EVERY: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// How the console is served, where it is wanted: as S3 is at `s3`, but for its port. Hosts name no buckets there.
 pub fn config(
@@ -29,7 +29,7 @@ pub fn config(
     let Some(listen) = &file.console else { return Ok(None) };
     let sign_in = file.sign_in.iter().map(SignInSection::config).collect::<Result<_>>()?;
     let http = HttpConfig {
-        listen: to_listen(listen).context("console")?,
+        listen: listen_address(listen).context("console")?,
         domain: None,
         connections_max: CONNECTIONS_MAX,
         tokens: TokenConfig::default(),
@@ -48,23 +48,23 @@ pub async fn serve(
     let Some((config, admin)) = config else { return };
     let config = config.with_counters(gateway.counters());
     let mut shutdown = Box::pin(shutdown);
-    let mut is_told = false;
-    let door = loop {
+    let mut has_logged = false;
+    let listener = loop {
         match Server::bind(Arc::new(gateway.clone()), config.clone(), &admin).await {
-            Ok(door) => break door,
-            Err(error) if !is_told => {
+            Ok(listener) => break listener,
+            Err(error) if !has_logged => {
                 tracing::error!("the console is not served: {error}; it is tried again every few seconds");
-                is_told = true;
+                has_logged = true;
             }
             Err(_) => {}
         }
         tokio::select! {
             () = &mut shutdown => return,
-            () = sleep(TRIED_EVERY.scaled()) => {}
+            () = sleep(RETRY_INTERVAL.scaled()) => {}
         }
     };
-    tracing::info!("the console is at {}", url(door.local_addr(), config.tls.is_some()));
-    door.run(shutdown).await;
+    tracing::info!("the console is at {}", url(listener.local_addr(), config.tls.is_some()));
+    listener.run(shutdown).await;
 }
 
 /// What a browser is told.

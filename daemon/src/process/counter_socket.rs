@@ -16,11 +16,11 @@ use tokio::net::UnixListener;
 use tokio::time::timeout;
 
 /// A reader takes so long, or is hung up on.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// After a failed `accept(2)`, so long until the next.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// How often the counters are logged, when they have changed.
-const LOG_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A socket that is taken away when it is dropped.
 pub struct CounterSocket {
@@ -44,15 +44,15 @@ impl CounterSocket {
     }
 
     /// Answers one reader after the other, for ever.
-    pub async fn serve<T: Serialize>(&self, counted: impl Fn() -> T) {
+    pub async fn serve<T: Serialize>(&self, snapshot: impl Fn() -> T) {
         loop {
             let Ok((mut reader, _)) = self.listener.accept().await else {
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
                 continue;
             };
-            let text = serde_json::to_vec(&counted()).unwrap_or_default();
+            let text = serde_json::to_vec(&snapshot()).unwrap_or_default();
             // A reader that does not read is its own loss.
-            let _ = timeout(READ_WITHIN.scaled(), reader.write_all(&text)).await;
+            let _ = timeout(READ_TIMEOUT.scaled(), reader.write_all(&text)).await;
         }
     }
 }
@@ -65,18 +65,18 @@ impl Drop for CounterSocket {
 }
 
 /// Logs what the counters have become, for ever.
-pub async fn log(counted: impl Fn() -> Counters) {
+pub async fn log(snapshot: impl Fn() -> Counters) {
     let mut logged = Counters::new();
     loop {
-        tokio::time::sleep(LOG_EVERY).await;
-        let all = counted();
+        tokio::time::sleep(LOG_INTERVAL).await;
+        let all = snapshot();
         if all != logged {
-            let told: Vec<String> = all
+            let entries: Vec<String> = all
                 .iter()
                 .filter(|(_, value)| **value > 0)
                 .map(|(name, value)| format!("{name}={value}"))
                 .collect();
-            tracing::info!(counters = told.join(" "), "counters since the start");
+            tracing::info!(counters = entries.join(" "), "counters since the start");
             logged = all;
         }
     }

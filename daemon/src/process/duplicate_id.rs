@@ -8,24 +8,24 @@ use futures::future::join_all;
 use std::net::{IpAddr, TcpListener};
 use tenfour_node::store::superblock_of;
 use tenfour_placement::{ClusterMap, TargetState};
-use tenfour_rdma::{Advertised, Endpoint, ListenAt};
+use tenfour_rdma::{Advertised, Endpoint, ListenEndpoint};
 use tenfour_types::{NodeId, TargetId};
 
 /// Refuses to make new targets for a node that the cluster knows at other addresses, and with disks of which none is here. One that only waits for
 /// its disks may do so.
-pub async fn refuse_copied(file: &NodeFile, map: &ClusterMap, listen: &[ListenAt]) -> Result<()> {
+pub async fn reject_duplicate_id(file: &NodeFile, map: &ClusterMap, listen: &[ListenEndpoint]) -> Result<()> {
     let (id, cluster) = (NodeId(file.id), file.cluster.cluster_id()?);
     let Some(known) = map.nodes.get(&id) else { return Ok(()) };
     let known = known.endpoints.iter().filter_map(|text| Some(text.parse::<Advertised>().ok()?.endpoint));
     let known = addresses(known).await;
-    let here = addresses(listen.iter().map(|at| at.endpoint.clone())).await;
-    if known.is_empty() || here.is_empty() || here.iter().any(|address| known.contains(address)) {
+    let local = addresses(listen.iter().map(|at| at.endpoint.clone())).await;
+    if known.is_empty() || local.is_empty() || local.iter().any(|address| known.contains(address)) {
         return Ok(());
     }
     // `tenfour up` may be given other addresses of its one machine.
-    let is_here = known.iter().any(|address| TcpListener::bind((*address, 0)).is_ok());
+    let is_local = known.iter().any(|address| TcpListener::bind((*address, 0)).is_ok());
     let is_new = |section: &TargetSection| {
-        section.replace_lost && !is_here || !map.targets.contains_key(&TargetId(section.id))
+        section.replace_lost && !is_local || !map.targets.contains_key(&TargetId(section.id))
     };
     let is_known = |section: &TargetSection| match superblock_of(&section.folder) {
         Ok(Some(found)) => found.cluster == cluster && map.node_of(found.target) == Some(id),

@@ -4,21 +4,21 @@
 //! given back however the process ends in order, also when it was asked to while it started.
 
 use super::codec::{self, Encoder};
-use super::showing::Showing;
+use super::monitoring::MonitoringEndpoints;
 use super::waiting::connect_when_ready;
 use super::{
-    ProcessArguments, Shutdown, ShutdownSignals, allow_descriptors, announce_ready, console, logging,
+    ProcessArguments, Shutdown, ShutdownSignals, announce_ready, console, logging, raise_descriptor_limit,
     replicas,
 };
 use crate::config::{EventsSection, GatewayFile, ProxiesSection, defaults, master_keys, services};
-use crate::connect::{READY_DEADLINE, connect_scope_within};
-use crate::hosts::{parse_ip, to_listen, to_listen_for_others};
+use crate::connect::{READY_TIMEOUT, connect_scope_within};
+use crate::hosts::{cluster_listen_address, listen_address, parse_ip};
 use anyhow::{Context, Result, bail};
 use std::sync::Arc;
 use std::time::Duration;
 use tenfour_admin::AdminConfig;
 use tenfour_api_rdma::token::TokenConfig;
-use tenfour_api_rdma::{DOOR_BYTES_MIN, RdmaConfig, RdmaServer};
+use tenfour_api_rdma::{CLIENT_MEMORY_BYTES_MIN, RdmaConfig, RdmaServer};
 use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_metadata_client::ConfigScope;
@@ -29,7 +29,7 @@ use tenfour_ops::trace::Tracer;
 use tenfour_outbound::events::EventsConfig;
 use tenfour_rdma::{Endpoint, Fabric, Provider};
 use tenfour_report::units::Period;
-use tenfour_s3::{Entrance, HttpConfig, Server, SigV2};
+use tenfour_s3::{HttpConfig, ListenSocket, Server, SigV2};
 use tenfour_types::{HostPort, Scaled};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -37,20 +37,20 @@ use tokio::time::sleep;
 /// A day of lifecycle rules is no shorter.
 const LIFECYCLE_DAY_MIN: Duration = Duration::from_secs(1);
 /// Each time makes an object for each bucket that is logged.
-const BUCKET_LOGS_EVERY_MIN: Duration = Duration::from_secs(1);
+const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Of core(5): the headers of programs and libraries, and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 /// What is said to those who come too early.
-const STARTING: &str = "the gateway starts, and needs the metadata service for it; its log says more";
+const STARTING_MESSAGE: &str = "the gateway starts, and needs the metadata service for it; its log says more";
 
 /// Serves until it is asked to end.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let (path, mut file) = arguments.file::<GatewayFile>()?;
-    logging::follow(&arguments, &file)?;
+    logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&path);
-    file.cluster.set_for_process();
-    allow_descriptors(file.connections_max);
-    keep_out_of_core_dumps();
+    file.cluster.apply_to_process();
+    raise_descriptor_limit(file.connections_max);
+    exclude_memory_from_core_dumps();
     let mut signals = ShutdownSignals::listen(arguments.end_with_stdin)?;
     let mut encoder = codec::open(&file.codec)?;
     let (config, http) = (gateway_config(&file, &encoder)?, http_config(&file)?);
@@ -58,22 +58,29 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
     let audit = audit_log(&file)?;
     let tracer = tracer(&file)?;
     let http = HttpConfig { audit: audit.clone(), tracer: tracer.clone(), ..http };
-    let entrance = Entrance::open(&http).await?;
+    let entrance = ListenSocket::bind(&http).await?;
     let console = console::config(&file, &http, &admin, entrance.local_addr().port())?;
-    let showing = Showing::open(&file, name(&file)).await?;
+    let metrics_endpoints = MonitoringEndpoints::open(&file, name(&file)).await?;
     let gateway = tokio::select! {
         started = start(&file, config, &mut signals) => started?,
-        () = entrance.put_off(STARTING) => None,
+        () = entrance.serve_not_ready(STARTING_MESSAGE) => None,
     };
     let Some(gateway) = gateway else { return Ok(()) };
-    tokio::spawn(replicas::note(path, file.cluster.id.clone(), gateway.metadata().replicas()));
-    encoder.settle(&gateway);
-    gateway.keys().warn();
-    let doors = open(&file, entrance, http, &admin, &gateway).await;
-    let served = match doors {
-        Ok(doors) => {
-            serve(&file, (doors, console), &showing, (&gateway, &audit, &tracer), &encoder, &mut signals)
-                .await;
+    tokio::spawn(replicas::record_addresses(path, file.cluster.id.clone(), gateway.metadata().replicas()));
+    encoder.calibrate(&gateway);
+    gateway.keys().log_master_key_problems();
+    let listeners = open_listeners(&file, entrance, http, &admin, &gateway).await;
+    let served = match listeners {
+        Ok(listeners) => {
+            serve(
+                &file,
+                (listeners, console),
+                &metrics_endpoints,
+                (&gateway, &audit, &tracer),
+                &encoder,
+                &mut signals,
+            )
+            .await;
             audit.close().await;
             Ok(())
         }
@@ -85,7 +92,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
 
 /// Leaves the memory of this process, in which keys and objects lie, out of core dumps: those say which threads there were, and where they stood.
 /// What is done with a key leaves traces of it on stacks and in the memory of libraries, so that marking single pages would not be enough.
-fn keep_out_of_core_dumps() {
+fn exclude_memory_from_core_dumps() {
     if let Err(error) = std::fs::write("/proc/self/coredump_filter", CORE_DUMP_WITHOUT_MEMORY) {
         tracing::warn!(%error, "core dumps of this process would hold encryption keys");
     }
@@ -98,19 +105,19 @@ async fn start(
     signals: &mut ShutdownSignals,
 ) -> Result<Option<Gateway>> {
     let connect =
-        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_DEADLINE.scaled()).await;
+        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await;
     tokio::select! {
         _ = signals.recv() => return Ok(None),
         metadata = connect_when_ready(connect) => drop(metadata?),
     }
     let mut starting = tokio::spawn(Gateway::start(config));
-    let (started, is_asked) = tokio::select! {
+    let (started, is_shutdown_requested) = tokio::select! {
         started = &mut starting => (started, false),
         // It may have its lease by now.
         _ = signals.recv() => ((&mut starting).await, true),
     };
     match started?.context("the gateway cannot start") {
-        Ok(gateway) if is_asked => {
+        Ok(gateway) if is_shutdown_requested => {
             gateway.shutdown().await;
             Ok(None)
         }
@@ -119,48 +126,48 @@ async fn start(
 }
 
 /// Where clients are served.
-struct Doors {
+struct Listeners {
     http: Server,
     rdma: Option<RdmaServer>,
 }
 
-async fn open(
+async fn open_listeners(
     file: &GatewayFile,
-    entrance: Entrance,
+    entrance: ListenSocket,
     http: HttpConfig,
     admin: &AdminConfig,
     gateway: &Gateway,
-) -> Result<Doors> {
+) -> Result<Listeners> {
     // Parse all users now, so that the first requests do not wait for it.
     directory(&gateway.metadata().config());
     let audit = http.audit.clone();
     let requests = gateway.counters().requests.clone();
     let backend = Arc::new(gateway.clone());
-    let http = Server::at(entrance, backend.clone(), http.with_counters(gateway.counters()), admin)?;
+    let http = Server::with_socket(entrance, backend.clone(), http.with_counters(gateway.counters()), admin)?;
     let rdma = match rdma_config(file)? {
         Some(config) => Some(RdmaServer::bind(backend, RdmaConfig { audit, requests, ..config }).await?),
         None => None,
     };
-    Ok(Doors { http, rdma })
+    Ok(Listeners { http, rdma })
 }
 
 /// Serves until the process is asked to end, and what runs then is finished.
 async fn serve(
     file: &GatewayFile,
-    (Doors { http, rdma }, console): (Doors, Option<(HttpConfig, AdminConfig)>),
-    showing: &Showing,
+    (Listeners { http, rdma }, console): (Listeners, Option<(HttpConfig, AdminConfig)>),
+    metrics_endpoints: &MonitoringEndpoints,
     (gateway, audit, tracer): (&Gateway, &AuditLog, &Tracer),
     encoder: &Encoder,
     signals: &mut ShutdownSignals,
 ) {
     let every = file.metadata_backup_every.0;
-    let backups = gateway.keep_backups(every, file.metadata_backups_kept.0);
-    let repacker = gateway.keep_repacking(every);
-    let lifecycle = gateway.keep_lifecycle();
+    let backups = gateway.schedule_backups(every, file.metadata_backups_kept.0);
+    let repacker = gateway.start_repacking(every);
+    let lifecycle = gateway.start_lifecycle();
     let events = gateway.deliver_events();
     let counted = &|| {
-        let counted = gateway.counters().all().into_iter().chain(gateway.keys().counted());
-        counted.chain(encoder.counted()).chain(audit.counted()).chain(tracer.counted()).collect()
+        let counted = gateway.counters().all().into_iter().chain(gateway.keys().master_key_metrics());
+        counted.chain(encoder.counters()).chain(audit.counters()).chain(tracer.metrics()).collect()
     };
     announce_ready();
     let (stop, stopped) = watch::channel(false);
@@ -171,8 +178,8 @@ async fn serve(
     let (by_http, by_rdma, by_console) = (until_stopped(), until_stopped(), until_stopped());
     let until_shutdown = async {
         tokio::select! {
-            () = drained(gateway, file.drain.0, signals) => {}
-            () = showing.run(gateway, counted) => {}
+            () = wait_for_drain(gateway, file.drain.0, signals) => {}
+            () = metrics_endpoints.run(gateway, counted) => {}
         }
         let _ = stop.send(true);
     };
@@ -191,10 +198,10 @@ async fn serve(
 }
 
 /// Resolves when the gateway is to end: after SIGTERM, not before load balancers had the time to turn away, or it is asked again.
-async fn drained(gateway: &Gateway, drain: Duration, signals: &mut ShutdownSignals) {
-    let how = signals.recv().await;
-    gateway.turn_away();
-    if how == Shutdown::Immediate || drain.is_zero() {
+async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut ShutdownSignals) {
+    let signal = signals.recv().await;
+    gateway.start_draining();
+    if signal == Shutdown::Immediate || drain.is_zero() {
         return;
     }
     tracing::info!(?drain, "the gateway is not ready any more, and serves on for so long before it ends");
@@ -224,7 +231,7 @@ fn audit_log(file: &GatewayFile) -> Result<AuditLog> {
         Some(section) => AuditLog::open(section.config()?)?,
         None => AuditLog::default(),
     };
-    Ok(if file.console.is_some() { log.remembering() } else { log })
+    Ok(if file.console.is_some() { log.with_recent() } else { log })
 }
 
 fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig> {
@@ -293,7 +300,7 @@ fn token_bytes(file: &GatewayFile) -> Result<usize> {
     if file.rdma_listen.is_empty() || bytes == 0 || Provider::Verbs.available().is_err() {
         return Ok(0);
     }
-    if bytes + DOOR_BYTES_MIN > file.rdma_memory.as_usize() {
+    if bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
             "rdma_token_memory is a part of rdma_memory, of which 16 MiB or more are left to the native protocol: raise rdma_memory, or lower \
              rdma_token_memory (0 turns it off)"
@@ -308,11 +315,11 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
         return Ok(TokenConfig::default());
     }
     token_bytes(file)?;
-    let places = Fabric::Auto.endpoints(&file.rdma_listen).context("rdma_listen")?;
-    let listened = places.iter().find_map(|place| match &place.endpoint {
+    let endpoints = Fabric::Auto.endpoints(&file.rdma_listen).context("rdma_listen")?;
+    let listened = endpoints.iter().find_map(|place| match &place.endpoint {
         Endpoint::Verbs(address) if !address.ip().is_unspecified() => Some(address.ip()),
         Endpoint::VerbsHost(name) => {
-            to_listen(&HostPort::Name(name.clone())).ok().map(|address| address.ip())
+            listen_address(&HostPort::Name(name.clone())).ok().map(|address| address.ip())
         }
         _ => None,
     });
@@ -326,7 +333,7 @@ fn token_config(file: &GatewayFile) -> Result<TokenConfig> {
 
 fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
     Ok(HttpConfig {
-        listen: to_listen_for_others(&file.listen).context("listen")?,
+        listen: cluster_listen_address(&file.listen).context("listen")?,
         region: file.region.clone(),
         domain: file.domain.clone(),
         sigv2: match file.sigv2.as_str() {
@@ -339,7 +346,7 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
         tls: file.tls.clone(),
         proxies: file.proxies.as_ref().map(ProxiesSection::proxies).transpose()?.unwrap_or_default(),
         tokens: token_config(file)?,
-        bucket_logs_every: bucket_logs_every(file.bucket_logs_every)?,
+        bucket_log_interval: bucket_logs_every(file.bucket_logs_every)?,
         ..HttpConfig::default()
     })
 }
@@ -353,7 +360,7 @@ fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
 }
 
 fn bucket_logs_every(period: Period) -> Result<Duration> {
-    if period.0 < BUCKET_LOGS_EVERY_MIN {
+    if period.0 < BUCKET_LOGS_INTERVAL_MIN {
         bail!("bucket_logs_every = {period}: it is 1s or more");
     }
     Ok(period.0)

@@ -10,17 +10,20 @@ use std::io::IsTerminal;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Logs as the file says from now on, and follows what becomes of it.
-pub(super) fn follow<T: ProcessFile + LogOptions>(arguments: &ProcessArguments, file: &T) -> Result<()> {
-    log::change(file.log_level(), file.log_format())?;
+pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
+    arguments: &ProcessArguments,
+    file: &T,
+) -> Result<()> {
+    log::reconfigure(file.log_level(), file.log_format())?;
     // Whoever has started it in a terminal wants it to end with that.
     if std::io::stdin().is_terminal() {
         return Ok(());
     }
-    let (mut told, arguments) = (signal(SignalKind::hangup())?, arguments.clone());
+    let (mut hangups, arguments) = (signal(SignalKind::hangup())?, arguments.clone());
     tokio::spawn(async move {
-        while told.recv().await.is_some() {
+        while hangups.recv().await.is_some() {
             let changed = arguments.file::<T>().and_then(|(path, file)| {
-                log::change(file.log_level(), file.log_format())?;
+                log::reconfigure(file.log_level(), file.log_format())?;
                 Ok((path, file.log_level().unwrap_or_default().to_owned()))
             });
             match changed {

@@ -2,11 +2,11 @@
 
 use super::readiness::{NotReady, Readiness};
 use super::{
-    ProcessArguments, allow_descriptors, announce_ready, caught_up, logging, replicas, shutdown_signal,
+    ProcessArguments, announce_ready, caught_up, logging, raise_descriptor_limit, replicas, shutdown_signal,
 };
 use crate::config::{self, Credentials, MetaFile};
-use crate::hosts::to_listen_for_others;
-use crate::joining::hand_out;
+use crate::hosts::cluster_listen_address;
+use crate::joining::join_handler;
 use crate::mounts::require_mounted;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use tenfour_metadata::{MetadataServer, MetadataServerConfig, index_groups};
 use tenfour_metadata_client::MetadataConfig;
 use tenfour_metadata_client::api::User;
 use tenfour_metadata_client::api::cluster::INDEX_GROUPS_MAX;
-use tenfour_metadata_client::folder::create_private;
+use tenfour_metadata_client::dir::create_private;
 use tenfour_types::HostPort;
 
 /// Descriptors of a group that indexes objects: its store keeps up to 900 files open.
@@ -47,45 +47,45 @@ async fn run_replica(
     mut file: MetaFile,
     readiness: &Readiness,
 ) -> Result<()> {
-    logging::follow(&arguments, &file)?;
-    file.cluster.set_for_process();
-    allow_descriptors(descriptors(&file));
+    logging::reload_on_sighup(&arguments, &file)?;
+    file.cluster.apply_to_process();
+    raise_descriptor_limit(descriptors(&file));
     if is_vacant(&file.folder).unwrap_or(false) {
         require_mounted(&file.folder)?;
     }
     if let Err(error) = create_private(&file.folder) {
-        let folder = file.folder.display();
-        tracing::warn!(%folder, %error, "others may be able to read the folder, and users' secret keys in it");
+        let dir = file.folder.display();
+        tracing::warn!(folder = %dir, %error, "others may be able to read the folder, and users' secret keys in it");
     }
-    let notes = founding_notes(&path, &file.folder);
+    let markers = bootstrap_markers(&path, &file.folder);
     // Whoever founded the cluster need not keep the file, nor take `bootstrap` out.
-    let may_found = file.bootstrap && !notes.iter().any(|note| note.exists());
-    let mut config = server_config(&file, may_found)?;
-    config.founding_notes = notes.into();
-    config.learned = config::known_replicas(&path, &file.cluster.id);
-    config.hand_out = Some(hand_out(path.clone(), file.clone()));
+    let may_bootstrap = file.bootstrap && !markers.iter().any(|marker| marker.exists());
+    let mut config = server_config(&file, may_bootstrap)?;
+    config.bootstrap_markers = markers.into();
+    config.discovered_peers = config::known_replicas(&path, &file.cluster.id);
+    config.join_handler = Some(join_handler(path.clone(), file.clone()));
     let peers = MetadataConfig::new(
         config.cluster,
         config.cluster_key.clone(),
         config.peers.values().cloned().collect(),
     );
-    let mut ending = pin!(shutdown_signal(arguments.end_with_stdin));
+    let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
     // It may wait for others for as long as they are away.
     let server = tokio::select! {
-        asked = ending.as_mut() => return asked,
+        result = shutdown.as_mut() => return result,
         server = MetadataServer::start(config) => server.context("the metadata replica cannot start")?,
     };
     announce_ready();
-    let own = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
+    let own_address = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
     if let Some(old) = file.replaces {
         file.cluster.add_known_replicas(&path);
-        tokio::spawn(replicas::take_place(file.cluster.clone(), own.clone(), old));
+        tokio::spawn(replicas::replace_with_retries(file.cluster.clone(), own_address.clone(), old));
     }
     let fatal = tokio::select! {
-        asked = ending => { asked?; None }
+        result = shutdown => { result?; None }
         reason = server.fatal() => Some(reason),
-        never = replicas::note_of(&server, &path, &file.cluster.id) => match never {},
-        never = caught_up::monitor(&peers, own, readiness), if file.ready_listen.is_some() => match never {},
+        never = replicas::record_addresses_from_server(&server, &path, &file.cluster.id) => match never {},
+        never = caught_up::monitor(&peers, own_address, readiness), if file.ready_listen.is_some() => match never {},
     };
     readiness.set(Err(NotReady::Stopping));
     server.shutdown().await;
@@ -93,15 +93,15 @@ async fn run_replica(
 }
 
 /// Where the replica with this configuration file and folder notes that the cluster was founded: beside each.
-pub fn founding_notes(config: &Path, folder: &Path) -> [PathBuf; 2] {
-    [config, folder].map(|place| {
+pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
+    [config, dir].map(|place| {
         let mut name = place.file_name().unwrap_or_default().to_owned();
         name.push(".founded");
         place.with_file_name(name)
     })
 }
 
-fn server_config(file: &MetaFile, may_found: bool) -> Result<MetadataServerConfig> {
+fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerConfig> {
     let number = |(number, address): (&String, &HostPort)| {
         let number =
             number.parse::<u64>().with_context(|| format!("peers: {number:?} is not a replica's number"))?;
@@ -114,11 +114,11 @@ fn server_config(file: &MetaFile, may_found: bool) -> Result<MetadataServerConfi
             file.node_down_after_ms
         );
     }
-    let credentials = file.credentials_file.as_ref().filter(|_| may_found);
+    let credentials = file.credentials_file.as_ref().filter(|_| may_bootstrap);
     let root_user = credentials.map(|path| config::read::<Credentials>(path)).transpose()?;
     let peers = file.peers.iter().map(number).collect::<Result<BTreeMap<_, _>>>()?;
     let (cluster, key) = (file.cluster.cluster_id()?, file.cluster.cluster_key()?);
-    let listen = to_listen_for_others(&file.listen).context("listen")?;
+    let listen = cluster_listen_address(&file.listen).context("listen")?;
     Ok(MetadataServerConfig {
         index_groups: file.index_groups,
         bootstrap: file.bootstrap,
@@ -132,14 +132,14 @@ fn server_config(file: &MetaFile, may_found: bool) -> Result<MetadataServerConfi
         }),
         node_suspect_after: suspect_after(file),
         node_down_after: Duration::from_millis(file.node_down_after_ms),
-        node_out_after: unless_never(file.node_out_after_ms),
-        gateway_out_after: unless_never(file.gateway_out_after_ms),
+        node_out_after: optional_duration(file.node_out_after_ms),
+        gateway_out_after: optional_duration(file.gateway_out_after_ms),
         log_archive_bytes: file.log_archive.0,
         ..MetadataServerConfig::new(file.id, cluster, key, peers, listen, file.folder.clone())
     })
 }
 
-fn unless_never(after_ms: u64) -> Option<Duration> {
+fn optional_duration(after_ms: u64) -> Option<Duration> {
     (after_ms > 0).then(|| Duration::from_millis(after_ms))
 }
 
@@ -153,13 +153,13 @@ mod tests {
     use super::*;
 
     /// Of a replica in this folder, beside which its key is.
-    fn file(folder: &Path) -> MetaFile {
-        let key = folder.with_extension("key");
+    fn file(dir: &Path) -> MetaFile {
+        let key = dir.with_extension("key");
         crate::files::write_private_text(&key, &"5e".repeat(32)).unwrap();
         let text = format!(
             "id = 1\nlisten = '127.0.0.1:9101'\nfolder = '{}'\ncredentials_file = '/nowhere'\npeers = {{}}\n\
              [cluster]\nid = '{}'\nkey_file = '{}'\nmetadata = []\n",
-            folder.display(),
+            dir.display(),
             "00".repeat(16),
             key.display()
         );
@@ -167,9 +167,9 @@ mod tests {
     }
 
     #[test]
-    fn groups_that_came_by_splits_open_files_too() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = file(&folder.path().join("meta"));
+    fn descriptor_count_includes_split_groups() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = file(&dir.path().join("meta"));
         assert_eq!(descriptors(&file), 3 * DESCRIPTORS_PER_GROUP, "two, and room for a split");
         for group in 1..=7 {
             std::fs::create_dir_all(file.folder.join(format!("group-{group}"))).unwrap();
@@ -181,9 +181,9 @@ mod tests {
     }
 
     #[test]
-    fn the_root_users_keys_are_read_by_who_founds_the_cluster_alone() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut file = file(&folder.path().join("meta"));
+    fn root_credentials_are_read_only_for_bootstrap() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut file = file(&dir.path().join("meta"));
         file.bootstrap = true;
         server_config(&file, false).unwrap();
         assert!(server_config(&file, true).err().unwrap().to_string().contains("/nowhere"));

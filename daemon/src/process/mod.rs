@@ -4,24 +4,24 @@ mod caught_up;
 pub mod codec;
 pub mod console;
 mod counter_socket;
-pub mod departed;
 mod duplicate_id;
 pub mod gateway;
 mod logging;
 pub mod meta;
+mod monitoring;
 pub mod node;
 mod readiness;
 mod registration;
+pub mod removed;
 mod replicas;
-mod showing;
 mod targets;
 mod unconfigured_targets;
 mod waiting;
 mod without_metadata;
 
-pub use targets::room_for;
+pub use targets::check_capacity;
 
-use crate::config::{ProcessFile, file_of, read_part};
+use crate::config::{ProcessFile, default_config_path, read_process_config};
 use anyhow::Result;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::future::Future;
@@ -33,7 +33,7 @@ use tokio::sync::oneshot;
 /// What a child prints when it serves.
 pub const READY_LINE: &str = "tenfour: ready";
 /// Descriptors of any process for connections to others, those that are about to close among them.
-pub const DESCRIPTORS_BESIDE: usize = 1024;
+pub const CONNECTION_DESCRIPTORS: usize = 1024;
 
 /// How a process is run.
 #[derive(clap::Args, Clone, Debug)]
@@ -53,8 +53,8 @@ pub struct ProcessArguments {
 impl ProcessArguments {
     /// Where its configuration is, and what it says.
     fn file<T: ProcessFile>(&self) -> Result<(PathBuf, T)> {
-        let path = self.config.clone().map_or_else(|| file_of(T::ROLE), Ok)?;
-        let file = read_part(&path, self.host.as_deref())?;
+        let path = self.config.clone().map_or_else(|| default_config_path(T::ROLE), Ok)?;
+        let file = read_process_config(&path, self.host.as_deref())?;
         Ok((path, file))
     }
 }
@@ -73,15 +73,15 @@ pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()>
 
 /// Lets the process open as many files as it may, which many systems keep at 1,024 unless it asks for more. Says so when that is less than
 /// `own` and what connections to the rest of the cluster take.
-fn allow_descriptors(own: usize) {
-    let most = getrlimit(Resource::Nofile).maximum;
-    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: most, maximum: most }) {
+fn raise_descriptor_limit(own_descriptors: usize) {
+    let hard_limit = getrlimit(Resource::Nofile).maximum;
+    if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit }) {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
-    let needed = (own + DESCRIPTORS_BESIDE) as u64;
-    if let Some(most) = most.filter(|most| *most < needed) {
+    let needed = (own_descriptors + CONNECTION_DESCRIPTORS) as u64;
+    if let Some(hard_limit) = hard_limit.filter(|hard_limit| *hard_limit < needed) {
         tracing::warn!(
-            most,
+            most = hard_limit,
             needed,
             "this process may not open as many files as it can need: raise its hard limit"
         );
@@ -157,7 +157,7 @@ mod tests {
     use serde::de::DeserializeOwned;
 
     #[test]
-    fn the_examples_for_operators_are_valid() {
+    fn example_configs_are_valid() {
         fn example<T: DeserializeOwned>(process: &str) -> T {
             let manual = include_str!("../../../docs/operations/configuration.md");
             let (_, section) = manual.split_once(&format!("## `tenfour {process}`")).expect("its section");

@@ -1,29 +1,29 @@
 //! `tenfour node`: a storage server: its targets, its place in the map, its heartbeat, and what it does in the background: repair, garbage collection, scrub.
 
-use super::departed::{Removed, was_removed};
-use super::duplicate_id::refuse_copied;
+use super::duplicate_id::reject_duplicate_id;
 use super::readiness::{NotReady, Readiness};
 use super::registration::Registration;
+use super::removed::{NodeRemoved, was_removed};
 use super::targets::{ConfiguredTarget, configured_targets};
-use super::unconfigured_targets::{UnconfiguredTargets, kept};
-use super::waiting::{connect_when_ready, until_answered};
-use super::{ProcessArguments, allow_descriptors, announce_ready, logging, replicas, shutdown_signal};
+use super::unconfigured_targets::{UnconfiguredTargets, configured_ids};
+use super::waiting::{connect_when_ready, retry_until_response};
+use super::{ProcessArguments, announce_ready, logging, raise_descriptor_limit, replicas, shutdown_signal};
 use crate::config::NodeFile;
-use crate::connect::{READY_DEADLINE, connect_scope_within};
+use crate::connect::{READY_TIMEOUT, connect_scope_within};
 use anyhow::{Context, Result, bail};
 use std::future::Future;
 use std::path::PathBuf;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::api::cluster::{DiskOut, Heartbeat};
+use tenfour_metadata_client::api::cluster::{Heartbeat, OfflineDisk};
 use tenfour_metadata_client::{ConfigScope, Metadata};
 use tenfour_node::{
-    CollectConfig, Collector, Node, NodeConfig, Repair, RepairConfig, Scrub, ScrubConfig, StartError,
-    TargetConfig, one_comes,
+    Collector, GcConfig, Node, NodeConfig, Repair, RepairConfig, Scrub, ScrubConfig, StartError,
+    TargetConfig, wait_for_any_disk,
 };
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_rdma::{Fabric, ListenAt};
+use tenfour_rdma::{Fabric, ListenEndpoint};
 use tenfour_report::units::now_ms;
 use tenfour_types::limits::NODE_HEARTBEAT_MS;
 use tenfour_types::{Level, LogLimiter, NodeId, Scaled, TargetId};
@@ -32,9 +32,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, interval_at, sleep};
 /// Descriptors of a target: 64 segments and 64 files of the index are kept open, and a few more are its journals and its own.
 pub const DESCRIPTORS_PER_TARGET: usize = 150;
 /// How often a node that does not serve looks whether it was taken out, or let in again.
-const OUT_LOOK: Duration = Duration::from_millis(500);
+const OUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// A node that has opened its disks for so long says so. One that cannot start, and is started again and again, is as good as silent.
-const OPENING_TOLD_AFTER: Duration = Duration::from_secs(60);
+const OPENING_HEARTBEAT_DELAY: Duration = Duration::from_secs(60);
 
 /// Runs the node until it is asked to end, or has to. One that is taken out stops serving and stays, idle: whoever supervises it has
 /// nothing to start again, and it serves as soon as an operator lets it in.
@@ -55,57 +55,57 @@ async fn run_node(
     readiness: &Readiness,
 ) -> Result<()> {
     readiness.set(Err(NotReady::WaitingForMetadata));
-    logging::follow(&arguments, &file)?;
+    logging::reload_on_sighup(&arguments, &file)?;
     file.cluster.add_known_replicas(&path);
-    file.cluster.set_for_process();
-    allow_descriptors(file.targets.len() * DESCRIPTORS_PER_TARGET);
+    file.cluster.apply_to_process();
+    raise_descriptor_limit(file.targets.len() * DESCRIPTORS_PER_TARGET);
     let id = NodeId(file.id);
-    let mut ending = pin!(shutdown_signal(arguments.end_with_stdin));
+    let mut shutdown = pin!(shutdown_signal(arguments.end_with_stdin));
     let connect =
-        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_DEADLINE.scaled()).await;
+        async || connect_scope_within(&file.cluster, ConfigScope::Slots, READY_TIMEOUT.scaled()).await;
     let connected = async {
         tokio::select! {
-            asked = ending.as_mut() => Err(asked),
+            shutdown_result = shutdown.as_mut() => Err(shutdown_result),
             metadata = connect_when_ready(connect) => Ok(metadata),
         }
     };
     let metadata =
-        match super::without_metadata::give_backups_until(&file, &listen_at(&file)?, connected).await {
+        match super::without_metadata::serve_backups_until(&file, &listen_at(&file)?, connected).await {
             Ok(metadata) => metadata?,
-            Err(asked) => return asked,
+            Err(shutdown_result) => return shutdown_result,
         };
-    tokio::spawn(replicas::note(path, file.cluster.id.clone(), metadata.replicas()));
+    tokio::spawn(replicas::record_addresses(path, file.cluster.id.clone(), metadata.replicas()));
     loop {
         let map = tokio::select! {
-            asked = ending.as_mut() => return asked,
-            map = until_answered(|| metadata.refresh_map()) => map?,
+            shutdown_result = shutdown.as_mut() => return shutdown_result,
+            map = retry_until_response(|| metadata.refresh_map()) => map?,
         };
         // Errors are ignored: it is refused when it registers.
         if !map.nodes.contains_key(&id) && was_removed(&metadata, id).await.unwrap_or(false) {
-            return Err(Removed(id).into());
+            return Err(NodeRemoved(id).into());
         }
         if !is_out(&map, id) {
-            match serve(&file, &metadata, &map, readiness, ending.as_mut()).await? {
-                Ended::Shutdown => return Ok(()),
-                Ended::TakenOut | Ended::DiskCame => continue,
+            match serve(&file, &metadata, &map, readiness, shutdown.as_mut()).await? {
+                StopReason::Shutdown => return Ok(()),
+                StopReason::TakenOut | StopReason::DiskAppeared => continue,
             }
         }
         tracing::error!("{}", NotReady::TakenOut(id.0));
         readiness.set(Err(NotReady::TakenOut(id.0)));
         announce_ready();
         tokio::select! {
-            asked = ending.as_mut() => return asked,
-            () = until_out(&metadata, id, false) => tracing::info!(node = %id, "the node was let in again, and serves"),
+            shutdown_result = shutdown.as_mut() => return shutdown_result,
+            () = wait_for_out_state(&metadata, id, false) => tracing::info!(node = %id, "the node was let in again, and serves"),
         }
     }
 }
 
 /// Why a node no longer serves, and nothing is wrong with it.
-enum Ended {
+enum StopReason {
     Shutdown,
     TakenOut,
     /// None of its disks is there: it waits for one, and starts with it.
-    DiskCame,
+    DiskAppeared,
 }
 
 /// Serves until it is asked to end, is taken out, or has to end for another reason, which is the error.
@@ -114,16 +114,16 @@ async fn serve(
     metadata: &Metadata,
     map: &Arc<ClusterMap>,
     readiness: &Readiness,
-    mut asked: Pin<&mut impl Future<Output = Result<()>>>,
-) -> Result<Ended> {
+    mut shutdown_result: Pin<&mut impl Future<Output = Result<()>>>,
+) -> Result<StopReason> {
     readiness.set(Err(NotReady::OpeningDisks));
     let started = tokio::select! {
-        asked = asked.as_mut() => return asked.map(|()| Ended::Shutdown),
+        shutdown_result = shutdown_result.as_mut() => return shutdown_result.map(|()| StopReason::Shutdown),
         started = start(file, metadata, map) => started?,
     };
-    let Some(mut member) = started else { return Ok(Ended::DiskCame) };
+    let Some(mut member) = started else { return Ok(StopReason::DiskAppeared) };
     let node = &member.node;
-    let work = BackgroundTasks {
+    let tasks = BackgroundTasks {
         repair: node.repair(metadata.clone()),
         collector: node.collect(metadata.clone()),
         scrub: node.scrub(metadata),
@@ -132,11 +132,11 @@ async fn serve(
     let topology = node.record_topology(metadata.clone());
     announce_ready();
     let outcome = tokio::select! {
-        asked = asked => asked.map(|()| Ended::Shutdown),
-        ended = beat(metadata, file, &mut member, &work, readiness) => ended,
+        shutdown_result = shutdown_result => shutdown_result.map(|()| StopReason::Shutdown),
+        ended = heartbeat_loop(metadata, file, &mut member, &tasks, readiness) => ended,
     };
     readiness.set(Err(NotReady::Stopping));
-    drop((work, backups, topology));
+    drop((tasks, backups, topology));
     member.node.shutdown().await;
     outcome
 }
@@ -146,7 +146,7 @@ struct RunningNode<'a> {
     node: Node,
     targets: Vec<ConfiguredTarget<'a>>,
     registration: Registration,
-    patience: Duration,
+    timeout: Duration,
 }
 
 /// Opens the disks, and registers the node. `None` when none of its disks was there: now one is, or the node was taken out meanwhile.
@@ -156,66 +156,73 @@ async fn start<'a>(
     map: &Arc<ClusterMap>,
 ) -> Result<Option<RunningNode<'a>>> {
     let fabric = listen_at(file)?;
-    refuse_copied(file, map, &fabric).await?;
+    reject_duplicate_id(file, map, &fabric).await?;
     let configured = configured_targets(file, map, metadata).await?;
     let config = NodeConfig { fabric, ..node_config(file, &configured, map)? };
     for target in config.targets.iter().filter(|target| target.create) {
-        tenfour_metadata_client::folder::create(&target.folder)
+        tenfour_metadata_client::dir::create(&target.dir)
             .context("cannot create the folder of a new target")?;
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
-    let (targets, patience) = (config.targets.clone(), config.missing_for);
-    let is_read = |target: &TargetConfig| DiskOut {
+    let (targets, timeout) = (config.targets.clone(), config.missing_for);
+    let is_read = |target: &TargetConfig| OfflineDisk {
         target: target.id,
-        folder: target.folder.display().to_string(),
+        folder: target.dir.display().to_string(),
         is_late: true,
         why: "it is being opened".to_owned(),
     };
-    let disks_out = targets.iter().map(is_read).collect();
-    let opening = Heartbeat { node: id, epoch, is_opening: true, disks_out, ..Heartbeat::default() };
-    let tell = || metadata.heartbeat(Heartbeat { clock_ms: now_ms(), ..opening.clone() });
+    let offline_disks = targets.iter().map(is_read).collect();
+    let opening =
+        Heartbeat { node: id, epoch, is_opening: true, disks_out: offline_disks, ..Heartbeat::default() };
+    let send_heartbeat = || metadata.heartbeat(Heartbeat { clock_ms: now_ms(), ..opening.clone() });
     let join = async {
         let node = match Node::start(config).await {
-            Err(error) if is_waited_for(&error, file) => return Ok(None),
+            Err(error) if should_wait_for_disks(&error, file) => return Ok(None),
             node => node.context("the node cannot start")?,
         };
-        refuse_forgotten(until_answered(|| node.forgotten(metadata)).await?)?;
+        reject_reinitialised_metadata(retry_until_response(|| node.unknown_to_metadata(metadata)).await?)?;
         let mut registration = Registration::default();
         registration.renew(metadata, file, &configured, &node).await?;
         anyhow::Ok(Some((node, registration)))
     };
-    if let Some((node, registration)) = beat_until(OPENING_TOLD_AFTER.scaled(), tell, join).await? {
-        return Ok(Some(RunningNode { node, targets: configured, registration, patience }));
+    if let Some((node, registration)) =
+        heartbeat_until(OPENING_HEARTBEAT_DELAY.scaled(), send_heartbeat, join).await?
+    {
+        return Ok(Some(RunningNode { node, targets: configured, registration, timeout }));
     }
     tracing::error!(
         "none of the node's disks is there: is none mounted yet? The node waits for them. If its file was copied from another node, it needs an `id` of \
          its own, and so do its disks"
     );
     tokio::select! {
-        () = one_comes(&targets) => tracing::info!("a disk is there: the node starts with it"),
-        () = until_out(metadata, id, true) => {}
+        () = wait_for_any_disk(&targets) => tracing::info!("a disk is there: the node starts with it"),
+        () = wait_for_out_state(metadata, id, true) => {}
     }
     Ok(None)
 }
 
 /// Whether none of a node's disks is there, and that may change without anybody's doing.
-fn is_waited_for(error: &StartError, file: &NodeFile) -> bool {
+fn should_wait_for_disks(error: &StartError, file: &NodeFile) -> bool {
     error.is_missing() && !file.targets.iter().any(|target| target.replace_lost)
 }
 
 /// Sends heartbeats until something is done, the first one after a while. To open large disks takes longer than a node may be silent before it is
 /// taken out.
-async fn beat_until<T, B: Future>(after: Duration, beat: impl Fn() -> B, done: impl Future<Output = T>) -> T {
+async fn heartbeat_until<T, B: Future>(
+    after: Duration,
+    send: impl Fn() -> B,
+    done: impl Future<Output = T>,
+) -> T {
     let every = Duration::from_millis(NODE_HEARTBEAT_MS).scaled();
     let (mut done, mut ticks) = (pin!(done), interval_at(Instant::now() + after, every));
     loop {
-        let beat = async {
+        let send = async {
             ticks.tick().await;
-            beat().await
+            send().await
         };
         tokio::select! {
             done = &mut done => return done,
-            _ = beat => {}
+            _ = send => {}
         }
     }
 }
@@ -229,7 +236,7 @@ struct BackgroundTasks {
 
 /// Whether the node has opened its disks, and fetched the shards that were stored elsewhere while it was away.
 fn check_caught_up(node: &Node, repair: &Repair, map: &ClusterMap, id: NodeId) -> Result<(), NotReady> {
-    if let Some(disk) = node.disks_out().into_iter().find(|disk| disk.is_late) {
+    if let Some(disk) = node.offline_disks().into_iter().find(|disk| disk.is_late) {
         return Err(NotReady::DiskLate { path: disk.folder, reason: disk.why });
     }
     if map.nodes.get(&id).is_none_or(|node| node.state != NodeState::Up) {
@@ -249,9 +256,9 @@ fn is_out(map: &ClusterMap, id: NodeId) -> bool {
 }
 
 /// Resolves when the map calls a node out, or no longer does.
-async fn until_out(metadata: &Metadata, id: NodeId, out: bool) {
+async fn wait_for_out_state(metadata: &Metadata, id: NodeId, out: bool) {
     while is_out(&metadata.map(), id) != out {
-        sleep(OUT_LOOK.scaled()).await;
+        sleep(OUT_POLL_INTERVAL.scaled()).await;
     }
 }
 
@@ -270,10 +277,10 @@ fn node_config(
             bytes_per_second: file.repair_bandwidth.0,
             moving_bytes_per_second: file.rebalance_bandwidth.0,
         },
-        collect: CollectConfig {
+        collect: GcConfig {
             copies_per_second: file.collect_rate,
             moved_bytes_per_second: file.compact_bandwidth.0,
-            ..CollectConfig::default()
+            ..GcConfig::default()
         },
         scrub: ScrubConfig {
             cycle: Some(Duration::from_secs(file.scrub_cycle_hours.saturating_mul(3600)))
@@ -285,20 +292,20 @@ fn node_config(
 }
 
 /// The places to listen at; others are told of them, so that each must mean one machine.
-fn listen_at(file: &NodeFile) -> Result<Vec<ListenAt>> {
-    let places = file.fabric.parse::<Fabric>()?.endpoints(&file.listen).context("listen")?;
-    for ListenAt { endpoint, .. } in &places {
+fn listen_at(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
+    let endpoints = file.fabric.parse::<Fabric>()?.endpoints(&file.listen).context("listen")?;
+    for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint.ip().is_some_and(|address| address.is_unspecified()) {
             bail!(
                 "listen: {endpoint} is every address of this machine; name the one that gateways are to connect to"
             );
         }
     }
-    Ok(places)
+    Ok(endpoints)
 }
 
 /// Refuses a metadata service that was founded again, and empty, since the target served.
-fn refuse_forgotten(target: Option<TargetId>) -> Result<()> {
+fn reject_reinitialised_metadata(target: Option<TargetId>) -> Result<()> {
     let Some(target) = target else { return Ok(()) };
     bail!(
         "target {target} has served this cluster, and the metadata service has never heard of it: that was begun anew, and empty. Stop its \
@@ -312,18 +319,18 @@ fn refuse_forgotten(target: Option<TargetId>) -> Result<()> {
 ///
 /// The node takes a new map with the next beat. Gateways learn of it at once, so that of a change nobody is refused but those who are
 /// behind by more than a beat.
-async fn beat(
+async fn heartbeat_loop(
     metadata: &Metadata,
     file: &NodeFile,
-    RunningNode { node, targets, registration, patience }: &mut RunningNode<'_>,
-    work: &BackgroundTasks,
+    RunningNode { node, targets, registration, timeout }: &mut RunningNode<'_>,
+    tasks: &BackgroundTasks,
     readiness: &Readiness,
-) -> Result<Ended> {
+) -> Result<StopReason> {
     let id = NodeId(file.id);
     let mut ticks = interval(Duration::from_millis(NODE_HEARTBEAT_MS).scaled());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut poisoned, mut opened) = (node.poisoned(), node.opened());
-    let (mut left_out, mut told) = (UnconfiguredTargets::new(id, *patience), LogLimiter::default());
+    let (mut poisoned, mut opened) = (node.poisoned(), node.open_targets());
+    let (mut unconfigured, mut log_limiter) = (UnconfiguredTargets::new(id, *timeout), LogLimiter::default());
     loop {
         // A poisoned target is told at once, not at the next beat, and so is one that was late.
         tokio::select! {
@@ -331,46 +338,43 @@ async fn beat(
             Ok(()) = poisoned.changed() => {}
             Ok(()) = opened.changed() => {
                 // Errors are ignored: a target that served before this metadata service was founded collects no garbage on its word.
-                refuse_forgotten(node.forgotten(metadata).await.unwrap_or(None))?;
+                reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
             }
-            error = node.none_opens() => match is_waited_for(&error, file) {
-                true => return Ok(Ended::DiskCame),
+            error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
+                true => return Ok(StopReason::DiskAppeared),
                 false => return Err(error).context("the node cannot go on"),
             },
         }
         registration.renew(metadata, file, targets, node).await?;
         let mut lost: Vec<TargetId> = poisoned.borrow_and_update().clone();
         // The restarted process reports the loss together with the replacement, so that the slots move only once.
-        let replaced = targets.iter().find(|target| lost.contains(&target.id) && target.is_to_be_replaced());
+        let replaced = targets.iter().find(|target| lost.contains(&target.id) && target.needs_replacement());
         if let Some(target) = replaced {
-            let folder = target.section.folder.display();
-            bail!(
-                "the folder {folder} of target {} is gone: started again, it becomes another one",
-                target.id
-            );
+            let dir = target.section.folder.display();
+            bail!("the folder {dir} of target {} is gone: started again, it becomes another one", target.id);
         }
         let map = metadata.map();
         if is_out(&map, id) {
-            return Ok(Ended::TakenOut);
+            return Ok(StopReason::TakenOut);
         }
-        if registration.is_in(&map) {
+        if registration.is_current_in(&map) {
             if !map.nodes.contains_key(&id) {
                 if was_removed(metadata, id).await? {
-                    return Err(Removed(id).into());
+                    return Err(NodeRemoved(id).into());
                 }
                 // The metadata was restored, and is older than the node.
                 bail!("the cluster does not know node {} any more: started again, it registers anew", id.0);
             }
-            lost.extend(left_out.lost(&map, &kept(targets, node, &map)));
+            lost.extend(unconfigured.lost(&map, &configured_ids(targets, node, &map)));
         }
-        node.follow(&map);
-        node.follow_level(metadata.level());
+        node.set_map(&map);
+        node.set_level(metadata.level());
         // A node stays ready during later repairs, which are no reason to hold up work on other nodes.
-        if !readiness.is_ready() && registration.is_in(&map) {
-            readiness.set(check_caught_up(node, &work.repair, &map, id));
+        if !readiness.is_ready() && registration.is_current_in(&map) {
+            readiness.set(check_caught_up(node, &tasks.repair, &map, id));
         }
-        let (repair, collect) = (work.repair.progress(), work.collector.progress());
-        let scrub = work.scrub.progress();
+        let (repair, collect) = (tasks.repair.progress(), tasks.collector.progress());
+        let scrub = tasks.scrub.progress();
         let heartbeat = Heartbeat {
             node: id,
             epoch: map.epoch,
@@ -380,25 +384,25 @@ async fn beat(
             scrub,
             // The first level does not know this field.
             is_opening: node.is_opening() && metadata.level() > Level::FIRST,
-            targets: node.targets().into_iter().chain(left_out.statuses()).collect(),
-            disks_out: node.disks_out().into_iter().chain(left_out.disks_out()).collect(),
+            targets: node.targets().into_iter().chain(unconfigured.statuses()).collect(),
+            disks_out: node.offline_disks().into_iter().chain(unconfigured.offline_disks()).collect(),
             clock_ms: now_ms(),
-            figures: node.figures(),
+            metrics: node.metrics(),
         };
         match metadata.heartbeat(heartbeat).await {
             Err(error) => {
-                if let Some(left_out) = told.admit(&error.to_string(), Instant::now().into_std()) {
-                    tracing::warn!(%error, left_out, "heartbeat not delivered");
+                if let Some(unconfigured) = log_limiter.admit(&error.to_string(), Instant::now().into_std()) {
+                    tracing::warn!(%error, left_out = unconfigured, "heartbeat not delivered");
                 }
             }
-            Ok(answer) => {
-                work.scrub.wish(answer.scrub);
-                if answer.epoch > metadata.map().epoch {
+            Ok(response) => {
+                tasks.scrub.request_cycle(response.scrub);
+                if response.epoch > metadata.map().epoch {
                     // The new map has not been announced here yet. Errors are ignored: the next heartbeat tries again.
                     drop(metadata.refresh_map().await);
-                } else if answer.epoch < map.epoch {
+                } else if response.epoch < map.epoch {
                     // The replica lags behind, or the metadata service was founded again after a loss. Errors are ignored, as above.
-                    refuse_forgotten(node.forgotten(metadata).await.unwrap_or(None))?;
+                    reject_reinitialised_metadata(node.unknown_to_metadata(metadata).await.unwrap_or(None))?;
                 }
             }
         }
@@ -412,17 +416,17 @@ mod tests {
     use tokio::sync::Notify;
 
     #[tokio::test]
-    async fn who_opens_disks_says_so_again_and_again_and_not_at_once() {
-        let (began, after) = (Instant::now(), Duration::from_millis(300));
-        let (beats, told) = (Mutex::new(Vec::new()), Notify::new());
-        let beat = async || {
+    async fn opening_heartbeats_start_after_delay_and_repeat() {
+        let (started, after) = (Instant::now(), Duration::from_millis(300));
+        let (beats, log_limiter) = (Mutex::new(Vec::new()), Notify::new());
+        let heartbeat_loop = async || {
             let mut beats = beats.lock().unwrap();
-            beats.push(began.elapsed());
+            beats.push(started.elapsed());
             if beats.len() == 2 {
-                told.notify_one();
+                log_limiter.notify_one();
             }
         };
-        beat_until(after, beat, told.notified()).await;
+        heartbeat_until(after, heartbeat_loop, log_limiter.notified()).await;
         assert!(beats.into_inner().unwrap().iter().all(|at| *at >= after));
     }
 }

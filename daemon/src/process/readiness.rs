@@ -1,6 +1,6 @@
 //! `/-/ready` of nodes and metadata replicas (`ready_listen`), which tells a rolling restart when it may go on to the next process.
 
-use crate::hosts::to_listen;
+use crate::hosts::listen_address;
 use crate::http_server::{self, text_reply};
 use anyhow::{Context, Result};
 use hyper::StatusCode;
@@ -68,7 +68,7 @@ impl Readiness {
     pub(super) async fn serve(&self, address: Option<&HostPort>) -> Result<Infallible> {
         if let Some(address) = address {
             let context = || format!("cannot listen at ready_listen = {address}");
-            let resolved = to_listen(address).with_context(context)?;
+            let resolved = listen_address(address).with_context(context)?;
             let listener = TcpListener::bind(resolved).await.with_context(context)?;
             let page = async || match &*self.0.borrow() {
                 Ok(()) => text_reply(StatusCode::OK, "ready\n"),

@@ -4,7 +4,7 @@
 //! whose disks is open yet keeps quiet, since who registers is called up.
 
 use super::targets::ConfiguredTarget;
-use super::waiting::until_answered;
+use super::waiting::retry_until_response;
 use crate::config::NodeFile;
 use anyhow::{Context, Result, bail};
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::ClusterDone;
 use tenfour_node::Node;
 use tenfour_placement::ClusterMap;
-use tenfour_rdma::{Advertised, Endpoint, to_listen_at};
+use tenfour_rdma::{Advertised, Endpoint, reachable_addresses};
 use tenfour_types::level::HOST_NAMES;
 use tenfour_types::{Epoch, Level, NodeId, TargetId};
 
@@ -26,7 +26,7 @@ pub(super) struct Registration {
 
 impl Registration {
     /// Whether a map is one in which the node is registered as it is.
-    pub(super) fn is_in(&self, map: &ClusterMap) -> bool {
+    pub(super) fn is_current_in(&self, map: &ClusterMap) -> bool {
         self.epoch.is_some_and(|epoch| map.epoch >= epoch)
     }
 
@@ -53,11 +53,11 @@ impl Registration {
             rack: file.rack.clone(),
             targets: born.iter().map(|target| (target.id, target.weight())).collect(),
         };
-        let answer = until_answered(|| metadata.cluster(command.clone())).await;
-        match answer.context("the node cannot be registered")? {
+        let response = retry_until_response(|| metadata.cluster(command.clone())).await;
+        match response.context("the node cannot be registered")? {
             Ok(ClusterDone::Epoch(epoch)) => self.epoch = Some(epoch),
             Ok(other) => bail!("metadata answered {other:?} to the registration"),
-            Err(refusal) => bail!("the cluster refuses this node: {refusal}"),
+            Err(error) => bail!("the cluster refuses this node: {error}"),
         }
         self.targets = born.iter().map(|target| target.id).collect();
         Ok(())
@@ -69,19 +69,19 @@ impl Registration {
 async fn advertised(endpoints: &[Endpoint], level: Level) -> Result<Vec<String>> {
     let mut advertised = Vec::new();
     for endpoint in endpoints {
-        let known = if level < HOST_NAMES { in_numbers(endpoint).await? } else { vec![endpoint.clone()] };
-        advertised
-            .extend(known.into_iter().map(|endpoint| Advertised::by_this_process(endpoint).to_string()));
+        let known =
+            if level < HOST_NAMES { numeric_endpoints(endpoint).await? } else { vec![endpoint.clone()] };
+        advertised.extend(known.into_iter().map(|endpoint| Advertised::local(endpoint).to_string()));
     }
     Ok(advertised)
 }
 
 /// The addresses at which other machines reach an endpoint; an error where this one knows its own name for a loopback address alone.
-async fn in_numbers(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
-    let places = endpoint.resolved().await?;
-    let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else { return Ok(places) };
-    let reached = to_listen_at(name.name(), places.iter().filter_map(Endpoint::ip).collect())?;
-    Ok(places.into_iter().filter(|place| place.ip().is_some_and(|ip| reached.contains(&ip))).collect())
+async fn numeric_endpoints(endpoint: &Endpoint) -> Result<Vec<Endpoint>> {
+    let resolved = endpoint.resolved().await?;
+    let (Endpoint::TcpHost(name) | Endpoint::VerbsHost(name)) = endpoint else { return Ok(resolved) };
+    let reached = reachable_addresses(name.name(), resolved.iter().filter_map(Endpoint::ip).collect())?;
+    Ok(resolved.into_iter().filter(|place| place.ip().is_some_and(|ip| reached.contains(&ip))).collect())
 }
 
 #[cfg(test)]
@@ -89,12 +89,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn names_are_told_to_who_knows_what_they_are() {
+    async fn host_names_are_advertised_only_at_supporting_levels() {
         let endpoints =
             ["shm:/run/tenfour/node.sock", "tcp:localhost:9201"].map(|text| text.parse().unwrap());
-        let told = async |level| advertised(&endpoints, level).await.unwrap();
-        assert_eq!(told(HOST_NAMES).await[1], "tcp:localhost:9201");
-        let numbers = told(Level(HOST_NAMES.0 - 1)).await;
+        let advertised_at = async |level| advertised(&endpoints, level).await.unwrap();
+        assert_eq!(advertised_at(HOST_NAMES).await[1], "tcp:localhost:9201");
+        let numbers = advertised_at(Level(HOST_NAMES.0 - 1)).await;
         assert!(
             numbers[0].ends_with(":/run/tenfour/node.sock")
                 && numbers.contains(&"tcp:127.0.0.1:9201".to_owned())

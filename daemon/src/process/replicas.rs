@@ -1,6 +1,6 @@
 //! Metadata replicas that move: each process notes where they are, and one that its file puts in the place of another sees to that itself.
 
-use crate::config::{ClusterSection, note_replicas};
+use crate::config::{ClusterSection, save_replicas};
 use crate::connect::connect;
 use anyhow::{Result, bail};
 use std::convert::Infallible;
@@ -13,10 +13,14 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 /// A change of the replicas that failed is tried again after this.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Notes where the replicas are, now and after each change that a handle hears of.
-pub(super) async fn note(config: PathBuf, cluster: String, mut replicas: watch::Receiver<Replicas>) {
+pub(super) async fn record_addresses(
+    config: PathBuf,
+    cluster: String,
+    mut replicas: watch::Receiver<Replicas>,
+) {
     loop {
         let known = replicas.borrow_and_update().addresses.values().cloned().collect();
         write(&config, &cluster, known).await;
@@ -27,10 +31,14 @@ pub(super) async fn note(config: PathBuf, cluster: String, mut replicas: watch::
 }
 
 /// The same for a replica, which knows by itself.
-pub(super) async fn note_of(server: &MetadataServer, config: &Path, cluster: &str) -> Infallible {
+pub(super) async fn record_addresses_from_server(
+    server: &MetadataServer,
+    config: &Path,
+    cluster: &str,
+) -> Infallible {
     let mut known = Vec::new();
     loop {
-        known = server.replicas_after(&known).await;
+        known = server.wait_for_replica_change(&known).await;
         write(config, cluster, known.clone()).await;
     }
 }
@@ -40,8 +48,8 @@ async fn write(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
         return;
     }
     let (config, cluster) = (config.to_owned(), cluster.to_owned());
-    let noted = tokio::task::spawn_blocking(move || note_replicas(&config, &cluster, &replicas));
-    if let Ok(Err(error)) = noted.await {
+    let saved = tokio::task::spawn_blocking(move || save_replicas(&config, &cluster, &replicas));
+    if let Ok(Err(error)) = saved.await {
         tracing::info!(
             "where the metadata replicas are is not noted, and the configured addresses have to do: {error:#}"
         );
@@ -49,14 +57,17 @@ async fn write(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
 }
 
 /// Has the replica at `address`, which is this process, vote in the place of `old`. Where `old` does not vote any more, nothing is done.
-pub(super) async fn take_place(cluster: ClusterSection, address: HostPort, old: u64) {
-    let mut told = LogLimiter::default();
+pub(super) async fn replace_with_retries(cluster: ClusterSection, address: HostPort, old: u64) {
+    let mut log_limiter = LogLimiter::default();
     while let Err(error) = replace(&cluster, &address, old).await {
-        let why = format!("{error:#}");
-        if let Some(left_out) = told.admit(&why, Instant::now().into_std()) {
-            tracing::warn!(left_out, "this replica does not vote yet in the place of replica {old}: {why}");
+        let reason = format!("{error:#}");
+        if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
+            tracing::warn!(
+                left_out,
+                "this replica does not vote yet in the place of replica {old}: {reason}"
+            );
         }
-        sleep(ASK_AGAIN.scaled()).await;
+        sleep(RETRY_INTERVAL.scaled()).await;
     }
 }
 
@@ -68,9 +79,9 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Resu
         bail!("nobody leads metadata group {}", group.group);
     }
     // Where groups move, a replica may be there for these alone.
-    let may_learn = metadata.locations().await?.is_some();
+    let has_locations = metadata.locations().await?.is_some();
     let has =
-        |group: &GroupStatus| group.voters.contains(&old) || (may_learn && group.learners.contains(&old));
+        |group: &GroupStatus| group.voters.contains(&old) || (has_locations && group.learners.contains(&old));
     if !status.groups().any(has) {
         return Ok(());
     }

@@ -36,7 +36,7 @@ impl ConfiguredTarget<'_> {
     pub fn config(&self, map: &ClusterMap) -> TargetConfig {
         TargetConfig {
             id: self.id,
-            folder: self.section.folder.clone(),
+            dir: self.section.folder.clone(),
             capacity_bytes: self.section.capacity.0,
             create: !map.targets.contains_key(&self.id),
         }
@@ -48,13 +48,13 @@ impl ConfiguredTarget<'_> {
     }
 
     /// Whether its folder was lost and is to hold another target: a new start makes that one.
-    pub fn is_to_be_replaced(&self) -> bool {
-        let folder = &self.section.folder;
-        let is_in_the_way = || self.is_blocked && holds_remains(folder).unwrap_or(true);
+    pub fn needs_replacement(&self) -> bool {
+        let dir = &self.section.folder;
+        let is_obstructed = || self.is_blocked && has_leftovers(dir).unwrap_or(true);
         self.section.replace_lost
-            && matches!(superblock_of(folder), Ok(None))
-            && !is_in_the_way()
-            && require_mounted(folder).is_ok()
+            && matches!(superblock_of(dir), Ok(None))
+            && !is_obstructed()
+            && require_mounted(dir).is_ok()
     }
 }
 
@@ -91,19 +91,19 @@ fn check_new(section: &TargetSection) -> Result<()> {
     if !section.folder.join(SUPERBLOCK).exists() {
         require_mounted(&section.folder)?;
     }
-    if section.replace_lost { Ok(()) } else { room_for(&section.folder, section.capacity) }
+    if section.replace_lost { Ok(()) } else { check_capacity(&section.folder, section.capacity) }
 }
 
 /// Refuses a capacity that the folder's file system cannot have: a disk that is not mounted leaves its folder on the system's. One that holds
 /// a target is there.
-pub fn room_for(folder: &Path, capacity: ByteSize) -> Result<()> {
-    let Some(size) = folder.ancestors().find_map(|above| size_bytes(above).ok()) else { return Ok(()) };
+pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
+    let Some(size) = dir.ancestors().find_map(|above| size_bytes(above).ok()) else { return Ok(()) };
     // A capacity may be that of the bare disk, of which the file system takes a little. Some file systems do not tell their size.
-    if size > 0 && capacity.0 / 8 * 7 > size && !folder.join(SUPERBLOCK).exists() {
+    if size > 0 && capacity.0 / 8 * 7 > size && !dir.join(SUPERBLOCK).exists() {
         bail!(
             "capacity = {capacity}, and the file system of {} has {} in all: is its disk mounted? Mount it, or lower the capacity, and start \
              the node again",
-            folder.display(),
+            dir.display(),
             ByteSize(size)
         );
     }
@@ -133,7 +133,7 @@ async fn resolve<'a>(
     }
     let command = ClusterCommand::ReplaceTarget { node, target: configured };
     match metadata.cluster(command).await.context("no target can be made in the place of a lost one")? {
-        Ok(ClusterDone::Target(id)) => match set_aside(&section.folder) {
+        Ok(ClusterDone::Target(id)) => match move_aside(&section.folder) {
             Ok(()) => {
                 tracing::warn!(%configured, %id, folder = %shown, "the folder was lost: it becomes another target");
                 Ok(target(id))
@@ -148,13 +148,13 @@ async fn resolve<'a>(
             Err(error) => Err(error).with_context(|| format!("cannot move what is left in {shown} aside")),
         },
         Ok(other) => bail!("metadata answered {other:?} to the replacement of {configured}"),
-        Err(refusal) => bail!("target {configured} in {shown} cannot be replaced: {refusal}"),
+        Err(rejection) => bail!("target {configured} in {shown} cannot be replaced: {rejection}"),
     }
 }
 
 /// Whether more of a target is left in the folder than the superblock that a new one begins with. What a file system puts there is none of it.
-fn holds_remains(folder: &Path) -> io::Result<bool> {
-    let names = match fs::read_dir(folder) {
+fn has_leftovers(dir: &Path) -> io::Result<bool> {
+    let names = match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(false),
         entries => entries?.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<OsString>>>()?,
     };
@@ -163,19 +163,19 @@ fn holds_remains(folder: &Path) -> io::Result<bool> {
 
 /// Moves the folder of a lost target to `FOLDER.lost`, if something is left in it; when that is taken, to `FOLDER.lost-2` and so on: what was
 /// left an earlier time may be the only copy of something.
-fn set_aside(folder: &Path) -> io::Result<()> {
-    if !holds_remains(folder)? {
+fn move_aside(dir: &Path) -> io::Result<()> {
+    if !has_leftovers(dir)? {
         return Ok(());
     }
-    let name = folder.file_name().unwrap_or_default().to_string_lossy();
-    let mut aside = folder.with_file_name(format!("{name}.lost"));
+    let name = dir.file_name().unwrap_or_default().to_string_lossy();
+    let mut aside = dir.with_file_name(format!("{name}.lost"));
     for number in 2.. {
         if !aside.try_exists()? {
             break;
         }
-        aside = folder.with_file_name(format!("{name}.lost-{number}"));
+        aside = dir.with_file_name(format!("{name}.lost-{number}"));
     }
-    fs::rename(folder, aside)
+    fs::rename(dir, aside)
 }
 
 #[cfg(test)]
@@ -183,36 +183,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_folder_is_too_small_only_for_a_target_that_is_not_there_yet() {
+    fn capacity_is_checked_only_for_new_targets() {
         let (place, capacity) = (tempfile::tempdir().unwrap(), ByteSize(1 << 60));
-        let folder = place.path().join("target");
-        assert!(room_for(&folder, capacity).is_err());
-        assert!(room_for(Path::new("/proc"), capacity).is_ok(), "its size is not known");
-        fs::create_dir(&folder).unwrap();
-        fs::write(folder.join(SUPERBLOCK), "it was made before the capacity was changed").unwrap();
-        assert!(room_for(&folder, capacity).is_ok());
+        let dir = place.path().join("target");
+        assert!(check_capacity(&dir, capacity).is_err());
+        assert!(check_capacity(Path::new("/proc"), capacity).is_ok(), "its size is not known");
+        fs::create_dir(&dir).unwrap();
+        fs::write(dir.join(SUPERBLOCK), "it was made before the capacity was changed").unwrap();
+        assert!(check_capacity(&dir, capacity).is_ok());
     }
 
     #[test]
-    fn what_is_left_of_a_target_is_set_aside_each_time_and_nothing_of_it_goes() {
+    fn leftovers_are_moved_aside_without_overwriting() {
         let place = tempfile::tempdir().unwrap();
-        let folder = place.path().join("target");
-        set_aside(&folder).unwrap();
-        let lives = ["target.lost", "target.lost-2", "target.lost-3"];
-        for life in lives {
-            fs::create_dir(&folder).unwrap();
-            fs::write(folder.join(SUPERBLOCK), life).unwrap();
-            set_aside(&folder).unwrap();
-            assert!(folder.exists(), "a new target was being made");
-            fs::create_dir(folder.join("lost+found")).unwrap();
-            set_aside(&folder).unwrap();
-            assert!(folder.exists(), "a new file system");
-            fs::write(folder.join("segment-1"), life).unwrap();
-            set_aside(&folder).unwrap();
-            assert!(!folder.exists());
+        let dir = place.path().join("target");
+        move_aside(&dir).unwrap();
+        let generations = ["target.lost", "target.lost-2", "target.lost-3"];
+        for generation in generations {
+            fs::create_dir(&dir).unwrap();
+            fs::write(dir.join(SUPERBLOCK), generation).unwrap();
+            move_aside(&dir).unwrap();
+            assert!(dir.exists(), "a new target was being made");
+            fs::create_dir(dir.join("lost+found")).unwrap();
+            move_aside(&dir).unwrap();
+            assert!(dir.exists(), "a new file system");
+            fs::write(dir.join("segment-1"), generation).unwrap();
+            move_aside(&dir).unwrap();
+            assert!(!dir.exists());
         }
-        for life in lives {
-            assert_eq!(fs::read_to_string(place.path().join(life).join("segment-1")).unwrap(), life);
+        for generation in generations {
+            assert_eq!(
+                fs::read_to_string(place.path().join(generation).join("segment-1")).unwrap(),
+                generation
+            );
         }
     }
 }

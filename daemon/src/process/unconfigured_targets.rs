@@ -5,7 +5,7 @@
 use super::targets::ConfiguredTarget;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::cluster::DiskOut;
+use tenfour_metadata_client::api::cluster::OfflineDisk;
 use tenfour_node::Node;
 use tenfour_placement::{ClusterMap, Target, TargetState};
 use tenfour_types::shard_service::TargetStatus;
@@ -13,7 +13,7 @@ use tenfour_types::{NodeId, Scaled, TargetId};
 
 /// Targets that the file does configure: it names them, or their folder. A folder in which one target took the
 /// place of another says only itself which it holds: while one of these cannot be read, it may be any.
-pub fn kept(targets: &[ConfiguredTarget<'_>], node: &Node, map: &ClusterMap) -> BTreeSet<TargetId> {
+pub fn configured_ids(targets: &[ConfiguredTarget<'_>], node: &Node, map: &ClusterMap) -> BTreeSet<TargetId> {
     let lost = node.poisoned().borrow().clone();
     let is_unread = |target: &ConfiguredTarget<'_>| {
         target.section.replace_lost && node.target(target.id).is_none() && !lost.contains(&target.id)
@@ -25,51 +25,51 @@ pub fn kept(targets: &[ConfiguredTarget<'_>], node: &Node, map: &ClusterMap) -> 
 /// Since when this process misses each of them.
 pub struct UnconfiguredTargets {
     node: NodeId,
-    missed_since: BTreeMap<TargetId, Instant>,
-    patience: Duration,
+    missing_since: BTreeMap<TargetId, Instant>,
+    timeout: Duration,
 }
 
 impl UnconfiguredTargets {
     /// None yet; they are lost after so long.
-    pub fn new(node: NodeId, patience: Duration) -> Self {
-        Self { node, missed_since: BTreeMap::new(), patience }
+    pub fn new(node: NodeId, timeout: Duration) -> Self {
+        Self { node, missing_since: BTreeMap::new(), timeout }
     }
 
     /// Those that are lost by now, of a map in which the node is registered as it is.
-    pub fn lost(&mut self, map: &ClusterMap, kept: &BTreeSet<TargetId>) -> Vec<TargetId> {
-        let Self { node, missed_since, patience } = self;
-        missed_since.retain(|id, _| !kept.contains(id));
+    pub fn lost(&mut self, map: &ClusterMap, configured: &BTreeSet<TargetId>) -> Vec<TargetId> {
+        let Self { node, missing_since, timeout } = self;
+        missing_since.retain(|id, _| !configured.contains(id));
         let is_left_out = |(id, target): &(&TargetId, &Target)| {
-            target.node == *node && target.state != TargetState::Poisoned && !kept.contains(id)
+            target.node == *node && target.state != TargetState::Poisoned && !configured.contains(id)
         };
         let mut is_lost = |id: &TargetId| {
-            let since = missed_since.entry(*id).or_insert_with(|| {
+            let since = missing_since.entry(*id).or_insert_with(|| {
                 tracing::error!(
                     target_id = %id,
-                    after = ?patience.scaled(),
+                    after = ?timeout.scaled(),
                     "the node's file does not name this target, which the cluster counts among the node's: after this time it is lost, and its \
                      shards are rebuilt elsewhere; if its disk is still there, name it in the file again before that, and restart the node"
                 );
                 Instant::now()
             });
-            since.elapsed() >= patience.scaled()
+            since.elapsed() >= timeout.scaled()
         };
         map.targets.iter().filter(is_left_out).map(|(id, _)| *id).filter(|id| is_lost(id)).collect()
     }
 
     /// What is said of those.
-    pub fn disks_out(&self) -> impl Iterator<Item = DiskOut> {
-        let why = "the node's file does not name it";
-        self.missed_since.keys().map(move |id| DiskOut {
+    pub fn offline_disks(&self) -> impl Iterator<Item = OfflineDisk> {
+        let reason = "the node's file does not name it";
+        self.missing_since.keys().map(move |id| OfflineDisk {
             target: *id,
-            why: why.to_owned(),
-            ..DiskOut::default()
+            why: reason.to_owned(),
+            ..OfflineDisk::default()
         })
     }
 
     /// How the cluster is told of those that are missed, lost or not yet.
     pub fn statuses(&self) -> impl Iterator<Item = TargetStatus> {
-        let gone = |target: &TargetId| TargetStatus {
+        let missing_status = |target: &TargetId| TargetStatus {
             target: *target,
             healthy: false,
             shards: 0,
@@ -77,7 +77,7 @@ impl UnconfiguredTargets {
             capacity_bytes: 0,
             flushes: 0,
         };
-        self.missed_since.keys().map(gone)
+        self.missing_since.keys().map(missing_status)
     }
 }
 
@@ -92,7 +92,7 @@ mod tests {
     use tenfour_types::ClusterId;
 
     #[test]
-    fn a_disk_that_got_another_id_is_lost_under_its_old_one_and_not_at_once() {
+    fn old_id_of_renumbered_disk_is_lost_after_timeout() {
         let target = |node, state| Target { node: NodeId(node), weight: 1, state };
         let map = ClusterMap {
             targets: BTreeMap::from([
@@ -103,41 +103,47 @@ mod tests {
             ]),
             ..ClusterMap::default()
         };
-        let kept = BTreeSet::from([TargetId(15)]);
-        let mut left_out = UnconfiguredTargets::new(NodeId(1), Duration::from_secs(3600));
-        assert_eq!(left_out.lost(&map, &kept), []);
-        let told: Vec<_> = left_out.statuses().map(|status| (status.target, status.healthy)).collect();
-        assert_eq!(told, [(TargetId(1), false)], "it is missed at once");
-        assert_eq!(UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &kept), [TargetId(1)]);
+        let configured_ids = BTreeSet::from([TargetId(15)]);
+        let mut unconfigured = UnconfiguredTargets::new(NodeId(1), Duration::from_secs(3600));
+        assert_eq!(unconfigured.lost(&map, &configured_ids), []);
+        let reported: Vec<_> =
+            unconfigured.statuses().map(|status| (status.target, status.healthy)).collect();
+        assert_eq!(reported, [(TargetId(1), false)], "it is missed at once");
+        assert_eq!(
+            UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &configured_ids),
+            [TargetId(1)]
+        );
         let all = map.targets.keys().copied().collect();
         assert_eq!(
-            (left_out.lost(&map, &all), left_out.statuses().count()),
+            (unconfigured.lost(&map, &all), unconfigured.statuses().count()),
             (vec![], 0),
             "it was found elsewhere"
         );
     }
 
     #[tokio::test]
-    async fn a_folder_that_cannot_be_read_may_hold_any_target_that_took_the_place_of_another() {
+    async fn unreadable_directory_may_hold_any_replacement_target() {
         let place = tempfile::tempdir().unwrap();
         let target = |id, name: &str, create| {
-            let folder = place.path().join(name);
-            TargetConfig { id: TargetId(id), folder, capacity_bytes: 128 << 20, create }
+            let dir = place.path().join(name);
+            TargetConfig { id: TargetId(id), dir, capacity_bytes: 128 << 20, create }
         };
         let mut config = NodeConfig::new(ClusterId([4; 16]), ClusterKey::generate(), NodeId(1));
         config.fabric = vec![Endpoint::Shm(place.path().join("fabric.sock")).into()];
         config.targets = vec![target(1, "unread", false), target(2, "good", true)];
-        std::fs::create_dir_all(config.targets[0].folder.join(SUPERBLOCK)).unwrap();
-        std::fs::create_dir(&config.targets[1].folder).unwrap();
+        std::fs::create_dir_all(config.targets[0].dir.join(SUPERBLOCK)).unwrap();
+        std::fs::create_dir(&config.targets[1].dir).unwrap();
         let node = Node::start(config).await.unwrap();
-        let given = Target { node: NodeId(1), weight: 1, state: TargetState::Up };
-        let map =
-            ClusterMap { targets: BTreeMap::from([(TargetId(1_000_000), given)]), ..ClusterMap::default() };
+        let assigned = Target { node: NodeId(1), weight: 1, state: TargetState::Up };
+        let map = ClusterMap {
+            targets: BTreeMap::from([(TargetId(1_000_000), assigned)]),
+            ..ClusterMap::default()
+        };
         for (replace_lost, lost) in [(true, vec![]), (false, vec![TargetId(1_000_000)])] {
-            let (folder, capacity) = (place.path().join("unread"), ByteSize(128 << 20));
-            let section = TargetSection { id: 1, folder, capacity, replace_lost };
+            let (dir, capacity) = (place.path().join("unread"), ByteSize(128 << 20));
+            let section = TargetSection { id: 1, folder: dir, capacity, replace_lost };
             let targets = [ConfiguredTarget { section: &section, id: TargetId(1), is_blocked: false }];
-            let kept = kept(&targets, &node, &map);
+            let kept = configured_ids(&targets, &node, &map);
             assert_eq!(UnconfiguredTargets::new(NodeId(1), Duration::ZERO).lost(&map, &kept), lost);
         }
         node.shutdown().await;

@@ -10,23 +10,23 @@ use std::pin::pin;
 use std::time::Duration;
 use tenfour_node::store::superblock_of;
 use tenfour_node::{Node, NodeConfig, STAGING_BYTES_MIN, TargetConfig};
-use tenfour_rdma::ListenAt;
+use tenfour_rdma::ListenEndpoint;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// Replicas that start together with the node answer sooner. A start that failed is repeated after as long.
-const SILENT_FOR: Duration = Duration::from_secs(10);
+const BACKUPS_ONLY_DELAY: Duration = Duration::from_secs(10);
 
 /// Waits for what `metadata` gives, and meanwhile gives the backups of it away.
-pub(super) async fn give_backups_until<T>(
+pub(super) async fn serve_backups_until<T>(
     file: &NodeFile,
-    fabric: &[ListenAt],
+    fabric: &[ListenEndpoint],
     metadata: impl Future<Output = T>,
 ) -> T {
-    let (mut metadata, mut told) = (pin!(metadata), LogLimiter::default());
+    let (mut metadata, mut log_limiter) = (pin!(metadata), LogLimiter::default());
     loop {
         let started = async {
-            sleep(SILENT_FOR.scaled()).await;
+            sleep(BACKUPS_ONLY_DELAY.scaled()).await;
             start(file, fabric).await
         };
         let started = tokio::select! {
@@ -45,9 +45,9 @@ pub(super) async fn give_backups_until<T>(
                 return found;
             }
             Err(error) => {
-                let why = format!("{error:#}");
-                if let Some(left_out) = told.admit(&why, Instant::now().into_std()) {
-                    tracing::warn!(left_out, "the backups of the metadata cannot be given away: {why}");
+                let reason = format!("{error:#}");
+                if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
+                    tracing::warn!(left_out, "the backups of the metadata cannot be given away: {reason}");
                 }
             }
         }
@@ -56,13 +56,13 @@ pub(super) async fn give_backups_until<T>(
 
 /// Opens the disks that are there, each as what it says that it is: without metadata nobody knows better, and no shard is stored. `None` where there is
 /// none, as on a new host.
-async fn start(file: &NodeFile, fabric: &[ListenAt]) -> Result<Option<Node>> {
+async fn start(file: &NodeFile, fabric: &[ListenEndpoint]) -> Result<Option<Node>> {
     let (cluster, id) = (file.cluster.cluster_id()?, NodeId(file.id));
     let target = |section: &TargetSection| {
         let found = superblock_of(&section.folder).ok().flatten();
         let found = found.filter(|found| (found.cluster, found.node) == (cluster, id))?;
-        let (folder, capacity_bytes) = (section.folder.clone(), section.capacity.0);
-        Some(TargetConfig { id: found.target, folder, capacity_bytes, create: false })
+        let (dir, capacity_bytes) = (section.folder.clone(), section.capacity.0);
+        Some(TargetConfig { id: found.target, dir, capacity_bytes, create: false })
     };
     let targets: Vec<TargetConfig> = file.targets.iter().filter_map(target).collect();
     if targets.is_empty() {
@@ -73,7 +73,7 @@ async fn start(file: &NodeFile, fabric: &[ListenAt]) -> Result<Option<Node>> {
         targets,
         staging_bytes: STAGING_BYTES_MIN,
         segment_bytes: u32::try_from(file.segment.0).context("segment: at most 4GiB")?,
-        only_backups: true,
+        backups_only: true,
         ..NodeConfig::new(cluster, file.cluster.cluster_key()?, id)
     };
     Ok(Some(Node::start(config).await?))

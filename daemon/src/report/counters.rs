@@ -12,9 +12,9 @@ use tokio::net::UnixStream;
 use tokio::time::timeout;
 
 /// A gateway answers within this.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longest answer that is read, bytes.
-const ANSWER_BYTES_MAX: u64 = 16 << 20;
+const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// Counters by name.
 pub type Counters = BTreeMap<String, u64>;
@@ -31,45 +31,45 @@ pub async fn sums(sockets: &[PathBuf]) -> Option<Counters> {
 
 /// The counters of those gateways that answer at these sockets, under the sockets' names.
 pub async fn by_socket(sockets: &[PathBuf]) -> Vec<(String, Counters)> {
-    answers(sockets.to_vec()).await
+    read_all(sockets.to_vec()).await
 }
 
 /// What the same gateways have counted of their requests.
-pub async fn figures<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
-    answers(sockets.iter().map(|path| figures_socket(path)).collect()).await
+pub async fn request_metrics<T: DeserializeOwned>(sockets: &[PathBuf]) -> Vec<(String, T)> {
+    read_all(sockets.iter().map(|path| metrics_socket(path)).collect()).await
 }
 
 /// Where a gateway tells of its requests: beside the socket for its counters.
-pub fn figures_socket(counters: &Path) -> PathBuf {
+pub fn metrics_socket(counters: &Path) -> PathBuf {
     counters.with_extension("figures")
 }
 
-async fn answers<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)> {
-    let mut answers = Vec::new();
+async fn read_all<T: DeserializeOwned>(sockets: Vec<PathBuf>) -> Vec<(String, T)> {
+    let mut responses = Vec::new();
     for path in &sockets {
         match read(path).await {
-            Ok(answer) => {
+            Ok(response) => {
                 let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-                answers.push((name, answer));
+                responses.push((name, response));
             }
             Err(error) => tracing::debug!(path = %path.display(), "{error:#}"),
         }
     }
-    answers
+    responses
 }
 
 async fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
     let reading = async {
         let mut text = Vec::new();
-        UnixStream::connect(path).await?.take(ANSWER_BYTES_MAX).read_to_end(&mut text).await?;
+        UnixStream::connect(path).await?.take(RESPONSE_BYTES_MAX).read_to_end(&mut text).await?;
         io::Result::Ok(text)
     };
-    Ok(serde_json::from_slice(&timeout(ANSWER_WITHIN.scaled(), reading).await??)?)
+    Ok(serde_json::from_slice(&timeout(READ_TIMEOUT.scaled(), reading).await??)?)
 }
 
 /// A stage's share of a difference between two readings.
 #[derive(Clone, Copy, Debug)]
-pub struct StageUse {
+pub struct StageUsage {
     /// Its name.
     pub name: &'static str,
     /// How often it ended.
@@ -84,12 +84,12 @@ pub struct StageUse {
 const STAGES: [&str; 7] = ["receive", "encode", "fanout", "pack", "commit", "lookup", "gather"];
 
 /// What each stage has taken between two readings; stages that did nothing are left out.
-pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUse> {
+pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUsage> {
     let grown = |name: String| {
         let of = |counters: &Counters| counters.get(&name).copied().unwrap_or(0);
         of(after).saturating_sub(of(before))
     };
-    let stage = |name: &'static str| StageUse {
+    let stage = |name: &'static str| StageUsage {
         name,
         times: grown(format!("{name}_times")),
         busy_seconds: grown(format!("{name}_busy_nanos")) as f64 / 1e9,
@@ -99,7 +99,7 @@ pub fn stages(before: &Counters, after: &Counters) -> Vec<StageUse> {
 }
 
 /// Adds to `sums` what has been counted between two readings.
-pub fn add_growth(sums: &mut Counters, before: &Counters, after: &Counters) {
+pub fn add_delta(sums: &mut Counters, before: &Counters, after: &Counters) {
     for (name, value) in after {
         let grown = value.saturating_sub(before.get(name).copied().unwrap_or(0));
         *sums.entry(name.clone()).or_default() += grown;
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn stages_are_what_grew_between_two_readings() {
+    fn stages_are_deltas_between_readings() {
         let before =
             Counters::from([("encode_times".to_owned(), 1), ("encode_busy_nanos".to_owned(), 1_000)]);
         let after = Counters::from([
@@ -127,7 +127,7 @@ mod tests {
 
     /// The names here are those that the gateway gives.
     #[test]
-    fn the_gateway_names_the_same_stages() {
+    fn stage_names_match_the_gateway() {
         let counters = tenfour_ops::counters::Counters::default();
         assert_eq!(counters.stages().map(|(name, _)| name), STAGES);
     }

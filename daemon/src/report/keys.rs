@@ -5,26 +5,30 @@ use tenfour_kms::id_of;
 use tenfour_kms::keyring::{DEFAULT_KEY, KeyState, Keyring, RingKey};
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::{Bucket, Config};
-use tenfour_ops::encryption::by_default::Rule;
+use tenfour_ops::encryption::bucket_default::Rule;
 
 /// The buckets whose objects are encrypted by this key unless a request says otherwise.
 pub fn buckets_of(config: &Config, id: &str) -> Vec<String> {
-    let is_its = |bucket: &&Bucket| {
-        let rule = Rule::of(&config.settings_of(bucket.id));
+    let uses_key = |bucket: &&Bucket| {
+        let rule = Rule::from_settings(&config.settings_of(bucket.id));
         rule.is_some_and(|rule| rule.key_id.as_deref().map_or(DEFAULT_KEY, id_of) == id)
     };
-    config.buckets.values().filter(is_its).map(|bucket| bucket.name.to_string()).collect()
+    config.buckets.values().filter(uses_key).map(|bucket| bucket.name.to_string()).collect()
 }
 
 /// Lines of `tenfour status`: nothing where nothing is encrypted, and nobody could not.
-pub fn in_words(config: &Config, counters: Option<&Counters>) -> Vec<String> {
-    let ring = Keyring::of(config);
-    let (all, doomed) = (ring.keys().count(), ring.keys().filter(is_doomed).count());
+pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
+    let ring = Keyring::from_config(config);
+    let (all, pending_deletion) = (ring.keys().count(), ring.keys().filter(is_pending_deletion).count());
     let mut lines = Vec::new();
     if all > 0 {
         let masters = ring.masters().into_iter().collect::<Vec<_>>().join(" and ");
-        let doomed = if doomed > 0 { format!("; {doomed} about to be deleted") } else { String::new() };
-        lines.push(format!("encryption keys: {all}, sealed by the master key {masters}{doomed}"));
+        let pending_deletion = if pending_deletion > 0 {
+            format!("; {pending_deletion} about to be deleted")
+        } else {
+            String::new()
+        };
+        lines.push(format!("encryption keys: {all}, sealed by the master key {masters}{pending_deletion}"));
     }
     let count = |name: &str| counters.and_then(|counters| counters.get(name)).copied().unwrap_or(0);
     for (name, what) in [("master_key_missing", "no master key"), ("master_key_wrong", "another master key")]
@@ -40,13 +44,13 @@ pub fn in_words(config: &Config, counters: Option<&Counters>) -> Vec<String> {
 }
 
 /// What is said of the keys that a backup brought back: by which master key they are sealed, and whether it is at hand.
-pub fn restored_in_words(config: &Config, at_hand: Option<&MasterKeys>) -> Option<String> {
-    let ring = Keyring::of(config);
+pub fn describe_restored(config: &Config, available: Option<&MasterKeys>) -> Option<String> {
+    let ring = Keyring::from_config(config);
     let count = ring.keys().count();
     let masters = ring.masters();
-    let missing = at_hand.map(|keys| masters.iter().filter(|name| keys.find(name).is_none()).count());
+    let missing = available.map(|keys| masters.iter().filter(|name| keys.find(name).is_none()).count());
     let needed = masters.iter().copied().collect::<Vec<_>>().join(" and ");
-    let said = match (count, missing) {
+    let text = match (count, missing) {
         (0, _) => return None,
         (_, Some(0)) => format!("{count} encryption keys are back, and the master key opens them"),
         (_, None) => format!(
@@ -57,10 +61,10 @@ pub fn restored_in_words(config: &Config, at_hand: Option<&MasterKeys>) -> Optio
              the cluster. Without it, what is encrypted by them can never be read again; all else can"
         ),
     };
-    Some(said)
+    Some(text)
 }
 
-fn is_doomed(key: &&RingKey) -> bool {
+fn is_pending_deletion(key: &&RingKey) -> bool {
     key.state == KeyState::PendingDeletion
 }
 
@@ -70,17 +74,17 @@ mod tests {
     use tenfour_metadata_client::api::cluster::Identities;
 
     #[test]
-    fn gateways_that_cannot_use_the_keys_are_told_of() {
+    fn gateways_without_usable_master_key_are_reported() {
         let key = "{\"id\":\"a\",\"state\":\"pending-deletion\",\"versions\":[{\"master\":\"0a1b\"}]}";
         let mut identities = Identities::default();
         identities.documents.insert("key/a".to_owned(), key.to_owned());
         let config = Config { identities: identities.into(), ..Config::default() };
         let counters = |name: &str| Counters::from([(name.to_owned(), 2)]);
-        assert!(in_words(&Config::default(), Some(&counters("puts"))).is_empty());
+        assert!(to_text(&Config::default(), Some(&counters("puts"))).is_empty());
         let fine = "encryption keys: 1, sealed by the master key 0a1b; 1 about to be deleted";
-        assert_eq!(in_words(&config, None), [fine]);
-        let told = in_words(&config, Some(&counters("master_key_wrong")));
-        assert!(told[1].starts_with("gateways with another master key: 2;"), "{told:?}");
-        assert_eq!(Keyring::of(&config).as_json()[0]["state"], "pending-deletion");
+        assert_eq!(to_text(&config, None), [fine]);
+        let lines = to_text(&config, Some(&counters("master_key_wrong")));
+        assert!(lines[1].starts_with("gateways with another master key: 2;"), "{lines:?}");
+        assert_eq!(Keyring::from_config(&config).as_json()[0]["state"], "pending-deletion");
     }
 }

@@ -1,6 +1,6 @@
 //! How large packets may be that arrive whole: datagrams that no router may cut are sent, and returned.
 
-use crate::root::Root;
+use crate::root::HostRoot;
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
 };
@@ -20,13 +20,13 @@ pub const PACKET_BYTES_MIN: usize = 576;
 const HEADERS_V4: usize = 28;
 const HEADERS_V6: usize = 48;
 /// A datagram may be lost by chance.
-const TRIES: usize = 3;
-const ANSWER_WITHIN: Duration = Duration::from_millis(200);
+const ATTEMPTS: usize = 3;
+const ECHO_TIMEOUT: Duration = Duration::from_millis(200);
 /// After an error of the socket, which may come back at once.
-const PAUSE: Duration = Duration::from_millis(10);
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 
 /// A socket whose packets are sent whole or not at all, whatever is known of the path (`IP_PMTUDISC_PROBE` of ip(7)).
-pub async fn socket_at(address: SocketAddr) -> io::Result<UdpSocket> {
+pub async fn bind_no_fragment(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = UdpSocket::bind(address).await?;
     match address {
         SocketAddr::V4(_) => set_ip_mtu_discover(&socket, Ipv4PathMtuDiscovery::PROBE)?,
@@ -46,52 +46,52 @@ pub async fn return_all(socket: Option<&UdpSocket>, token: [u8; 16], peer: IpAdd
                 let _ = socket.send_to(datagram.get(..bytes).unwrap_or_default(), from).await;
             }
             Ok(_) => {}
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(ERROR_BACKOFF).await,
         }
     }
 }
 
 /// The largest packet that goes there and comes back, up to `most` bytes; `None` if not even a small one does.
-pub async fn largest(
+pub async fn probe_path_mtu(
     from: IpAddr,
     to: SocketAddr,
     token: [u8; 16],
-    most: usize,
+    max_bytes: usize,
 ) -> io::Result<Option<usize>> {
-    let socket = socket_at(SocketAddr::new(from, 0)).await?;
+    let socket = bind_no_fragment(SocketAddr::new(from, 0)).await?;
     socket.connect(to).await?;
     let headers = if to.is_ipv4() { HEADERS_V4 } else { HEADERS_V6 };
-    let most = most.min(PACKET_BYTES_MAX);
-    if !passes(&socket, token, PACKET_BYTES_MIN - headers).await {
+    let max_bytes = max_bytes.min(PACKET_BYTES_MAX);
+    if !is_echoed(&socket, token, PACKET_BYTES_MIN - headers).await {
         return Ok(None);
     }
-    if passes(&socket, token, most.saturating_sub(headers)).await {
-        return Ok(Some(most));
+    if is_echoed(&socket, token, max_bytes.saturating_sub(headers)).await {
+        return Ok(Some(max_bytes));
     }
-    let (mut passed, mut lost) = (PACKET_BYTES_MIN, most);
+    let (mut passed, mut lost) = (PACKET_BYTES_MIN, max_bytes);
     while lost - passed > 1 {
         let middle = passed.midpoint(lost);
-        if passes(&socket, token, middle - headers).await { passed = middle } else { lost = middle }
+        if is_echoed(&socket, token, middle - headers).await { passed = middle } else { lost = middle }
     }
     Ok(Some(passed))
 }
 
-async fn passes(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
-    let (mut datagram, mut answer) = (vec![0; bytes.max(token.len())], vec![0; PACKET_BYTES_MAX]);
+async fn is_echoed(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
+    let (mut datagram, mut response) = (vec![0; bytes.max(token.len())], vec![0; PACKET_BYTES_MAX]);
     datagram[..token.len()].copy_from_slice(&token);
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS {
         if let Err(error) = socket.send(&datagram).await
             && error.raw_os_error() == Some(libc::EMSGSIZE)
         {
             return false;
         }
-        let end = Instant::now() + ANSWER_WITHIN.scaled();
+        let end = Instant::now() + ECHO_TIMEOUT.scaled();
         // Late answers to earlier ones have other lengths.
-        while let Ok(received) = timeout_at(end, socket.recv(&mut answer)).await {
+        while let Ok(received) = timeout_at(end, socket.recv(&mut response)).await {
             match received {
                 Ok(received) if received == datagram.len() => return true,
                 Ok(_) => {}
-                Err(_) => sleep(PAUSE).await,
+                Err(_) => sleep(ERROR_BACKOFF).await,
             }
         }
     }
@@ -99,8 +99,8 @@ async fn passes(socket: &UdpSocket, token: [u8; 16], bytes: usize) -> bool {
 }
 
 /// The interface that packets to a host leave by, of `/proc/net/route`.
-pub fn interface_to(root: &Root, own: IpAddr, peer: IpAddr) -> Option<String> {
-    if own == peer || peer.is_loopback() {
+pub fn interface_to(root: &HostRoot, local: IpAddr, peer: IpAddr) -> Option<String> {
+    if local == peer || peer.is_loopback() {
         return Some("lo".to_owned());
     }
     let IpAddr::V4(peer) = peer else { return None };
@@ -117,14 +117,14 @@ pub fn interface_to(root: &Root, own: IpAddr, peer: IpAddr) -> Option<String> {
 }
 
 /// The size of packets that an interface sends.
-pub fn mtu_of(root: &Root, interface: Option<&str>) -> Option<usize> {
+pub fn mtu_of(root: &HostRoot, interface: Option<&str>) -> Option<usize> {
     root.number(format!("sys/class/net/{}/mtu", interface?))?.try_into().ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::root::planted;
+    use crate::root::fake_host;
 
     /// A network that loses what is larger than 1,500 bytes, as one does whose switches have a smaller MTU than its hosts.
     #[tokio::test]
@@ -139,24 +139,24 @@ mod tests {
                 }
             }
         });
-        assert_eq!(largest(at.ip(), at, [1; 16], 1600).await.unwrap(), Some(1500));
-        assert_eq!(largest(at.ip(), at, [1; 16], 1400).await.unwrap(), Some(1400));
+        assert_eq!(probe_path_mtu(at.ip(), at, [1; 16], 1600).await.unwrap(), Some(1500));
+        assert_eq!(probe_path_mtu(at.ip(), at, [1; 16], 1400).await.unwrap(), Some(1400));
     }
 
     #[tokio::test]
-    async fn only_who_has_the_token_is_answered() {
-        let own: IpAddr = "127.0.0.1".parse().unwrap();
-        let socket = socket_at((own, 0).into()).await.unwrap();
+    async fn echo_requires_the_token() {
+        let local: IpAddr = "127.0.0.1".parse().unwrap();
+        let socket = bind_no_fragment((local, 0).into()).await.unwrap();
         let at = socket.local_addr().unwrap();
-        let server = tokio::spawn(async move { return_all(Some(&socket), [1; 16], own).await });
-        assert_eq!(largest(own, at, [2; 16], 9000).await.unwrap(), None);
-        assert_eq!(largest(own, at, [1; 16], 9000).await.unwrap(), Some(9000));
+        let server = tokio::spawn(async move { return_all(Some(&socket), [1; 16], local).await });
+        assert_eq!(probe_path_mtu(local, at, [2; 16], 9000).await.unwrap(), None);
+        assert_eq!(probe_path_mtu(local, at, [1; 16], 9000).await.unwrap(), Some(9000));
         server.abort();
     }
 
     #[test]
-    fn the_way_to_a_host_is_found() {
-        let (_folder, root) = planted(&[
+    fn route_to_host_is_found() {
+        let (_dir, root) = fake_host(&[
             (
                 "proc/net/route",
                 "Iface Destination Gateway Flags RefCnt Use Metric Mask MTU Window IRTT\n\

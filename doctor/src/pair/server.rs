@@ -1,16 +1,16 @@
 //! The end that is asked: it returns datagrams, tells the time, and listens where its processes are to, so that a firewall is noticed before they run.
 
-use super::datagrams::{interface_to, mtu_of, return_all, socket_at};
-use super::talk::{End, Introduction, Offer, Talk, WhatTime};
+use super::datagrams::{bind_no_fragment, interface_to, mtu_of, return_all};
+use super::session::{DoctorSession, PeerInfo, Side, TestPort, TimeRequest};
 use super::{ROCE_PORT, key_of};
 use crate::devices;
-use crate::roles::Configured;
-use crate::root::Root;
+use crate::roles::HostConfig;
+use crate::root::HostRoot;
 use anyhow::{Context, Result};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
-use tenfour_daemon::log::{complain, say};
+use tenfour_daemon::log::{notice, report_error};
 use tenfour_daemon::process::shutdown_signal;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::{HostPort, Scaled};
@@ -18,81 +18,81 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 /// One host is answered at a time, and not for longer.
-const TALK_WITHIN: Duration = Duration::from_secs(60);
+const SESSION_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failure to accept a connection.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// Answers other hosts until it is asked to end.
-pub async fn serve(root: &Root, configured: &Configured, at: SocketAddr) -> Result<()> {
+pub async fn serve(root: &HostRoot, configured: &HostConfig, at: SocketAddr) -> Result<()> {
     let key = key_of(configured)?;
     let listener = TcpListener::bind(at).await.with_context(|| format!("cannot listen at {at}"))?;
-    say(&format!(
+    notice(&format!(
         "listening at {at}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. Ctrl-C ends it"
     ));
     tokio::select! {
-        ended = answer_all(root, configured, &key, &listener) => ended,
-        asked = shutdown_signal(false) => asked,
+        ended = accept_loop(root, configured, &key, &listener) => ended,
+        requested = shutdown_signal(false) => requested,
     }
 }
 
 /// One after the other.
-pub(super) async fn answer_all(
-    root: &Root,
-    configured: &Configured,
+pub(super) async fn accept_loop(
+    root: &HostRoot,
+    configured: &HostConfig,
     key: &ClusterKey,
     listener: &TcpListener,
 ) -> Result<()> {
     loop {
         let Ok((stream, from)) = listener.accept().await else {
-            sleep(PAUSE).await;
+            sleep(ACCEPT_BACKOFF).await;
             continue;
         };
-        let answered = timeout(TALK_WITHIN.scaled(), answer(root, configured, key, stream, from)).await;
-        match answered.context("it took too long").and_then(|answered| answered) {
-            Ok(()) => say(&format!("{} has measured the path", from.ip())),
-            Err(error) => complain(&format!("{} was not answered to the end: {error:#}", from.ip())),
+        let result = timeout(SESSION_TIMEOUT.scaled(), serve_peer(root, configured, key, stream, from)).await;
+        match result.context("it took too long").and_then(|result| result) {
+            Ok(()) => notice(&format!("{} has measured the path", from.ip())),
+            Err(error) => report_error(&format!("{} was not answered to the end: {error:#}", from.ip())),
         }
     }
 }
 
-async fn answer(
-    root: &Root,
-    configured: &Configured,
+async fn serve_peer(
+    root: &HostRoot,
+    configured: &HostConfig,
     key: &ClusterKey,
     stream: TcpStream,
     from: SocketAddr,
 ) -> Result<()> {
-    let own = stream.local_addr()?;
-    let (ip, peer, token) = (own.ip().to_canonical(), from.ip().to_canonical(), rand::random());
-    let mut talk = Talk::begin(stream, key, End::Answers).await?;
-    let echo = socket_at(SocketAddr::new(ip, own.port())).await;
-    let echo = echo.with_context(|| format!("cannot take datagrams at port {}", own.port()))?;
+    let local = stream.local_addr()?;
+    let (ip, peer, token) = (local.ip().to_canonical(), from.ip().to_canonical(), rand::random());
+    let mut talk = DoctorSession::handshake(stream, key, Side::Server).await?;
+    let echo = bind_no_fragment(SocketAddr::new(ip, local.port())).await;
+    let echo = echo.with_context(|| format!("cannot take datagrams at port {}", local.port()))?;
     // A device takes these packets from the network by itself.
     let roce = match devices::ports(root).is_empty() {
-        true => socket_at(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
+        true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),
         false => None,
     };
-    let (offers, _listeners) = offers(configured, ip).await;
+    let (offers, _listeners) = open_test_ports(configured, ip).await;
     let mtu = mtu_of(root, interface_to(root, ip, peer).as_deref());
-    talk.say(&Introduction { token, mtu, returns_roce: roce.is_some(), offers }).await?;
+    talk.send(&PeerInfo { token, mtu, returns_roce: roce.is_some(), offers }).await?;
     let telling = async {
-        while let Some(WhatTime) = talk.hear().await? {
-            talk.say(&now_micros()).await?;
+        while let Some(TimeRequest) = talk.receive().await? {
+            talk.send(&now_micros()).await?;
         }
         Ok(())
     };
     tokio::select! {
-        told = telling => told,
+        reported = telling => reported,
         never = return_all(Some(&echo), token, peer) => match never {},
         never = return_all(roce.as_ref(), token, peer) => match never {},
     }
 }
 
 /// Where the processes of this host listen, and listeners at those places where none does yet.
-async fn offers(configured: &Configured, ip: IpAddr) -> (Vec<Offer>, Vec<TcpListener>) {
+async fn open_test_ports(configured: &HostConfig, ip: IpAddr) -> (Vec<TestPort>, Vec<TcpListener>) {
     let (mut offers, mut listeners) = (Vec::new(), Vec::new());
     for role in &configured.roles {
-        for place in role.places.iter().filter(|place| place.is_tcp) {
+        for place in role.endpoints.iter().filter(|place| place.is_tcp) {
             let at = match &place.address {
                 HostPort::Ip(address) if !address.ip().is_unspecified() => *address,
                 _ => SocketAddr::new(ip, place.port()),
@@ -103,7 +103,7 @@ async fn offers(configured: &Configured, ip: IpAddr) -> (Vec<Offer>, Vec<TcpList
                 // `tenfour doctor` says here what is wrong with it.
                 Err(_) => continue,
             }
-            offers.push(Offer { role: role.name.to_owned(), address: at });
+            offers.push(TestPort { role: role.name.to_owned(), address: at });
         }
     }
     (offers, listeners)

@@ -6,9 +6,9 @@
 //! Not here: printing and files. Invariant: nobody is timed whose bytes were not compared with those of `reed-solomon-erasure`
 //! first.
 
-mod contender;
+mod baselines;
+mod candidate;
 mod machine;
-mod peers;
 mod report;
 mod rounds;
 mod samples;

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use crate::bench::peers::{BOUND, ISA_L, ISA_L_AVX2, REFERENCE};
+use crate::bench::baselines::{BOUND, ISA_L, ISA_L_AVX2, REFERENCE};
 use crate::bench::samples::{Entry, Samples, median};
 use crate::bench::{Operation, Residency};
 
@@ -14,7 +14,7 @@ pub struct Report {
     /// Ordered by operation, then by length and residency.
     pub rows: Vec<Row>,
     /// What the encoder is to reach, and what it reached.
-    pub(super) reached: Vec<Reached>,
+    pub(super) goal_results: Vec<GoalResult>,
 }
 
 /// One kernel at one operation, one length of shards and one residency.
@@ -41,30 +41,30 @@ pub struct Row {
 impl Row {
     pub(super) fn new(entry: &Entry, samples: &Samples, shard_bytes: usize, residency: Residency) -> Self {
         let operation = entry.operation;
-        let to = |kernel: &str| samples.ratio((&entry.kernel, operation), (kernel, operation));
+        let baseline = |kernel: &str| samples.ratio((&entry.kernel, operation), (kernel, operation));
         Self {
             kernel: entry.kernel.clone(),
             operation,
             shard_bytes,
             residency,
             gb_per_s: median(entry.rates.clone()),
-            to_bound: to(BOUND),
-            to_reference: to(REFERENCE),
-            to_isa_l: to(ISA_L),
+            to_bound: baseline(BOUND),
+            to_reference: baseline(REFERENCE),
+            to_isa_l: baseline(ISA_L),
         }
     }
 }
 
 /// A ratio that the encoder is to reach on a processor that has the kernel.
 #[derive(Debug, Clone)]
-pub(super) struct Reached {
-    aim: &'static Aim,
+pub(super) struct GoalResult {
+    goal: &'static Goal,
     ratio: f64,
 }
 
 #[derive(Debug)]
-struct Aim {
-    who: (&'static str, Operation),
+struct Goal {
+    subject: (&'static str, Operation),
     to: (&'static str, Operation),
     shard_bytes: usize,
     residency: Residency,
@@ -75,25 +75,28 @@ const KIB_64: usize = 64 << 10;
 const MIB: usize = 1 << 20;
 
 #[rustfmt::skip]
-static AIMS: [Aim; 7] = {
+static GOALS: [Goal; 7] = {
     use Operation::{Encode, EncodeAndSum, Reconstruct4};
     use Residency::{Cold, Warm};
     const BEST: &str = "tenfour-gfni512";
     [
-        Aim { who: (BEST, Encode), to: (BOUND, Encode), shard_bytes: KIB_64, residency: Warm, least: 0.90 },
-        Aim { who: (BEST, Encode), to: (BOUND, Encode), shard_bytes: MIB, residency: Cold, least: 0.85 },
-        Aim { who: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: KIB_64, residency: Warm, least: 5.0 },
-        Aim { who: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: MIB, residency: Cold, least: 2.8 },
-        Aim { who: (BEST, EncodeAndSum), to: (BEST, Encode), shard_bytes: MIB, residency: Cold, least: 0.95 },
-        Aim { who: (BEST, Reconstruct4), to: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: KIB_64, residency: Warm, least: 1.35 },
-        Aim { who: ("tenfour-avx2", Encode), to: (ISA_L_AVX2, Encode), shard_bytes: KIB_64, residency: Warm, least: 2.5 },
+        Goal { subject: (BEST, Encode), to: (BOUND, Encode), shard_bytes: KIB_64, residency: Warm, least: 0.90 },
+        Goal { subject: (BEST, Encode), to: (BOUND, Encode), shard_bytes: MIB, residency: Cold, least: 0.85 },
+        Goal { subject: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: KIB_64, residency: Warm, least: 5.0 },
+        Goal { subject: (BEST, Encode), to: (REFERENCE, Encode), shard_bytes: MIB, residency: Cold, least: 2.8 },
+        Goal { subject: (BEST, EncodeAndSum), to: (BEST, Encode), shard_bytes: MIB, residency: Cold, least: 0.95 },
+        Goal { subject: (BEST, Reconstruct4), to: ("tenfour-gfni512-matrix", Reconstruct4), shard_bytes: KIB_64, residency: Warm, least: 1.35 },
+        Goal { subject: ("tenfour-avx2", Encode), to: (ISA_L_AVX2, Encode), shard_bytes: KIB_64, residency: Warm, least: 2.5 },
     ]
 };
 
 /// What these samples say about the aims.
-pub(super) fn aims(samples: &Samples, shard_bytes: usize, residency: Residency) -> Vec<Reached> {
-    let here = AIMS.iter().filter(|aim| (aim.shard_bytes, aim.residency) == (shard_bytes, residency));
-    here.filter_map(|aim| Some(Reached { aim, ratio: samples.ratio(aim.who, aim.to)? })).collect()
+pub(super) fn evaluate_goals(samples: &Samples, shard_bytes: usize, residency: Residency) -> Vec<GoalResult> {
+    let applicable =
+        GOALS.iter().filter(|goal| (goal.shard_bytes, goal.residency) == (shard_bytes, residency));
+    applicable
+        .filter_map(|goal| Some(GoalResult { goal, ratio: samples.ratio(goal.subject, goal.to)? }))
+        .collect()
 }
 
 impl fmt::Display for Report {
@@ -104,16 +107,16 @@ impl fmt::Display for Report {
             let rows: Vec<&Row> = self.rows.iter().filter(|row| row.operation == operation).collect();
             table(out, operation, &rows)?;
         }
-        if !self.reached.is_empty() {
+        if !self.goal_results.is_empty() {
             writeln!(out, "\n{:<66}{:>8}{:>10}", "medians of the rounds' ratios", "ratio", "at least")?;
         }
-        for Reached { aim, ratio } in &self.reached {
-            let (who, to) = (aim.who, aim.to);
-            let place = format!("{} {}", size(aim.shard_bytes), aim.residency.name());
-            let against = if who.0 == to.0 { to.1.name() } else { to.0 };
-            let text = format!("{} {}, {place}, to {against}", who.0, who.1.name());
-            let mark = if *ratio < aim.least { "  missed" } else { "" };
-            writeln!(out, "{text:<66}{ratio:>8.2}{:>10.2}{mark}", aim.least)?;
+        for GoalResult { goal, ratio } in &self.goal_results {
+            let (subject, baseline) = (goal.subject, goal.to);
+            let case = format!("{} {}", size(goal.shard_bytes), goal.residency.name());
+            let against = if subject.0 == baseline.0 { baseline.1.name() } else { baseline.0 };
+            let text = format!("{} {}, {case}, to {against}", subject.0, subject.1.name());
+            let mark = if *ratio < goal.least { "  missed" } else { "" };
+            writeln!(out, "{text:<66}{ratio:>8.2}{:>10.2}{mark}", goal.least)?;
         }
         Ok(())
     }

@@ -16,13 +16,15 @@ pub(super) struct Samples {
 
 impl Samples {
     /// The median of the rounds' ratios, when both took part.
-    pub(super) fn ratio(&self, who: (&str, Operation), to: (&str, Operation)) -> Option<f64> {
+    pub(super) fn ratio(&self, subject: (&str, Operation), baseline: (&str, Operation)) -> Option<f64> {
         let rates = |(kernel, operation): (&str, Operation)| {
             let mut entries = self.entries.iter();
             entries.find(|entry| entry.kernel == kernel && entry.operation == operation)
         };
-        let (who, to) = (rates(who)?, rates(to)?);
-        Some(median(who.rates.iter().zip(&to.rates).map(|(rate, to)| rate / to).collect()))
+        let (subject, baseline) = (rates(subject)?, rates(baseline)?);
+        Some(median(
+            subject.rates.iter().zip(&baseline.rates).map(|(rate, baseline)| rate / baseline).collect(),
+        ))
     }
 }
 

@@ -4,7 +4,7 @@ use std::io;
 
 use tenfour_types::limits::{DATA_SHARDS, RECORD_ALIGN_BYTES, TOTAL_SHARDS};
 
-use crate::kernel::peers::Pages;
+use crate::kernel::baselines::Pages;
 
 /// More than the last-level cache of any part of a processor that one core fills.
 const REGION_BYTES: usize = 256 << 20;
@@ -32,9 +32,9 @@ impl Region {
         let mut state = shard_bytes as u64;
         let regions = self.0.chunks_exact_mut(stride_bytes * TOTAL_SHARDS);
         let stripes = regions.map(|region| {
-            let mut places = region.chunks_exact_mut(stride_bytes);
+            let mut slots = region.chunks_exact_mut(stride_bytes);
             let mut shards: Shards<'_> = std::array::from_fn(|_| {
-                let place = places.next().unwrap_or_default();
+                let place = slots.next().unwrap_or_default();
                 place.get_mut(HEADROOM_BYTES..HEADROOM_BYTES + shard_bytes).unwrap_or_default()
             });
             shards.iter_mut().take(DATA_SHARDS).for_each(|shard| fill(shard, &mut state));

@@ -26,7 +26,7 @@ pub(super) fn encode(
 /// index and a length each.
 pub(super) fn reconstruct(
     present: &[Option<usize>; TOTAL_SHARDS],
-    wanted: impl Iterator<Item = (usize, usize)>,
+    requested: impl Iterator<Item = (usize, usize)>,
 ) -> Result<usize, CodecError> {
     let shards = || present.iter().enumerate().filter_map(|(index, bytes)| Some((index, (*bytes)?)));
     let (_, first_bytes) = shards().next().ok_or(CodecError::TooFewShards { present: 0 })?;
@@ -34,15 +34,15 @@ pub(super) fn reconstruct(
     for (index, found_bytes) in shards() {
         equal(index, shard_bytes, found_bytes)?;
     }
-    let mut asked = [false; TOTAL_SHARDS];
-    for (index, found_bytes) in wanted {
-        let (Some(asked), Some(shard)) = (asked.get_mut(index), present.get(index)) else {
+    let mut seen = [false; TOTAL_SHARDS];
+    for (index, found_bytes) in requested {
+        let (Some(seen), Some(shard)) = (seen.get_mut(index), present.get(index)) else {
             return Err(CodecError::NoSuchShard { index });
         };
         if shard.is_some() {
             return Err(CodecError::NotMissing { index });
         }
-        if std::mem::replace(asked, true) {
+        if std::mem::replace(seen, true) {
             return Err(CodecError::AskedTwice { index });
         }
         equal(index, shard_bytes, found_bytes)?;
@@ -59,8 +59,8 @@ pub(super) fn verified(
     present: &[Option<Source<'_>>; TOTAL_SHARDS],
     rebuild: &[Rebuilt<'_>],
 ) -> Result<usize, CodecError> {
-    let wanted = rebuild.iter().map(|shard| (shard.index, shard.bytes.len()));
-    let shard_bytes = reconstruct(&present.map(|source| source.map(|source| source.bytes.len())), wanted)?;
+    let requested = rebuild.iter().map(|shard| (shard.index, shard.bytes.len()));
+    let shard_bytes = reconstruct(&present.map(|source| source.map(|source| source.bytes.len())), requested)?;
     if !BlockSums::fits(shard_bytes) {
         return Err(CodecError::TooManyBlocks { shard_bytes });
     }

@@ -17,14 +17,14 @@ use crate::plan::Plan;
 const SYNDROME_FROM_ROWS: usize = 2;
 
 #[derive(Debug)]
-pub(crate) struct Fast {
+pub(crate) struct KernelCodec {
     kernel: Box<dyn Kernel>,
     /// Calls that touch more than this write around the cache: their bytes would not stay in the core's own cache anyway, and
     /// reading the lines before overwriting them costs a fifth of the bandwidth. Smaller, it costs more than it saves.
     non_temporal_above_bytes: usize,
 }
 
-impl Fast {
+impl KernelCodec {
     pub(crate) fn new(kernel: Box<dyn Kernel>) -> Self {
         Self { kernel, non_temporal_above_bytes: private_cache_bytes() }
     }
@@ -35,7 +35,7 @@ impl Fast {
     }
 }
 
-impl Codec for Fast {
+impl Codec for KernelCodec {
     fn name(&self) -> &'static str {
         self.kernel.name()
     }
@@ -66,24 +66,24 @@ impl Codec for Fast {
         present: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let wanted = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
-        let shard_bytes = check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), wanted)?;
+        let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
+        let shard_bytes = check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
         let mut outputs = Outputs::default();
         rebuild.iter_mut().for_each(|(index, buffer)| outputs.add(*index, buffer));
         if outputs.count == 0 {
             return Ok(());
         }
-        let plan = Plan::new(present.each_ref().map(Option::is_some), outputs.wanted());
+        let plan = Plan::new(present.each_ref().map(Option::is_some), outputs.requested());
         let non_temporal = self.non_temporal(shard_bytes, outputs.count);
         if outputs.count < SYNDROME_FROM_ROWS {
             let sources = plan.sources.map(|index| present[index].unwrap_or_default());
             self.kernel.product(&sources, &plan.rows, outputs.buffers(), non_temporal);
-        } else if let Some(partners) = plan.partners(outputs.wanted()) {
+        } else if let Some(partners) = plan.partners(outputs.requested()) {
             let sources = partners.sources.map(|index| present[index].unwrap_or_default());
             let mut buffers = partners.places.map(|place| std::mem::take(&mut outputs.buffers[place]));
             self.kernel.correct(&sources, &partners, &mut buffers, non_temporal);
         } else {
-            let (data, stored) = plan.filled(present, outputs.wanted());
+            let (data, stored) = plan.syndrome_inputs(present, outputs.requested());
             self.kernel.syndrome(&data, &stored, &plan.combine, outputs.buffers(), non_temporal);
         }
         self.kernel.fence();
@@ -105,7 +105,7 @@ impl Codec for Fast {
         if outputs.count == 0 {
             return Ok(());
         }
-        let plan = Plan::new(present.each_ref().map(Option::is_some), outputs.wanted());
+        let plan = Plan::new(present.each_ref().map(Option::is_some), outputs.requested());
         let non_temporal = self.non_temporal(shard_bytes, outputs.count);
         let sources = plan.sources.map(|index| present[index].unwrap_or_default());
         let bytes = sources.map(|source| source.bytes);
@@ -139,19 +139,19 @@ impl Codec for Fast {
 #[derive(Default)]
 struct Outputs<'a> {
     buffers: [&'a mut [u8]; PARITY_SHARDS],
-    wanted: [usize; PARITY_SHARDS],
+    requested: [usize; PARITY_SHARDS],
     count: usize,
 }
 
 impl<'a> Outputs<'a> {
     fn add(&mut self, index: usize, buffer: &'a mut [u8]) {
-        self.wanted[self.count] = index;
+        self.requested[self.count] = index;
         self.buffers[self.count] = buffer;
         self.count += 1;
     }
 
-    fn wanted(&self) -> &[usize] {
-        &self.wanted[..self.count]
+    fn requested(&self) -> &[usize] {
+        &self.requested[..self.count]
     }
 
     fn buffers(&mut self) -> &mut [&'a mut [u8]] {
@@ -167,6 +167,6 @@ fn blocks(shard_bytes: usize) -> impl Iterator<Item = Range<usize>> {
 }
 
 fn push(sums: &mut BlockSums, sum: u64) {
-    let had_room = sums.push(sum);
-    debug_assert!(had_room, "the length was checked");
+    let pushed = sums.push(sum);
+    debug_assert!(pushed, "the length was checked");
 }

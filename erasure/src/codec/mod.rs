@@ -19,7 +19,7 @@ use crate::codec::reference::Reference;
 use crate::kernel;
 use crate::plan::Plan;
 
-pub(crate) use crate::codec::fast::Fast;
+pub(crate) use crate::codec::fast::KernelCodec;
 
 /// An encoder and decoder of the 10+4 code. One call uses the calling thread alone and allocates nothing (the reference
 /// implementation excepted).
@@ -62,11 +62,11 @@ pub trait Codec: Send + Sync + Debug {
         rebuild: &mut [Rebuilt<'_>],
     ) -> Result<(), CodecError> {
         check::verified(present, rebuild)?;
-        let wanted: Vec<usize> = rebuild.iter().map(|shard| shard.index).collect();
-        if wanted.is_empty() {
+        let requested: Vec<usize> = rebuild.iter().map(|shard| shard.index).collect();
+        if requested.is_empty() {
             return Ok(());
         }
-        for index in Plan::new(present.each_ref().map(Option::is_some), &wanted).sources {
+        for index in Plan::new(present.each_ref().map(Option::is_some), &requested).sources {
             let Source { bytes, sums } = present[index].unwrap_or_default();
             verify_blocks(bytes, 0, sums)
                 .map_err(|BadBlock { block }| CodecError::BadShard { index, block })?;
@@ -112,7 +112,7 @@ pub struct Rebuilt<'a> {
 /// The fastest codec of this machine.
 #[must_use]
 pub fn best() -> Arc<dyn Codec> {
-    Arc::new(Fast::new(kernel::best()))
+    Arc::new(KernelCodec::new(kernel::best()))
 }
 
 /// The codec of that name, if this machine can run it: `gfni512`, `gfni256`, `avx2`, `ssse3`, `neon`, `scalar` or
@@ -125,8 +125,10 @@ pub fn by_name(name: &str) -> Option<Arc<dyn Codec>> {
 /// Every codec that this machine can run, fastest first, the reference implementation last.
 #[must_use]
 pub fn all() -> Vec<Arc<dyn Codec>> {
-    let mut codecs: Vec<Arc<dyn Codec>> =
-        kernel::all().into_iter().map(|kernel| Arc::new(Fast::new(kernel)) as Arc<dyn Codec>).collect();
+    let mut codecs: Vec<Arc<dyn Codec>> = kernel::all()
+        .into_iter()
+        .map(|kernel| Arc::new(KernelCodec::new(kernel)) as Arc<dyn Codec>)
+        .collect();
     codecs.extend(Reference::detect().map(|codec| Arc::new(codec) as Arc<dyn Codec>));
     codecs
 }

@@ -50,8 +50,8 @@ impl Codec for Reference {
         present: &[Option<&[u8]>; TOTAL_SHARDS],
         rebuild: &mut [(usize, &mut [u8])],
     ) -> Result<(), CodecError> {
-        let wanted = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
-        check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), wanted)?;
+        let requested = rebuild.iter().map(|(index, buffer)| (*index, buffer.len()));
+        check::reconstruct(&present.map(|shard| shard.map(<[u8]>::len)), requested)?;
         let mut shards = present.map(|shard| shard.map(<[u8]>::to_vec));
         self.0.reconstruct(&mut shards).map_err(CodecError::Reference)?;
         for (index, buffer) in rebuild {

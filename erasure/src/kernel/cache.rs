@@ -11,24 +11,24 @@ const PRIVATE_CACHE_BYTES_DEFAULT: usize = 1 << 20;
 
 /// The second-level cache of a core, bytes. Asked for once: in a virtual machine, `cpuid` takes as long as encoding a small stripe.
 pub(crate) fn private_cache_bytes() -> usize {
-    static FOUND: OnceLock<usize> = OnceLock::new();
-    *FOUND.get_or_init(|| ask().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
+    static DETECTED: OnceLock<usize> = OnceLock::new();
+    *DETECTED.get_or_init(|| detect_l2_bytes().unwrap_or(PRIVATE_CACHE_BYTES_DEFAULT))
 }
 
 /// Whether prefetching every line long before its use helps a core that reads from memory, and any prefetch slows one that reads from its
 /// cache down. So it is with Intel's: a tenth less time, and a third more. On Zen 4 the former costs up to a half.
-pub(super) fn gains_by_far_prefetch() -> bool {
-    static FOUND: OnceLock<bool> = OnceLock::new();
-    *FOUND.get_or_init(is_intel)
+pub(super) fn benefits_from_far_prefetch() -> bool {
+    static DETECTED: OnceLock<bool> = OnceLock::new();
+    *DETECTED.get_or_init(is_intel)
 }
 
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 use super::cpuid::prefetch;
 #[cfg(all(target_arch = "x86_64", not(miri)))]
-use super::cpuid::{is_intel, second_level_cache_bytes as ask};
+use super::cpuid::{is_intel, second_level_cache_bytes as detect_l2_bytes};
 
 #[cfg(not(all(target_arch = "x86_64", not(miri))))]
-fn ask() -> Option<usize> {
+fn detect_l2_bytes() -> Option<usize> {
     None
 }
 

@@ -291,10 +291,13 @@ pub(super) fn places<V: super::vector::Vector>(
     outputs: &mut [&mut [u8]],
 ) -> ([*mut u8; PARITY_SHARDS], bool) {
     assert!(outputs.len() <= PARITY_SHARDS, "more outputs than parities");
-    let mut places = [std::ptr::null_mut(); PARITY_SHARDS];
-    places.iter_mut().zip(outputs.iter_mut()).for_each(|(place, output)| *place = output.as_mut_ptr());
-    let aligned = places.iter().all(|place| place.addr().is_multiple_of(V::BYTES));
-    (places, aligned)
+    let mut output_pointers = [std::ptr::null_mut(); PARITY_SHARDS];
+    output_pointers
+        .iter_mut()
+        .zip(outputs.iter_mut())
+        .for_each(|(place, output)| *place = output.as_mut_ptr());
+    let aligned = output_pointers.iter().all(|place| place.addr().is_multiple_of(V::BYTES));
+    (output_pointers, aligned)
 }
 
 /// How many of the first columns hold all that is not zero.

@@ -1,4 +1,4 @@
-//! The loops, written once over [`Vector`] and [`Sum`] and inlined into a function per instruction set.
+//! The loops, written once over [`Vector`] and [`Checksum`] and inlined into a function per instruction set.
 //!
 //! Each step takes a vector of each stream, in order, which is what the hardware prefetcher follows best.
 //!
@@ -9,8 +9,8 @@ use std::ops::Range;
 
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS, TOTAL_SHARDS};
 
-use crate::kernel::cache::{gains_by_far_prefetch, prefetch_ahead, prefetch_far_ahead};
-use crate::kernel::vector::{Sum, Vector, load_all, put_all};
+use crate::kernel::cache::{benefits_from_far_prefetch, prefetch_ahead, prefetch_far_ahead};
+use crate::kernel::vector::{Checksum, Vector, load_all, store_all};
 use crate::plan::TERMS;
 
 /// The constants of the ten-multiplication form.
@@ -104,7 +104,7 @@ unsafe fn fold<V: Vector>(constants: &Constants<V>, pairs: [V; 5]) -> [V; 2] {
 /// `data` and writable at each of `parity`, no parity overlapping anything else; with `STREAM` each of `parity` is a multiple
 /// of `V::BYTES`.
 #[inline(always)]
-pub(super) unsafe fn encode<V: Vector, S: Sum<V>, const STREAM: bool>(
+pub(super) unsafe fn encode<V: Vector, S: Checksum<V>, const STREAM: bool>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
@@ -112,10 +112,10 @@ pub(super) unsafe fn encode<V: Vector, S: Sum<V>, const STREAM: bool>(
     // A loop of its own for each way to ask: a branch in its middle costs a fifth, for what then no longer stays in registers.
     // SAFETY: as the caller promises.
     unsafe {
-        if (STREAM || S::HOLDS_UP) && gains_by_far_prefetch() {
-            encode_asking::<V, S, STREAM, true>(data, parity, range)
+        if (STREAM || S::NEEDS_PREFETCH) && benefits_from_far_prefetch() {
+            encode_with_prefetch::<V, S, STREAM, true>(data, parity, range)
         } else {
-            encode_asking::<V, S, STREAM, false>(data, parity, range)
+            encode_with_prefetch::<V, S, STREAM, false>(data, parity, range)
         }
     }
 }
@@ -123,7 +123,7 @@ pub(super) unsafe fn encode<V: Vector, S: Sum<V>, const STREAM: bool>(
 /// # Safety
 /// As [`encode`].
 #[inline(always)]
-unsafe fn encode_asking<V: Vector, S: Sum<V>, const STREAM: bool, const FAR: bool>(
+unsafe fn encode_with_prefetch<V: Vector, S: Checksum<V>, const STREAM: bool, const FAR: bool>(
     data: &[*const u8; DATA_SHARDS],
     parity: &[*mut u8; PARITY_SHARDS],
     range: Range<usize>,
@@ -137,10 +137,10 @@ unsafe fn encode_asking<V: Vector, S: Sum<V>, const STREAM: bool, const FAR: boo
         while offset < range.end {
             let values = load_all::<V>(data, offset);
             let parities = parity_of(&constants, &values);
-            put_all::<V, PARITY_SHARDS, STREAM>(&parities, parity, offset);
+            store_all::<V, PARITY_SHARDS, STREAM>(&parities, parity, offset);
             if FAR {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
-            } else if S::HOLDS_UP {
+            } else if S::NEEDS_PREFETCH {
                 prefetch_ahead(data, offset);
             }
             fold_all(sum, &mut states, 0, &values);
@@ -151,13 +151,13 @@ unsafe fn encode_asking<V: Vector, S: Sum<V>, const STREAM: bool, const FAR: boo
     }
 }
 
-/// `outputs[n] = Σ rows[n][s] · sources[s]` for the first `ROWS` rows, over a range; the sums are those of the ten sources, then of
+/// `outputs[n] = Σ rows[n][s] · sources[s]` for the first `ROWS_PER_PAGE` rows, over a range; the sums are those of the ten sources, then of
 /// the outputs.
 ///
 /// # Safety
-/// As [`encode`], for `sources` and the first `ROWS` of `outputs`.
+/// As [`encode`], for `sources` and the first `ROWS_PER_PAGE` of `outputs`.
 #[inline(always)]
-pub(super) unsafe fn product<V: Vector, S: Sum<V>, const ROWS: usize, const STREAM: bool>(
+pub(super) unsafe fn product<V: Vector, S: Checksum<V>, const ROWS: usize, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
     rows: &[[u8; DATA_SHARDS]; PARITY_SHARDS],
     outputs: &[*mut u8; PARITY_SHARDS],
@@ -168,7 +168,7 @@ pub(super) unsafe fn product<V: Vector, S: Sum<V>, const ROWS: usize, const STRE
         let factors = factors::<V, DATA_SHARDS, ROWS>(rows);
         let sum = S::new();
         let mut states = [sum.start(); TOTAL_SHARDS];
-        let far = STREAM && gains_by_far_prefetch();
+        let far = STREAM && benefits_from_far_prefetch();
         let mut offset = range.start;
         while offset < range.end {
             let first = V::load(sources[0].add(offset));
@@ -191,7 +191,7 @@ pub(super) unsafe fn product<V: Vector, S: Sum<V>, const ROWS: usize, const STRE
                 source += 1;
             }
             fold_all(sum, &mut states, DATA_SHARDS, &products);
-            put_all::<V, ROWS, STREAM>(&products, outputs, offset);
+            store_all::<V, ROWS, STREAM>(&products, outputs, offset);
             if far {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
@@ -201,11 +201,11 @@ pub(super) unsafe fn product<V: Vector, S: Sum<V>, const ROWS: usize, const STRE
     }
 }
 
-/// `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] + stored[q])` for the first `ROWS` rows and the first `COLUMNS`
+/// `outputs[n] = stored[n] + Σ combine[n][q] · (parity(data)[q] + stored[q])` for the first `ROWS_PER_PAGE` rows and the first `COLUMNS`
 /// parities.
 ///
 /// # Safety
-/// As [`encode`], for `data`, the first `COLUMNS` of `stored`, the first `ROWS` of `outputs`, and the range from 0 to `bytes`; there
+/// As [`encode`], for `data`, the first `COLUMNS` of `stored`, the first `ROWS_PER_PAGE` of `outputs`, and the range from 0 to `bytes`; there
 /// are no more rows than columns.
 #[inline(always)]
 pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize, const STREAM: bool>(
@@ -219,7 +219,7 @@ pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize
     unsafe {
         let constants = Constants::<V>::new();
         let factors = factors::<V, PARITY_SHARDS, ROWS>(combine);
-        let far = STREAM && gains_by_far_prefetch();
+        let far = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
         while offset < bytes {
             let mut syndromes = parity_of(&constants, &load_all::<V>(data, offset));
@@ -242,7 +242,7 @@ pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize
                 }
                 row += 1;
             }
-            put_all::<V, ROWS, STREAM>(&values, outputs, offset);
+            store_all::<V, ROWS, STREAM>(&values, outputs, offset);
             if far {
                 prefetch_far_ahead::<V, STREAM>(data, offset);
             }
@@ -257,7 +257,7 @@ pub(super) unsafe fn syndrome<V: Vector, const ROWS: usize, const COLUMNS: usize
 /// # Safety
 /// As [`encode`], for `sources`, `outputs` and the range from 0 to `bytes`.
 #[inline(always)]
-pub(super) unsafe fn correct<V: Vector, const ON_A_LINE: bool, const STREAM: bool>(
+pub(super) unsafe fn correct<V: Vector, const COLLINEAR: bool, const STREAM: bool>(
     sources: &[*const u8; DATA_SHARDS],
     third: [u8; 2],
     rows: &[[u8; TERMS]; PARITY_SHARDS],
@@ -268,11 +268,11 @@ pub(super) unsafe fn correct<V: Vector, const ON_A_LINE: bool, const STREAM: boo
     unsafe {
         let third = [V::factor(third[0]), V::factor(third[1])];
         let factors = factors::<V, TERMS, PARITY_SHARDS>(rows);
-        let far = STREAM && gains_by_far_prefetch();
+        let far = STREAM && benefits_from_far_prefetch();
         let mut offset = 0;
         while offset < bytes {
             let [a, b, c, a_first, b_first, c_first, w, x, y, z] = load_all::<V>(sources, offset);
-            let [sum_a, sum_b, sum_c] = if ON_A_LINE {
+            let [sum_a, sum_b, sum_c] = if COLLINEAR {
                 [a.add(c).add(x).add(z), b.add(c).add(y).add(z), w.add(x).add(y).add(z)]
             } else {
                 [a.add(w).add(x).add(z), b.add(w).add(y).add(z), c.add(x).add(y).add(z)]
@@ -294,7 +294,7 @@ pub(super) unsafe fn correct<V: Vector, const ON_A_LINE: bool, const STREAM: boo
                 }
                 row += 1;
             }
-            put_all::<V, PARITY_SHARDS, STREAM>(&values, outputs, offset);
+            store_all::<V, PARITY_SHARDS, STREAM>(&values, outputs, offset);
             if far {
                 prefetch_far_ahead::<V, STREAM>(sources, offset);
             }
@@ -357,7 +357,7 @@ unsafe fn factors<V: Vector, const COLUMNS: usize, const ROWS: usize>(
 /// # Safety
 /// The instruction set exists.
 #[inline(always)]
-unsafe fn fold_all<V: Vector, S: Sum<V>, const COUNT: usize>(
+unsafe fn fold_all<V: Vector, S: Checksum<V>, const COUNT: usize>(
     sum: S,
     states: &mut [S::State; TOTAL_SHARDS],
     first: usize,
@@ -374,7 +374,10 @@ unsafe fn fold_all<V: Vector, S: Sum<V>, const COUNT: usize>(
 /// # Safety
 /// The instruction set exists.
 #[inline(always)]
-unsafe fn finish_all<V: Vector, S: Sum<V>>(sum: S, states: &[S::State; TOTAL_SHARDS]) -> [u64; TOTAL_SHARDS] {
+unsafe fn finish_all<V: Vector, S: Checksum<V>>(
+    sum: S,
+    states: &[S::State; TOTAL_SHARDS],
+) -> [u64; TOTAL_SHARDS] {
     let mut sums = [0; TOTAL_SHARDS];
     let mut shard = 0;
     while shard < TOTAL_SHARDS {

@@ -8,14 +8,14 @@
 
 #[cfg(target_arch = "aarch64")]
 mod aarch64;
+#[cfg(feature = "bench")]
+pub(crate) mod baselines;
 mod cache;
 #[cfg(all(target_arch = "x86_64", not(miri)))]
 mod cpuid;
 mod dispatch;
 mod generic;
 pub(crate) mod md5;
-#[cfg(feature = "bench")]
-pub(crate) mod peers;
 mod scalar;
 mod vector;
 #[cfg(target_arch = "x86_64")]

@@ -37,11 +37,11 @@ pub(in crate::kernel) trait Vector: Copy {
 }
 
 /// A checksum of one stream, folded vector by vector while the loops have them in registers.
-pub(in crate::kernel) trait Sum<V: Vector>: Copy {
+pub(in crate::kernel) trait Checksum<V: Vector>: Copy {
     /// What was folded so far.
     type State: Copy;
     /// Whether folding keeps the processor from coming far enough ahead by itself.
-    const HOLDS_UP: bool = true;
+    const NEEDS_PREFETCH: bool = true;
 
     /// The constants.
     /// # Safety
@@ -64,9 +64,9 @@ pub(in crate::kernel) trait Sum<V: Vector>: Copy {
 #[derive(Clone, Copy)]
 pub(in crate::kernel) struct Unsummed;
 
-impl<V: Vector> Sum<V> for Unsummed {
+impl<V: Vector> Checksum<V> for Unsummed {
     type State = ();
-    const HOLDS_UP: bool = false;
+    const NEEDS_PREFETCH: bool = false;
 
     #[inline(always)]
     unsafe fn new() -> Self {
@@ -105,10 +105,10 @@ pub(super) unsafe fn load_all<V: Vector>(
 }
 
 /// # Safety
-/// The instruction set exists, and `V::BYTES` bytes at `offset` from each of the first `ROWS` pointers are writable; with `STREAM`
+/// The instruction set exists, and `V::BYTES` bytes at `offset` from each of the first `ROWS_PER_PAGE` pointers are writable; with `STREAM`
 /// those places are multiples of `V::BYTES`.
 #[inline(always)]
-pub(super) unsafe fn put_all<V: Vector, const ROWS: usize, const STREAM: bool>(
+pub(super) unsafe fn store_all<V: Vector, const ROWS: usize, const STREAM: bool>(
     values: &[V; ROWS],
     outputs: &[*mut u8; PARITY_SHARDS],
     offset: usize,

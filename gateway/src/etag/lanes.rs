@@ -4,7 +4,7 @@
 //! Nobody waits for a hash while the stripe is still written to the nodes, so what is handed over is *left lying* until one of these
 //! holds: somebody waits for one of the runs; as many lie there as there are lanes; or every stream that is open has something
 //! there, so that waiting would bring nobody else (an only stream is hashed at once). Then all that lie there are hashed on
-//! together, and looked at again after every [`TURN_BYTES`].
+//! together, and looked at again after every [`SLICE_BYTES`].
 //!
 //! Not here, on purpose: a limit of its own on what lies there. A piece is registered memory, which is bounded, and of which a
 //! request holds a few stripes.
@@ -22,7 +22,7 @@ use tenfour_ops::counters::Counters;
 use tokio::sync::oneshot;
 
 /// A stream advances by so much before it is looked at again who else has come.
-const TURN_BYTES: usize = 64 << 10;
+const SLICE_BYTES: usize = 64 << 10;
 const BLOCK_BYTES: usize = 64;
 /// Processors for each thread: the gain is in the lanes, and one thread with full lanes hashes what several fan-outs send.
 const PROCESSORS_PER_THREAD: usize = 4;
@@ -43,57 +43,61 @@ struct Shared<P> {
 }
 
 struct Table<P> {
-    streams: HashMap<u64, Lying<P>>,
+    streams: HashMap<u64, StreamState<P>>,
     /// Streams whose next run lies there, those first for which somebody waits: (nobody waits, stream).
     ready: BTreeSet<(bool, u64)>,
     /// Streams that a thread has now.
     running: usize,
     next_id: u64,
-    ended: bool,
+    stopped: bool,
 }
 
 /// What a stream has come to.
-struct Sums {
+struct Checksums {
     md5: Md5,
     /// Its CRC-64/NVME, if that is wanted.
     crc64: Option<u64>,
 }
 
 /// An open stream.
-struct Lying<P> {
+struct StreamState<P> {
     /// None while a thread has them.
-    sums: Option<Sums>,
+    sums: Option<Checksums>,
     /// By number.
     runs: BTreeMap<usize, Run<P>>,
     /// So many runs are hashed.
-    done: usize,
+    hashed_runs: usize,
     /// Somebody waits for the runs below this.
-    wanted: usize,
+    awaited_runs: usize,
 }
 
 struct Run<P> {
-    pieces: VecDeque<P>,
+    chunks: VecDeque<P>,
     /// Of the first piece, so many bytes are hashed.
-    at: usize,
+    offset: usize,
     done: oneshot::Sender<()>,
 }
 
 /// A stream that a thread has.
-struct Taken<P> {
+struct ActiveStream<P> {
     stream: u64,
-    sums: Sums,
+    sums: Checksums,
     run: Run<P>,
 }
 
 impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
     pub(crate) fn start(counters: Arc<Counters>) -> std::io::Result<Self> {
         let processors = std::thread::available_parallelism().map_or(1, usize::from);
-        Self::with(Md5Lanes::best(), processors.div_ceil(PROCESSORS_PER_THREAD).min(THREADS_MAX), counters)
+        Self::with_lanes(
+            Md5Lanes::best(),
+            processors.div_ceil(PROCESSORS_PER_THREAD).min(THREADS_MAX),
+            counters,
+        )
     }
 
-    fn with(lanes: Md5Lanes, threads: usize, counters: Arc<Counters>) -> std::io::Result<Self> {
+    fn with_lanes(lanes: Md5Lanes, threads: usize, counters: Arc<Counters>) -> std::io::Result<Self> {
         let table =
-            Table { streams: HashMap::new(), ready: BTreeSet::new(), running: 0, next_id: 0, ended: false };
+            Table { streams: HashMap::new(), ready: BTreeSet::new(), running: 0, next_id: 0, stopped: false };
         let shared = Arc::new(Shared { lanes, counters, table: Mutex::new(table), work: Condvar::new() });
         let mut started = Self { shared: shared.clone(), threads: Vec::with_capacity(threads) };
         for number in 1..=threads {
@@ -109,16 +113,16 @@ impl<P: AsRef<[u8]> + Send + 'static> Md5Threads<P> {
         let mut table = self.shared.table.lock();
         let id = table.next_id;
         table.next_id += 1;
-        let sums = Sums { md5: Md5::new(), crc64: with_crc64.then_some(0) };
-        let lying = Lying { sums: Some(sums), runs: BTreeMap::new(), done: 0, wanted: 0 };
-        table.streams.insert(id, lying);
+        let sums = Checksums { md5: Md5::new(), crc64: with_crc64.then_some(0) };
+        let state = StreamState { sums: Some(sums), runs: BTreeMap::new(), hashed_runs: 0, awaited_runs: 0 };
+        table.streams.insert(id, state);
         Stream { shared: self.shared.clone(), id }
     }
 }
 
 impl<P> Drop for Md5Threads<P> {
     fn drop(&mut self) {
-        self.shared.table.lock().ended = true;
+        self.shared.table.lock().stopped = true;
         self.shared.work.notify_all();
         for thread in self.threads.drain(..) {
             // One that panicked has said so.
@@ -134,14 +138,14 @@ pub(crate) struct Stream<P> {
 }
 
 impl<P> Stream<P> {
-    pub(crate) fn taker(&self) -> Taker<P> {
-        Taker { shared: self.shared.clone(), stream: self.id }
+    pub(crate) fn submitter(&self) -> RunSubmitter<P> {
+        RunSubmitter { shared: self.shared.clone(), stream: self.id }
     }
 
     /// The MD5 of all runs, and their CRC-64/NVME if it is wanted; `None` when one was not waited for.
     pub(crate) fn finish(self) -> Option<([u8; 16], Option<u64>)> {
-        let lying = self.shared.table.lock().remove(self.id)?;
-        let Sums { md5, crc64 } = lying.sums.filter(|_| lying.runs.is_empty())?;
+        let state = self.shared.table.lock().remove(self.id)?;
+        let Checksums { md5, crc64 } = state.sums.filter(|_| state.runs.is_empty())?;
         Some((md5.finish(), crc64))
     }
 }
@@ -158,45 +162,45 @@ impl<P> Drop for Stream<P> {
 }
 
 /// Hands a stream's runs over.
-pub(crate) struct Taker<P> {
+pub(crate) struct RunSubmitter<P> {
     shared: Arc<Shared<P>>,
     stream: u64,
 }
 
-impl<P> Clone for Taker<P> {
+impl<P> Clone for RunSubmitter<P> {
     fn clone(&self) -> Self {
         Self { shared: self.shared.clone(), stream: self.stream }
     }
 }
 
-impl<P> Taker<P> {
+impl<P> RunSubmitter<P> {
     /// How many streams are open, this one among them.
     pub(crate) fn streams(&self) -> usize {
         self.shared.table.lock().streams.len().max(1)
     }
 
     /// Run `number` of the stream, from 0: each once, in any order.
-    pub(crate) fn take(&self, number: usize, pieces: impl IntoIterator<Item = P>) -> Hashing<P> {
+    pub(crate) fn submit(&self, number: usize, chunks: impl IntoIterator<Item = P>) -> PendingHash<P> {
         let (done, receiver) = oneshot::channel();
         let mut table = self.shared.table.lock();
-        if let Some(lying) = table.streams.get_mut(&self.stream) {
-            lying.runs.insert(number, Run { pieces: pieces.into_iter().collect(), at: 0, done });
-            table.look_at(self.stream);
+        if let Some(state) = table.streams.get_mut(&self.stream) {
+            state.runs.insert(number, Run { chunks: chunks.into_iter().collect(), offset: 0, done });
+            table.update_ready(self.stream);
         }
         self.shared.wake_for(&table);
-        Hashing { shared: self.shared.clone(), stream: self.stream, number, done: receiver }
+        PendingHash { shared: self.shared.clone(), stream: self.stream, number, done: receiver }
     }
 }
 
 /// A run that was handed over.
-pub(crate) struct Hashing<P> {
+pub(crate) struct PendingHash<P> {
     shared: Arc<Shared<P>>,
     stream: u64,
     number: usize,
     done: oneshot::Receiver<()>,
 }
 
-impl<P> Hashing<P> {
+impl<P> PendingHash<P> {
     /// Waits until it is hashed, and the stream's runs before it; false when it never will be.
     pub(crate) async fn done(mut self) -> bool {
         match self.done.try_recv() {
@@ -206,7 +210,7 @@ impl<P> Hashing<P> {
         }
         {
             let mut table = self.shared.table.lock();
-            table.want(self.stream, self.number + 1);
+            table.mark_awaited(self.stream, self.number + 1);
             self.shared.wake_for(&table);
         }
         self.done.await.is_ok()
@@ -215,23 +219,23 @@ impl<P> Hashing<P> {
 
 impl<P> Table<P> {
     /// Whether the stream's next run lies there, as [`Table::ready`] says it.
-    fn look_at(&mut self, stream: u64) {
-        let Some(lying) = self.streams.get(&stream) else { return };
+    fn update_ready(&mut self, stream: u64) {
+        let Some(state) = self.streams.get(&stream) else { return };
         self.ready.remove(&(true, stream));
         self.ready.remove(&(false, stream));
-        if lying.sums.is_some() && lying.runs.contains_key(&lying.done) {
-            self.ready.insert((lying.wanted <= lying.done, stream));
+        if state.sums.is_some() && state.runs.contains_key(&state.hashed_runs) {
+            self.ready.insert((state.awaited_runs <= state.hashed_runs, stream));
         }
     }
 
-    fn want(&mut self, stream: u64, below: usize) {
-        if let Some(lying) = self.streams.get_mut(&stream) {
-            lying.wanted = lying.wanted.max(below);
-            self.look_at(stream);
+    fn mark_awaited(&mut self, stream: u64, below: usize) {
+        if let Some(state) = self.streams.get_mut(&stream) {
+            state.awaited_runs = state.awaited_runs.max(below);
+            self.update_ready(stream);
         }
     }
 
-    fn remove(&mut self, stream: u64) -> Option<Lying<P>> {
+    fn remove(&mut self, stream: u64) -> Option<StreamState<P>> {
         self.ready.remove(&(true, stream));
         self.ready.remove(&(false, stream));
         self.streams.remove(&stream)
@@ -244,37 +248,37 @@ impl<P> Table<P> {
     }
 
     /// As many streams as there are lanes, those first for which somebody waits.
-    fn take(&mut self, lanes: usize) -> Vec<Taken<P>> {
-        let mut taken = Vec::with_capacity(lanes);
-        while taken.len() < lanes
+    fn take_ready(&mut self, lanes: usize) -> Vec<ActiveStream<P>> {
+        let mut active = Vec::with_capacity(lanes);
+        while active.len() < lanes
             && let Some((_, stream)) = self.ready.pop_first()
         {
-            let Some(lying) = self.streams.get_mut(&stream) else { continue };
-            if let Some(run) = lying.runs.remove(&lying.done)
-                && let Some(sums) = lying.sums.take()
+            let Some(state) = self.streams.get_mut(&stream) else { continue };
+            if let Some(run) = state.runs.remove(&state.hashed_runs)
+                && let Some(sums) = state.sums.take()
             {
-                taken.push(Taken { stream, sums, run });
+                active.push(ActiveStream { stream, sums, run });
             }
         }
-        self.running += taken.len();
-        taken
+        self.running += active.len();
+        active
     }
 
     /// Gives them back, further on: whom to tell that a run is hashed.
-    fn give_back(&mut self, taken: Vec<Taken<P>>) -> Vec<oneshot::Sender<()>> {
+    fn put_back(&mut self, active: Vec<ActiveStream<P>>) -> Vec<oneshot::Sender<()>> {
         let mut hashed = Vec::new();
-        self.running -= taken.len();
-        for Taken { stream, sums, run } in taken {
+        self.running -= active.len();
+        for ActiveStream { stream, sums, run } in active {
             // It may have been dropped meanwhile.
-            let Some(lying) = self.streams.get_mut(&stream) else { continue };
-            lying.sums = Some(sums);
-            if run.pieces.is_empty() {
-                lying.done += 1;
+            let Some(state) = self.streams.get_mut(&stream) else { continue };
+            state.sums = Some(sums);
+            if run.chunks.is_empty() {
+                state.hashed_runs += 1;
                 hashed.push(run.done);
             } else {
-                lying.runs.insert(lying.done, run);
+                state.runs.insert(state.hashed_runs, run);
             }
-            self.look_at(stream);
+            self.update_ready(stream);
         }
         hashed
     }
@@ -291,16 +295,16 @@ impl<P> Shared<P> {
 impl<P: AsRef<[u8]>> Shared<P> {
     fn run(&self) {
         let mut table = self.table.lock();
-        while !table.ended {
+        while !table.stopped {
             if !table.is_due(self.lanes.lanes()) {
                 self.work.wait(&mut table);
                 continue;
             }
-            let mut taken = table.take(self.lanes.lanes());
+            let mut active = table.take_ready(self.lanes.lanes());
             // There may be enough for another thread.
             self.wake_for(&table);
-            MutexGuard::unlocked(&mut table, || self.turn(&mut taken));
-            let hashed = table.give_back(taken);
+            MutexGuard::unlocked(&mut table, || self.hash_slice(&mut active));
+            let hashed = table.put_back(active);
             if !hashed.is_empty() {
                 // Not before the table is free: whoever waited wants it at once.
                 MutexGuard::unlocked(&mut table, || {
@@ -313,12 +317,12 @@ impl<P: AsRef<[u8]>> Shared<P> {
         }
     }
 
-    /// Hashes each of them on by [`TURN_BYTES`], or as far as one of the runs goes.
-    fn turn(&self, taken: &mut [Taken<P>]) {
+    /// Hashes each of them on by [`SLICE_BYTES`], or as far as one of the runs goes.
+    fn hash_slice(&self, active: &mut [ActiveStream<P>]) {
         let begin = Instant::now();
         let (mut bytes, mut steps) = (0, 0);
-        while steps < TURN_BYTES && taken.iter().all(|taken| !taken.run.pieces.is_empty()) {
-            let (step, hashed) = self.step(taken, TURN_BYTES - steps);
+        while steps < SLICE_BYTES && active.iter().all(|active| !active.run.chunks.is_empty()) {
+            let (step, hashed) = self.step(active, SLICE_BYTES - steps);
             (bytes, steps) = (bytes + hashed, steps + step);
         }
         let nanos = begin.elapsed().as_nanos() as u64;
@@ -329,47 +333,49 @@ impl<P: AsRef<[u8]>> Shared<P> {
 
     /// From each as many whole blocks as all have in one piece; of a piece that has less than a block, the rest. How far each went,
     /// and how many bytes that were.
-    fn step(&self, taken: &mut [Taken<P>], most: usize) -> (usize, usize) {
-        let blocks =
-            taken.iter().map(|taken| taken.run.rest().len() / BLOCK_BYTES).filter(|blocks| *blocks > 0);
-        let step = blocks.min().unwrap_or(0).min(most.div_ceil(BLOCK_BYTES)).max(1) * BLOCK_BYTES;
-        if let [Taken { sums: Sums { md5, crc64: Some(crc64) }, run, .. }] = taken {
+    fn step(&self, active: &mut [ActiveStream<P>], max_bytes: usize) -> (usize, usize) {
+        let blocks = active
+            .iter()
+            .map(|active| active.run.remaining().len() / BLOCK_BYTES)
+            .filter(|blocks| *blocks > 0);
+        let step = blocks.min().unwrap_or(0).min(max_bytes.div_ceil(BLOCK_BYTES)).max(1) * BLOCK_BYTES;
+        if let [ActiveStream { sums: Checksums { md5, crc64: Some(crc64) }, run, .. }] = active {
             *crc64 = md5.update_summed(run.next(step), *crc64);
         } else {
             let mut lanes: Vec<(&mut Md5, &[u8])> =
-                taken.iter_mut().map(|taken| (&mut taken.sums.md5, taken.run.next(step))).collect();
+                active.iter_mut().map(|active| (&mut active.sums.md5, active.run.next(step))).collect();
             self.lanes.update(&mut lanes);
-            for Taken { sums, run, .. } in taken.iter_mut() {
+            for ActiveStream { sums, run, .. } in active.iter_mut() {
                 let bytes = run.next(step);
                 sums.crc64 = sums.crc64.map(|before| crc64_combine(before, crc64(bytes), bytes.len() as u64));
             }
         }
-        let bytes = taken.iter_mut().map(|taken| taken.run.advance(step)).sum();
+        let bytes = active.iter_mut().map(|active| active.run.advance(step)).sum();
         (step, bytes)
     }
 }
 
 impl<P: AsRef<[u8]>> Run<P> {
     /// What is left of the first piece.
-    fn rest(&self) -> &[u8] {
-        self.pieces.front().and_then(|piece| piece.as_ref().get(self.at..)).unwrap_or_default()
+    fn remaining(&self) -> &[u8] {
+        self.chunks.front().and_then(|chunk| chunk.as_ref().get(self.offset..)).unwrap_or_default()
     }
 
     /// So many bytes of it, or all.
     fn next(&self, bytes: usize) -> &[u8] {
-        let rest = self.rest();
+        let rest = self.remaining();
         rest.get(..bytes).unwrap_or(rest)
     }
 
     /// So many bytes of the first piece are hashed, or all that it had: how many these were.
     fn advance(&mut self, bytes: usize) -> usize {
-        let left = self.rest().len();
+        let left = self.remaining().len();
         if bytes < left {
-            self.at += bytes;
+            self.offset += bytes;
             return bytes;
         }
-        self.pieces.pop_front();
-        self.at = 0;
+        self.chunks.pop_front();
+        self.offset = 0;
         left
     }
 }
@@ -390,14 +396,14 @@ mod tests {
 
     fn threads(lanes: usize, threads: usize) -> Md5Threads<Vec<u8>> {
         let kernel = Md5Lanes::all().into_iter().find(|kernel| kernel.lanes() == lanes).unwrap();
-        Md5Threads::with(kernel, threads, Arc::default()).unwrap()
+        Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap()
     }
 
     fn hashed_bytes(threads: &Md5Threads<Vec<u8>>) -> u64 {
         threads.shared.counters.hash_bytes.load(Ordering::Relaxed)
     }
 
-    async fn settled(threads: &Md5Threads<Vec<u8>>, bytes: usize) {
+    async fn wait_until_hashed(threads: &Md5Threads<Vec<u8>>, bytes: usize) {
         for _ in 0..2000 {
             if hashed_bytes(threads) == bytes as u64 {
                 return;
@@ -408,32 +414,32 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn one_stream_alone_is_hashed_at_once() {
+    async fn single_stream_is_hashed_immediately() {
         let threads = threads(4, 1);
         let stream = threads.open(true);
         let object = bytes(300_007, 1);
-        let hashing = stream.taker().take(0, [object.clone()]);
-        settled(&threads, object.len()).await;
+        let hashing = stream.submitter().submit(0, [object.clone()]);
+        wait_until_hashed(&threads, object.len()).await;
         assert!(hashing.done().await);
         assert_eq!(stream.finish(), Some(sums(&object)));
         assert_eq!(threads.open(true).finish(), Some(sums(b"")));
     }
 
     #[tokio::test]
-    async fn what_nobody_waits_for_lies_until_somebody_does_and_then_all_goes_on_together() {
+    async fn runs_are_deferred_until_awaited_then_batched() {
         let threads = threads(4, 1);
         let streams: Vec<_> = (0..4).map(|_| threads.open(true)).collect();
         let objects: Vec<_> = (0..3).map(|seed| bytes(1 << 20, seed)).collect();
         let hashings: Vec<_> = streams
             .iter()
             .zip(&objects)
-            .map(|(stream, object)| stream.taker().take(0, [object.clone()]))
+            .map(|(stream, object)| stream.submitter().submit(0, [object.clone()]))
             .collect();
         tokio::time::sleep(Duration::from_millis(50)).await;
         assert_eq!(hashed_bytes(&threads), 0, "the fourth may still come");
         let mut hashings = hashings.into_iter();
         assert!(hashings.next().unwrap().done().await);
-        settled(&threads, 3 << 20).await;
+        wait_until_hashed(&threads, 3 << 20).await;
         let steps = threads.shared.counters.hash_step_bytes.load(Ordering::Relaxed);
         assert_eq!(steps, 1 << 20, "three side by side");
         for hashing in hashings {
@@ -445,31 +451,31 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn full_lanes_and_a_stream_that_goes_start_the_rest() {
+    async fn full_lanes_or_dropped_stream_trigger_hashing() {
         let threads = threads(4, 1);
         let mut streams: Vec<_> = (0..6).map(|_| threads.open(true)).collect();
         let object = bytes(200_000, 3);
         let _hashings: Vec<_> =
-            streams.iter().take(4).map(|stream| stream.taker().take(0, [object.clone()])).collect();
-        settled(&threads, 4 * object.len()).await;
-        let fifth = streams[4].taker().take(0, [object.clone()]);
+            streams.iter().take(4).map(|stream| stream.submitter().submit(0, [object.clone()])).collect();
+        wait_until_hashed(&threads, 4 * object.len()).await;
+        let fifth = streams[4].submitter().submit(0, [object.clone()]);
         tokio::time::sleep(Duration::from_millis(30)).await;
         assert_eq!(hashed_bytes(&threads), 4 * object.len() as u64);
         drop(streams.pop());
         streams.drain(..4);
-        settled(&threads, 5 * object.len()).await;
+        wait_until_hashed(&threads, 5 * object.len()).await;
         assert!(fifth.done().await);
     }
 
     #[tokio::test]
-    async fn a_stream_that_is_dropped_lets_its_memory_go() {
+    async fn dropped_stream_releases_buffers() {
         let threads = threads(4, 1);
         let (other, stream) = (threads.open(true), threads.open(true));
-        let hashing = stream.taker().take(0, [bytes(1000, 1)]);
-        let taker = stream.taker();
+        let hashing = stream.submitter().submit(0, [bytes(1000, 1)]);
+        let submitter = stream.submitter();
         assert!(stream.finish().is_none(), "nothing was hashed");
         assert!(!hashing.done().await);
-        assert!(!taker.take(1, [bytes(10, 1)]).done().await);
+        assert!(!submitter.submit(1, [bytes(10, 1)]).done().await);
         assert!(threads.shared.table.lock().ready.is_empty());
         drop(other);
     }
@@ -479,7 +485,7 @@ mod tests {
         for kernel in 0..Md5Lanes::all().len() {
             for threads in [1, 3] {
                 let kernel = Md5Lanes::all().swap_remove(kernel);
-                let threads = Arc::new(Md5Threads::with(kernel, threads, Arc::default()).unwrap());
+                let threads = Arc::new(Md5Threads::with_lanes(kernel, threads, Arc::default()).unwrap());
                 let tasks: Vec<_> = (0..40_usize)
                     .map(|seed| {
                         let threads = threads.clone();
@@ -500,8 +506,8 @@ mod tests {
                                 runs.reverse();
                             }
                             let mut hashings = Vec::new();
-                            for (number, pieces) in runs {
-                                hashings.push(stream.taker().take(number, pieces));
+                            for (number, chunks) in runs {
+                                hashings.push(stream.submitter().submit(number, chunks));
                                 tokio::task::yield_now().await;
                             }
                             for hashing in hashings {

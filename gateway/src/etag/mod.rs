@@ -14,13 +14,13 @@ mod lanes;
 mod plain;
 
 use crate::memory::buffer_pool::PooledBuffer;
-use crate::stripe::{Addressed, Encoded};
-use plain::PlainText;
+use crate::stripe::{AddressedStripe, EncodedStripe};
+use plain::PlaintextQueue;
 use std::sync::Arc;
 use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_erasure::{Md5, block_sums, crc64, crc64_combine};
 use tenfour_ops::counters::Counters;
-use tenfour_ops::transfer::{Digested, Source};
+use tenfour_ops::transfer::{ComputedDigests, Source};
 use tenfour_rdma::Frozen;
 use tenfour_types::ETag;
 use tenfour_types::limits::DATA_SHARDS;
@@ -40,14 +40,14 @@ pub enum EtagKind {
 }
 
 /// Makes the ETags of a gateway.
-pub(crate) struct Etags {
+pub(crate) struct EtagFactory {
     kind: EtagKind,
-    lanes: lanes::Md5Threads<Piece>,
+    lanes: lanes::Md5Threads<Chunk>,
 }
 
 /// What is asked of the ETag of one object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(crate) struct Wish {
+pub(crate) struct EtagOptions {
     /// Its MD5 is to be known, whatever the ETag is.
     pub(crate) md5: bool,
     /// Its CRC-64/NVME is to be known.
@@ -58,9 +58,9 @@ pub(crate) struct Wish {
     pub(crate) is_encrypted: bool,
 }
 
-impl Wish {
+impl EtagOptions {
     /// Of these bytes.
-    pub(crate) fn of(source: &dyn Source) -> Self {
+    pub(crate) fn for_source(source: &dyn Source) -> Self {
         Self {
             md5: source.wants_md5(),
             crc64: source.wants_crc64(),
@@ -71,14 +71,14 @@ impl Wish {
 }
 
 /// Bytes to be hashed.
-pub(crate) enum Piece {
+pub(crate) enum Chunk {
     /// In the stripe that they are sent from.
     Stripe(Frozen),
     /// Before they are encrypted.
     Plain(PooledBuffer),
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         match self {
             Self::Stripe(bytes) => bytes.as_ref(),
@@ -88,79 +88,88 @@ impl AsRef<[u8]> for Piece {
 }
 
 /// Makes one, of bytes that come stripe by stripe.
-pub(crate) struct EtagOf {
+pub(crate) struct EtagHasher {
     /// The CRC-64/NVME of the bytes so far; `None` when nobody wants it, or it is computed beside the MD5.
     crc64: Option<u64>,
     fast: Option<Box<blake3::Hasher>>,
     /// `None` when nobody wants it.
-    md5: Option<lanes::Stream<Piece>>,
+    md5: Option<lanes::Stream<Chunk>>,
     is_random: bool,
-    plain: PlainText,
+    plain: PlaintextQueue,
 }
 
 /// The bytes of one stripe on their way through the MD5.
-pub(crate) type Hashing = lanes::Hashing<Piece>;
+pub(crate) type PendingHash = lanes::PendingHash<Chunk>;
 
 /// The thread that was to hash has ended: a bug, since it does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the MD5 could not be computed")]
-pub(crate) struct Unhashed;
+pub(crate) struct HashError;
 
-impl Etags {
+impl EtagFactory {
     pub(crate) fn start(kind: EtagKind, counters: Arc<Counters>) -> std::io::Result<Self> {
         Ok(Self { kind, lanes: lanes::Md5Threads::start(counters)? })
     }
 
     /// Of `bytes` bytes.
-    pub(crate) fn begin(&self, bytes: u64, wish: Wish) -> EtagOf {
-        let Wish { md5, crc64, is_random, is_encrypted } = wish;
+    pub(crate) fn begin(&self, bytes: u64, options: EtagOptions) -> EtagHasher {
+        let EtagOptions { md5, crc64, is_random, is_encrypted } = options;
         let is_fast = self.kind == EtagKind::Fast && !is_random;
         let fast = is_fast.then(|| Box::new(fast_hasher(bytes)));
         let has_md5 = md5 || !(is_fast || is_random);
-        let is_beside = is_encrypted && has_md5 && !is_fast;
-        let md5 = has_md5.then(|| self.lanes.open(crc64 && is_beside));
-        EtagOf {
-            crc64: (crc64 && !is_beside).then_some(0),
+        let crc_with_md5 = is_encrypted && has_md5 && !is_fast;
+        let md5 = has_md5.then(|| self.lanes.open(crc64 && crc_with_md5));
+        EtagHasher {
+            crc64: (crc64 && !crc_with_md5).then_some(0),
             fast,
             md5,
             is_random,
-            plain: PlainText::default(),
+            plain: PlaintextQueue::default(),
         }
     }
 
     /// Of an object that is here whole: the same as in a stripe of its own.
-    pub(crate) fn of(&self, bytes: &[u8], wish: Wish, counters: &Counters) -> Digested {
+    pub(crate) fn digest_bytes(
+        &self,
+        bytes: &[u8],
+        options: EtagOptions,
+        counters: &Counters,
+    ) -> ComputedDigests {
         let md5 = || {
             let mut md5 = Md5::new();
             md5.update(bytes);
             md5.finish()
         };
-        let crc64 = wish.crc64.then(|| crc64(bytes));
+        let crc64 = options.crc64.then(|| crc64(bytes));
         counters.hash.run(|| match self.kind {
-            _ if wish.is_random => Digested { etag: random_etag(), md5: wish.md5.then(md5), crc64 },
+            _ if options.is_random => {
+                ComputedDigests { etag: random_etag(), md5: options.md5.then(md5), crc64 }
+            }
             EtagKind::Md5 => {
                 let md5 = md5();
-                Digested { etag: ETag { md5, parts: None }, md5: Some(md5), crc64 }
+                ComputedDigests { etag: ETag { md5, parts: None }, md5: Some(md5), crc64 }
             }
-            EtagKind::Fast => Digested { etag: fast_of(bytes), md5: wish.md5.then(md5), crc64 },
+            EtagKind::Fast => {
+                ComputedDigests { etag: fast_etag_of_bytes(bytes), md5: options.md5.then(md5), crc64 }
+            }
         })
     }
 }
 
-impl EtagOf {
+impl EtagHasher {
     /// The next stripe: what is done at once. Who takes over what is left to others.
-    pub(crate) fn encoded(&mut self, stripe: &Encoded) -> Option<Taker> {
+    pub(crate) fn add_stripe(&mut self, stripe: &EncodedStripe) -> Option<StripeSubmitter> {
         self.crc64 = self.crc64.map(|before| stripe.object_crc64(before));
         if let Some(hasher) = &mut self.fast {
             stripe.data_sums().for_each(|sum| {
                 hasher.update(&sum.to_le_bytes());
             });
         }
-        self.taker()
+        self.submitter()
     }
 
     /// The next package of an object that is encrypted, as it was before. Waits while too many are not hashed.
-    pub(crate) async fn take_plain(&mut self, package: PooledBuffer) -> Result<(), Unhashed> {
+    pub(crate) async fn add_plaintext(&mut self, package: PooledBuffer) -> Result<(), HashError> {
         if self.crc64.is_some() || self.fast.is_some() {
             let sum = crc64(package.filled());
             self.crc64 = self.crc64.map(|before| crc64_combine(before, sum, package.filled().len() as u64));
@@ -168,22 +177,22 @@ impl EtagOf {
                 hasher.update(&sum.to_le_bytes());
             }
         }
-        match self.taker() {
-            Some(taker) => self.plain.hash(package, &taker).await,
+        match self.submitter() {
+            Some(submitter) => self.plain.hash(package, &submitter).await,
             None => Ok(()),
         }
     }
 
-    fn taker(&self) -> Option<Taker> {
-        self.md5.as_ref().map(|stream| Taker(stream.taker()))
+    fn submitter(&self) -> Option<StripeSubmitter> {
+        self.md5.as_ref().map(|stream| StripeSubmitter(stream.submitter()))
     }
 
     /// When every stripe was hashed.
-    pub(crate) async fn finish(mut self) -> Result<Digested, Unhashed> {
-        if let Some(taker) = self.taker() {
-            self.plain.end(&taker).await?;
+    pub(crate) async fn finish(mut self) -> Result<ComputedDigests, HashError> {
+        if let Some(submitter) = self.submitter() {
+            self.plain.finish(&submitter).await?;
         }
-        let hashed = self.md5.map(|stream| stream.finish().ok_or(Unhashed)).transpose()?;
+        let hashed = self.md5.map(|stream| stream.finish().ok_or(HashError)).transpose()?;
         let (md5, crc64) = hashed.map_or((None, None), |(md5, crc64)| (Some(md5), crc64));
         let fast = self.fast.map(|hasher| fast_etag(&hasher));
         let etag = self
@@ -191,8 +200,8 @@ impl EtagOf {
             .then(random_etag)
             .or(fast)
             .or(md5.map(|md5| ETag { md5, parts: None }))
-            .ok_or(Unhashed)?;
-        Ok(Digested { etag, md5, crc64: self.crc64.or(crc64) })
+            .ok_or(HashError)?;
+        Ok(ComputedDigests { etag, md5, crc64: self.crc64.or(crc64) })
     }
 }
 
@@ -213,7 +222,7 @@ fn fast_etag(hasher: &blake3::Hasher) -> ETag {
 }
 
 /// Of at most one stripe's bytes: each data shard is padded with zeros, as it is when it is stored.
-fn fast_of(bytes: &[u8]) -> ETag {
+fn fast_etag_of_bytes(bytes: &[u8]) -> ETag {
     let mut hasher = fast_hasher(bytes.len() as u64);
     if let Some(geometry) = StripeGeometry::new(bytes.len()) {
         for shard in 0..DATA_SHARDS {
@@ -229,12 +238,12 @@ fn fast_of(bytes: &[u8]) -> ETag {
 
 /// Takes the stripes of one object over.
 #[derive(Clone)]
-pub(crate) struct Taker(lanes::Taker<Piece>);
+pub(crate) struct StripeSubmitter(lanes::RunSubmitter<Chunk>);
 
-impl Taker {
+impl StripeSubmitter {
     /// Stripe `number` of the object, from 0: each once, in any order.
-    pub(crate) fn take(&self, number: usize, stripe: &Addressed) -> Hashing {
-        self.0.take(number, stripe.object_pieces().map(Piece::Stripe))
+    pub(crate) fn submit(&self, number: usize, stripe: &AddressedStripe) -> PendingHash {
+        self.0.submit(number, stripe.object_chunks().map(Chunk::Stripe))
     }
 }
 
@@ -242,31 +251,32 @@ impl Taker {
 mod tests {
     use super::*;
     use crate::memory::buffer_pool::BufferPool;
-    use crate::stripe::{Filling, memory_of};
+    use crate::stripe::{StripeBuilder, buffer_sizes};
     use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Provider};
     use tenfour_types::limits::TOTAL_SHARDS;
     use tenfour_types::{Epoch, LeaseId, MetaGroupId, StripeId, TargetId};
 
-    const WITH_MD5: Wish = Wish { md5: true, crc64: true, is_random: false, is_encrypted: false };
+    const WITH_MD5: EtagOptions =
+        EtagOptions { md5: true, crc64: true, is_random: false, is_encrypted: false };
 
     #[tokio::test]
-    async fn what_is_encrypted_has_the_etag_of_its_own_bytes_or_one_that_tells_nothing() {
+    async fn encrypted_object_has_plaintext_or_random_etag() {
         let counters = Arc::<Counters>::default();
-        let etags = Etags::start(EtagKind::Md5, counters.clone()).unwrap();
+        let etags = EtagFactory::start(EtagKind::Md5, counters.clone()).unwrap();
         let bytes: Vec<u8> = (0..5_000_000).map(|at| (at * 7 % 251) as u8).collect();
-        let expected = etags.of(&bytes, WITH_MD5, &counters);
+        let expected = etags.digest_bytes(&bytes, WITH_MD5, &counters);
         let (mut seen, memory) = (Vec::new(), BufferPool::new(65_508));
         for (md5, crc64, is_random) in
             [(false, true, false), (true, true, true), (false, false, true), (false, true, true)]
         {
-            let wish = Wish { md5, crc64, is_random, is_encrypted: true };
-            let mut etag = etags.begin(bytes.len() as u64, wish);
-            for piece in bytes.chunks(65_508) {
-                let mut package = memory.take(piece.len());
-                package.space(piece.len()).copy_from_slice(piece);
-                package.advance(piece.len());
-                etag.take_plain(package).await.unwrap();
-                let held = etag.plain.held();
+            let options = EtagOptions { md5, crc64, is_random, is_encrypted: true };
+            let mut etag = etags.begin(bytes.len() as u64, options);
+            for chunk in bytes.chunks(65_508) {
+                let mut package = memory.take(chunk.len());
+                package.space(chunk.len()).copy_from_slice(chunk);
+                package.advance(chunk.len());
+                etag.add_plaintext(package).await.unwrap();
+                let held = etag.plain.pending_packages();
                 assert!(held <= 136, "{held} packages");
             }
             let digested = etag.finish().await.unwrap();
@@ -276,31 +286,32 @@ mod tests {
             assert!(!seen.contains(&digested.etag) && digested.etag.parts.is_none());
             seen.push(digested.etag);
         }
-        let hidden = etags.of(&bytes, Wish { md5: false, is_random: true, ..WITH_MD5 }, &counters);
+        let hidden =
+            etags.digest_bytes(&bytes, EtagOptions { md5: false, is_random: true, ..WITH_MD5 }, &counters);
         assert!(hidden.md5.is_none() && !seen.contains(&hidden.etag) && hidden.crc64 == expected.crc64);
     }
 
     #[tokio::test]
-    async fn an_object_that_is_here_whole_has_the_etag_that_its_own_stripe_would_give_it() {
+    async fn buffered_and_striped_objects_have_same_etag() {
         let config = DomainConfig::new(Provider::Shm, "etag-test", ClusterKey::generate(), 16 << 20);
         let domain = Domain::open(config).unwrap();
         let counters = Arc::<Counters>::default();
         let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 };
         for kind in [EtagKind::Md5, EtagKind::Fast] {
-            let etags = Etags::start(kind, counters.clone()).unwrap();
+            let etags = EtagFactory::start(kind, counters.clone()).unwrap();
             for length in [1_usize, 3904, 3905, 39_040, 39_041, 64 << 10] {
                 let bytes: Vec<u8> = (0..length).map(|at| (at * 7 % 251) as u8).collect();
                 let geometry = StripeGeometry::new(length).unwrap();
-                let memory = memory_of(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
-                let mut filling = Filling::new(memory.into(), geometry).unwrap();
+                let memory = buffer_sizes(geometry).map(|bytes| domain.pool().try_lease(bytes).unwrap());
+                let mut filling = StripeBuilder::new(memory.into(), geometry).unwrap();
                 filling.put(&bytes);
                 assert!(filling.is_full());
                 let mut etag = etags.begin(length as u64, WITH_MD5);
                 let encoded = filling.encode(id, &*tenfour_erasure::best()).unwrap();
-                let taker = etag.encoded(&encoded).unwrap();
+                let submitter = etag.add_stripe(&encoded).unwrap();
                 let stripe = encoded.address(&[TargetId(1); TOTAL_SHARDS], Epoch(1)).unwrap();
-                assert!(taker.take(0, &stripe).done().await);
-                let whole = etags.of(&bytes, WITH_MD5, &counters);
+                assert!(submitter.submit(0, &stripe).done().await);
+                let whole = etags.digest_bytes(&bytes, WITH_MD5, &counters);
                 assert_eq!(whole, etag.finish().await.unwrap(), "{length}");
             }
         }

@@ -1,8 +1,8 @@
 //! Before a fan-out: which placement group a stripe goes to, who stands in for absent targets, and staging slots for all 14 at once.
 
 use super::FanoutError;
-use super::absent::Absent;
-use crate::nodes::{Credit, Fill};
+use super::availability::UnavailableTargets;
+use crate::nodes::{Credit, DiskFill};
 use crate::shared::Shared;
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,19 +18,19 @@ const GROUPS_TRIED_MAX: u64 = 8;
 /// Those looked at while the ones whose nodes answer have disks that are fuller than the others.
 const FULLER_GROUPS_TRIED_MAX: u64 = 64;
 /// When no placement can be had, one is looked for again every so often, for so long.
-const PLACEMENT_PAUSE: Duration = Duration::from_millis(50);
-const PLACEMENT_WAIT: Duration = Duration::from_secs(2);
+const PLACEMENT_RETRY_INTERVAL: Duration = Duration::from_millis(50);
+const PLACEMENT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Before another placement is looked for, since a node has just gone.
-const RESERVE_PAUSE: Duration = Duration::from_millis(1);
+const RESERVE_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// While slots are waited for, the nodes' health is looked at not more often than this.
-const CREDITS_LOOK: Duration = Duration::from_millis(10);
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Everything that a stripe needs to be written at one moment.
-pub(super) struct Reserved {
+pub(super) struct Reservation {
     pub(super) map: Arc<ClusterMap>,
     pub(super) placement: Placement,
     /// The placement was taken since it survives these losses, as far as any disk is full.
-    pub(super) least: Tolerance,
+    pub(super) min_tolerance: Tolerance,
     /// None only where a node has fewer slots than shards to take.
     pub(super) credits: Vec<Option<Credit>>,
 }
@@ -41,17 +41,17 @@ pub(super) async fn reserve(
     shared: &Shared,
     stripe: StripeId,
     deadline: Instant,
-) -> Result<Reserved, FanoutError> {
+) -> Result<Reservation, FanoutError> {
     loop {
         let map = shared.metadata.map();
-        let (placement, least) = Placement::choose(shared, stripe, &map).await?;
+        let (placement, min_tolerance) = Placement::choose(shared, stripe, &map).await?;
         if let Some(credits) = placement.credits(shared, &map, deadline).await {
-            return Ok(Reserved { map, placement, least, credits });
+            return Ok(Reservation { map, placement, min_tolerance, credits });
         }
         if Instant::now() >= deadline {
             return Err(FanoutError::Unavailable("no staging slots became free in time".to_owned()));
         }
-        sleep(RESERVE_PAUSE).await;
+        sleep(RESERVE_RETRY_DELAY).await;
     }
 }
 
@@ -59,7 +59,7 @@ pub(super) async fn reserve(
 pub(super) struct Placement {
     pub(super) group: GroupId,
     pub(super) home: [TargetId; TOTAL_SHARDS],
-    pub(super) first: [TargetId; TOTAL_SHARDS],
+    pub(super) initial: [TargetId; TOTAL_SHARDS],
 }
 
 impl Placement {
@@ -72,35 +72,36 @@ impl Placement {
         map: &ClusterMap,
     ) -> Result<(Self, Tolerance), FanoutError> {
         let seed = rand::random();
-        let give_up = Instant::now() + PLACEMENT_WAIT.scaled();
+        let give_up = Instant::now() + PLACEMENT_TIMEOUT.scaled();
         loop {
             for strict in [true, false] {
-                let absent = Absent::now(stripe, map, &shared.nodes, strict);
+                let absent = UnavailableTargets::current(stripe, map, &shared.nodes, strict);
                 let (fill, per_disk) = (shared.nodes.fill(), absent.shards_per_disk());
-                let placement = Self::among(map, |target| absent.is(target), &fill, per_disk, seed);
+                let placement =
+                    Self::best_candidate(map, |target| absent.contains(target), &fill, per_disk, seed);
                 if let Some(placement) =
-                    placement.filter(|placement| absent.allows(&placement.first.map(Some)))
+                    placement.filter(|placement| absent.allows(&placement.initial.map(Some)))
                 {
-                    return Ok((placement, absent.least()));
+                    return Ok((placement, absent.min_tolerance()));
                 }
             }
-            let absent = Absent::now(stripe, map, &shared.nodes, false);
-            if !absent.leaves_enough() {
-                return Err(absent.full());
+            let absent = UnavailableTargets::current(stripe, map, &shared.nodes, false);
+            if !absent.has_enough_space() {
+                return Err(absent.full_error());
             }
             if Instant::now() >= give_up {
-                return Err(FanoutError::Unavailable(why_none(map).to_owned()));
+                return Err(FanoutError::Unavailable(no_placement_reason(map).to_owned()));
             }
-            sleep(PLACEMENT_PAUSE).await;
+            sleep(PLACEMENT_RETRY_INTERVAL).await;
         }
     }
 
     /// Of a few placement groups the one with the fewest targets absent, and among these one without targets that are fuller than the others.
     /// No disk gets more than `per_disk` shards.
-    fn among(
+    fn best_candidate(
         map: &ClusterMap,
         is_absent: impl Fn(TargetId) -> bool,
-        fill: &Fill,
+        fill: &DiskFill,
         per_disk: usize,
         seed: u64,
     ) -> Option<Self> {
@@ -115,8 +116,9 @@ impl Placement {
                 ShardIndex::all().filter(|index| is_absent(row.slot(*index).target)).collect();
             let excess = row.slots.iter().map(|slot| fill.excess(slot.target)).sum();
             let is_best = absent.is_empty() && excess == 0;
-            if best.as_ref().is_none_or(|(_, fewest, least)| (absent.len(), excess) < (fewest.len(), *least))
-            {
+            if best.as_ref().is_none_or(|(_, fewest, min_tolerance)| {
+                (absent.len(), excess) < (fewest.len(), *min_tolerance)
+            }) {
                 best = Some((group, absent, excess));
             }
             if is_best {
@@ -126,7 +128,7 @@ impl Placement {
         let (group, mut absent, _) = best?;
         let home = map.row(group)?.slots.each_ref().map(|slot| slot.target);
         let mut first = home;
-        let crowded = map.crowded(&home, |target| !is_absent(target));
+        let crowded = map.overcrowded_shards(&home, |target| !is_absent(target));
         absent.extend(crowded.into_iter().filter(|index| !is_absent(home[index.get()])));
         let mut placed: Vec<TargetId> = Vec::with_capacity(TOTAL_SHARDS);
         let is_at_limit =
@@ -139,14 +141,14 @@ impl Placement {
             }
         }
         for index in absent {
-            let room = |target| {
+            let free_space = |target| {
                 if is_absent(target) || is_at_limit(&placed, target) { 0 } else { fill.free(target) }
             };
-            let (_, target) = map.substitutes(&placed, &[index], room, seed)?.first().copied()?;
+            let (_, target) = map.substitutes(&placed, &[index], free_space, seed)?.first().copied()?;
             first[index.get()] = target;
             placed.push(target);
         }
-        Some(Self { group, home, first })
+        Some(Self { group, home, initial: first })
     }
 
     /// A staging slot for each shard, as far as their nodes have so many; `None` when a node went, or has fewer by now, or a target is late.
@@ -157,28 +159,28 @@ impl Placement {
         deadline: Instant,
     ) -> Option<Vec<Option<Credit>>> {
         let (nodes, credits) = (&shared.nodes, shared.nodes.credits());
-        let mut wanted: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
+        let mut requested: Vec<NodeId> = Vec::with_capacity(TOTAL_SHARDS);
         let mut has_slot = [false; TOTAL_SHARDS];
-        for (target, has_slot) in self.first.iter().zip(&mut has_slot) {
+        for (target, has_slot) in self.initial.iter().zip(&mut has_slot) {
             let node = map.node_of(*target)?;
-            let before = wanted.iter().filter(|other| **other == node).count();
+            let before = requested.iter().filter(|other| **other == node).count();
             // Nearly always the first shard of its node, which has a slot if it has any.
             *has_slot = before == 0 || before < credits.slots_of(node);
             if *has_slot {
-                wanted.push(node);
+                requested.push(node);
             }
         }
-        let mut taking = pin!(credits.all(&wanted));
+        let mut taking = pin!(credits.acquire_all(&requested));
         let taken = loop {
-            let patience = nodes.store_hedge_delay().max(CREDITS_LOOK);
-            match timeout(patience, &mut taking).await {
+            let max_wait = nodes.store_hedge_delay().max(HEALTH_CHECK_INTERVAL);
+            match timeout(max_wait, &mut taking).await {
                 Ok(taken) => break taken.ok()?,
                 Err(_) if Instant::now() >= deadline => return None,
                 Err(_) => {
                     let view = nodes.view();
                     let is_ready =
                         |target| map.node_of(target).is_some_and(|node| view.is_ready(node, target));
-                    if !self.first.iter().copied().all(is_ready) {
+                    if !self.initial.iter().copied().all(is_ready) {
                         return None;
                     }
                 }
@@ -190,7 +192,7 @@ impl Placement {
 }
 
 /// Why no placement can be had.
-fn why_none(map: &ClusterMap) -> &'static str {
+fn no_placement_reason(map: &ClusterMap) -> &'static str {
     if map.groups.is_empty() {
         return "no placement groups are laid yet: once all nodes have registered, `tenfour admin lay-groups` does it";
     }
@@ -201,39 +203,41 @@ fn why_none(map: &ClusterMap) -> &'static str {
 mod tests {
     use super::*;
     use std::collections::{BTreeMap, BTreeSet};
-    use tenfour_placement::{Node, NodeState, Target, TargetState, plan, room};
+    use tenfour_placement::{Node, NodeState, Target, TargetState, free_capacity, plan};
     use tenfour_types::shard_service::TargetStatus;
 
     /// Stores stripes until disks are full, and says how many there were with a shard on each of 14 nodes.
-    fn wide_stripes(map: &ClusterMap, capacity: impl Fn(TargetId) -> u64, watches: bool) -> u64 {
+    fn count_wide_stripes(map: &ClusterMap, capacity: impl Fn(TargetId) -> u64, tracks_fill: bool) -> u64 {
         let mut used: BTreeMap<TargetId, u64> = map.targets.keys().map(|target| (*target, 0)).collect();
-        let mut fill = Fill::default();
+        let mut fill = DiskFill::default();
         for number in 0.. {
             let is_full = |target: TargetId| used[&target] >= capacity(target);
-            let placement = Placement::among(map, is_full, &fill, TOTAL_SHARDS, mix_of(number)).unwrap();
-            let nodes: BTreeSet<_> = placement.first.iter().map(|target| map.node_of(*target)).collect();
+            let placement =
+                Placement::best_candidate(map, is_full, &fill, TOTAL_SHARDS, hash_of(number)).unwrap();
+            let nodes: BTreeSet<_> = placement.initial.iter().map(|target| map.node_of(*target)).collect();
             if nodes.len() < TOTAL_SHARDS {
                 return number;
             }
-            placement.first.iter().for_each(|target| *used.get_mut(target).unwrap() += 1);
-            if watches && number % 50 == 0 {
-                let told: Vec<_> = used.iter().map(|(id, used)| told(*id, *used, capacity(*id))).collect();
-                fill = Fill::of(told.iter());
+            placement.initial.iter().for_each(|target| *used.get_mut(target).unwrap() += 1);
+            if tracks_fill && number % 50 == 0 {
+                let statuses: Vec<_> =
+                    used.iter().map(|(id, used)| target_status(*id, *used, capacity(*id))).collect();
+                fill = DiskFill::from_statuses(statuses.iter());
             }
         }
         unreachable!("some disk is full in the end")
     }
 
-    fn mix_of(number: u64) -> u64 {
+    fn hash_of(number: u64) -> u64 {
         number.wrapping_mul(0x9e37_79b9_7f4a_7c15)
     }
 
-    fn told(target: TargetId, used_bytes: u64, capacity_bytes: u64) -> TargetStatus {
+    fn target_status(target: TargetId, used_bytes: u64, capacity_bytes: u64) -> TargetStatus {
         TargetStatus { target, healthy: true, shards: 0, used_bytes, capacity_bytes, flushes: 0 }
     }
 
     #[test]
-    fn disks_of_unequal_size_fill_so_that_stripes_stay_wide_for_as_long_as_they_can() {
+    fn unequal_disks_keep_stripes_wide_as_long_as_possible() {
         let mut map = ClusterMap::default();
         for id in 0..20 {
             let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
@@ -244,8 +248,9 @@ mod tests {
         // Both are one GiB to the placement groups.
         let capacity = |target: TargetId| if target.0 < 10 { 1000 } else { 1900 };
         let free: Vec<u64> = map.targets.keys().map(|target| capacity(*target)).collect();
-        let best = room(&free).widest_bytes / TOTAL_SHARDS as u64;
-        let [blind, watching] = [false, true].map(|watches| wide_stripes(&map, capacity, watches));
+        let best = free_capacity(&free).widest_bytes / TOTAL_SHARDS as u64;
+        let [blind, watching] =
+            [false, true].map(|tracks_fill| count_wide_stripes(&map, capacity, tracks_fill));
         assert!(
             watching > best * 9 / 10 && watching <= best,
             "{watching} of {best}, and {blind} without a look"
@@ -253,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_not_laid_the_placement_groups_is_told_how() {
-        assert!(why_none(&ClusterMap::default()).contains("`tenfour admin lay-groups`"));
+    fn missing_placement_groups_error_names_the_command() {
+        assert!(no_placement_reason(&ClusterMap::default()).contains("`tenfour admin lay-groups`"));
     }
 }

@@ -1,14 +1,15 @@
 //! In the middle of a fan-out: where a shard goes whose target failed, is late, or is full.
 
-use super::absent::Absent;
+use super::availability::UnavailableTargets;
 use super::{Fanout, FanoutError};
-use crate::nodes::Why;
+use crate::nodes::RejectReason;
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::{ShardIndex, TargetId};
 
 impl Fanout<'_> {
-    fn absent(&self, strict: bool) -> Absent<'_> {
-        Absent::now(self.stripe.id(), &self.map, &self.shared.nodes, strict).at_most(self.least)
+    fn unavailable_targets(&self, strict: bool) -> UnavailableTargets<'_> {
+        UnavailableTargets::current(self.stripe.id(), &self.map, &self.shared.nodes, strict)
+            .cap_tolerance(self.min_tolerance)
     }
 
     /// Where a shard belongs by a newer map, the first time that it wants a target by it, if that one answers.
@@ -16,10 +17,10 @@ impl Fanout<'_> {
         let at = self.moved.iter().position(|moved| *moved == index)?;
         self.moved.swap_remove(at);
         let home = self.placement.home[index.get()];
-        if self.absent(true).is(home) {
+        if self.unavailable_targets(true).contains(home) {
             return None;
         }
-        self.placement.first[index.get()] = home;
+        self.placement.initial[index.get()] = home;
         Some(home)
     }
 
@@ -27,52 +28,60 @@ impl Fanout<'_> {
     /// shard; one that answers; one that may answer after a while. None where full disks leave the stripe too narrow.
     pub(super) fn substitute(&self, index: ShardIndex) -> Option<TargetId> {
         let nodes = &self.shared.nodes;
-        let late = Absent::among(self.stripe.id(), &self.map, nodes, nodes.view_while_writing(), true);
-        let away = self.absent(false);
+        let late = UnavailableTargets::with_view(
+            self.stripe.id(),
+            &self.map,
+            nodes,
+            nodes.view_while_writing(),
+            true,
+        );
+        let unavailable = self.unavailable_targets(false);
         let tried = self.attempts.iter().filter(|attempt| attempt.index == index);
         let tried: Vec<TargetId> = tried.map(|attempt| attempt.target).collect();
-        let (others, fill, seed) = (self.others(index, &away), nodes.fill(), rand::random());
-        let mut targets = self.expected();
+        let (others, fill, seed) =
+            (self.other_shard_targets(index, &unavailable), nodes.fill(), rand::random());
+        let mut targets = self.expected_targets();
         targets[index.get()] = None;
-        let per_disk = away.shards_per_disk();
+        let per_disk = unavailable.shards_per_disk();
         let is_at_limit =
             move |target| targets.iter().filter(|other| **other == Some(target)).count() >= per_disk;
-        let levels = [(&late, &tried[..]), (&late, &[]), (&away, &[])];
-        levels.into_iter().filter(|_| away.leaves_enough()).find_map(|(absent, tried)| {
-            let is_refused =
-                |target| absent.is(target) || tried.contains(&target) || self.failed.contains(&target);
-            let room = |target| if is_refused(target) || is_at_limit(target) { 0 } else { fill.free(target) };
-            let (_, chosen) = self.map.substitutes(&others, &[index], room, seed)?.first().copied()?;
+        let levels = [(&late, &tried[..]), (&late, &[]), (&unavailable, &[])];
+        levels.into_iter().filter(|_| unavailable.has_enough_space()).find_map(|(absent, tried)| {
+            let is_rejected =
+                |target| absent.contains(target) || tried.contains(&target) || self.failed.contains(&target);
+            let free_space =
+                |target| if is_rejected(target) || is_at_limit(target) { 0 } else { fill.free(target) };
+            let (_, chosen) = self.map.substitutes(&others, &[index], free_space, seed)?.first().copied()?;
             targets[index.get()] = Some(chosen);
-            away.allows(&targets).then_some(chosen)
+            unavailable.allows(&targets).then_some(chosen)
         })
     }
 
     /// How often a shard was written, but to targets that turned out to be full: of those each is asked once.
-    pub(super) fn tries(&self, index: ShardIndex) -> usize {
-        let refusing = self.shared.nodes.refusing();
-        let counts = |target| refusing.get(&target) != Some(&Why::Full);
+    pub(super) fn attempt_count(&self, index: ShardIndex) -> usize {
+        let refusing = self.shared.nodes.rejecting_targets();
+        let counts = |target| refusing.get(&target) != Some(&RejectReason::Full);
         self.attempts.iter().filter(|attempt| attempt.index == index && counts(attempt.target)).count()
     }
 
     /// Where the stripe's other shards are, or may come to be. What failed for another reason than that it is full has its node avoided.
-    fn others(&self, index: ShardIndex, away: &Absent<'_>) -> Vec<TargetId> {
+    fn other_shard_targets(&self, index: ShardIndex, unavailable: &UnavailableTargets<'_>) -> Vec<TargetId> {
         let is_open = |other: &ShardIndex| *other != index && self.durable[other.get()].is_none();
         let durable = self.durable.iter().flatten().map(|(target, _)| *target);
         let standby = self.standby.iter().flatten().map(|(target, _)| *target);
-        let pending = self.attempts.iter().filter(|attempt| !attempt.over && is_open(&attempt.index));
-        let failed = self.failed.iter().copied().filter(|target| !away.is_full(*target));
+        let pending = self.attempts.iter().filter(|attempt| !attempt.finished && is_open(&attempt.index));
+        let failed = self.failed.iter().copied().filter(|target| !unavailable.is_full(*target));
         durable.chain(standby).chain(pending.map(|attempt| attempt.target)).chain(failed).collect()
     }
 
     /// Where the shards are, or are expected to be.
-    fn expected(&self) -> [Option<TargetId>; TOTAL_SHARDS] {
+    fn expected_targets(&self) -> [Option<TargetId>; TOTAL_SHARDS] {
         let mut targets = [None; TOTAL_SHARDS];
-        for attempt in self.attempts.iter().filter(|attempt| !attempt.over) {
+        for attempt in self.attempts.iter().filter(|attempt| !attempt.finished) {
             targets[attempt.index.get()] = Some(attempt.target);
         }
-        for (expected, named) in targets.iter_mut().zip(self.standby.iter().zip(&self.durable)) {
-            let (standby, durable) = named;
+        for (expected, holders) in targets.iter_mut().zip(self.standby.iter().zip(&self.durable)) {
+            let (standby, durable) = holders;
             *expected = durable.as_ref().or(standby.as_ref()).map(|(target, _)| *target).or(*expected);
         }
         targets
@@ -80,25 +89,25 @@ impl Fanout<'_> {
 
     /// Where disks are full, shards that were late and written twice may have come to be on too few nodes or disks after all.
     pub(super) fn check_spread(&self) -> Result<(), FanoutError> {
-        if self.shared.nodes.refusing().is_empty() {
+        if self.shared.nodes.rejecting_targets().is_empty() {
             return Ok(());
         }
-        let absent = self.absent(false);
-        if absent.allows(&self.expected()) {
+        let absent = self.unavailable_targets(false);
+        if absent.allows(&self.expected_targets()) {
             return Ok(());
         }
-        if !absent.leaves_enough() {
-            return Err(absent.full());
+        if !absent.has_enough_space() {
+            return Err(absent.full_error());
         }
         Err(FanoutError::Unavailable("some nodes were too slow to spread the shards over them".to_owned()))
     }
 
     pub(super) fn out_of_targets(&self) -> FanoutError {
-        let absent = self.absent(false);
-        if absent.leaves_enough() { self.too_late() } else { absent.full() }
+        let absent = self.unavailable_targets(false);
+        if absent.has_enough_space() { self.timeout_error() } else { absent.full_error() }
     }
 
-    pub(super) fn too_late(&self) -> FanoutError {
+    pub(super) fn timeout_error(&self) -> FanoutError {
         let durable = self.durable.iter().flatten().count();
         FanoutError::Unavailable(format!(
             "{durable} of {TOTAL_SHARDS} shards are durable, and no further target answers"

@@ -7,7 +7,7 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 
 /// Bytes of one data shard that the reader wants.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Need {
+pub(super) struct ShardRange {
     pub(super) index: ShardIndex,
     /// The bytes, as a range of the payload.
     pub(super) within: Range<usize>,
@@ -17,22 +17,22 @@ pub(super) struct Need {
 
 /// What is known of one shard while it is gathered.
 #[derive(Clone, Default, Debug)]
-pub(super) struct Shard {
+pub(super) struct ShardState {
     /// Verified blocks that are here, as they came.
     pub(super) held: Vec<Range<usize>>,
     /// Blocks that were asked for and have not come.
-    pub(super) expected: Option<Range<usize>>,
+    pub(super) in_flight: Option<Range<usize>>,
     /// It is not where it should be, or bad, or nobody answers there.
     pub(super) failed: bool,
     /// It is overdue: it is used when it comes, but not waited for.
     pub(super) late: bool,
 }
 
-impl Shard {
+impl ShardState {
     /// What was fetched is let go of; what was learned stays.
-    pub(super) fn forget(&mut self) {
+    pub(super) fn clear_blocks(&mut self) {
         self.held.clear();
-        self.expected = None;
+        self.in_flight = None;
     }
 
     pub(super) fn holds(&self, range: &Range<usize>) -> bool {
@@ -40,7 +40,7 @@ impl Shard {
     }
 
     fn expects(&self, range: &Range<usize>) -> bool {
-        self.expected.as_ref().is_some_and(|expected| covers(expected, range))
+        self.in_flight.as_ref().is_some_and(|expected| covers(expected, range))
     }
 
     fn is_lost(&self) -> bool {
@@ -50,7 +50,7 @@ impl Shard {
 
 /// What to do next.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Step {
+pub(super) enum FetchPlan {
     /// Fetch these blocks; none when all that can help is on its way.
     Fetch(Vec<(ShardIndex, Range<usize>)>),
     /// Fewer than ten shards can be had.
@@ -58,12 +58,12 @@ pub(super) enum Step {
 }
 
 /// The parts of data shards that a range of a stripe's bytes touches.
-pub(super) fn needs(geometry: StripeGeometry, range: Range<usize>) -> Vec<Need> {
+pub(super) fn needs(geometry: StripeGeometry, range: Range<usize>) -> Vec<ShardRange> {
     let part = |touched: tenfour_erasure::geometry::ShardRange| {
         let is_whole = touched.within == (0..geometry.shard_data(touched.shard).len());
         let covered = if is_whole { 0..geometry.shard_bytes } else { touched.within.clone() };
         let blocks = whole_blocks(covered, geometry.shard_bytes);
-        Some(Need { index: ShardIndex::new(touched.shard)?, within: touched.within, blocks })
+        Some(ShardRange { index: ShardIndex::new(touched.shard)?, within: touched.within, blocks })
     };
     geometry.touched(range).filter_map(part).collect()
 }
@@ -73,22 +73,24 @@ pub(super) fn covers(outer: &Range<usize>, inner: &Range<usize>) -> bool {
 }
 
 /// Whether everything needed is here or can be computed from what is here.
-pub(super) fn is_enough(needs: &[Need], shards: &[Shard; TOTAL_SHARDS]) -> bool {
-    match rebuild(needs, shards) {
+pub(super) fn is_enough(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> bool {
+    match blocks_to_rebuild(needs, shards) {
         None => true,
         Some((range, _)) => shards.iter().filter(|shard| shard.holds(&range)).count() >= DATA_SHARDS,
     }
 }
 
 /// The blocks that have to be computed of the shards that are needed and not here; `None` when there are no such shards.
-pub(super) fn rebuild(
-    needs: &[Need],
-    shards: &[Shard; TOTAL_SHARDS],
+pub(super) fn blocks_to_rebuild(
+    needs: &[ShardRange],
+    shards: &[ShardState; TOTAL_SHARDS],
 ) -> Option<(Range<usize>, Vec<ShardIndex>)> {
-    hull(needs.iter().filter(|need| !shards[need.index.get()].holds(&need.blocks)))
+    covering_range(needs.iter().filter(|need| !shards[need.index.get()].holds(&need.blocks)))
 }
 
-fn hull<'a>(needs: impl Iterator<Item = &'a Need>) -> Option<(Range<usize>, Vec<ShardIndex>)> {
+fn covering_range<'a>(
+    needs: impl Iterator<Item = &'a ShardRange>,
+) -> Option<(Range<usize>, Vec<ShardIndex>)> {
     let mut found: Option<(Range<usize>, Vec<ShardIndex>)> = None;
     for need in needs {
         let (range, indexes) = found.get_or_insert_with(|| (need.blocks.clone(), Vec::new()));
@@ -104,12 +106,14 @@ fn union(a: &Range<usize>, b: &Range<usize>) -> Range<usize> {
 
 /// What to fetch now. Without lost shards, what is needed; else ten shards' blocks of what the lost ones need, with as few
 /// as possible beyond those needed anyway.
-pub(super) fn next(needs: &[Need], shards: &[Shard; TOTAL_SHARDS]) -> Step {
+pub(super) fn next(needs: &[ShardRange], shards: &[ShardState; TOTAL_SHARDS]) -> FetchPlan {
     let missing = || needs.iter().filter(|need| !shards[need.index.get()].holds(&need.blocks));
-    let unasked =
-        |need: &&Need| !shards[need.index.get()].is_lost() && !shards[need.index.get()].expects(&need.blocks);
-    let Some((range, lost)) = hull(missing().filter(|need| shards[need.index.get()].is_lost())) else {
-        return Step::Fetch(
+    let unasked = |need: &&ShardRange| {
+        !shards[need.index.get()].is_lost() && !shards[need.index.get()].expects(&need.blocks)
+    };
+    let Some((range, lost)) = covering_range(missing().filter(|need| shards[need.index.get()].is_lost()))
+    else {
+        return FetchPlan::Fetch(
             missing().filter(unasked).map(|need| (need.index, need.blocks.clone())).collect(),
         );
     };
@@ -144,7 +148,7 @@ pub(super) fn next(needs: &[Need], shards: &[Shard; TOTAL_SHARDS]) -> Step {
         }
     }
     if sources >= DATA_SHARDS {
-        return Step::Fetch(fetches);
+        return FetchPlan::Fetch(fetches);
     }
     // Not without those that are late: all of them are asked, and waited for.
     for index in ShardIndex::all() {
@@ -154,12 +158,12 @@ pub(super) fn next(needs: &[Need], shards: &[Shard; TOTAL_SHARDS]) -> Step {
         }
         sources += 1;
         if !shard.expects(&range) {
-            let wanted = need_of(index).map_or_else(|| range.clone(), |need| union(&need.blocks, &range));
-            fetches.push((index, wanted));
+            let requested = need_of(index).map_or_else(|| range.clone(), |need| union(&need.blocks, &range));
+            fetches.push((index, requested));
         }
     }
     let is_hopeful = lost.iter().all(|index| !shards[index.get()].failed);
-    if sources >= DATA_SHARDS || is_hopeful { Step::Fetch(fetches) } else { Step::Impossible }
+    if sources >= DATA_SHARDS || is_hopeful { FetchPlan::Fetch(fetches) } else { FetchPlan::Impossible }
 }
 
 #[cfg(test)]
@@ -170,35 +174,37 @@ mod tests {
 
     const FULL: Range<usize> = 0..SHARD_BYTES_MAX;
 
-    fn shards() -> [Shard; TOTAL_SHARDS] {
-        std::array::from_fn(|_| Shard::default())
+    fn shards() -> [ShardState; TOTAL_SHARDS] {
+        std::array::from_fn(|_| ShardState::default())
     }
 
-    fn full_stripe(range: Range<usize>) -> Vec<Need> {
+    fn full_stripe(range: Range<usize>) -> Vec<ShardRange> {
         needs(StripeGeometry::new(STRIPE_DATA_BYTES_MAX).unwrap(), range)
     }
 
-    fn fetches(step: Step) -> Vec<(usize, Range<usize>)> {
+    fn fetches(step: FetchPlan) -> Vec<(usize, Range<usize>)> {
         match step {
-            Step::Fetch(fetches) => fetches.into_iter().map(|(index, range)| (index.get(), range)).collect(),
-            Step::Impossible => panic!("impossible"),
+            FetchPlan::Fetch(fetches) => {
+                fetches.into_iter().map(|(index, range)| (index.get(), range)).collect()
+            }
+            FetchPlan::Impossible => panic!("impossible"),
         }
     }
 
     #[test]
-    fn a_small_range_is_one_block_of_one_shard() {
+    fn small_range_fetches_one_block() {
         let needs = full_stripe(SHARD_BYTES_MAX + 20_000..SHARD_BYTES_MAX + 20_001);
         assert_eq!(fetches(next(&needs, &shards())), [(1, CRC_BLOCK_BYTES..2 * CRC_BLOCK_BYTES)]);
     }
 
     #[test]
-    fn an_object_that_fits_one_shard_is_one_fetch() {
+    fn single_shard_object_needs_one_fetch() {
         let needs = needs(StripeGeometry::new(3904).unwrap(), 0..3904);
         assert_eq!(fetches(next(&needs, &shards())), [(0, 0..3904)]);
     }
 
     #[test]
-    fn all_of_a_stripe_is_whole_shards_also_when_padding_has_a_block_to_itself() {
+    fn full_stripe_read_includes_padding_blocks() {
         let shard_bytes = CRC_BLOCK_BYTES + 64;
         let data_bytes = DATA_SHARDS * shard_bytes - 100;
         let needs = needs(StripeGeometry::new(data_bytes).unwrap(), 0..data_bytes);
@@ -206,93 +212,93 @@ mod tests {
     }
 
     #[test]
-    fn what_is_lost_costs_ten_shards_of_its_blocks_and_no_more() {
+    fn lost_blocks_are_fetched_from_exactly_ten_shards() {
         let needs = full_stripe(5..6);
         let mut shards = shards();
         shards[0].failed = true;
         shards[3].late = true;
-        let asked = fetches(next(&needs, &shards));
-        let indexes: Vec<_> = asked.iter().map(|(index, _)| *index).collect();
+        let requested = fetches(next(&needs, &shards));
+        let indexes: Vec<_> = requested.iter().map(|(index, _)| *index).collect();
         assert_eq!(indexes, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11]);
-        assert!(asked.iter().all(|(_, range)| *range == (0..CRC_BLOCK_BYTES)));
-        for (index, range) in asked {
-            shards[index].expected = Some(range);
+        assert!(requested.iter().all(|(_, range)| *range == (0..CRC_BLOCK_BYTES)));
+        for (index, range) in requested {
+            shards[index].in_flight = Some(range);
         }
         assert_eq!(fetches(next(&needs, &shards)), []);
         for shard in &mut shards {
-            shard.held.extend(shard.expected.take());
+            shard.held.extend(shard.in_flight.take());
         }
         assert!(is_enough(&needs, &shards));
     }
 
     #[test]
-    fn a_whole_stripe_with_four_lost_is_exactly_ten_fetches() {
+    fn full_stripe_with_four_lost_shards_needs_ten_fetches() {
         let needs = full_stripe(0..STRIPE_DATA_BYTES_MAX);
         let mut shards = shards();
         for lost in [0, 4, 7, 12] {
             shards[lost].failed = true;
         }
-        let asked = fetches(next(&needs, &shards));
-        assert_eq!(asked.len(), DATA_SHARDS);
-        assert!(asked.iter().all(|(index, range)| *range == FULL && ![0, 4, 7, 12].contains(index)));
+        let requested = fetches(next(&needs, &shards));
+        assert_eq!(requested.len(), DATA_SHARDS);
+        assert!(requested.iter().all(|(index, range)| *range == FULL && ![0, 4, 7, 12].contains(index)));
         shards[13].failed = true;
-        assert_eq!(next(&needs, &shards), Step::Impossible);
+        assert_eq!(next(&needs, &shards), FetchPlan::Impossible);
     }
 
     #[test]
-    fn one_that_is_late_after_the_others_came_is_hedged_by_one_more_parity() {
+    fn late_shard_is_hedged_with_one_parity_shard() {
         let needs = full_stripe(0..STRIPE_DATA_BYTES_MAX);
         let mut shards = shards();
         for (index, shard) in shards.iter_mut().enumerate().take(DATA_SHARDS) {
             shard.held.extend((index != 2).then_some(FULL));
-            shard.expected = (index == 2).then_some(FULL);
+            shard.in_flight = (index == 2).then_some(FULL);
         }
         assert_eq!(fetches(next(&needs, &shards)), []);
         shards[2].late = true;
         assert_eq!(fetches(next(&needs, &shards)), [(10, FULL)]);
         shards[10].held.push(FULL);
-        assert_eq!(rebuild(&needs, &shards).unwrap().1, [ShardIndex::new(2).unwrap()]);
+        assert_eq!(blocks_to_rebuild(&needs, &shards).unwrap().1, [ShardIndex::new(2).unwrap()]);
         assert!(is_enough(&needs, &shards));
         shards[2].held.push(FULL);
-        assert!(rebuild(&needs, &shards).is_none(), "it came after all");
+        assert!(blocks_to_rebuild(&needs, &shards).is_none(), "it came after all");
     }
 
     #[test]
-    fn late_shards_are_waited_for_when_there_are_too_few_others() {
+    fn late_shards_are_awaited_if_too_few_others_remain() {
         let needs = full_stripe(0..100);
         let mut shards = shards();
         for shard in &mut shards[0..5] {
             shard.late = true;
         }
-        let asked = fetches(next(&needs, &shards));
-        assert_eq!(asked.len(), TOTAL_SHARDS);
+        let requested = fetches(next(&needs, &shards));
+        assert_eq!(requested.len(), TOTAL_SHARDS);
         for shard in &mut shards {
             shard.failed = true;
         }
         shards[0].failed = false;
-        assert_ne!(next(&needs, &shards), Step::Impossible, "the one that is needed may still come");
+        assert_ne!(next(&needs, &shards), FetchPlan::Impossible, "the one that is needed may still come");
         shards[0].failed = true;
-        assert_eq!(next(&needs, &shards), Step::Impossible);
+        assert_eq!(next(&needs, &shards), FetchPlan::Impossible);
     }
 
     #[test]
-    fn parts_of_different_lengths_are_fetched_once_each_also_when_one_is_lost() {
+    fn unequal_ranges_are_fetched_once_despite_a_loss() {
         // The end of shard 2, all of 3, the beginning of 4.
         let needs = full_stripe(3 * SHARD_BYTES_MAX - 10..4 * SHARD_BYTES_MAX + 10);
         let mut shards = shards();
         assert_eq!(fetches(next(&needs, &shards)).len(), 3);
         shards[4].failed = true;
-        let asked = fetches(next(&needs, &shards));
-        assert_eq!(asked.len(), DATA_SHARDS);
+        let requested = fetches(next(&needs, &shards));
+        assert_eq!(requested.len(), DATA_SHARDS);
         assert!(
-            asked.contains(&(3, FULL))
-                && asked.contains(&(2, FULL))
-                && asked.contains(&(0, 0..CRC_BLOCK_BYTES))
+            requested.contains(&(3, FULL))
+                && requested.contains(&(2, FULL))
+                && requested.contains(&(0, 0..CRC_BLOCK_BYTES))
         );
     }
 
     /// What a reader may need of a stripe.
-    fn any_needs() -> impl Strategy<Value = Vec<Need>> {
+    fn any_needs() -> impl Strategy<Value = Vec<ShardRange>> {
         let data_bytes = prop_oneof![1..100_000_usize, 1..=STRIPE_DATA_BYTES_MAX];
         (data_bytes, any::<[prop::sample::Index; 2]>()).prop_map(|(data_bytes, ends)| {
             let [a, b] = ends.map(|end| end.index(data_bytes + 1));
@@ -337,13 +343,13 @@ mod tests {
             let mut order = order.iter().cycle();
             while !is_enough(&needs, &shards) {
                 for (index, range) in fetches(next(&needs, &shards)) {
-                    shards[index].expected = Some(range.clone());
+                    shards[index].in_flight = Some(range.clone());
                     asked.push((index, range));
                 }
                 prop_assert!(!asked.is_empty(), "nothing is on its way");
                 let (index, range) = asked.swap_remove(order.next().unwrap().index(asked.len()));
                 let shard = &mut shards[index];
-                shard.expected = None;
+                shard.in_flight = None;
                 if lost.contains(&index) {
                     (shard.failed, shard.late) = (!is_late, is_late);
                 } else {

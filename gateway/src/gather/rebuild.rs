@@ -15,7 +15,7 @@ use tenfour_types::limits::{DATA_SHARDS, TOTAL_SHARDS};
 use tenfour_types::record::shard_digest;
 
 /// Blocks of a shard that did not come.
-pub(super) struct Rebuilt {
+pub(super) struct RebuiltBlocks {
     pub(super) index: ShardIndex,
     pub(super) range: Range<usize>,
     pub(super) bytes: Bytes,
@@ -23,55 +23,55 @@ pub(super) struct Rebuilt {
 
 impl Gather {
     /// Computes what did not come; `None` when it was wrong, and is to be computed from others.
-    pub(super) fn rebuild(&mut self) -> Result<Option<Vec<Rebuilt>>, GatherError> {
-        let Some((range, missing)) = plan::rebuild(&self.needs, &self.shards) else {
+    pub(super) fn rebuild(&mut self) -> Result<Option<Vec<RebuiltBlocks>>, GatherError> {
+        let Some((range, missing)) = plan::blocks_to_rebuild(&self.needs, &self.shards) else {
             return Ok(Some(Vec::new()));
         };
         let mut present: [Option<&[u8]>; TOTAL_SHARDS] = [None; TOTAL_SHARDS];
-        for piece in self.pieces.iter().filter(|piece| plan::covers(&piece.range, &range)) {
-            let within = range.start - piece.range.start..range.end - piece.range.start;
-            present[piece.index.get()] = piece.bytes.get(within);
+        for chunk in self.fetched.iter().filter(|chunk| plan::covers(&chunk.range, &range)) {
+            let within = range.start - chunk.range.start..range.end - chunk.range.start;
+            present[chunk.index.get()] = chunk.bytes.get(within);
         }
         let mut buffers: Vec<(usize, Vec<u8>)> =
             missing.iter().map(|index| (index.get(), vec![0; range.len()])).collect();
-        let mut places: Vec<(usize, &mut [u8])> =
+        let mut outputs: Vec<(usize, &mut [u8])> =
             buffers.iter_mut().map(|(index, bytes)| (*index, bytes.as_mut_slice())).collect();
-        self.shared.codec.reconstruct(&present, &mut places).map_err(|error| {
+        self.shared.codec.reconstruct(&present, &mut outputs).map_err(|error| {
             tracing::error!(%error, stripe = %self.row.id, "a stripe could not be reconstructed");
             self.unavailable()
         })?;
         self.shared.counters.reconstructions.fetch_add(1, Ordering::Relaxed);
         let mut rebuilt = Vec::with_capacity(missing.len());
         for (index, (_, bytes)) in missing.into_iter().zip(buffers) {
-            if range.len() == self.row.shard_bytes() && !self.is_the_shard(index, &bytes) {
-                return self.do_without_a_parity(&range, index).map(|()| None);
+            if range.len() == self.row.shard_bytes() && !self.matches_digest(index, &bytes) {
+                return self.exclude_next_parity(&range, index).map(|()| None);
             }
-            rebuilt.push(Rebuilt { index, range: range.clone(), bytes: Bytes::from(bytes) });
+            rebuilt.push(RebuiltBlocks { index, range: range.clone(), bytes: Bytes::from(bytes) });
         }
         Ok(Some(rebuilt))
     }
 
-    fn is_the_shard(&self, index: ShardIndex, payload: &[u8]) -> bool {
+    fn matches_digest(&self, index: ShardIndex, payload: &[u8]) -> bool {
         let digest = shard_digest(self.row.id, index, payload.len() as u32, &block_sums(payload));
         self.row.digests.get(index.get()) == Some(&digest) || is_planted(Bug::DigestIgnored)
     }
 
     /// Leaves out the next parity shard that was computed from. Another one is asked for in its place; where there is none, those that were
     /// left out before it: one of them was wrong, or this one is.
-    fn do_without_a_parity(&mut self, range: &Range<usize>, wrong: ShardIndex) -> Result<(), GatherError> {
-        let last = self.left_out.last().copied();
+    fn exclude_next_parity(&mut self, range: &Range<usize>, wrong: ShardIndex) -> Result<(), GatherError> {
+        let last = self.excluded_parity.last().copied();
         let mut parity = ShardIndex::all().skip(DATA_SHARDS).filter(|index| Some(*index) > last);
         let suspect = parity.find(|index| self.shards[index.get()].holds(range));
         let stripe = self.row.id;
         tracing::error!(%stripe, index = %wrong, ?suspect, "what was computed is not the shard: it is computed from others");
         let suspect = suspect.ok_or_else(|| self.unavailable())?;
-        self.pieces.retain(|piece| piece.index != suspect);
-        self.shards[suspect.get()].forget();
-        self.left_out.push(suspect);
-        self.look_for_holders();
+        self.fetched.retain(|chunk| chunk.index != suspect);
+        self.shards[suspect.get()].clear_blocks();
+        self.excluded_parity.push(suspect);
+        self.refresh_holders();
         if self.shards.iter().filter(|shard| !shard.failed).count() < DATA_SHARDS {
-            self.left_out = vec![suspect];
-            self.look_for_holders();
+            self.excluded_parity = vec![suspect];
+            self.refresh_holders();
         }
         Ok(())
     }

@@ -7,46 +7,50 @@ use crate::memory::buffer_pool::BufferPool;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::Range;
-use tenfour_encryption::extent::{Covering, Opener};
-use tenfour_encryption::{Damaged, DataKey, PACKAGE_BYTES, PLAIN_BYTES, covering};
+use tenfour_encryption::extent::{Opener, PackageRange};
+use tenfour_encryption::{DataKey, DecryptError, PACKAGE_BYTES, PLAIN_BYTES, covering_packages};
 use tenfour_ops::transfer::ReadError;
 use tenfour_types::Extent;
 
 /// What is to be asked for so that a range of an extent can be read: its bytes, counted from where that begins, and the packages that hold them.
-pub(super) fn whole_packages(wanted: Range<usize>, most: usize, extent: &Extent) -> (Range<usize>, Covering) {
+pub(super) fn whole_packages(
+    requested: Range<usize>,
+    max_bytes: usize,
+    extent: &Extent,
+) -> (Range<usize>, PackageRange) {
     // To the end of a package, so that none is gathered twice.
-    let end = (wanted.start + most).next_multiple_of(PLAIN_BYTES).min(wanted.end);
-    let wanted = wanted.start..end;
-    (wanted.clone(), covering(wanted, extent.bytes as usize))
+    let end = (requested.start + max_bytes).next_multiple_of(PLAIN_BYTES).min(requested.end);
+    let requested = requested.start..end;
+    (requested.clone(), covering_packages(requested, extent.bytes as usize))
 }
 
 /// Whether an object is encrypted, and by what.
-pub(super) enum Lock {
+pub(super) enum KeyState {
     /// It is not.
-    None,
+    Unencrypted,
     /// It is, and nobody has given the key.
     Locked,
     /// It is, by this key.
-    Open(DataKey),
+    Unlocked(DataKey),
 }
 
 /// Packages that were gathered, and what of them is wanted.
-pub(super) struct Packages {
+pub(super) struct EncryptedPackages {
     extent: Extent,
     /// The number of the first that is left.
     next: u32,
     /// What stands before the wanted bytes in it.
     skipped: usize,
-    wanted: usize,
+    requested: usize,
     stored: VecDeque<Bytes>,
     /// Made with the first.
     opener: Option<Opener>,
 }
 
-impl Packages {
-    pub(super) fn new(extent: Extent, covering: &Covering, wanted: usize, stored: Vec<Bytes>) -> Self {
-        let Covering { first, skipped, .. } = *covering;
-        Self { extent, next: first, skipped, wanted, stored: stored.into(), opener: None }
+impl EncryptedPackages {
+    pub(super) fn new(extent: Extent, covering: &PackageRange, requested: usize, stored: Vec<Bytes>) -> Self {
+        let PackageRange { first, skipped, .. } = *covering;
+        Self { extent, next: first, skipped, requested, stored: stored.into(), opener: None }
     }
 
     /// What they take of the memory that readers share, at most.
@@ -55,26 +59,31 @@ impl Packages {
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.wanted == 0
+        self.requested == 0
     }
 
     /// The next bytes, of so many packages at most.
-    pub(super) fn open(
+    pub(super) fn decrypt(
         &mut self,
-        lock: &Lock,
+        key_state: &KeyState,
         packages: usize,
         memory: &BufferPool,
     ) -> Result<Bytes, ReadError> {
-        let Lock::Open(key) = lock else {
+        let KeyState::Unlocked(key) = key_state else {
             return Err(ReadError::Encrypted("nobody has given its key"));
         };
-        self.open_with(key, packages, memory).map_err(|Damaged| {
+        self.decrypt_with(key, packages, memory).map_err(|DecryptError| {
             ReadError::Encrypted("its bytes are damaged, or were encrypted with another key")
         })
     }
 
-    fn open_with(&mut self, key: &DataKey, packages: usize, memory: &BufferPool) -> Result<Bytes, Damaged> {
-        let end = self.skipped + self.wanted;
+    fn decrypt_with(
+        &mut self,
+        key: &DataKey,
+        packages: usize,
+        memory: &BufferPool,
+    ) -> Result<Bytes, DecryptError> {
+        let end = self.skipped + self.requested;
         let packages = packages.min(end.div_ceil(PLAIN_BYTES));
         let mut plain = memory.take(self.bytes().min(packages * PLAIN_BYTES));
         for _ in 0..packages {
@@ -85,18 +94,18 @@ impl Packages {
             self.next += 1;
         }
         let plain = Bytes::from_owner(plain);
-        let wanted = self.skipped..end.min(plain.len());
-        if wanted.is_empty() {
-            return Err(Damaged);
+        let requested = self.skipped..end.min(plain.len());
+        if requested.is_empty() {
+            return Err(DecryptError);
         }
-        self.wanted -= wanted.len();
+        self.requested -= requested.len();
         self.skipped = 0;
         // Who takes long over a few bytes does not hold whole packages.
-        let is_little = wanted.len() < plain.len() / 2;
+        let is_little = requested.len() < plain.len() / 2;
         Ok(if is_little {
-            Bytes::copy_from_slice(plain.get(wanted).unwrap_or_default())
+            Bytes::copy_from_slice(plain.get(requested).unwrap_or_default())
         } else {
-            plain.slice(wanted)
+            plain.slice(requested)
         })
     }
 
@@ -110,11 +119,11 @@ impl Packages {
             return package;
         }
         let (mut package, mut missing) = (Vec::with_capacity(PACKAGE_BYTES), PACKAGE_BYTES);
-        while let Some(piece) = self.stored.front_mut().filter(|_| missing > 0) {
-            let taken = piece.split_to(missing.min(piece.len()));
+        while let Some(chunk) = self.stored.front_mut().filter(|_| missing > 0) {
+            let taken = chunk.split_to(missing.min(chunk.len()));
             missing -= taken.len();
             package.extend_from_slice(&taken);
-            if piece.is_empty() {
+            if chunk.is_empty() {
                 self.stored.pop_front();
             }
         }
@@ -137,19 +146,25 @@ mod tests {
         stored: &[u8],
         extent: &Extent,
         range: Range<usize>,
-        (most, piece, at_once): (usize, usize, usize),
+        (max_bytes, chunk, batch_size): (usize, usize, usize),
     ) -> Result<Vec<u8>, ReadError> {
         let (mut read, mut gathered) = (Vec::new(), 0);
         let memory = BufferPool::new(2 * PLAIN_BYTES);
         while read.len() < range.len() {
             let rest = range.start + read.len()..range.end;
-            let (wanted, covering) = whole_packages(rest.clone(), most, extent);
-            assert!(wanted.start == rest.start && (wanted.len() >= most || wanted.end == rest.end));
-            let pieces = stored[covering.stored.clone()].chunks(piece).map(Bytes::copy_from_slice).collect();
+            let (requested, covering) = whole_packages(rest.clone(), max_bytes, extent);
+            assert!(
+                requested.start == rest.start && (requested.len() >= max_bytes || requested.end == rest.end)
+            );
+            let chunks = stored[covering.stored.clone()].chunks(chunk).map(Bytes::copy_from_slice).collect();
             gathered += covering.stored.len();
-            let mut packages = Packages::new(*extent, &covering, wanted.len(), pieces);
+            let mut packages = EncryptedPackages::new(*extent, &covering, requested.len(), chunks);
             while !packages.is_empty() {
-                read.extend_from_slice(&packages.open(&Lock::Open(key.clone()), at_once, &memory)?);
+                read.extend_from_slice(&packages.decrypt(
+                    &KeyState::Unlocked(key.clone()),
+                    batch_size,
+                    &memory,
+                )?);
             }
             assert_eq!(packages.bytes(), 0);
         }
@@ -178,7 +193,7 @@ mod tests {
             };
             let at = damaged.index(stored.len());
             stored[at] ^= 1;
-            let is_hit = covering(range.clone(), bytes).stored.contains(&at);
+            let is_hit = covering_packages(range.clone(), bytes).stored.contains(&at);
             match read(&key, &stored, &extent, range.clone(), steps) {
                 Ok(read) => prop_assert!(!is_hit && read == plain[range]),
                 Err(error) => prop_assert!(is_hit, "{error}"),
@@ -187,13 +202,17 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_read_without_the_key_or_with_another() {
+    fn read_fails_with_missing_or_wrong_key() {
         let key = DataKey::random();
         let extent = Extent { stripe: STRIPE, offset: 0, bytes: 10 };
         let stored = Bytes::from(key.sealer(STRIPE, 0).seal_all(&[7; 10]));
-        for lock in [Lock::None, Lock::Locked, Lock::Open(DataKey::random())] {
-            let mut packages = Packages::new(extent, &covering(0..10, 10), 10, vec![stored.clone()]);
-            assert!(matches!(packages.open(&lock, 1, &BufferPool::new(10)), Err(ReadError::Encrypted(_))));
+        for key_state in [KeyState::Unencrypted, KeyState::Locked, KeyState::Unlocked(DataKey::random())] {
+            let mut packages =
+                EncryptedPackages::new(extent, &covering_packages(0..10, 10), 10, vec![stored.clone()]);
+            assert!(matches!(
+                packages.decrypt(&key_state, 1, &BufferPool::new(10)),
+                Err(ReadError::Encrypted(_))
+            ));
         }
     }
 }

@@ -1,30 +1,30 @@
 //! Which bytes of an object are wanted.
 
 use tenfour_metadata_client::api::ObjectView;
-use tenfour_ops::transfer::{ReadError, Wanted};
+use tenfour_ops::transfer::{ReadError, ReadRange};
 use tenfour_types::Body;
 
 /// The range to ask for before the size is known: never less than what is wanted.
-pub(super) fn guess(wanted: Wanted) -> Option<(u64, u64)> {
-    match wanted {
-        Wanted::Head => None,
-        Wanted::All | Wanted::Last(_) | Wanted::Part(_) => Some((0, u64::MAX)),
-        Wanted::From(first, end) => Some((first, end.unwrap_or(u64::MAX))),
+pub(super) fn initial_range(requested: ReadRange) -> Option<(u64, u64)> {
+    match requested {
+        ReadRange::Head => None,
+        ReadRange::All | ReadRange::Last(_) | ReadRange::Part(_) => Some((0, u64::MAX)),
+        ReadRange::From(first, end) => Some((first, end.unwrap_or(u64::MAX))),
     }
 }
 
 /// The range of an object that is wanted, first byte and past the last.
-pub(super) fn range_of(wanted: Wanted, view: &ObjectView) -> Result<(u64, u64), ReadError> {
+pub(super) fn resolve_range(requested: ReadRange, view: &ObjectView) -> Result<(u64, u64), ReadError> {
     let size = view.manifest.size;
-    match wanted {
-        Wanted::Head => Ok((0, 0)),
-        Wanted::Part(number) => part_of(view, number).ok_or(ReadError::NoSuchPart),
-        _ => wanted.range_of(size).ok_or(ReadError::Range { size }),
+    match requested {
+        ReadRange::Head => Ok((0, 0)),
+        ReadRange::Part(number) => part_range(view, number).ok_or(ReadError::NoSuchPart),
+        _ => requested.resolve(size).ok_or(ReadError::Range { size }),
     }
 }
 
 /// The range of a part, by order. An object that was not uploaded in parts is its only part.
-fn part_of(view: &ObjectView, number: u32) -> Option<(u64, u64)> {
+fn part_range(view: &ObjectView, number: u32) -> Option<(u64, u64)> {
     let size = view.manifest.size;
     match &view.manifest.body {
         Body::Extents(_) => (number == 1).then_some((0, size)),
@@ -42,7 +42,7 @@ mod tests {
     use tenfour_types::{Attributes, CommandId, ETag, Headers, LeaseId, Manifest};
 
     #[test]
-    fn an_object_that_was_not_uploaded_in_parts_is_its_only_part() {
+    fn non_multipart_object_has_one_part() {
         let manifest = Manifest {
             version: CommandId { lease: LeaseId(1), sequence: 1 },
             size: 10,
@@ -54,7 +54,7 @@ mod tests {
         };
         let whole =
             ObjectView { manifest, parts: None, segments: Vec::new(), attributes: Attributes::default() };
-        assert_eq!(range_of(Wanted::Part(1), &whole).unwrap(), (0, 10));
-        assert!(matches!(range_of(Wanted::Part(2), &whole), Err(ReadError::NoSuchPart)));
+        assert_eq!(resolve_range(ReadRange::Part(1), &whole).unwrap(), (0, 10));
+        assert!(matches!(resolve_range(ReadRange::Part(2), &whole), Err(ReadError::NoSuchPart)));
     }
 }

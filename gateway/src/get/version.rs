@@ -17,7 +17,7 @@ pub(super) struct ObjectVersion {
 }
 
 impl ObjectVersion {
-    pub(super) fn of(
+    pub(super) fn new(
         gateway: &Gateway,
         authorised: &Authorised,
         key: &ObjectKey,
@@ -29,7 +29,7 @@ impl ObjectVersion {
     }
 
     /// Asks for what is known of it, if it is there still.
-    pub(super) fn head(&self) -> IndexQuery {
+    pub(super) fn head_query(&self) -> IndexQuery {
         let (bucket, key, range) = (self.bucket, self.key.clone(), None);
         match self.id {
             None => IndexQuery::Object { bucket, key, range },
@@ -40,7 +40,7 @@ impl ObjectVersion {
     }
 
     /// Asks for more of it.
-    pub(super) fn segments(&self, range: (u64, u64)) -> IndexQuery {
+    pub(super) fn segments_query(&self, range: (u64, u64)) -> IndexQuery {
         let (bucket, key, version) = (self.bucket, self.key.clone(), self.version);
         match self.id {
             None => IndexQuery::Segments { bucket, key, version, range },

@@ -6,14 +6,14 @@
 
 mod full;
 mod hold;
-mod keeper;
+mod scheduler;
 mod series;
 
-pub use keeper::BackupKeeper;
+pub use scheduler::BackupScheduler;
 
 use crate::fanout::fan_out;
 use crate::gateway::Gateway;
-use crate::stripe::{Filling, memory_of};
+use crate::stripe::{StripeBuilder, buffer_sizes};
 use series::{Series, lost_targets};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,10 +22,12 @@ use tenfour_erasure::geometry::StripeGeometry;
 use tenfour_metadata_client::api::backup::FinishedBackup;
 use tenfour_metadata_client::api::cluster::ClusterDone;
 use tenfour_metadata_client::api::{
-    BackupInfo, Backups, ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal,
+    BackupInfo, Backups, ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse,
 };
-use tenfour_metadata_client::backup::{Backup, Catalogue, PIECE_BYTES_MAX, Part, SealError, Sealer, piece};
-use tenfour_metadata_client::{Export, MetadataError, Reached};
+use tenfour_metadata_client::backup::{
+    Backup, CHUNK_BYTES_MAX, Catalogue, GroupSnapshot, SealError, Sealer, chunk_stripe_id,
+};
+use tenfour_metadata_client::{Export, LogPositions, MetadataError};
 use tenfour_ops::now_ms;
 use tenfour_types::{MetaGroupId, StripeId, TargetId, Wire};
 use thiserror::Error;
@@ -39,7 +41,7 @@ pub enum BackupError {
     Metadata(#[from] MetadataError),
     /// Somebody else takes one now, or was faster.
     #[error(transparent)]
-    Refused(#[from] ClusterRefusal),
+    Rejected(#[from] ClusterRejection),
     /// A piece has not 14 durable shards.
     #[error("a piece of the backup cannot be stored: {0}")]
     Store(String),
@@ -53,7 +55,7 @@ impl BackupError {
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Metadata(error) => error.is_retryable(),
-            Self::Refused(_) | Self::Store(_) => true,
+            Self::Rejected(_) | Self::Store(_) => true,
             Self::Seal(_) => false,
         }
     }
@@ -65,19 +67,19 @@ impl Gateway {
     pub async fn back_up_metadata(&self) -> Result<BackupInfo, BackupError> {
         // What may go, the keepers decide.
         let series = Series::read(self, Duration::MAX).await?;
-        if let Some(backup) = self.back_up_changes(&series).await? {
+        if let Some(backup) = self.back_up_incremental(&series).await? {
             return Ok(backup);
         }
         // The attempt may have taken a number.
         let series = Series::read(self, Duration::MAX).await?;
-        self.back_up_all(&series, None, &AtomicU64::default()).await
+        self.back_up_full(&series, None, &AtomicU64::default()).await
     }
 
     /// The backups that metadata knows of.
     pub async fn backups(&self) -> Result<Backups, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Backups).await? {
-            ClusterAnswer::Backups(backups) => Ok(backups),
-            _ => Err(MetadataError::Refused("its answer is not readable".to_owned())),
+            ClusterResponse::Backups(backups) => Ok(backups),
+            _ => Err(MetadataError::Rejected("its answer is not readable".to_owned())),
         }
     }
 
@@ -85,63 +87,64 @@ impl Gateway {
     async fn begin_backup(&self, begin: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster(begin).await?? {
             ClusterDone::Backup(number) => Ok(number),
-            _ => Err(MetadataError::Refused("its answer is not readable".to_owned()).into()),
+            _ => Err(MetadataError::Rejected("its answer is not readable".to_owned()).into()),
         }
     }
 
     /// Takes an increment: what has changed since the newest backup. `None` when it cannot follow on that, or no replica knows any more what
     /// has changed: then only a full one helps.
-    async fn back_up_changes(&self, series: &Series) -> Result<Option<BackupInfo>, BackupError> {
-        let Some((newest, since)) = series.to_follow() else { return Ok(None) };
-        let number =
-            self.begin_backup(ClusterCommand::BeginBackup { after: series.known.backups.begun }).await?;
-        hold::begin(self).await?;
-        let Some(cut) = self.metadata().cut_since(&since).await? else { return Ok(None) };
-        let (id, kept) = (series.known.full.series, series.kept);
-        let backup = Unfinished { number, series: id, after: newest.number, lost: None, kept };
-        let backup = self.store_backup(backup, cut, None).await?;
+    async fn back_up_incremental(&self, series: &Series) -> Result<Option<BackupInfo>, BackupError> {
+        let Some((newest, since)) = series.increment_base() else { return Ok(None) };
+        let number = self
+            .begin_backup(ClusterCommand::BeginBackup { after: series.known.backups.last_started })
+            .await?;
+        hold::acquire(self).await?;
+        let Some(exports) = self.metadata().export_since(&since).await? else { return Ok(None) };
+        let (id, retention) = (series.known.full.series, series.retention);
+        let backup = PendingBackup { number, series: id, after: newest.number, lost: None, retention };
+        let backup = self.store_backup(backup, exports, None).await?;
         // The next one asks for what changes from here on.
-        self.metadata().forget_changes(&reached(&backup)).await;
+        self.metadata().trim_change_logs(&backup_positions(&backup)).await;
         Ok(Some(backup))
     }
 
-    /// Takes a full backup, at a pace of so many bytes a second if one is given. `begun` gets its number.
-    async fn back_up_all(
+    /// Takes a full backup, at a pace of so many bytes a second if one is given. `last_started` gets its number.
+    async fn back_up_full(
         &self,
         series: &Series,
-        pace: Option<u64>,
-        begun: &AtomicU64,
+        rate_limit: Option<u64>,
+        started_number: &AtomicU64,
     ) -> Result<BackupInfo, BackupError> {
-        let (after, kept) = (series.known.backups.begun, series.kept);
+        let (after, retention) = (series.known.backups.last_started, series.retention);
         if !series.is_incremental {
             let number = self.begin_backup(ClusterCommand::BeginBackup { after }).await?;
-            begun.store(number, Ordering::Relaxed);
-            hold::begin(self).await?;
-            let backup = Unfinished { number, series: 0, after: 0, lost: None, kept };
-            return self.store_backup(backup, self.metadata().cut().await?, pace).await;
+            started_number.store(number, Ordering::Relaxed);
+            hold::acquire(self).await?;
+            let backup = PendingBackup { number, series: 0, after: 0, lost: None, retention };
+            return self.store_backup(backup, self.metadata().export_all().await?, rate_limit).await;
         }
         // Before the cut: what is lost from now on may hold pieces.
         let lost = lost_targets(self).await?;
         let number = self.begin_backup(ClusterCommand::BeginFullBackup { after }).await?;
-        begun.store(number, Ordering::Relaxed);
-        hold::begin(self).await?;
+        started_number.store(number, Ordering::Relaxed);
+        hold::acquire(self).await?;
         let series = match series.known.full.series {
             0 => rand::random_range(1..=u128::MAX),
             series => series,
         };
-        let backup = Unfinished { number, series, after: 0, lost: Some(lost), kept };
-        self.store_backup(backup, self.metadata().cut().await?, pace).await
+        let backup = PendingBackup { number, series, after: 0, lost: Some(lost), retention };
+        self.store_backup(backup, self.metadata().export_all().await?, rate_limit).await
     }
 
     /// Stores the backup with a number that was just begun. What is replaced from its beginning on stays readable; a crash leaves it so until a later
     /// backup is whole.
     async fn store_backup(
         &self,
-        backup: Unfinished,
-        cut: Vec<Export>,
-        pace: Option<u64>,
+        backup: PendingBackup,
+        exports: Vec<Export>,
+        rate_limit: Option<u64>,
     ) -> Result<BackupInfo, BackupError> {
-        let Unfinished { number, series, after, lost, kept } = backup;
+        let PendingBackup { number, series, after, lost, retention } = backup;
         let taken_ms = now_ms();
         // 1. The snapshots, piece by piece, and the catalogue last. A crash leaves pieces that no catalogue names.
         let mut writer = Writer {
@@ -149,12 +152,12 @@ impl Gateway {
             sealer: Arc::new(Sealer::new(&self.shared.cluster_key, self.shared.cluster)),
             number,
             next: 1,
-            pace,
+            rate_limit,
         };
-        let since = cut.iter().filter_map(|export| Some((export.group, export.since?))).collect();
-        let mut parts = Vec::with_capacity(cut.len());
-        for export in cut {
-            parts.push(writer.part(export).await?);
+        let since = exports.iter().filter_map(|export| Some((export.group, export.since?))).collect();
+        let mut parts = Vec::with_capacity(exports.len());
+        for export in exports {
+            parts.push(writer.write_part(export).await?);
         }
         let catalogue = Catalogue { cluster: self.shared.cluster, number, taken_ms, parts };
         let backup = BackupInfo {
@@ -166,12 +169,13 @@ impl Gateway {
         let (catalogue, finish) = if series == 0 {
             (catalogue.to_bytes(), ClusterCommand::FinishBackup { backup: backup.clone() })
         } else {
-            let keep_from_ms = taken_ms.saturating_sub(u64::try_from(kept.as_millis()).unwrap_or(u64::MAX));
+            let keep_from_ms =
+                taken_ms.saturating_sub(u64::try_from(retention.as_millis()).unwrap_or(u64::MAX));
             let finished = FinishedBackup { backup: backup.clone(), series, lost, keep_from_ms };
-            let stored = Backup { catalogue, series, after, since };
-            (stored.to_bytes(), ClusterCommand::FinishInSeries(finished))
+            let stored = Backup { catalogue, series, parent: after, since };
+            (stored.to_bytes(), ClusterCommand::FinishSeriesBackup(finished))
         };
-        writer.write(piece(number, 0), catalogue).await?;
+        writer.write(chunk_stripe_id(number, 0), catalogue).await?;
         // 2. From here on the backup can be restored, whether or not anybody hears of it: a crash leaves one that `status` does not know.
         self.metadata().cluster(finish).await??;
         tracing::info!(number, after, bytes = backup.bytes, "the metadata was backed up");
@@ -180,7 +184,7 @@ impl Gateway {
 }
 
 /// A backup that was begun.
-struct Unfinished {
+struct PendingBackup {
     number: u64,
     /// 0 below level 3.
     series: u128,
@@ -189,11 +193,11 @@ struct Unfinished {
     /// Of a full one from level 3 on: the targets that are out of service for good.
     lost: Option<Vec<TargetId>>,
     /// Those that are older than this may go when it is whole.
-    kept: Duration,
+    retention: Duration,
 }
 
 /// How far a backup goes in each index group.
-fn reached(backup: &BackupInfo) -> Reached {
+fn backup_positions(backup: &BackupInfo) -> LogPositions {
     backup.applied.iter().filter(|(group, _)| *group != MetaGroupId(0)).copied().collect()
 }
 
@@ -205,14 +209,19 @@ struct Writer<'a> {
     /// The next piece.
     next: u64,
     /// Bytes a second, at most.
-    pace: Option<u64>,
+    rate_limit: Option<u64>,
 }
 
 impl Writer<'_> {
     /// Writes one group's snapshot.
-    async fn part(&mut self, mut export: Export) -> Result<Part, BackupError> {
-        let mut part =
-            Part { group: export.group, applied: export.applied, first: self.next, pieces: 0, bytes: 0 };
+    async fn write_part(&mut self, mut export: Export) -> Result<GroupSnapshot, BackupError> {
+        let mut part = GroupSnapshot {
+            group: export.group,
+            applied: export.applied,
+            first_chunk: self.next,
+            chunks: 0,
+            bytes: 0,
+        };
         let mut waiting = Vec::new();
         loop {
             let chunk = export.next().await?;
@@ -220,17 +229,18 @@ impl Writer<'_> {
             let chunk = chunk.unwrap_or_default();
             part.bytes += chunk.len() as u64;
             waiting.extend_from_slice(&chunk);
-            while waiting.len() >= PIECE_BYTES_MAX || (is_end && !waiting.is_empty()) {
-                let rest = waiting.split_off(waiting.len().min(PIECE_BYTES_MAX));
+            while waiting.len() >= CHUNK_BYTES_MAX || (is_end && !waiting.is_empty()) {
+                let rest = waiting.split_off(waiting.len().min(CHUNK_BYTES_MAX));
                 let content = std::mem::replace(&mut waiting, rest);
-                let time =
-                    self.pace.map(|pace| Duration::from_secs_f64(content.len() as f64 / pace.max(1) as f64));
+                let time = self.rate_limit.map(|rate_limit| {
+                    Duration::from_secs_f64(content.len() as f64 / rate_limit.max(1) as f64)
+                });
                 let next = Instant::now() + time.unwrap_or_default();
-                self.write(piece(self.number, self.next), content).await?;
+                self.write(chunk_stripe_id(self.number, self.next), content).await?;
                 // What was late is not made up for.
                 sleep_until(next).await;
                 self.next += 1;
-                part.pieces += 1;
+                part.chunks += 1;
             }
             if is_end {
                 return Ok(part);
@@ -241,15 +251,16 @@ impl Writer<'_> {
     /// Encrypts and stores one piece: 14 durable shards, or an error.
     async fn write(&self, stripe: StripeId, content: Vec<u8>) -> Result<(), BackupError> {
         let sealer = Arc::clone(&self.sealer);
-        let sealed = tokio::task::spawn_blocking(move || sealer.close(stripe, &content));
+        let sealed = tokio::task::spawn_blocking(move || sealer.seal(stripe, &content));
         let sealed = sealed.await.map_err(|error| store_error(&error))??;
         let shared = &*self.gateway.shared;
         let geometry = StripeGeometry::new(sealed.len()).ok_or(SealError::TooLong)?;
-        let memory = shared.memory.take(&memory_of(geometry)).await.map_err(|error| store_error(&error))?;
-        let mut filling = Filling::new(memory, geometry)
+        let memory =
+            shared.memory.take(&buffer_sizes(geometry)).await.map_err(|error| store_error(&error))?;
+        let mut filling = StripeBuilder::new(memory, geometry)
             .ok_or_else(|| BackupError::Store("no memory for it".to_owned()))?;
         filling.put(&sealed);
-        let encoded = filling.encode_in_turns(stripe, &*shared.codec).await;
+        let encoded = filling.encode_yielding(stripe, &*shared.codec).await;
         let encoded = encoded.map_err(|error| store_error(&error))?;
         fan_out(shared, encoded, |_| {}).await.map_err(|error| store_error(&error))?;
         Ok(())

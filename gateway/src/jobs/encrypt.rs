@@ -5,17 +5,17 @@
 //! uncommitted stripes, which are collected; the next run skips what is already encrypted.
 
 use crate::gateway::Gateway;
-use crate::put::Durable;
+use crate::put::DurableData;
 use std::time::Duration;
-use tenfour_kms::Asked;
+use tenfour_kms::EncryptionRequest;
 use tenfour_metadata_client::api::IndexCommand;
 use tenfour_metadata_client::api::index::{EncryptedCopy, VersionEntry, VersionListEntry};
 use tenfour_ops::copy::Relay;
-use tenfour_ops::encryption::Encrypting;
-use tenfour_ops::encryption::by_default::Rule;
-use tenfour_ops::listing::{self, Page};
-use tenfour_ops::requester::Wants;
-use tenfour_ops::transfer::{OpenBucket, ReadError, Wanted};
+use tenfour_ops::encryption::WriteEncryption;
+use tenfour_ops::encryption::bucket_default::Rule;
+use tenfour_ops::listing::{self, PageRequest};
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange};
 use tenfour_ops::{Backend as _, OpError, reading};
 use tenfour_types::level::ENCRYPT_IN_PLACE;
 use tenfour_types::limits::{LIST_KEYS_MAX, PUT_BYTES_MAX};
@@ -58,21 +58,25 @@ impl Gateway {
     /// version failed.
     pub async fn encrypt_bucket(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         scope: &Scope,
         mut report: impl FnMut(&Progress, &VersionEntry, Option<OpError>),
     ) -> Result<Progress, OpError> {
-        let allowed = self.metadata().allow(ENCRYPT_IN_PLACE).await;
-        allowed.map_err(|error| OpError::NotYet(error.to_string()))?;
+        let allowed = self.metadata().require_level(ENCRYPT_IN_PLACE).await;
+        allowed.map_err(|error| OpError::LevelTooLow(error.to_string()))?;
         let config = self.refresh_config().await?;
-        let bucket = wants.bucket_now(self).await?;
-        let mode = Rule::of(&config.settings_of(bucket.id)).unwrap_or_default().asked();
+        let bucket = access.resolve_bucket(self).await?;
+        let mode = Rule::from_settings(&config.settings_of(bucket.id)).unwrap_or_default().to_request();
         let (started, mut progress) = (Instant::now(), Progress::default());
-        let page = Page { prefix: scope.prefix.clone(), most: LIST_KEYS_MAX as u32, ..Page::default() };
+        let page = PageRequest {
+            prefix: scope.prefix.clone(),
+            limit: LIST_KEYS_MAX as u32,
+            ..PageRequest::default()
+        };
         let mut marker = scope.after.clone().map(|key| (key, None));
         loop {
-            let listed = listing::versions(self, wants, &page, marker.clone()).await?;
-            let is_last = !listed.more || listed.entries.is_empty();
+            let listed = listing::versions(self, access, &page, marker.clone()).await?;
+            let is_last = !listed.is_truncated || listed.entries.is_empty();
             for entry in listed.entries {
                 let VersionListEntry::Version(entry) = entry else { continue };
                 let previous = marker.replace((entry.key.clone(), Some(VersionRef::Id(entry.attributes.id))));
@@ -83,7 +87,7 @@ impl Gateway {
                 if entry.attributes.is_marker {
                     continue;
                 }
-                let outcome = self.encrypt_with_retries(wants, &mode, &entry).await;
+                let outcome = self.encrypt_with_retries(access, &mode, &entry).await;
                 match outcome {
                     Ok(true) => {
                         progress.encrypted += 1;
@@ -107,8 +111,8 @@ impl Gateway {
     /// Returns false if the version was skipped.
     async fn encrypt_with_retries(
         &self,
-        wants: &Wants,
-        mode: &Asked,
+        access: &AccessRequest,
+        mode: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
         if entry.attributes.encryption.is_some() {
@@ -116,7 +120,7 @@ impl Gateway {
         }
         let (mut attempt, mut backoff) = (1, FIRST_BACKOFF.scaled());
         loop {
-            match self.encrypt_version(wants, mode, entry).await {
+            match self.encrypt_version(access, mode, entry).await {
                 Err(error) if is_gone(&error) => return Ok(false),
                 Err(error) if error.is_retryable() && attempt < ATTEMPTS_MAX => sleep(backoff).await,
                 outcome => return outcome,
@@ -127,15 +131,15 @@ impl Gateway {
 
     async fn encrypt_version(
         &self,
-        wants: &Wants,
-        mode: &Asked,
+        access: &AccessRequest,
+        mode: &EncryptionRequest,
         entry: &VersionEntry,
     ) -> Result<bool, OpError> {
         let key = ObjectKey::new(&entry.key).map_err(|error| OpError::Invalid(error.to_string()))?;
         let id = entry.attributes.id;
         let version = if id.is_null() { VersionRef::Null } else { VersionRef::Id(id) };
         // The null version may have been overwritten since it was listed, possibly with plaintext again.
-        let head = self.get_version(wants, &key, Some(version), Wanted::Head).await?;
+        let head = self.get_version(access, &key, Some(version), ReadRange::Head).await?;
         let source = head.manifest.version;
         if head.attributes.encryption.is_some() {
             return Ok(false);
@@ -155,30 +159,30 @@ impl Gateway {
         }
         while more {
             let of = (source, head.attributes.id);
-            let page = reading::parts(self, wants, &key, of, after, LIST_KEYS_MAX as u32).await?;
-            (after, more) = (page.parts.last().map_or(after, |part| part.number), page.more);
+            let page = reading::parts(self, access, &key, of, after, LIST_KEYS_MAX as u32).await?;
+            (after, more) = (page.parts.last().map_or(after, |part| part.number), page.has_more);
             parts.extend(page.parts.into_iter().map(|part| (part.size, part.checksums)));
         }
         drop(head);
 
-        let encrypting = Encrypting::new(self, wants, Some(mode.clone())).await?;
+        let encrypting = WriteEncryption::new(self, access, Some(mode.clone())).await?;
         let encryption = encrypting.encryption().ok_or_else(|| OpError::unexpected("a data key request"))?;
-        let who = encrypting.watch(wants);
-        let authorised = self.authorise(&who).await.map_err(ReadError::from)?;
+        let authoriser = encrypting.guard(access);
+        let authorised = self.authorise(&authoriser).await.map_err(ReadError::from)?;
         let bucket = authorised.bucket.id;
         let group = self.metadata().group_of(bucket, &key);
-        let (mut written, mut offset) = (Durable::default(), 0);
+        let (mut written, mut offset) = (DurableData::default(), 0);
         for (size, checksums) in parts.into_iter().filter(|(size, _)| *size > 0) {
-            let range = Wanted::From(offset, Some(offset + size));
+            let range = ReadRange::From(offset, Some(offset + size));
             offset += size;
-            let reading = self.get_version(wants, &key, Some(version), range).await?;
+            let reading = self.get_version(access, &key, Some(version), range).await?;
             if reading.manifest.version != source {
                 return Err(OpError::PreconditionFailed);
             }
             let mut relay =
                 Relay::new(Box::new(reading.body), size, checksums.iter().map(|sum| sum.kind).collect());
             let outcome = self.write_stripes(group, &mut encrypting.seal(&mut relay)).await;
-            let (summary, durable) = outcome.map_err(|error| relay.cause_of(error))?;
+            let (summary, durable) = outcome.map_err(|error| relay.root_cause(error))?;
             // The plaintext is about to be released, and it is the only other copy.
             if summary.checksums != checksums {
                 return Err(OpError::ChecksumMismatch("checksum"));
@@ -186,7 +190,7 @@ impl Gateway {
             written.append(durable);
         }
 
-        let Durable { tickets, rows: stripes, extents, .. } = written;
+        let DurableData { tickets, rows: stripes, extents, .. } = written;
         let copy = EncryptedCopy { source, encryption: encryption.clone(), extents, stripes };
         let command = |_: &OpenBucket, _| IndexCommand::Encrypt {
             bucket,
@@ -194,7 +198,7 @@ impl Gateway {
             version,
             copy: copy.clone(),
         };
-        self.commit_stripes(&who, authorised, &key, Some(bucket), tickets, command).await?;
+        self.commit_stripes(&authoriser, authorised, &key, Some(bucket), tickets, command).await?;
         Ok(true)
     }
 }

@@ -10,16 +10,16 @@ mod removal;
 mod round;
 
 use crate::gateway::Gateway;
-use crate::jobs::duties::unreadable;
+use crate::jobs::assignment::unexpected_response;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use removal::Ruled;
+use removal::BucketWithRules;
 use round::Round;
 use std::time::Duration;
 use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::index::LifecycleRound;
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
-use tenfour_ops::lifecycle::{KnownRules, midnight_before};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_ops::lifecycle::{RulesCache, midnight_before};
 use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use thiserror::Error;
 use tokio::sync::Semaphore;
@@ -27,18 +27,18 @@ use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep};
 
 /// Looks in a day, and the pause between two at least and at most.
-const LOOKS: u32 = 50;
-const LOOK: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
+const POLLS_PER_DAY: u32 = 50;
+const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(60));
 /// A round that has not moved for this part of a day, within these bounds, is gone on with by any gateway: not everybody who has a lease works.
-const PATIENCE: u32 = 24;
-const PATIENCE_BOUNDS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(900));
+const TAKEOVER_DAY_DIVISOR: u32 = 24;
+const TAKEOVER_TIMEOUT_RANGE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(900));
 /// Groups that one gateway looks through at once.
-const ROUNDS_AT_ONCE: usize = 4;
+const CONCURRENT_ROUNDS_MAX: usize = 4;
 
 /// Removes what has expired for as long as it is held.
-pub struct LifecycleKeeper(JoinHandle<()>);
+pub struct LifecycleTask(JoinHandle<()>);
 
-impl Drop for LifecycleKeeper {
+impl Drop for LifecycleTask {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -46,74 +46,76 @@ impl Drop for LifecycleKeeper {
 
 impl Gateway {
     /// Removes what has expired, from now on: this gateway's part of it.
-    pub fn keep_lifecycle(&self) -> LifecycleKeeper {
-        let keeper = Keeper {
+    pub fn start_lifecycle(&self) -> LifecycleTask {
+        let scanner = LifecycleScanner {
             gateway: self.clone(),
             day: self.shared.lifecycle_day,
-            known: KnownRules::default(),
-            turns: Semaphore::new(ROUNDS_AT_ONCE),
+            rules_cache: RulesCache::default(),
+            permits: Semaphore::new(CONCURRENT_ROUNDS_MAX),
         };
-        LifecycleKeeper(tokio::spawn(async move { keeper.run().await }))
+        LifecycleTask(tokio::spawn(async move { scanner.run().await }))
     }
 }
 
 /// Why a round stops. What it has not looked at is looked at later.
 #[derive(Debug, Error)]
-enum Stop {
+enum RoundError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error("the metadata service did not commit it: {0}")]
     Commit(String),
     #[error("the rules of the bucket have changed")]
-    Changed,
+    RulesChanged,
     #[error("another gateway goes on with it")]
-    Elsewhere,
+    TakenOver,
 }
 
-struct Keeper {
+struct LifecycleScanner {
     gateway: Gateway,
     day: Duration,
-    known: KnownRules,
-    turns: Semaphore,
+    rules_cache: RulesCache,
+    permits: Semaphore,
 }
 
-impl Keeper {
+impl LifecycleScanner {
     async fn run(&self) {
         let (mut known, mut followed) = (Vec::new(), FuturesUnordered::new());
         loop {
             for group in self.gateway.metadata().index_groups() {
                 if !known.contains(&group) {
                     known.push(group);
-                    followed.push(self.follow(group));
+                    followed.push(self.run_group(group));
                 }
             }
             // Others come by splits.
             tokio::select! {
                 Some(()) = followed.next() => {}
-                () = sleep(LOOK.1.scaled()) => {}
+                () = sleep(POLL_INTERVAL_RANGE.1.scaled()) => {}
             }
         }
     }
 
-    async fn follow(&self, group: MetaGroupId) {
-        let mut seen = Seen::default();
+    async fn run_group(&self, group: MetaGroupId) {
+        let mut stall = StallDetector::default();
         loop {
-            sleep((self.day / LOOKS).clamp(LOOK.0, LOOK.1)).await;
-            if self.next_ruled(BucketId(0)).is_none() {
+            sleep((self.day / POLLS_PER_DAY).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1)).await;
+            if self.next_bucket_with_rules(BucketId(0)).is_none() {
                 continue;
             }
-            match self.look(group, &mut seen).await {
+            match self.scan_if_due(group, &mut stall).await {
                 Ok(()) => {}
-                Err(Stop::Elsewhere) => tracing::debug!(%group, "another gateway goes on with the round"),
+                Err(RoundError::TakenOver) => {
+                    tracing::debug!(%group, "another gateway goes on with the round")
+                }
                 Err(error) => tracing::warn!(%group, %error, "what has expired is removed later"),
             }
         }
     }
 
     /// Goes through the group's rows, when that is due and this gateway's part.
-    async fn look(&self, group: MetaGroupId, seen: &mut Seen) -> Result<(), Stop> {
+    async fn scan_if_due(&self, group: MetaGroupId, stall: &mut StallDetector) -> Result<(), RoundError> {
         // Closed with the gateway only.
-        let Ok(_turn) = self.turns.acquire().await else { return Ok(()) };
+        let Ok(_turn) = self.permits.acquire().await else { return Ok(()) };
         let now_ms = self.time(group).await?;
         // The local clock only prompts an update, which the next poll sees.
         if now_ms < midnight_before(tenfour_ops::now_ms(), self.day) {
@@ -126,56 +128,56 @@ impl Keeper {
         if known.is_done && known.midnight_ms >= midnight_ms {
             return Ok(());
         }
-        let is_mine = self.gateway.is_part(group).await?;
-        if !is_mine && !seen.stands_still(&known, Instant::now(), self.patience()) {
+        let is_assigned = self.gateway.is_assigned(group).await?;
+        if !is_assigned && !stall.is_stalled(&known, Instant::now(), self.takeover_timeout()) {
             return Ok(());
         }
         let begins = known.is_done || known.midnight_ms == 0;
         let progress = if begins { LifecycleRound { midnight_ms, ..Default::default() } } else { known };
-        Round::new(self, group, is_mine, now_ms, progress).run().await
+        Round::new(self, group, is_assigned, now_ms, progress).run().await
     }
 
-    fn patience(&self) -> Duration {
-        (self.day / PATIENCE).clamp(PATIENCE_BOUNDS.0, PATIENCE_BOUNDS.1).scaled()
+    fn takeover_timeout(&self) -> Duration {
+        (self.day / TAKEOVER_DAY_DIVISOR).clamp(TAKEOVER_TIMEOUT_RANGE.0, TAKEOVER_TIMEOUT_RANGE.1).scaled()
     }
 
     /// The first bucket from this one on that has rules.
-    fn next_ruled(&self, from: BucketId) -> Option<Ruled> {
+    fn next_bucket_with_rules(&self, from: BucketId) -> Option<BucketWithRules> {
         let config = self.gateway.metadata().config();
         let buckets = config.buckets_with(tenfour_ops::lifecycle::DOCUMENT);
         buckets.range(from..).find_map(|(bucket, ())| {
             let settings = config.settings.get(bucket)?;
-            let rules = self.known.of(*bucket, settings)?;
+            let rules = self.rules_cache.get(*bucket, settings)?;
             let is_in_force = rules.rules.iter().any(|rule| rule.is_enabled);
             let bucket = is_in_force.then(|| config.bucket_by_id(*bucket))??;
-            Some(Ruled { bucket: bucket.clone(), settings: settings.clone(), rules })
+            Some(BucketWithRules { bucket: bucket.clone(), settings: settings.clone(), rules })
         })
     }
 
     async fn time(&self, group: MetaGroupId) -> Result<u64, MetadataError> {
-        match self.gateway.metadata().query(group, IndexQuery::Time).await?.answer {
-            IndexAnswer::Time(now_ms) => Ok(now_ms),
-            _ => Err(unreadable()),
+        match self.gateway.metadata().query(group, IndexQuery::Time).await?.response {
+            IndexResponse::Time(now_ms) => Ok(now_ms),
+            _ => Err(unexpected_response()),
         }
     }
 
     async fn progress(&self, group: MetaGroupId) -> Result<LifecycleRound, MetadataError> {
-        match self.gateway.metadata().query(group, IndexQuery::Lifecycle).await?.answer {
-            IndexAnswer::Lifecycle(round) => Ok(round),
-            _ => Err(unreadable()),
+        match self.gateway.metadata().query(group, IndexQuery::Lifecycle).await?.response {
+            IndexResponse::Lifecycle(round) => Ok(round),
+            _ => Err(unexpected_response()),
         }
     }
 }
 
 /// What was seen of a group whose rounds are another gateway's part.
 #[derive(Default)]
-struct Seen(Option<(LifecycleRound, Instant)>);
+struct StallDetector(Option<(LifecycleRound, Instant)>);
 
-impl Seen {
+impl StallDetector {
     /// Whether the round is where it was so long ago.
-    fn stands_still(&mut self, known: &LifecycleRound, now: Instant, patience: Duration) -> bool {
+    fn is_stalled(&mut self, known: &LifecycleRound, now: Instant, timeout: Duration) -> bool {
         match &self.0 {
-            Some((seen, since)) if seen == known => now - *since >= patience,
+            Some((stall, since)) if stall == known => now - *since >= timeout,
             _ => {
                 self.0 = Some((known.clone(), now));
                 false
@@ -189,8 +191,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_round_that_stands_still_is_anybodys() {
-        let (mut seen, patience, begun) = (Seen::default(), Duration::from_secs(900), Instant::now());
+    fn stalled_round_can_be_taken_over() {
+        let (mut stall, timeout, started) =
+            (StallDetector::default(), Duration::from_secs(900), Instant::now());
         let round = LifecycleRound { midnight_ms: 1, ..LifecycleRound::default() };
         let moved = LifecycleRound { rows: 7, ..round.clone() };
         for (known, seconds, stands) in [
@@ -201,7 +204,7 @@ mod tests {
             (&moved, 1800, true),
         ] {
             assert_eq!(
-                seen.stands_still(known, begun + Duration::from_secs(seconds), patience),
+                stall.is_stalled(known, started + Duration::from_secs(seconds), timeout),
                 stands,
                 "{seconds}"
             );

@@ -22,8 +22,8 @@ pub(crate) struct BufferPool {
 pub(crate) struct PooledBuffer {
     memory: Box<[u8]>,
     filled: usize,
-    home: Option<BufferPool>,
-    is_passed_on: bool,
+    pool: Option<BufferPool>,
+    is_cross_thread: bool,
 }
 
 impl BufferPool {
@@ -37,14 +37,14 @@ impl BufferPool {
         let fits = (self.buffer_bytes * 3 / 4..=self.buffer_bytes).contains(&bytes);
         let idle = fits.then(|| self.idle.lock().pop_back()).flatten();
         let memory = idle.unwrap_or_else(|| vec![0; if fits { self.buffer_bytes } else { bytes }].into());
-        PooledBuffer { memory, filled: 0, home: fits.then(|| self.clone()), is_passed_on: false }
+        PooledBuffer { memory, filled: 0, pool: fits.then(|| self.clone()), is_cross_thread: false }
     }
 }
 
 impl PooledBuffer {
     /// The place of the next bytes, of so many at most; it holds anything.
-    pub(crate) fn space(&mut self, most: usize) -> &mut [u8] {
-        let end = self.memory.len().min(self.filled + most);
+    pub(crate) fn space(&mut self, max_bytes: usize) -> &mut [u8] {
+        let end = self.memory.len().min(self.filled + max_bytes);
         self.memory.get_mut(self.filled..end).unwrap_or_default()
     }
 
@@ -54,8 +54,8 @@ impl PooledBuffer {
     }
 
     /// The same, for another thread to read. It is used again as late as can be: to write to what another core has in its cache takes longest.
-    pub(crate) fn passed_on(mut self) -> Self {
-        self.is_passed_on = true;
+    pub(crate) fn for_other_thread(mut self) -> Self {
+        self.is_cross_thread = true;
         self
     }
 
@@ -73,11 +73,11 @@ impl AsRef<[u8]> for PooledBuffer {
 
 impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        let Some(home) = &self.home else { return };
-        let mut idle = home.idle.lock();
-        if (idle.len() + 1) * home.buffer_bytes <= IDLE_BYTES_MAX {
+        let Some(pool) = &self.pool else { return };
+        let mut idle = pool.idle.lock();
+        if (idle.len() + 1) * pool.buffer_bytes <= IDLE_BYTES_MAX {
             let memory = std::mem::take(&mut self.memory);
-            if self.is_passed_on { idle.push_front(memory) } else { idle.push_back(memory) }
+            if self.is_cross_thread { idle.push_front(memory) } else { idle.push_back(memory) }
         }
     }
 }
@@ -87,7 +87,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_is_used_again_and_shows_nothing_of_before() {
+    fn reused_buffer_exposes_no_old_data() {
         let pool = BufferPool::new(100);
         let mut first = pool.take(100);
         first.space(60).fill(7);
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn other_sizes_have_memory_of_their_own() {
+    fn other_sizes_bypass_the_pool() {
         let pool = BufferPool::new(100);
         for bytes in [0, 74, 101] {
             assert_eq!(pool.take(bytes).space(1000).len(), bytes);
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_unused_is_bounded() {
+    fn idle_memory_is_bounded() {
         let pool = BufferPool::new(IDLE_BYTES_MAX / 4);
         drop([(); 9].map(|()| pool.take(IDLE_BYTES_MAX / 4)));
         assert_eq!(pool.idle.lock().len(), 4);

@@ -9,7 +9,7 @@ use tenfour_types::Scaled;
 use tokio::time::Instant;
 
 /// So long clients may take for what was gathered, whoever waits: else readers that do not pause would gather one stripe over and over.
-const LASTS_FOR: Duration = Duration::from_secs(1);
+const MIN_RETENTION: Duration = Duration::from_secs(1);
 
 /// What a reader has gathered, and can gather again.
 pub(crate) trait Readahead: Send + 'static {
@@ -22,7 +22,7 @@ type Key = (Instant, u64);
 
 pub(crate) struct ReadaheadPool {
     entries: Mutex<Entries>,
-    lasts_for: Duration,
+    min_retention: Duration,
 }
 
 #[derive(Default)]
@@ -53,17 +53,17 @@ pub(crate) struct Pooled<T> {
 
 impl Default for ReadaheadPool {
     fn default() -> Self {
-        Self { entries: Mutex::default(), lasts_for: LASTS_FOR.scaled() }
+        Self { entries: Mutex::default(), min_retention: MIN_RETENTION.scaled() }
     }
 }
 
 impl ReadaheadPool {
     /// Whoever takes what it has put here and puts back the rest says again when it was gathered: it gets no younger.
-    pub(crate) fn put<T: Readahead>(self: &Arc<Self>, readahead: T, gathered: Instant) -> Pooled<T> {
+    pub(crate) fn put<T: Readahead>(self: &Arc<Self>, readahead: T, gathered_at: Instant) -> Pooled<T> {
         let readahead = Arc::new(Mutex::new(Some(readahead)));
         let mut entries = self.entries.lock();
         entries.next += 1;
-        let key = (gathered, entries.next);
+        let key = (gathered_at, entries.next);
         entries.by_age.insert(key, readahead.clone());
         Pooled { pool: self.clone(), key, readahead }
     }
@@ -73,7 +73,7 @@ impl ReadaheadPool {
         let oldest = {
             let mut entries = self.entries.lock();
             let oldest = entries.by_age.first_entry()?;
-            (oldest.key().0.elapsed() >= self.lasts_for).then(|| oldest.remove())?
+            (oldest.key().0.elapsed() >= self.min_retention).then(|| oldest.remove())?
         };
         Some(oldest.reclaim())
     }
@@ -103,10 +103,10 @@ mod tests {
     }
 
     #[test]
-    fn what_was_gathered_first_goes_first_and_nothing_at_once() {
+    fn oldest_entry_is_reclaimed_first_after_min_retention() {
         let mut pool = Arc::new(ReadaheadPool::default());
         let hour = Duration::from_secs(3600);
-        Arc::get_mut(&mut pool).unwrap().lasts_for = hour;
+        Arc::get_mut(&mut pool).unwrap().min_retention = hour;
         let now = Instant::now();
         drop(pool.put(0_u32, now));
         let kept = pool.put(1_u32, now);

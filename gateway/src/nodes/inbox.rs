@@ -15,21 +15,21 @@ pub(crate) struct Inbox<T> {
 struct State<T> {
     arrived: Vec<T>,
     urgent: bool,
-    wanted: usize,
+    threshold: usize,
     waker: Option<Waker>,
 }
 
 impl<T> Inbox<T> {
     pub(crate) fn new() -> Arc<Self> {
-        let state = State { arrived: Vec::new(), urgent: false, wanted: 1, waker: None };
+        let state = State { arrived: Vec::new(), urgent: false, threshold: 1, waker: None };
         Arc::new(Self { state: Mutex::new(state) })
     }
 
     /// An answer; an urgent one does not wait for the others.
-    pub(crate) fn deliver(&self, answer: T, urgent: bool) {
+    pub(crate) fn deliver(&self, response: T, urgent: bool) {
         let waker = {
             let mut state = self.state.lock();
-            state.arrived.push(answer);
+            state.arrived.push(response);
             state.urgent |= urgent;
             if state.is_due() { state.waker.take() } else { None }
         };
@@ -42,7 +42,7 @@ impl<T> Inbox<T> {
     pub(crate) async fn take(&self, at_least: usize) -> Vec<T> {
         poll_fn(|context| {
             let mut state = self.state.lock();
-            state.wanted = at_least.max(1);
+            state.threshold = at_least.max(1);
             if state.is_due() {
                 state.urgent = false;
                 return Poll::Ready(std::mem::take(&mut state.arrived));
@@ -65,7 +65,7 @@ impl<T> Inbox<T> {
 
 impl<T> State<T> {
     fn is_due(&self) -> bool {
-        self.arrived.len() >= self.wanted || (self.urgent && !self.arrived.is_empty())
+        self.arrived.len() >= self.threshold || (self.urgent && !self.arrived.is_empty())
     }
 }
 
@@ -75,7 +75,7 @@ mod tests {
     use futures::FutureExt as _;
 
     #[tokio::test]
-    async fn the_waiter_gets_all_at_once_or_what_is_urgent_at_once() {
+    async fn waiter_wakes_on_threshold_or_urgent_response() {
         let inbox = Inbox::new();
         let mut waiting = Box::pin(inbox.take(3));
         for number in 0..2 {

@@ -4,7 +4,7 @@
 //! so long, and revoking that under a node that writes late would cost the whole connection.
 
 use super::Inbox;
-use super::owed::{Asked, Late, Owed};
+use super::outstanding::{Late, Outstanding, RequestKind};
 use bytes::Bytes;
 use futures::FutureExt as _;
 use parking_lot::Mutex;
@@ -25,16 +25,16 @@ const REQUESTS_MAX: usize = 128;
 
 /// Why a request to a node came to nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Failure {
+pub(crate) enum NodeError {
     /// The connection broke, or is not there.
     #[error("the connection to the node broke")]
-    Lost,
+    Disconnected,
     /// Too much is on its way to the node already.
     #[error("too many requests are on their way to the node")]
     Busy,
     /// The node said no.
     #[error("the node: {0}")]
-    Refused(#[from] ShardError),
+    Rejected(#[from] ShardError),
 }
 
 /// Proof that a node answered that a record is durable. Made from that answer, and nowhere else.
@@ -42,15 +42,15 @@ pub(crate) enum Failure {
 pub(crate) struct Stored(());
 
 /// The answer to a store.
-pub(crate) struct StoreAnswer {
+pub(crate) struct StoreResponse {
     pub(crate) tag: usize,
-    pub(crate) result: Result<Stored, Failure>,
+    pub(crate) result: Result<Stored, NodeError>,
 }
 
 /// The answer to a fetch: bytes that the node wrote into our memory, and what to verify them with.
-pub(crate) struct FetchAnswer {
+pub(crate) struct FetchResponse {
     pub(crate) tag: usize,
-    pub(crate) result: Result<(Grant, ShardTable), Failure>,
+    pub(crate) result: Result<(Grant, ShardTable), NodeError>,
 }
 
 pub(crate) struct Link {
@@ -60,45 +60,45 @@ pub(crate) struct Link {
 }
 
 struct State {
-    stores: HashMap<u16, Store>,
-    requests: HashMap<u32, Pending>,
+    stores: HashMap<u16, PendingStore>,
+    requests: HashMap<u32, PendingRequest>,
     last_request: u32,
-    owed: Owed,
+    outstanding: Outstanding,
     /// When it was used last.
-    used: Instant,
+    last_used: Instant,
     probing: bool,
     dead: bool,
 }
 
-struct Store {
+struct PendingStore {
     target: TargetId,
-    inbox: Arc<Inbox<StoreAnswer>>,
+    inbox: Arc<Inbox<StoreResponse>>,
     tag: usize,
     since: Instant,
     /// Held, not awaited: the node's answer tells the same for less.
     _completion: Option<Completion<()>>,
 }
 
-struct Pending {
-    asked: Asked,
+struct PendingRequest {
+    kind: RequestKind,
     since: Instant,
-    request: Request,
+    waiter: Waiter,
     _completion: Option<Completion<()>>,
 }
 
 /// Who wants the answer to a request.
-pub(crate) enum Request {
+pub(crate) enum Waiter {
     /// A fetch, with the memory it is to land in.
-    Fetch { grant: Grant, inbox: Arc<Inbox<FetchAnswer>>, tag: usize },
+    Fetch { grant: Grant, inbox: Arc<Inbox<FetchResponse>>, tag: usize },
     /// Anything else.
-    Ask(oneshot::Sender<FromNode>),
+    Call(oneshot::Sender<FromNode>),
     /// A sign of life.
     Probe,
 }
 
 /// How long an answer took, and to what.
-pub(super) enum Answered {
-    Store(Duration),
+pub(super) enum ResponseLatency {
+    PendingStore(Duration),
     Fetch(Duration),
     Other,
 }
@@ -110,8 +110,8 @@ impl Link {
             stores: HashMap::new(),
             requests: HashMap::new(),
             last_request: 0,
-            owed: Owed::new(slots),
-            used: Instant::now(),
+            outstanding: Outstanding::new(slots),
+            last_used: Instant::now(),
             probing: false,
             dead: false,
         };
@@ -135,7 +135,7 @@ impl Link {
 
     /// Whether nobody has asked anything over it for so long, and everything is answered.
     pub(super) fn is_unused(&self, after: Duration) -> bool {
-        self.is_idle() && self.state.lock().used.elapsed() >= after
+        self.is_idle() && self.state.lock().last_used.elapsed() >= after
     }
 
     pub(super) fn id(&self) -> u64 {
@@ -148,12 +148,12 @@ impl Link {
 
     /// Who has owed answers for so long and given none; stores count only with `stores`.
     pub(super) fn late(&self, after: Duration, stores: bool) -> Late {
-        self.state.lock().owed.late(after, stores, Instant::now())
+        self.state.lock().outstanding.late(after, stores, Instant::now())
     }
 
     /// Whether nothing at all has come for so long, though something was asked.
     pub(super) fn is_silent(&self, after: Duration) -> bool {
-        self.state.lock().owed.is_silent(after, Instant::now())
+        self.state.lock().outstanding.is_silent(after, Instant::now())
     }
 
     /// Writes a record for a target to a slot.
@@ -163,16 +163,16 @@ impl Link {
         slot: u16,
         to: Remote,
         record: Frozen,
-        inbox: &Arc<Inbox<StoreAnswer>>,
+        inbox: &Arc<Inbox<StoreResponse>>,
         tag: usize,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), NodeError> {
         let now = Instant::now();
         {
             let mut state = self.state.lock();
             state.check()?;
-            state.owed.expect(Asked::Store(target), now);
-            state.used = now;
-            let store = Store { target, inbox: inbox.clone(), tag, since: now, _completion: None };
+            state.outstanding.record_request(RequestKind::Store(target), now);
+            state.last_used = now;
+            let store = PendingStore { target, inbox: inbox.clone(), tag, since: now, _completion: None };
             state.stores.insert(slot, store);
         }
         // `None`: the send queue is full, which ours is only behind a node that takes nothing off it.
@@ -184,12 +184,12 @@ impl Link {
                 }
                 return Ok(());
             }
-            Some(Err(_)) => Failure::Lost,
-            None => Failure::Busy,
+            Some(Err(_)) => NodeError::Disconnected,
+            None => NodeError::Busy,
         };
         // When it is not there any more, the connection has just ended and the inbox was told.
         let mut state = self.state.lock();
-        state.owed.forget(Asked::Store(target));
+        state.outstanding.cancel(RequestKind::Store(target));
         if state.stores.remove(&slot).is_some() { Err(failure) } else { Ok(()) }
     }
 
@@ -201,21 +201,21 @@ impl Link {
         (epoch, level): (Epoch, Level),
         range: Range<usize>,
         buffer: Buffer,
-        inbox: &Arc<Inbox<FetchAnswer>>,
+        inbox: &Arc<Inbox<FetchResponse>>,
         tag: usize,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), NodeError> {
         let (offset, bytes) = (range.start as u32, range.len() as u32);
         // A disk may hang for any time, and the node writes when it has recovered.
         let grant = self.connection.grant_write(buffer, 0..range.len(), WHILE_CONNECTED);
-        let grant =
-            grant.map_err(|error| if error.is_retryable() { Failure::Busy } else { Failure::Lost })?;
+        let grant = grant
+            .map_err(|error| if error.is_retryable() { NodeError::Busy } else { NodeError::Disconnected })?;
         let into = grant.remote();
-        let request = Request::Fetch { grant, inbox: inbox.clone(), tag };
-        self.request(Asked::Fetch(shard.target), request, |request| {
+        let request = Waiter::Fetch { grant, inbox: inbox.clone(), tag };
+        self.send_request(RequestKind::Fetch(shard.target), request, |request| {
             if level >= VERIFY_AT_READER {
                 ToNode::FetchUnverified { epoch, request, shard, offset, bytes, into }
             } else if level > Level::FIRST {
-                ToNode::FetchBy { epoch, request, shard, offset, bytes, into }
+                ToNode::FetchAtEpoch { epoch, request, shard, offset, bytes, into }
             } else {
                 ToNode::Fetch { request, shard, offset, bytes, into }
             }
@@ -223,10 +223,10 @@ impl Link {
     }
 
     /// Asks the node something, and waits for what it says.
-    pub(crate) async fn ask(&self, message: impl FnOnce(u32) -> ToNode) -> Result<FromNode, Failure> {
-        let (answer, answered) = oneshot::channel();
-        self.request(Asked::Node, Request::Ask(answer), message)?;
-        answered.await.map_err(|_| Failure::Lost)
+    pub(crate) async fn call(&self, message: impl FnOnce(u32) -> ToNode) -> Result<FromNode, NodeError> {
+        let (response, complete_request) = oneshot::channel();
+        self.send_request(RequestKind::Node, Waiter::Call(response), message)?;
+        complete_request.await.map_err(|_| NodeError::Disconnected)
     }
 
     /// Asks for a sign of life, unless that was done already.
@@ -235,29 +235,29 @@ impl Link {
             return;
         }
         // What cannot be asked is known to be silent anyway.
-        let _ = self.request(Asked::Node, Request::Probe, |request| ToNode::Status { request });
+        let _ = self.send_request(RequestKind::Node, Waiter::Probe, |request| ToNode::Status { request });
     }
 
-    fn request(
+    fn send_request(
         &self,
-        asked: Asked,
-        request: Request,
+        kind: RequestKind,
+        waiter: Waiter,
         message: impl FnOnce(u32) -> ToNode,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), NodeError> {
         let number = {
             let now = Instant::now();
             let mut state = self.state.lock();
             if state.requests.len() >= REQUESTS_MAX {
-                return Err(Failure::Busy);
+                return Err(NodeError::Busy);
             }
             state.check()?;
-            state.owed.expect(asked, now);
-            if !matches!(request, Request::Probe) {
-                state.used = now;
+            state.outstanding.record_request(kind, now);
+            if !matches!(waiter, Waiter::Probe) {
+                state.last_used = now;
             }
             state.last_request = state.last_request.wrapping_add(1);
             let number = state.last_request;
-            state.requests.insert(number, Pending { asked, since: now, request, _completion: None });
+            state.requests.insert(number, PendingRequest { kind, since: now, waiter, _completion: None });
             number
         };
         let message = Bytes::from(message(number).to_bytes());
@@ -268,72 +268,76 @@ impl Link {
                 }
                 return Ok(());
             }
-            Some(Err(OperationError::MessageTooLong)) | None => Failure::Busy,
-            Some(Err(_)) => Failure::Lost,
+            Some(Err(OperationError::MessageTooLong)) | None => NodeError::Busy,
+            Some(Err(_)) => NodeError::Disconnected,
         };
         let mut state = self.state.lock();
-        state.owed.forget(asked);
+        state.outstanding.cancel(kind);
         if state.requests.remove(&number).is_some() { Err(failure) } else { Ok(()) }
     }
 
     /// The record that was written to a slot is durable, or not.
-    pub(super) fn stored(&self, slot: u16, result: Result<(), ShardError>) -> Answered {
+    pub(super) fn complete_store(&self, slot: u16, result: Result<(), ShardError>) -> ResponseLatency {
         let store = {
             let mut state = self.state.lock();
             let store = state.stores.remove(&slot);
             if let Some(store) = &store {
-                state.owed.hear(Asked::Store(store.target), Instant::now());
+                state.outstanding.record_response(RequestKind::Store(store.target), Instant::now());
             }
             store
         };
-        let Some(store) = store else { return Answered::Other };
-        let result = result.map(|()| Stored(())).map_err(Failure::Refused);
+        let Some(store) = store else { return ResponseLatency::Other };
+        let result = result.map(|()| Stored(())).map_err(NodeError::Rejected);
         let urgent = result.is_err();
-        store.inbox.deliver(StoreAnswer { tag: store.tag, result }, urgent);
-        Answered::Store(store.since.elapsed())
+        store.inbox.deliver(StoreResponse { tag: store.tag, result }, urgent);
+        ResponseLatency::PendingStore(store.since.elapsed())
     }
 
     /// The answer to a request.
-    pub(super) fn answered(&self, number: u32, message: FromNode) -> Answered {
+    pub(super) fn complete_request(&self, number: u32, message: FromNode) -> ResponseLatency {
         let pending = {
             let mut state = self.state.lock();
             state.probing = false;
             let pending = state.requests.remove(&number);
             if let Some(pending) = &pending {
-                state.owed.hear(pending.asked, Instant::now());
+                state.outstanding.record_response(pending.kind, Instant::now());
             }
             pending
         };
-        let Some(Pending { since, request, .. }) = pending else { return Answered::Other };
+        let Some(PendingRequest { since, waiter: request, .. }) = pending else {
+            return ResponseLatency::Other;
+        };
         match (request, message) {
-            (Request::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
-                let result = result.map(|table| (grant, table)).map_err(Failure::Refused);
+            (Waiter::Fetch { grant, inbox, tag }, FromNode::Fetched { result, .. }) => {
+                let result = result.map(|table| (grant, table)).map_err(NodeError::Rejected);
                 let urgent = result.is_err();
-                inbox.deliver(FetchAnswer { tag, result }, urgent);
-                return Answered::Fetch(since.elapsed());
+                inbox.deliver(FetchResponse { tag, result }, urgent);
+                return ResponseLatency::Fetch(since.elapsed());
             }
-            (Request::Fetch { inbox, tag, .. }, _) => {
-                inbox
-                    .deliver(FetchAnswer { tag, result: Err(Failure::Refused(ShardError::Malformed)) }, true);
+            (Waiter::Fetch { inbox, tag, .. }, _) => {
+                inbox.deliver(
+                    FetchResponse { tag, result: Err(NodeError::Rejected(ShardError::Malformed)) },
+                    true,
+                );
             }
             // Whoever asked may have gone.
-            (Request::Ask(answer), message) => drop(answer.send(message)),
-            (Request::Probe, _) => {}
+            (Waiter::Call(response), message) => drop(response.send(message)),
+            (Waiter::Probe, _) => {}
         }
-        Answered::Other
+        ResponseLatency::Other
     }
 
     /// Lets go of a fetch and its memory before the node has answered: a planted bug, and nobody else, does that.
-    pub(crate) fn let_go_early(&self, inbox: &Arc<Inbox<FetchAnswer>>, tag: usize) {
-        let is_it = |pending: &mut Pending| match &pending.request {
-            Request::Fetch { inbox: of, tag: number, .. } => Arc::ptr_eq(of, inbox) && *number == tag,
+    pub(crate) fn release_fetch_early(&self, inbox: &Arc<Inbox<FetchResponse>>, tag: usize) {
+        let matches = |pending: &mut PendingRequest| match &pending.waiter {
+            Waiter::Fetch { inbox: of, tag: number, .. } => Arc::ptr_eq(of, inbox) && *number == tag,
             _ => false,
         };
         let mut state = self.state.lock();
-        let gone: Vec<_> = state.requests.extract_if(|_, pending| is_it(pending)).collect();
-        gone.iter().for_each(|(_, pending)| state.owed.forget(pending.asked));
+        let removed: Vec<_> = state.requests.extract_if(|_, pending| matches(pending)).collect();
+        removed.iter().for_each(|(_, pending)| state.outstanding.cancel(pending.kind));
         drop(state);
-        drop(gone);
+        drop(removed);
     }
 
     /// The connection ended: everyone who waits is told.
@@ -344,18 +348,18 @@ impl Link {
             (std::mem::take(&mut state.stores), std::mem::take(&mut state.requests))
         };
         for store in stores.into_values() {
-            store.inbox.deliver(StoreAnswer { tag: store.tag, result: Err(Failure::Lost) }, true);
+            store.inbox.deliver(StoreResponse { tag: store.tag, result: Err(NodeError::Disconnected) }, true);
         }
         for pending in requests.into_values() {
-            if let Request::Fetch { inbox, tag, .. } = pending.request {
-                inbox.deliver(FetchAnswer { tag, result: Err(Failure::Lost) }, true);
+            if let Waiter::Fetch { inbox, tag, .. } = pending.waiter {
+                inbox.deliver(FetchResponse { tag, result: Err(NodeError::Disconnected) }, true);
             }
         }
     }
 }
 
 impl State {
-    fn check(&self) -> Result<(), Failure> {
-        if self.dead { Err(Failure::Lost) } else { Ok(()) }
+    fn check(&self) -> Result<(), NodeError> {
+        if self.dead { Err(NodeError::Disconnected) } else { Ok(()) }
     }
 }

@@ -5,30 +5,30 @@
 //! while there is no connection. Nothing here decides where a shard belongs.
 
 mod credits;
+mod dormancy;
 mod fill;
 mod inbox;
 mod link;
-mod owed;
+mod outstanding;
 mod path;
 mod peer;
 mod recheck;
-mod refused;
-mod rest;
-mod turns;
+mod rejections;
+mod wait_queue;
 
 pub(crate) use credits::Credit;
-pub(crate) use fill::Fill;
+pub(crate) use fill::DiskFill;
 pub(crate) use inbox::Inbox;
-pub(crate) use link::{Failure, FetchAnswer, Link, StoreAnswer, Stored};
-pub(crate) use refused::Why;
+pub(crate) use link::{FetchResponse, Link, NodeError, StoreResponse, Stored};
+pub(crate) use rejections::RejectReason;
 
-use crate::latency::Latency;
+use crate::latency::LatencyTracker;
 use arc_swap::ArcSwap;
 use credits::Credits;
+use dormancy::ALWAYS_CONNECTED_MAX;
 use parking_lot::{Mutex, RwLock};
 use peer::Peer;
-use refused::Refused;
-use rest::KEPT_CONNECTED;
+use rejections::RecentRejections;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -43,12 +43,12 @@ use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
 /// How often the map is looked at for nodes that came or went, and late nodes are asked how they are.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// In a large cluster requests share what was seen of its nodes, for so long: each would lock a thousand connections otherwise.
-const SEEN_FOR: Duration = Duration::from_millis(5);
+const VIEW_CACHE_TTL: Duration = Duration::from_millis(5);
 /// Who reads waits so long for nodes that rest to be connected, and then does without those that are not.
-const WAKE_WITHIN: Duration = Duration::from_millis(250);
-const WAKE_LOOK: Duration = Duration::from_millis(1);
+const WAKE_TIMEOUT: Duration = Duration::from_millis(250);
+const WAKE_POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// A connection stands after so long, with its slots, or is given up.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(3);
 
@@ -56,18 +56,18 @@ pub(crate) struct NodesConfig {
     pub(crate) cluster: ClusterId,
     pub(crate) down_after: Duration,
     /// How often a node that is reached by less than its best endpoint is tried at the better ones.
-    pub(crate) better_every: Duration,
-    pub(crate) stores: Latency,
-    pub(crate) fetches: Latency,
+    pub(crate) upgrade_interval: Duration,
+    pub(crate) stores: LatencyTracker,
+    pub(crate) fetches: LatencyTracker,
 }
 
 /// Who answers, at one moment.
 #[derive(Clone, Default)]
-pub(crate) struct View(Arc<Seen>);
+pub(crate) struct HealthView(Arc<HealthSnapshot>);
 
 /// All in order of their ids.
 #[derive(Default)]
-struct Seen {
+struct HealthSnapshot {
     connected: Vec<NodeId>,
     /// Those of which nothing at all was heard for longer than a hedge takes.
     late: Vec<NodeId>,
@@ -77,11 +77,11 @@ struct Seen {
     slow_nodes: usize,
 }
 
-impl View {
+impl HealthView {
     /// Whether a target of a node is worth asking first. When more nodes are slow than a stripe can lose, and more than a third, it is not
     /// they who are.
     pub(crate) fn is_ready(&self, node: NodeId, target: TargetId) -> bool {
-        let seen: &Seen = &self.0;
+        let seen: &HealthSnapshot = &self.0;
         let is_late =
             seen.late.binary_search(&node).is_ok() || seen.late_targets.binary_search(&target).is_ok();
         let slow_max = PARITY_SHARDS.max(seen.connected.len() / 3);
@@ -90,8 +90,11 @@ impl View {
 
     /// So many nodes, by their numbers from 0 on.
     #[cfg(test)]
-    pub(crate) fn of_connected(nodes: u32) -> Self {
-        Self(Arc::new(Seen { connected: (0..nodes).map(NodeId).collect(), ..Seen::default() }))
+    pub(crate) fn all_connected(nodes: u32) -> Self {
+        Self(Arc::new(HealthSnapshot {
+            connected: (0..nodes).map(NodeId).collect(),
+            ..HealthSnapshot::default()
+        }))
     }
 
     /// Whether it may answer, after a while.
@@ -109,17 +112,17 @@ pub(crate) struct Nodes {
 pub(crate) struct Shared {
     config: NodesConfig,
     /// Of several links to a node, other gateways begin with others.
-    turn: usize,
+    link_offset: usize,
     domain: Domain,
     credits: Arc<Credits>,
     peers: RwLock<HashMap<NodeId, Arc<Peer>>>,
     /// Of these, how many rest.
-    resting: Arc<AtomicUsize>,
+    dormant: Arc<AtomicUsize>,
     /// What was seen last for who writes, and for who reads.
-    seen: [Mutex<Option<(Instant, View)>>; 2],
-    refused: Refused,
-    fill: ArcSwap<Fill>,
-    found_full: Notify,
+    cached_views: [Mutex<Option<(Instant, HealthView)>>; 2],
+    rejections: RecentRejections,
+    fill: ArcSwap<DiskFill>,
+    disk_full: Notify,
     suspects: mpsc::Sender<recheck::Suspect>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -128,15 +131,15 @@ impl Shared {
     fn new(config: NodesConfig, domain: Domain, suspects: mpsc::Sender<recheck::Suspect>) -> Self {
         Self {
             config,
-            turn: usize::from(rand::random::<u16>()),
+            link_offset: usize::from(rand::random::<u16>()),
             domain,
             credits: Arc::new(Credits::default()),
             peers: RwLock::default(),
-            resting: Arc::default(),
-            seen: Default::default(),
-            refused: Refused::default(),
+            dormant: Arc::default(),
+            cached_views: Default::default(),
+            rejections: RecentRejections::default(),
             fill: ArcSwap::default(),
-            found_full: Notify::new(),
+            disk_full: Notify::new(),
             suspects,
             tasks: Mutex::default(),
         }
@@ -145,22 +148,22 @@ impl Shared {
 
 impl Nodes {
     pub(crate) fn start(config: NodesConfig, domain: Domain, metadata: Metadata) -> Self {
-        let (suspects, to_ask_about) = mpsc::channel(recheck::SUSPECTS_MAX);
+        let (suspects, suspects_receiver) = mpsc::channel(recheck::SUSPECTS_MAX);
         let shared = Arc::new(Shared::new(config, domain, suspects));
         let nodes = Self { shared };
-        nodes.follow(&metadata.map());
+        nodes.apply_map(&metadata.map());
         let tasks = [
-            tokio::spawn(look_after(nodes.clone(), metadata.clone())),
+            tokio::spawn(monitor(nodes.clone(), metadata.clone())),
             tokio::spawn(fill::watch(nodes.clone(), metadata)),
-            tokio::spawn(recheck::run(nodes.clone(), to_ask_about)),
+            tokio::spawn(recheck::run(nodes.clone(), suspects_receiver)),
         ];
         nodes.shared.tasks.lock().extend(tasks);
         nodes
     }
 
     /// Waits until every node that the map calls up is connected, but not for ever.
-    pub(crate) async fn first_connections(&self, most: Duration) {
-        let deadline = Instant::now() + most;
+    pub(crate) async fn wait_for_connections(&self, max_wait: Duration) {
+        let deadline = Instant::now() + max_wait;
         while self.ready_count() < self.shared.peers.read().values().filter(|peer| peer.is_expected()).count()
             && Instant::now() < deadline
         {
@@ -170,39 +173,39 @@ impl Nodes {
 
     pub(crate) fn ready_count(&self) -> usize {
         let down_after: Duration = self.shared.config.down_after;
-        let answers = |peer: &&Arc<Peer>| match peer.link() {
+        let responses = |peer: &&Arc<Peer>| match peer.link() {
             Some(link) => !link.late(down_after, true).node,
-            None => peer.rest().is_resting() && !peer.rest().is_late(down_after),
+            None => peer.dormancy().is_dormant() && !peer.dormancy().is_late(down_after),
         };
-        self.shared.peers.read().values().filter(answers).count()
+        self.shared.peers.read().values().filter(responses).count()
     }
 
     /// Has the nodes connected that a stripe's shards are read from, if some rest, and waits for them, but not for long.
     pub(crate) async fn wake_holders(&self, map: &ClusterMap, row: &StripeRow) {
-        let resting = self.begin_to_wake(map, row);
-        let until = Instant::now() + WAKE_WITHIN.scaled();
-        while resting.iter().any(|peer| peer.rest().is_resting()) && Instant::now() < until {
-            tokio::time::sleep(WAKE_LOOK).await;
+        let dormant = self.start_waking(map, row);
+        let until = Instant::now() + WAKE_TIMEOUT.scaled();
+        while dormant.iter().any(|peer| peer.dormancy().is_dormant()) && Instant::now() < until {
+            tokio::time::sleep(WAKE_POLL_INTERVAL).await;
         }
     }
 
     /// The same without a wait: whether none of them rests.
     pub(crate) fn are_holders_awake(&self, map: &ClusterMap, row: &StripeRow) -> bool {
-        self.begin_to_wake(map, row).is_empty()
+        self.start_waking(map, row).is_empty()
     }
 
-    fn begin_to_wake(&self, map: &ClusterMap, row: &StripeRow) -> Vec<Arc<Peer>> {
-        if self.shared.resting.load(Ordering::Relaxed) == 0 {
+    fn start_waking(&self, map: &ClusterMap, row: &StripeRow) -> Vec<Arc<Peer>> {
+        if self.shared.dormant.load(Ordering::Relaxed) == 0 {
             return Vec::new();
         }
         let holders = ShardIndex::all().filter_map(|index| map.holders(row, index).next());
-        let resting: Vec<Arc<Peer>> = {
+        let dormant: Vec<Arc<Peer>> = {
             let peers = self.shared.peers.read();
             let found = holders.filter_map(|target| peers.get(&map.node_of(target)?));
-            found.filter(|peer| peer.rest().is_resting()).cloned().collect()
+            found.filter(|peer| peer.dormancy().is_dormant()).cloned().collect()
         };
-        resting.iter().for_each(|peer| peer.rest().wake());
-        resting
+        dormant.iter().for_each(|peer| peer.dormancy().wake());
+        dormant
     }
 
     /// The connection to a node, if there is one. A node that rests is connected for whoever asks again.
@@ -211,47 +214,47 @@ impl Nodes {
         let peer: &Arc<Peer> = peers.get(&node)?;
         let link: Option<Arc<Link>> = peer.link();
         if link.is_none() {
-            peer.rest().wake();
+            peer.dormancy().wake();
         }
         link
     }
 
     /// Who may be written to now. Who owes an answer and was silent for longer than two hedge delays is late.
-    pub(crate) fn view(&self) -> View {
+    pub(crate) fn view(&self) -> HealthView {
         let late_after: Duration = 2 * self.store_hedge_delay().max(self.fetch_hedge_delay());
-        self.seen_lately(0, || self.view_of(late_after, true))
+        self.cached_view(0, || self.compute_view(late_after, true))
     }
 
     /// The same in the middle of a fan-out, when those that are well have answered: half a delay of silence tells.
-    pub(crate) fn view_while_writing(&self) -> View {
-        self.view_of(self.store_hedge_delay() / 2, true)
+    pub(crate) fn view_while_writing(&self) -> HealthView {
+        self.compute_view(self.store_hedge_delay() / 2, true)
     }
 
     /// Who may be read from now.
-    pub(crate) fn view_for_reading(&self) -> View {
-        self.seen_lately(1, || self.view_of(2 * self.fetch_hedge_delay(), false))
+    pub(crate) fn view_for_reading(&self) -> HealthView {
+        self.cached_view(1, || self.compute_view(2 * self.fetch_hedge_delay(), false))
     }
 
-    fn seen_lately(&self, place: usize, look: impl FnOnce() -> View) -> View {
-        if self.shared.peers.read().len() <= KEPT_CONNECTED {
-            return look();
+    fn cached_view(&self, slot: usize, compute: impl FnOnce() -> HealthView) -> HealthView {
+        if self.shared.peers.read().len() <= ALWAYS_CONNECTED_MAX {
+            return compute();
         }
         // Who comes meanwhile waits for what this one sees.
-        let mut seen = self.shared.seen[place].lock();
+        let mut seen = self.shared.cached_views[slot].lock();
         match &*seen {
-            Some((since, view)) if since.elapsed() < SEEN_FOR => view.clone(),
-            _ => seen.insert((Instant::now(), look())).1.clone(),
+            Some((since, view)) if since.elapsed() < VIEW_CACHE_TTL => view.clone(),
+            _ => seen.insert((Instant::now(), compute())).1.clone(),
         }
     }
 
     /// A node that is taken for down is late in any case, until it answers.
-    fn view_of(&self, late_after: Duration, stores: bool) -> View {
+    fn compute_view(&self, late_after: Duration, stores: bool) -> HealthView {
         let late_after = late_after.min(self.shared.config.down_after);
-        let mut view = Seen::default();
+        let mut view = HealthSnapshot::default();
         for (node, peer) in self.shared.peers.read().iter() {
             let Some(link) = peer.link() else {
-                if peer.rest().is_resting() {
-                    let is_late: bool = peer.rest().is_late(late_after);
+                if peer.dormancy().is_dormant() {
+                    let is_late: bool = peer.dormancy().is_late(late_after);
                     view.connected.push(*node);
                     view.late.extend(is_late.then_some(*node));
                     view.slow_nodes += usize::from(is_late);
@@ -267,7 +270,7 @@ impl Nodes {
         view.connected.sort_unstable();
         view.late.sort_unstable();
         view.late_targets.sort_unstable();
-        View(Arc::new(view))
+        HealthView(Arc::new(view))
     }
 
     pub(crate) fn credits(&self) -> &Arc<Credits> {
@@ -285,10 +288,10 @@ impl Nodes {
     }
 
     /// The target refused a shard.
-    pub(crate) fn refuses(&self, target: TargetId, error: ShardError) {
-        self.shared.refused.note(target, error);
+    pub(crate) fn record_rejection(&self, target: TargetId, error: ShardError) {
+        self.shared.rejections.record(target, error);
         if error == ShardError::TargetFull {
-            self.shared.found_full.notify_one();
+            self.shared.disk_full.notify_one();
         }
     }
 
@@ -299,12 +302,12 @@ impl Nodes {
     }
 
     /// The targets that refused a shard a moment ago, and why.
-    pub(crate) fn refusing(&self) -> BTreeMap<TargetId, Why> {
-        self.shared.refused.now()
+    pub(crate) fn rejecting_targets(&self) -> BTreeMap<TargetId, RejectReason> {
+        self.shared.rejections.current()
     }
 
     /// How full the targets are.
-    pub(crate) fn fill(&self) -> Arc<Fill> {
+    pub(crate) fn fill(&self) -> Arc<DiskFill> {
         self.shared.fill.load_full()
     }
 
@@ -322,38 +325,38 @@ impl Nodes {
     }
 
     /// Begins connections to nodes that came, ends those to nodes that went.
-    fn follow(&self, map: &ClusterMap) {
+    fn apply_map(&self, map: &ClusterMap) {
         let mut peers = self.shared.peers.write();
-        let rests: bool = map.nodes.len() > KEPT_CONNECTED;
+        let may_go_dormant: bool = map.nodes.len() > ALWAYS_CONNECTED_MAX;
         for (id, node) in &map.nodes {
             match peers.get(id) {
                 Some(peer) => peer.update(node),
                 None => {
-                    peers.insert(*id, Peer::start(*id, node, &self.shared, rests));
+                    peers.insert(*id, Peer::start(*id, node, &self.shared, may_go_dormant));
                 }
             }
         }
         peers.retain(|id, peer| {
-            let stays = map.nodes.contains_key(id);
-            if !stays {
+            let is_in_map = map.nodes.contains_key(id);
+            if !is_in_map {
                 peer.abandon(&self.shared.credits);
             }
-            stays
+            is_in_map
         });
     }
 }
 
 /// Follows the map, and asks nodes that are late how they are: who answers is ready again, but for the targets that do not.
-async fn look_after(nodes: Nodes, metadata: Metadata) {
+async fn monitor(nodes: Nodes, metadata: Metadata) {
     let mut known: Option<Epoch> = None;
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    let mut ticks = tokio::time::interval(POLL_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let map = metadata.map();
         if known != Some(map.epoch) {
             known = Some(map.epoch);
-            nodes.follow(&map);
+            nodes.apply_map(&map);
         }
         for link in nodes.view().0.late.iter().filter_map(|node| nodes.link(*node)) {
             link.probe();
@@ -366,15 +369,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_nodes_are_avoided_until_they_are_too_many_for_their_cluster() {
+    fn late_nodes_are_avoided_unless_too_many_are_late() {
         let avoids = |nodes: u32, late: u32| {
-            let seen = Seen {
+            let seen = HealthSnapshot {
                 connected: (0..nodes).map(NodeId).collect(),
                 late: (0..late).map(NodeId).collect(),
                 slow_nodes: late as usize,
-                ..Seen::default()
+                ..HealthSnapshot::default()
             };
-            let view = View(Arc::new(seen));
+            let view = HealthView(Arc::new(seen));
             !view.is_ready(NodeId(0), TargetId(0))
         };
         assert!(avoids(14, 4) && !avoids(14, 5));

@@ -16,11 +16,11 @@ use tenfour_types::{NodeId, Scaled, Wire};
 use tokio::time::timeout;
 
 /// A connection that breaks sooner than this says nothing good of its endpoint.
-const SHORT_LIFE: Duration = Duration::from_secs(2);
+const MIN_HEALTHY_LIFETIME: Duration = Duration::from_secs(2);
 /// So long an endpoint has at first where there is another link of its provider.
-const FIRST_TRY: Duration = Duration::from_secs(1);
+const FIRST_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The same for one that failed, while a node is expected back by the link that worked.
-const TRY_AGAIN: Duration = Duration::from_millis(250);
+const RETRY_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(250);
 /// Endpoints of one node that are remembered as failing.
 const AVOIDED_MAX: usize = 16;
 
@@ -63,20 +63,20 @@ pub(super) struct Connected {
 pub(super) struct Paths {
     node: NodeId,
     /// Which of several links is the first choice.
-    turn: usize,
+    link_offset: usize,
     avoid_for: Duration,
     /// Endpoints that failed, with the reason.
     avoided: Vec<(Endpoint, Instant, String)>,
     /// The last that worked until its connection broke.
-    broken: Option<Broken>,
+    broken: Option<BrokenEndpoint>,
     /// What was logged last.
-    told: Option<Endpoint>,
+    logged_endpoint: Option<Endpoint>,
     /// That the node refuses this gateway was logged.
-    told_refusal: bool,
+    logged_rejection: bool,
 }
 
 /// An endpoint whose connection broke.
-struct Broken {
+struct BrokenEndpoint {
     endpoint: Endpoint,
     since: Instant,
     /// It was tried again, in vain.
@@ -84,8 +84,16 @@ struct Broken {
 }
 
 impl Paths {
-    pub(super) fn new(node: NodeId, turn: usize, avoid_for: Duration) -> Self {
-        Self { node, turn, avoid_for, avoided: Vec::new(), broken: None, told: None, told_refusal: false }
+    pub(super) fn new(node: NodeId, link_offset: usize, avoid_for: Duration) -> Self {
+        Self {
+            node,
+            link_offset,
+            avoid_for,
+            avoided: Vec::new(),
+            broken: None,
+            logged_endpoint: None,
+            logged_rejection: false,
+        }
     }
 
     /// A connection to the node by the best way there is now.
@@ -95,31 +103,31 @@ impl Paths {
         domain: &Domain,
         hello: &Hello,
     ) -> Result<Connected, PathError> {
-        let usable = domain.ways_to(advertised, self.turn);
+        let usable = domain.candidate_endpoints(advertised, self.link_offset);
         self.avoided.retain(|(endpoint, ..)| usable.contains(endpoint));
-        let order = self.in_order(&usable);
-        let mut why = PathError::NoUsableEndpoint(advertised.to_vec());
+        let order = self.by_preference(&usable);
+        let mut cause = PathError::NoUsableEndpoint(advertised.to_vec());
         for (number, endpoint) in order.iter().copied().enumerate() {
-            let within = self.patience_with(endpoint, order.get(number + 1).copied()).scaled();
-            let attempted = timeout(within, self.attempt(endpoint, domain, hello)).await;
+            let limit = self.connect_timeout(endpoint, order.get(number + 1).copied()).scaled();
+            let attempted = timeout(limit, self.attempt(endpoint, domain, hello)).await;
             match attempted.unwrap_or(Err(AttemptError::Timeout)) {
                 Ok(connected) => {
-                    self.tell(&connected.endpoint, &usable);
+                    self.log_endpoint(&connected.endpoint, &usable);
                     return Ok(connected);
                 }
                 Err(reason) => {
                     self.avoid(endpoint, reason.to_string());
-                    why = PathError::Failed(endpoint.clone(), reason);
+                    cause = PathError::Failed(endpoint.clone(), reason);
                 }
             }
         }
-        Err(why)
+        Err(cause)
     }
 
     /// Endpoints in the order in which they are tried. What failed comes last; what worked until it broke comes behind the other links of its
     /// provider, but before other providers.
-    fn in_order<'a>(&self, usable: &'a [Endpoint]) -> Vec<&'a Endpoint> {
-        let broken = self.broke_lately();
+    fn by_preference<'a>(&self, usable: &'a [Endpoint]) -> Vec<&'a Endpoint> {
+        let broken = self.recently_broken();
         let is_broken = |link: &Endpoint| broken.is_some_and(|broken| broken.endpoint == *link);
         let was_retried = broken.is_some_and(|broken| broken.has_failed);
         let has_failed = |link: &&Endpoint| self.is_avoided(link) && (was_retried || !is_broken(link));
@@ -135,38 +143,38 @@ impl Paths {
     }
 
     /// How long an endpoint is waited for that is tried before `next`.
-    fn patience_with(&self, endpoint: &Endpoint, next: Option<&Endpoint>) -> Duration {
+    fn connect_timeout(&self, endpoint: &Endpoint, next: Option<&Endpoint>) -> Duration {
         let is_alternative = |other: &Endpoint| other != endpoint && other.provider() == endpoint.provider();
-        let is_expected_elsewhere = self.broke_lately().is_some_and(|link| is_alternative(&link.endpoint));
+        let is_expected_elsewhere = self.recently_broken().is_some_and(|link| is_alternative(&link.endpoint));
         match self.is_avoided(endpoint) {
-            true if is_expected_elsewhere => TRY_AGAIN,
-            false if next.is_some_and(is_alternative) => FIRST_TRY,
+            true if is_expected_elsewhere => RETRY_ATTEMPT_TIMEOUT,
+            false if next.is_some_and(is_alternative) => FIRST_ATTEMPT_TIMEOUT,
             // To connect and to be greeted have a deadline each.
             _ => CONNECT_DEADLINE * 2,
         }
     }
 
-    fn broke_lately(&self) -> Option<&Broken> {
+    fn recently_broken(&self) -> Option<&BrokenEndpoint> {
         self.broken.as_ref().filter(|broken| broken.since.elapsed() < self.avoid_for)
     }
 
     /// A better connection than this one, if there may be one and it can be had.
-    pub(super) async fn improve(
+    pub(super) async fn try_upgrade(
         &mut self,
         current: &Endpoint,
         advertised: &[String],
         domain: &Domain,
         hello: &Hello,
     ) -> Option<Connected> {
-        let usable = domain.ways_to(advertised, self.turn);
+        let usable = domain.candidate_endpoints(advertised, self.link_offset);
         let better = usable.iter().position(|endpoint| endpoint == current).unwrap_or(usable.len());
-        let connected = self.first_of(usable.get(..better)?, domain, hello).await?;
-        self.tell(&connected.endpoint, &usable);
+        let connected = self.connect_first(usable.get(..better)?, domain, hello).await?;
+        self.log_endpoint(&connected.endpoint, &usable);
         Some(connected)
     }
 
     /// A connection over another link than this one, over which nothing comes any more.
-    pub(super) async fn go_around(
+    pub(super) async fn fail_over(
         &mut self,
         current: &Endpoint,
         advertised: &[String],
@@ -174,13 +182,13 @@ impl Paths {
         hello: &Hello,
     ) -> Option<Connected> {
         let others = self.alternatives(current, advertised, domain);
-        let connected = self.first_of(&others, domain, hello).await?;
+        let connected = self.connect_first(&others, domain, hello).await?;
         self.avoid(current, "nothing came over it any more".to_owned());
-        self.tell(&connected.endpoint, &domain.ways_to(advertised, self.turn));
+        self.log_endpoint(&connected.endpoint, &domain.candidate_endpoints(advertised, self.link_offset));
         Some(connected)
     }
 
-    async fn first_of(
+    async fn connect_first(
         &mut self,
         endpoints: &[Endpoint],
         domain: &Domain,
@@ -205,7 +213,7 @@ impl Paths {
         advertised: &[String],
         domain: &Domain,
     ) -> Vec<Endpoint> {
-        let mut usable = domain.ways_to(advertised, self.turn);
+        let mut usable = domain.candidate_endpoints(advertised, self.link_offset);
         usable.retain(|endpoint| endpoint.provider() == current.provider() && endpoint != current);
         usable
     }
@@ -218,7 +226,7 @@ impl Paths {
         hello: &Hello,
     ) -> Option<Connected> {
         let connection = domain.connect(current, options(hello)).await.ok()?;
-        let other = greeted(connection, current, hello).await.ok()?;
+        let other = finish_handshake(connection, current, hello).await.ok()?;
         if other.slots.len() > slots {
             return Some(other);
         }
@@ -235,65 +243,66 @@ impl Paths {
     ) -> Result<Connected, AttemptError> {
         let connected = domain.connect(endpoint, options(hello)).await;
         match &connected {
-            Ok(_) => self.told_refusal = false,
-            Err(ConnectError::Rejected) if !std::mem::replace(&mut self.told_refusal, true) => {
+            Ok(_) => self.logged_rejection = false,
+            Err(ConnectError::Rejected) if !std::mem::replace(&mut self.logged_rejection, true) => {
                 tracing::warn!(node = %self.node, %endpoint, "the node refuses this gateway: its log says why");
             }
             Err(_) => {}
         }
-        greeted(connected?, endpoint, hello).await
+        finish_handshake(connected?, endpoint, hello).await
     }
 
     /// Whether there is a better way than this one that might be tried.
-    pub(super) fn may_improve(&self, current: &Endpoint, advertised: &[String], domain: &Domain) -> bool {
-        domain.ways_to(advertised, self.turn).first().is_some_and(|best| best != current)
+    pub(super) fn can_upgrade(&self, current: &Endpoint, advertised: &[String], domain: &Domain) -> bool {
+        domain.candidate_endpoints(advertised, self.link_offset).first().is_some_and(|best| best != current)
     }
 
     /// A connection broke. The next one is made over another link if there is one: what has become of this one, only a deadline may tell.
-    pub(super) fn broke(
+    pub(super) fn record_disconnect(
         &mut self,
         endpoint: &Endpoint,
         since: Instant,
-        why: &str,
+        reason: &str,
         advertised: &[String],
         domain: &Domain,
     ) {
-        if since.elapsed() < SHORT_LIFE.scaled() {
-            self.avoid(endpoint, format!("broke at once: {why}"));
+        if since.elapsed() < MIN_HEALTHY_LIFETIME.scaled() {
+            self.avoid(endpoint, format!("broke at once: {reason}"));
         } else if !self.alternatives(endpoint, advertised, domain).is_empty() {
-            self.put_behind(endpoint, format!("broke: {why}"));
+            self.deprioritize(endpoint, format!("broke: {reason}"));
         }
     }
 
     /// Tries the other links first, and this one after them.
-    fn put_behind(&mut self, endpoint: &Endpoint, why: String) {
-        self.avoid(endpoint, why);
-        self.broken = Some(Broken { endpoint: endpoint.clone(), since: Instant::now(), has_failed: false });
+    fn deprioritize(&mut self, endpoint: &Endpoint, reason: String) {
+        self.avoid(endpoint, reason);
+        self.broken =
+            Some(BrokenEndpoint { endpoint: endpoint.clone(), since: Instant::now(), has_failed: false });
     }
 
     fn is_avoided(&self, endpoint: &Endpoint) -> bool {
         self.avoided.iter().any(|(avoided, since, _)| avoided == endpoint && since.elapsed() < self.avoid_for)
     }
 
-    fn avoid(&mut self, endpoint: &Endpoint, why: String) {
+    fn avoid(&mut self, endpoint: &Endpoint, reason: String) {
         self.avoided.retain(|(avoided, ..)| avoided != endpoint);
         if let Some(broken) = self.broken.as_mut().filter(|broken| broken.endpoint == *endpoint) {
             broken.has_failed = true;
         }
         if self.avoided.len() < AVOIDED_MAX {
-            self.avoided.push((endpoint.clone(), Instant::now(), why));
+            self.avoided.push((endpoint.clone(), Instant::now(), reason));
         }
     }
 
     /// Says what carries the node's shards from now on, if that is news.
-    fn tell(&mut self, endpoint: &Endpoint, usable: &[Endpoint]) {
-        if self.told.replace(endpoint.clone()).as_ref() == Some(endpoint) {
+    fn log_endpoint(&mut self, endpoint: &Endpoint, usable: &[Endpoint]) {
+        if self.logged_endpoint.replace(endpoint.clone()).as_ref() == Some(endpoint) {
             return;
         }
         let better = usable.iter().take_while(|better| *better != endpoint);
         let reasons: Vec<String> = better
             .filter_map(|better| self.avoided.iter().find(|(avoided, ..)| avoided == better))
-            .map(|(endpoint, _, why)| format!("{endpoint}: {why}"))
+            .map(|(endpoint, _, reason)| format!("{endpoint}: {reason}"))
             .collect();
         if reasons.is_empty() {
             tracing::info!(node = %self.node, %endpoint, "connected");
@@ -308,7 +317,7 @@ fn options(hello: &Hello) -> ConnectOptions {
 }
 
 /// The connection with the slots that the node grants it, if it is the right one.
-async fn greeted(
+async fn finish_handshake(
     connection: Connection,
     endpoint: &Endpoint,
     hello: &Hello,
@@ -344,25 +353,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_restarts_is_not_waited_for_at_an_address_that_cannot_be_reached() {
+    fn reconnect_does_not_wait_on_unreachable_address() {
         let usable: [Endpoint; 3] =
             ["tcp:10.0.1.7:1", "tcp:10.0.2.7:1", "shm:/a"].map(|text| text.parse().unwrap());
         let [unreachable, works, other] = &usable;
         let mut paths = Paths::new(NodeId(1), 0, Duration::from_secs(3600));
         let all = CONNECT_DEADLINE * 2;
         let tried = |paths: &Paths| {
-            let order = paths.in_order(&usable);
+            let order = paths.by_preference(&usable);
             let next = order.iter().copied().skip(1).map(Some).chain([None]);
-            let patience = order.iter().zip(next).map(|(link, next)| paths.patience_with(link, next));
-            (patience.collect::<Vec<_>>(), order)
+            let timeout = order.iter().zip(next).map(|(link, next)| paths.connect_timeout(link, next));
+            (timeout.collect::<Vec<_>>(), order)
         };
-        assert_eq!(tried(&paths), (vec![FIRST_TRY, all, all], vec![unreachable, works, other]));
-        paths.put_behind(works, "broke".to_owned());
-        assert_eq!(tried(&paths), (vec![FIRST_TRY, all, all], vec![unreachable, works, other]));
+        assert_eq!(tried(&paths), (vec![FIRST_ATTEMPT_TIMEOUT, all, all], vec![unreachable, works, other]));
+        paths.deprioritize(works, "broke".to_owned());
+        assert_eq!(tried(&paths), (vec![FIRST_ATTEMPT_TIMEOUT, all, all], vec![unreachable, works, other]));
         paths.avoid(unreachable, "no answer".to_owned());
-        assert_eq!(tried(&paths), (vec![all, all, TRY_AGAIN], vec![works, other, unreachable]));
+        assert_eq!(tried(&paths), (vec![all, all, RETRY_ATTEMPT_TIMEOUT], vec![works, other, unreachable]));
         paths.avoid(works, "refused".to_owned());
         paths.avoid(other, "refused".to_owned());
-        assert_eq!(tried(&paths), (vec![all, TRY_AGAIN, all], vec![works, unreachable, other]));
+        assert_eq!(tried(&paths), (vec![all, RETRY_ATTEMPT_TIMEOUT, all], vec![works, unreachable, other]));
     }
 }

@@ -14,9 +14,9 @@ use tokio::time::{sleep, timeout};
 
 /// Shards that wait to be asked about: as many as one question may name.
 pub(super) const SUSPECTS_MAX: usize = 256;
-const PAUSE: Duration = Duration::from_secs(1);
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that takes longer goes on all the same, and remembers what it finds: its answer is only for the log.
-const ANSWER_WAIT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A shard that came damaged, and the node that sent it.
 pub(super) type Suspect = (NodeId, ShardRef);
@@ -25,23 +25,24 @@ pub(super) type Suspect = (NodeId, ShardRef);
 pub(super) async fn run(nodes: Nodes, mut suspects: mpsc::Receiver<Suspect>) {
     let mut waiting = Vec::with_capacity(SUSPECTS_MAX);
     while suspects.recv_many(&mut waiting, SUSPECTS_MAX).await > 0 {
-        let mut questions: HashMap<NodeId, HashSet<ShardRef>> = HashMap::new();
+        let mut by_node: HashMap<NodeId, HashSet<ShardRef>> = HashMap::new();
         for (node, shard) in waiting.drain(..) {
-            questions.entry(node).or_default().insert(shard);
+            by_node.entry(node).or_default().insert(shard);
         }
-        join_all(questions.into_iter().map(|(node, shards)| ask(&nodes, node, shards))).await;
-        sleep(PAUSE.scaled()).await;
+        join_all(by_node.into_iter().map(|(node, shards)| request_verification(&nodes, node, shards))).await;
+        sleep(BATCH_INTERVAL.scaled()).await;
     }
 }
 
-async fn ask(nodes: &Nodes, node: NodeId, shards: HashSet<ShardRef>) {
+async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<ShardRef>) {
     let Some(link) = nodes.link(node) else { return };
-    let answer = link.ask(|request| ToNode::Verify { request, shards: shards.into_iter().collect() });
-    let Ok(Ok(FromNode::Verified { results, .. })) = timeout(ANSWER_WAIT.scaled(), answer).await else {
+    let response = link.call(|request| ToNode::Verify { request, shards: shards.into_iter().collect() });
+    let Ok(Ok(FromNode::Verified { results, .. })) = timeout(RESPONSE_TIMEOUT.scaled(), response).await
+    else {
         return;
     };
-    let whole = results.iter().filter(|result| result.is_ok()).count();
-    if whole > 0 {
-        tracing::warn!(%node, shards = whole, "shards came damaged that are whole on their disks: suspect memory or the network");
+    let intact = results.iter().filter(|result| result.is_ok()).count();
+    if intact > 0 {
+        tracing::warn!(%node, shards = intact, "shards came damaged that are whole on their disks: suspect memory or the network");
     }
 }

@@ -4,20 +4,20 @@
 //! Invariant: nobody depends on another request. One that is cancelled leaves what it had begun to the others, and whom a shared attempt
 //! fails makes one of its own.
 
+mod coalescer;
 mod reads;
-mod rounds;
 
 pub(crate) use reads::SharedRead;
 
 use crate::gather::GatherError;
 use crate::shared::Shared;
-use reads::Reads;
-use rounds::Rounds;
+use coalescer::Coalescer;
+use reads::InFlightReads;
 use std::hash::{Hash, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 use tenfour_metadata_client::api::IndexQuery;
-use tenfour_metadata_client::api::index::IndexAnswerAt;
+use tenfour_metadata_client::api::index::IndexResponseAt;
 use tenfour_metadata_client::{Lease, MetadataError, ReadTicket};
 use tenfour_ops::counters::{Counters, count};
 use tenfour_types::{MetaGroupId, StripeRow};
@@ -25,8 +25,8 @@ use tenfour_types::{MetaGroupId, StripeRow};
 /// What the requests of one gateway share. A clone is the same.
 #[derive(Clone)]
 pub(crate) struct SingleFlight {
-    lookups: Arc<Rounds<Lookup, (IndexAnswerAt, ReadTicket)>>,
-    reads: Arc<Reads>,
+    lookups: Arc<Coalescer<Lookup, (IndexResponseAt, ReadTicket)>>,
+    reads: Arc<InFlightReads>,
     counters: Arc<Counters>,
 }
 
@@ -50,7 +50,7 @@ impl Hash for Lookup {
 }
 
 /// Whether many ask it with the same words: what is known of one object.
-fn is_of_one_object(query: &IndexQuery) -> bool {
+fn is_single_object_query(query: &IndexQuery) -> bool {
     matches!(query, IndexQuery::Object { .. } | IndexQuery::ObjectPart { .. } | IndexQuery::Version { .. })
 }
 
@@ -65,22 +65,22 @@ impl SingleFlight {
         lease: &Lease,
         group: MetaGroupId,
         query: IndexQuery,
-    ) -> Result<(IndexAnswerAt, ReadTicket), MetadataError> {
-        if !is_of_one_object(&query) {
+    ) -> Result<(IndexResponseAt, ReadTicket), MetadataError> {
+        if !is_single_object_query(&query) {
             return lease.query(group, query).await;
         }
-        let ask = || {
+        let send = || {
             let (lease, query) = (lease.clone(), query.clone());
             async move { lease.query(group, query).await }
         };
-        let (answer, is_shared) = self.lookups.ask(Lookup { group, query: query.clone() }, ask).await?;
+        let (response, is_shared) = self.lookups.run(Lookup { group, query: query.clone() }, send).await?;
         if is_shared {
             count(&self.counters.shared_lookups);
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    /// [`Gather::begin`](crate::gather::Gather::begin), together with others who read the same range of the stripe.
+    /// [`Gather::start`](crate::gather::Gather::start), together with others who read the same range of the stripe.
     pub(crate) async fn read(
         &self,
         shared: &Arc<Shared>,
@@ -88,7 +88,7 @@ impl SingleFlight {
         range: Range<usize>,
         wait: bool,
     ) -> Result<Option<SharedRead>, GatherError> {
-        let read = SharedRead::begin(&self.reads, shared, row, range, wait).await?;
+        let read = SharedRead::start(&self.reads, shared, row, range, wait).await?;
         if read.as_ref().is_some_and(SharedRead::is_joined) {
             count(&self.counters.shared_reads);
         }

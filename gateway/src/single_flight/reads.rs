@@ -19,21 +19,21 @@ use tokio::time::Instant;
 
 /// The reads that are running.
 #[derive(Default)]
-pub(super) struct Reads {
-    running: Mutex<HashMap<StripeRange, WeakShared<Work>>>,
+pub(super) struct InFlightReads {
+    running: Mutex<HashMap<StripeRange, WeakShared<ReadFuture>>>,
 }
 
-type Gathered = Result<Vec<Bytes>, GatherError>;
-type Work = BoxFuture<'static, Gathered>;
+type GatherResult = Result<Vec<Bytes>, GatherError>;
+type ReadFuture = BoxFuture<'static, GatherResult>;
 
 /// Bytes of a stripe on their way, to this reader and others who want the same. Whoever waits drives it.
 pub(crate) struct SharedRead {
-    work: future::Shared<Work>,
+    work: future::Shared<ReadFuture>,
     /// Somebody else has begun it.
     is_joined: bool,
     /// What it takes to begin another one, if somebody else may have waited for this before: its time may be over, or it waited for something that
     /// this reader need not wait for.
-    again: Option<Wanted>,
+    retry: Option<ReadSpec>,
     has_failed: bool,
     /// When it was waited for first.
     since: Option<Instant>,
@@ -41,8 +41,8 @@ pub(crate) struct SharedRead {
 
 /// Which bytes.
 #[derive(Clone)]
-struct Wanted {
-    reads: Arc<Reads>,
+struct ReadSpec {
+    reads: Arc<InFlightReads>,
     shared: Arc<Shared>,
     row: Arc<StripeRow>,
     range: Range<usize>,
@@ -50,35 +50,35 @@ struct Wanted {
 
 impl SharedRead {
     /// With `wait` it begins when it is waited for first. Without, it comes to nothing when memory cannot be had now, or nodes have to be connected.
-    pub(super) async fn begin(
-        reads: &Arc<Reads>,
+    pub(super) async fn start(
+        reads: &Arc<InFlightReads>,
         shared: &Arc<Shared>,
         row: &Arc<StripeRow>,
         range: Range<usize>,
         wait: bool,
     ) -> Result<Option<Self>, GatherError> {
-        let wanted = Wanted { reads: reads.clone(), shared: shared.clone(), row: row.clone(), range };
-        if let Some(work) = wanted.running() {
+        let spec = ReadSpec { reads: reads.clone(), shared: shared.clone(), row: row.clone(), range };
+        if let Some(work) = spec.running() {
             return Ok(Some(Self {
                 work,
                 is_joined: true,
-                again: Some(wanted),
+                retry: Some(spec),
                 has_failed: false,
                 since: None,
             }));
         }
-        let begun: Option<Gather> = match wait {
+        let started: Option<Gather> = match wait {
             true => None,
             // The reader has other bytes to hand out meanwhile.
             false if !shared.nodes.are_holders_awake(&shared.metadata.map(), row) => return Ok(None),
-            false => match Gather::begin(shared, row, wanted.range.clone(), false).await? {
+            false => match Gather::start(shared, row, spec.range.clone(), false).await? {
                 None => return Ok(None),
-                begun => begun,
+                started => started,
             },
         };
         // Until its reader wants what was begun ahead, others may join it, wait for it and hang up.
-        let again = begun.is_some().then(|| wanted.clone());
-        Ok(Some(Self { again, ..wanted.begin(begun) }))
+        let retry = started.is_some().then(|| spec.clone());
+        Ok(Some(Self { retry, ..spec.start(started) }))
     }
 
     /// Whether somebody else has begun it.
@@ -87,68 +87,68 @@ impl SharedRead {
     }
 
     /// Waits for the bytes, in order. May be dropped and called again.
-    pub(crate) async fn finish(&mut self) -> Gathered {
+    pub(crate) async fn finish(&mut self) -> GatherResult {
         let since: Instant = *self.since.get_or_insert_with(Instant::now);
         loop {
-            let gathered: Gathered = self.work.clone().await;
-            let Some(wanted) = self.again.take().filter(|_| gathered.is_err()) else { return gathered };
+            let gathered: GatherResult = self.work.clone().await;
+            let Some(spec) = self.retry.take().filter(|_| gathered.is_err()) else { return gathered };
             // It has had as long as a read of its own: its client does not wait for a third one.
-            if since.elapsed() >= wanted.shared.read_deadline {
+            if since.elapsed() >= spec.shared.read_deadline {
                 return gathered;
             }
             // Once more together with the others whom it has failed, and then alone: by what this reader knows of the stripe.
             let has_failed: bool = std::mem::replace(&mut self.has_failed, true);
-            match wanted.running().filter(|_| !has_failed) {
-                Some(work) => (self.work, self.again) = (work, Some(wanted)),
-                None => *self = wanted.begin(None),
+            match spec.running().filter(|_| !has_failed) {
+                Some(work) => (self.work, self.retry) = (work, Some(spec)),
+                None => *self = spec.start(None),
             }
         }
     }
 }
 
-impl Wanted {
-    fn place(&self) -> StripeRange {
+impl ReadSpec {
+    fn range_key(&self) -> StripeRange {
         let (first, end) = (self.range.start as u32, self.range.end as u32);
         StripeRange { stripe: self.row.id, digest: self.row.digests[TOTAL_SHARDS - 1], first, end }
     }
 
-    fn running(&self) -> Option<future::Shared<Work>> {
-        self.reads.running.lock().get(&self.place()).and_then(WeakShared::upgrade)
+    fn running(&self) -> Option<future::Shared<ReadFuture>> {
+        self.reads.running.lock().get(&self.range_key()).and_then(WeakShared::upgrade)
     }
 
     /// Goes on with what was begun.
-    fn begin(self, begun: Option<Gather>) -> SharedRead {
-        let place: StripeRange = self.place();
-        let (shared, listed) = (self.shared, Listed { reads: self.reads.clone(), place });
+    fn start(self, started: Option<Gather>) -> SharedRead {
+        let range_key: StripeRange = self.range_key();
+        let (shared, listed) = (self.shared, Registration { reads: self.reads.clone(), range_key });
         let (row, range) = (self.row, self.range);
         let work = async move {
-            let _listed: Listed = listed;
-            let gather: Option<Gather> = match begun {
+            let _listed: Registration = listed;
+            let gather: Option<Gather> = match started {
                 None => {
                     shared.nodes.wake_holders(&shared.metadata.map(), &row).await;
-                    Gather::begin(&shared, &row, range, true).await?
+                    Gather::start(&shared, &row, range, true).await?
                 }
-                begun => begun,
+                started => started,
             };
             gather.ok_or(GatherError::Overloaded)?.finish().await
         };
-        let work: future::Shared<Work> = work.boxed().shared();
+        let work: future::Shared<ReadFuture> = work.boxed().shared();
         if let Some(weak) = work.downgrade() {
-            self.reads.running.lock().insert(place, weak);
+            self.reads.running.lock().insert(range_key, weak);
         }
-        SharedRead { work, is_joined: false, again: None, has_failed: false, since: None }
+        SharedRead { work, is_joined: false, retry: None, has_failed: false, since: None }
     }
 }
 
 /// Takes a read off the list when it ends, or when nobody wants it any more. Two of the same range may run when they began at the same moment;
 /// the first to end takes the other off, and whoever comes then reads for itself.
-struct Listed {
-    reads: Arc<Reads>,
-    place: StripeRange,
+struct Registration {
+    reads: Arc<InFlightReads>,
+    range_key: StripeRange,
 }
 
-impl Drop for Listed {
+impl Drop for Registration {
     fn drop(&mut self) {
-        self.reads.running.lock().remove(&self.place);
+        self.reads.running.lock().remove(&self.range_key);
     }
 }

@@ -1,6 +1,6 @@
 //! `tenfour admin encrypt`: versions are encrypted in place, and clients see no other change.
 
-use crate::support::client::{Answer, Call};
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
 use std::collections::BTreeSet;
@@ -14,9 +14,9 @@ use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_kms::KeysConfig;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata_client::api::index::EncryptedCopy;
-use tenfour_metadata_client::api::{IndexAnswer, IndexCommand, IndexQuery, IndexRefusal};
-use tenfour_ops::requester::{Requester, Wants};
-use tenfour_ops::transfer::{OpenBucket, Wanted};
+use tenfour_metadata_client::api::{IndexCommand, IndexQuery, IndexRejection, IndexResponse};
+use tenfour_ops::requester::{AccessRequest, Requester};
+use tenfour_ops::transfer::{OpenBucket, ReadRange};
 use tenfour_types::{BucketName, Encryption, EncryptionKind, ObjectKey, StripeId, VersionRef};
 use tokio::time::{sleep, timeout};
 
@@ -32,23 +32,23 @@ struct Setup {
 impl Setup {
     async fn start() -> Self {
         let cluster = Cluster::start(14, 1).await;
-        let keys = KeysConfig { masters: MasterKeys::one(&DataKey::random()), ..KeysConfig::default() };
+        let keys = KeysConfig { masters: MasterKeys::single(&DataKey::random()), ..KeysConfig::default() };
         let gateway = cluster.gateway_with(GatewayConfig { keys, ..cluster.gateway_config() }).await;
         let (address, _) = serve(&gateway).await;
         Self { cluster, gateway, address }
     }
 
-    async fn send(&self, call: Call) -> Answer {
-        let answer = call.send(self.address).await;
-        assert!(answer.status.is_success(), "{} {}: {}", call.method, call.path, answer.text());
-        answer
+    async fn send(&self, call: Call) -> TestResponse {
+        let response = call.send(self.address).await;
+        assert!(response.status.is_success(), "{} {}: {}", call.method, call.path, response.text());
+        response
     }
 
-    async fn get(&self, path: &str) -> Answer {
+    async fn get(&self, path: &str) -> TestResponse {
         self.send(Call::new("GET", path, ROOT)).await
     }
 
-    async fn put(&self, path: &str, body: impl Into<Vec<u8>>) -> Answer {
+    async fn put(&self, path: &str, body: impl Into<Vec<u8>>) -> TestResponse {
         let body: Vec<u8> = body.into();
         self.send(Call::new("PUT", path, ROOT).header("content-length", &body.len().to_string()).body(body))
             .await
@@ -60,21 +60,21 @@ impl Setup {
     }
 
     async fn encrypt(&self, bucket: &str, scope: &Scope) -> Progress {
-        let (wants, report) =
-            (wants(bucket), |_: &_, _: &_, error: Option<_>| assert!(error.is_none(), "{error:?}"));
-        self.gateway.encrypt_bucket(&wants, scope, report).await.unwrap()
+        let (access, report) =
+            (root_access(bucket), |_: &_, _: &_, error: Option<_>| assert!(error.is_none(), "{error:?}"));
+        self.gateway.encrypt_bucket(&access, scope, report).await.unwrap()
     }
 
     /// Everything that a GET returns except the encryption, and whether there is any.
     async fn observe(&self, path: &str) -> (Vec<String>, bool) {
-        let mut answer =
+        let mut response =
             self.send(Call::new("GET", path, ROOT).header("x-amz-checksum-mode", "ENABLED")).await;
-        let is_encrypted = answer.headers.remove(SSE).is_some();
+        let is_encrypted = response.headers.remove(SSE).is_some();
         let varies = ["date", "x-amz-request-id", "x-amz-id-2", "x-tenfour-transport"];
-        let headers = answer.headers.iter().filter(|(name, _)| !varies.contains(&name.as_str()));
+        let headers = response.headers.iter().filter(|(name, _)| !varies.contains(&name.as_str()));
         let mut seen: Vec<_> = headers.map(|(name, value)| format!("{name}: {value:?}")).collect();
         seen.sort();
-        seen.push(blake3::hash(&answer.body.unwrap()).to_string());
+        seen.push(blake3::hash(&response.body.unwrap()).to_string());
         (seen, is_encrypted)
     }
 
@@ -99,11 +99,11 @@ impl Setup {
     }
 }
 
-fn wants(bucket: &str) -> Wants {
-    Requester::new(ROOT.0, ROOT.1).wants(BucketName::new(bucket).unwrap(), None)
+fn root_access(bucket: &str) -> AccessRequest {
+    Requester::new(ROOT.0, ROOT.1).access_request(BucketName::new(bucket).unwrap(), None)
 }
 
-fn version_path(path: &str, stored: &Answer) -> String {
+fn version_path(path: &str, stored: &TestResponse) -> String {
     format!("{path}?versionId={}", stored.headers["x-amz-version-id"].to_str().unwrap())
 }
 
@@ -122,8 +122,8 @@ async fn all_versions_are_encrypted_and_none_is_added_or_lost() {
 
     let done = setup.encrypt_and_compare("bucket", &objects, &["/bucket?versions"]).await;
     assert_eq!((done.encrypted, done.bytes, done.skipped), (5, 300_018, 0));
-    let again = setup.encrypt("bucket", &Scope::default()).await;
-    assert_eq!((again.encrypted, again.skipped), (0, 5));
+    let second_run = setup.encrypt("bucket", &Scope::default()).await;
+    assert_eq!((second_run.encrypted, second_run.skipped), (0, 5));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -210,7 +210,7 @@ async fn reader_that_opened_the_plaintext_is_never_directed_to_ciphertext() {
     let setup = Setup::start().await;
     let (gateway, key) = (&setup.gateway, ObjectKey::new("k").unwrap());
     put(gateway, "k", pattern(1, 300_000)).await.unwrap();
-    let reading = gateway.get(&Root, &key, Wanted::All).await.unwrap();
+    let reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     // What a reader asks when it runs out of segments, or resumes after a pause.
     let segments = async || {
         let (version, range) = (reading.manifest.version, (0, u64::MAX));
@@ -221,7 +221,7 @@ async fn reader_that_opened_the_plaintext_is_never_directed_to_ciphertext() {
         gateway.index_query(&Root, query).await.unwrap()
     };
     let before = segments().await;
-    assert!(matches!(&before, IndexAnswer::Segments(Some(found)) if !found.is_empty()));
+    assert!(matches!(&before, IndexResponse::Segments(Some(found)) if !found.is_empty()));
     assert_eq!(setup.encrypt("bucket", &Scope::default()).await.encrypted, 1);
     assert_eq!(segments().await, before);
 }
@@ -241,7 +241,7 @@ async fn copy_of_an_overwritten_version_is_rejected() {
         version: VersionRef::Null,
         copy: copy.clone(),
     };
-    let rejected = CommitError::Refused(IndexRefusal::PreconditionFailed);
+    let rejected = CommitError::Rejected(IndexRejection::PreconditionFailed);
     assert_eq!(gateway.commit(&Root, &key, command).await, Err(rejected));
     assert_same(gateway, "k", b"newer").await;
 }
@@ -255,7 +255,7 @@ async fn run_resumes_after_the_last_key_whose_versions_are_all_done() {
     }
     let (scope, mut checkpoints) = (Scope { after: Some("a".into()), ..Scope::default() }, Vec::new());
     let report = |progress: &Progress, _: &_, _| checkpoints.push(progress.resume_after.clone());
-    setup.gateway.encrypt_bucket(&wants("bucket"), &scope, report).await.unwrap();
+    setup.gateway.encrypt_bucket(&root_access("bucket"), &scope, report).await.unwrap();
     assert_eq!(checkpoints, ["a", "a", "b"].map(|key| Some(key.to_owned())));
     assert!(!setup.observe("/bucket/a").await.1);
 }

@@ -120,7 +120,7 @@ async fn no_event_counts_as_delivered_while_the_nats_permission_is_revoked() {
         server.lock().denies_publish = is_denied;
         for outcome in futures::future::join_all(events.iter().map(|event| producer.send(event))).await {
             assert_eq!(outcome.is_err(), is_denied, "{outcome:?}");
-            assert!(!outcome.is_err_and(|error| error.is_refusal()), "a refused event would be dropped");
+            assert!(!outcome.is_err_and(|error| error.is_rejection()), "a refused event would be dropped");
         }
     }
     assert_eq!(server.lock().published.len(), 80);

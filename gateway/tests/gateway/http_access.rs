@@ -10,7 +10,7 @@ const ROOT: (&str, &str) = ("root", "secret");
 const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn boto3_and_the_aws_cli_find_access_as_s3_has_it() {
+async fn access_control_matches_s3_for_boto3_and_aws_cli() {
     if !scripts::python_has("awscli, boto3") {
         return;
     }

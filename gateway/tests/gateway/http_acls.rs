@@ -5,7 +5,7 @@ use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
 use tenfour_access::acl_request::Ownership;
-use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT};
+use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 
@@ -13,7 +13,7 @@ const ROOT: (&str, &str) = ("root", "secret");
 const USERS: [(&str, &str); 2] = [("ALICE", "alice-secret-key"), ("BOB", "bob-secret-key")];
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_find_lists_as_s3_has_them_and_new_buckets_begin_as_the_cluster_says() {
+async fn acls_match_s3_and_new_buckets_use_cluster_defaults() {
     let cluster = Cluster::start(14, 1).await;
     for (access_key, secret_key) in USERS {
         let user = User {
@@ -30,13 +30,13 @@ async fn clients_find_lists_as_s3_has_them_and_new_buckets_begin_as_the_cluster_
 
     let make = async |name: &str| {
         let call = Call::new("PUT", name, USERS[0]).header("x-amz-acl", "public-read");
-        let answer = call.send(address).await;
-        (answer.status.as_u16(), if answer.status.is_success() { String::new() } else { answer.code() })
+        let response = call.send(address).await;
+        (response.status.as_u16(), if response.status.is_success() { String::new() } else { response.code() })
     };
     assert_eq!(make("/old-clients").await, (400, "InvalidBucketAclWithObjectOwnership".to_owned()));
     let begin_with = async |object_ownership, public_access_block, revision| {
         let defaults = BucketDefaults { object_ownership, public_access_block };
-        let documents = vec![(DOCUMENT.to_owned(), Some(defaults.to_text()))];
+        let documents = vec![(DOCUMENT_NAME.to_owned(), Some(defaults.to_text()))];
         let change = IdentityChange { revision, documents, ..IdentityChange::default() };
         cluster.command(ClusterCommand::ChangeIdentities { change }).await;
     };

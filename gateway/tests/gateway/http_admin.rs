@@ -1,6 +1,6 @@
 //! The cluster's own API over a real cluster: who may ask it and order something, and what comes of that.
 
-use crate::support::client::{Answer, Call, send};
+use crate::support::client::{Call, TestResponse, send};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use http_body_util::Full;
@@ -14,44 +14,44 @@ use tenfour_types::NodeId;
 
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-async fn ask(
+async fn admin_request(
     address: SocketAddr,
     user: (&str, &str),
     method: &'static str,
     path: &str,
     body: &str,
-) -> Answer {
+) -> TestResponse {
     let call = Call::new(method, &format!("/-/admin/v1/{path}"), user).body(body.to_owned());
     call.service("tenfour").send(address).await
 }
 
 async fn get(address: SocketAddr, user: (&str, &str), path: &str) -> Value {
-    let answer = ask(address, user, "GET", path, "").await;
-    assert_eq!(answer.status, StatusCode::OK, "{path}: {}", answer.text());
-    assert_eq!(answer.headers["content-type"], "application/json");
-    serde_json::from_str(&answer.text()).unwrap()
+    let response = admin_request(address, user, "GET", path, "").await;
+    assert_eq!(response.status, StatusCode::OK, "{path}: {}", response.text());
+    assert_eq!(response.headers["content-type"], "application/json");
+    serde_json::from_str(&response.text()).unwrap()
 }
 
-async fn refused(
+async fn expect_error(
     address: SocketAddr,
     user: (&str, &str),
     method: &'static str,
     path: &str,
     body: &str,
 ) -> (u16, Value) {
-    let answer = ask(address, user, method, path, body).await;
-    assert!(!answer.status.is_success(), "{path}: {}", answer.text());
-    (answer.status.as_u16(), serde_json::from_str(&answer.text()).unwrap())
+    let response = admin_request(address, user, method, path, body).await;
+    assert!(!response.status.is_success(), "{path}: {}", response.text());
+    (response.status.as_u16(), serde_json::from_str(&response.text()).unwrap())
 }
 
 /// Calls IAM as root.
 async fn iam(address: SocketAddr, form: &str) {
     let call = Call::new("POST", "/", ROOT).body(format!("Version=2010-05-08&{form}"));
     let call = call.header("content-type", "application/x-www-form-urlencoded").service("iam");
-    let answer = call.send(address).await;
-    assert_eq!(answer.status, StatusCode::OK, "{}", answer.text());
+    let response = call.send(address).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text());
 }
 
 /// Lets alice do this, and nothing else.
@@ -64,12 +64,12 @@ async fn allow(address: SocketAddr, action: &str) {
 }
 
 fn is_draining(map: &ClusterMap, node: u32) -> bool {
-    let mut its = map.targets.values().filter(|target| target.node == NodeId(node)).peekable();
-    its.peek().is_some() && its.all(|target| target.state == TargetState::Draining)
+    let mut node_targets = map.targets.values().filter(|target| target.node == NodeId(node)).peekable();
+    node_targets.peek().is_some() && node_targets.all(|target| target.state == TargetState::Draining)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rights_decide_who_sees_the_cluster_and_who_drains_its_nodes() {
+async fn permissions_control_cluster_view_and_node_drain() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, serving) = serve(&gateway).await;
@@ -90,36 +90,36 @@ async fn rights_decide_who_sees_the_cluster_and_who_drains_its_nodes() {
     let alice = get(address, ALICE, "whoami").await;
     assert_eq!((&alice["user"], &alice["root"], &alice["may"]), (&json!("alice"), &json!(false), &json!([])));
     for path in ["cluster", "usage", "traffic", "audit"] {
-        let (status, told) = refused(address, ALICE, "GET", path, "").await;
-        assert_eq!((status, &told["code"]), (403, &json!("AccessDenied")), "{path}");
+        let (status, json) = expect_error(address, ALICE, "GET", path, "").await;
+        assert_eq!((status, &json["code"]), (403, &json!("AccessDenied")), "{path}");
     }
     allow(address, "tenfour:GetCluster").await;
     assert_eq!(get(address, ALICE, "cluster").await["cluster"], whole["cluster"]);
     assert_eq!(get(address, ALICE, "whoami").await["may"], json!(["tenfour:GetCluster"]));
     let force = r#"{"force": true}"#;
-    assert_eq!(refused(address, ALICE, "POST", "nodes/3/drain", force).await.0, 403);
-    assert!(!is_draining(&*cluster.nodes_follow().await, 3));
+    assert_eq!(expect_error(address, ALICE, "POST", "nodes/3/drain", force).await.0, 403);
+    assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
 
     // Who may, is told what it costs, and has it done by asking for that.
     allow(address, "tenfour:UpdateCluster").await;
-    assert_eq!(refused(address, ALICE, "GET", "cluster", "").await.0, 403, "the other policy has gone");
-    let (status, told) = refused(address, ALICE, "POST", "nodes/3/drain", "").await;
-    assert_eq!((status, &told["code"], &told["overridden_by"]), (409, &json!("Costly"), &json!("force")));
-    assert!(told["message"].as_str().unwrap().ends_with("add a node first"), "{told}");
-    let drained = ask(address, ALICE, "POST", "nodes/3/drain", force).await;
+    assert_eq!(expect_error(address, ALICE, "GET", "cluster", "").await.0, 403, "the other policy has gone");
+    let (status, json) = expect_error(address, ALICE, "POST", "nodes/3/drain", "").await;
+    assert_eq!((status, &json["code"], &json["overridden_by"]), (409, &json!("Costly"), &json!("force")));
+    assert!(json["message"].as_str().unwrap().ends_with("add a node first"), "{json}");
+    let drained = admin_request(address, ALICE, "POST", "nodes/3/drain", force).await;
     assert!(drained.text().contains("node 3 is being emptied"), "{} {}", drained.status, drained.text());
-    assert!(is_draining(&*cluster.nodes_follow().await, 3));
+    assert!(is_draining(&*cluster.sync_nodes_to_map().await, 3));
     // It has nothing, and may be empty by now.
     assert_ne!(get(address, ROOT, "cluster").await["nodes"][3]["state"], "up");
-    let added = ask(address, ALICE, "POST", "nodes/3/add", "").await;
+    let added = admin_request(address, ALICE, "POST", "nodes/3/add", "").await;
     assert_eq!(added.status, StatusCode::OK, "{}", added.text());
-    assert!(!is_draining(&*cluster.nodes_follow().await, 3));
+    assert!(!is_draining(&*cluster.sync_nodes_to_map().await, 3));
     serving.abort();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn buckets_decisions_and_counters_are_told_and_nonsense_is_named() {
+async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, serving) = serve(&gateway).await;
@@ -128,14 +128,14 @@ async fn buckets_decisions_and_counters_are_told_and_nonsense_is_named() {
     let put = Call::new("PUT", "/photos/a", ROOT).header("content-length", "5").body("hello");
     assert_eq!(put.send(address).await.status, StatusCode::OK);
 
-    let began = Instant::now();
+    let started = Instant::now();
     let usage = loop {
-        let answer = ask(address, ROOT, "GET", "usage?limit=1", "").await;
-        if answer.status == StatusCode::OK {
-            break serde_json::from_str::<Value>(&answer.text()).unwrap();
+        let response = admin_request(address, ROOT, "GET", "usage?limit=1", "").await;
+        if response.status == StatusCode::OK {
+            break serde_json::from_str::<Value>(&response.text()).unwrap();
         }
         // A new cluster counts what it holds.
-        assert!(began.elapsed() < PATIENCE, "{}", answer.text());
+        assert!(started.elapsed() < TIMEOUT, "{}", response.text());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     assert_eq!((&usage["buckets"][0]["name"], &usage["next"]), (&json!("bucket"), &json!("bucket")));
@@ -155,19 +155,19 @@ async fn buckets_decisions_and_counters_are_told_and_nonsense_is_named() {
     let puts = loop {
         let traffic = get(address, ROOT, "traffic").await;
         let all = traffic["requests"].as_array().unwrap();
-        match all.iter().find(|told| told["operation"] == "PutObject") {
+        match all.iter().find(|json| json["operation"] == "PutObject") {
             Some(puts) => break puts.clone(),
-            None => assert!(began.elapsed() < PATIENCE, "{traffic}"),
+            None => assert!(started.elapsed() < TIMEOUT, "{traffic}"),
         }
     };
     assert_eq!((&puts["status"], &puts["count"]), (&json!("2xx"), &json!(1)));
     assert!(puts["seconds"]["p99"].as_f64().unwrap() > 0.0, "{puts}");
 
-    let question =
+    let query =
         json!({ "user": "root", "action": "s3:GetObject", "resource": "arn:aws:s3:::photos/a" }).to_string();
-    let told = ask(address, ROOT, "POST", "explain", &question).await;
-    let told: Value = serde_json::from_str(&told.text()).unwrap();
-    assert_eq!((&told["allowed"], &told["reason"]), (&json!(true), &json!("root may do everything")));
+    let json = admin_request(address, ROOT, "POST", "explain", &query).await;
+    let json: Value = serde_json::from_str(&json.text()).unwrap();
+    assert_eq!((&json["allowed"], &json["reason"]), (&json!(true), &json!("root may do everything")));
 
     for (method, path, body, status, code) in [
         ("GET", "nothing", "", 404, "NotFound"),
@@ -185,8 +185,8 @@ async fn buckets_decisions_and_counters_are_told_and_nonsense_is_named() {
         ("GET", "usage?limit=0", "", 400, "InvalidRequest"),
         ("GET", "audit", "", 404, "NotRemembered"),
     ] {
-        let (found, told) = refused(address, ROOT, method, path, body).await;
-        assert_eq!((found, &told["code"]), (status, &json!(code)), "{method} {path}: {told}");
+        let (found, json) = expect_error(address, ROOT, method, path, body).await;
+        assert_eq!((found, &json["code"]), (status, &json!(code)), "{method} {path}: {json}");
     }
     // Neither without a signature, nor with one for S3.
     let unsigned =

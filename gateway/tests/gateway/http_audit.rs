@@ -1,10 +1,10 @@
 //! What is written of requests: the audit log, and S3's logs of buckets.
 
 use crate::native_front;
-use crate::support::client::{Answer, Call, send};
-use crate::support::door::{Door, Raw};
+use crate::support::client::{Call, TestResponse, send};
 use crate::support::model::Model;
-use crate::support::{ALICE, BOB, World};
+use crate::support::rdma_front::{RawClient, RdmaFront};
+use crate::support::{ALICE, BOB, ModelServer};
 use http_body_util::Full;
 use hyper::body::Bytes;
 use hyper::{Request, StatusCode};
@@ -20,7 +20,7 @@ use tenfour_types::BucketName;
 use tenfour_types::native::{self, Operation, Precondition, Retry, ToClient};
 use tokio::time::{Instant, sleep};
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn log(path: &Path, on_failure: OnFailure) -> AuditLog {
     let target = AuditTarget::File(FileTarget { path: path.to_owned(), rotate_bytes: 0, keep: 1 });
@@ -34,10 +34,10 @@ fn model() -> Model {
     model
 }
 
-async fn ok(call: Call, address: SocketAddr) -> Answer {
-    let answer = call.send(address).await;
-    assert!(answer.status.is_success(), "{} {}", answer.status, answer.text());
-    answer
+async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+    let response = call.send(address).await;
+    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    response
 }
 
 fn put(path: &str, body: &str) -> Call {
@@ -50,76 +50,79 @@ fn unsigned(path: &str) -> Request<Full<Bytes>> {
 }
 
 /// A member of a line that is text or a number.
-fn member<'a>(line: &'a str, name: &str) -> &'a str {
+fn json_field<'a>(line: &'a str, name: &str) -> &'a str {
     let rest = line.split_once(&format!("\"{name}\":")).map_or("", |(_, rest)| rest);
     rest.split([',', '}']).next().unwrap_or_default().trim_matches('"')
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn each_request_is_a_line_and_none_has_a_secret() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("audit.log");
+async fn each_request_logs_one_line_without_secrets() {
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("audit.log");
     let audit = log(&path, OnFailure::Drop);
     let config = HttpConfig { audit: audit.clone(), ..HttpConfig::default() };
-    let world = World::over(model(), config).await;
+    let world = ModelServer::with_model(model(), config).await;
     ok(put("/photos", ""), world.address).await;
     ok(put("/photos/a%20b", "hello").header("user-agent", "test \"1\""), world.address).await;
     let read = ok(Call::new("GET", "/photos/a%20b", ALICE), world.address).await;
-    for refused in [
+    for rejected in [
         Call::new("GET", "/photos/a%20b", BOB).send(world.address).await,
         // A secret key in the place of the access key, as it happens to people.
         Call::new("GET", "/photos/a%20b", (ALICE.1, ALICE.1)).send(world.address).await,
         send(world.address, unsigned("/photos/k?X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-Signature=c0ffee&X-Amz-Security-Token=t0ken")).await,
     ] {
-        assert!(refused.status.is_client_error(), "{}", refused.status);
+        assert!(rejected.status.is_client_error(), "{}", rejected.status);
     }
     world.stop().await;
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
     let lines: Vec<&str> = text.lines().collect();
-    let shown = |name: &str| lines.iter().map(|line| member(line, name)).collect::<Vec<_>>();
-    assert_eq!(shown("method"), ["PUT", "PUT", "GET", "GET", "GET", "GET"], "{text}");
-    assert_eq!(shown("access_key"), ["ALICE", "ALICE", "ALICE", "BOB", "", "ALICE"], "{text}");
-    assert_eq!(shown("status")[..4], ["200", "200", "200", "403"], "{text}");
-    assert_eq!(shown("error")[2..5], ["", "AccessDenied", "InvalidAccessKeyId"], "{text}");
-    assert_eq!((shown("bytes_in")[1], shown("bytes_out")[2]), ("5", "5"), "{text}");
-    assert_eq!(shown("path")[1], "/photos/a%20b");
-    assert_eq!(shown("request_id")[2], read.headers["x-amz-request-id"].to_str().unwrap());
+    let column = |name: &str| lines.iter().map(|line| json_field(line, name)).collect::<Vec<_>>();
+    assert_eq!(column("method"), ["PUT", "PUT", "GET", "GET", "GET", "GET"], "{text}");
+    assert_eq!(column("access_key"), ["ALICE", "ALICE", "ALICE", "BOB", "", "ALICE"], "{text}");
+    assert_eq!(column("status")[..4], ["200", "200", "200", "403"], "{text}");
+    assert_eq!(column("error")[2..5], ["", "AccessDenied", "InvalidAccessKeyId"], "{text}");
+    assert_eq!((column("bytes_in")[1], column("bytes_out")[2]), ("5", "5"), "{text}");
+    assert_eq!(column("path")[1], "/photos/a%20b");
+    assert_eq!(column("request_id")[2], read.headers["x-amz-request-id"].to_str().unwrap());
     assert!(
-        lines.iter().all(|line| member(line, "source") == "127.0.0.1" && member(line, "transport") == "http")
+        lines
+            .iter()
+            .all(|line| json_field(line, "source") == "127.0.0.1" && json_field(line, "transport") == "http")
     );
     assert!(lines[1].contains(r#""user_agent":"test \"1\"""#), "{text}");
     for secret in [ALICE.1, BOB.1, "c0ffee", "t0ken", "Signature"] {
         assert!(!text.contains(secret), "{text}");
     }
-    let counted = audit.counted();
+    let counted = audit.counters();
     let expected = [("audit_lines", 6), ("audit_lines_dropped", 0), ("bucket_log_lines_dropped", 0)];
     assert_eq!(counted, expected.map(|(name, count)| (name.to_owned(), count)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_served_while_it_could_not_be_logged_where_that_is_wished() {
-    let folder = tempfile::tempdir().unwrap();
-    let logs = folder.path().join("logs");
+async fn http_is_rejected_while_required_audit_log_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let logs = dir.path().join("logs");
     std::fs::create_dir(&logs).unwrap();
     let path = logs.join("audit.log");
     let audit = log(&path, OnFailure::Refuse);
-    let world = World::over(model(), HttpConfig { audit: audit.clone(), ..HttpConfig::default() }).await;
+    let world =
+        ModelServer::with_model(model(), HttpConfig { audit: audit.clone(), ..HttpConfig::default() }).await;
     ok(put("/photos", ""), world.address).await;
     std::fs::remove_dir_all(&logs).unwrap();
-    let until = async |wanted: StatusCode| {
-        let begun = Instant::now();
+    let until = async |requested: StatusCode| {
+        let started = Instant::now();
         loop {
-            let answer = Call::new("GET", "/photos", ALICE).send(world.address).await;
-            if answer.status == wanted {
-                return answer;
+            let response = Call::new("GET", "/photos", ALICE).send(world.address).await;
+            if response.status == requested {
+                return response;
             }
-            assert!(begun.elapsed() < PATIENCE, "{}", answer.status);
+            assert!(started.elapsed() < TIMEOUT, "{}", response.status);
             sleep(Duration::from_millis(20)).await;
         }
     };
-    let refused = until(StatusCode::SERVICE_UNAVAILABLE).await;
-    assert!(refused.text().contains("audit log"), "{}", refused.text());
+    let rejected = until(StatusCode::SERVICE_UNAVAILABLE).await;
+    assert!(rejected.text().contains("audit log"), "{}", rejected.text());
     let ready = async || send(world.address, unsigned("/-/ready")).await.status;
     assert_eq!(ready().await, StatusCode::SERVICE_UNAVAILABLE);
     std::fs::create_dir(&logs).unwrap();
@@ -133,28 +136,30 @@ async fn nothing_is_served_while_it_could_not_be_logged_where_that_is_wished() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_over_rdma_are_logged_too() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("audit.log");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("audit.log");
     let audit = log(&path, OnFailure::Drop);
     let model = native_front::model().await;
-    let theirs = BucketName::new("theirs").unwrap();
-    let theirs = ClusterCommand::CreateBucket { name: theirs, owner: BOB.0.into(), created_ms: 1 };
-    model.cluster(theirs).await.unwrap();
-    let door = Door::open(model, |config| config.audit = audit.clone()).await;
-    let client = door.client(Provider::Shm, native_front::ALICE).await;
+    let foreign_bucket = BucketName::new("theirs").unwrap();
+    let foreign_bucket =
+        ClusterCommand::CreateBucket { name: foreign_bucket, owner: BOB.0.into(), created_ms: 1 };
+    model.cluster(foreign_bucket).await.unwrap();
+    let listener = RdmaFront::open(model, |config| config.audit = audit.clone()).await;
+    let client = listener.client(Provider::Shm, native_front::ALICE).await;
     native_front::store(&client, "a b", b"hello").await.unwrap();
     client.delete_object("theirs", "k", &Precondition::None).await.unwrap_err();
     drop(client);
-    door.stop().await;
+    listener.stop().await;
     audit.close().await;
     let text = std::fs::read_to_string(&path).unwrap();
-    let shown = |line| ["transport", "access_key", "method", "path", "status"].map(|name| member(line, name));
-    let lines: Vec<_> = text.lines().map(shown).collect();
+    let column =
+        |line| ["transport", "access_key", "method", "path", "status"].map(|name| json_field(line, name));
+    let lines: Vec<_> = text.lines().map(column).collect();
     let expected =
         [["rdma", "ALICE", "PUT", "/photos/a%20b", "200"], ["rdma", "ALICE", "DELETE", "/theirs/k", "null"]];
     assert_eq!(lines, expected, "{text}");
     let decided =
-        |line| ["principal", "action", "resource", "decision", "reason"].map(|name| member(line, name));
+        |line| ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name));
     let lines: Vec<_> = text.lines().map(decided).collect();
     let alice = "arn:aws:iam::000000000000:user/ALICE";
     let owner = "the bucket's owner may do everything in it";
@@ -166,70 +171,70 @@ async fn requests_over_rdma_are_logged_too() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_served_over_rdma_either_while_it_could_not_be_logged() {
-    let folder = tempfile::tempdir().unwrap();
-    let logs = folder.path().join("logs");
+async fn rdma_is_rejected_while_required_audit_log_fails() {
+    let dir = tempfile::tempdir().unwrap();
+    let logs = dir.path().join("logs");
     std::fs::create_dir(&logs).unwrap();
     let audit = log(&logs.join("audit.log"), OnFailure::Refuse);
-    let door = Door::open(native_front::model().await, |config| config.audit = audit.clone()).await;
-    let mut raw = Raw::enter(&door.shm, native_front::ALICE).await.unwrap();
+    let listener = RdmaFront::open(native_front::model().await, |config| config.audit = audit.clone()).await;
+    let mut raw = RawClient::log_in(&listener.shm, native_front::ALICE).await.unwrap();
     let mut id = 0;
-    let mut asked = async || {
+    let mut req = async || {
         id += 1;
         let operation = Operation::Delete { precondition: Precondition::None };
         let request =
             native::Request { bucket: "photos".into(), key: "k".into(), expected_owner: None, operation };
-        raw.ask(id, request).await;
+        raw.send_request(id, request).await;
         match raw.receive().await {
             Some(ToClient::Reply { result, .. }) => result,
             other => panic!("{other:?}"),
         }
     };
-    asked().await.unwrap();
+    req().await.unwrap();
     std::fs::remove_dir_all(&logs).unwrap();
-    let begun = Instant::now();
-    let refusal = loop {
-        match asked().await {
-            Err(refusal) => break refusal,
-            Ok(_) => assert!(begun.elapsed() < PATIENCE),
+    let started = Instant::now();
+    let error = loop {
+        match req().await {
+            Err(error) => break error,
+            Ok(_) => assert!(started.elapsed() < TIMEOUT),
         }
         sleep(Duration::from_millis(20)).await;
     };
-    assert_eq!((&*refusal.code, refusal.retry), ("ServiceUnavailable", Retry::Later), "{refusal}");
-    assert!(refusal.message.contains("audit log"), "{refusal}");
+    assert_eq!((&*error.code, error.retry), ("ServiceUnavailable", Retry::Later), "{error}");
+    assert!(error.message.contains("audit log"), "{error}");
     std::fs::create_dir(&logs).unwrap();
-    while asked().await.is_err() {
-        assert!(begun.elapsed() < PATIENCE);
+    while req().await.is_err() {
+        assert!(started.elapsed() < TIMEOUT);
         sleep(Duration::from_millis(20)).await;
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
-fn logging(target: &str, more: &str) -> Call {
+fn logging(target: &str, extra_xml: &str) -> Call {
     let text = format!(
-        "<BucketLoggingStatus><LoggingEnabled><TargetBucket>{target}</TargetBucket><TargetPrefix>p/</TargetPrefix>{more}</LoggingEnabled>\
+        "<BucketLoggingStatus><LoggingEnabled><TargetBucket>{target}</TargetBucket><TargetPrefix>p/</TargetPrefix>{extra_xml}</LoggingEnabled>\
          </BucketLoggingStatus>"
     );
     put("/photos?logging", &text)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bucket_s_log_is_stored_where_its_owner_wants_it() {
+async fn bucket_log_is_delivered_to_configured_target() {
     let model = model();
-    let world = World::over(model.clone(), HttpConfig::default()).await;
+    let world = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
     for bucket in ["/photos", "/logs"] {
         ok(put(bucket, ""), world.address).await;
     }
     ok(Call::new("PUT", "/theirs", BOB).header("content-length", "0"), world.address).await;
-    for (target, why) in [("theirs", "must be the same"), ("nowhere", "does not exist")] {
-        let refused = logging(target, "").send(world.address).await;
-        assert_eq!(refused.code(), "InvalidTargetBucketForLogging");
-        assert!(refused.text().contains(why), "{}", refused.text());
+    for (target, reason) in [("theirs", "must be the same"), ("nowhere", "does not exist")] {
+        let rejected = logging(target, "").send(world.address).await;
+        assert_eq!(rejected.code(), "InvalidTargetBucketForLogging");
+        assert!(rejected.text().contains(reason), "{}", rejected.text());
     }
     let keys = "<TargetObjectKeyFormat><PartitionedPrefix><PartitionDateSource>EventTime</PartitionDateSource></PartitionedPrefix></TargetObjectKeyFormat>";
     ok(logging("logs", keys), world.address).await;
-    let kept = ok(Call::new("GET", "/photos?logging", ALICE), world.address).await.text();
-    assert!(kept.contains("<TargetBucket>logs</TargetBucket>") && kept.contains(keys), "{kept}");
+    let stored = ok(Call::new("GET", "/photos?logging", ALICE), world.address).await.text();
+    assert!(stored.contains("<TargetBucket>logs</TargetBucket>") && stored.contains(keys), "{stored}");
     ok(put("/photos/a%20b", "hello"), world.address).await;
     ok(
         Call::new("GET", "/photos/a%20b", ALICE)
@@ -242,7 +247,7 @@ async fn a_bucket_s_log_is_stored_where_its_owner_wants_it() {
     ok(Call::new("GET", "/logs", ALICE), world.address).await;
     world.stop().await;
 
-    let world = World::over(model, HttpConfig::default()).await;
+    let world = ModelServer::with_model(model, HttpConfig::default()).await;
     let listed = ok(Call::new("GET", "/logs", ALICE), world.address).await.text();
     let key =
         listed.split_once("<Key>").and_then(|(_, rest)| rest.split_once("</Key>")).unwrap().0.to_owned();

@@ -2,7 +2,7 @@
 
 use crate::support::client::Call;
 use crate::support::model::Model;
-use crate::support::{ALICE, BOB, World};
+use crate::support::{ALICE, BOB, ModelServer};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use md5::{Digest as _, Md5};
@@ -11,18 +11,20 @@ use std::time::{Duration, Instant};
 use tenfour_ops::audit::AuditLog;
 use tenfour_s3::HttpConfig;
 
-struct Audited {
-    world: World,
+struct AuditedServer {
+    world: ModelServer,
     audit: AuditLog,
 }
 
-impl Audited {
+impl AuditedServer {
     async fn start() -> Self {
         let model = Model::default();
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
-        let audit = AuditLog::default().remembering();
-        let world = World::over(model, HttpConfig { audit: audit.clone(), ..HttpConfig::default() }).await;
+        let audit = AuditLog::default().with_recent();
+        let world =
+            ModelServer::with_model(model, HttpConfig { audit: audit.clone(), ..HttpConfig::default() })
+                .await;
         let audited = Self { world, audit };
         audited.lines(with_body("PUT", "/photos", ""), 1).await;
         audited
@@ -64,7 +66,7 @@ fn summary(lines: &[Value]) -> Vec<String> {
 
 #[tokio::test]
 async fn additional_permissions_do_not_replace_the_action() {
-    let audited = Audited::start().await;
+    let audited = AuditedServer::start().await;
     let tagged = with_body("PUT", "/photos/a", "x").header("x-amz-tagging", "a=b");
     assert_eq!(summary(&audited.lines(tagged, 1).await), ["s3:PutObject photos/a allow"]);
     let missing = Call::new("GET", "/photos/missing", ALICE);
@@ -77,7 +79,7 @@ async fn additional_permissions_do_not_replace_the_action() {
 
 #[tokio::test]
 async fn bucket_with_settings_is_logged_as_created() {
-    let audited = Audited::start().await;
+    let audited = AuditedServer::start().await;
     let owned = with_body("PUT", "/owned", "").header("x-amz-object-ownership", "ObjectWriter");
     assert_eq!(summary(&audited.lines(owned, 1).await), ["s3:CreateBucket owned allow"]);
     let body = "<CreateBucketConfiguration><Tags><Tag><Key>a</Key><Value>b</Value></Tag></Tags>\
@@ -89,7 +91,7 @@ async fn bucket_with_settings_is_logged_as_created() {
 
 #[tokio::test]
 async fn copy_logs_its_source() {
-    let audited = Audited::start().await;
+    let audited = AuditedServer::start().await;
     audited.lines(with_body("PUT", "/photos/a", "x"), 1).await;
     audited.lines(Call::new("PUT", "/bobs", BOB).header("content-length", "0"), 1).await;
     let copy = |source| Call::new("PUT", "/photos/b", ALICE).header("x-amz-copy-source", source);
@@ -104,7 +106,7 @@ async fn copy_logs_its_source() {
 
 #[tokio::test]
 async fn multi_object_delete_logs_each_key_with_its_outcome() {
-    let audited = Audited::start().await;
+    let audited = AuditedServer::start().await;
     let deny = json!({ "Effect": "Deny", "Principal": "*", "Action": "s3:DeleteObject", "Resource": "arn:aws:s3:::photos/kept" });
     let policy = json!({ "Version": "2012-10-17", "Statement": [deny] }).to_string();
     assert_eq!(audited.lines(with_body("PUT", "/photos?policy", &policy), 1).await[0]["error"], Value::Null);

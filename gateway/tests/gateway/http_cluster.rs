@@ -1,6 +1,6 @@
 //! The HTTP front over a real gateway, real nodes and real metadata replicas, all in this process.
 
-use crate::support::client::{Answer, Call};
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::open_http;
 use crate::support::front::serve;
 use crate::support::harness::{Cluster, assert_same, pattern, put, round_trip};
@@ -14,19 +14,19 @@ use tokio::sync::oneshot;
 
 const ROOT: (&str, &str) = ("root", "secret");
 
-async fn ok(call: Call, address: SocketAddr) -> Answer {
-    let answer = call.send(address).await;
-    assert!(answer.status.is_success(), "{} {}", answer.status, answer.text());
-    answer
+async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+    let response = call.send(address).await;
+    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    response
 }
 
 /// Runs the Python clients too, when `S3_CLIENTS` is set: they take longer than a test should.
 async fn python(address: SocketAddr) {
-    let Ok(only) = std::env::var("S3_CLIENTS") else { return };
+    let Ok(filter) = std::env::var("S3_CLIENTS") else { return };
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py");
     let endpoint = format!("http://{address}");
     let status = tokio::process::Command::new("python3")
-        .args([script, &endpoint, ROOT.0, ROOT.1, "--only", &only])
+        .args([script, &endpoint, ROOT.0, ROOT.1, "--only", &filter])
         .status()
         .await
         .unwrap();
@@ -61,8 +61,8 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
-    let got = ok(Call::new("GET", "/photos/large", ROOT), address).await;
-    assert!(got.body.unwrap() == body, "the same bytes");
+    let fetched = ok(Call::new("GET", "/photos/large", ROOT), address).await;
+    assert!(fetched.body.unwrap() == body, "the same bytes");
     let part = Call::new("GET", "/photos/large", ROOT).header("range", "bytes=10485750-10485770");
     let part = ok(part, address).await;
     assert_eq!(part.status, StatusCode::PARTIAL_CONTENT);
@@ -73,20 +73,20 @@ async fn objects_survive_the_loss_of_four_nodes_over_http() {
     for key in ["/photos/large", "/photos/empty", "/photos/small", "/photos/copy", "/photos"] {
         ok(Call::new("DELETE", key, ROOT), address).await;
     }
-    let gone = Call::new("GET", "/photos/large", ROOT).send(address).await;
-    assert_eq!((gone.status, gone.code().as_str()), (StatusCode::NOT_FOUND, "NoSuchBucket"));
+    let unavailable = Call::new("GET", "/photos/large", ROOT).send(address).await;
+    assert_eq!((unavailable.status, unavailable.code().as_str()), (StatusCode::NOT_FOUND, "NoSuchBucket"));
     let _ = stop.send(());
     running.await.unwrap();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn clients_that_pause_leave_memory_for_others_and_get_everything() {
+async fn paused_downloads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // Room for two full stripes, beside the spares.
     config.pool_bytes = 36 << 20;
-    config.memory_wait = Duration::from_secs(60);
+    config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
     let (address, serving) = serve(&gateway).await;
     // More than the kernel takes.
@@ -97,26 +97,26 @@ async fn clients_that_pause_leave_memory_for_others_and_get_everything() {
         let call = Call::new("GET", "/bucket/object", ROOT).unsigned("connection", "close");
         let mut client = TcpStream::connect(address).await.unwrap();
         client.write_all(call.head(address).as_bytes()).await.unwrap();
-        let mut answer = vec![0; 12];
-        client.read_exact(&mut answer).await.unwrap();
-        assert_eq!(answer, b"HTTP/1.1 200");
-        pausing.push((client, answer));
+        let mut response = vec![0; 12];
+        client.read_exact(&mut response).await.unwrap();
+        assert_eq!(response, b"HTTP/1.1 200");
+        pausing.push((client, response));
     }
     round_trip(&gateway, "other", 2, 12 << 20).await;
-    for (mut client, mut answer) in pausing {
-        client.read_to_end(&mut answer).await.unwrap();
-        assert!(answer.ends_with(&body));
+    for (mut client, mut response) in pausing {
+        client.read_to_end(&mut response).await.unwrap();
+        assert!(response.ends_with(&body));
     }
     serving.abort();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uploads_that_fall_silent_leave_memory_for_others_and_finish() {
+async fn stalled_uploads_release_memory_and_complete() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     // Room for two full stripes, beside the spares. A client may be silent for far longer than others wait here.
     config.pool_bytes = 36 << 20;
-    config.memory_wait = Duration::from_secs(6);
+    config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
     let (address, serving) = serve(&gateway).await;
     let body = pattern(1, 11 << 20);
@@ -135,9 +135,9 @@ async fn uploads_that_fall_silent_leave_memory_for_others_and_finish() {
         round_trip(&gateway, "other", 2, 12 << 20).await;
         for (key, mut client) in silent {
             client.write_all(&body[sent..]).await.unwrap();
-            let mut answer = Vec::new();
-            client.read_to_end(&mut answer).await.unwrap();
-            assert!(answer.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&answer));
+            let mut response = Vec::new();
+            client.read_to_end(&mut response).await.unwrap();
+            assert!(response.starts_with(b"HTTP/1.1 200"), "{}", String::from_utf8_lossy(&response));
             assert_same(&gateway, key, &body).await;
         }
     }

@@ -23,7 +23,7 @@ async fn run(script: &str, filters: &[&str]) {
     let cluster = Cluster::start(14, 1).await;
     cluster.command(ClusterCommand::SetTime { now_ms: now_ms() }).await;
     let config = GatewayConfig {
-        keys: KeysConfig { masters: MasterKeys::one(&DataKey::random()), ..KeysConfig::default() },
+        keys: KeysConfig { masters: MasterKeys::single(&DataKey::random()), ..KeysConfig::default() },
         encryption: EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() },
         ..cluster.gateway_config()
     };
@@ -33,8 +33,8 @@ async fn run(script: &str, filters: &[&str]) {
     let server = open_http(gateway.clone(), config).await.unwrap();
     let endpoint = format!("http://{}", server.local_addr());
     let serving = tokio::spawn(server.run(std::future::pending()));
-    for only in filters {
-        scripts::run(script, &[&endpoint, "root", "secret", "--region", REGION, "--only", only]).await;
+    for filter in filters {
+        scripts::run(script, &[&endpoint, "root", "secret", "--region", REGION, "--only", filter]).await;
     }
     serving.abort();
     gateway.shutdown().await;

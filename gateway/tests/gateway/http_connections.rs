@@ -2,7 +2,7 @@
 
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
-use crate::support::{ALICE, World};
+use crate::support::{ALICE, ModelServer};
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::Request;
@@ -15,10 +15,10 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// A server for so many connections, and an upload that keeps one of them busy until it is finished, and may go on so many times before.
-async fn with_upload(connections_max: usize, steps: usize) -> (World, TcpStream) {
+async fn with_upload(connections_max: usize, steps: usize) -> (ModelServer, TcpStream) {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = World::over(model, HttpConfig { connections_max, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(model, HttpConfig { connections_max, ..HttpConfig::default() }).await;
     Call::new("PUT", "/photos", ALICE).send(world.address).await;
     let call = Call::new("PUT", "/photos/slow", ALICE).header("content-length", &(10 + steps).to_string());
     let mut upload = TcpStream::connect(world.address).await.unwrap();
@@ -28,18 +28,18 @@ async fn with_upload(connections_max: usize, steps: usize) -> (World, TcpStream)
 
 async fn finish(upload: &mut TcpStream) {
     upload.write_all(b"world").await.unwrap();
-    is_served(upload).await;
+    assert_served(upload).await;
 }
 
-async fn is_served(connection: &mut TcpStream) {
-    let mut answer = [0; 15];
-    timeout(Duration::from_secs(20), connection.read_exact(&mut answer)).await.expect("served").unwrap();
-    assert_eq!(&answer, b"HTTP/1.1 200 OK");
+async fn assert_served(connection: &mut TcpStream) {
+    let mut response = [0; 15];
+    timeout(Duration::from_secs(20), connection.read_exact(&mut response)).await.expect("served").unwrap();
+    assert_eq!(&response, b"HTTP/1.1 200 OK");
 }
 
 #[tokio::test]
-async fn a_taken_port_is_told_clearly() {
-    let world = World::start().await;
+async fn port_in_use_gives_clear_error() {
+    let world = ModelServer::start().await;
     let config = HttpConfig { listen: world.address, ..HttpConfig::default() };
     let error = Server::bind(Arc::new(Model::default()), config, &AdminConfig::default())
         .await
@@ -51,7 +51,7 @@ async fn a_taken_port_is_told_clearly() {
 }
 
 #[tokio::test]
-async fn a_stop_lets_a_running_request_finish_closes_idle_connections_and_refuses_new_ones_last() {
+async fn shutdown_drains_requests_before_closing_the_port() {
     let (world, mut upload) = with_upload(CONNECTIONS_DEFAULT, 0).await;
     let (model, address) = (world.model.clone(), world.address);
     let mut idle = TcpStream::connect(address).await.unwrap();
@@ -60,18 +60,21 @@ async fn a_stop_lets_a_running_request_finish_closes_idle_connections_and_refuse
     tokio::time::sleep(Duration::from_millis(100)).await;
     assert_eq!(idle.read(&mut [0; 15]).await.unwrap_or(0), 0);
     let health = Request::get(HEALTH_PATH).header("host", "x").body(Full::new(Bytes::new())).unwrap();
-    let answer = send(address, health).await;
-    assert_eq!((answer.text().as_str(), &answer.headers["connection"]), ("ok\n", &"close".parse().unwrap()));
+    let response = send(address, health).await;
+    assert_eq!(
+        (response.text().as_str(), &response.headers["connection"]),
+        ("ok\n", &"close".parse().unwrap())
+    );
     finish(&mut upload).await;
-    let begun = Instant::now();
+    let started = Instant::now();
     stopping.await.unwrap();
-    assert!(begun.elapsed() < Duration::from_secs(10));
+    assert!(started.elapsed() < Duration::from_secs(10));
     assert_eq!(model.counts(), (1, 0));
     assert!(TcpStream::connect(address).await.is_err(), "nobody new is let in");
 }
 
 #[tokio::test]
-async fn idle_connections_make_room_for_those_who_come() {
+async fn idle_connections_are_evicted_for_new_clients() {
     let (world, mut upload) = with_upload(3, 8).await;
     let mut idle = Vec::new();
     for _ in 0..8 {
@@ -79,7 +82,7 @@ async fn idle_connections_make_room_for_those_who_come() {
         let mut connection = TcpStream::connect(world.address).await.unwrap();
         let health = format!("GET {HEALTH_PATH} HTTP/1.1\r\nhost: x\r\n\r\n");
         connection.write_all(health.as_bytes()).await.unwrap();
-        is_served(&mut connection).await;
+        assert_served(&mut connection).await;
         idle.push(connection);
     }
     // The first one was told to go; who has a request was not.
@@ -90,23 +93,23 @@ async fn idle_connections_make_room_for_those_who_come() {
 }
 
 #[tokio::test]
-async fn those_who_come_at_once_are_all_answered_when_others_are_busy() {
+async fn burst_of_clients_is_served_while_others_are_busy() {
     let (world, upload) = with_upload(2, 0).await;
     let health = || Request::get(HEALTH_PATH).header("host", "x").body(Full::new(Bytes::new())).unwrap();
     let all = futures::future::join_all((0..50).map(|_| send(world.address, health())));
-    for answer in timeout(Duration::from_secs(60), all).await.expect("served") {
-        assert_eq!(answer.text(), "ok\n");
+    for response in timeout(Duration::from_secs(60), all).await.expect("served") {
+        assert_eq!(response.text(), "ok\n");
     }
     drop(upload);
     world.stop().await;
 }
 
 #[tokio::test]
-async fn who_waits_for_a_busy_connection_is_a_shortage_for_those_who_pause() {
+async fn waiting_connection_signals_shortage() {
     let (world, upload) = with_upload(1, 0).await;
     let waiting = TcpStream::connect(world.address).await.unwrap();
     let felt = async {
-        while !world.shortage.is_felt() {
+        while !world.shortage.is_active() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
@@ -116,9 +119,9 @@ async fn who_waits_for_a_busy_connection_is_a_shortage_for_those_who_pause() {
 }
 
 #[tokio::test]
-async fn silent_forms_close_the_port_to_nobody() {
+async fn stalled_forms_do_not_block_other_clients() {
     let config = HttpConfig { connections_max: 8, ..HttpConfig::default() };
-    let world = World::over(Model::default(), config).await;
+    let world = ModelServer::with_model(Model::default(), config).await;
     let head = "POST /abc HTTP/1.1\r\nhost: x\r\ncontent-type: multipart/form-data; boundary=x\r\n\
                 content-length: 900\r\n\r\n";
     let mut silent: Vec<TcpStream> = Vec::new();
@@ -126,9 +129,9 @@ async fn silent_forms_close_the_port_to_nobody() {
         let mut connection = TcpStream::connect(world.address).await.unwrap();
         connection.write_all(head.as_bytes()).await.unwrap();
         if let Some(before) = silent.last_mut() {
-            let mut answer = [0; 12];
-            before.read_exact(&mut answer).await.unwrap();
-            assert_eq!(&answer, b"HTTP/1.1 503", "it has to make way");
+            let mut response = [0; 12];
+            before.read_exact(&mut response).await.unwrap();
+            assert_eq!(&response, b"HTTP/1.1 503", "it has to make way");
         }
         silent.push(connection);
     }

@@ -1,8 +1,8 @@
 //! The console's own listener: what its pages may do, what stored files may not, and how people sign in.
 
-use crate::support::client::{Answer, Call, send};
+use crate::support::client::{Call, TestResponse, send};
 use crate::support::model::Model;
-use crate::support::{ALICE, World};
+use crate::support::{ALICE, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -28,33 +28,33 @@ const ROOT: (&str, &str) = ("ROOT", "root-secret-key");
 const PAGES_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; media-src 'self' blob:; \
                             connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
 
-async fn console(sign_in: Vec<SignInConfig>) -> World {
+async fn console(sign_in: Vec<SignInConfig>) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(ROOT.0, ROOT.1, true);
     let console = Some(ConsoleConfig { s3_port: 9000, sign_in });
-    let audit = AuditLog::default().remembering();
+    let audit = AuditLog::default().with_recent();
     let admin = AdminConfig { console, ..AdminConfig::default() };
-    World::with_admin(model, HttpConfig { audit, ..HttpConfig::default() }, &admin).await
+    ModelServer::with_admin(model, HttpConfig { audit, ..HttpConfig::default() }, &admin).await
 }
 
 /// What a browser gets there.
-async fn browse(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> Answer {
+async fn browse(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> TestResponse {
     let request = Request::get(path).header("host", address.to_string()).header("accept", "text/html,*/*");
     let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
     send(address, request.body(Full::default()).unwrap()).await
 }
 
-fn header<'a>(answer: &'a Answer, name: &str) -> &'a str {
-    answer.headers.get(name).map_or("", |value| value.to_str().unwrap())
+fn header<'a>(response: &'a TestResponse, name: &str) -> &'a str {
+    response.headers.get(name).map_or("", |value| value.to_str().unwrap())
 }
 
 #[tokio::test]
-async fn the_pages_are_served_with_a_policy_that_lets_nothing_else_in() {
+async fn pages_have_strict_content_security_policy() {
     let world = console(Vec::new()).await;
     for start in ["/", "/-/console"] {
-        let answer = browse(world.address, start, &[]).await;
-        assert_eq!((answer.status, header(&answer, "location")), (StatusCode::SEE_OTHER, "/-/console/"));
+        let response = browse(world.address, start, &[]).await;
+        assert_eq!((response.status, header(&response, "location")), (StatusCode::SEE_OTHER, "/-/console/"));
     }
     let page = browse(world.address, "/-/console/", &[]).await;
     assert_eq!((page.status, header(&page, "content-type")), (StatusCode::OK, "text/html; charset=utf-8"));
@@ -68,28 +68,28 @@ async fn the_pages_are_served_with_a_policy_that_lets_nothing_else_in() {
         browse(world.address, "/-/console/console.js", &[("if-none-match", header(&script, "etag"))]).await;
     assert_eq!(known.status, StatusCode::NOT_MODIFIED);
     assert_eq!(browse(world.address, "/-/console/gone", &[]).await.status, StatusCode::NOT_FOUND);
-    let facts: Value =
+    let bootstrap_json: Value =
         serde_json::from_str(&browse(world.address, "/-/console/sign-in", &[]).await.text()).unwrap();
     assert_eq!(
-        facts,
+        bootstrap_json,
         json!({ "region": "us-east-1", "s3": { "port": 9000, "tls": false }, "providers": [] })
     );
     world.stop().await;
 
     // Where S3 alone is served, there are no pages.
-    let plain = World::start().await;
+    let plain = ModelServer::start().await;
     assert!(!browse(plain.address, "/-/console/", &[]).await.status.is_success());
     assert!(!browse(plain.address, "/", &[]).await.status.is_redirection());
     plain.stop().await;
 }
 
 #[tokio::test]
-async fn stored_html_can_do_nothing_with_a_session() {
+async fn stored_html_is_sandboxed() {
     let world = console(Vec::new()).await;
     let ok = async |call: Call| {
-        let answer = call.send(world.address).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text());
-        answer
+        let response = call.send(world.address).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text());
+        response
     };
     ok(Call::new("PUT", "/photos", ALICE)).await;
     let html = "<script>fetch('/-/admin/v1/cluster')</script>";
@@ -98,12 +98,12 @@ async fn stored_html_can_do_nothing_with_a_session() {
     let read = ok(Call::new("GET", "/photos/a.html", ALICE)).await;
     assert_eq!((header(&read, "content-type"), read.text().as_str()), ("text/html", html));
     // Also what is refused, and what the API says: all of it may repeat what somebody stored.
-    let refused = browse(world.address, "/photos/a.html", &[]).await;
-    assert_eq!(refused.status, StatusCode::FORBIDDEN);
-    let told = Call::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
-    for answer in [&read, &refused, &ok(told).await, &ok(Call::new("GET", "/", ALICE)).await] {
-        assert_eq!(header(answer, "content-security-policy"), "sandbox allow-downloads");
-        assert_eq!(header(answer, "x-content-type-options"), "nosniff");
+    let rejected = browse(world.address, "/photos/a.html", &[]).await;
+    assert_eq!(rejected.status, StatusCode::FORBIDDEN);
+    let whoami = Call::new("GET", "/-/admin/v1/whoami", ALICE).service("tenfour");
+    for response in [&read, &rejected, &ok(whoami).await, &ok(Call::new("GET", "/", ALICE)).await] {
+        assert_eq!(header(response, "content-security-policy"), "sandbox allow-downloads");
+        assert_eq!(header(response, "x-content-type-options"), "nosniff");
     }
     // Nor is it given to a page that would run it, whoever signed the link.
     let script = Call::new("GET", "/photos/a.html", ALICE).header("sec-fetch-dest", "script");
@@ -115,30 +115,30 @@ async fn stored_html_can_do_nothing_with_a_session() {
 }
 
 #[tokio::test]
-async fn the_last_requests_are_shown_to_who_may_see_them() {
+async fn recent_requests_require_permission() {
     let world = console(Vec::new()).await;
     assert_eq!(Call::new("PUT", "/photos", ALICE).send(world.address).await.status, StatusCode::OK);
     let recent = async |user, path| {
-        let answer = Call::new("GET", path, user).service("tenfour").send(world.address).await;
-        (answer.status, serde_json::from_str::<Value>(&answer.text()).unwrap())
+        let response = Call::new("GET", path, user).service("tenfour").send(world.address).await;
+        (response.status, serde_json::from_str::<Value>(&response.text()).unwrap())
     };
     assert_eq!(recent(ALICE, "/-/admin/v1/audit").await.0, StatusCode::FORBIDDEN);
-    let (status, told) = recent(ROOT, "/-/admin/v1/audit?limit=2").await;
-    assert_eq!(status, StatusCode::OK, "{told}");
-    let [refused, created] = &told["requests"].as_array().unwrap()[..] else {
-        panic!("two requests: {told}")
+    let (status, whoami) = recent(ROOT, "/-/admin/v1/audit?limit=2").await;
+    assert_eq!(status, StatusCode::OK, "{whoami}");
+    let [rejected, created] = &whoami["requests"].as_array().unwrap()[..] else {
+        panic!("two requests: {whoami}")
     };
     assert_eq!(
         (&created["method"], &created["path"], &created["status"]),
         (&json!("PUT"), &json!("/photos"), &json!(200))
     );
-    assert_eq!((&refused["action"], &refused["decision"]), (&json!("tenfour:GetAuditLog"), &json!("deny")));
+    assert_eq!((&rejected["action"], &rejected["decision"]), (&json!("tenfour:GetAuditLog"), &json!("deny")));
     world.stop().await;
 }
 
 /// An identity provider that remembers what it was asked, and believes everybody.
 #[derive(Default)]
-struct Provider {
+struct MockProvider {
     url: String,
     nonce: Mutex<String>,
     exchanged: Mutex<Vec<(String, HashMap<String, String>)>>,
@@ -148,7 +148,7 @@ fn pairs(text: &str) -> HashMap<String, String> {
     form_urlencoded::parse(text.as_bytes()).into_owned().collect()
 }
 
-impl Provider {
+impl MockProvider {
     async fn start() -> Arc<Self> {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
@@ -157,7 +157,7 @@ impl Provider {
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let known = known.clone();
-                let answering = service_fn(move |request| answer(known.clone(), request));
+                let answering = service_fn(move |request| respond(known.clone(), request));
                 let connection = hyper::server::conn::http1::Builder::new();
                 tokio::spawn(connection.serve_connection(TokioIo::new(stream), answering));
             }
@@ -166,12 +166,12 @@ impl Provider {
     }
 }
 
-async fn answer(
-    provider: Arc<Provider>,
+async fn respond(
+    provider: Arc<MockProvider>,
     request: Request<Incoming>,
 ) -> Result<Response<Full<Bytes>>, Infallible> {
     let url = &provider.url;
-    let told = if request.method() == Method::POST {
+    let whoami = if request.method() == Method::POST {
         let proof = request.headers()["authorization"].to_str().unwrap().to_owned();
         let form = request.into_body().collect().await.unwrap().to_bytes();
         provider.exchanged.lock().unwrap().push((proof, pairs(std::str::from_utf8(&form).unwrap())));
@@ -184,12 +184,12 @@ async fn answer(
             "token_endpoint": format!("{url}/token"),
         })
     };
-    Ok(Response::new(Full::new(told.to_string().into())))
+    Ok(Response::new(Full::new(whoami.to_string().into())))
 }
 
 #[tokio::test]
-async fn people_sign_in_with_an_identity_provider() {
-    let provider = Provider::start().await;
+async fn sign_in_works_with_identity_provider() {
+    let provider = MockProvider::start().await;
     let world = console(vec![SignInConfig {
         name: "Our company".to_owned(),
         url: provider.url.clone(),
@@ -198,55 +198,57 @@ async fn people_sign_in_with_an_identity_provider() {
     }])
     .await;
     let address = world.address;
-    let begun = browse(address, "/-/console/sign-in/begin?provider=Our%20company", &[]).await;
-    let to = header(&begun, "location");
+    let started = browse(address, "/-/console/sign-in/begin?provider=Our%20company", &[]).await;
+    let to = header(&started, "location");
     assert!(
-        begun.status == StatusCode::SEE_OTHER
+        started.status == StatusCode::SEE_OTHER
             && to.starts_with(&format!("{}/authorize?tenant=a&", provider.url)),
         "{to}"
     );
-    let asked = pairs(to.split_once('?').unwrap().1);
-    assert_eq!((asked["response_type"].as_str(), asked["client_id"].as_str()), ("code", "tenfour"));
-    assert_eq!(asked["redirect_uri"], format!("http://{address}/-/console/sign-in/done"));
-    let cookie = header(&begun, "set-cookie");
+    let params = pairs(to.split_once('?').unwrap().1);
+    assert_eq!((params["response_type"].as_str(), params["client_id"].as_str()), ("code", "tenfour"));
+    assert_eq!(params["redirect_uri"], format!("http://{address}/-/console/sign-in/done"));
+    let cookie = header(&started, "set-cookie");
     assert!(cookie.contains("HttpOnly") && cookie.contains("SameSite=Lax"), "{cookie}");
     let cookie = cookie.split(';').next().unwrap();
-    provider.nonce.lock().unwrap().clone_from(&asked["nonce"]);
+    provider.nonce.lock().unwrap().clone_from(&params["nonce"]);
 
     // Who comes back without having begun, or from another attempt, gets nothing, and the provider is not asked.
-    let back = format!("/-/console/sign-in/done?code=c0de&state={}", asked["state"]);
-    let (foreign, known) = (format!("{back}&iss=https%3A%2F%2Fid.example"), [("cookie", cookie)]);
+    let callback = format!("/-/console/sign-in/done?code=c0de&state={}", params["state"]);
+    let (foreign, known) = (format!("{callback}&iss=https%3A%2F%2Fid.example"), [("cookie", cookie)]);
     for (path, headers) in [
-        (back.as_str(), &[][..]),
+        (callback.as_str(), &[][..]),
         ("/-/console/sign-in/done?code=c0de&state=x", &known[..]),
         ("/-/console/sign-in/done?error=x&error_description=y", &known[..]),
         (foreign.as_str(), &known[..]),
     ] {
-        let refused = browse(address, path, headers).await;
-        let told = header(&refused, "location");
-        assert!(told.starts_with("/-/console/#error=") && !told.ends_with('y'), "{path}: {told}");
+        let rejected = browse(address, path, headers).await;
+        let whoami = header(&rejected, "location");
+        assert!(whoami.starts_with("/-/console/#error=") && !whoami.ends_with('y'), "{path}: {whoami}");
     }
     assert!(provider.exchanged.lock().unwrap().is_empty());
 
-    let done = browse(address, &back, &[("cookie", cookie)]).await;
+    let done = browse(address, &callback, &[("cookie", cookie)]).await;
     let fragment = header(&done, "location").strip_prefix("/-/console/#").unwrap_or_default();
-    let told = pairs(fragment);
-    assert_eq!(told.get("provider").map(String::as_str), Some("Our company"), "{fragment}");
-    assert!(told["id_token"].ends_with(".c2lnbmF0dXJl") && header(&done, "set-cookie").contains("Max-Age=0"));
+    let whoami = pairs(fragment);
+    assert_eq!(whoami.get("provider").map(String::as_str), Some("Our company"), "{fragment}");
+    assert!(
+        whoami["id_token"].ends_with(".c2lnbmF0dXJl") && header(&done, "set-cookie").contains("Max-Age=0")
+    );
     let exchanged = provider.exchanged.lock().unwrap().clone();
     let [(proof, form)] = &exchanged[..] else { panic!("one exchange: {exchanged:?}") };
     // RFC 6749 has both parts encoded before they are joined.
     assert_eq!(proof, "Basic dGVuZm91cjpzM2NyZXQlMkYx");
     assert_eq!(
         URL_SAFE_NO_PAD.encode(digest(&SHA256, form["code_verifier"].as_bytes())),
-        asked["code_challenge"]
+        params["code_challenge"]
     );
     assert_eq!(form["code"], "c0de");
     assert!(!form.contains_key("client_id"), "Basic authentication already names the client");
 
     let another = "other".to_owned();
     provider.nonce.lock().unwrap().clone_from(&another);
-    let replayed = browse(address, &back, &[("cookie", cookie)]).await;
+    let replayed = browse(address, &callback, &[("cookie", cookie)]).await;
     assert!(header(&replayed, "location").contains("another%20attempt"), "{}", header(&replayed, "location"));
     world.stop().await;
 }

@@ -3,7 +3,7 @@
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
 use crate::support::scripts;
-use crate::support::{ALICE, World};
+use crate::support::{ALICE, ModelServer};
 use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use std::sync::atomic::Ordering;
@@ -11,40 +11,40 @@ use std::time::Duration;
 use tenfour_s3::HttpConfig;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn browsers_are_answered_as_by_s3() {
+async fn cors_responses_match_s3() {
     if !scripts::python_has("boto3") {
         return;
     }
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let config = HttpConfig { domain: Some("s3.example".into()), ..HttpConfig::default() };
-    let world = World::over(model, config).await;
+    let world = ModelServer::with_model(model, config).await;
     scripts::run("s3_cors.py", &[&format!("http://{}", world.address), ALICE.0, ALICE.1]).await;
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn browsers_are_answered_by_known_rules_while_there_are_no_newer_ones() {
+async fn cors_uses_cached_rules_when_refresh_fails() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = World::over(model.clone(), HttpConfig::default()).await;
+    let world = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
     let rules = "<CORSConfiguration><CORSRule><AllowedOrigin>http://page</AllowedOrigin><AllowedMethod>GET</AllowedMethod>\
                  </CORSRule></CORSConfiguration>";
     for (path, body) in [("/photos", ""), ("/photos?cors", rules)] {
         let put = Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string());
-        let answer = put.body(body.to_owned()).send(world.address).await;
-        assert!(answer.status.is_success(), "{}", answer.text());
+        let response = put.body(body.to_owned()).send(world.address).await;
+        assert!(response.status.is_success(), "{}", response.text());
     }
-    let asked = async |origin: &str| {
-        let question = Request::options("/photos/k").header("host", "localhost").header("origin", origin);
-        let question = question.header("access-control-request-method", "GET").body(Full::default()).unwrap();
-        send(world.address, question).await.status
+    let preflight = async |origin: &str| {
+        let request = Request::options("/photos/k").header("host", "localhost").header("origin", origin);
+        let request = request.header("access-control-request-method", "GET").body(Full::default()).unwrap();
+        send(world.address, request).await.status
     };
-    assert_eq!(asked("http://page").await, StatusCode::OK);
-    model.has_no_metadata.store(true, Ordering::Relaxed);
+    assert_eq!(preflight("http://page").await, StatusCode::OK);
+    model.metadata_down.store(true, Ordering::Relaxed);
     // By then, what is known is no longer fresh.
     tokio::time::sleep(Duration::from_millis(1100)).await;
-    assert_eq!(asked("http://page").await, StatusCode::OK);
-    assert!(asked("http://other").await.is_server_error(), "a newer rule may allow it");
+    assert_eq!(preflight("http://page").await, StatusCode::OK);
+    assert!(preflight("http://other").await.is_server_error(), "a newer rule may allow it");
     world.stop().await;
 }

@@ -1,12 +1,12 @@
 //! Encryption at rest as clients see it: over the reference model, which keeps what is said of objects, and over a real cluster.
 
 use crate::native_cluster::body;
-use crate::support::client::{Answer, Call};
-use crate::support::door::Door;
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
-use crate::support::{ALICE, World, scripts};
+use crate::support::rdma_front::RdmaFront;
+use crate::support::{ALICE, ModelServer, scripts};
 use hyper::StatusCode;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -15,8 +15,8 @@ use tenfour_client::native::{CompleteOptions, Error, GetOptions, PutOptions};
 use tenfour_encryption::DataKey;
 use tenfour_gateway::GatewayConfig;
 use tenfour_kms::KeysConfig;
-use tenfour_kms::home::change;
 use tenfour_kms::master::MasterKeys;
+use tenfour_kms::store::change;
 use tenfour_metadata_client::api::{ClusterCommand, User};
 use tenfour_ops::Backend as _;
 use tenfour_ops::encryption::EncryptionRules;
@@ -32,20 +32,20 @@ const CHECKSUM_MODE: (&str, &str) = ("x-amz-checksum-mode", "ENABLED");
 /// What the model is told of the key that wraps what names none.
 const ENABLED: &str = r#"{"id":"default"}"#;
 const DISABLED: &str = r#"{"id":"default","state":"disabled"}"#;
-const DOOMED: &str = r#"{"id":"default","state":"pending-deletion"}"#;
+const PENDING_DELETION: &str = r#"{"id":"default","state":"pending-deletion"}"#;
 const RESTRICTED: &str = r#"{"id":"default","restricted":true}"#;
 
-async fn world(encryption: EncryptionRules, proxies: Proxies) -> World {
+async fn world(encryption: EncryptionRules, proxies: Proxies) -> ModelServer {
     let model = Model::with_keys(encryption);
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = World::over(model, HttpConfig { proxies, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(model, HttpConfig { proxies, ..HttpConfig::default() }).await;
     let made = Call::new("PUT", "/photos", ALICE).send(world.address).await;
     assert_eq!(made.status, StatusCode::OK, "{}", made.text());
     world
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn boto3_and_the_aws_cli_find_encryption_as_s3_has_it() {
+async fn encryption_matches_s3_for_boto3_and_aws_cli() {
     if !scripts::python_has("awscli, boto3") {
         return;
     }
@@ -58,7 +58,7 @@ async fn boto3_and_the_aws_cli_find_encryption_as_s3_has_it() {
         root: false,
     };
     cluster.command(ClusterCommand::PutUser { user }).await;
-    let masters = MasterKeys::one(&DataKey::random());
+    let masters = MasterKeys::single(&DataKey::random());
     let config = GatewayConfig {
         keys: KeysConfig { masters, ..KeysConfig::default() },
         encryption: EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() },
@@ -81,12 +81,12 @@ async fn allow(address: SocketAddr, actions: &[&str]) {
         "Version=2010-05-08&Action=PutUserPolicy&UserName=alice&PolicyName=keys&PolicyDocument={policy}"
     );
     let call = Call::new("POST", "/", ("root", "secret")).body(form).service("iam");
-    let answer = call.header("content-type", "application/x-www-form-urlencoded").send(address).await;
-    assert_eq!(answer.status, StatusCode::OK, "{}", answer.text());
+    let response = call.header("content-type", "application/x-www-form-urlencoded").send(address).await;
+    assert_eq!(response.status, StatusCode::OK, "{}", response.text());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_restricted_key_is_for_those_alone_whom_a_policy_lets_use_it() {
+async fn restricted_key_requires_policy_permission() {
     let cluster = Cluster::start(14, 1).await;
     let user = User {
         access_key: ALICE.0.into(),
@@ -96,30 +96,37 @@ async fn a_restricted_key_is_for_those_alone_whom_a_policy_lets_use_it() {
         root: false,
     };
     cluster.command(ClusterCommand::PutUser { user }).await;
-    let masters = MasterKeys::one(&DataKey::random());
+    let masters = MasterKeys::single(&DataKey::random());
     let keys = KeysConfig { masters: masters.clone(), ..KeysConfig::default() };
     let gateway = cluster.gateway_with(GatewayConfig { keys, ..cluster.gateway_config() }).await;
     let (address, serving) = serve(&gateway).await;
     for id in ["orders", "open"] {
         change(gateway.metadata(), |ring| ring.create(&masters, id, "", 1)).await.unwrap();
     }
-    let ask = async |method, path: &str, key: &str| {
+    let send_with_key = async |method, path: &str, key: &str| {
         let call = Call::new(method, path, ALICE);
         let call = if key.is_empty() { call } else { call.header(SSE, "aws:kms").header(SSE_KEY, key) };
         let is_object = method == "PUT" && path != "/shop";
         call.body(if is_object { "hello" } else { "" }).send(address).await.status.as_u16()
     };
-    assert_eq!(ask("PUT", "/shop", "").await, 200);
-    assert_eq!((ask("PUT", "/shop/a", "orders").await, ask("GET", "/shop/a", "").await), (200, 200));
+    assert_eq!(send_with_key("PUT", "/shop", "").await, 200);
+    assert_eq!(
+        (send_with_key("PUT", "/shop/a", "orders").await, send_with_key("GET", "/shop/a", "").await),
+        (200, 200)
+    );
     change(gateway.metadata(), |ring| Ok(ring.put(&ring.find("orders")?.restricted(true)))).await.unwrap();
-    let both = async || (ask("PUT", "/shop/b", "orders").await, ask("GET", "/shop/a", "").await);
-    assert_eq!(both().await, (403, 403), "to own the bucket is not enough");
-    assert_eq!(ask("HEAD", "/shop/a", "").await, 200, "it needs no key");
-    assert_eq!((ask("PUT", "/shop/c", "open").await, ask("GET", "/shop/c", "").await), (200, 200));
+    let put_and_get =
+        async || (send_with_key("PUT", "/shop/b", "orders").await, send_with_key("GET", "/shop/a", "").await);
+    assert_eq!(put_and_get().await, (403, 403), "to own the bucket is not enough");
+    assert_eq!(send_with_key("HEAD", "/shop/a", "").await, 200, "it needs no key");
+    assert_eq!(
+        (send_with_key("PUT", "/shop/c", "open").await, send_with_key("GET", "/shop/c", "").await),
+        (200, 200)
+    );
     allow(address, &["kms:GenerateDataKey"]).await;
-    assert_eq!(both().await, (200, 403));
+    assert_eq!(put_and_get().await, (200, 403));
     allow(address, &["kms:Decrypt"]).await;
-    assert_eq!(both().await, (403, 200));
+    assert_eq!(put_and_get().await, (403, 200));
     // Parts are added by who can do both.
     let begin =
         || Call::new("POST", "/shop/d?uploads", ALICE).header(SSE, "aws:kms").header(SSE_KEY, "orders");
@@ -127,40 +134,44 @@ async fn a_restricted_key_is_for_those_alone_whom_a_policy_lets_use_it() {
     assert_eq!(head.send(address).await.status, StatusCode::OK);
     assert_eq!(begin().send(address).await.status, StatusCode::FORBIDDEN);
     allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
-    let begun = begin().send(address).await.text();
-    let id = begun.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
+    let started = begin().send(address).await.text();
+    let id = started.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
     let part = format!("/shop/d?partNumber=1&uploadId={id}");
     let stored = Call::new("PUT", &part, ALICE).body("hello").send(address).await;
-    let complete = completing(&format!("/shop/d?uploadId={id}"), &stored);
-    assert_eq!(ask("GET", &complete.path, "").await, 200);
+    let complete = complete_call(&format!("/shop/d?uploadId={id}"), &stored);
+    assert_eq!(send_with_key("GET", &complete.path, "").await, 200);
     allow(address, &["kms:GenerateDataKey"]).await;
-    assert_eq!((ask("PUT", &part, "").await, ask("GET", &complete.path, "").await), (403, 403));
+    assert_eq!(
+        (send_with_key("PUT", &part, "").await, send_with_key("GET", &complete.path, "").await),
+        (403, 403)
+    );
     assert_eq!(head.send(address).await.status, StatusCode::FORBIDDEN, "checksums tell of the bytes");
     assert_eq!(complete.send(address).await.code(), "AccessDenied");
     allow(address, &["kms:Decrypt", "kms:GenerateDataKey"]).await;
     let done = complete.send(address).await;
     assert_eq!((done.status, done.code().as_str()), (StatusCode::OK, ""), "{}", done.text());
-    assert_eq!(ask("GET", "/shop/d", "").await, 200);
+    assert_eq!(send_with_key("GET", "/shop/d", "").await, 200);
     serving.abort();
     gateway.shutdown().await;
 }
 
 /// The request that completes an upload of one part.
-fn completing(path: &str, part: &Answer) -> Call {
+fn complete_call(path: &str, part: &TestResponse) -> Call {
     let tag = part.headers["etag"].to_str().unwrap();
-    let named = format!("<Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part>");
-    let list = format!("<CompleteMultipartUpload>{named}</CompleteMultipartUpload>");
+    let part_xml = format!("<Part><ETag>{tag}</ETag><PartNumber>1</PartNumber></Part>");
+    let list = format!("<CompleteMultipartUpload>{part_xml}</CompleteMultipartUpload>");
     Call::new("POST", path, ALICE).body(list)
 }
 
 /// Begins an upload with SSE-KMS, and adds a part; the request that completes it.
 async fn upload(address: SocketAddr) -> Call {
-    let begun = Call::new("POST", "/photos/parts?uploads", ALICE).header(SSE, "aws:kms").send(address).await;
-    let begun = begun.text();
-    let id = begun.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
+    let started =
+        Call::new("POST", "/photos/parts?uploads", ALICE).header(SSE, "aws:kms").send(address).await;
+    let started = started.text();
+    let id = started.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once('<')).unwrap().0;
     let path = format!("/photos/parts?uploadId={id}");
     let part = Call::new("PUT", &format!("{path}&partNumber=1"), ALICE).body("hello").send(address).await;
-    completing(&path, &part)
+    complete_call(&path, &part)
 }
 
 /// Changes the key; gateways hear of it when they ask.
@@ -172,83 +183,83 @@ fn set_key(model: &Model, document: &str) {
 }
 
 #[tokio::test]
-async fn checksums_need_the_key_as_the_bytes_do() {
-    const NAMED: &str = "x-amz-object-attributes";
+async fn reading_checksums_requires_the_key() {
+    const ATTRIBUTES_HEADER: &str = "x-amz-object-attributes";
     let world = world(EncryptionRules::default(), Proxies::default()).await;
     let put = Call::new("PUT", "/photos/k", ALICE).header(SSE, "aws:kms").body("hello");
     assert_eq!(put.send(world.address).await.status, StatusCode::OK);
     let parts = upload(world.address).await.path;
-    let ask = async |method, path: &str, header: (&str, &str)| {
+    let send_with_key = async |method, path: &str, header: (&str, &str)| {
         let call = Call::new(method, path, ALICE).header(header.0, header.1);
         call.send(world.address).await.status.as_u16()
     };
-    let answers = async || {
+    let responses = async || {
         let of_bytes = [
-            ask("GET", "/photos/k", CHECKSUM_MODE).await,
-            ask("HEAD", "/photos/k", CHECKSUM_MODE).await,
-            ask("GET", "/photos/k?attributes", (NAMED, "Checksum")).await,
-            ask("GET", "/photos/k?attributes", (NAMED, "ObjectParts")).await,
-            ask("GET", &parts, ("accept", "*/*")).await,
+            send_with_key("GET", "/photos/k", CHECKSUM_MODE).await,
+            send_with_key("HEAD", "/photos/k", CHECKSUM_MODE).await,
+            send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "Checksum")).await,
+            send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "ObjectParts")).await,
+            send_with_key("GET", &parts, ("accept", "*/*")).await,
         ];
         let others = [
-            ask("HEAD", "/photos/k", ("accept", "*/*")).await,
-            ask("GET", "/photos/k?attributes", (NAMED, "ObjectSize")).await,
+            send_with_key("HEAD", "/photos/k", ("accept", "*/*")).await,
+            send_with_key("GET", "/photos/k?attributes", (ATTRIBUTES_HEADER, "ObjectSize")).await,
         ];
         (of_bytes, others)
     };
-    assert_eq!(answers().await, ([200; 5], [200; 2]));
-    for (key, status) in [(RESTRICTED, 403), (DISABLED, 400), (DOOMED, 400), (ENABLED, 200)] {
+    assert_eq!(responses().await, ([200; 5], [200; 2]));
+    for (key, status) in [(RESTRICTED, 403), (DISABLED, 400), (PENDING_DELETION, 400), (ENABLED, 200)] {
         set_key(&world.model, key);
         world.model.refresh_config().await.unwrap();
-        assert_eq!(answers().await, ([status; 5], [200; 2]), "{key}");
+        assert_eq!(responses().await, ([status; 5], [200; 2]), "{key}");
     }
     world.stop().await;
 }
 
 #[tokio::test]
-async fn an_upload_whose_key_is_refused_stays_until_it_can_be_read() {
+async fn upload_cannot_complete_while_its_key_is_unusable() {
     let world = world(EncryptionRules::default(), Proxies::default()).await;
     let complete = upload(world.address).await;
-    let answer = async || {
-        let answer = complete.send(world.address).await;
-        (answer.status.as_u16(), answer.code())
+    let response = async || {
+        let response = complete.send(world.address).await;
+        (response.status.as_u16(), response.code())
     };
-    let refused = async |status: u16, code: &str| {
-        assert_eq!(answer().await, (status, code.to_owned()));
+    let rejected = async |status: u16, code: &str| {
+        assert_eq!(response().await, (status, code.to_owned()));
         assert_eq!(world.model.counts(), (0, 1), "{code}");
     };
     // The gateway has not heard of it, and the commit has.
     set_key(&world.model, DISABLED);
-    refused(503, "ServiceUnavailable").await;
+    rejected(503, "ServiceUnavailable").await;
     for (key, status, code) in [
         (DISABLED, 400, "KMS.DisabledException"),
-        (DOOMED, 400, "KMS.DisabledException"),
+        (PENDING_DELETION, 400, "KMS.DisabledException"),
         (RESTRICTED, 403, "AccessDenied"),
     ] {
         set_key(&world.model, key);
         world.model.refresh_config().await.unwrap();
-        refused(status, code).await;
+        rejected(status, code).await;
     }
     set_key(&world.model, ENABLED);
     world.model.refresh_config().await.unwrap();
     set_key(&world.model, RESTRICTED);
-    refused(403, "AccessDenied").await;
+    rejected(403, "AccessDenied").await;
     set_key(&world.model, ENABLED);
     world.model.refresh_config().await.unwrap();
-    assert_eq!((answer().await, world.model.counts()), ((200, String::new()), (1, 0)));
+    assert_eq!((response().await, world.model.counts()), ((200, String::new()), (1, 0)));
     set_key(&world.model, DISABLED);
     world.model.refresh_config().await.unwrap();
-    assert_eq!(answer().await, (200, String::new()), "it was completed before");
+    assert_eq!(response().await, (200, String::new()), "it was completed before");
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn over_rdma_a_key_that_is_refused_keeps_back_checksums_and_uploads_too() {
+async fn unusable_key_blocks_checksums_and_completion_over_rdma() {
     let model = Model::with_keys(EncryptionRules::default());
     model.add_user(ALICE.0, ALICE.1, false);
     model.refresh_config().await.unwrap();
-    let door = Door::open(model.clone(), |_| {}).await;
-    let client = door.client(Provider::Tcp, ALICE).await;
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let client = listener.client(Provider::Tcp, ALICE).await;
     client.create_bucket("photos").await.unwrap();
     let headers = Headers(vec![(SSE.to_owned(), "aws:kms".to_owned())]);
     let content = body(&client, b"hello").await;
@@ -271,23 +282,23 @@ async fn over_rdma_a_key_that_is_refused_keeps_back_checksums_and_uploads_too() 
         assert_eq!(done.as_ref().err().and_then(Error::code), code, "{key}: {done:?}");
     }
     drop((client, content));
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 #[tokio::test]
-async fn no_key_of_a_client_is_taken_where_others_can_read_it() {
+async fn customer_key_is_rejected_without_tls() {
     let world = world(EncryptionRules::default(), Proxies::default()).await;
     let put = Call::new("PUT", "/photos/k", ALICE).header(&format!("{SSE}-customer-key"), "k").body("hello");
-    let refused = put.send(world.address).await;
-    assert_eq!((refused.status, refused.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidRequest"));
-    assert!(refused.text().contains("must be made over a secure connection"), "{}", refused.text());
+    let rejected = put.send(world.address).await;
+    assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidRequest"));
+    assert!(rejected.text().contains("must be made over a secure connection"), "{}", rejected.text());
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
 
 #[tokio::test]
-async fn a_key_of_a_client_is_taken_where_it_speaks_tls_with_a_trusted_proxy() {
+async fn customer_key_is_accepted_behind_trusted_tls_proxy() {
     let proxies = Proxies::new(&["127.0.0.0/8"], true).unwrap();
     let world = world(EncryptionRules::default(), proxies).await;
     for (scheme, status) in [("https", StatusCode::OK), ("http", StatusCode::BAD_REQUEST)] {
@@ -297,8 +308,8 @@ async fn a_key_of_a_client_is_taken_where_it_speaks_tls_with_a_trusted_proxy() {
             .header(&format!("{SSE}-customer-key"), "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=")
             .header(&format!("{SSE}-customer-key-md5"), "cLyPS3KoaSFGi/joRB3OUQ==")
             .body("hello");
-        let answer = put.send(world.address).await;
-        assert_eq!(answer.status, status, "{scheme}: {}", answer.text());
+        let response = put.send(world.address).await;
+        assert_eq!(response.status, status, "{scheme}: {}", response.text());
     }
     world.stop().await;
 }
@@ -307,11 +318,11 @@ async fn a_key_of_a_client_is_taken_where_it_speaks_tls_with_a_trusted_proxy() {
 async fn a_gateway_can_encrypt_everything() {
     let rules = EncryptionRules { by_default: true, ..EncryptionRules::default() };
     let world = world(rules, Proxies::default()).await;
-    let told = Call::new("GET", "/photos?encryption", ALICE).send(world.address).await;
-    assert!(told.text().contains("<SSEAlgorithm>AES256</SSEAlgorithm>"), "{}", told.text());
+    let configuration = Call::new("GET", "/photos?encryption", ALICE).send(world.address).await;
+    assert!(configuration.text().contains("<SSEAlgorithm>AES256</SSEAlgorithm>"), "{}", configuration.text());
     let stored = Call::new("PUT", "/photos/k", ALICE).body("hello").send(world.address).await;
     assert_eq!(stored.headers[SSE], "AES256");
-    let got = Call::new("GET", "/photos/k", ALICE).send(world.address).await;
-    assert_eq!((got.headers[SSE].to_str().unwrap(), got.text().as_str()), ("AES256", "hello"));
+    let fetched = Call::new("GET", "/photos/k", ALICE).send(world.address).await;
+    assert_eq!((fetched.headers[SSE].to_str().unwrap(), fetched.text().as_str()), ("AES256", "hello"));
     world.stop().await;
 }

@@ -1,6 +1,6 @@
 //! Events of buckets, from requests over HTTP to a webhook.
 
-use crate::support::client::{Answer, Call};
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use http_body_util::{BodyExt as _, Full};
@@ -16,39 +16,39 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tenfour_metadata_client::api::index::Backlog;
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_outbound::events::{EventTarget, EventsConfig, Token};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 const ROOT: (&str, &str) = ("root", "secret");
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A webhook that hands on what it takes.
-struct Hook {
-    at: SocketAddr,
-    taken: mpsc::UnboundedReceiver<String>,
-    refuses: Arc<AtomicBool>,
+struct MockWebhook {
+    address: SocketAddr,
+    received: mpsc::UnboundedReceiver<String>,
+    rejects: Arc<AtomicBool>,
 }
 
-impl Hook {
+impl MockWebhook {
     async fn open() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = listener.local_addr().unwrap();
-        let (sender, taken) = mpsc::unbounded_channel();
-        let refuses = Arc::new(AtomicBool::new(false));
-        let is_refusing = refuses.clone();
+        let (sender, received) = mpsc::unbounded_channel();
+        let rejects = Arc::new(AtomicBool::new(false));
+        let is_refusing = rejects.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                let (sender, refuses) = (sender.clone(), is_refusing.clone());
+                let (sender, rejects) = (sender.clone(), is_refusing.clone());
                 let service = service_fn(move |request: Request<Incoming>| {
-                    let (sender, refuses) = (sender.clone(), refuses.clone());
+                    let (sender, rejects) = (sender.clone(), rejects.clone());
                     async move {
                         let is_known = request.headers()["authorization"] == "Bearer open sesame";
                         let body = request.into_body().collect().await.unwrap().to_bytes();
                         let mut response = Response::new(Full::<Bytes>::default());
-                        if refuses.load(Ordering::Relaxed) || !is_known {
+                        if rejects.load(Ordering::Relaxed) || !is_known {
                             *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
                         } else {
                             let _ = sender.send(String::from_utf8(body.to_vec()).unwrap());
@@ -59,21 +59,21 @@ impl Hook {
                 tokio::spawn(http1::Builder::new().serve_connection(TokioIo::new(stream), service));
             }
         });
-        Self { at, taken, refuses }
+        Self { address: at, received, rejects }
     }
 
     async fn next(&mut self) -> String {
-        timeout(PATIENCE, self.taken.recv()).await.expect("an event comes").unwrap()
+        timeout(TIMEOUT, self.received.recv()).await.expect("an event comes").unwrap()
     }
 
     fn target(&self) -> EventTarget {
         let token = Some(Token("open sesame".into()));
-        EventTarget::Webhook { url: format!("http://{}/hook", self.at), token }
+        EventTarget::Webhook { url: format!("http://{}/hook", self.address), token }
     }
 }
 
 /// The value of a member of JSON that is text or a number, wherever it is.
-fn member<'a>(json: &'a str, name: &str) -> &'a str {
+fn json_field<'a>(json: &'a str, name: &str) -> &'a str {
     let rest = json.split_once(&format!("\"{name}\":")).map_or("", |(_, rest)| rest);
     rest.split([',', '}']).next().unwrap_or_default().trim_matches('"')
 }
@@ -93,16 +93,16 @@ fn with_body(method: &'static str, path: &str, body: Vec<u8>) -> Call {
     Call::new(method, path, ROOT).header("content-length", &body.len().to_string()).body(body)
 }
 
-async fn ok(call: Call, address: SocketAddr) -> Answer {
-    let answer = call.send(address).await;
-    assert!(answer.status.is_success(), "{} {}", answer.status, answer.text());
-    answer
+async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+    let response = call.send(address).await;
+    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_are_told_to_the_target_of_their_rule_in_order_also_when_it_was_away() {
+async fn events_reach_their_target_in_order_despite_outage() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut one, mut other) = (Hook::open().await, Hook::open().await);
+    let (mut one, mut other) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![("one".to_owned(), one.target()), ("other".to_owned(), other.target())];
     config.events = EventsConfig { region: "us-east-1".into(), targets };
@@ -111,25 +111,25 @@ async fn changes_are_told_to_the_target_of_their_rule_in_order_also_when_it_was_
     let (address, serving) = serve(&gateway).await;
     ok(Call::new("PUT", "/photos", ROOT), address).await;
 
-    let wanted = rules(&[("one", "s3:ObjectCreated:*", "in/"), ("other", "s3:ObjectRemoved:*", "")]);
-    ok(with_body("PUT", "/photos?notification", wanted), address).await;
+    let requested = rules(&[("one", "s3:ObjectCreated:*", "in/"), ("other", "s3:ObjectRemoved:*", "")]);
+    ok(with_body("PUT", "/photos?notification", requested), address).await;
     for hook in [&mut one, &mut other] {
         let test = hook.next().await;
-        assert_eq!((member(&test, "Event"), member(&test, "Bucket")), ("s3:TestEvent", "photos"));
+        assert_eq!((json_field(&test, "Event"), json_field(&test, "Bucket")), ("s3:TestEvent", "photos"));
     }
-    let kept = ok(Call::new("GET", "/photos?notification", ROOT), address).await.text();
-    assert!(kept.contains("<Queue>arn:tenfour:sqs::one:webhook</Queue>"), "{kept}");
-    assert!(kept.contains("<Name>Prefix</Name>"), "{kept}");
+    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address).await.text();
+    assert!(stored.contains("<Queue>arn:tenfour:sqs::one:webhook</Queue>"), "{stored}");
+    assert!(stored.contains("<Name>Prefix</Name>"), "{stored}");
 
     ok(with_body("PUT", "/photos/out", b"not told".to_vec()), address).await;
     ok(with_body("PUT", "/photos/in/a%20b", b"hello".to_vec()), address).await;
     let event = one.next().await;
-    let told = |name| member(&event, name);
-    assert_eq!([told("eventName"), told("key"), told("size")], ["ObjectCreated:Put", "in/a+b", "5"]);
-    assert_eq!([told("sourceIPAddress"), told("eTag")], ["127.0.0.1", "5d41402abc4b2a76b9719d911017c592"]);
-    assert!(!event.contains("versionId") && told("x-amz-request-id").len() == 16, "{event}");
+    let field = |name| json_field(&event, name);
+    assert_eq!([field("eventName"), field("key"), field("size")], ["ObjectCreated:Put", "in/a+b", "5"]);
+    assert_eq!([field("sourceIPAddress"), field("eTag")], ["127.0.0.1", "5d41402abc4b2a76b9719d911017c592"]);
+    assert!(!event.contains("versionId") && field("x-amz-request-id").len() == 16, "{event}");
 
-    one.refuses.store(true, Ordering::Relaxed);
+    one.rejects.store(true, Ordering::Relaxed);
     let copy = Call::new("PUT", "/photos/in/a%20b", ROOT)
         .header("x-amz-copy-source", "/photos/out")
         .header("x-amz-metadata-directive", "REPLACE");
@@ -139,15 +139,18 @@ async fn changes_are_told_to_the_target_of_their_rule_in_order_also_when_it_was_
     }
     ok(Call::new("DELETE", "/photos/out", ROOT), address).await;
     ok(Call::new("DELETE", "/photos/never", ROOT), address).await;
-    let gone = other.next().await;
-    assert_eq!([member(&gone, "eventName"), member(&gone, "key")], ["ObjectRemoved:Delete", "out"]);
+    let removal = other.next().await;
+    assert_eq!(
+        [json_field(&removal, "eventName"), json_field(&removal, "key")],
+        ["ObjectRemoved:Delete", "out"]
+    );
 
     let backlog = async || {
         let mut sum = Backlog::default();
         for group in gateway.metadata().index_groups() {
-            let query = IndexQuery::Events { target: String::new(), most: 0 };
-            match gateway.metadata().query(group, query).await.unwrap().answer {
-                IndexAnswer::Events(page) => {
+            let query = IndexQuery::Events { target: String::new(), limit: 0 };
+            match gateway.metadata().query(group, query).await.unwrap().response {
+                IndexResponse::Events(page) => {
                     let of_group = page.backlogs.get("one").cloned().unwrap_or_default();
                     sum.waiting += of_group.waiting;
                     sum.error += &of_group.error;
@@ -161,16 +164,18 @@ async fn changes_are_told_to_the_target_of_their_rule_in_order_also_when_it_was_
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     assert_eq!(backlog().await.waiting, 41);
-    one.refuses.store(false, Ordering::Relaxed);
+    one.rejects.store(false, Ordering::Relaxed);
     let mut sizes: Vec<Vec<usize>> = vec![Vec::new(); 4];
     let mut seen = BTreeSet::new();
     while seen.len() < 41 {
         let event = one.next().await;
-        let name = ["key", "sequencer"].map(|name| member(&event, name).to_owned());
+        let name = ["key", "sequencer"].map(|name| json_field(&event, name).to_owned());
         assert!(seen.insert(name), "once, since nothing went wrong after it: {event}");
-        match member(&event, "key") {
-            "in/a+b" => assert_eq!(member(&event, "eventName"), "ObjectCreated:Copy"),
-            key => sizes[key[3..].parse::<usize>().unwrap()].push(member(&event, "size").parse().unwrap()),
+        match json_field(&event, "key") {
+            "in/a+b" => assert_eq!(json_field(&event, "eventName"), "ObjectCreated:Copy"),
+            key => {
+                sizes[key[3..].parse::<usize>().unwrap()].push(json_field(&event, "size").parse().unwrap())
+            }
         }
     }
     let expected: Vec<Vec<usize>> = (0..4).map(|key| (key..40).step_by(4).collect()).collect();
@@ -182,25 +187,25 @@ async fn changes_are_told_to_the_target_of_their_rule_in_order_also_when_it_was_
 
     ok(with_body("PUT", "/photos?notification", rules(&[])), address).await;
     ok(Call::new("DELETE", "/photos/in/0", ROOT), address).await;
-    let kept = ok(Call::new("GET", "/photos?notification", ROOT), address).await.text();
-    assert!(!kept.contains("Queue"), "{kept}");
-    assert!(timeout(Duration::from_secs(1), other.taken.recv()).await.is_err(), "nobody wants to know");
+    let stored = ok(Call::new("GET", "/photos?notification", ROOT), address).await.text();
+    assert!(!stored.contains("Queue"), "{stored}");
+    assert!(timeout(Duration::from_secs(1), other.received.recv()).await.is_err(), "nobody wants to know");
     drop(delivery);
     serving.abort();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_configuration_that_s3_would_refuse_is_refused() {
+async fn invalid_notification_configuration_is_rejected() {
     let cluster = Cluster::start(14, 1).await;
-    let hook = Hook::open().await;
+    let hook = MockWebhook::open().await;
     let mut config = cluster.gateway_config();
     config.events = EventsConfig { region: "r".into(), targets: vec![("one".into(), hook.target())] };
     let gateway = cluster.gateway_with(config).await;
     let (address, serving) = serve(&gateway).await;
     ok(Call::new("PUT", "/photos", ROOT), address).await;
-    hook.refuses.store(true, Ordering::Relaxed);
-    for (wanted, why) in [
+    hook.rejects.store(true, Ordering::Relaxed);
+    for (requested, reason) in [
         (&[("one", "s3:ObjectMade:*", "")][..], "event is not supported"),
         (&[("two", "s3:ObjectCreated:*", "")], "destination configurations"),
         (
@@ -209,9 +214,9 @@ async fn a_configuration_that_s3_would_refuse_is_refused() {
         ),
         (&[("one", "s3:ObjectCreated:*", "")], "did not take a test event: it answers with 503"),
     ] {
-        let answer = with_body("PUT", "/photos?notification", rules(wanted)).send(address).await;
-        assert_eq!((answer.status, answer.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidArgument"));
-        assert!(answer.text().contains(why), "{}", answer.text());
+        let response = with_body("PUT", "/photos?notification", rules(requested)).send(address).await;
+        assert_eq!((response.status, response.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidArgument"));
+        assert!(response.text().contains(reason), "{}", response.text());
     }
     let unchecked = with_body("PUT", "/photos?notification", rules(&[("one", "s3:ObjectCreated:*", "")]));
     ok(unchecked.header("x-amz-skip-destination-validation", "true"), address).await;
@@ -222,7 +227,7 @@ async fn a_configuration_that_s3_would_refuse_is_refused() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let cluster = Cluster::start(14, 1).await;
-    let (mut one, mut other) = (Hook::open().await, Hook::open().await);
+    let (mut one, mut other) = (MockWebhook::open().await, MockWebhook::open().await);
     let mut config = cluster.gateway_config();
     let targets = vec![("one".to_owned(), one.target()), ("other".to_owned(), other.target())];
     config.events = EventsConfig { region: "r".into(), targets };
@@ -230,8 +235,10 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
     let delivery = gateway.deliver_events();
     let (address, serving) = serve(&gateway).await;
     let configure = |first, second| {
-        let both = rules(&[("one", "s3:ObjectCreated:*", first), ("other", "s3:ObjectCreated:*", second)]);
-        with_body("PUT", "/bucket?notification", both).header("x-amz-skip-destination-validation", "true")
+        let two_rules =
+            rules(&[("one", "s3:ObjectCreated:*", first), ("other", "s3:ObjectCreated:*", second)]);
+        with_body("PUT", "/bucket?notification", two_rules)
+            .header("x-amz-skip-destination-validation", "true")
     };
     assert_eq!(configure("year%3D2026/", "year=").send(address).await.code(), "InvalidArgument");
 
@@ -248,8 +255,8 @@ async fn filters_are_url_encoded_and_records_have_both_request_ids() {
             assert!(stored.contains(&format!("<Value>{filter}</Value>")), "{stored}");
             ok(with_body("PUT", &format!("/bucket/{}", key.replace('+', "%20")), vec![1]), address).await;
             let event = hook.next().await;
-            assert_eq!(member(&event, "key"), key);
-            assert!(!member(&event, "x-amz-id-2").is_empty(), "{event}");
+            assert_eq!(json_field(&event, "key"), key);
+            assert!(!json_field(&event, "x-amz-id-2").is_empty(), "{event}");
         }
     }
     drop(delivery);

@@ -2,8 +2,8 @@
 //! a broken object must not lead to.
 
 use crate::support::client::{Call, form, send};
-use crate::support::model::{BREAKS, COMPLETES, Model};
-use crate::support::{ALICE, BOB, World};
+use crate::support::model::{COMPLETES_SUFFIX, Model, READ_FAILS_SUFFIX};
+use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use bytes::Bytes;
@@ -16,41 +16,44 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-async fn with_bucket() -> World {
-    let world = World::start().await;
+async fn with_bucket() -> ModelServer {
+    let world = ModelServer::start().await;
     let made = Call::new("PUT", "/photos", ALICE).send(world.address).await;
     assert_eq!(made.status, StatusCode::OK, "{}", made.text());
     world
 }
 
 #[tokio::test]
-async fn health_is_told_to_everybody_and_nothing_else() {
+async fn only_health_is_served_anonymously() {
     let world = with_bucket().await;
     let plain = |uri: &str| Request::get(uri).header("host", "x").body(Full::new(Bytes::new())).unwrap();
     let health = send(world.address, plain(HEALTH_PATH)).await;
     assert_eq!((health.status, health.text().as_str()), (StatusCode::OK, "ok\n"));
     for path in ["/", "/photos", "/photos/k", "/-/other"] {
-        let refused = send(world.address, plain(path)).await;
+        let rejected = send(world.address, plain(path)).await;
         assert_eq!(
-            (refused.status, refused.code().as_str()),
+            (rejected.status, rejected.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied"),
             "{path}"
         );
-        assert_eq!(refused.headers["x-amz-request-id"].len(), 16);
+        assert_eq!(rejected.headers["x-amz-request-id"].len(), 16);
     }
     world.stop().await;
 }
 
 #[tokio::test]
-async fn objects_come_back_with_what_was_said_of_them() {
+async fn objects_round_trip_with_their_headers() {
     let world = with_bucket().await;
     let put = Call::new("PUT", "/photos/a/b", ALICE).header("x-amz-meta-of", "me").body("hello world");
     let stored = put.send(world.address).await;
     assert_eq!(stored.status, StatusCode::OK, "{}", stored.text());
     assert_eq!(stored.headers["etag"], "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"");
     assert!(stored.headers.contains_key("x-amz-checksum-crc64nvme"));
-    let got = Call::new("GET", "/photos/a/b", ALICE).send(world.address).await;
-    assert_eq!((got.text().as_str(), &got.headers["x-amz-meta-of"]), ("hello world", &"me".parse().unwrap()));
+    let fetched = Call::new("GET", "/photos/a/b", ALICE).send(world.address).await;
+    assert_eq!(
+        (fetched.text().as_str(), &fetched.headers["x-amz-meta-of"]),
+        ("hello world", &"me".parse().unwrap())
+    );
     let part = Call::new("GET", "/photos/a/b", ALICE).header("range", "bytes=6-").send(world.address).await;
     assert_eq!((part.status, part.text().as_str()), (StatusCode::PARTIAL_CONTENT, "world"));
     assert_eq!(part.headers["content-range"], "bytes 6-10/11");
@@ -63,7 +66,7 @@ async fn objects_come_back_with_what_was_said_of_them() {
 }
 
 #[tokio::test]
-async fn a_range_that_means_nothing_is_ignored() {
+async fn invalid_range_is_ignored() {
     let world = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE).body("hello world").send(world.address).await;
     for range in ["bytes=5-2", "bytes=0-1,4-5", "bytes=a-b", "lines=1-2", "bytes"] {
@@ -71,18 +74,18 @@ async fn a_range_that_means_nothing_is_ignored() {
             let call = Call::new(method, "/photos/k?response-content-type=a%2Fb", ALICE);
             let signed = call.clone().header("range", range).send(world.address).await;
             let unsigned = call.unsigned("range", range).send(world.address).await;
-            for got in [signed, unsigned] {
-                assert_eq!(got.status, StatusCode::OK, "{method} {range} {}", got.text());
-                assert_eq!(got.headers["content-length"], "11");
-                assert_eq!(got.headers["content-type"], "a/b", "{method}");
-                assert_eq!(got.text(), if method == "GET" { "hello world" } else { "" });
+            for fetched in [signed, unsigned] {
+                assert_eq!(fetched.status, StatusCode::OK, "{method} {range} {}", fetched.text());
+                assert_eq!(fetched.headers["content-length"], "11");
+                assert_eq!(fetched.headers["content-type"], "a/b", "{method}");
+                assert_eq!(fetched.text(), if method == "GET" { "hello world" } else { "" });
             }
         }
         // It is no way round the signature, nor into somebody else's bucket.
         let wrong = Call::new("GET", "/photos/k", (ALICE.0, "wrong")).header("range", range);
-        let refused = wrong.send(world.address).await;
-        assert_eq!(refused.code(), "SignatureDoesNotMatch");
-        assert!(refused.text().contains("<Message>The signature"), "{}", refused.text());
+        let rejected = wrong.send(world.address).await;
+        assert_eq!(rejected.code(), "SignatureDoesNotMatch");
+        assert!(rejected.text().contains("<Message>The signature"), "{}", rejected.text());
         let other = Call::new("GET", "/photos/k", BOB).header("range", range).send(world.address).await;
         assert_eq!((other.status, other.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
         let none = Call::new("GET", "/photos/none", ALICE).header("range", range).send(world.address).await;
@@ -92,7 +95,7 @@ async fn a_range_that_means_nothing_is_ignored() {
 }
 
 #[tokio::test]
-async fn conditions_are_judged_before_the_range() {
+async fn conditions_are_evaluated_before_range() {
     let world = with_bucket().await;
     let tag = "\"5eb63bbbe01eeed093cb22bb8f5acdc3\"";
     let put = Call::new("PUT", "/photos/k", ALICE).body("hello world").send(world.address).await;
@@ -126,17 +129,17 @@ async fn conditions_are_judged_before_the_range() {
     world.stop().await;
 }
 
-async fn put_date(world: &World) -> String {
+async fn put_date(world: &ModelServer) -> String {
     let head = Call::new("HEAD", "/photos/k", ALICE).send(world.address).await;
     head.headers["last-modified"].to_str().unwrap().to_owned()
 }
 
 #[tokio::test]
-async fn a_copy_heeds_the_conditions_of_its_target() {
+async fn copy_honours_destination_conditions() {
     let world = with_bucket().await;
     Call::new("PUT", "/photos/a", ALICE).body("a").send(world.address).await;
-    let there = Call::new("PUT", "/photos/b", ALICE).body("b").send(world.address).await;
-    let tag = there.headers["etag"].to_str().unwrap().to_owned();
+    let existing = Call::new("PUT", "/photos/b", ALICE).body("b").send(world.address).await;
+    let tag = existing.headers["etag"].to_str().unwrap().to_owned();
     let copy = |to: &str, name: &str, value: &str| {
         let call = Call::new("PUT", to, ALICE).header("x-amz-copy-source", "/photos/a").header(name, value);
         let address = world.address;
@@ -154,19 +157,19 @@ async fn a_copy_heeds_the_conditions_of_its_target() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_stays_because_an_upload_completed_keeps_the_other_uploads() {
+async fn failed_bucket_delete_keeps_remaining_uploads() {
     const UPLOADS: usize = 200;
     let world = with_bucket().await;
     let others = (1..UPLOADS).map(|number| format!("k{number}"));
-    for key in others.chain([format!("a{COMPLETES}")]) {
+    for key in others.chain([format!("a{COMPLETES_SUFFIX}")]) {
         Call::new("POST", &format!("/photos/{key}?uploads"), ALICE).send(world.address).await;
     }
     assert_eq!(world.model.counts(), (0, UPLOADS));
-    let refused = Call::new("DELETE", "/photos", ALICE).send(world.address).await;
-    assert_eq!(refused.code(), "BucketNotEmpty");
+    let rejected = Call::new("DELETE", "/photos", ALICE).send(world.address).await;
+    assert_eq!(rejected.code(), "BucketNotEmpty");
     let (objects, uploads) = world.model.counts();
     assert!(objects == 1 && uploads > UPLOADS / 2, "{uploads} are left");
-    Call::new("DELETE", &format!("/photos/a{COMPLETES}"), ALICE).send(world.address).await;
+    Call::new("DELETE", &format!("/photos/a{COMPLETES_SUFFIX}"), ALICE).send(world.address).await;
     let removed = Call::new("DELETE", "/photos", ALICE).send(world.address).await;
     assert_eq!(removed.status, StatusCode::NO_CONTENT, "{}", removed.text());
     assert_eq!(world.model.counts(), (0, 0));
@@ -174,7 +177,7 @@ async fn a_bucket_that_stays_because_an_upload_completed_keeps_the_other_uploads
 }
 
 #[tokio::test]
-async fn uploads_of_any_key_are_listed_to_an_end() {
+async fn upload_listing_terminates_for_any_key() {
     let world = with_bucket().await;
     // The third is behind the marker by which a rolled-up prefix is passed.
     for key in ["a/1", "a/2", "a/%F4%8F%BF%BF%F4%8F%BF%BF", "b", "c/1"] {
@@ -186,27 +189,27 @@ async fn uploads_of_any_key_are_listed_to_an_end() {
         timeout(Duration::from_secs(5), call.send(world.address)).await.expect("an end").text()
     };
     let all = list("").await;
-    let shown = |text: &str| (text.matches("<Prefix>").count(), text.matches("<Upload>").count());
-    assert_eq!(shown(&all), (2, 1), "{all}");
+    let counts = |text: &str| (text.matches("<Prefix>").count(), text.matches("<Upload>").count());
+    assert_eq!(counts(&all), (2, 1), "{all}");
     let first = list("&max-uploads=1").await;
-    assert_eq!(shown(&first), (1, 0), "{first}");
+    assert_eq!(counts(&first), (1, 0), "{first}");
     assert!(first.contains("<NextKeyMarker>a/</NextKeyMarker>"), "{first}");
     for marker in ["a%2F", "a%2F1"] {
         let rest = list(&format!("&key-marker={marker}")).await;
-        assert_eq!(shown(&rest), (1, 1), "{rest}");
+        assert_eq!(counts(&rest), (1, 1), "{rest}");
     }
     world.stop().await;
 }
 
 #[tokio::test]
-async fn a_delete_may_be_bound_to_a_size_and_a_time() {
+async fn delete_supports_size_and_time_conditions() {
     let world = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
     for condition in ["<Size>7</Size>", "<LastModifiedTime>Sun, 06 Nov 1994 08:49:37 GMT</LastModifiedTime>"]
     {
         let body = format!("<Delete><Object><Key>k</Key>{condition}</Object></Delete>");
-        let answer = Call::new("POST", "/photos?delete", ALICE).body(body).send(world.address).await;
-        assert!(answer.text().contains("PreconditionFailed"), "{}", answer.text());
+        let response = Call::new("POST", "/photos?delete", ALICE).body(body).send(world.address).await;
+        assert!(response.text().contains("PreconditionFailed"), "{}", response.text());
     }
     let single = |size: &str| Call::new("DELETE", "/photos/k", ALICE).header("x-amz-if-match-size", size);
     assert_eq!(single("7").send(world.address).await.code(), "PreconditionFailed");
@@ -217,7 +220,7 @@ async fn a_delete_may_be_bound_to_a_size_and_a_time() {
 }
 
 #[tokio::test]
-async fn a_subresource_that_is_not_known_stands_for_nothing_else() {
+async fn unknown_subresource_is_rejected() {
     let world = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
     Call::new("PUT", "/empty", ALICE).send(world.address).await;
@@ -231,9 +234,9 @@ async fn a_subresource_that_is_not_known_stands_for_nothing_else() {
         ("GET", "/photos?metadataConfiguration"),
     ] {
         let body = if method == "PUT" { "y" } else { "" };
-        let refused = Call::new(method, path, ALICE).body(body).send(world.address).await;
+        let rejected = Call::new(method, path, ALICE).body(body).send(world.address).await;
         assert_eq!(
-            (refused.status, refused.code().as_str()),
+            (rejected.status, rejected.code().as_str()),
             (StatusCode::NOT_IMPLEMENTED, "NotImplemented"),
             "{method} {path}"
         );
@@ -251,20 +254,20 @@ async fn a_subresource_that_is_not_known_stands_for_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_list_of_parts_that_would_fill_the_memory_is_not_read() {
+async fn oversized_part_list_is_rejected() {
     let world = with_bucket().await;
     let list = format!("<CompleteMultipartUpload>{}</CompleteMultipartUpload>", "<Part/>".repeat(500_000));
-    let refused = Call::new("POST", "/photos/k?uploadId=u", ALICE).body(list).send(world.address).await;
-    assert!(refused.text().contains("too many elements"), "{}", refused.text());
+    let rejected = Call::new("POST", "/photos/k?uploadId=u", ALICE).body(list).send(world.address).await;
+    assert!(rejected.text().contains("too many elements"), "{}", rejected.text());
     world.stop().await;
 }
 
 #[tokio::test]
-async fn the_checksum_of_a_completed_upload_may_say_its_parts() {
+async fn completion_checksum_may_have_part_count_suffix() {
     let world = with_bucket().await;
     let begin = Call::new("POST", "/photos/k?uploads", ALICE).header("x-amz-checksum-algorithm", "SHA256");
-    let begun = begin.send(world.address).await.text();
-    let id = begun.split_once("<UploadId>").unwrap().1.split_once("</UploadId>").unwrap().0;
+    let started = begin.send(world.address).await.text();
+    let id = started.split_once("<UploadId>").unwrap().1.split_once("</UploadId>").unwrap().0;
     let part = Call::new("PUT", &format!("/photos/k?partNumber=1&uploadId={id}"), ALICE).body("hello");
     let tag = part.send(world.address).await.headers["etag"].to_str().unwrap().to_owned();
     let list = format!(
@@ -291,7 +294,7 @@ async fn only_names_below_the_domain_are_buckets() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     let domain = Some("s3.example.com:9000".to_owned());
-    let world = World::over(model, HttpConfig { domain, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(model, HttpConfig { domain, ..HttpConfig::default() }).await;
     let call = |method, host: &str, path: &str| {
         let body = if method == "PUT" { "x" } else { "" };
         let call = Call::new(method, path, ALICE).header("host", host).body(body);
@@ -314,13 +317,13 @@ async fn only_names_below_the_domain_are_buckets() {
 }
 
 #[tokio::test]
-async fn a_form_is_good_until_its_policy_ends() {
+async fn form_is_valid_until_policy_expires() {
     let world = with_bucket().await;
     let now = time::OffsetDateTime::now_utc();
     let hour = time::Duration::HOUR;
     let sent = async |signed, until| {
-        let answer = send(world.address, form("/photos", ALICE, signed, until)).await;
-        (answer.status.as_u16(), answer.code())
+        let response = send(world.address, form("/photos", ALICE, signed, until)).await;
+        (response.status.as_u16(), response.code())
     };
     assert_eq!(sent(now - 2 * hour, now - hour).await, (403, "AccessDenied".to_owned()));
     assert_eq!(world.model.counts(), (0, 0));
@@ -336,9 +339,9 @@ async fn every_object_is_the_only_version_of_its_key() {
         Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x").send(world.address).await;
     }
     let list = async |more: &str| {
-        let answer = Call::new("GET", &format!("/photos?versions{more}"), ALICE).send(world.address).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text());
-        answer.text()
+        let response = Call::new("GET", &format!("/photos?versions{more}"), ALICE).send(world.address).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text());
+        response.text()
     };
     let all = list("").await;
     for (part, count) in [
@@ -360,16 +363,16 @@ async fn every_object_is_the_only_version_of_its_key() {
 }
 
 #[tokio::test]
-async fn a_header_added_after_signing_is_refused_and_does_nothing() {
+async fn header_added_after_signing_is_rejected() {
     let world = with_bucket().await;
     Call::new("PUT", "/photos/secret", ALICE).body("secret").send(world.address).await;
     for (name, value) in
         [("x-amz-acl", "private"), ("x-amz-copy-source", "/photos/secret"), ("x-amz-meta-a", "b")]
     {
         let call = Call::new("PUT", "/photos/new", ALICE).unsigned(name, value).body("x");
-        let refused = call.send(world.address).await;
+        let rejected = call.send(world.address).await;
         assert_eq!(
-            (refused.status, refused.code().as_str()),
+            (rejected.status, rejected.code().as_str()),
             (StatusCode::FORBIDDEN, "AccessDenied"),
             "{name}"
         );
@@ -379,14 +382,14 @@ async fn a_header_added_after_signing_is_refused_and_does_nothing() {
 }
 
 #[tokio::test]
-async fn a_date_without_digits_is_refused_and_breaks_no_connection() {
+async fn non_numeric_date_is_rejected_cleanly() {
     let world = with_bucket().await;
     for header in ["authorization", "x-amz-date"] {
         let mut request = Call::new("GET", "/photos", ALICE).request(world.address);
         let value = request.headers_mut().get_mut(header).unwrap();
         *value = value.to_str().unwrap().replacen("20", "-*", 1).parse().unwrap();
-        let refused = send(world.address, request).await;
-        assert!(refused.status.is_client_error(), "{header}: {}", refused.text());
+        let rejected = send(world.address, request).await;
+        assert!(rejected.status.is_client_error(), "{header}: {}", rejected.text());
     }
     let presigned = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=a%2F-*261222%2Fus-east-1%2Fs3%2Faws4_request\
                      &X-Amz-Date=-*261222T000000Z&X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Signature=00";
@@ -396,7 +399,7 @@ async fn a_date_without_digits_is_refused_and_breaks_no_connection() {
 }
 
 #[tokio::test]
-async fn users_get_in_at_once_and_only_into_what_is_theirs() {
+async fn new_users_get_immediate_access_to_own_buckets_only() {
     let world = with_bucket().await;
     Call::new("PUT", "/photos/k", ALICE).body("x").send(world.address).await;
     let code = |method, path: &str, user: (&str, &str)| {
@@ -424,31 +427,31 @@ async fn users_get_in_at_once_and_only_into_what_is_theirs() {
 }
 
 #[tokio::test]
-async fn an_object_that_breaks_off_never_ends_cleanly() {
+async fn read_failure_mid_body_aborts_the_response() {
     let world = with_bucket().await;
-    let path = format!("/photos/k{BREAKS}");
+    let path = format!("/photos/k{READ_FAILS_SUFFIX}");
     let put = Call::new("PUT", &path, ALICE).body(vec![7; 1_000_000]).send(world.address).await;
     assert_eq!(put.status, StatusCode::OK);
-    let got = Call::new("GET", &path, ALICE).send(world.address).await;
-    assert_eq!(got.status, StatusCode::OK);
-    assert!(got.body.is_err(), "the connection broke");
+    let fetched = Call::new("GET", &path, ALICE).send(world.address).await;
+    assert_eq!(fetched.status, StatusCode::OK);
+    assert!(fetched.body.is_err(), "the connection broke");
     world.stop().await;
 }
 
 #[tokio::test]
-async fn an_object_that_cannot_be_read_at_all_is_an_error_and_no_broken_answer() {
+async fn unreadable_object_gets_error_status() {
     let world = with_bucket().await;
-    let path = format!("/photos/k{BREAKS}");
+    let path = format!("/photos/k{READ_FAILS_SUFFIX}");
     Call::new("PUT", &path, ALICE).body(vec![7; 1000]).send(world.address).await;
-    let got = Call::new("GET", &path, ALICE).send(world.address).await;
-    assert_eq!(got.status, StatusCode::SERVICE_UNAVAILABLE);
-    assert!(got.headers.contains_key("retry-after"));
-    assert_eq!(got.code(), "ServiceUnavailable");
+    let fetched = Call::new("GET", &path, ALICE).send(world.address).await;
+    assert_eq!(fetched.status, StatusCode::SERVICE_UNAVAILABLE);
+    assert!(fetched.headers.contains_key("retry-after"));
+    assert_eq!(fetched.code(), "ServiceUnavailable");
     world.stop().await;
 }
 
 #[tokio::test]
-async fn a_name_that_no_bucket_can_have_is_refused_with_what_one_looks_like() {
+async fn invalid_bucket_name_error_explains_the_rules() {
     let world = with_bucket().await;
     for path in ["/b", "/Bad_Name", "/b/key"] {
         let put = Call::new("PUT", path, ALICE).header("content-length", "0").send(world.address).await;
@@ -463,16 +466,16 @@ async fn a_name_that_no_bucket_can_have_is_refused_with_what_one_looks_like() {
 }
 
 #[tokio::test]
-async fn a_body_that_ends_early_leaves_nothing() {
+async fn truncated_body_stores_nothing() {
     let world = with_bucket().await;
     let call = Call::new("PUT", "/photos/cut", ALICE).header("content-length", "100000");
     let mut stream = TcpStream::connect(world.address).await.unwrap();
     stream.write_all(call.head(world.address).as_bytes()).await.unwrap();
     stream.write_all(&[7; 50_000]).await.unwrap();
     stream.shutdown().await.unwrap();
-    let mut answer = String::new();
-    let _ = stream.read_to_string(&mut answer).await;
-    assert!(!answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let mut response = String::new();
+    let _ = stream.read_to_string(&mut response).await;
+    assert!(!response.starts_with("HTTP/1.1 200"), "{response}");
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }
@@ -488,11 +491,11 @@ async fn one_chunk_of_any_size_is_streamed() {
         .header("x-amz-decoded-content-length", &data.len().to_string())
         .payload("STREAMING-UNSIGNED-PAYLOAD-TRAILER");
     // Without x-amz-trailer the library refuses it; with one that is announced, it must come.
-    let refused = call.clone().body(body.clone()).send(world.address).await;
-    assert_eq!(refused.status, StatusCode::BAD_REQUEST);
+    let rejected = call.clone().body(body.clone()).send(world.address).await;
+    assert_eq!(rejected.status, StatusCode::BAD_REQUEST);
     let call = call.header("x-amz-trailer", "x-amz-checksum-crc32");
-    let refused = call.clone().body(body.clone()).send(world.address).await;
-    assert_eq!((refused.status, refused.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidRequest"));
+    let rejected = call.clone().body(body.clone()).send(world.address).await;
+    assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidRequest"));
     body.truncate(body.len() - 2);
     body.extend_from_slice(format!("x-amz-checksum-crc32:{}\r\n\r\n", crc32(&data)).as_bytes());
     let stored = call.body(body).send(world.address).await;
@@ -515,18 +518,18 @@ pub fn text(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn boto3_finds_every_operation_as_s3_has_it() {
+async fn all_operations_match_s3_for_boto3() {
     if !has_boto3() {
         eprintln!("python3 has no boto3: not run (pip install boto3)");
         return;
     }
-    let world = World::start().await;
+    let world = ModelServer::start().await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_clients.py"));
     command.args([&format!("http://{}", world.address), ALICE.0, ALICE.1, "--big", "20000000"]);
     command.args(["--other-access-key", BOB.0, "--other-secret-key", BOB.1]);
-    if let Ok(only) = std::env::var("ONLY") {
-        command.args(["--only", &only]);
+    if let Ok(filter) = std::env::var("ONLY") {
+        command.args(["--only", &filter]);
     }
     let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
     let output = output.expect("boto3 takes too long").unwrap();

@@ -1,8 +1,8 @@
 //! Buckets in the names of hosts: read where a domain says so, and nowhere taken for something else.
 
-use crate::support::client::{Answer, Call, form, send};
+use crate::support::client::{Call, TestResponse, form, send};
 use crate::support::model::Model;
-use crate::support::{ALICE, BOB, World};
+use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -11,12 +11,18 @@ use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tenfour_ops::users::Refresher;
+use tenfour_ops::users::ConfigRefresher;
 use tenfour_s3::HttpConfig;
 use time::{Duration, OffsetDateTime};
 
 /// A request to a host by this name.
-async fn ask(world: &World, host: &str, method: &'static str, path: &str, body: &[u8]) -> Answer {
+async fn send_to_host(
+    world: &ModelServer,
+    host: &str,
+    method: &'static str,
+    path: &str,
+    body: &[u8],
+) -> TestResponse {
     let mut call = Call::new(method, path, ALICE).header("host", host).body(body.to_vec());
     if method == "PUT" && body.is_empty() {
         call = call.header("content-length", "0");
@@ -24,18 +30,18 @@ async fn ask(world: &World, host: &str, method: &'static str, path: &str, body: 
     call.send(world.address).await
 }
 
-async fn buckets(world: &World) -> Vec<String> {
+async fn buckets(world: &ModelServer) -> Vec<String> {
     let listed = Call::new("GET", "/", ALICE).send(world.address).await.text();
     let names = listed.split("<Name>").skip(1).filter_map(|rest| rest.split_once('<'));
     names.map(|(name, _)| name.to_owned()).collect()
 }
 
-fn is_refused(answer: &Answer) -> bool {
-    answer.status == StatusCode::BAD_REQUEST && answer.text().contains("Set `domain = ")
+fn is_rejected(response: &TestResponse) -> bool {
+    response.status == StatusCode::BAD_REQUEST && response.text().contains("Set `domain = ")
 }
 
-async fn with_buckets() -> World {
-    let world = World::start().await;
+async fn with_buckets() -> ModelServer {
+    let world = ModelServer::start().await;
     for name in ["photos", "report"] {
         let made = Call::new("PUT", &format!("/{name}"), ALICE).send(world.address).await;
         assert_eq!(made.status, StatusCode::OK, "{}", made.text());
@@ -45,7 +51,7 @@ async fn with_buckets() -> World {
 }
 
 #[tokio::test]
-async fn a_bucket_in_the_host_is_taken_for_nothing_else() {
+async fn bucket_in_host_is_never_misread() {
     let world = with_buckets().await;
     let large = vec![7; 5 << 20];
     for host in ["photos.store.lan", "Photos.store.lan:9000", "photos.store.lan."] {
@@ -63,10 +69,10 @@ async fn a_bucket_in_the_host_is_taken_for_nothing_else() {
             ("POST", "/k?uploads", b""),
             ("DELETE", "/report", b""),
         ] {
-            let answer = ask(&world, host, method, path, body).await;
-            assert!(is_refused(&answer), "{host} {method} {path}: {}", answer.text());
+            let response = send_to_host(&world, host, method, path, body).await;
+            assert!(is_rejected(&response), "{host} {method} {path}: {}", response.text());
         }
-        assert_eq!(ask(&world, host, "HEAD", "/k", b"").await.status, StatusCode::BAD_REQUEST);
+        assert_eq!(send_to_host(&world, host, "HEAD", "/k", b"").await.status, StatusCode::BAD_REQUEST);
         // Who does not prove who it is, is told that and no more.
         let unsigned = Request::get("/?list-type=2").header("host", host).body(Full::new(Bytes::new()));
         assert_eq!(send(world.address, unsigned.unwrap()).await.code(), "AccessDenied");
@@ -79,7 +85,7 @@ async fn a_bucket_in_the_host_is_taken_for_nothing_else() {
 }
 
 #[tokio::test]
-async fn a_bucket_that_nobody_has_cached_is_known_in_the_host() {
+async fn uncached_bucket_is_recognized_in_host() {
     let world = with_buckets().await;
     // Another gateway made it.
     world.model.change(|config| {
@@ -87,31 +93,41 @@ async fn a_bucket_that_nobody_has_cached_is_known_in_the_host() {
         other.name = tenfour_types::BucketName::new("fresh").unwrap();
         config.buckets.insert(other.name.clone(), other);
     });
-    let listed = ask(&world, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
-    assert!(is_refused(&listed), "{}", listed.text());
+    let listed = send_to_host(&world, "fresh.store.lan", "GET", "/?list-type=2", b"").await;
+    assert!(is_rejected(&listed), "{}", listed.text());
     world.stop().await;
 }
 
 #[tokio::test]
-async fn other_hosts_leave_the_bucket_in_the_path() {
+async fn other_hosts_use_path_style() {
     let world = with_buckets().await;
     for host in ["gw1.store.lan:9000", "localhost:9000", "photos", "photos:9000", "127.0.0.1", "[::1]:9000"] {
-        assert_eq!(ask(&world, host, "GET", "/photos/k", b"").await.text(), "x", "{host}");
-        let listed = ask(&world, host, "GET", "/photos?list-type=2", b"").await.text();
+        assert_eq!(send_to_host(&world, host, "GET", "/photos/k", b"").await.text(), "x", "{host}");
+        let listed = send_to_host(&world, host, "GET", "/photos?list-type=2", b"").await.text();
         assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
-        assert!(ask(&world, host, "GET", "/", b"").await.text().contains("<Name>report</Name>"), "{host}");
-        assert_eq!(ask(&world, host, "PUT", "/made-here", b"").await.status, StatusCode::OK, "{host}");
-        assert_eq!(ask(&world, host, "DELETE", "/made-here", b"").await.status, StatusCode::NO_CONTENT);
+        assert!(
+            send_to_host(&world, host, "GET", "/", b"").await.text().contains("<Name>report</Name>"),
+            "{host}"
+        );
+        assert_eq!(
+            send_to_host(&world, host, "PUT", "/made-here", b"").await.status,
+            StatusCode::OK,
+            "{host}"
+        );
+        assert_eq!(
+            send_to_host(&world, host, "DELETE", "/made-here", b"").await.status,
+            StatusCode::NO_CONTENT
+        );
     }
     // A bucket that is not there is not empty.
-    let listed = ask(&world, "typo.store.lan", "GET", "/?list-type=2", b"").await;
+    let listed = send_to_host(&world, "typo.store.lan", "GET", "/?list-type=2", b"").await;
     assert_eq!(listed.code(), "InvalidRequest", "{}", listed.text());
     assert!(listed.text().contains("`domain`"), "{}", listed.text());
     world.stop().await;
 }
 
 #[tokio::test]
-async fn signatures_of_version_two_are_read_as_they_were_meant() {
+async fn sigv2_covers_bucket_in_host() {
     let world = with_buckets().await;
     let until = OffsetDateTime::now_utc().unix_timestamp() + 60;
     let secret = hmac::Key::new(hmac::HMAC_SHA1_FOR_LEGACY_USE_ONLY, ALICE.1.as_bytes());
@@ -122,83 +138,95 @@ async fn signatures_of_version_two_are_read_as_they_were_meant() {
         let uri = format!("/k?AWSAccessKeyId={}&Expires={until}&Signature={signature}", ALICE.0);
         Request::get(uri).header("host", "photos.store.lan").body(Full::new(Bytes::new())).unwrap()
     };
-    let refused = send(world.address, presigned(&signature)).await;
-    assert!(is_refused(&refused), "{}", refused.text());
+    let rejected = send(world.address, presigned(&signature)).await;
+    assert!(is_rejected(&rejected), "{}", rejected.text());
     assert_eq!(send(world.address, presigned("AAAA")).await.code(), "SignatureDoesNotMatch");
     let now = OffsetDateTime::now_utc();
     let mut posted = form("/", ALICE, now, now + Duration::HOUR);
     posted.headers_mut().insert("host", "photos.store.lan".parse().unwrap());
-    let refused = send(world.address, posted).await;
-    assert!(is_refused(&refused), "{}", refused.text());
+    let rejected = send(world.address, posted).await;
+    assert!(is_rejected(&rejected), "{}", rejected.text());
     world.stop().await;
 }
 
 #[tokio::test]
-async fn below_the_domain_the_host_names_the_bucket() {
+async fn subdomain_names_the_bucket() {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let domain = Some(" S3.Example.com. ".to_owned());
-    let world = World::over(model, HttpConfig { domain, ..HttpConfig::default() }).await;
+    let world = ModelServer::with_model(model, HttpConfig { domain, ..HttpConfig::default() }).await;
     let below = "photos.s3.example.com";
-    assert_eq!(ask(&world, below, "PUT", "/", b"").await.status, StatusCode::OK);
+    assert_eq!(send_to_host(&world, below, "PUT", "/", b"").await.status, StatusCode::OK);
     for host in [below, "photos.s3.example.com:9000", "PHOTOS.S3.EXAMPLE.COM.", "photos.s3.example.com.:80"] {
-        assert_eq!(ask(&world, host, "PUT", "/k", b"x").await.status, StatusCode::OK, "{host}");
-        let listed = ask(&world, host, "GET", "/?list-type=2", b"").await.text();
+        assert_eq!(send_to_host(&world, host, "PUT", "/k", b"x").await.status, StatusCode::OK, "{host}");
+        let listed = send_to_host(&world, host, "GET", "/?list-type=2", b"").await.text();
         assert!(listed.contains("<Key>k</Key>"), "{host}: {listed}");
-        assert_eq!(ask(&world, host, "DELETE", "/k", b"").await.status, StatusCode::NO_CONTENT, "{host}");
+        assert_eq!(
+            send_to_host(&world, host, "DELETE", "/k", b"").await.status,
+            StatusCode::NO_CONTENT,
+            "{host}"
+        );
     }
     // As curl sends it, unless it is told otherwise. It is no call of IAM.
-    ask(&world, below, "PUT", "/k", b"x").await;
+    send_to_host(&world, below, "PUT", "/k", b"x").await;
     let delete = Call::new("POST", "/?delete", ALICE).header("host", below);
     let delete = delete.header("content-type", "application/x-www-form-urlencoded");
     let deleted = delete.body("<Delete><Object><Key>k</Key></Object></Delete>").send(world.address).await;
     assert!(deleted.text().contains("<Deleted><Key>k</Key>"), "{}", deleted.text());
     // Elsewhere, as without a domain.
-    let elsewhere = ask(&world, "photos.store.lan", "GET", "/?list-type=2", b"").await;
-    assert!(is_refused(&elsewhere), "{}", elsewhere.text());
-    let missing = ask(&world, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
+    let other_domain = send_to_host(&world, "photos.store.lan", "GET", "/?list-type=2", b"").await;
+    assert!(is_rejected(&other_domain), "{}", other_domain.text());
+    let missing = send_to_host(&world, "typo.s3.example.com", "GET", "/?list-type=2", b"").await;
     assert_eq!(missing.code(), "NoSuchBucket");
     // What goes to an object waits for no question about buckets.
-    world.model.has_no_metadata.store(true, Ordering::Relaxed);
-    assert_eq!(ask(&world, below, "PUT", "/photo.jpg", b"x").await.status, StatusCode::OK);
-    assert_eq!(ask(&world, below, "DELETE", "/photo.jpg", b"").await.status, StatusCode::NO_CONTENT);
-    world.model.has_no_metadata.store(false, Ordering::Relaxed);
+    world.model.metadata_down.store(true, Ordering::Relaxed);
+    assert_eq!(send_to_host(&world, below, "PUT", "/photo.jpg", b"x").await.status, StatusCode::OK);
+    assert_eq!(send_to_host(&world, below, "DELETE", "/photo.jpg", b"").await.status, StatusCode::NO_CONTENT);
+    world.model.metadata_down.store(false, Ordering::Relaxed);
     // Nobody can name a bucket so that the gateway's own name is lost.
     Call::new("PUT", "/s3", BOB).send(world.address).await;
     Call::new("PUT", "/s3x", BOB).send(world.address).await;
-    assert_eq!(ask(&world, "s3.example.com", "GET", "/", b"").await.status, StatusCode::OK);
+    assert_eq!(send_to_host(&world, "s3.example.com", "GET", "/", b"").await.status, StatusCode::OK);
     world.stop().await;
 }
 
 #[tokio::test]
-async fn without_a_domain_the_gateways_own_name_is_kept_and_can_be_had_back() {
+async fn gateway_hostname_is_protected_and_recoverable_without_domain() {
     let world = with_buckets().await;
-    let own = "gw1.store.lan";
-    for (host, path) in [(own, "/gw1"), ("GW1.Store.lan:9000", "/gw1"), ("s3.store.lan", "/s3.store")] {
-        let made = ask(&world, host, "PUT", path, b"").await;
+    let gateway_host = "gw1.store.lan";
+    for (host, path) in
+        [(gateway_host, "/gw1"), ("GW1.Store.lan:9000", "/gw1"), ("s3.store.lan", "/s3.store")]
+    {
+        let made = send_to_host(&world, host, "PUT", path, b"").await;
         assert!(made.text().contains("`domain = ") && made.code() == "InvalidRequest", "{}", made.text());
     }
-    assert_eq!(ask(&world, own, "PUT", "/store", b"").await.status, StatusCode::OK);
+    assert_eq!(send_to_host(&world, gateway_host, "PUT", "/store", b"").await.status, StatusCode::OK);
     // By another name of the gateway, it can be made.
-    assert_eq!(ask(&world, "localhost:9000", "PUT", "/gw1", b"").await.status, StatusCode::OK);
+    assert_eq!(send_to_host(&world, "localhost:9000", "PUT", "/gw1", b"").await.status, StatusCode::OK);
     for (method, path) in [("GET", "/"), ("DELETE", "/store"), ("DELETE", "/gw1/k")] {
-        assert!(is_refused(&ask(&world, own, method, path, b"").await), "{method} {path}");
+        assert!(is_rejected(&send_to_host(&world, gateway_host, method, path, b"").await), "{method} {path}");
     }
-    assert_eq!(ask(&world, own, "DELETE", "/gw1?uploadId=a", b"").await.code(), "NotImplemented");
-    assert_eq!(ask(&world, own, "DELETE", "/gw1", b"").await.status, StatusCode::NO_CONTENT);
-    assert_eq!(ask(&world, own, "GET", "/", b"").await.status, StatusCode::OK);
+    assert_eq!(
+        send_to_host(&world, gateway_host, "DELETE", "/gw1?uploadId=a", b"").await.code(),
+        "NotImplemented"
+    );
+    assert_eq!(
+        send_to_host(&world, gateway_host, "DELETE", "/gw1", b"").await.status,
+        StatusCode::NO_CONTENT
+    );
+    assert_eq!(send_to_host(&world, gateway_host, "GET", "/", b"").await.status, StatusCode::OK);
     world.stop().await;
 }
 
 #[tokio::test]
-async fn who_waits_for_a_question_that_fails_asks_no_other_one() {
+async fn waiters_share_a_failed_refresh() {
     let model = Model::default();
-    model.has_no_metadata.store(true, Ordering::Relaxed);
-    let refresher = Refresher::new(Arc::new(model.clone()));
-    let answers = futures::future::join_all((0..20).map(|_| refresher.refreshed())).await;
-    assert!(answers.iter().all(Result::is_err));
+    model.metadata_down.store(true, Ordering::Relaxed);
+    let refresher = ConfigRefresher::new(Arc::new(model.clone()));
+    let responses = futures::future::join_all((0..20).map(|_| refresher.refreshed())).await;
+    assert!(responses.iter().all(Result::is_err));
     assert_eq!(model.refreshes.load(Ordering::Relaxed), 1);
-    model.has_no_metadata.store(false, Ordering::Relaxed);
+    model.metadata_down.store(false, Ordering::Relaxed);
     assert!(refresher.refreshed().await.is_ok());
 }

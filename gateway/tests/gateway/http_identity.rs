@@ -7,7 +7,7 @@ use tenfour_metadata_client::api::cluster::{IdentityChange, Quota};
 use tenfour_metadata_client::api::{ClusterCommand, User};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn users_keep_their_limits_and_locks_need_the_bypass() {
+async fn user_limits_hold_and_locks_need_bypass() {
     if !scripts::python_has("awscli, boto3, rsa") {
         return;
     }
@@ -21,7 +21,7 @@ async fn users_keep_their_limits_and_locks_need_the_bypass() {
         enabled: true,
         root: false,
     };
-    let quota = |(key, text): (&str, &str)| (Quota::of_user(key), Some(text.to_owned()));
+    let quota = |(key, text): (&str, &str)| (Quota::user_document(key), Some(text.to_owned()));
     let change = IdentityChange {
         revision: gateway.metadata().refresh_config().await.unwrap().identities.revision,
         put_users: [("TEAM", "team"), ("FEW", "few"), ("ODD", "ann\x1b[31m")].map(user).into(),

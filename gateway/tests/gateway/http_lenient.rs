@@ -1,8 +1,8 @@
 //! Requests that are written otherwise than the S3 library of the front wants them, and that S3 takes.
 
-use crate::support::client::{Answer, Call, send};
-use crate::support::door::eventually;
-use crate::support::{ALICE, BOB, World};
+use crate::support::client::{Call, TestResponse, send};
+use crate::support::rdma_front::eventually;
+use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::digest::{self, SHA256};
 use hyper::StatusCode;
 use std::sync::atomic::Ordering::Relaxed;
@@ -11,42 +11,46 @@ use tokio::task::JoinSet;
 /// As the SDK for Java writes a date, and as that for Rust does.
 const DATES: [&str; 2] = ["Tue, 9 Aug 2022 01:01:01 GMT", "Tue, 09 Aug 2022 01:01:01.123 GMT"];
 
-async fn with_bucket() -> World {
-    let world = World::start().await;
-    sent(&world, Call::new("PUT", "/photos", ALICE)).await;
+async fn with_bucket() -> ModelServer {
+    let world = ModelServer::start().await;
+    send_ok(&world, Call::new("PUT", "/photos", ALICE)).await;
     world
 }
 
 /// The answer to what must succeed.
-async fn sent(world: &World, call: Call) -> Answer {
-    let what = format!("{} {} {:?}", call.method, call.path, call.headers);
-    let answer = call.send(world.address).await;
-    assert!(answer.status.is_success(), "{what}: {}", answer.text());
-    answer
+async fn send_ok(world: &ModelServer, call: Call) -> TestResponse {
+    let description = format!("{} {} {:?}", call.method, call.path, call.headers);
+    let response = call.send(world.address).await;
+    assert!(response.status.is_success(), "{description}: {}", response.text());
+    response
 }
 
 #[tokio::test]
-async fn an_object_keeps_whatever_its_expires_says() {
+async fn any_expires_value_is_stored() {
     let world = with_bucket().await;
     for expires in DATES.into_iter().chain(["0", "Tue, 09 Aug 2022 01:01:01 GMT"]) {
-        sent(&world, Call::new("PUT", "/photos/put", ALICE).header("expires", expires).body("hello")).await;
+        send_ok(&world, Call::new("PUT", "/photos/put", ALICE).header("expires", expires).body("hello"))
+            .await;
         let copy = Call::new("PUT", "/photos/copy", ALICE).header("expires", expires);
         let copy =
             copy.header("x-amz-copy-source", "/photos/put").header("x-amz-metadata-directive", "REPLACE");
-        sent(&world, copy).await;
+        send_ok(&world, copy).await;
         for key in ["put", "copy"] {
-            let got = sent(&world, Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
-            assert_eq!((got.text().as_str(), got.headers["expires"].to_str().unwrap()), ("hello", expires));
+            let fetched = send_ok(&world, Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
+            assert_eq!(
+                (fetched.text().as_str(), fetched.headers["expires"].to_str().unwrap()),
+                ("hello", expires)
+            );
         }
-        sent(&world, Call::new("POST", "/photos/parts?uploads", ALICE).header("expires", expires)).await;
+        send_ok(&world, Call::new("POST", "/photos/parts?uploads", ALICE).header("expires", expires)).await;
     }
     world.stop().await;
 }
 
 #[tokio::test]
-async fn conditions_are_heeded_however_their_dates_are_written() {
+async fn conditions_accept_all_date_formats() {
     let world = with_bucket().await;
-    sent(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
+    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
     let status = async |call: Call, name: &str, value: &str| {
         call.header(name, value).send(world.address).await.status.as_u16()
     };
@@ -71,23 +75,23 @@ async fn conditions_are_heeded_however_their_dates_are_written() {
 }
 
 #[tokio::test]
-async fn a_query_may_replace_expires_by_a_date_however_it_is_written() {
+async fn response_expires_accepts_all_date_formats() {
     let world = with_bucket().await;
-    sent(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
+    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
     for date in DATES {
         let date = date.replace(' ', "%20").replace(',', "%2C").replace(':', "%3A");
         for method in ["GET", "HEAD"] {
             let call = Call::new(method, &format!("/photos/k?response-expires={date}"), ALICE);
-            assert_eq!(sent(&world, call).await.headers["expires"], "Tue, 09 Aug 2022 01:01:01 GMT");
+            assert_eq!(send_ok(&world, call).await.headers["expires"], "Tue, 09 Aug 2022 01:01:01 GMT");
         }
     }
     world.stop().await;
 }
 
 #[tokio::test]
-async fn a_copy_waits_for_its_turn_however_its_dates_are_written() {
+async fn normalized_copy_respects_concurrency_limit() {
     let world = with_bucket().await;
-    sent(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
+    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("hello")).await;
     let (model, address) = (world.model.clone(), world.address);
     let copy = |to: &str| Call::new("PUT", to, ALICE).header("x-amz-copy-source", "/photos/k");
     let mut copies = JoinSet::new();
@@ -102,7 +106,7 @@ async fn a_copy_waits_for_its_turn_however_its_dates_are_written() {
     copies.spawn(async move { odd.send(address).await });
     // A copy that does not wait is done before all these are.
     for _ in 0..30 {
-        sent(&world, Call::new("HEAD", "/photos/k", ALICE)).await;
+        send_ok(&world, Call::new("HEAD", "/photos/k", ALICE)).await;
     }
     assert_eq!(model.counts(), (5, 0), "it did not wait");
     copies.shutdown().await;
@@ -110,7 +114,7 @@ async fn a_copy_waits_for_its_turn_however_its_dates_are_written() {
 }
 
 #[tokio::test]
-async fn a_date_is_no_way_round_the_signature() {
+async fn date_normalization_does_not_bypass_signature() {
     let world = with_bucket().await;
     let put = |user| Call::new("PUT", "/photos/k", user).header("expires", DATES[0]).body("hello");
     let code = async |call: Call| call.send(world.address).await.code();
@@ -130,7 +134,7 @@ async fn a_date_is_no_way_round_the_signature() {
 }
 
 #[tokio::test]
-async fn keys_to_delete_may_be_written_in_ascii() {
+async fn keys_to_delete_may_use_character_references() {
     let world = with_bucket().await;
     let list =
         "<Delete><Object><Key>a&#128512;&amp;.png</Key></Object><Object><Key>b</Key></Object></Delete>";
@@ -139,15 +143,15 @@ async fn keys_to_delete_may_be_written_in_ascii() {
         call.payload(&hex::encode(digest::digest(&SHA256, signed.as_bytes())))
     };
     for key in ["a%F0%9F%98%80%26.png", "b"] {
-        sent(&world, Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x")).await;
+        send_ok(&world, Call::new("PUT", &format!("/photos/{key}"), ALICE).body("x")).await;
     }
-    let refused = delete("other").send(world.address).await;
+    let rejected = delete("other").send(world.address).await;
     assert_eq!(
-        (refused.status, refused.code()),
+        (rejected.status, rejected.code()),
         (StatusCode::BAD_REQUEST, "XAmzContentSHA256Mismatch".into())
     );
     assert_eq!(world.model.counts(), (2, 0));
-    let done = sent(&world, delete(list)).await.text();
+    let done = send_ok(&world, delete(list)).await.text();
     assert!(done.contains("<Key>a😀&amp;.png</Key>") && !done.contains("<Error>"), "{done}");
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
@@ -156,23 +160,23 @@ async fn keys_to_delete_may_be_written_in_ascii() {
 #[tokio::test]
 async fn a_copy_onto_itself_may_name_a_storage_class() {
     let world = with_bucket().await;
-    sent(&world, Call::new("PUT", "/photos/k", ALICE).header("x-amz-meta-a", "b").body("hello")).await;
+    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).header("x-amz-meta-a", "b").body("hello")).await;
     let copy = Call::new("PUT", "/photos/k", ALICE).header("x-amz-copy-source", "/photos/k");
     assert_eq!(copy.clone().send(world.address).await.code(), "InvalidRequest");
-    sent(&world, copy.header("x-amz-storage-class", "STANDARD")).await;
-    let got = sent(&world, Call::new("GET", "/photos/k", ALICE)).await;
-    assert_eq!((got.text().as_str(), got.headers["x-amz-meta-a"].to_str().unwrap()), ("hello", "b"));
+    send_ok(&world, copy.header("x-amz-storage-class", "STANDARD")).await;
+    let fetched = send_ok(&world, Call::new("GET", "/photos/k", ALICE)).await;
+    assert_eq!((fetched.text().as_str(), fetched.headers["x-amz-meta-a"].to_str().unwrap()), ("hello", "b"));
     world.stop().await;
 }
 
 #[tokio::test]
-async fn an_object_in_parts_may_be_of_a_multipart_type() {
+async fn multipart_upload_accepts_multipart_content_type() {
     let world = with_bucket().await;
     let begin = |kind: &str| Call::new("POST", "/photos/k?uploads", ALICE).header("content-type", kind);
-    sent(&world, begin("multipart/related; boundary=x")).await;
+    send_ok(&world, begin("multipart/related; boundary=x")).await;
     for form in ["multipart/form-data; boundary=x", "multipart/form-data+xml; boundary=x"] {
-        let refused = begin(form).header("content-length", "0").send(world.address).await;
-        assert_eq!(refused.status, StatusCode::BAD_REQUEST, "{form}");
+        let rejected = begin(form).header("content-length", "0").send(world.address).await;
+        assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{form}");
     }
     assert_eq!(world.model.counts(), (0, 1));
     world.stop().await;

@@ -1,12 +1,12 @@
 //! Condition keys, principals and required permissions as Amazon documents them, over HTTP and RDMA.
 
-use crate::native_front::{self, ALICE, BOTH};
+use crate::native_front::{self, ALICE, PROVIDERS};
 use crate::support::client::Call;
-use crate::support::door::Door;
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::model::Model;
-use crate::support::{World, scripts};
+use crate::support::rdma_front::RdmaFront;
+use crate::support::{ModelServer, scripts};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_access::policy::PrincipalIds;
@@ -33,7 +33,7 @@ async fn deny(model: &Model, bucket: &str, principal: Value, action: &str, condi
 }
 
 fn is_denied<T>(result: &Result<T, Error>) -> bool {
-    matches!(result, Err(Error::Refused(refusal)) if refusal.code == "AccessDenied")
+    matches!(result, Err(Error::Refused(error)) if error.code == "AccessDenied")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -62,9 +62,9 @@ async fn policies_are_enforced_as_amazon_documents() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rdma_requests_have_an_address_and_a_region() {
     let model = native_front::model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
-    for provider in BOTH {
-        let client = door.client(provider, ALICE).await;
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    for provider in PROVIDERS {
+        let client = listener.client(provider, ALICE).await;
         for (condition, expected) in [
             (json!({"IpAddress": {"aws:SourceIp": "127.0.0.0/8"}}), true),
             (json!({"NotIpAddress": {"aws:SourceIp": "127.0.0.0/8"}}), false),
@@ -74,14 +74,14 @@ async fn rdma_requests_have_an_address_and_a_region() {
             assert_eq!(is_denied(&native_front::store(&client, "k", b"x").await), expected, "{condition}");
         }
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rdma_requests_need_the_permissions_that_http_requests_need() {
     let model = native_front::model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
-    let client = door.client(Provider::Shm, ALICE).await;
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let client = listener.client(Provider::Shm, ALICE).await;
     let body = client.buffer(1).await.unwrap().freeze();
     let tagged = PutOptions {
         headers: Headers(vec![("x-amz-tagging".into(), "a=b".into())]),
@@ -103,7 +103,7 @@ async fn rdma_requests_need_the_permissions_that_http_requests_need() {
     assert!(is_denied(&client.delete_object("photos", "k", &Precondition::None).await));
     client.delete_object("photos", "k", &unchanged).await.unwrap();
     drop(client);
-    door.stop().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -119,7 +119,7 @@ async fn a_deny_in_the_target_bucket_stops_log_delivery() {
         (json!({"Bool": {"aws:PrincipalIsAWSService": "false"}}), 1),
     ] {
         let model = native_front::model().await;
-        let world = World::over(model.clone(), HttpConfig::default()).await;
+        let world = ModelServer::with_model(model.clone(), HttpConfig::default()).await;
         for call in [put("/logs", ""), put("/photos?logging", status), Call::new("GET", "/photos", ALICE)] {
             assert!(call.send(world.address).await.status.is_success());
         }
@@ -157,7 +157,7 @@ async fn a_user_is_not_renamed_while_an_unbound_deny_names_it() {
     model.add_user("ROOT", "root-secret-key", true);
     deny(&model, "photos", json!({"AWS": "arn:aws:iam::000000000000:user/BOB"}), "s3:GetObject", json!({}))
         .await;
-    let world = World::over(model, HttpConfig::default()).await;
+    let world = ModelServer::with_model(model, HttpConfig::default()).await;
     let form = "Action=UpdateUser&Version=2010-05-08&UserName=BOB&NewUserName=robert";
     let call = Call::new("POST", "/", ("ROOT", "root-secret-key")).body(form).service("iam");
     let response = call.header("content-type", "application/x-www-form-urlencoded").send(world.address).await;
@@ -175,6 +175,6 @@ fn principal_ids_are_stored_from_level_4_on() {
         documents: [(POLICY.to_owned(), policy.document(Level(4)))].into(),
         ..BucketSettings::default()
     };
-    let stored = StoredPolicy::of(&settings).unwrap();
+    let stored = StoredPolicy::from_settings(&settings).unwrap();
     assert_eq!((stored.text, stored.ids), (policy.text, policy.ids));
 }

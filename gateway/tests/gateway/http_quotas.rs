@@ -13,7 +13,7 @@ use tokio::time::{sleep, timeout};
 const ROOT: (&str, &str) = ("root", "secret");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn uploads_copies_and_versions_keep_to_the_quota_of_their_bucket() {
+async fn bucket_quota_limits_uploads_copies_and_versions() {
     if !scripts::python_has("awscli, boto3") {
         return;
     }
@@ -38,7 +38,7 @@ async fn uploads_copies_and_versions_keep_to_the_quota_of_their_bucket() {
         timeout(Duration::from_secs(60), counted()).await.unwrap();
         // Gateways deal it out when they meet it.
         let change =
-            BucketChange::Document { name: Quota::OF_BUCKET.to_owned(), text: Some(quota.to_string()) };
+            BucketChange::Document { name: Quota::BUCKET_DOCUMENT.to_owned(), text: Some(quota.to_string()) };
         cluster.command(ClusterCommand::ChangeBucket { bucket, change }).await;
     }
     scripts::run("s3_quotas.py", &[&format!("http://{address}"), "small", "few", ROOT.0, ROOT.1]).await;

@@ -8,70 +8,70 @@ use http_body_util::Full;
 use hyper::{Request, StatusCode};
 use std::net::SocketAddr;
 use std::time::Duration;
-use tenfour_s3::{Entrance, HEALTH_PATH, HttpConfig, READY_PATH};
+use tenfour_s3::{HEALTH_PATH, HttpConfig, ListenSocket, READY_PATH};
 use tokio::time::{Instant, sleep};
 
 /// However slow the machine is.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn loopback() -> HttpConfig {
     HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() }
 }
 
-async fn ask(address: SocketAddr, path: &str) -> (StatusCode, String) {
+async fn probe(address: SocketAddr, path: &str) -> (StatusCode, String) {
     let request = Request::get(path).header("host", "x").body(Full::new(Bytes::new())).unwrap();
-    let answer = send(address, request).await;
-    (answer.status, answer.text())
+    let response = send(address, request).await;
+    (response.status, response.text())
 }
 
 /// Waits until it is not ready for this reason, or ready for none; the process lives all the time.
-async fn readiness_becomes(address: SocketAddr, reason: Option<&str>) {
-    let begun = Instant::now();
+async fn wait_for_readiness(address: SocketAddr, reason: Option<&str>) {
+    let started = Instant::now();
     loop {
-        assert_eq!(ask(address, HEALTH_PATH).await, (StatusCode::OK, "ok\n".to_owned()));
-        let (status, text) = ask(address, READY_PATH).await;
+        assert_eq!(probe(address, HEALTH_PATH).await, (StatusCode::OK, "ok\n".to_owned()));
+        let (status, text) = probe(address, READY_PATH).await;
         match reason {
             None if status == StatusCode::OK => return,
             Some(reason) if status == StatusCode::SERVICE_UNAVAILABLE && text.contains(reason) => return,
-            _ => assert!(begun.elapsed() < PATIENCE, "{status} {text}, and not {reason:?}"),
+            _ => assert!(started.elapsed() < TIMEOUT, "{status} {text}, and not {reason:?}"),
         }
         sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_is_ready_while_it_can_serve_and_says_why_when_it_cannot() {
+async fn readiness_reflects_ability_to_serve_with_reason() {
     let mut cluster = Cluster::start(2, 1).await;
     let gateway = cluster.gateway().await;
     let server = open_http(gateway.clone(), loopback()).await.unwrap();
     let address = server.local_addr();
     let serving = tokio::spawn(server.run(std::future::pending()));
-    readiness_becomes(address, None).await;
+    wait_for_readiness(address, None).await;
     cluster.stop_node(1).await;
-    readiness_becomes(address, Some("only 1 of 2 nodes can be reached")).await;
+    wait_for_readiness(address, Some("only 1 of 2 nodes can be reached")).await;
     cluster.start_node(1).await;
-    readiness_becomes(address, None).await;
+    wait_for_readiness(address, None).await;
     cluster.stop_metadata().await;
-    readiness_becomes(address, Some("metadata")).await;
-    gateway.turn_away();
-    readiness_becomes(address, Some("about to end")).await;
+    wait_for_readiness(address, Some("metadata")).await;
+    gateway.start_draining();
+    wait_for_readiness(address, Some("about to end")).await;
     serving.abort();
 }
 
 #[tokio::test]
-async fn who_comes_before_there_is_a_gateway_is_told_to_wait() {
-    let entrance = Entrance::open(&loopback()).await.unwrap();
+async fn requests_before_startup_get_not_ready() {
+    let entrance = ListenSocket::bind(&loopback()).await.unwrap();
     let address = entrance.local_addr();
-    let asked = async {
-        readiness_becomes(address, Some("it starts")).await;
+    let probing = async {
+        wait_for_readiness(address, Some("it starts")).await;
         assert_eq!(
-            ask(address, "/photos/k").await.0,
+            probe(address, "/photos/k").await.0,
             StatusCode::SERVICE_UNAVAILABLE,
             "a client tries again"
         );
     };
     tokio::select! {
-        () = entrance.put_off("it starts") => {}
-        () = asked => {}
+        () = entrance.serve_not_ready("it starts") => {}
+        () = probing => {}
     }
 }

@@ -1,6 +1,6 @@
 //! Object lock, tags and settings of buckets over a real cluster.
 
-use crate::support::client::{Answer, Call};
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use crate::support::scripts;
@@ -13,14 +13,14 @@ use tenfour_ops::now_ms;
 const ROOT: (&str, &str) = ("root", "secret");
 const HOUR_MS: u64 = 3_600_000;
 
-async fn ok(call: Call, address: SocketAddr) -> Answer {
-    let answer = call.send(address).await;
-    assert!(answer.status.is_success(), "{} {}", answer.status, answer.text());
-    answer
+async fn ok(call: Call, address: SocketAddr) -> TestResponse {
+    let response = call.send(address).await;
+    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    response
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cluster_s_time_ends_a_retention_and_boto3_finds_locks_as_s3_has_them() {
+async fn retention_ends_by_cluster_time_and_locks_match_s3() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let (address, serving) = serve(&gateway).await;
@@ -42,13 +42,13 @@ async fn the_cluster_s_time_ends_a_retention_and_boto3_finds_locks_as_s3_has_the
         if let Some(now_ms) = time_ms {
             cluster.command(ClusterCommand::SetTime { now_ms }).await;
         }
-        let refused = delete().await;
-        assert_eq!((refused.status, refused.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
+        let rejected = delete().await;
+        assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
     }
 
     cluster.command(ClusterCommand::SetTime { now_ms: until_ms }).await;
-    let gone = delete().await;
-    assert_eq!(gone.status, StatusCode::NO_CONTENT, "{}", gone.text());
+    let deleted = delete().await;
+    assert_eq!(deleted.status, StatusCode::NO_CONTENT, "{}", deleted.text());
     serving.abort();
     gateway.shutdown().await;
 }

@@ -2,7 +2,7 @@
 
 use crate::support::client::{Call, send};
 use crate::support::model::Model;
-use crate::support::{ALICE, BOB, World};
+use crate::support::{ALICE, BOB, ModelServer};
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -15,23 +15,23 @@ use tenfour_s3::{HttpConfig, SigV2, TlsFiles};
 use time::format_description::well_known::Rfc3339;
 use time::{Duration, OffsetDateTime};
 
-async fn with_bucket(config: HttpConfig) -> World {
+async fn with_bucket(config: HttpConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
     let region = config.region.clone();
-    let world = World::over(model, config).await;
+    let world = ModelServer::with_model(model, config).await;
     let made = Call::new("PUT", "/photos", ALICE).region(&region).send(world.address).await;
     assert_eq!(made.status, StatusCode::OK, "{}", made.text());
     world
 }
 
 #[tokio::test]
-async fn the_date_may_stand_in_date() {
+async fn date_header_is_accepted() {
     let world = with_bucket(HttpConfig::default()).await;
-    let put = Call::new("PUT", "/photos/k", ALICE).dated("date").body("x").send(world.address).await;
+    let put = Call::new("PUT", "/photos/k", ALICE).date_header("date").body("x").send(world.address).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
-    let get = Call::new("GET", "/photos/k", ALICE).dated("date");
+    let get = Call::new("GET", "/photos/k", ALICE).date_header("date");
     assert_eq!(get.send(world.address).await.text(), "x");
     // Another date is not what was signed, and one of long ago is none of today.
     let mut moved = get.request(world.address);
@@ -46,50 +46,50 @@ async fn the_date_may_stand_in_date() {
 }
 
 #[tokio::test]
-async fn who_signs_for_another_region_is_told_the_right_one() {
+async fn wrong_region_error_names_the_right_region() {
     let region = "eu-test-1".to_owned();
     let world = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
     for (method, path) in [("GET", "/photos"), ("PUT", "/photos/k"), ("HEAD", "/photos")] {
         let body = if method == "PUT" { "x" } else { "" };
-        let refused = Call::new(method, path, ALICE).body(body).send(world.address).await;
-        assert_eq!(refused.status, StatusCode::BAD_REQUEST, "{method} {path}");
-        assert_eq!(refused.headers["x-amz-bucket-region"], "eu-test-1", "{method} {path}");
+        let rejected = Call::new(method, path, ALICE).body(body).send(world.address).await;
+        assert_eq!(rejected.status, StatusCode::BAD_REQUEST, "{method} {path}");
+        assert_eq!(rejected.headers["x-amz-bucket-region"], "eu-test-1", "{method} {path}");
         if method != "HEAD" {
-            assert_eq!(refused.code(), "AuthorizationHeaderMalformed");
-            assert!(refused.text().contains("<Region>eu-test-1</Region>"), "{}", refused.text());
+            assert_eq!(rejected.code(), "AuthorizationHeaderMalformed");
+            assert!(rejected.text().contains("<Region>eu-test-1</Region>"), "{}", rejected.text());
         }
     }
     let presigned = "/photos/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=ALICE%2F20261122%2Fus-east-1%2Fs3%2Faws4_request\
                      &X-Amz-Date=20261122T000000Z&X-Amz-Expires=60&X-Amz-SignedHeaders=host&X-Amz-Signature=00";
     let request = Request::get(presigned).header("host", "x").body(Full::new(Bytes::new())).unwrap();
-    let refused = send(world.address, request).await.text();
-    assert!(refused.contains("<Region>eu-test-1</Region>"), "{refused}");
+    let rejected = send(world.address, request).await.text();
+    assert!(rejected.contains("<Region>eu-test-1</Region>"), "{rejected}");
     world.stop().await;
 }
 
 #[tokio::test]
-async fn making_a_bucket_again_succeeds_in_the_first_region_alone() {
+async fn recreating_bucket_succeeds_only_in_us_east_1() {
     let world = with_bucket(HttpConfig::default()).await;
-    let again = async |user| Call::new("PUT", "/photos", user).send(world.address).await;
-    let made = again(ALICE).await;
+    let recreate = async |user| Call::new("PUT", "/photos", user).send(world.address).await;
+    let made = recreate(ALICE).await;
     assert_eq!((made.status, &made.headers["location"]), (StatusCode::OK, &"/photos".parse().unwrap()));
-    assert_eq!(again(BOB).await.code(), "BucketAlreadyExists");
+    assert_eq!(recreate(BOB).await.code(), "BucketAlreadyExists");
     world.model.change(|config| {
         config.buckets.get_mut(&tenfour_types::BucketName::new("photos").unwrap()).unwrap().state =
             BucketState::Closing;
     });
-    assert_eq!(again(ALICE).await.code(), "OperationAborted", "it is being removed");
+    assert_eq!(recreate(ALICE).await.code(), "OperationAborted", "it is being removed");
     world.stop().await;
     let region = "eu-test-1".to_owned();
     let world = with_bucket(HttpConfig { region, ..HttpConfig::default() }).await;
-    let refused = Call::new("PUT", "/photos", ALICE).region("eu-test-1").send(world.address).await;
-    assert_eq!(refused.code(), "BucketAlreadyOwnedByYou");
+    let rejected = Call::new("PUT", "/photos", ALICE).region("eu-test-1").send(world.address).await;
+    assert_eq!(rejected.code(), "BucketAlreadyOwnedByYou");
     world.stop().await;
 }
 
 /// A form that stores `a b/ä`, signed by version 2.
-fn form_v2(user: (&str, &str), until: OffsetDateTime, more: &[(&str, &str)]) -> Request<Full<Bytes>> {
-    let fields = [&[("key", "a b/ä")], more].concat();
+fn form_v2(user: (&str, &str), until: OffsetDateTime, extra_fields: &[(&str, &str)]) -> Request<Full<Bytes>> {
+    let fields = [&[("key", "a b/ä")], extra_fields].concat();
     let conditions: Vec<String> =
         fields.iter().map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}")).collect();
     let until = until.format(&Rfc3339).unwrap();
@@ -109,7 +109,7 @@ fn form_v2(user: (&str, &str), until: OffsetDateTime, more: &[(&str, &str)]) -> 
 }
 
 #[tokio::test]
-async fn forms_may_be_signed_by_version_two() {
+async fn forms_accept_sigv2() {
     let world = with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let code = async |user, until| send(world.address, form_v2(user, until, &[])).await.code();
@@ -128,15 +128,15 @@ async fn forms_may_be_signed_by_version_two() {
 }
 
 #[tokio::test]
-async fn a_form_that_its_policy_does_not_let_through_is_denied() {
+async fn form_violating_its_policy_is_denied() {
     let world = with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let (parts, body) = form_v2(ALICE, later, &[]).into_parts();
     let body = body.collect().await.unwrap().to_bytes();
     let other = String::from_utf8(body.to_vec()).unwrap().replace("a b/ä", "other");
-    let refused = send(world.address, Request::from_parts(parts, Full::new(other.into()))).await;
-    assert_eq!((refused.status, refused.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
-    let text = refused.text();
+    let rejected = send(world.address, Request::from_parts(parts, Full::new(other.into()))).await;
+    assert_eq!((rejected.status, rejected.code().as_str()), (StatusCode::FORBIDDEN, "AccessDenied"));
+    let text = rejected.text();
     assert!(text.contains("Invalid according to Policy: Policy Condition failed: "), "{text}");
     let ended = send(world.address, form_v2(ALICE, later - Duration::HOUR * 2, &[])).await.text();
     assert!(ended.contains("<Message>Invalid according to Policy: Policy expired.</Message>"), "{ended}");
@@ -145,22 +145,22 @@ async fn a_form_that_its_policy_does_not_let_through_is_denied() {
 }
 
 #[tokio::test]
-async fn a_form_s_sender_is_told_where_its_object_is() {
+async fn form_response_has_object_location() {
     let world = with_bucket(HttpConfig::default()).await;
     let later = OffsetDateTime::now_utc() + Duration::HOUR;
     let location = "http://s3.example.com:81/photos/a%20b/%C3%A4";
     let etag = "\"5d41402abc4b2a76b9719d911017c592\"";
     for (status, expected) in [("200", 200), ("201", 201), ("", 204)] {
         let field = [("success_action_status", status)];
-        let more = if status.is_empty() { &[][..] } else { &field };
-        let answer = send(world.address, form_v2(ALICE, later, more)).await;
-        assert_eq!(answer.status.as_u16(), expected, "{}", answer.text());
+        let extra_fields = if status.is_empty() { &[][..] } else { &field };
+        let response = send(world.address, form_v2(ALICE, later, extra_fields)).await;
+        assert_eq!(response.status.as_u16(), expected, "{}", response.text());
         assert_eq!(
-            (&answer.headers["location"], &answer.headers["etag"]),
+            (&response.headers["location"], &response.headers["etag"]),
             (&location.parse().unwrap(), &etag.parse().unwrap())
         );
         if expected == 201 {
-            let text = answer.text();
+            let text = response.text();
             for part in [
                 &format!("<Location>{location}</Location>"),
                 "<Bucket>photos</Bucket>",
@@ -172,33 +172,35 @@ async fn a_form_s_sender_is_told_where_its_object_is() {
         }
     }
     let redirect = [("success_action_redirect", "http://example.com/done")];
-    let answer = send(world.address, form_v2(ALICE, later, &redirect)).await;
-    assert_eq!(answer.status, StatusCode::SEE_OTHER);
+    let response = send(world.address, form_v2(ALICE, later, &redirect)).await;
+    assert_eq!(response.status, StatusCode::SEE_OTHER);
     assert!(
-        answer.headers["location"].to_str().unwrap().starts_with("http://example.com/done?bucket=photos&")
+        response.headers["location"].to_str().unwrap().starts_with("http://example.com/done?bucket=photos&")
     );
-    assert_eq!(answer.headers["etag"], etag);
+    assert_eq!(response.headers["etag"], etag);
     world.stop().await;
 }
 
 /// Files for TLS as `openssl req -x509` writes them: the certificate says that it is an authority's.
-fn certify(folder: &std::path::Path) -> TlsFiles {
+fn write_certificate(dir: &std::path::Path) -> TlsFiles {
     let key = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(["127.0.0.1".to_owned()]).unwrap();
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
-    let files = TlsFiles { certificate: folder.join("cert.pem"), key: folder.join("key.pem") };
+    let files = TlsFiles { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
     std::fs::write(&files.certificate, parameters.self_signed(&key).unwrap().pem()).unwrap();
     std::fs::write(&files.key, key.serialize_pem()).unwrap();
     files
 }
 
 #[tokio::test]
-async fn the_client_of_benchmarks_speaks_tls() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let files = certify(folder.path());
+async fn benchmark_client_supports_tls() {
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let files = write_certificate(dir.path());
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
-    let world = World::over(model, HttpConfig { tls: Some(files.clone()), ..HttpConfig::default() }).await;
+    let world =
+        ModelServer::with_model(model, HttpConfig { tls: Some(files.clone()), ..HttpConfig::default() })
+            .await;
     let client = |host: &str, trusted: &std::path::Path| {
         let endpoint = format!("https://{host}:{}", world.address.port());
         S3::with_ca_bundle(&endpoint, "us-east-1", "photos", ALICE.0, ALICE.1, Some(trusted))
@@ -207,8 +209,8 @@ async fn the_client_of_benchmarks_speaks_tls() {
     trusting.create_bucket().await.unwrap();
     trusting.put("k", Bytes::from("hello")).await.unwrap();
     assert_eq!(trusting.get_bytes("k", None).await.unwrap(), "hello");
-    let stranger = client("127.0.0.1", &certify(other.path()).certificate).unwrap();
-    assert!(stranger.create_bucket().await.unwrap_err().to_string().contains("certificate"));
+    let untrusting = client("127.0.0.1", &write_certificate(other.path()).certificate).unwrap();
+    assert!(untrusting.create_bucket().await.unwrap_err().to_string().contains("certificate"));
     let misnamed = client("localhost", &files.certificate).unwrap();
     assert!(misnamed.create_bucket().await.unwrap_err().to_string().contains("certificate"));
     assert!(

@@ -1,16 +1,16 @@
 //! Temporary credentials over a real cluster: as boto3 and the AWS CLI get and use them, and over RDMA.
 
 use crate::support::client::Call;
-use crate::support::door::{self, Door};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
+use crate::support::rdma_front::{self, RdmaFront};
 use crate::support::scripts;
 use hyper::StatusCode;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_access::Session;
-use tenfour_access::session::SessionOf;
+use tenfour_access::session::SessionSubject;
 use tenfour_client::native::{Client, ClientConfig, Error, GetOptions, PutOptions};
 use tenfour_metadata_client::api::cluster::IdentityChange;
 use tenfour_metadata_client::api::{ClusterCommand, Config, User};
@@ -22,9 +22,9 @@ use tokio::time::sleep;
 const ROOT: (&str, &str) = ("root", "secret");
 const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 /// A session that lost its right is shown out within a second.
-const SHOWN_OUT: Duration = Duration::from_secs(1);
+const REVOCATION_DEADLINE: Duration = Duration::from_secs(1);
 /// As long as credentials are good that expire here.
-const LIVES: Duration = Duration::from_secs(6);
+const LIFETIME: Duration = Duration::from_secs(6);
 
 fn alice(enabled: bool) -> ClusterCommand {
     alice_with(ALICE.1, enabled)
@@ -37,7 +37,7 @@ fn alice_with(secret_key: &str, enabled: bool) -> ClusterCommand {
 }
 
 /// Puts a new secret in the place of the one that sessions come from.
-async fn renew(cluster: &Cluster, config: &Config, secret: u8) {
+async fn rotate_session_secret(cluster: &Cluster, config: &Config, secret: u8) {
     let document = (KEY_DOCUMENT.to_owned(), Some(new_key_document([secret; 32])));
     let revision = config.identities.revision;
     let change = IdentityChange { revision, documents: vec![document], ..IdentityChange::default() };
@@ -45,30 +45,34 @@ async fn renew(cluster: &Cluster, config: &Config, secret: u8) {
 }
 
 /// Alice's access key, secret key and token for some time.
-fn issue(config: &Config, name: &str, lives: Duration) -> (String, String, String) {
+fn issue(config: &Config, name: &str, lifetime: Duration) -> (String, String, String) {
     let keys = sessions::keys(config).unwrap();
     let now_s = now_ms() / 1000;
     let session = Session {
         access_key: format!("ASIA{name}"),
-        of: SessionOf::User { access_key: ALICE.0.to_owned(), secret_digest: keys.digest(ALICE.1) },
+        of: SessionSubject::User { access_key: ALICE.0.to_owned(), secret_digest: keys.digest(ALICE.1) },
         policies: Vec::new(),
         context: Vec::new(),
         issued_s: now_s,
-        expires_s: now_s + lives.as_secs(),
+        expires_s: now_s + lifetime.as_secs(),
     };
     let token = keys.token(&session, config, rand::random()).unwrap();
     let secret_key = keys.secret_key(&session.access_key);
     (session.access_key, secret_key, token)
 }
 
-fn within(door: &Door, provider: Provider, issued: &(String, String, String)) -> ClientConfig {
-    let mut config = door.config(provider, (&issued.0, &issued.1));
+fn session_config(
+    listener: &RdmaFront,
+    provider: Provider,
+    issued: &(String, String, String),
+) -> ClientConfig {
+    let mut config = listener.config(provider, (&issued.0, &issued.1));
     config.session_token = Some(issued.2.clone());
     config.retry.attempts_max = 1;
     config
 }
 
-async fn works(client: &Client) -> Result<(), Error> {
+async fn probe(client: &Client) -> Result<(), Error> {
     let mut buffer = client.buffer(3).await?;
     buffer.copy_from_slice(b"abc");
     client.put_object("data", "k", &buffer.freeze(), &PutOptions::default()).await?;
@@ -76,12 +80,12 @@ async fn works(client: &Client) -> Result<(), Error> {
 }
 
 /// How long it goes on, and the code by which it ends.
-async fn ends(client: &Client) -> (Duration, String) {
-    let begun = Instant::now();
+async fn wait_for_termination(client: &Client) -> (Duration, String) {
+    let started = Instant::now();
     loop {
         match client.head_object("data", "k", &GetOptions::default()).await {
             Ok(_) => sleep(Duration::from_millis(20)).await,
-            Err(Error::Refused(refusal)) => return (begun.elapsed(), refusal.code),
+            Err(Error::Refused(rejection)) => return (started.elapsed(), rejection.code),
             Err(Error::Broken) => {}
             Err(error) => panic!("{error}"),
         }
@@ -89,68 +93,77 @@ async fn ends(client: &Client) -> (Duration, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn temporary_credentials_are_good_over_rdma_until_they_end() {
-    door::scale_times();
+async fn temporary_credentials_work_over_rdma_until_expired_or_revoked() {
+    rdma_front::scale_times();
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
-    let door = Door::at_gateway(gateway.clone()).await;
+    let listener = RdmaFront::for_gateway(gateway.clone()).await;
     let (address, serving) = serve(&gateway).await;
     cluster.command(alice(true)).await;
     let refreshed = async || -> Arc<Config> { gateway.refresh_config().await.unwrap() };
-    renew(&cluster, &*refreshed().await, 1).await;
+    rotate_session_secret(&cluster, &*refreshed().await, 1).await;
     let config = refreshed().await;
     let created = Call::new("PUT", "/data", ALICE).send(address).await;
     assert_eq!(created.status, StatusCode::OK, "{}", created.text());
 
     let hour = Duration::from_secs(3600);
     for provider in [Provider::Shm, Provider::Tcp] {
-        let connect = async |issued: &_| Client::connect(within(&door, provider, issued)).await;
-        let short = issue(&config, "SHORT", LIVES);
+        let connect = async |issued: &_| Client::connect(session_config(&listener, provider, issued)).await;
+        let short = issue(&config, "SHORT", LIFETIME);
         let client = connect(&short).await.unwrap();
-        works(&client).await.unwrap();
-        let (lasted, code) = ends(&client).await;
+        probe(&client).await.unwrap();
+        let (elapsed, code) = wait_for_termination(&client).await;
         assert_eq!(code, "ExpiredToken");
-        assert!(lasted < LIVES + door::slow(SHOWN_OUT), "{lasted:?}");
-        let refused =
+        assert!(elapsed < LIFETIME + rdma_front::scaled(REVOCATION_DEADLINE), "{elapsed:?}");
+        let rejected =
             Call::new("GET", "/data", (&short.0, &short.1)).header("x-amz-security-token", &short.2);
-        assert_eq!(refused.send(address).await.code(), "ExpiredToken");
+        assert_eq!(rejected.send(address).await.code(), "ExpiredToken");
 
         let good = issue(&config, "GOOD", hour);
         let other = issue(&config, "OTHER", hour).2;
         for token in [Some(other), Some("nonsense".to_owned()), Some(String::new()), None] {
-            let config = ClientConfig { session_token: token.clone(), ..within(&door, provider, &good) };
-            let refused = Client::connect(config).await.err();
+            let config =
+                ClientConfig { session_token: token.clone(), ..session_config(&listener, provider, &good) };
+            let rejected = Client::connect(config).await.err();
             assert!(
-                matches!(&refused, Some(Error::Refused(told)) if told.code == "AccessDenied"),
-                "{refused:?}"
+                matches!(&rejected, Some(Error::Refused(reported)) if reported.code == "AccessDenied"),
+                "{rejected:?}"
             );
         }
 
         let client = connect(&good).await.unwrap();
-        works(&client).await.unwrap();
+        probe(&client).await.unwrap();
         cluster.command(alice(false)).await;
-        let (lasted, code) = ends(&client).await;
+        let (elapsed, code) = wait_for_termination(&client).await;
         assert_eq!(code, "AccessDenied");
-        assert!(lasted < door::slow(SHOWN_OUT), "{lasted:?}");
+        assert!(elapsed < rdma_front::scaled(REVOCATION_DEADLINE), "{elapsed:?}");
         cluster.command(alice(true)).await;
 
         let client = connect(&good).await.unwrap();
-        works(&client).await.unwrap();
+        probe(&client).await.unwrap();
         cluster.command(alice_with("renewed-secret-key", true)).await;
-        let (lasted, code) = ends(&client).await;
-        assert!(code == "AccessDenied" && lasted < door::slow(SHOWN_OUT), "{code} {lasted:?}");
+        let (elapsed, code) = wait_for_termination(&client).await;
+        assert!(
+            code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
+            "{code} {elapsed:?}"
+        );
         assert!(connect(&good).await.is_err(), "its user has another secret key");
         cluster.command(alice(true)).await;
     }
 
-    let client = Client::connect(within(&door, Provider::Tcp, &issue(&config, "LAST", hour))).await.unwrap();
-    works(&client).await.unwrap();
-    renew(&cluster, &*refreshed().await, 2).await;
-    let (lasted, code) = ends(&client).await;
-    assert!(code == "AccessDenied" && lasted < door::slow(SHOWN_OUT), "{code} {lasted:?}");
+    let client = Client::connect(session_config(&listener, Provider::Tcp, &issue(&config, "LAST", hour)))
+        .await
+        .unwrap();
+    probe(&client).await.unwrap();
+    rotate_session_secret(&cluster, &*refreshed().await, 2).await;
+    let (elapsed, code) = wait_for_termination(&client).await;
+    assert!(
+        code == "AccessDenied" && elapsed < rdma_front::scaled(REVOCATION_DEADLINE),
+        "{code} {elapsed:?}"
+    );
     drop(client);
     serving.abort();
-    door.stop().await;
+    listener.stop().await;
     gateway.shutdown().await;
 }
 

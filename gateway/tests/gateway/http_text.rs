@@ -1,20 +1,20 @@
 //! Text that objects keep in headers: any language, and however many entries.
 
-use crate::support::client::{Answer, Call};
-use crate::support::{ALICE, World};
+use crate::support::client::{Call, TestResponse};
+use crate::support::{ALICE, ModelServer};
 use hyper::StatusCode;
 use tenfour_ops::Backend as _;
 
 const NAME: &str = "attachment; filename=\"résumé 名.pdf\"";
 
-async fn with_bucket() -> World {
-    let world = World::start().await;
+async fn with_bucket() -> ModelServer {
+    let world = ModelServer::start().await;
     Call::new("PUT", "/photos", ALICE).send(world.address).await;
     world
 }
 
 /// With a lifecycle rule for all its objects, whose id has characters that headers do not take.
-async fn with_rule(action: &str) -> World {
+async fn with_rule(action: &str) -> ModelServer {
     let world = with_bucket().await;
     let rule = format!("<ID>a \"b\"\nä</ID><Filter/><Status>Enabled</Status>{action}");
     let rules = format!("<LifecycleConfiguration><Rule>{rule}</Rule></LifecycleConfiguration>");
@@ -24,12 +24,12 @@ async fn with_rule(action: &str) -> World {
     world
 }
 
-fn has(answer: &Answer, name: &str, value: &str) {
-    assert_eq!(answer.headers[name].as_bytes(), value.as_bytes(), "{name}");
+fn assert_header(response: &TestResponse, name: &str, value: &str) {
+    assert_eq!(response.headers[name].as_bytes(), value.as_bytes(), "{name}");
 }
 
 #[tokio::test]
-async fn file_names_of_any_language_come_back() {
+async fn non_ascii_file_names_round_trip() {
     let world = with_bucket().await;
     let texts = [
         ("content-disposition", NAME),
@@ -41,16 +41,16 @@ async fn file_names_of_any_language_come_back() {
     ];
     let described = |call: Call| texts.iter().fold(call, |call, (name, value)| call.header(name, value));
     let sent = async |call: Call| {
-        let answer = call.send(world.address).await;
-        assert_eq!(answer.status, StatusCode::OK, "{}", answer.text());
-        answer
+        let response = call.send(world.address).await;
+        assert_eq!(response.status, StatusCode::OK, "{}", response.text());
+        response
     };
     sent(described(Call::new("PUT", "/photos/put", ALICE)).body("x")).await;
     let copy =
         described(Call::new("PUT", "/photos/copied", ALICE)).header("x-amz-copy-source", "/photos/put");
     sent(copy.header("x-amz-metadata-directive", "REPLACE")).await;
-    let begun = sent(described(Call::new("POST", "/photos/parts?uploads", ALICE))).await.text();
-    let id = begun.split_once("<UploadId>").unwrap().1.split_once("</UploadId>").unwrap().0;
+    let started = sent(described(Call::new("POST", "/photos/parts?uploads", ALICE))).await.text();
+    let id = started.split_once("<UploadId>").unwrap().1.split_once("</UploadId>").unwrap().0;
     let part = Call::new("PUT", &format!("/photos/parts?partNumber=1&uploadId={id}"), ALICE).body("x");
     let tag = sent(part).await.headers["etag"].to_str().unwrap().to_owned();
     let list = format!(
@@ -58,8 +58,8 @@ async fn file_names_of_any_language_come_back() {
     );
     sent(Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE).body(list)).await;
     for key in ["put", "copied", "parts"] {
-        let got = sent(Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
-        texts.iter().for_each(|(name, value)| has(&got, name, value));
+        let fetched = sent(Call::new("GET", &format!("/photos/{key}"), ALICE)).await;
+        texts.iter().for_each(|(name, value)| assert_header(&fetched, name, value));
     }
     // What nobody signed does not count.
     let unsigned = Call::new("PUT", "/photos/k", (ALICE.0, "wrong")).header("content-disposition", NAME);
@@ -68,7 +68,7 @@ async fn file_names_of_any_language_come_back() {
 }
 
 #[tokio::test]
-async fn metadata_beyond_ascii_comes_back_in_words() {
+async fn non_ascii_metadata_is_returned_as_encoded_words() {
     let world = with_bucket().await;
     let sent = [
         ("x-amz-meta-bytes", "résumé 名"),
@@ -81,17 +81,17 @@ async fn metadata_beyond_ascii_comes_back_in_words() {
     let put = put.send(world.address).await;
     assert_eq!(put.status, StatusCode::OK, "{}", put.text());
     for method in ["GET", "HEAD"] {
-        let got = Call::new(method, "/photos/k", ALICE).send(world.address).await;
-        has(&got, "x-amz-meta-bytes", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
-        has(&got, "x-amz-meta-words", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
-        has(&got, "x-amz-meta-ascii", "plain");
-        has(&got, "x-amz-meta-no-word", "=?UTF-8?B?w6?=");
+        let fetched = Call::new(method, "/photos/k", ALICE).send(world.address).await;
+        assert_header(&fetched, "x-amz-meta-bytes", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
+        assert_header(&fetched, "x-amz-meta-words", "=?UTF-8?B?csOpc3Vtw6kg5ZCN?=");
+        assert_header(&fetched, "x-amz-meta-ascii", "plain");
+        assert_header(&fetched, "x-amz-meta-no-word", "=?UTF-8?B?w6?=");
     }
     world.stop().await;
 }
 
 #[tokio::test]
-async fn metadata_is_bounded_by_its_size_alone() {
+async fn metadata_is_limited_only_by_size() {
     let world = with_bucket().await;
     let put = |entries: usize, value: &str| {
         let call = Call::new("PUT", "/photos/k", ALICE).body("x");
@@ -103,9 +103,10 @@ async fn metadata_is_bounded_by_its_size_alone() {
     for entries in [125, 500] {
         let stored = put(entries, "v").await;
         assert_eq!(stored.status, StatusCode::OK, "{entries}: {}", stored.text());
-        let got = Call::new("GET", "/photos/k", ALICE).send(world.address).await;
-        let kept = got.headers.keys().filter(|name| name.as_str().starts_with("x-amz-meta-")).count();
-        assert_eq!(kept, entries);
+        let fetched = Call::new("GET", "/photos/k", ALICE).send(world.address).await;
+        let stored_count =
+            fetched.headers.keys().filter(|name| name.as_str().starts_with("x-amz-meta-")).count();
+        assert_eq!(stored_count, entries);
     }
     assert_eq!(put(500, "vv").await.code(), "MetadataTooLarge");
     assert_eq!(put(1, &"v".repeat(2046)).await.code(), "MetadataTooLarge");
@@ -114,23 +115,23 @@ async fn metadata_is_bounded_by_its_size_alone() {
 }
 
 #[tokio::test]
-async fn the_rule_by_which_an_object_expires_is_told_whatever_its_id() {
+async fn expiration_header_works_with_any_rule_id() {
     let world = with_rule("<Expiration><Days>1</Days></Expiration>").await;
     for call in [Call::new("PUT", "/photos/k", ALICE).body("x"), Call::new("HEAD", "/photos/k", ALICE)] {
-        let answer = call.send(world.address).await;
-        let expires = answer.headers["x-amz-expiration"].to_str().unwrap();
+        let response = call.send(world.address).await;
+        let expires = response.headers["x-amz-expiration"].to_str().unwrap();
         assert!(expires.ends_with(" GMT\", rule-id=\"a%20%22b%22%0A%C3%A4\""), "{expires}");
     }
     world.stop().await;
 }
 
 #[tokio::test]
-async fn an_upload_begins_whatever_the_id_of_the_rule_that_aborts_it() {
+async fn upload_starts_with_any_abort_rule_id() {
     let action = "<AbortIncompleteMultipartUpload><DaysAfterInitiation>1</DaysAfterInitiation></AbortIncompleteMultipartUpload>";
     let world = with_rule(action).await;
-    let begun = Call::new("POST", "/photos/k?uploads", ALICE).send(world.address).await;
-    assert_eq!(begun.status, StatusCode::OK, "{}", begun.text());
-    assert!(begun.headers.contains_key("x-amz-abort-date"));
-    assert!(!begun.headers.contains_key("x-amz-abort-rule-id"));
+    let started = Call::new("POST", "/photos/k?uploads", ALICE).send(world.address).await;
+    assert_eq!(started.status, StatusCode::OK, "{}", started.text());
+    assert!(started.headers.contains_key("x-amz-abort-date"));
+    assert!(!started.headers.contains_key("x-amz-abort-rule-id"));
     world.stop().await;
 }

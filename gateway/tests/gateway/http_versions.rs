@@ -1,6 +1,6 @@
 //! Versions of objects over a real gateway, real nodes and real metadata replicas, as boto3 sees them.
 
-use crate::support::client::{Answer, Call};
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::open_http;
 use crate::support::harness::Cluster;
 use hyper::StatusCode;
@@ -16,14 +16,14 @@ use tokio::time::timeout;
 const ROOT: (&str, &str) = ("root", "secret");
 
 /// A gateway and its HTTP front.
-struct Front {
+struct HttpFront {
     gateway: Gateway,
-    at: SocketAddr,
+    address: SocketAddr,
     stop: oneshot::Sender<()>,
     running: JoinHandle<()>,
 }
 
-impl Front {
+impl HttpFront {
     async fn open(cluster: &Cluster) -> Self {
         let gateway = cluster.gateway().await;
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
@@ -33,11 +33,11 @@ impl Front {
         let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
-        Self { gateway, at, stop, running }
+        Self { gateway, address: at, stop, running }
     }
 
-    async fn ask(&self, method: &'static str, path: &str, body: &str) -> Answer {
-        Call::new(method, path, ROOT).body(body.to_owned()).send(self.at).await
+    async fn request(&self, method: &'static str, path: &str, body: &str) -> TestResponse {
+        Call::new(method, path, ROOT).body(body.to_owned()).send(self.address).await
     }
 
     async fn close(self) {
@@ -57,18 +57,18 @@ fn text(output: &Output) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn boto3_finds_versions_as_s3_has_them() {
+async fn versioning_matches_s3_for_boto3() {
     if !has_boto3() {
         eprintln!("python3 has no boto3: not run (pip install boto3)");
         return;
     }
     let cluster = Cluster::start(14, 1).await;
-    let front = Front::open(&cluster).await;
+    let front = HttpFront::open(&cluster).await;
     let mut command = tokio::process::Command::new("python3");
     command.arg(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/s3_versions.py"));
-    command.args([&format!("http://{}", front.at), ROOT.0, ROOT.1]);
-    if let Ok(only) = std::env::var("ONLY") {
-        command.args(["--only", &only]);
+    command.args([&format!("http://{}", front.address), ROOT.0, ROOT.1]);
+    if let Ok(filter) = std::env::var("ONLY") {
+        command.args(["--only", &filter]);
     }
     let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
     let output = output.expect("boto3 takes too long").unwrap();
@@ -79,35 +79,38 @@ async fn boto3_finds_versions_as_s3_has_them() {
 
 /// Buckets are cached by gateways, which hear of a change with the next answer of the metadata service.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_that_has_not_heard_of_versions_yet_serves_them() {
+async fn gateway_with_stale_settings_serves_versions() {
     let cluster = Cluster::start(14, 1).await;
-    let (one, other) = (Front::open(&cluster).await, Front::open(&cluster).await);
+    let (one, other) = (HttpFront::open(&cluster).await, HttpFront::open(&cluster).await);
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let mut bucket = 0;
     let mut fresh = async || {
         bucket += 1;
         let path = format!("/bucket-{bucket}");
-        assert_eq!(one.ask("PUT", &path, "").await.status, StatusCode::OK);
+        assert_eq!(one.request("PUT", &path, "").await.status, StatusCode::OK);
         // Now the other knows the bucket as one without versions.
-        assert_eq!(other.ask("PUT", &format!("{path}/k"), "0").await.status, StatusCode::OK);
-        assert_eq!(one.ask("PUT", &format!("{path}?versioning"), enabled).await.status, StatusCode::OK);
-        let stored = one.ask("PUT", &format!("{path}/k"), "1").await;
+        assert_eq!(other.request("PUT", &format!("{path}/k"), "0").await.status, StatusCode::OK);
+        assert_eq!(one.request("PUT", &format!("{path}?versioning"), enabled).await.status, StatusCode::OK);
+        let stored = one.request("PUT", &format!("{path}/k"), "1").await;
         let id = stored.headers["x-amz-version-id"].to_str().unwrap().to_owned();
-        one.ask("PUT", &format!("{path}/k"), "2").await;
+        one.request("PUT", &format!("{path}/k"), "2").await;
         (path, id)
     };
     let (path, id) = fresh().await;
-    assert_eq!(other.ask("GET", &format!("{path}/k?versionId={id}"), "").await.text(), "1");
+    assert_eq!(other.request("GET", &format!("{path}/k?versionId={id}"), "").await.text(), "1");
     let (path, _) = fresh().await;
-    assert_eq!(other.ask("GET", &format!("{path}/k?versionId=null"), "").await.text(), "0");
+    assert_eq!(other.request("GET", &format!("{path}/k?versionId=null"), "").await.text(), "0");
     let (path, _) = fresh().await;
-    let listed = other.ask("GET", &format!("{path}?versions"), "").await.text();
+    let listed = other.request("GET", &format!("{path}?versions"), "").await.text();
     assert_eq!(listed.matches("<Version>").count(), 3, "{listed}");
     let (path, id) = fresh().await;
-    assert_eq!(other.ask("DELETE", &format!("{path}/k"), "").await.headers["x-amz-delete-marker"], "true");
-    assert_eq!(one.ask("GET", &format!("{path}/k?versionId={id}"), "").await.text(), "1");
+    assert_eq!(
+        other.request("DELETE", &format!("{path}/k"), "").await.headers["x-amz-delete-marker"],
+        "true"
+    );
+    assert_eq!(one.request("GET", &format!("{path}/k?versionId={id}"), "").await.text(), "1");
     let (path, _) = fresh().await;
-    assert_eq!(other.ask("DELETE", &path, "").await.code(), "BucketNotEmpty");
+    assert_eq!(other.request("DELETE", &path, "").await.code(), "BucketNotEmpty");
     one.close().await;
     other.close().await;
 }

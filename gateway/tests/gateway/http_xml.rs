@@ -1,7 +1,7 @@
 //! XML in requests and answers over the front, the sources of copies, and the checksums of what clients send: nothing is taken for something else.
 
-use crate::support::client::{Answer, Call};
-use crate::support::{ALICE, World};
+use crate::support::client::{Call, TestResponse};
+use crate::support::{ALICE, ModelServer};
 use aws_lc_rs::digest::SHA512;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -12,18 +12,18 @@ use quick_xml::Reader;
 use quick_xml::escape::resolve_xml_entity;
 use quick_xml::events::Event;
 
-async fn with_bucket() -> World {
-    let world = World::start().await;
-    sent(&world, Call::new("PUT", "/photos", ALICE)).await;
+async fn with_bucket() -> ModelServer {
+    let world = ModelServer::start().await;
+    send_ok(&world, Call::new("PUT", "/photos", ALICE)).await;
     world
 }
 
 /// The answer to what must succeed.
-async fn sent(world: &World, call: Call) -> Answer {
-    let what = format!("{} {}", call.method, call.path);
-    let answer = call.send(world.address).await;
-    assert!(answer.status.is_success(), "{what}: {}", answer.text());
-    answer
+async fn send_ok(world: &ModelServer, call: Call) -> TestResponse {
+    let description = format!("{} {}", call.method, call.path);
+    let response = call.send(world.address).await;
+    assert!(response.status.is_success(), "{description}: {}", response.text());
+    response
 }
 
 fn encoded(key: &str) -> String {
@@ -37,11 +37,11 @@ fn encoded(key: &str) -> String {
 }
 
 fn decoded(text: &str) -> String {
-    let mut pieces = text.split('%');
-    let mut bytes = pieces.next().unwrap().as_bytes().to_vec();
-    for piece in pieces {
-        bytes.push(u8::from_str_radix(&piece[..2], 16).unwrap());
-        bytes.extend_from_slice(&piece.as_bytes()[2..]);
+    let mut chunks = text.split('%');
+    let mut bytes = chunks.next().unwrap().as_bytes().to_vec();
+    for chunk in chunks {
+        bytes.push(u8::from_str_radix(&chunk[..2], 16).unwrap());
+        bytes.extend_from_slice(&chunk.as_bytes()[2..]);
     }
     String::from_utf8(bytes).unwrap()
 }
@@ -57,8 +57,8 @@ fn keys(xml: &str, lenient: bool) -> Result<Vec<String>, String> {
         match reader.read_event().map_err(|error| error.to_string())? {
             Event::Start(_) => text.clear(),
             Event::End(tag) if tag.name().as_ref() == b"Key" => keys.push(std::mem::take(&mut text)),
-            Event::Text(piece) => {
-                for character in piece.xml10_content().unwrap().chars() {
+            Event::Text(chunk) => {
+                for character in chunk.xml10_content().unwrap().chars() {
                     text.push(check(character)?);
                 }
             }
@@ -81,22 +81,23 @@ fn written_key(xml: &str) -> &str {
 }
 
 /// Stores a key, lists it, and deletes it as it was listed.
-async fn goes_round(world: &World, key: &str) -> Result<(), String> {
+async fn round_trip(world: &ModelServer, key: &str) -> Result<(), String> {
     let path = format!("/photos/{}", encoded(key));
-    sent(world, Call::new("PUT", &path, ALICE).body("x")).await;
-    let strict = sent(world, Call::new("GET", "/photos?encoding-type=url&list-type=2", ALICE)).await.text();
+    send_ok(world, Call::new("PUT", &path, ALICE).body("x")).await;
+    let strict =
+        send_ok(world, Call::new("GET", "/photos?encoding-type=url&list-type=2", ALICE)).await.text();
     let found = keys(&strict, false)?;
     if found.len() != 1 || decoded(&found[0]) != key {
         return Err(format!("{found:?} is listed, encoded"));
     }
-    let plain = sent(world, Call::new("GET", "/photos?list-type=2", ALICE)).await.text();
+    let plain = send_ok(world, Call::new("GET", "/photos?list-type=2", ALICE)).await.text();
     if keys(&plain, true)? != [key] {
         return Err(format!("{plain} is listed"));
     }
     let delete = format!("<Delete><Object><Key>{}</Key></Object></Delete>", written_key(&plain));
-    let deleted = sent(world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await.text();
-    let named = keys(&deleted, false)?;
-    if !deleted.contains("<Deleted>") || named.iter().any(|named| named != key) {
+    let deleted = send_ok(world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await.text();
+    let deleted_keys = keys(&deleted, false)?;
+    if !deleted.contains("<Deleted>") || deleted_keys.iter().any(|deleted_keys| deleted_keys != key) {
         return Err(format!("{deleted} answers the deletion"));
     }
     match world.model.counts() {
@@ -122,19 +123,19 @@ fn every_key_that_can_be_stored_can_be_listed_and_deleted() {
         "a+b c%20d",
         "😀",
     ] {
-        assert_eq!(runtime.block_on(goes_round(&world, key)), Ok(()), "{key:?}");
+        assert_eq!(runtime.block_on(round_trip(&world, key)), Ok(()), "{key:?}");
     }
     let strategy = "(\\PC|\\p{Cc}|[<&>\"'\\]+%/\u{fffe}\u{ffff}]){1,40}"
         .prop_filter("a key is not empty", |key| !key.is_empty());
     let mut runner = TestRunner::new(Config { cases: 128, failure_persistence: None, ..Config::default() });
     let ran =
-        runner.run(&strategy, |key| runtime.block_on(goes_round(&world, &key)).map_err(TestCaseError::fail));
+        runner.run(&strategy, |key| runtime.block_on(round_trip(&world, &key)).map_err(TestCaseError::fail));
     ran.unwrap();
     runtime.block_on(world.stop());
 }
 
 #[tokio::test]
-async fn each_way_to_write_a_key_names_that_key() {
+async fn all_xml_encodings_of_a_key_are_equivalent() {
     let world = with_bucket().await;
     for (written, key) in [
         ("a&amp;b", "a&b"),
@@ -144,11 +145,11 @@ async fn each_way_to_write_a_key_names_that_key() {
         ("<![CDATA[plain]]>", "plain"),
     ] {
         for key in ["a&b", "a<b", "ab", "plain"] {
-            sent(&world, Call::new("PUT", &format!("/photos/{}", encoded(key)), ALICE).body("x")).await;
+            send_ok(&world, Call::new("PUT", &format!("/photos/{}", encoded(key)), ALICE).body("x")).await;
         }
         let delete = format!("<Delete><Object><Key>{written}</Key></Object></Delete>");
-        sent(&world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
-        let left = sent(&world, Call::new("GET", "/photos", ALICE)).await.text();
+        send_ok(&world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
+        let left = send_ok(&world, Call::new("GET", "/photos", ALICE)).await.text();
         let mut expected = vec!["a&b", "a<b", "ab", "plain"];
         expected.retain(|known| *known != key);
         assert_eq!(keys(&left, false).unwrap(), expected, "{written}");
@@ -157,67 +158,72 @@ async fn each_way_to_write_a_key_names_that_key() {
 }
 
 #[tokio::test]
-async fn documents_are_read_as_s3_reads_them() {
+async fn xml_is_parsed_like_s3() {
     let world = with_bucket().await;
-    sent(&world, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
+    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
     let delete = "\u{feff}<?xml version=\"1.0\"?>\r\n<s3:Delete xmlns:s3=\"http://s3.amazonaws.com/doc/2006-03-01/\">\r\n\
                   \t<s3:Quiet>1</s3:Quiet>\r\n\t<s3:Object><s3:Key>k</s3:Key></s3:Object>\r\n</s3:Delete>\r\n";
-    let quiet = sent(&world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
+    let quiet = send_ok(&world, Call::new("POST", "/photos?delete", ALICE).body(delete)).await;
     assert!(!quiet.text().contains("<Deleted>"), "{}", quiet.text());
     assert_eq!(world.model.counts(), (0, 0));
 
     // Of a key that XML 1.0 does not have: all answers are well-formed.
-    let begun = sent(&world, Call::new("POST", "/photos/a%01?uploads", ALICE)).await.text();
-    assert_eq!(keys(&begun, false), Ok(Vec::new()));
-    let id = begun.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
+    let started = send_ok(&world, Call::new("POST", "/photos/a%01?uploads", ALICE)).await.text();
+    assert_eq!(keys(&started, false), Ok(Vec::new()));
+    let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
     let part = Call::new("PUT", &format!("/photos/a%01?partNumber=1&uploadId={id}"), ALICE).body("hello");
-    let etag = sent(&world, part).await.headers["etag"].to_str().unwrap().to_owned();
-    let listed = sent(&world, Call::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE)).await.text();
+    let etag = send_ok(&world, part).await.headers["etag"].to_str().unwrap().to_owned();
+    let listed =
+        send_ok(&world, Call::new("GET", &format!("/photos/a%01?uploadId={id}"), ALICE)).await.text();
     assert_eq!(keys(&listed, false), Ok(Vec::new()));
     let complete = |part: &str| {
         let list = format!("<CompletedMultipartUpload><Part>{part}</Part></CompletedMultipartUpload>");
         Call::new("POST", &format!("/photos/a%01?uploadId={id}"), ALICE).body(list)
     };
     let number = |number: &str| format!("<PartNumber>{number}</PartNumber><ETag>{etag}</ETag>");
-    for (refused, code) in [
+    for (rejected, code) in [
         (number("1,5"), "MalformedXML"),
         (number("1") + "<Unknown/>", "MalformedXML"),
         (number("1") + "<ChecksumSHA512>a</ChecksumSHA512>", "InvalidRequest"),
     ] {
-        let answer = complete(&refused).send(world.address).await;
-        assert_eq!((answer.status, answer.code().as_str()), (StatusCode::BAD_REQUEST, code), "{refused}");
-        assert!(answer.text().contains("<Message>"), "{}", answer.text());
+        let response = complete(&rejected).send(world.address).await;
+        assert_eq!(
+            (response.status, response.code().as_str()),
+            (StatusCode::BAD_REQUEST, code),
+            "{rejected}"
+        );
+        assert!(response.text().contains("<Message>"), "{}", response.text());
     }
-    let done = sent(&world, complete(&number("\n1\n"))).await.text();
+    let done = send_ok(&world, complete(&number("\n1\n"))).await.text();
     assert_eq!(keys(&done, false), Ok(Vec::new()));
-    assert_eq!(sent(&world, Call::new("GET", "/photos/a%01", ALICE)).await.text(), "hello");
+    assert_eq!(send_ok(&world, Call::new("GET", "/photos/a%01", ALICE)).await.text(), "hello");
     world.stop().await;
 }
 
 #[tokio::test]
-async fn objects_of_xml_come_back_as_they_are() {
+async fn xml_objects_are_returned_unchanged() {
     let world = with_bucket().await;
     let put = Call::new("PUT", "/photos/k", ALICE).header("content-type", "application/xml");
-    sent(&world, put.body("<a>\u{1}\r\u{fffe}</a>")).await;
-    assert_eq!(sent(&world, Call::new("GET", "/photos/k", ALICE)).await.text(), "<a>\u{1}\r\u{fffe}</a>");
+    send_ok(&world, put.body("<a>\u{1}\r\u{fffe}</a>")).await;
+    assert_eq!(send_ok(&world, Call::new("GET", "/photos/k", ALICE)).await.text(), "<a>\u{1}\r\u{fffe}</a>");
     world.stop().await;
 }
 
 #[tokio::test]
-async fn a_plus_in_the_source_of_a_copy_is_a_space() {
+async fn plus_in_copy_source_is_a_space() {
     let world = with_bucket().await;
     for (path, body) in [("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
-        sent(&world, Call::new("PUT", &format!("/photos/{path}"), ALICE).body(body)).await;
+        send_ok(&world, Call::new("PUT", &format!("/photos/{path}"), ALICE).body(body)).await;
     }
-    let begun = sent(&world, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
-    let id = begun.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
+    let started = send_ok(&world, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
+    let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
     for (source, body) in [("a+b", "space"), ("a%20b", "space"), ("a%2Bb", "plus"), ("%C3%A4", "letter")] {
         let source = format!("/photos/{source}");
         let copy = |to: &str| Call::new("PUT", to, ALICE).header("x-amz-copy-source", &source);
-        sent(&world, copy("/photos/copy")).await;
-        let copied = sent(&world, Call::new("GET", "/photos/copy", ALICE)).await;
+        send_ok(&world, copy("/photos/copy")).await;
+        let copied = send_ok(&world, Call::new("GET", "/photos/copy", ALICE)).await;
         assert_eq!(copied.text(), body, "{source}");
-        let part = sent(&world, copy(&format!("/photos/parts?partNumber=1&uploadId={id}"))).await.text();
+        let part = send_ok(&world, copy(&format!("/photos/parts?partNumber=1&uploadId={id}"))).await.text();
         let etag = copied.headers["etag"].to_str().unwrap();
         assert!(part.replace("&quot;", "\"").contains(etag), "{source}: {part}");
     }
@@ -227,8 +233,8 @@ async fn a_plus_in_the_source_of_a_copy_is_a_space() {
 #[tokio::test]
 async fn checksums_of_all_kinds_are_verified() {
     let world = with_bucket().await;
-    let begun = sent(&world, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
-    let id = begun.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
+    let started = send_ok(&world, Call::new("POST", "/photos/parts?uploads", ALICE)).await.text();
+    let id = started.split_once("<UploadId>").unwrap().1.split_once('<').unwrap().0;
     let part = format!("/photos/parts?partNumber=1&uploadId={id}");
     let code = async |call: Call| call.send(world.address).await.code();
     // Of `hello world`, computed with `awscrt.checksums` and Python's hashlib.
@@ -242,10 +248,10 @@ async fn checksums_of_all_kinds_are_verified() {
         let name = format!("x-amz-checksum-{kind}");
         for path in ["/photos/k", &part] {
             let put = |body: &'static str| Call::new("PUT", path, ALICE).header(&name, &right).body(body);
-            sent(&world, put("hello world")).await;
+            send_ok(&world, put("hello world")).await;
             assert_eq!(code(put("hello worlds")).await, "BadDigest", "{kind}");
             let algorithm = put("hello world").header("x-amz-sdk-checksum-algorithm", &kind.to_uppercase());
-            sent(&world, algorithm).await;
+            send_ok(&world, algorithm).await;
         }
         let delete = Call::new("POST", "/photos?delete", ALICE).header(&name, &right);
         let list = "<Delete><Object><Key>k</Key></Object></Delete>";
@@ -271,9 +277,9 @@ async fn checksums_of_all_kinds_are_verified() {
 }
 
 #[tokio::test]
-async fn a_document_in_chunks_is_held_against_its_trailer() {
+async fn chunked_document_is_verified_against_trailer() {
     let world = with_bucket().await;
-    sent(&world, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
+    send_ok(&world, Call::new("PUT", "/photos/k", ALICE).body("x")).await;
     let list = "<Delete><Object><Key>k</Key></Object></Delete>";
     let delete = |digest: &[u8]| {
         let trailer = STANDARD.encode(aws_lc_rs::digest::digest(&SHA512, digest));
@@ -286,7 +292,7 @@ async fn a_document_in_chunks_is_held_against_its_trailer() {
     };
     assert_eq!(delete(b"other").send(world.address).await.code(), "BadDigest");
     assert_eq!(world.model.counts(), (1, 0));
-    sent(&world, delete(list.as_bytes())).await;
+    send_ok(&world, delete(list.as_bytes())).await;
     assert_eq!(world.model.counts(), (0, 0));
     world.stop().await;
 }

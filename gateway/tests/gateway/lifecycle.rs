@@ -8,9 +8,9 @@ use std::time::{Duration, Instant};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::cluster::{BucketChange, BucketSettings, ObjectLock};
 use tenfour_metadata_client::api::index::LifecycleRound;
-use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery};
+use tenfour_metadata_client::api::{ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse};
 use tenfour_ops::lifecycle::{DOCUMENT, Expiration, Lifecycle, Rule};
-use tenfour_ops::transfer::Wanted;
+use tenfour_ops::transfer::ReadRange;
 use tenfour_s3::HttpConfig;
 use tenfour_types::{BucketName, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey, Versioning};
 use tokio::time::{sleep, timeout};
@@ -23,7 +23,7 @@ async fn gateway_with_short_days(cluster: &Cluster) -> Gateway {
     cluster.gateway_with(config).await
 }
 
-async fn keep_time(cluster: &Cluster) {
+async fn advance_cluster_time(cluster: &Cluster) {
     loop {
         cluster.command(ClusterCommand::SetTime { now_ms: tenfour_ops::now_ms() }).await;
         sleep(Duration::from_millis(200)).await;
@@ -31,7 +31,7 @@ async fn keep_time(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn boto3_finds_that_everything_expires_as_its_rules_say() {
+async fn lifecycle_rules_expire_objects_for_boto3() {
     if !has_boto3() {
         eprintln!("python3 has no boto3: not run (pip install boto3)");
         return;
@@ -43,9 +43,11 @@ async fn boto3_finds_that_everything_expires_as_its_rules_say() {
         ..BucketSettings::default()
     };
     let (name, owner) = (BucketName::new("locked").unwrap(), "root".to_owned());
-    cluster.command(ClusterCommand::CreateBucketWith { name, owner, created_ms: 1, settings: lock }).await;
+    cluster
+        .command(ClusterCommand::CreateBucketWithSettings { name, owner, created_ms: 1, settings: lock })
+        .await;
     let gateway = gateway_with_short_days(&cluster).await;
-    let keeper = gateway.keep_lifecycle();
+    let lifecycle_task = gateway.start_lifecycle();
     let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
     let server = open_http(gateway.clone(), config).await.unwrap();
     let mut command = tokio::process::Command::new("python3");
@@ -60,7 +62,7 @@ async fn boto3_finds_that_everything_expires_as_its_rules_say() {
     let serving = tokio::spawn(server.run(std::future::pending()));
     let output = tokio::select! {
         output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()) => output,
-        () = keep_time(&cluster) => unreachable!(),
+        () = advance_cluster_time(&cluster) => unreachable!(),
     };
     let output = output.expect("boto3 takes too long").unwrap();
     println!("{}", text(&output));
@@ -74,32 +76,32 @@ async fn boto3_finds_that_everything_expires_as_its_rules_say() {
     ] {
         assert!(counter.load(Ordering::Relaxed) > 0, "{name} are counted");
     }
-    drop(keeper);
+    drop(lifecycle_task);
     serving.abort();
     gateway.shutdown().await;
 }
 
 async fn round_of(gateway: &Gateway, group: MetaGroupId) -> LifecycleRound {
-    match gateway.metadata().query(group, IndexQuery::Lifecycle).await.unwrap().answer {
-        IndexAnswer::Lifecycle(round) => round,
+    match gateway.metadata().query(group, IndexQuery::Lifecycle).await.unwrap().response {
+        IndexResponse::Lifecycle(round) => round,
         other => panic!("{other:?}"),
     }
 }
 
 async fn until_done(gateway: &Gateway, group: MetaGroupId, midnight_ms: u64) -> LifecycleRound {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let round = round_of(gateway, group).await;
         if round.is_done && round.midnight_ms == midnight_ms {
             return round;
         }
-        assert!(began.elapsed() < Duration::from_secs(60), "{round:?}");
+        assert!(started.elapsed() < Duration::from_secs(60), "{round:?}");
         sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_round_goes_on_where_another_gateway_has_ended() {
+async fn round_resumes_from_another_gateways_checkpoint() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = gateway_with_short_days(&cluster).await;
     let config = gateway.metadata().refresh_config().await.unwrap();
@@ -111,8 +113,8 @@ async fn a_round_goes_on_where_another_gateway_has_ended() {
     for key in &keys {
         put(&gateway, key, vec![1]).await.unwrap();
     }
-    let there = async || {
-        let found = keys.iter().map(|key| async { read(&gateway, key, Wanted::All).await.is_ok() });
+    let remaining = async || {
+        let found = keys.iter().map(|key| async { read(&gateway, key, ReadRange::All).await.is_ok() });
         futures::future::join_all(found).await
     };
     let expiration = Some(Expiration { days: Some(1), ..Expiration::default() });
@@ -126,20 +128,20 @@ async fn a_round_goes_on_where_another_gateway_has_ended() {
     let midnight_ms = (tenfour_ops::now_ms() + 31_536_000_000) / day_ms * day_ms;
     cluster.command(ClusterCommand::SetTime { now_ms: midnight_ms + 1 }).await;
     let after = Some(ObjectKey::new(&keys[1]).unwrap());
-    let begun = LifecycleRound { midnight_ms, bucket, after, rows: 2, ..LifecycleRound::default() };
+    let started = LifecycleRound { midnight_ms, bucket, after, rows: 2, ..LifecycleRound::default() };
     let id = CommandId { lease: LeaseId(0), sequence: 0 };
     let envelope =
-        Envelope { id, config: ConfigVersion(u64::MAX), command: IndexCommand::NoteLifecycle(begun) };
+        Envelope { id, config: ConfigVersion(u64::MAX), command: IndexCommand::RecordLifecycle(started) };
     gateway.metadata().commit(group, envelope).await.unwrap().unwrap();
-    let keeper = gateway.keep_lifecycle();
+    let lifecycle_task = gateway.start_lifecycle();
     let round = until_done(&gateway, group, midnight_ms).await;
     assert_eq!((round.rows, round.removed), (3, 1));
-    assert_eq!(there().await, [true, true, false], "two were looked at before");
+    assert_eq!(remaining().await, [true, true, false], "two were looked at before");
 
     cluster.command(ClusterCommand::SetTime { now_ms: midnight_ms + day_ms }).await;
     let round = until_done(&gateway, group, midnight_ms + day_ms).await;
     assert_eq!((round.rows, round.removed), (2, 2));
-    assert_eq!(there().await, [false; 3]);
-    drop(keeper);
+    assert_eq!(remaining().await, [false; 3]);
+    drop(lifecycle_task);
     gateway.shutdown().await;
 }

@@ -1,7 +1,7 @@
 //! S3 over RDMA over the reference model: what becomes of the SDK's calls when a connection ends, a gateway stops, or nobody knows the outcome.
 
-use crate::native_front::{ALICE, BOTH, model, store};
-use crate::support::door::{self, Door, eventually};
+use crate::native_front::{ALICE, PROVIDERS, model, store};
+use crate::support::rdma_front::{self, RdmaFront, eventually};
 use std::time::Duration;
 use tenfour_client::native::{Client, Error, GetOptions, PutOptions};
 use tenfour_rdma::Provider;
@@ -9,10 +9,10 @@ use tenfour_types::native::{Precondition, REQUESTS_MAX};
 use tokio::time::timeout;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_calls_at_once_on_one_connection() {
-    let door = Door::open(model().await, |_| {}).await;
-    for provider in BOTH {
-        let client = door.client(provider, ALICE).await;
+async fn concurrent_calls_share_one_connection() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    for provider in PROVIDERS {
+        let client = listener.client(provider, ALICE).await;
         let calls = (0..200_usize).map(|number| {
             let client = client.clone();
             async move {
@@ -20,25 +20,28 @@ async fn many_calls_at_once_on_one_connection() {
                 let key = format!("{number:03}");
                 store(&client, &key, &bytes).await.unwrap();
                 let into = client.buffer(bytes.len() + 5).await.unwrap();
-                let (buffer, got) = client.get_object("photos", &key, into, &GetOptions::default()).await;
-                let got = got.unwrap();
-                assert_eq!(&buffer.unwrap()[..got.bytes], &bytes[..]);
-                assert_eq!((got.served.carrier, got.served.fabric.as_str()), (provider.to_string(), ""));
+                let (buffer, result) = client.get_object("photos", &key, into, &GetOptions::default()).await;
+                let result = result.unwrap();
+                assert_eq!(&buffer.unwrap()[..result.bytes], &bytes[..]);
+                assert_eq!(
+                    (result.served.carrier, result.served.fabric.as_str()),
+                    (provider.to_string(), "")
+                );
             }
         });
         futures::future::join_all(calls).await;
-        assert_eq!(door.status.connections(), 1);
+        assert_eq!(listener.status.connections(), 1);
         drop(client);
-        door.is_empty_again().await;
+        listener.wait_until_empty().await;
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn buckets_are_created_listed_and_removed() {
-    let door = Door::open(model().await, |_| {}).await;
-    for provider in BOTH {
-        let client = door.client(provider, ALICE).await;
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    for provider in PROVIDERS {
+        let client = listener.client(provider, ALICE).await;
         let code = |result: Result<(), Error>| result.unwrap_err().code().unwrap_or_default().to_owned();
         client.create_bucket("made").await.unwrap();
         client.create_bucket("made").await.expect("it is there, and theirs");
@@ -52,25 +55,25 @@ async fn buckets_are_created_listed_and_removed() {
         store(&client, "k", &[7; 10]).await.unwrap();
         assert_eq!(code(client.delete_bucket("photos").await), "BucketNotEmpty");
         drop(client);
-        door.is_empty_again().await;
+        listener.wait_until_empty().await;
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 /// Those that wait for a place on the connection when it ends are lost as little as those that run.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_outlive_the_connection_that_they_began_on() {
-    let door = Door::open(model().await, |_| {}).await;
-    for provider in BOTH {
-        let client = door.client(provider, ALICE).await;
+async fn reads_survive_connection_loss() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    for provider in PROVIDERS {
+        let client = listener.client(provider, ALICE).await;
         store(&client, "k", &[7; 1000]).await.unwrap();
         let reads = (0..4 * REQUESTS_MAX).map(|_| {
             let client = client.clone();
             async move {
                 let into = client.buffer(1000).await.unwrap();
-                let (buffer, got) = client.get_object("photos", "k", into, &GetOptions::default()).await;
+                let (buffer, result) = client.get_object("photos", "k", into, &GetOptions::default()).await;
                 let buffer = buffer.expect("the buffer comes back");
-                assert_eq!((got.unwrap().bytes, &buffer[..]), (1000, &[7; 1000][..]));
+                assert_eq!((result.unwrap().bytes, &buffer[..]), (1000, &[7; 1000][..]));
             }
         });
         let reads = tokio::spawn(futures::future::join_all(reads));
@@ -80,20 +83,21 @@ async fn reads_outlive_the_connection_that_they_began_on() {
         }
         timeout(Duration::from_secs(30), reads).await.unwrap().unwrap();
         drop(client);
-        door.is_empty_again().await;
+        listener.wait_until_empty().await;
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 /// What runs goes on at the gateway that stops, until somebody wants no more of it.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_sent_away_by_a_gateway_that_stops_goes_to_another_one() {
+async fn client_fails_over_from_stopping_gateway() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model().await;
-    let first = Door::open(model.clone(), |config| config.stop_within = Duration::from_secs(3600)).await;
-    let second = Door::open(model.clone(), |_| {}).await;
+    let first =
+        RdmaFront::open(model.clone(), |config| config.shutdown_timeout = Duration::from_secs(3600)).await;
+    let second = RdmaFront::open(model.clone(), |_| {}).await;
     let mut config = first.config(Provider::Tcp, ALICE);
-    config.endpoints.push(second.at(Provider::Tcp));
+    config.endpoints.push(second.endpoint(Provider::Tcp));
     config.retry.attempts_max = u32::MAX;
     let client = Client::connect(config).await.unwrap();
     let (body, options) = (client.buffer(100).await.unwrap().freeze(), PutOptions::default());
@@ -112,24 +116,27 @@ async fn who_is_sent_away_by_a_gateway_that_stops_goes_to_another_one() {
     };
     tokio::select! {
         ended = &mut long => panic!("{ended:?}"),
-        moved = timeout(door::slow(Duration::from_secs(30)), moving) => moved.expect("the other one is asked"),
+        moved = timeout(rdma_front::scaled(Duration::from_secs(30)), moving) => moved.expect("the other one is asked"),
     }
     assert_eq!(status.connections(), 1, "what runs there goes on");
     client.disconnect().await;
     let ended = long.await;
     assert!(matches!(ended, Err(Error::OutcomeUnknown)), "{ended:?}");
-    timeout(door::slow(Duration::from_secs(30)), stopping).await.expect("nothing is left there").unwrap();
+    timeout(rdma_front::scaled(Duration::from_secs(30)), stopping)
+        .await
+        .expect("nothing is left there")
+        .unwrap();
     drop((client, body));
-    second.is_empty_again().await;
+    second.wait_until_empty().await;
     second.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_unknown_outcome_is_sent_again_only_where_that_is_safe() {
+async fn unknown_outcome_is_retried_only_when_safe() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
-    let mut config = door.config(Provider::Tcp, ALICE);
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let mut config = listener.config(Provider::Tcp, ALICE);
     config.answer_deadline = Duration::from_millis(300);
     let client = Client::connect(config.clone()).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
@@ -152,8 +159,8 @@ async fn an_unknown_outcome_is_sent_again_only_where_that_is_safe() {
     assert!(matches!(unknown, Err(Error::OutcomeUnknown)), "{unknown:?}");
     assert_eq!(model.puts.load(Relaxed), 3);
     // What was there before is not ours.
-    let taken = client.put_object("photos", "b", &body, &with(Precondition::Absent)).await.unwrap_err();
-    assert_eq!(taken.code(), Some("PreconditionFailed"));
+    let conflict = client.put_object("photos", "b", &body, &with(Precondition::Absent)).await.unwrap_err();
+    assert_eq!(conflict.code(), Some("PreconditionFailed"));
     // Removals: the same.
     model.hangs_next.store(true, Relaxed);
     let unknown = client.delete_object("photos", "a", &Precondition::None).await;
@@ -167,16 +174,16 @@ async fn an_unknown_outcome_is_sent_again_only_where_that_is_safe() {
     assert_eq!(model.puts.load(Relaxed), 5);
     // A push that breaks before its last byte did nothing, and is sent again whatever its condition.
     drop((bold, client));
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_refuses_a_later_try_tells_nothing_of_an_earlier_one() {
+async fn rejected_retry_leaves_outcome_unknown() {
     use std::sync::atomic::Ordering::Relaxed;
     let model = model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
-    let mut config = door.config(Provider::Tcp, ALICE);
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let mut config = listener.config(Provider::Tcp, ALICE);
     config.retry.overwrite = true;
     let client = Client::connect(config).await.unwrap();
     let body = client.buffer(100).await.unwrap().freeze();
@@ -188,17 +195,17 @@ async fn what_refuses_a_later_try_tells_nothing_of_an_earlier_one() {
     };
     let (stored, ()) = tokio::join!(client.put_object("photos", "a", &body, &options), disabled);
     assert!(matches!(stored, Err(Error::OutcomeUnknown)), "{stored:?}");
-    let refused = client.put_object("photos", "a", &body, &options).await.unwrap_err();
-    assert_eq!(refused.code(), Some("AccessDenied"), "nothing is unknown of a call that was never made");
+    let rejected = client.put_object("photos", "a", &body, &options).await.unwrap_err();
+    assert_eq!(rejected.code(), Some("AccessDenied"), "nothing is unknown of a call that was never made");
     drop((client, body));
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_push_waits_for_memory_of_the_client_as_long_as_for_an_answer() {
-    let door = Door::open(model().await, |_| {}).await;
-    let mut config = door.config(Provider::Shm, ALICE);
+async fn push_waits_for_client_memory_until_request_timeout() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let mut config = listener.config(Provider::Shm, ALICE);
     (config.pool_bytes, config.answer_deadline) = (1 << 20, Duration::from_millis(300));
     config.retry.attempts_max = 1;
     let client = Client::connect(config).await.unwrap();
@@ -210,6 +217,6 @@ async fn a_push_waits_for_memory_of_the_client_as_long_as_for_an_answer() {
     drop(all);
     client.put_object("photos", "k", &source, &options).await.unwrap();
     drop((client, source));
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }

@@ -2,9 +2,9 @@
 //! HTTP.
 
 use crate::support::client::Call;
-use crate::support::door::{self, Door};
 use crate::support::front::open_http;
 use crate::support::harness::{Cluster, pattern};
+use crate::support::rdma_front::{self, RdmaFront};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_client::native::{
@@ -20,25 +20,25 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::oneshot;
 
 const ROOT: (&str, &str) = ("root", "secret");
-const BOTH: [Provider; 2] = [Provider::Shm, Provider::Tcp];
+const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
 const MODES: [PutMode; 3] = [PutMode::Auto, PutMode::Push, PutMode::Pull];
 
-pub struct World {
+pub struct ClusterFixture {
     cluster: Cluster,
     gateway: Gateway,
     pub http: SocketAddr,
-    door: Door,
+    listener: RdmaFront,
     stop: oneshot::Sender<()>,
     running: tokio::task::JoinHandle<()>,
 }
 
-impl World {
+impl ClusterFixture {
     pub async fn start() -> Self {
         Self::start_with(14).await
     }
 
     async fn start_with(nodes: u32) -> Self {
-        door::scale_times();
+        rdma_front::scale_times();
         let cluster = Cluster::start(nodes, 1).await;
         let gateway = cluster.gateway().await;
         let config = HttpConfig { listen: "127.0.0.1:0".parse().unwrap(), ..HttpConfig::default() };
@@ -48,26 +48,26 @@ impl World {
         let running = tokio::spawn(server.run(async move {
             let _ = stopped.await;
         }));
-        let door = Door::at_gateway(gateway.clone()).await;
-        Self { cluster, gateway, http, door, stop, running }
+        let listener = RdmaFront::for_gateway(gateway.clone()).await;
+        Self { cluster, gateway, http, listener, stop, running }
     }
 
     pub async fn client(&self, provider: Provider) -> Client {
-        let mut config = self.door.config(provider, ROOT);
+        let mut config = self.listener.config(provider, ROOT);
         config.pool_bytes = 160 << 20;
         Client::connect(config).await.unwrap()
     }
 
     /// What HTTP reads.
-    async fn by_http(&self, key: &str) -> Vec<u8> {
-        let answer = Call::new("GET", &format!("/bucket/{key}"), ROOT).send(self.http).await;
-        assert!(answer.status.is_success(), "{} {}", answer.status, answer.text());
-        answer.body.unwrap().to_vec()
+    async fn read_over_http(&self, key: &str) -> Vec<u8> {
+        let response = Call::new("GET", &format!("/bucket/{key}"), ROOT).send(self.http).await;
+        assert!(response.status.is_success(), "{} {}", response.status, response.text());
+        response.body.unwrap().to_vec()
     }
 
     pub async fn stop(self) {
-        self.door.is_empty_again().await;
-        self.door.stop().await;
+        self.listener.wait_until_empty().await;
+        self.listener.stop().await;
         let _ = self.stop.send(());
         self.running.await.unwrap();
         self.gateway.shutdown().await;
@@ -80,19 +80,19 @@ pub async fn body(client: &Client, bytes: &[u8]) -> Frozen {
     buffer.freeze()
 }
 
-async fn read(client: &Client, key: &str, room: usize, range: Range) -> Result<Vec<u8>, Error> {
-    let into = client.buffer(room).await.unwrap();
+async fn read(client: &Client, key: &str, capacity: usize, range: Range) -> Result<Vec<u8>, Error> {
+    let into = client.buffer(capacity).await.unwrap();
     let options = GetOptions { range, ..GetOptions::default() };
-    let (buffer, got) = client.get_object("bucket", key, into, &options).await;
-    let got = got?;
-    assert_eq!(got.range.1 - got.range.0, got.bytes as u64);
-    Ok(buffer.unwrap()[..got.bytes].to_vec())
+    let (buffer, result) = client.get_object("bucket", key, into, &options).await;
+    let result = result?;
+    assert_eq!(result.range.1 - result.range.0, result.bytes as u64);
+    Ok(buffer.unwrap()[..result.bytes].to_vec())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_of_every_size_go_in_and_out_both_ways() {
-    let world = World::start().await;
-    for provider in BOTH {
+async fn objects_of_every_size_round_trip_in_all_modes() {
+    let world = ClusterFixture::start().await;
+    for provider in PROVIDERS {
         let client = world.client(provider).await;
         assert_eq!(client.transport().await.unwrap(), provider.to_string());
         for size in [0, 1, 4 << 10, 64 << 10, 1 << 20, 32 << 20] {
@@ -113,7 +113,7 @@ async fn objects_of_every_size_go_in_and_out_both_ways() {
                 assert!(read(&client, &key, size + 7, Range::All).await.unwrap() == bytes, "{key}");
                 let end = read(&client, &key, 5, Range::Last(5)).await.unwrap();
                 assert_eq!(end, bytes[size.saturating_sub(5)..], "{key}");
-                assert!(world.by_http(&key).await == bytes, "{key} over HTTP");
+                assert!(world.read_over_http(&key).await == bytes, "{key} over HTTP");
                 let head = client.head_object("bucket", &key, &GetOptions::default()).await.unwrap();
                 assert_eq!((head.object.size, head.object.etag), (size as u64, stored.etag));
             }
@@ -133,25 +133,28 @@ async fn objects_of_every_size_go_in_and_out_both_ways() {
             let part = read(&client, "by-http", 1_500_000, range).await.unwrap();
             assert!(part == bytes[expected.clone()], "{range:?}");
         }
-        let refused =
+        let rejected =
             |error: Result<Vec<u8>, Error>| error.unwrap_err().code().unwrap_or_default().to_owned();
-        assert_eq!(refused(read(&client, "by-http", 100, Range::All).await), "InvalidRequest");
+        assert_eq!(rejected(read(&client, "by-http", 100, Range::All).await), "InvalidRequest");
         assert_eq!(
-            refused(read(&client, "by-http", 100, Range::From(3_000_000, None)).await),
+            rejected(read(&client, "by-http", 100, Range::From(3_000_000, None)).await),
             "InvalidRange"
         );
-        assert_eq!(refused(read(&client, "absent", 100, Range::All).await), "NoSuchKey");
+        assert_eq!(rejected(read(&client, "absent", 100, Range::All).await), "NoSuchKey");
     }
-    assert_eq!(world.gateway.free_bytes(), world.cluster.gateway_config().pool_bytes - held(&world).await);
+    assert_eq!(
+        world.gateway.free_bytes(),
+        world.cluster.gateway_config().pool_bytes - held_bytes(&world).await
+    );
     world.stop().await;
 }
 
 /// Memory that is not the client's pool's, which is far too small for any of this.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn memory_of_the_caller_is_used_where_it_lies() {
-    let world = World::start().await;
-    for provider in BOTH {
-        let mut config = world.door.config(provider, ROOT);
+async fn caller_memory_is_used_in_place() {
+    let world = ClusterFixture::start().await;
+    for provider in PROVIDERS {
+        let mut config = world.listener.config(provider, ROOT);
         config.pool_bytes = 1 << 20;
         let client = Client::connect(config).await.unwrap();
         let mut moved = 0;
@@ -162,12 +165,15 @@ async fn memory_of_the_caller_is_used_where_it_lies() {
                 let key = format!("own-{provider}-{size}-{mode:?}");
                 let options = PutOptions { mode, ..PutOptions::default() };
                 client.put_object("bucket", &key, &source, &options).await.unwrap();
-                assert!(world.by_http(&key).await == bytes, "{key} over HTTP");
+                assert!(world.read_over_http(&key).await == bytes, "{key} over HTTP");
                 let into = client.adopt_bytes(vec![0xee; size + 9].into_boxed_slice());
                 let at = into.as_ptr();
-                let (into, got) = client.get_object("bucket", &key, into, &GetOptions::default()).await;
-                let (into, got) = (into.unwrap(), got.unwrap());
-                assert!(got.bytes == size && into[..size] == bytes[..] && into[size..] == [0xee; 9], "{key}");
+                let (into, result) = client.get_object("bucket", &key, into, &GetOptions::default()).await;
+                let (into, result) = (into.unwrap(), result.unwrap());
+                assert!(
+                    result.bytes == size && into[..size] == bytes[..] && into[size..] == [0xee; 9],
+                    "{key}"
+                );
                 assert_eq!(into.as_ptr(), at);
                 moved += 2 * size as u64;
             }
@@ -188,9 +194,9 @@ async fn memory_of_the_caller_is_used_where_it_lies() {
             let _ = tokio::time::timeout(wait, get).await;
         }
         drop(source);
-        let began = Instant::now();
+        let started = Instant::now();
         while client.host_memory_counters().held_bytes > 0 {
-            assert!(began.elapsed() < Duration::from_secs(30), "memory stays held");
+            assert!(started.elapsed() < Duration::from_secs(30), "memory stays held");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         assert!(read(&client, &format!("own-{provider}-1-Push"), 5, Range::All).await.unwrap().len() == 1);
@@ -199,7 +205,7 @@ async fn memory_of_the_caller_is_used_where_it_lies() {
 }
 
 /// What the gateway keeps aside from its start on; anything more would be a leak.
-async fn held(world: &World) -> usize {
+async fn held_bytes(world: &ClusterFixture) -> usize {
     let fresh = world.cluster.gateway().await;
     let held = world.cluster.gateway_config().pool_bytes - fresh.free_bytes();
     fresh.shutdown().await;
@@ -207,8 +213,8 @@ async fn held(world: &World) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn conditions_checksums_and_headers_are_those_of_s3() {
-    let world = World::start().await;
+async fn conditions_checksums_and_headers_match_s3() {
+    let world = ClusterFixture::start().await;
     let client = world.client(Provider::Shm).await;
     let text = body(&client, b"hello world").await;
     let crc = Checksum { kind: ChecksumKind::Crc32, value: vec![0x0d, 0x4a, 0x11, 0x85], parts: None };
@@ -228,8 +234,8 @@ async fn conditions_checksums_and_headers_are_those_of_s3() {
     assert_eq!((head.headers, head.checksums), (options.headers.clone(), vec![crc.clone()]));
     let code = |error: Error| error.code().unwrap_or("none").to_owned();
     // Again: it is there now.
-    let again = client.put_object("bucket", "k", &text, &options).await.unwrap_err();
-    assert_eq!(code(again), "PreconditionFailed");
+    let conflict = client.put_object("bucket", "k", &text, &options).await.unwrap_err();
+    assert_eq!(code(conflict), "PreconditionFailed");
     let with = |change: fn(&mut PutOptions)| {
         let mut options = PutOptions::default();
         change(&mut options);
@@ -282,15 +288,15 @@ async fn conditions_checksums_and_headers_are_those_of_s3() {
     };
     let into = client.buffer(100).await.unwrap();
     let known = conditions(None, Some(Tag::OneOf(vec![stored.etag])));
-    let (into, got) = client.get_object("bucket", "k", into, &known).await;
-    assert!(matches!(got, Err(Error::NotModified)));
+    let (into, result) = client.get_object("bucket", "k", into, &known).await;
+    assert!(matches!(result, Err(Error::NotModified)));
     let other = tenfour_client::native::ETag { md5: [0; 16], parts: None };
-    let (_, got) = client
+    let (_, result) = client
         .get_object("bucket", "k", into.unwrap(), &conditions(Some(Tag::OneOf(vec![other])), None))
         .await;
-    assert_eq!(code(got.unwrap_err()), "PreconditionFailed");
-    let gone = client.delete_object("bucket", "k", &Precondition::Match(vec![other])).await.unwrap_err();
-    assert_eq!(code(gone), "PreconditionFailed");
+    assert_eq!(code(result.unwrap_err()), "PreconditionFailed");
+    let mismatch = client.delete_object("bucket", "k", &Precondition::Match(vec![other])).await.unwrap_err();
+    assert_eq!(code(mismatch), "PreconditionFailed");
     client.delete_object("bucket", "k", &Precondition::Match(vec![stored.etag])).await.unwrap();
     assert_eq!(
         code(client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err()),
@@ -302,7 +308,7 @@ async fn conditions_checksums_and_headers_are_those_of_s3() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn listings_stream_and_uploads_complete() {
-    let world = World::start().await;
+    let world = ClusterFixture::start().await;
     let clients = [world.client(Provider::Shm).await, world.client(Provider::Tcp).await];
     let [client, other] = &clients;
     let empty = body(client, b"").await;
@@ -353,23 +359,24 @@ async fn listings_stream_and_uploads_complete() {
         parts.push(NamedPart { number, etag: stored.etag, checksum: stored.checksums.first().cloned() });
     }
     let wrong = [parts[1].clone(), parts[0].clone()];
-    let refused = client.complete_upload("bucket", "big", &upload, &wrong, &CompleteOptions::default()).await;
-    assert_eq!(refused.unwrap_err().code(), Some("InvalidPartOrder"));
+    let rejected =
+        client.complete_upload("bucket", "big", &upload, &wrong, &CompleteOptions::default()).await;
+    assert_eq!(rejected.unwrap_err().code(), Some("InvalidPartOrder"));
     let many: Vec<NamedPart> = (1..=1000).map(|number| NamedPart { number, ..parts[0].clone() }).collect();
-    let refused = client.complete_upload("bucket", "big", &upload, &many, &CompleteOptions::default()).await;
+    let rejected = client.complete_upload("bucket", "big", &upload, &many, &CompleteOptions::default()).await;
     assert_eq!(
-        refused.unwrap_err().code(),
+        rejected.unwrap_err().code(),
         Some("InvalidPart"),
         "a thousand parts arrived, in many messages"
     );
     let options = CompleteOptions { size: Some((10 << 20) + 1000), ..CompleteOptions::default() };
     let done = other.complete_upload("bucket", "big", &upload, &parts, &options).await.unwrap();
     assert_eq!(done.etag.parts, Some(3));
-    let again =
+    let conflict =
         client.complete_upload("bucket", "big", &upload, &parts, &CompleteOptions::default()).await.unwrap();
-    assert_eq!(again.etag, done.etag, "completing again answers as before");
+    assert_eq!(conflict.etag, done.etag, "completing again answers as before");
     let whole = [&large[..], &large, &small].concat();
-    assert!(world.by_http("big").await == whole);
+    assert!(world.read_over_http("big").await == whole);
     assert!(read(client, "big", whole.len(), Range::All).await.unwrap() == whole);
     assert!(read(other, "big", 1000, Range::Part(3)).await.unwrap() == small);
     let upload = client.create_upload("bucket", "gone", &Headers::default(), None).await.unwrap();
@@ -383,8 +390,8 @@ async fn listings_stream_and_uploads_complete() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_same_calls_go_over_http_when_there_is_no_rdma() {
-    let world = World::start().await;
+async fn calls_fall_back_to_http_without_rdma() {
+    let world = ClusterFixture::start().await;
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
     config.endpoints = vec!["tcp:127.0.0.1:1".parse().unwrap()];
     assert!(matches!(Client::connect(config.clone()).await, Err(Error::Connect(_))), "never in silence");
@@ -401,21 +408,21 @@ async fn the_same_calls_go_over_http_when_there_is_no_rdma() {
     let content = body(&client, &bytes).await;
     let stored = client.put_object("bucket", "http", &content, &options).await.unwrap();
     assert_eq!((stored.served.carrier.as_str(), stored.checksums[0].kind), ("http", ChecksumKind::Sha256));
-    let again = client.put_object("bucket", "http", &content, &options).await.unwrap_err();
-    assert_eq!(again.code(), Some("PreconditionFailed"));
+    let conflict = client.put_object("bucket", "http", &content, &options).await.unwrap_err();
+    assert_eq!(conflict.code(), Some("PreconditionFailed"));
     assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes);
     assert!(read(&client, "http", 10, Range::Last(10)).await.unwrap() == bytes[299_990..]);
     let native = world.client(Provider::Tcp).await;
-    let there = native.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
-    let here = client.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
-    assert_eq!(here.object.headers.get("x-amz-meta-of"), Some("me"));
+    let native_head = native.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
+    let http_head = client.head_object("bucket", "http", &GetOptions::default()).await.unwrap();
+    assert_eq!(http_head.object.headers.get("x-amz-meta-of"), Some("me"));
     assert_eq!(
-        (here.object.etag, here.object.size, here.object.modified_ms / 1000),
-        (there.object.etag, there.object.size, there.object.modified_ms / 1000)
+        (http_head.object.etag, http_head.object.size, http_head.object.modified_ms / 1000),
+        (native_head.object.etag, native_head.object.size, native_head.object.modified_ms / 1000)
     );
     let listed = client.list("bucket", &ListOptions::default()).await.unwrap();
     assert_eq!(listed.entries.len(), 1);
-    refused_alike(&client, &native).await;
+    assert_same_rejections(&client, &native).await;
     for key in ["http/../http", "x/..", "..", "./http", "/http", "//", "%2e%2e/http", "a b+c?d#e&f=g"] {
         let (text, options) = (body(&client, key.as_bytes()).await, PutOptions::default());
         client.put_object("bucket", key, &text, &options).await.unwrap();
@@ -423,8 +430,8 @@ async fn the_same_calls_go_over_http_when_there_is_no_rdma() {
             assert_eq!(read(reader, key, 100, Range::All).await.unwrap(), key.as_bytes(), "{key}");
         }
         client.delete_object("bucket", key, &Precondition::None).await.unwrap();
-        let gone = native.head_object("bucket", key, &GetOptions::default()).await.unwrap_err();
-        assert_eq!(gone.code(), Some("NoSuchKey"), "{key}");
+        let mismatch = native.head_object("bucket", key, &GetOptions::default()).await.unwrap_err();
+        assert_eq!(mismatch.code(), Some("NoSuchKey"), "{key}");
         assert!(read(&client, "http", 300_000, Range::All).await.unwrap() == bytes, "{key}");
     }
     let upload = client.create_upload("bucket", "parts", &Headers::default(), None).await.unwrap();
@@ -447,7 +454,7 @@ async fn the_same_calls_go_over_http_when_there_is_no_rdma() {
 }
 
 /// What makes no sense is refused with the same code over HTTP and natively.
-async fn refused_alike(client: &Client, native: &Client) {
+async fn assert_same_rejections(client: &Client, native: &Client) {
     let code = |error: Error| error.code().unwrap_or("none").to_owned();
     for client in [client, native] {
         for (first, end) in [(0, 0), (5, 5), (5, 2)] {
@@ -467,14 +474,14 @@ async fn refused_alike(client: &Client, native: &Client) {
         ] {
             let headers = Headers(vec![(header.0.into(), header.1.into())]);
             let options = PutOptions { headers, ..PutOptions::default() };
-            let refused = client.put_object(bucket, key, &text, &options).await.unwrap_err();
-            assert_eq!(code(refused), expected, "{bucket} {key} {header:?}");
+            let rejected = client.put_object(bucket, key, &text, &options).await.unwrap_err();
+            assert_eq!(code(rejected), expected, "{bucket} {key} {header:?}");
         }
     }
 }
 
 /// Changes bytes on their way, both ways, that no head of a request or an answer has.
-async fn tamperer(to: SocketAddr) -> SocketAddr {
+async fn tampering_proxy(to: SocketAddr) -> SocketAddr {
     async fn tamper(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin) {
         let mut bytes = vec![0; 1 << 16];
         while let Ok(read @ 1..) = from.read(&mut bytes).await {
@@ -489,19 +496,19 @@ async fn tamperer(to: SocketAddr) -> SocketAddr {
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
             let (from, back) = client.into_split();
-            let (answers, onwards) = TcpStream::connect(to).await.unwrap().into_split();
+            let (responses, onwards) = TcpStream::connect(to).await.unwrap().into_split();
             tokio::spawn(tamper(from, onwards));
-            tokio::spawn(tamper(answers, back));
+            tokio::spawn(tamper(responses, back));
         }
     });
     at
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bytes_that_change_on_their_way_over_http_are_not_taken_for_the_object() {
-    let world = World::start().await;
+async fn corruption_in_transit_over_http_is_detected() {
+    let world = ClusterFixture::start().await;
     let mut config = ClientConfig::new(ROOT.0, ROOT.1);
-    config.fallback_http = Some(format!("http://{}", tamperer(world.http).await));
+    config.fallback_http = Some(format!("http://{}", tampering_proxy(world.http).await));
     let client = Client::connect(config).await.unwrap();
     let text = body(&client, &[0xee; 1000]).await;
     let stored = client.put_object("bucket", "k", &text, &PutOptions::default()).await;
@@ -513,15 +520,15 @@ async fn bytes_that_change_on_their_way_over_http_are_not_taken_for_the_object()
         .put_object("bucket", "k", &body(&native, &[0xee; 1000]).await, &PutOptions::default())
         .await
         .unwrap();
-    let got = read(&client, "k", 1000, Range::All).await;
-    assert!(matches!(got, Err(Error::Corrupt)), "{:?}", got.map(|bytes| bytes.len()));
+    let result = read(&client, "k", 1000, Range::All).await;
+    assert!(matches!(result, Err(Error::Corrupt)), "{:?}", result.map(|bytes| bytes.len()));
     drop((client, native, text));
     world.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_user_that_is_disabled_is_out_within_a_second_and_a_client_comes_back() {
-    let world = World::start().await;
+async fn disabled_user_is_disconnected_and_client_reconnects() {
+    let world = ClusterFixture::start().await;
     let user = |enabled| User {
         access_key: "alice".into(),
         secret_key: "alice-secret".into(),
@@ -531,15 +538,16 @@ async fn a_user_that_is_disabled_is_out_within_a_second_and_a_client_comes_back(
     };
     let metadata = world.gateway.metadata();
     metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
-    let mut raw = door::Raw::enter(&world.door.tcp, ("alice", "alice-secret")).await.unwrap();
-    let client = world.door.client(Provider::Shm, ("alice", "alice-secret")).await;
+    let mut raw =
+        rdma_front::RawClient::log_in(&world.listener.tcp, ("alice", "alice-secret")).await.unwrap();
+    let client = world.listener.client(Provider::Shm, ("alice", "alice-secret")).await;
     metadata.cluster(ClusterCommand::PutUser { user: user(false) }).await.unwrap().unwrap();
-    let begun = Instant::now();
+    let started = Instant::now();
     tokio::time::timeout(Duration::from_secs(1), raw.receive()).await.expect("within a second");
-    assert!(begun.elapsed() < Duration::from_secs(1));
-    raw.is_shown_out().await;
-    let refused = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
-    assert_eq!(refused.code(), Some("AccessDenied"));
+    assert!(started.elapsed() < Duration::from_secs(1));
+    raw.assert_disconnected().await;
+    let rejected = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
+    assert_eq!(rejected.code(), Some("AccessDenied"));
     // Enabled again: the same client connects anew by itself.
     metadata.cluster(ClusterCommand::PutUser { user: user(true) }).await.unwrap().unwrap();
     let denied = client.head_object("bucket", "k", &GetOptions::default()).await.unwrap_err();
@@ -560,22 +568,22 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn objects_go_in_and_out_both_ways() {
-        let world = World::start_with(3).await;
+    async fn objects_round_trip_in_all_modes() {
+        let world = ClusterFixture::start_with(3).await;
         let client = world.client(Provider::Verbs).await;
         assert_eq!(client.transport().await.unwrap(), "verbs");
         for size in [1, 4 << 10, 1 << 20, 32 << 20] {
             let bytes = pattern(size as u64 + 1, size);
             for mode in [PutMode::Push, PutMode::Pull] {
                 let key = format!("{size}-{mode:?}");
-                let begun = Instant::now();
+                let started = Instant::now();
                 let options = PutOptions { mode, ..PutOptions::default() };
                 let stored = client.put_object("bucket", &key, &body(&client, &bytes).await, &options).await;
                 let stored = stored.unwrap_or_else(|error| panic!("{key}: {error}"));
                 assert_eq!((&*stored.served.carrier, &*stored.served.fabric), ("verbs", "shm"));
                 assert!(read(&client, &key, size, Range::All).await.unwrap() == bytes, "{key}");
-                assert!(world.by_http(&key).await == bytes, "{key} over HTTP");
-                println!("{key}: the same over verbs and HTTP, {:?}", begun.elapsed());
+                assert!(world.read_over_http(&key).await == bytes, "{key} over HTTP");
+                println!("{key}: the same over verbs and HTTP, {:?}", started.elapsed());
             }
         }
         drop(client);

@@ -1,12 +1,12 @@
 //! Keys of clients (SSE-C) over RDMA: the same objects as over HTTP, and never over a connection that others can read.
 
 use crate::native_cluster::body;
-use crate::native_front::{ALICE, BOTH, model, store};
+use crate::native_front::{ALICE, PROVIDERS, model, store};
 use crate::support::client::Call;
-use crate::support::door::{Door, Raw};
 use crate::support::front::serve;
 use crate::support::harness::{Cluster, pattern};
 use crate::support::model::Model;
+use crate::support::rdma_front::{RawClient, RdmaFront};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use tenfour_client::native::{
@@ -30,7 +30,7 @@ async fn with_key(config: ClientConfig, key: CustomerKey) -> Result<Client, Erro
 }
 
 /// The same key, as HTTP has it.
-fn by_http(method: &'static str, key: &str) -> Call {
+fn http_call(method: &'static str, key: &str) -> Call {
     Call::new(method, &format!("/bucket/{key}"), ROOT)
         .header(ALGORITHM, "AES256")
         .header("x-amz-server-side-encryption-customer-key", "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=")
@@ -39,8 +39,8 @@ fn by_http(method: &'static str, key: &str) -> Call {
 
 async fn read(client: &Client, (bucket, key): (&str, &str), range: Range) -> Result<Vec<u8>, Error> {
     let (into, options) = (client.buffer(6 << 20).await?, GetOptions { range, ..GetOptions::default() });
-    let (buffer, got) = client.get_object(bucket, key, into, &options).await;
-    Ok(buffer.unwrap()[..got?.bytes].to_vec())
+    let (buffer, result) = client.get_object(bucket, key, into, &options).await;
+    Ok(buffer.unwrap()[..result?.bytes].to_vec())
 }
 
 fn code<T>(result: Result<T, Error>) -> String {
@@ -50,18 +50,18 @@ fn code<T>(result: Result<T, Error>) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_and_parts_are_read_by_their_key_alone_over_rdma_and_http() {
+async fn objects_and_parts_need_their_key_over_rdma_and_http() {
     let cluster = Cluster::start(14, 1).await;
     let encryption = EncryptionRules { customer_keys_in_plain: true, ..EncryptionRules::default() };
     let gateway = cluster.gateway_with(GatewayConfig { encryption, ..cluster.gateway_config() }).await;
-    let ((http, serving), door) = (serve(&gateway).await, Door::at_gateway(gateway.clone()).await);
+    let ((http, serving), listener) = (serve(&gateway).await, RdmaFront::for_gateway(gateway.clone()).await);
     let (bytes, plain) = (pattern(1, (5 << 20) + 70_000), PutOptions::default());
-    let stored = by_http("PUT", "theirs").body("hello").send(http).await;
+    let stored = http_call("PUT", "theirs").body("hello").send(http).await;
     assert!(stored.status.is_success(), "{}", stored.text());
-    for provider in BOTH {
-        let client = with_key(door.config(provider, ROOT), KEY).await.unwrap();
-        let other = with_key(door.config(provider, ROOT), CustomerKey([1; 32])).await.unwrap();
-        let without = door.client(provider, ROOT).await;
+    for provider in PROVIDERS {
+        let client = with_key(listener.config(provider, ROOT), KEY).await.unwrap();
+        let other = with_key(listener.config(provider, ROOT), CustomerKey([1; 32])).await.unwrap();
+        let without = listener.client(provider, ROOT).await;
         assert_eq!(read(&client, ("bucket", "theirs"), Range::All).await.unwrap(), b"hello");
 
         // In a slot, with others in a stripe, in a stripe of its own, and in parts.
@@ -73,10 +73,11 @@ async fn objects_and_parts_are_read_by_their_key_alone_over_rdma_and_http() {
         let upload = client.create_upload("bucket", key, &Headers::default(), None).await.unwrap();
         let mut parts = Vec::new();
         for (number, part) in (1..).zip(bytes.chunks(5 << 20)) {
-            for stranger in [&other, &without] {
-                let content = body(stranger, b"x").await;
-                let refused = stranger.upload_part("bucket", key, &upload, number, &content, &plain).await;
-                assert_eq!(code(refused), "InvalidRequest");
+            for wrong_client in [&other, &without] {
+                let content = body(wrong_client, b"x").await;
+                let rejected =
+                    wrong_client.upload_part("bucket", key, &upload, number, &content, &plain).await;
+                assert_eq!(code(rejected), "InvalidRequest");
             }
             let content = body(&client, part).await;
             let stored = client.upload_part("bucket", key, &upload, number, &content, &plain).await;
@@ -87,64 +88,64 @@ async fn objects_and_parts_are_read_by_their_key_alone_over_rdma_and_http() {
         for length in [0, 1000, 70_000, 1 << 20, bytes.len()] {
             let (key, all) = (&*length.to_string(), GetOptions::default());
             assert!(read(&client, ("bucket", key), Range::All).await.unwrap() == bytes[..length], "{key}");
-            assert!(by_http("GET", key).send(http).await.body.unwrap() == bytes[..length], "{key}");
+            assert!(http_call("GET", key).send(http).await.body.unwrap() == bytes[..length], "{key}");
             let head = client.head_object("bucket", key, &all).await.unwrap();
             assert_eq!(
                 (head.object.size, head.object.headers.get(ALGORITHM)),
                 (length as u64, Some("AES256"))
             );
-            for (stranger, refused) in [(&other, "AccessDenied"), (&without, "InvalidRequest")] {
-                assert_eq!(code(read(stranger, ("bucket", key), Range::All).await), refused, "{key}");
-                assert_eq!(code(stranger.head_object("bucket", key, &all).await), refused, "{key}");
+            for (wrong_client, rejected) in [(&other, "AccessDenied"), (&without, "InvalidRequest")] {
+                assert_eq!(code(read(wrong_client, ("bucket", key), Range::All).await), rejected, "{key}");
+                assert_eq!(code(wrong_client.head_object("bucket", key, &all).await), rejected, "{key}");
             }
         }
-        let seam = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
-        assert_eq!(read(&client, ("bucket", key), seam).await.unwrap(), bytes[(5 << 20) - 2..(5 << 20) + 2]);
+        let boundary = Range::From((5 << 20) - 2, Some((5 << 20) + 2));
+        assert_eq!(
+            read(&client, ("bucket", key), boundary).await.unwrap(),
+            bytes[(5 << 20) - 2..(5 << 20) + 2]
+        );
 
         without.put_object("bucket", "plain", &body(&without, b"x").await, &plain).await.unwrap();
         assert_eq!(code(read(&client, ("bucket", "plain"), Range::All).await), "InvalidRequest");
-        for (header, refused) in
+        for (header, rejected) in
             [("x-amz-server-side-encryption", "InvalidArgument"), (ALGORITHM, "InvalidRequest")]
         {
             let headers = Headers(vec![(header.to_owned(), "AES256".to_owned())]);
             let (content, options) =
                 (body(&client, b"x").await, PutOptions { headers, ..PutOptions::default() });
-            assert_eq!(code(client.put_object("bucket", "both", &content, &options).await), refused);
+            assert_eq!(code(client.put_object("bucket", "both", &content, &options).await), rejected);
         }
         // What needs no key goes without.
         client.create_bucket("another").await.unwrap();
         client.delete_object("bucket", "plain", &Precondition::None).await.unwrap();
     }
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
     serving.abort();
     gateway.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_key_is_sent_or_taken_in_plain_text() {
-    let door = Door::open(model().await, |config| config.encryption = WireEncryption::Never).await;
-    for provider in BOTH {
-        let config = || door.config(provider, ALICE);
-        for (config, why) in [
+async fn customer_key_requires_encrypted_connection() {
+    let listener = RdmaFront::open(model().await, |config| config.encryption = WireEncryption::Never).await;
+    for provider in PROVIDERS {
+        let config = || listener.config(provider, ALICE);
+        for (config, reason) in [
             (config(), "speaks plain text only"),
             (ClientConfig { encryption: WireEncryption::Never, ..config() }, "`never`"),
             (ClientConfig { fallback_http: Some("http://127.0.0.1:9".into()), ..config() }, "is plain text"),
         ] {
-            let refused = code(with_key(config, KEY).await);
-            assert!(refused.contains(why), "{refused}");
+            let rejected = code(with_key(config, KEY).await);
+            assert!(rejected.contains(reason), "{rejected}");
         }
-        let mut raw = Raw::enter(&door.at(provider), ALICE).await.ok().unwrap();
+        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE).await.ok().unwrap();
         let operation = Operation::Head(Read::default());
         let request = Request { bucket: "photos".into(), key: "k".into(), expected_owner: None, operation };
         raw.send(&ToGateway::RequestWithKey { id: 1, request, key: KEY }).await;
-        let Some(ToClient::Reply { result: Err(refusal), .. }) = raw.receive().await else { panic!("taken") };
-        assert!(
-            refusal.code == "InvalidRequest" && refusal.message.contains("encrypted connection"),
-            "{refusal}"
-        );
+        let Some(ToClient::Reply { result: Err(error), .. }) = raw.receive().await else { panic!("taken") };
+        assert!(error.code == "InvalidRequest" && error.message.contains("encrypted connection"), "{error}");
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 /// Has the bucket deny everything to its objects on this condition.
@@ -164,8 +165,8 @@ async fn deny(model: &Model, condition: Value) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn policies_can_demand_an_encrypted_connection_and_a_key() {
     let model = model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
-    let config = || door.config(Provider::Tcp, ALICE);
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    let config = || listener.config(Provider::Tcp, ALICE);
     let clients = [
         Client::connect(config()).await.unwrap(),
         Client::connect(ClientConfig { encryption: WireEncryption::Always, ..config() }).await.unwrap(),
@@ -182,10 +183,10 @@ async fn policies_can_demand_an_encrypted_connection_and_a_key() {
         for (client, expected) in clients.iter().zip(expected) {
             assert_eq!(code(store(client, "k", b"hello").await), expected, "{condition}");
             assert_eq!(code(read(client, ("photos", "k"), Range::All).await), expected, "{condition}");
-            let begun = client.create_upload("photos", "k", &Headers::default(), None).await;
-            assert_eq!(code(begun), expected, "{condition}");
+            let started = client.create_upload("photos", "k", &Headers::default(), None).await;
+            assert_eq!(code(started), expected, "{condition}");
         }
     }
     drop(clients);
-    door.stop().await;
+    listener.stop().await;
 }

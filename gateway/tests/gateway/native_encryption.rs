@@ -4,14 +4,14 @@
 mod recorder;
 
 use crate::native_front::{ALICE, model, store};
-use crate::support::door::{Door, domain, knock};
+use crate::support::rdma_front::{RdmaFront, connect_unauthenticated, domain};
 use recorder::Recorder;
 use tenfour_client::native::{Client, ClientConfig, CustomerKey, Error, GetOptions};
 use tenfour_rdma::{
     ClusterKey, ConnectError, ConnectOptions, Connection, Domain, DomainConfig, Endpoint, Provider, Received,
 };
 use tenfour_types::WireEncryption::{self, Always, Auto, Never};
-use tenfour_types::native::OPEN_DOOR_KEY_IS_PUBLIC;
+use tenfour_types::native::PUBLIC_HANDSHAKE_KEY;
 
 /// A client that connects there.
 fn config(at: Endpoint, encryption: WireEncryption) -> ClientConfig {
@@ -22,95 +22,96 @@ fn config(at: Endpoint, encryption: WireEncryption) -> ClientConfig {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_and_their_names_are_read_by_nobody_else() {
-    let door = Door::open(model().await, |_| {}).await;
-    let Endpoint::Tcp(address) = door.at(Provider::Tcp) else { panic!("not over TCP") };
+async fn data_and_keys_are_encrypted_on_the_wire() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("not over TCP") };
     let text: Vec<u8> = (0..100_000_u32).flat_map(|at| at.wrapping_mul(0x9e37_79b9).to_le_bytes()).collect();
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_read) in [(Always, false), (Never, true)] {
-        let recorder = Recorder::before(address).await;
-        let client = Client::connect(config(Endpoint::Tcp(recorder.at), encryption)).await.unwrap();
+        let recorder = Recorder::in_front_of(address).await;
+        let client = Client::connect(config(Endpoint::Tcp(recorder.endpoint), encryption)).await.unwrap();
         // In a slot, and by a READ of the client's memory.
         for bytes in [2_000, text.len()] {
             store(&client, key, &text[..bytes]).await.unwrap();
             let into = client.buffer(bytes).await.unwrap();
-            let (buffer, got) = client.get_object("photos", key, into, &GetOptions::default()).await;
-            assert_eq!(got.unwrap().bytes, bytes);
+            let (buffer, result) = client.get_object("photos", key, into, &GetOptions::default()).await;
+            assert_eq!(result.unwrap().bytes, bytes);
             assert!(buffer.unwrap()[..] == text[..bytes]);
         }
-        assert_eq!(recorder.pieces_of(&text) > 0, is_read, "{encryption}");
-        assert_eq!(recorder.pieces_of(key.as_bytes()) > 0, is_read, "{encryption}");
+        assert_eq!(recorder.count_leaked_chunks(&text) > 0, is_read, "{encryption}");
+        assert_eq!(recorder.count_leaked_chunks(key.as_bytes()) > 0, is_read, "{encryption}");
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_with_a_key_encrypts_on_one_host_too() {
-    let door = Door::open(model().await, |_| {}).await;
-    let Endpoint::Tcp(address) = door.at(Provider::Tcp) else { panic!("not over TCP") };
-    let (recorder, key) = (Recorder::before(address).await, *blake3::hash(b"a key").as_bytes());
+async fn customer_key_forces_encryption_on_loopback() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let Endpoint::Tcp(address) = listener.endpoint(Provider::Tcp) else { panic!("not over TCP") };
+    let (recorder, key) = (Recorder::in_front_of(address).await, *blake3::hash(b"a key").as_bytes());
     let customer_key = Some(CustomerKey(key));
-    let client = Client::connect(ClientConfig { customer_key, ..config(Endpoint::Tcp(recorder.at), Auto) });
+    let client =
+        Client::connect(ClientConfig { customer_key, ..config(Endpoint::Tcp(recorder.endpoint), Auto) });
     let client = client.await.unwrap();
     // In a slot, and in a message.
     store(&client, "k", b"hello").await.unwrap();
     client.head_object("photos", "k", &GetOptions::default()).await.unwrap();
-    assert_eq!(recorder.pieces_of(&key), 0);
-    door.stop().await;
+    assert_eq!(recorder.count_leaked_chunks(&key), 0);
+    listener.stop().await;
 }
 
 /// Where the gateway reaches into the client's memory, bytes are encrypted before they are written there. In the virtual machine over its device too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_written_into_memory_arrives_decrypted() {
-    let door = Door::open(model().await, |_| {}).await;
+async fn one_sided_writes_arrive_decrypted() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
     let bytes: Vec<u8> = (0..3_000_000_u32).map(|at| (at ^ (at >> 9)) as u8).collect();
-    let device = door.verbs.as_ref().map(|_| Provider::Verbs);
+    let device = listener.verbs.as_ref().map(|_| Provider::Verbs);
     for provider in [Provider::Shm].into_iter().chain(device) {
-        let client = Client::connect(config(door.at(provider), Always)).await.unwrap();
+        let client = Client::connect(config(listener.endpoint(provider), Always)).await.unwrap();
         // In slots, and chunk by chunk.
         for length in [0, 1, 10_000, 70_000, bytes.len()] {
             let key = format!("{provider}-{length}");
             store(&client, &key, &bytes[..length]).await.unwrap();
             let into = client.buffer(length + 9).await.unwrap();
-            let (buffer, got) = client.get_object("photos", &key, into, &GetOptions::default()).await;
-            assert!(buffer.unwrap()[..got.unwrap().bytes] == bytes[..length], "{key}");
+            let (buffer, result) = client.get_object("photos", &key, into, &GetOptions::default()).await;
+            assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..length], "{key}");
         }
         // Who knows nothing of it reads the same.
-        let plain = Client::connect(config(door.at(provider), Never)).await.unwrap();
+        let plain = Client::connect(config(listener.endpoint(provider), Never)).await.unwrap();
         let into = plain.buffer(70_000).await.unwrap();
         let key = format!("{provider}-70000");
-        let (buffer, got) = plain.get_object("photos", &key, into, &GetOptions::default()).await;
-        assert!(buffer.unwrap()[..got.unwrap().bytes] == bytes[..70_000]);
+        let (buffer, result) = plain.get_object("photos", &key, into, &GetOptions::default()).await;
+        assert!(buffer.unwrap()[..result.unwrap().bytes] == bytes[..70_000]);
         drop((client, plain));
     }
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 /// Clients that know nothing of encryption are served as ever, unless the operator refuses that; and one that insists is not talked down.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn either_side_can_demand_it() {
-    let door = Door::open(model().await, |config| config.encryption = Always).await;
-    let at = door.at(Provider::Tcp);
+async fn either_side_can_require_encryption() {
+    let listener = RdmaFront::open(model().await, |config| config.encryption = Always).await;
+    let at = listener.endpoint(Provider::Tcp);
     store(&Client::connect(config(at.clone(), Auto)).await.unwrap(), "k", b"said in private").await.unwrap();
-    let refused = Client::connect(config(at.clone(), Never)).await.err().unwrap();
-    assert!(refused.to_string().contains("speaks plain text only"), "{refused}");
-    store(&door.client(Provider::Shm, ALICE).await, "k", b"said in private").await.unwrap();
-    let refused = Client::connect(config(door.at(Provider::Shm), Never)).await.err().unwrap();
-    assert!(refused.to_string().contains("speaks plain text only"), "{refused}");
-    door.stop().await;
+    let rejected = Client::connect(config(at.clone(), Never)).await.err().unwrap();
+    assert!(rejected.to_string().contains("speaks plain text only"), "{rejected}");
+    store(&listener.client(Provider::Shm, ALICE).await, "k", b"said in private").await.unwrap();
+    let rejected = Client::connect(config(listener.endpoint(Provider::Shm), Never)).await.err().unwrap();
+    assert!(rejected.to_string().contains("speaks plain text only"), "{rejected}");
+    listener.stop().await;
 
-    let door = Door::open(model().await, |config| config.encryption = Never).await;
-    let at = door.at(Provider::Tcp);
-    drop(knock(&domain(Provider::Tcp), &at).await);
-    let refused = Client::connect(config(at, Always)).await.err().unwrap();
-    assert!(refused.to_string().contains("speaks plain text only"), "{refused}");
-    door.stop().await;
+    let listener = RdmaFront::open(model().await, |config| config.encryption = Never).await;
+    let at = listener.endpoint(Provider::Tcp);
+    drop(connect_unauthenticated(&domain(Provider::Tcp), &at).await);
+    let rejected = Client::connect(config(at, Always)).await.err().unwrap();
+    assert!(rejected.to_string().contains("speaks plain text only"), "{rejected}");
+    listener.stop().await;
 }
 
 /// Everybody has the key by which connections to a gateway are made, so that anybody can encrypt to both sides and pass on what they say.
-async fn in_between(door: Endpoint, encryption: WireEncryption) -> Endpoint {
-    let key = ClusterKey::from_bytes(OPEN_DOOR_KEY_IS_PUBLIC);
+async fn reencrypting_proxy(frontend: Endpoint, encryption: WireEncryption) -> Endpoint {
+    let key = ClusterKey::from_bytes(PUBLIC_HANDSHAKE_KEY);
     let mut config = DomainConfig::new(Provider::Tcp, "in-between", key, 4 << 20);
     config.encryption = encryption;
     let domain = Domain::open(config).unwrap();
@@ -120,16 +121,16 @@ async fn in_between(door: Endpoint, encryption: WireEncryption) -> Endpoint {
         while let Ok(incoming) = listener.accept().await {
             let private_data = incoming.private_data().to_vec();
             let options = ConnectOptions { private_data, ..ConnectOptions::default() };
-            let far = domain.connect(&door, options).await.unwrap();
-            let near = incoming.accept(far.peer_private_data().to_vec()).await.unwrap();
-            tokio::spawn(pass(near.clone(), far.clone()));
-            tokio::spawn(pass(far, near));
+            let upstream = domain.connect(&frontend, options).await.unwrap();
+            let downstream = incoming.accept(upstream.peer_private_data().to_vec()).await.unwrap();
+            tokio::spawn(relay(downstream.clone(), upstream.clone()));
+            tokio::spawn(relay(upstream, downstream));
         }
     });
     at
 }
 
-async fn pass(from: Connection, to: Connection) {
+async fn relay(from: Connection, to: Connection) {
     while let Ok(Received::Message(message)) = from.recv().await {
         if to.send(message).await.is_err() {
             break;
@@ -139,18 +140,18 @@ async fn pass(from: Connection, to: Connection) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_encrypts_to_both_sides_is_found_out_by_the_login() {
-    let door = Door::open(model().await, |_| {}).await;
-    let at = in_between(door.at(Provider::Tcp), Always).await;
-    let refused = Client::connect(config(at, Auto)).await.err().unwrap();
-    assert!(matches!(&refused, Error::Refused(refusal) if refusal.code == "AccessDenied"), "{refused}");
+async fn login_detects_man_in_the_middle() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Always).await;
+    let rejected = Client::connect(config(at, Auto)).await.err().unwrap();
+    assert!(matches!(&rejected, Error::Refused(rejection) if rejection.code == "AccessDenied"), "{rejected}");
     // In plain text the same one is not noticed: what he passes on is signed, and he reads it.
-    let at = in_between(door.at(Provider::Tcp), Never).await;
+    let at = reencrypting_proxy(listener.endpoint(Provider::Tcp), Never).await;
     drop(Client::connect(config(at.clone(), Auto)).await.unwrap());
-    let refused = Client::connect(config(at, Always)).await.err().unwrap();
+    let rejected = Client::connect(config(at, Always)).await.err().unwrap();
     assert!(
-        matches!(&refused, Error::Connect(error) if matches!(**error, ConnectError::Setup(_))),
-        "{refused}"
+        matches!(&rejected, Error::Connect(error) if matches!(**error, ConnectError::Setup(_))),
+        "{rejected}"
     );
-    door.stop().await;
+    listener.stop().await;
 }

@@ -1,7 +1,9 @@
 //! S3 over RDMA over the reference model: logins, frames and memory, by clients that speak the protocol by hand and wrongly.
 
-use crate::support::door::{self, Door, Raw, answer_to, eventually, knock, login, secrets, today};
-use crate::support::model::{HASTY, Model};
+use crate::support::model::{IMPATIENT_SUFFIX, Model};
+use crate::support::rdma_front::{
+    self, RawClient, RdmaFront, connect_unauthenticated, eventually, login, secrets, send_login, today,
+};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tenfour_client::native::{Client, Error, GetOptions, PutMode, PutOptions};
@@ -9,8 +11,8 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_ops::Backend as _;
 use tenfour_rdma::{Endpoint, OperationError, Provider, Remote};
 use tenfour_types::native::{
-    Answer, Content, HEAD_BYTES, How, LoginAnswer, Operation, Precondition, REQUESTS_MAX, Read, Request,
-    SLOT_BYTES, ToClient, ToGateway, slot_body_offset,
+    Content, HEADER_BYTES, LoginResponse, Operation, Precondition, REQUESTS_MAX, Read, Request, Response,
+    SLOT_BYTES, ToClient, ToGateway, TransferMode, slot_body_offset,
 };
 use tenfour_types::{BucketName, Headers, Wire as _};
 use tokio::io::AsyncReadExt as _;
@@ -20,7 +22,7 @@ use tokio::time::timeout;
 
 pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 const BOB: (&str, &str) = ("BOB", "bob-secret-key");
-pub const BOTH: [Provider; 2] = [Provider::Shm, Provider::Tcp];
+pub const PROVIDERS: [Provider; 2] = [Provider::Shm, Provider::Tcp];
 /// Set for the process that is to be killed: where the door is.
 const VICTIM: &str = "TENFOUR_NATIVE_VICTIM";
 
@@ -38,9 +40,9 @@ fn request(key: &str, operation: Operation) -> Request {
     Request { bucket: "photos".into(), key: key.into(), expected_owner: None, operation }
 }
 
-fn put(bytes: &[u8], size: u64, how: How) -> Operation {
+fn put(bytes: &[u8], size: u64, how: TransferMode) -> Operation {
     let digest = *blake3::hash(bytes).as_bytes();
-    let content = Content { size, digest, md5: None, checksum: None, keep: None, how };
+    let content = Content { size, digest, md5: None, checksum: None, checksum_kind: None, mode: how };
     Operation::Put { headers: Headers::default(), precondition: Precondition::None, content }
 }
 
@@ -49,10 +51,10 @@ fn head() -> Operation {
 }
 
 /// Head, message and bytes as they lie in a slot.
-fn in_slot(raw: &mut Raw, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
+fn in_slot(raw: &mut RawClient, id: u32, request: Request, bytes: &[u8]) -> Vec<u8> {
     let message = ToGateway::Request { id, request };
     let mut slot = raw.frame(&message);
-    slot.resize(slot_body_offset(slot.len() - HEAD_BYTES), 0);
+    slot.resize(slot_body_offset(slot.len() - HEADER_BYTES), 0);
     slot.extend_from_slice(bytes);
     slot
 }
@@ -64,56 +66,61 @@ pub async fn store(client: &Client, key: &str, bytes: &[u8]) -> Result<(), Error
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_who_knows_the_secret_gets_in_and_all_others_hear_the_same() {
-    let door = Door::open(model().await, |_| {}).await;
-    for provider in BOTH {
-        assert!(Raw::enter(&door.at(provider), ALICE).await.is_ok());
+async fn login_needs_secret_and_failures_are_indistinguishable() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    for provider in PROVIDERS {
+        assert!(RawClient::log_in(&listener.endpoint(provider), ALICE).await.is_ok());
         let mut texts = Vec::new();
         for user in
             [("ALICE", "another secret"), ("NOBODY", "alice-secret-key"), ("", "x"), (&"A".repeat(500), "x")]
         {
-            let refusal = Raw::enter(&door.at(provider), user).await.err().unwrap();
-            texts.push(refusal);
+            let error = RawClient::log_in(&listener.endpoint(provider), user).await.err().unwrap();
+            texts.push(error);
         }
         assert!(texts.iter().all(|text| text.code == "AccessDenied" && *text == texts[0]), "{texts:?}");
-        let domain = door::domain(provider);
+        let domain = rdma_front::domain(provider);
         for date in ["19700101", "nonsense", "99999999"] {
-            let (connection, ours, theirs) = knock(&domain, &door.at(provider)).await;
-            let secrets = secrets(&connection, (&ours, &theirs), ALICE, date);
-            let answer = answer_to(&connection, &login(&secrets, ALICE.0, date)).await;
-            assert!(matches!(answer, Some(LoginAnswer::Refused(_))), "{date}");
+            let (connection, client_greeting, server_greeting) =
+                connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+            let secrets = secrets(&connection, (&client_greeting, &server_greeting), ALICE, date);
+            let response = send_login(&connection, &login(&secrets, ALICE.0, date)).await;
+            assert!(matches!(response, Some(LoginResponse::Rejected(_))), "{date}");
         }
         // A login that was recorded is worth nothing on another connection, nor is one for another carrier.
         let date = today();
-        let (first, ours, theirs) = knock(&domain, &door.at(provider)).await;
-        let recorded = login(&secrets(&first, (&ours, &theirs), ALICE, &date), ALICE.0, &date);
-        let (second, ..) = knock(&domain, &door.at(provider)).await;
-        assert!(matches!(answer_to(&second, &recorded).await, Some(LoginAnswer::Refused(_))));
-        assert!(matches!(answer_to(&first, &recorded).await, Some(LoginAnswer::Proved(_))));
+        let (first, client_greeting, server_greeting) =
+            connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+        let recorded =
+            login(&secrets(&first, (&client_greeting, &server_greeting), ALICE, &date), ALICE.0, &date);
+        let (second, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
+        assert!(matches!(send_login(&second, &recorded).await, Some(LoginResponse::Rejected(_))));
+        assert!(matches!(send_login(&first, &recorded).await, Some(LoginResponse::Accepted(_))));
     }
     assert!(matches!(
-        Client::connect(door.config(Provider::Tcp, ("ALICE", "wrong"))).await,
-        Err(Error::Refused(refusal)) if refusal.code == "AccessDenied"
+        Client::connect(listener.config(Provider::Tcp, ("ALICE", "wrong"))).await,
+        Err(Error::Refused(error)) if error.code == "AccessDenied"
     ));
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 /// The time to refuse an unknown user and a wrong proof: medians of many, which may differ by noise and not by a kind of work.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
-    let door = Door::open(model().await, |_| {}).await;
-    let domain = door::domain(Provider::Tcp);
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let domain = rdma_front::domain(Provider::Tcp);
     let mut times = [Vec::new(), Vec::new()];
     for round in 0..60 {
-        let which = round % 2;
-        let user = [("ALICE", "wrong"), ("NOBODY", "wrong")][which];
-        let (connection, ours, theirs) = knock(&domain, &door.tcp).await;
+        let case = round % 2;
+        let user = [("ALICE", "wrong"), ("NOBODY", "wrong")][case];
+        let (connection, client_greeting, server_greeting) =
+            connect_unauthenticated(&domain, &listener.tcp).await;
         let date = today();
-        let login = login(&secrets(&connection, (&ours, &theirs), user, &date), user.0, &date);
-        let begun = Instant::now();
-        assert!(matches!(answer_to(&connection, &login).await, Some(LoginAnswer::Refused(_))));
-        times[which].push(begun.elapsed());
+        let login =
+            login(&secrets(&connection, (&client_greeting, &server_greeting), user, &date), user.0, &date);
+        let started = Instant::now();
+        assert!(matches!(send_login(&connection, &login).await, Some(LoginResponse::Rejected(_))));
+        times[case].push(started.elapsed());
     }
     let [wrong, unknown] = times.map(|mut times| {
         times.sort_unstable();
@@ -121,119 +128,124 @@ async fn an_unknown_user_costs_the_same_time_as_a_wrong_proof() {
     });
     let ratio = wrong.as_secs_f64() / unknown.as_secs_f64();
     assert!((0.25..4.0).contains(&ratio), "{wrong:?} against {unknown:?}");
-    door.stop().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_says_nothing_or_nonsense_is_hung_up_on() {
-    let door = Door::open(model().await, |config| config.strangers_max = 4).await;
-    for provider in BOTH {
-        let domain = door::domain(provider);
+async fn silent_or_malformed_client_is_disconnected() {
+    let listener = RdmaFront::open(model().await, |config| config.unauthenticated_max = 4).await;
+    for provider in PROVIDERS {
+        let domain = rdma_front::domain(provider);
         // Nonsense instead of a login.
-        let (connection, ..) = knock(&domain, &door.at(provider)).await;
+        let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         let _ = connection.send(vec![7; 5000].into()).await;
         timeout(Duration::from_secs(5), connection.closed()).await.unwrap();
         // A request before the login.
-        let (connection, ..) = knock(&domain, &door.at(provider)).await;
+        let (connection, ..) = connect_unauthenticated(&domain, &listener.endpoint(provider)).await;
         let message = ToGateway::Request { id: 1, request: request("k", head()) }.to_bytes();
         let _ = connection.send(message.into()).await;
         timeout(Duration::from_secs(5), connection.closed()).await.unwrap();
     }
-    door.is_empty_again().await;
+    listener.wait_until_empty().await;
     // Silence: so many may be silent at once. For those who come, whoever has been silent for longest is hung up on.
-    let domain = door::domain(Provider::Tcp);
+    let domain = rdma_front::domain(Provider::Tcp);
     let mut silent = Vec::new();
     for _ in 0..8 {
-        silent.push(knock(&domain, &door.tcp).await);
+        silent.push(connect_unauthenticated(&domain, &listener.tcp).await);
     }
-    let raw = Raw::enter(&door.tcp, ALICE).await.unwrap();
+    let raw = RawClient::log_in(&listener.tcp, ALICE).await.unwrap();
     for (connection, ..) in &silent {
         timeout(Duration::from_secs(60), connection.closed()).await.unwrap();
     }
     drop(raw);
-    eventually("there is room again", || door.status.connections() == 0).await;
-    assert!(Raw::enter(&door.tcp, ALICE).await.is_ok());
-    door.stop().await;
+    eventually("there is room again", || listener.status.connections() == 0).await;
+    assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_ok());
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_frame_that_is_not_the_next_one_ends_the_session() {
-    let door = Door::open(model().await, |_| {}).await;
-    for provider in BOTH {
-        let at = door.at(provider);
+async fn out_of_sequence_frame_ends_session() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    for provider in PROVIDERS {
+        let at = listener.endpoint(provider);
         // Tampered with: one bit, anywhere.
-        for flipped in [0, 5, 9, 20, HEAD_BYTES, HEAD_BYTES + 3] {
-            let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        for flipped in [0, 5, 9, 20, HEADER_BYTES, HEADER_BYTES + 3] {
+            let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
             let mut frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
             frame[flipped] ^= 1;
-            raw.is_shown_out_for(frame).await;
+            raw.assert_disconnected_by(frame).await;
         }
         // Replayed.
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
         raw.connection.send(frame.clone().into()).await.unwrap();
         assert!(matches!(raw.receive().await, Some(ToClient::Reply { id: 1, .. })));
-        raw.is_shown_out_for(frame).await;
+        raw.assert_disconnected_by(frame).await;
         // Reordered.
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let _first = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
         let second = raw.frame(&ToGateway::Request { id: 2, request: request("k", head()) });
-        raw.is_shown_out_for(second).await;
+        raw.assert_disconnected_by(second).await;
         // Reflected: what the gateway sent.
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
-        let mut mirrored = Raw::enter(&at, ALICE).await.unwrap();
-        mirrored.ask(1, request("k", head())).await;
-        let tenfour_rdma::Received::Message(theirs) = mirrored.connection.recv().await.unwrap() else {
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let mut mirrored = RawClient::log_in(&at, ALICE).await.unwrap();
+        mirrored.send_request(1, request("k", head())).await;
+        let tenfour_rdma::Received::Message(server_greeting) = mirrored.connection.recv().await.unwrap()
+        else {
             panic!()
         };
-        mirrored.is_shown_out_for(theirs).await;
+        mirrored.assert_disconnected_by(server_greeting).await;
         // Of another session of the same user.
-        let mut other = Raw::enter(&at, ALICE).await.unwrap();
+        let mut other = RawClient::log_in(&at, ALICE).await.unwrap();
         let frame = other.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
-        raw.is_shown_out_for(frame).await;
+        raw.assert_disconnected_by(frame).await;
         // A message with something behind it, and one that is none.
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let mut frame = raw.frame(&ToGateway::Request { id: 1, request: request("k", head()) });
         frame.push(0);
-        raw.is_shown_out_for(frame).await;
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
-        let head = raw.sealer.head(&[1, 200, 200]).unwrap();
-        raw.is_shown_out_for([&head[..], &[1, 200, 200]].concat()).await;
+        raw.assert_disconnected_by(frame).await;
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let head = raw.sealer.header(&[1, 200, 200]).unwrap();
+        raw.assert_disconnected_by([&head[..], &[1, 200, 200]].concat()).await;
     }
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bounds_hold_and_what_is_refused_stores_nothing() {
+async fn limits_are_enforced_and_rejected_puts_store_nothing() {
     let model = model().await;
-    let door = Door::open(model.clone(), |config| config.silence_max = Duration::from_millis(300)).await;
-    for provider in BOTH {
-        let at = door.at(provider);
+    let listener =
+        RdmaFront::open(model.clone(), |config| config.idle_timeout = Duration::from_millis(300)).await;
+    for provider in PROVIDERS {
+        let at = listener.endpoint(provider);
         // More requests than are allowed: pushes that nobody writes to keep them unanswered.
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         for id in 0..=REQUESTS_MAX as u32 {
-            let frame = raw.frame(&ToGateway::Request { id, request: request("k", put(b"x", 1, How::Push)) });
+            let frame = raw
+                .frame(&ToGateway::Request { id, request: request("k", put(b"x", 1, TransferMode::Push)) });
             if raw.connection.send(frame.into()).await.is_err() {
                 break;
             }
         }
-        raw.is_shown_out().await;
+        raw.assert_disconnected().await;
         // The id of a request that runs.
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         for _ in 0..2 {
-            let frame =
-                raw.frame(&ToGateway::Request { id: 7, request: request("k", put(b"x", 1, How::Push)) });
+            let frame = raw.frame(&ToGateway::Request {
+                id: 7,
+                request: request("k", put(b"x", 1, TransferMode::Push)),
+            });
             let _ = raw.connection.send(frame.into()).await;
         }
-        raw.is_shown_out().await;
+        raw.assert_disconnected().await;
         // A slot twice: its grant ended with the first.
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
-        let bytes = in_slot(&mut raw, 1, request("slot", put(b"hello", 5, How::Here)), b"hello");
+        let bytes = in_slot(&mut raw, 1, request("slot", put(b"hello", 5, TransferMode::Inline)), b"hello");
         let source = raw.frozen(&bytes).await;
         raw.connection.write(source.clone(), slot.remote, Some(0)).await.unwrap();
-        let Some(ToClient::Reply { slot: Some(next), result: Ok(Answer::Stored { .. }), .. }) =
+        let Some(ToClient::Reply { slot: Some(next), result: Ok(Response::Stored { .. }), .. }) =
             raw.receive().await
         else {
             panic!("stored")
@@ -244,20 +256,20 @@ async fn bounds_hold_and_what_is_refused_stores_nothing() {
             Err(OperationError::RemoteAccess),
             "the old grant is dead"
         );
-        raw.is_shown_out().await;
+        raw.assert_disconnected().await;
         // An immediate for a slot that is not there, and a slot whose bytes are cut off.
-        let raw = Raw::enter(&at, ALICE).await.unwrap();
-        let nothing = raw.frozen(&[0; 64]).await;
-        let _ = raw.connection.write(nothing, raw.welcome.slots[1].remote, Some(99)).await;
+        let raw = RawClient::log_in(&at, ALICE).await.unwrap();
+        let zeros = raw.frozen(&[0; 64]).await;
+        let _ = raw.connection.write(zeros, raw.welcome.slots[1].remote, Some(99)).await;
         timeout(Duration::from_secs(5), raw.connection.closed()).await.unwrap();
-        let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
         let slot = raw.welcome.slots[0];
-        let bytes = in_slot(&mut raw, 1, request("cut", put(b"hello", 5, How::Here)), b"hell");
+        let bytes = in_slot(&mut raw, 1, request("cut", put(b"hello", 5, TransferMode::Inline)), b"hell");
         let source = raw.frozen(&bytes).await;
         raw.connection.write(source, slot.remote, Some(0)).await.unwrap();
         let reply = raw.receive().await;
         assert!(
-            matches!(&reply, Some(ToClient::Reply { result: Err(refusal), .. }) if refusal.code == "IncompleteBody"),
+            matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "IncompleteBody"),
             "{reply:?}"
         );
         // Bytes that are not those that the message says.
@@ -265,76 +277,76 @@ async fn bounds_hold_and_what_is_refused_stores_nothing() {
             Some(ToClient::Reply { slot: Some(next), .. }) => next,
             other => panic!("{other:?}"),
         };
-        let bytes = in_slot(&mut raw, 2, request("forged", put(b"hello", 5, How::Here)), b"hallo");
+        let bytes = in_slot(&mut raw, 2, request("forged", put(b"hello", 5, TransferMode::Inline)), b"hallo");
         let source = raw.frozen(&bytes).await;
         raw.connection.write(source, next.remote, Some(0)).await.unwrap();
         let reply = raw.receive().await;
         assert!(
-            matches!(&reply, Some(ToClient::Reply { result: Err(refusal), .. }) if refusal.code == "XAmzContentSHA256Mismatch"),
+            matches!(&reply, Some(ToClient::Reply { result: Err(error), .. }) if error.code == "XAmzContentSHA256Mismatch"),
             "{reply:?}"
         );
         // A client that says it will write and does not.
-        raw.ask(3, request("slow", put(b"x", 1, How::Push))).await;
+        raw.send_request(3, request("slow", put(b"x", 1, TransferMode::Push))).await;
         assert!(matches!(raw.receive().await, Some(ToClient::WriteHere { id: 3, chunk: 0, .. })));
-        let begun = Instant::now();
+        let started = Instant::now();
         let reply = raw.receive().await;
         assert!(
-            matches!(&reply, Some(ToClient::Reply { id: 3, result: Err(refusal), .. }) if refusal.code == "RequestTimeout"),
+            matches!(&reply, Some(ToClient::Reply { id: 3, result: Err(error), .. }) if error.code == "RequestTimeout"),
             "{reply:?}"
         );
-        assert!(begun.elapsed() < Duration::from_secs(5));
+        assert!(started.elapsed() < Duration::from_secs(5));
         // The connection lives on; what it may not is told.
-        raw.ask(4, Request { bucket: "BAD".into(), ..request("k", head()) }).await;
+        raw.send_request(4, Request { bucket: "BAD".into(), ..request("k", head()) }).await;
         assert!(
-            matches!(raw.receive().await, Some(ToClient::Reply { id: 4, result: Err(refusal), .. }) if refusal.code == "InvalidBucketName")
+            matches!(raw.receive().await, Some(ToClient::Reply { id: 4, result: Err(error), .. }) if error.code == "InvalidBucketName")
         );
-        raw.ask(5, request("slow", head())).await;
+        raw.send_request(5, request("slow", head())).await;
         assert!(
-            matches!(raw.receive().await, Some(ToClient::Reply { id: 5, result: Err(refusal), .. }) if refusal.code == "NoSuchKey")
+            matches!(raw.receive().await, Some(ToClient::Reply { id: 5, result: Err(error), .. }) if error.code == "NoSuchKey")
         );
     }
     assert_eq!(model.counts().0, 1, "one object: the one in a slot");
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
-async fn nobody_gets_at_somebody_elses(providers: &[Provider]) {
-    let door = Door::open(model().await, |_| {}).await;
+async fn assert_isolation(providers: &[Provider]) {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
     for &provider in providers {
-        let alice = door.client(provider, ALICE).await;
+        let alice = listener.client(provider, ALICE).await;
         store(&alice, "mine", &[1; 1000]).await.unwrap();
-        let bob = door.client(provider, BOB).await;
+        let bob = listener.client(provider, BOB).await;
         let into = bob.buffer(1000).await.unwrap();
-        let (_, got) = bob.get_object("photos", "mine", into, &GetOptions::default()).await;
-        assert_eq!(got.unwrap_err().code(), Some("AccessDenied"));
+        let (_, result) = bob.get_object("photos", "mine", into, &GetOptions::default()).await;
+        assert_eq!(result.unwrap_err().code(), Some("AccessDenied"));
         assert_eq!(store(&bob, "his", b"x").await.unwrap_err().code(), Some("AccessDenied"));
         // A slot's key is worth nothing on another connection, even of the same user.
-        let victim = Raw::enter(&door.at(provider), ALICE).await.unwrap();
+        let victim = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
         let slot = victim.welcome.slots[0].remote;
         for user in [ALICE, BOB] {
-            let raw = Raw::enter(&door.at(provider), user).await.unwrap();
+            let raw = RawClient::log_in(&listener.endpoint(provider), user).await.unwrap();
             let source = raw.frozen(&[9; 64]).await;
             assert_eq!(raw.connection.write(source, slot, None).await, Err(OperationError::RemoteAccess));
-            let raw = Raw::enter(&door.at(provider), user).await.unwrap();
+            let raw = RawClient::log_in(&listener.endpoint(provider), user).await.unwrap();
             let into = raw.domain.pool().lease(64).await.unwrap();
             let read = raw.connection.read(into, Remote { bytes: 64, ..slot }).await;
             assert!(matches!(read, Err(OperationError::RemoteAccess)), "nor is a slot ever readable");
         }
         assert!(victim.connection.is_connected());
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_gets_at_somebody_elses_objects_or_memory() {
-    nobody_gets_at_somebody_elses(&BOTH).await;
+async fn users_cannot_access_each_others_objects_or_memory() {
+    assert_isolation(&PROVIDERS).await;
 }
 
 /// Tries keys at random against memory that is granted: on connections that have logged in, since nothing is granted on others.
 async fn random_keys(providers: &[Provider], attempts: usize) {
-    let door = Door::open(model().await, |config| config.connections_max = 400).await;
+    let listener = RdmaFront::open(model().await, |config| config.connections_max = 400).await;
     for &provider in providers {
-        let domain = door::domain(provider);
+        let domain = rdma_front::domain(provider);
         let source = {
             let mut buffer = domain.pool().lease(64).await.unwrap();
             buffer.fill(9);
@@ -342,7 +354,8 @@ async fn random_keys(providers: &[Provider], attempts: usize) {
         };
         let mut opened = 0;
         for _ in 0..attempts {
-            let raw = Raw::enter_with(domain.clone(), &door.at(provider), ALICE).await.unwrap();
+            let raw =
+                RawClient::log_in_with(domain.clone(), &listener.endpoint(provider), ALICE).await.unwrap();
             let slot = raw
                 .welcome
                 .slots
@@ -356,51 +369,51 @@ async fn random_keys(providers: &[Provider], attempts: usize) {
         assert_eq!(opened, 0, "{provider}: of {attempts} random keys");
         println!("{provider}: {attempts} random keys, {opened} opened anything");
     }
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn random_keys_open_nothing() {
-    random_keys(&BOTH, 500).await;
+    random_keys(&PROVIDERS, 500).await;
 }
 
 /// A hundred thousand on each provider take minutes: `cargo test -p tenfour-gateway --test gateway -- --ignored hundred`.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "takes minutes"]
 async fn a_hundred_thousand_random_keys_open_nothing() {
-    random_keys(&BOTH, 100_000).await;
+    random_keys(&PROVIDERS, 100_000).await;
 }
 
 type Change = fn(&mut tenfour_metadata_client::api::Config);
 
 /// How long after this change Alice's sessions have been told to end.
-async fn told_within(change: Change) -> Duration {
+async fn time_to_termination(change: Change) -> Duration {
     let model = model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
     let mut raws = Vec::new();
-    for provider in BOTH {
-        raws.push(Raw::enter(&door.at(provider), ALICE).await.unwrap());
+    for provider in PROVIDERS {
+        raws.push(RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap());
     }
-    let bob = Raw::enter(&door.tcp, BOB).await.unwrap();
+    let bob = RawClient::log_in(&listener.tcp, BOB).await.unwrap();
     model.change(change);
-    let begun = Instant::now();
+    let started = Instant::now();
     for raw in &mut raws {
-        let told = timeout(Duration::from_secs(60), raw.receive()).await.expect("told");
-        assert!(matches!(told, Some(ToClient::Closing(refusal)) if refusal.code == "AccessDenied"));
+        let notice = timeout(Duration::from_secs(60), raw.receive()).await.expect("told");
+        assert!(matches!(notice, Some(ToClient::Closing(error)) if error.code == "AccessDenied"));
     }
-    let elapsed = begun.elapsed();
+    let elapsed = started.elapsed();
     for raw in &mut raws {
-        raw.is_shown_out().await;
+        raw.assert_disconnected().await;
     }
     assert!(bob.connection.is_connected(), "others stay");
-    assert!(Raw::enter(&door.tcp, ALICE).await.is_err());
-    door.stop().await;
+    assert!(RawClient::log_in(&listener.tcp, ALICE).await.is_err());
+    listener.stop().await;
     elapsed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_may_nothing_any_more_is_out_within_a_second() {
+async fn revoked_user_is_disconnected_within_a_second() {
     let changes: [Change; 3] = [
         |config| config.users.get_mut("ALICE").unwrap().enabled = false,
         |config| config.users.get_mut("ALICE").unwrap().secret_key = "a new secret".into(),
@@ -408,18 +421,18 @@ async fn whoever_may_nothing_any_more_is_out_within_a_second() {
     ];
     for change in changes {
         // Other tests may take the processors just then: one undisturbed round shows it.
-        let begun = Instant::now();
-        while told_within(change).await >= Duration::from_secs(1) {
-            assert!(begun.elapsed() < Duration::from_secs(60), "it always takes longer than a second");
+        let started = Instant::now();
+        while time_to_termination(change).await >= Duration::from_secs(1) {
+            assert!(started.elapsed() < Duration::from_secs(60), "it always takes longer than a second");
         }
     }
 }
 
 /// What an earlier client left in the memory that all share, a later one neither reads nor stores by writing less than it may.
-async fn granted_memory_is_zeros(providers: &[Provider]) {
-    let door = Door::open(model().await, |_| {}).await;
+async fn assert_granted_memory_zeroed(providers: &[Provider]) {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
     for &provider in providers {
-        let earlier = door.client(provider, ALICE).await;
+        let earlier = listener.client(provider, ALICE).await;
         let secret = [0xa5; 60_000];
         futures::future::join_all((0..16).map(|_| store(&earlier, "secret", &secret))).await;
         let mut large = earlier.buffer(6 << 20).await.unwrap();
@@ -427,12 +440,13 @@ async fn granted_memory_is_zeros(providers: &[Provider]) {
         let push = PutOptions { mode: PutMode::Push, ..PutOptions::default() };
         earlier.put_object("photos", "secret", &large.freeze(), &push).await.unwrap();
         drop(earlier);
-        door.is_empty_again().await;
+        listener.wait_until_empty().await;
         // A push of which only the first bytes are written.
-        let mut raw = Raw::enter(&door.at(provider), ALICE).await.unwrap();
+        let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
         let mut expected = vec![0; 1_300_000];
         expected[..5].copy_from_slice(b"hello");
-        raw.ask(1, request("pushed", put(&expected, expected.len() as u64, How::Push))).await;
+        raw.send_request(1, request("pushed", put(&expected, expected.len() as u64, TransferMode::Push)))
+            .await;
         let hello = raw.frozen(b"hello").await;
         let reply = loop {
             match raw.receive().await {
@@ -446,12 +460,13 @@ async fn granted_memory_is_zeros(providers: &[Provider]) {
             }
         };
         assert!(
-            matches!(&reply, Some(ToClient::Reply { result: Ok(Answer::Stored { .. }), .. })),
+            matches!(&reply, Some(ToClient::Reply { result: Ok(Response::Stored { .. }), .. })),
             "{reply:?}"
         );
         // A slot whose bytes are said to be there, and were never written: the WRITE that says so goes to the slot's end.
         let slot = raw.welcome.slots[0].remote;
-        let whole = in_slot(&mut raw, 2, request("in-slot", put(&[0; 1000], 1000, How::Here)), &[0; 1000]);
+        let whole =
+            in_slot(&mut raw, 2, request("in-slot", put(&[0; 1000], 1000, TransferMode::Inline)), &[0; 1000]);
         let head = raw.frozen(&whole[..whole.len() - 1000]).await;
         raw.connection.write(head, slot, None).await.unwrap();
         let rest = raw.frozen(&vec![9; whole.len()]).await;
@@ -459,54 +474,54 @@ async fn granted_memory_is_zeros(providers: &[Provider]) {
         raw.connection.write(rest, end, Some(0)).await.unwrap();
         let reply = raw.receive().await;
         assert!(
-            matches!(&reply, Some(ToClient::Reply { result: Ok(Answer::Stored { .. }), .. })),
+            matches!(&reply, Some(ToClient::Reply { result: Ok(Response::Stored { .. }), .. })),
             "{reply:?}"
         );
         drop(raw);
-        let client = door.client(provider, ALICE).await;
+        let client = listener.client(provider, ALICE).await;
         for (key, expected) in [("pushed", &expected[..]), ("in-slot", &[0; 1000][..])] {
             let into = client.buffer(expected.len()).await.unwrap();
-            let (buffer, got) = client.get_object("photos", key, into, &GetOptions::default()).await;
-            assert!(&buffer.unwrap()[..got.unwrap().bytes] == expected, "{provider} {key}");
+            let (buffer, result) = client.get_object("photos", key, into, &GetOptions::default()).await;
+            assert!(&buffer.unwrap()[..result.unwrap().bytes] == expected, "{provider} {key}");
         }
         drop(client);
-        door.is_empty_again().await;
+        listener.wait_until_empty().await;
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn granted_memory_begins_as_zeros() {
-    granted_memory_is_zeros(&BOTH).await;
+async fn granted_memory_is_zeroed() {
+    assert_granted_memory_zeroed(&PROVIDERS).await;
 }
 
 /// A way to a door on which only so much of what the client sends passes before it is opened.
-async fn narrow_way(door: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
-    let Endpoint::Tcp(to) = *door else { panic!("{door}") };
+async fn gated_proxy(frontend: &Endpoint, bytes: u64) -> (Endpoint, oneshot::Sender<()>) {
+    let Endpoint::Tcp(to) = *frontend else { panic!("{frontend}") };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = Endpoint::Tcp(listener.local_addr().unwrap());
     let (open, opened) = oneshot::channel();
     tokio::spawn(async move {
         let (mut from_client, mut to_client) = listener.accept().await.unwrap().0.into_split();
-        let (mut from_door, mut to_door) = TcpStream::connect(to).await.unwrap().into_split();
-        tokio::spawn(async move { tokio::io::copy(&mut from_door, &mut to_client).await });
-        tokio::io::copy(&mut (&mut from_client).take(bytes), &mut to_door).await.unwrap();
+        let (mut from_listener, mut to_listener) = TcpStream::connect(to).await.unwrap().into_split();
+        tokio::spawn(async move { tokio::io::copy(&mut from_listener, &mut to_client).await });
+        tokio::io::copy(&mut (&mut from_client).take(bytes), &mut to_listener).await.unwrap();
         opened.await.unwrap();
-        tokio::io::copy(&mut from_client, &mut to_door).await
+        tokio::io::copy(&mut from_client, &mut to_listener).await
     });
     (at, open)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_pull_is_refused_when_the_clients_memory_is_read_no_more() {
-    let door = Door::open(model().await, |_| {}).await;
-    let (at, open) = narrow_way(&door.tcp, 256 << 10).await;
-    let mut raw = Raw::enter(&at, ALICE).await.unwrap();
+async fn pull_rejection_waits_for_pending_reads() {
+    let listener = RdmaFront::open(model().await, |_| {}).await;
+    let (at, open) = gated_proxy(&listener.tcp, 256 << 10).await;
+    let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
     let bytes = vec![3; 2 << 20];
     let source = raw.frozen(&bytes).await;
     let grant = raw.connection.grant_read(source, 0..bytes.len(), Duration::from_secs(60)).unwrap();
-    let how = How::Pull(vec![grant.remote()]);
-    raw.ask(1, request(&format!("k{HASTY}"), put(&bytes, bytes.len() as u64, how))).await;
+    let how = TransferMode::Pull(vec![grant.remote()]);
+    raw.send_request(1, request(&format!("k{IMPATIENT_SUFFIX}"), put(&bytes, bytes.len() as u64, how))).await;
     tokio::select! {
         biased;
         () = tokio::time::sleep(Duration::from_millis(200)) => {}
@@ -516,18 +531,18 @@ async fn a_pull_is_refused_when_the_clients_memory_is_read_no_more() {
     let reply = raw.receive().await;
     assert!(matches!(&reply, Some(ToClient::Reply { result: Err(_), .. })), "{reply:?}");
     drop((grant, raw));
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 /// The process that is killed in the middle of a PUT; not a test of its own.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
 async fn victim() {
     let Ok(at) = std::env::var(VICTIM) else { return };
-    door::scale_times();
+    rdma_front::scale_times();
     let at: Endpoint = at.parse().unwrap();
-    let mut raw = Raw::enter(&at, ALICE).await.unwrap();
-    raw.ask(1, request("half", put(b"?", 40 << 20, How::Push))).await;
+    let mut raw = RawClient::log_in(&at, ALICE).await.unwrap();
+    raw.send_request(1, request("half", put(b"?", 40 << 20, TransferMode::Push))).await;
     let Some(ToClient::WriteHere { chunk, remote, .. }) = raw.receive().await else { panic!() };
     let source = raw.frozen(&vec![5; remote.bytes as usize]).await;
     let written = raw.frame(&ToGateway::Written { id: 1, chunk });
@@ -536,10 +551,10 @@ async fn victim() {
     std::future::pending::<()>().await;
 }
 
-async fn kill_one(door: &Door, provider: Provider) {
+async fn kill_one(listener: &RdmaFront, provider: Provider) {
     let mut child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", "native_front::victim", "--nocapture", "--test-threads=1"])
-        .env(VICTIM, door.at(provider).to_string())
+        .env(VICTIM, listener.endpoint(provider).to_string())
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
@@ -548,43 +563,44 @@ async fn kill_one(door: &Door, provider: Provider) {
         use std::io::BufRead as _;
         std::io::BufReader::new(stdout).lines().map_while(Result::ok).any(|line| line.contains("half way"))
     });
-    assert!(timeout(door::slow(Duration::from_secs(20)), half_way).await.unwrap().unwrap());
-    assert!(door.status.used_bytes() > 0);
+    assert!(timeout(rdma_front::scaled(Duration::from_secs(20)), half_way).await.unwrap().unwrap());
+    assert!(listener.status.used_bytes() > 0);
     child.kill().unwrap();
     child.wait().unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_is_killed_leaves_nothing() {
+async fn killed_client_leaks_nothing() {
     let model = model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
-    for provider in BOTH {
-        kill_one(&door, provider).await;
-        door.is_empty_again().await;
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    for provider in PROVIDERS {
+        kill_one(&listener, provider).await;
+        listener.wait_until_empty().await;
         assert_eq!(model.counts().0, 0);
     }
-    door.stop().await;
+    listener.stop().await;
 }
 
 /// So many connections on each, of which every hundredth is killed.
 async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
     let model = model().await;
-    let door = Door::open(model.clone(), |_| {}).await;
-    assert_eq!((door.status.used_bytes(), door.status.connections()), (0, 0));
+    let listener = RdmaFront::open(model.clone(), |_| {}).await;
+    assert_eq!((listener.status.used_bytes(), listener.status.connections()), (0, 0));
     for &provider in providers {
         for round in 0..connections {
-            let mut raw = Raw::enter(&door.at(provider), ALICE).await.unwrap();
+            let mut raw = RawClient::log_in(&listener.endpoint(provider), ALICE).await.unwrap();
             match round % 5 {
                 // In order.
                 0 => raw.connection.close().await,
                 // With an object half way.
-                1 => raw.ask(1, request("half", put(b"?", 4 << 20, How::Push))).await,
+                1 => raw.send_request(1, request("half", put(b"?", 4 << 20, TransferMode::Push))).await,
                 // With a request on its way.
-                2 => raw.ask(1, request("k", head())).await,
+                2 => raw.send_request(1, request("k", head())).await,
                 // After a whole object.
                 3 => {
                     let slot = raw.welcome.slots[0];
-                    let bytes = in_slot(&mut raw, 1, request("k", put(b"hello", 5, How::Here)), b"hello");
+                    let bytes =
+                        in_slot(&mut raw, 1, request("k", put(b"hello", 5, TransferMode::Inline)), b"hello");
                     assert!(bytes.len() < SLOT_BYTES);
                     let source = raw.frozen(&bytes).await;
                     raw.connection.write(source, slot.remote, Some(0)).await.unwrap();
@@ -594,26 +610,26 @@ async fn memory_is_at_its_baseline(providers: &[Provider], connections: usize) {
                 _ => {}
             }
             if round % 100 == 99 {
-                kill_one(&door, provider).await;
+                kill_one(&listener, provider).await;
             }
         }
     }
-    door.is_empty_again().await;
+    listener.wait_until_empty().await;
     println!("memory is at its baseline after {connections} connections on each of {providers:?}");
     // And it serves as before.
-    let client = door.client(providers[0], ALICE).await;
+    let client = listener.client(providers[0], ALICE).await;
     store(&client, "after", &[1; 100_000]).await.unwrap();
     let options = PutOptions { mode: PutMode::Push, ..PutOptions::default() };
     let body = client.buffer(3 << 20).await.unwrap().freeze();
     client.put_object("photos", "after", &body, &options).await.unwrap();
     drop((client, body));
-    door.is_empty_again().await;
-    door.stop().await;
+    listener.wait_until_empty().await;
+    listener.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_is_at_its_baseline_after_a_thousand_connections() {
-    memory_is_at_its_baseline(&BOTH, 500).await;
+    memory_is_at_its_baseline(&PROVIDERS, 500).await;
 }
 
 /// In a virtual machine that has a device: `tools/with-rxe -- target/release/deps/native_front-… --ignored verbs::`.
@@ -626,7 +642,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn nobody_gets_at_somebody_elses_objects_or_memory() {
-        nobody_gets_at_somebody_elses(&DEVICE).await;
+        assert_isolation(&DEVICE).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -638,7 +654,7 @@ mod verbs {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
     async fn granted_memory_begins_as_zeros() {
-        granted_memory_is_zeros(&DEVICE).await;
+        assert_granted_memory_zeroed(&DEVICE).await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,6 +1,6 @@
 //! Versions of objects by the SDK, over RDMA and HTTP, as a real gateway keeps them.
 
-use crate::native_cluster::{World, body};
+use crate::native_cluster::{ClusterFixture, body};
 use crate::support::client::Call;
 use tenfour_client::native::{
     Client, ClientConfig, Error, From, GetOptions, Headers, ListOptions, Precondition, PutOptions,
@@ -12,10 +12,10 @@ const BUCKET: &str = "bucket";
 
 async fn read(client: &Client, key: &str, version: &str) -> Result<Vec<u8>, Error> {
     let into = client.buffer(100).await.unwrap();
-    let (buffer, got) = client.get_version(BUCKET, key, version, into, &GetOptions::default()).await;
-    let got = got?;
-    assert_eq!(got.object.version_id(), Some(version));
-    Ok(buffer.unwrap()[..got.bytes].to_vec())
+    let (buffer, result) = client.get_version(BUCKET, key, version, into, &GetOptions::default()).await;
+    let result = result?;
+    assert_eq!(result.object.version_id(), Some(version));
+    Ok(buffer.unwrap()[..result.bytes].to_vec())
 }
 
 fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
@@ -23,12 +23,12 @@ fn code<T: std::fmt::Debug>(result: Result<T, Error>) -> String {
 }
 
 /// Keys, ids, and whether they are the latest and markers, in pages of this length.
-async fn listed(client: &Client, prefix: &str, most: u64) -> Vec<(String, String, bool, bool)> {
-    let mut options = ListOptions { prefix: prefix.to_owned(), most, ..ListOptions::default() };
+async fn listed(client: &Client, prefix: &str, limit: u64) -> Vec<(String, String, bool, bool)> {
+    let mut options = ListOptions { prefix: prefix.to_owned(), most: limit, ..ListOptions::default() };
     let mut all = Vec::new();
     loop {
         let page = client.list_versions(BUCKET, &options).await.unwrap();
-        assert!(page.entries.len() as u64 <= most);
+        assert!(page.entries.len() as u64 <= limit);
         for entry in page.entries {
             let VersionEntry::Version { key, version, is_latest, is_marker, .. } = entry else {
                 panic!("there is no delimiter")
@@ -65,8 +65,8 @@ async fn versions_are_kept(client: &Client, prefix: &str) {
     assert_eq!(code(read(client, key, "nonsense").await), "InvalidArgument");
     let expected = [(&marker, true, true), (&ids[1], false, false), (&ids[0], false, false)];
     let expected = expected.map(|(id, is_latest, is_marker)| (key.clone(), id.clone(), is_latest, is_marker));
-    for most in [1, 2, 1000] {
-        assert_eq!(listed(client, &format!("{prefix}/"), most).await, expected, "{most}");
+    for limit in [1, 2, 1000] {
+        assert_eq!(listed(client, &format!("{prefix}/"), limit).await, expected, "{limit}");
     }
     let gone = client.delete_version(BUCKET, key, Some(&marker), &Precondition::None).await.unwrap();
     assert_eq!((gone.version_id, gone.is_marker), (Some(marker), true));
@@ -80,37 +80,38 @@ async fn versions_are_kept(client: &Client, prefix: &str) {
 }
 
 async fn attributes_are_kept(client: &Client, key: &str) {
-    let given =
+    let headers_sent =
         [("x-amz-tagging", "a=1&b=2"), ("x-amz-storage-class", "STANDARD_IA"), ("content-type", "a/b")];
-    let headers = Headers(given.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec());
+    let headers = Headers(headers_sent.map(|(name, value)| (name.to_owned(), value.to_owned())).to_vec());
     let options = PutOptions { headers, ..PutOptions::default() };
     client.put_object(BUCKET, key, &body(client, b"tagged").await, &options).await.unwrap();
-    let told = client.head_object(BUCKET, key, &GetOptions::default()).await.unwrap().object.headers;
+    let headers_received =
+        client.head_object(BUCKET, key, &GetOptions::default()).await.unwrap().object.headers;
     assert_eq!(
-        ["x-amz-tagging-count", "x-amz-storage-class", "content-type"].map(|name| told.get(name)),
+        ["x-amz-tagging-count", "x-amz-storage-class", "content-type"].map(|name| headers_received.get(name)),
         [Some("2"), Some("STANDARD_IA"), Some("a/b")]
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn versions_are_written_read_listed_and_removed() {
-    let world = World::start().await;
+    let world = ClusterFixture::start().await;
     let client = world.client(Provider::Tcp).await;
     let stored =
         client.put_version(BUCKET, "old", &body(&client, b"old").await, &PutOptions::default()).await;
     assert_eq!(stored.unwrap().1, None, "the bucket keeps no versions");
     let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
     let enable = Call::new("PUT", "/bucket?versioning", ("root", "secret")).body(enabled);
-    let answer = enable.send(world.http).await;
-    assert!(answer.status.is_success(), "{}", answer.text());
+    let response = enable.send(world.http).await;
+    assert!(response.status.is_success(), "{}", response.text());
     let mut config = ClientConfig::new("root", "secret");
     config.fallback_http = Some(format!("http://{}", world.http));
     let http = Client::connect(config).await.unwrap();
     let shm = world.client(Provider::Shm).await;
     for client in [&client, &shm, &http] {
-        let carrier = client.transport().await.unwrap();
-        versions_are_kept(client, &carrier).await;
-        attributes_are_kept(client, &format!("tagged-{carrier}")).await;
+        let transport = client.transport().await.unwrap();
+        versions_are_kept(client, &transport).await;
+        attributes_are_kept(client, &format!("tagged-{transport}")).await;
         assert_eq!(read(client, "old", "null").await.unwrap(), b"old");
     }
     drop((client, shm, http));

@@ -1,6 +1,6 @@
 //! Large bucket settings over a real cluster.
 
-use crate::support::client::{Answer, Call};
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::serve;
 use crate::support::harness::Cluster;
 use aws_lc_rs::digest::{SHA256, digest};
@@ -11,7 +11,7 @@ const ROOT: (&str, &str) = ("root", "secret");
 const TEAM: (&str, &str) = ("team", "team-secret");
 
 /// Puts 1,000 rules whose prefixes have about `prefix_bytes`.
-async fn put_rules(address: SocketAddr, bucket: &str, prefix_bytes: usize) -> Answer {
+async fn put_rules(address: SocketAddr, bucket: &str, prefix_bytes: usize) -> TestResponse {
     let rule = |number: u32| {
         format!(
             "<Rule><ID>expire-exports-of-customer-{number:04}</ID><Status>Enabled</Status><Filter><Prefix>{number:0prefix_bytes$}/</Prefix>\
@@ -33,7 +33,7 @@ async fn thousands_of_lifecycle_rules_fit_and_root_can_still_deny_their_owner() 
     cluster.command(ClusterCommand::PutUser { user }).await;
     let (gateway, other) = (cluster.gateway().await, cluster.gateway().await);
     let ((address, serving), (other_address, other_serving)) = (serve(&gateway).await, serve(&other).await);
-    let succeeds = |answer: Answer| assert!(answer.status.is_success(), "{}", answer.text());
+    let succeeds = |response: TestResponse| assert!(response.status.is_success(), "{}", response.text());
 
     // Together more than the largest message.
     for (number, prefix_bytes) in [55, 700, 700, 700, 700, 700].into_iter().enumerate() {

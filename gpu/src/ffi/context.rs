@@ -12,7 +12,7 @@ use std::sync::Arc;
 use cudarc::driver::{result, sys};
 use cudarc::nvrtc::{CompileOptions, compile_ptx_with_opts};
 
-use super::Called;
+use super::DriverResultExt;
 use crate::device::DeviceError;
 
 /// A device, and its primary context.
@@ -30,33 +30,33 @@ unsafe impl Sync for Context {}
 impl Context {
     /// That of this device. The driver is there.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
-        result::init().of("cuInit")?;
-        let device = result::device::get(ordinal).of("cuDeviceGet")?;
+        result::init().in_call("cuInit")?;
+        let device = result::device::get(ordinal).in_call("cuDeviceGet")?;
         // SAFETY: the driver has just given the device.
-        let context = unsafe { result::primary_ctx::retain(device) }.of("cuDevicePrimaryCtxRetain")?;
+        let context = unsafe { result::primary_ctx::retain(device) }.in_call("cuDevicePrimaryCtxRetain")?;
         Ok(Arc::new(Self { device, context }))
     }
 
     /// Makes it that of the calling thread, which is one of ours.
-    pub(crate) fn enter(&self) -> Result<(), DeviceError> {
+    pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
         // SAFETY: the context is retained as long as `self` is.
-        unsafe { result::ctx::set_current(self.context) }.of("cuCtxSetCurrent")
+        unsafe { result::ctx::set_current(self.context) }.in_call("cuCtxSetCurrent")
     }
 
     /// The same for a thread of somebody else, until the value is dropped.
-    pub(super) fn enter_for_now(&self) -> Result<Entered, DeviceError> {
-        let before = result::ctx::get_current().of("cuCtxGetCurrent")?;
-        self.enter()?;
-        Ok(Entered(before.unwrap_or(ptr::null_mut())))
+    pub(super) fn enter_scoped(&self) -> Result<ContextGuard, DeviceError> {
+        let before = result::ctx::get_current().in_call("cuCtxGetCurrent")?;
+        self.make_current()?;
+        Ok(ContextGuard(before.unwrap_or(ptr::null_mut())))
     }
 
     pub(super) fn attribute(&self, attribute: sys::CUdevice_attribute) -> Result<i32, DeviceError> {
         // SAFETY: the driver has given the device.
-        unsafe { result::device::get_attribute(self.device, attribute) }.of("cuDeviceGetAttribute")
+        unsafe { result::device::get_attribute(self.device, attribute) }.in_call("cuDeviceGetAttribute")
     }
 
     /// Whether a pointer's context is this one; memory of a pool has none.
-    pub(super) fn has(&self, context: sys::CUcontext) -> bool {
+    pub(super) fn matches(&self, context: sys::CUcontext) -> bool {
         context.is_null() || context == self.context
     }
 }
@@ -69,9 +69,9 @@ impl Drop for Context {
 }
 
 /// Gives a thread the context back that it had.
-pub(super) struct Entered(sys::CUcontext);
+pub(super) struct ContextGuard(sys::CUcontext);
 
-impl Drop for Entered {
+impl Drop for ContextGuard {
     fn drop(&mut self) {
         // SAFETY: the thread's own context, or none.
         let _ = unsafe { result::ctx::set_current(self.0) };
@@ -79,39 +79,39 @@ impl Drop for Entered {
 }
 
 /// What kernels are written in, and what `tools/cuda-kernels` made of it.
-pub(super) struct Source {
+pub(super) struct KernelSource {
     pub(super) text: &'static str,
     pub(super) ptx: &'static str,
 }
 
 /// Kernels in a context.
 #[derive(Debug)]
-pub(super) struct Loaded {
+pub(super) struct LoadedModule {
     pub(super) context: Arc<Context>,
     module: sys::CUmodule,
 }
 
 // SAFETY: a handle of the driver, which may be used from every thread.
-unsafe impl Send for Loaded {}
+unsafe impl Send for LoadedModule {}
 // SAFETY: as above; the driver locks what it shares.
-unsafe impl Sync for Loaded {}
+unsafe impl Sync for LoadedModule {}
 
-impl Loaded {
+impl LoadedModule {
     /// Into the context of the calling thread, which is this one.
-    pub(super) fn new(context: &Arc<Context>, source: &Source) -> Result<Self, DeviceError> {
+    pub(super) fn new(context: &Arc<Context>, source: &KernelSource) -> Result<Self, DeviceError> {
         Ok(Self { module: load(context.device, source)?, context: context.clone() })
     }
 
     pub(super) fn function(&self, name: &str) -> Result<sys::CUfunction, DeviceError> {
         // SAFETY: the module is loaded.
-        unsafe { result::module::get_function(self.module, c_string(name)) }.of("cuModuleGetFunction")
+        unsafe { result::module::get_function(self.module, c_string(name)) }.in_call("cuModuleGetFunction")
     }
 }
 
-impl Drop for Loaded {
+impl Drop for LoadedModule {
     fn drop(&mut self) {
         // What a driver says about the end of what was given up changes nothing any more.
-        let Ok(_entered) = self.context.enter_for_now() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else { return };
         // SAFETY: loaded in `new`, and whoever has the functions has this.
         let _ = unsafe { result::module::unload(self.module) };
     }
@@ -121,17 +121,17 @@ fn c_string(text: &str) -> CString {
     CString::new(text).unwrap_or_default()
 }
 
-fn load(device: sys::CUdevice, source: &Source) -> Result<sys::CUmodule, DeviceError> {
+fn load(device: sys::CUdevice, source: &KernelSource) -> Result<sys::CUmodule, DeviceError> {
     let image = |ptx: &str| {
         let image = c_string(ptx);
         // SAFETY: PTX, ended by a zero, which the driver has compiled when the call returns.
-        unsafe { result::module::load_data(image.as_ptr().cast()) }.of("cuModuleLoadData")
+        unsafe { result::module::load_data(image.as_ptr().cast()) }.in_call("cuModuleLoadData")
     };
-    let refused = match image(source.ptx) {
-        Err(refused) if super::probe::compiler_is_present() => refused,
+    let err = match image(source.ptx) {
+        Err(err) if super::probe::compiler_is_present() => err,
         loaded => return loaded,
     };
-    tracing::info!(%refused, "the shipped PTX is not for this driver: compiling the kernels");
+    tracing::info!(refused = %err, "the shipped PTX is not for this driver: compiling the kernels");
     let found = super::probe::device(device)?;
     let (major, minor) = found.compute_capability;
     let options = CompileOptions {

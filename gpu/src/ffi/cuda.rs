@@ -7,8 +7,8 @@ use cudarc::driver::result;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
 use super::module::Stream;
-use super::{Called, Module, Pinned};
-use crate::device::{Device, DeviceError, Input, Job, LANES, Slot, by_work};
+use super::{DriverResultExt, Module, Pinned};
+use crate::device::{Device, DeviceError, Input, Job, LANES, Slot, group_by_work};
 use crate::host_memory::Registrations;
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct CudaSlot {
 impl Cuda {
     /// On that thread, which the device is then used from.
     pub(crate) fn new(module: &Arc<Module>) -> Result<Self, DeviceError> {
-        module.enter()?;
+        module.make_current()?;
         let lanes = (0..LANES).map(|_| Stream::new(module.context())).collect::<Result<_, _>>()?;
         Ok(Self { module: module.clone(), lanes, registrations: Registrations::default() })
     }
@@ -51,7 +51,7 @@ impl Slot for CudaSlot {
 
 impl Drop for CudaSlot {
     fn drop(&mut self) {
-        let _ = self.module.enter();
+        let _ = self.module.make_current();
         // SAFETY: allocated in `slot`; a slot is dropped when no batch has it.
         let _ = unsafe { result::free_sync(self.device) };
     }
@@ -68,7 +68,7 @@ impl Device for Cuda {
         let bytes = TOTAL_SHARDS * SHARD_BYTES_MAX;
         let host = Pinned::new(self.module.context(), bytes)?;
         // SAFETY: the context is current.
-        let device = unsafe { result::malloc_sync(bytes) }.of("cuMemAlloc")?;
+        let device = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
         Ok(CudaSlot { host, device, module: self.module.clone(), shard_bytes: 0, rows: 0 })
     }
 
@@ -76,12 +76,12 @@ impl Device for Cuda {
         self.registrations.clone()
     }
 
-    fn begin(&mut self, lane: usize, jobs: &mut [Job<CudaSlot>]) -> Result<(), DeviceError> {
+    fn launch(&mut self, lane: usize, jobs: &mut [Job<CudaSlot>]) -> Result<(), DeviceError> {
         let stream = &self.lanes[lane];
         for job in jobs.iter_mut() {
             copy_in(stream, job)?;
         }
-        for (work, stripes) in by_work(jobs, |_, slot| slot.device) {
+        for (work, stripes) in group_by_work(jobs, |_, slot| slot.device) {
             // SAFETY: every stripe lies in the device's memory of a slot that is this batch's.
             unsafe { stream.launch(&self.module, &work, &stripes)? };
         }
@@ -92,7 +92,7 @@ impl Device for Cuda {
             // SAFETY: `to` is the slot's, which stays with the batch until the stream is past this, or for ever.
             unsafe { stream.copy_out(to.as_mut_ptr(), *device + start as u64, to.len())? };
         }
-        stream.mark()
+        stream.record_event()
     }
 
     fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError> {
@@ -103,21 +103,21 @@ impl Device for Cuda {
 /// Copies neighbours in the slot as one piece, what is in registered memory shard by shard.
 fn copy_in(stream: &Stream, job: &mut Job<CudaSlot>) -> Result<(), DeviceError> {
     let Job { work, shard_bytes, inputs, slot } = job;
-    (slot.shard_bytes, slot.rows) = (*shard_bytes, work.wanted().len());
-    let mut place = 0;
-    while place < DATA_SHARDS {
-        let to = slot.device + (place * *shard_bytes) as u64;
-        let (from, places) = match inputs[place] {
+    (slot.shard_bytes, slot.rows) = (*shard_bytes, work.requested().len());
+    let mut index = 0;
+    while index < DATA_SHARDS {
+        let to = slot.device + (index * *shard_bytes) as u64;
+        let (from, shard_count) = match inputs[index] {
             Input::Registered(source) => (source.address as *const u8, 1),
             Input::Staged => {
-                let staged = inputs[place..].iter().take_while(|input| matches!(input, Input::Staged));
-                (slot.host[place * *shard_bytes..].as_ptr(), staged.count())
+                let staged = inputs[index..].iter().take_while(|input| matches!(input, Input::Staged));
+                (slot.host[index * *shard_bytes..].as_ptr(), staged.count())
             }
         };
         // SAFETY: `from` is so long: in the slot by its size, in registered memory since a whole shard is registered; either is pinned,
         // so the driver can read it even when its owner no longer waits.
-        unsafe { stream.copy_in(to, from, places * *shard_bytes)? };
-        place += places;
+        unsafe { stream.copy_in(to, from, shard_count * *shard_bytes)? };
+        index += shard_count;
     }
     Ok(())
 }

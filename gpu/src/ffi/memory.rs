@@ -15,9 +15,9 @@ use tenfour_types::limits::{SHARD_ALIGN_BYTES, TOTAL_SHARDS};
 
 use super::context::Context;
 use super::module::Stream;
-use super::{Called, Module};
-use crate::device::{DeviceError, guarded};
-use crate::engine::PATIENCE;
+use super::{DriverResultExt, Module};
+use crate::device::{DeviceError, catch_driver_panic};
+use crate::engine::BATCH_TIMEOUT;
 use crate::host_memory::Registrations;
 use crate::work::{Stripe, Work};
 
@@ -36,12 +36,12 @@ unsafe impl Sync for Pinned {}
 impl Pinned {
     /// Zeros.
     pub(crate) fn new(context: &Arc<Context>, bytes: usize) -> Result<Self, DeviceError> {
-        let _entered = context.enter_for_now()?;
+        let _entered = context.enter_scoped()?;
         // SAFETY: a context is current; the flag says that all contexts know the memory.
         let start =
-            unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }.of("cuMemHostAlloc")?;
-        let none = DeviceError::Driver { call: "cuMemHostAlloc", reason: "no memory".to_owned() };
-        let start = NonNull::new(start.cast::<u8>()).ok_or(none)?;
+            unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }.in_call("cuMemHostAlloc")?;
+        let allocation_error = DeviceError::Driver { call: "cuMemHostAlloc", reason: "no memory".to_owned() };
+        let start = NonNull::new(start.cast::<u8>()).ok_or(allocation_error)?;
         // SAFETY: so many bytes are there, and nobody else's.
         unsafe { start.write_bytes(0, bytes) };
         Ok(Self { context: context.clone(), start, bytes })
@@ -66,7 +66,7 @@ impl DerefMut for Pinned {
 
 impl Drop for Pinned {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_for_now() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else { return };
         // SAFETY: allocated in `new`.
         let _ = unsafe { result::free_host(self.start.as_ptr().cast()) };
     }
@@ -87,7 +87,7 @@ struct Registered {
 
 impl Drop for Registered {
     fn drop(&mut self) {
-        let _ = self.module.enter();
+        let _ = self.module.make_current();
         // SAFETY: registered at that address, and still mapped: the owner is dropped after this.
         let _ = unsafe { sys::cuMemHostUnregister(self.start as *mut _) };
     }
@@ -103,11 +103,11 @@ pub(crate) fn register(
     start: usize,
     bytes: usize,
 ) -> Result<(), DeviceError> {
-    module.enter()?;
+    module.make_current()?;
     // SAFETY: the call pins pages of the process or fails; nothing is read or written.
     unsafe { sys::cuMemHostRegister_v2(start as *mut _, bytes, sys::CU_MEMHOSTREGISTER_PORTABLE) }
         .result()
-        .of("cuMemHostRegister")?;
+        .in_call("cuMemHostRegister")?;
     list.add(start, bytes, Registered { module: module.clone(), start, _owner: owner });
     Ok(())
 }
@@ -119,17 +119,17 @@ pub struct DeviceMemory {
     module: Arc<Module>,
     start: u64,
     bytes: usize,
-    is_ours: bool,
+    is_owned: bool,
 }
 
 impl DeviceMemory {
     /// Fresh memory.
     pub(crate) fn new(module: &Arc<Module>, bytes: usize) -> Result<Self, DeviceError> {
-        module.enter()?;
+        module.make_current()?;
         let stream = Stream::new(module.context())?;
         // SAFETY: a context is current.
-        let start = unsafe { result::malloc_sync(bytes) }.of("cuMemAlloc")?;
-        Ok(Self { stream, module: module.clone(), start, bytes, is_ours: true })
+        let start = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
+        Ok(Self { stream, module: module.clone(), start, bytes, is_owned: true })
     }
 
     /// Memory of the device that somebody else has allocated, such as what a network card writes to.
@@ -138,14 +138,14 @@ impl DeviceMemory {
     /// `bytes` at `start`, a multiple of 16, are of the device's memory, as long as the value, and nobody else uses them while a
     /// method runs.
     pub unsafe fn adopt(module: &Arc<Module>, start: u64, bytes: usize) -> Result<Self, DeviceError> {
-        guarded(|| {
-            module.enter()?;
+        catch_driver_panic(|| {
+            module.make_current()?;
             Ok(Self {
                 stream: Stream::new(module.context())?,
                 module: module.clone(),
                 start,
                 bytes,
-                is_ours: false,
+                is_owned: false,
             })
         })
     }
@@ -164,7 +164,7 @@ impl DeviceMemory {
 
     /// Fills the beginning from host memory.
     pub fn write(&mut self, from: &[u8]) -> Result<(), DeviceError> {
-        self.holds(from.len())?;
+        self.check_capacity(from.len())?;
         // SAFETY: both are alive and `from.len()` long until `finish` returns, which without an error it only does when all is done;
         // the memory of others is read only, and a read that comes late harms nobody.
         unsafe { self.stream.copy_in(self.start, from.as_ptr(), from.len())? };
@@ -173,7 +173,7 @@ impl DeviceMemory {
 
     /// The beginning, in host memory.
     pub fn read(&mut self, bytes: usize) -> Result<Vec<u8>, DeviceError> {
-        self.holds(bytes)?;
+        self.check_capacity(bytes)?;
         let mut to = Pinned::new(self.module.context(), bytes)?;
         // SAFETY: both are alive and so long; where `finish` fails, the target is never freed.
         unsafe { self.stream.copy_out(to.as_mut_ptr(), self.start, bytes)? };
@@ -188,7 +188,7 @@ impl DeviceMemory {
 
     /// Fills the parity of the first so many stripes. All waiting is on the calling thread, and bounded.
     pub fn encode(&mut self, stripes: usize, shard_bytes: usize) -> Result<(), DeviceError> {
-        self.begin(stripes, shard_bytes, &Work::encode())?;
+        self.launch(stripes, shard_bytes, &Work::encode())?;
         self.finish()
     }
 
@@ -198,22 +198,22 @@ impl DeviceMemory {
         stripes: usize,
         shard_bytes: usize,
         present: [bool; TOTAL_SHARDS],
-        wanted: &[usize],
+        requested: &[usize],
     ) -> Result<bool, DeviceError> {
         let is_lost = |shard: &usize| present.get(*shard).is_some_and(|is_present| !is_present);
         let is_enough = present.iter().filter(|is_present| **is_present).count() >= TOTAL_SHARDS - 4;
         let Some(work) =
-            (is_enough && wanted.iter().all(is_lost)).then(|| Work::rebuild(present, wanted)).flatten()
+            (is_enough && requested.iter().all(is_lost)).then(|| Work::rebuild(present, requested)).flatten()
         else {
             return Ok(false);
         };
-        self.begin(stripes, shard_bytes, &work)?;
+        self.launch(stripes, shard_bytes, &work)?;
         self.finish()?;
         Ok(true)
     }
 
     /// Begins the work on the stripes.
-    pub(crate) fn begin(
+    pub(crate) fn launch(
         &mut self,
         stripes: usize,
         shard_bytes: usize,
@@ -226,7 +226,7 @@ impl DeviceMemory {
         {
             return Err(DeviceError::Memory { stripes, shard_bytes, bytes: self.bytes });
         }
-        self.module.enter()?;
+        self.module.make_current()?;
         let stripe_bytes = (shard_bytes * TOTAL_SHARDS) as u64;
         let stripes: Vec<Stripe> = (0..stripes as u64)
             .map(|number| Stripe::in_order(self.start + number * stripe_bytes, shard_bytes))
@@ -236,21 +236,21 @@ impl DeviceMemory {
     }
 
     /// Copies the first half to the second: what the memory can do at best.
-    pub(crate) fn begin_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
-        self.holds(bytes.saturating_mul(2))?;
+    pub(crate) fn launch_copy(&mut self, bytes: usize) -> Result<(), DeviceError> {
+        self.check_capacity(bytes.saturating_mul(2))?;
         // SAFETY: both halves lie in this memory.
         unsafe { self.stream.copy_within(self.start + bytes as u64, self.start, bytes) }
     }
 
     /// Waits for what was begun.
     pub(crate) fn finish(&mut self) -> Result<(), DeviceError> {
-        let finished = self.stream.finish(PATIENCE.scaled());
+        let finished = self.stream.finish(BATCH_TIMEOUT.scaled());
         // To free what a device may still use would wait for it.
-        self.is_ours &= finished.is_ok();
+        self.is_owned &= finished.is_ok();
         finished
     }
 
-    fn holds(&self, bytes: usize) -> Result<(), DeviceError> {
+    fn check_capacity(&self, bytes: usize) -> Result<(), DeviceError> {
         if bytes > self.bytes {
             return Err(DeviceError::Memory {
                 stripes: 1,
@@ -258,14 +258,14 @@ impl DeviceMemory {
                 bytes: self.bytes,
             });
         }
-        self.module.enter()
+        self.module.make_current()
     }
 }
 
 impl Drop for DeviceMemory {
     fn drop(&mut self) {
-        if self.is_ours {
-            let _ = self.module.enter();
+        if self.is_owned {
+            let _ = self.module.make_current();
             // SAFETY: allocated in `new`; the driver waits for what still uses it.
             let _ = unsafe { result::free_sync(self.start) };
         }

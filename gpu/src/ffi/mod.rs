@@ -27,12 +27,12 @@ use cudarc::driver::result::DriverError;
 use crate::device::DeviceError;
 
 /// The name of the call, for the error.
-trait Called<T> {
-    fn of(self, call: &'static str) -> Result<T, DeviceError>;
+trait DriverResultExt<T> {
+    fn in_call(self, call: &'static str) -> Result<T, DeviceError>;
 }
 
-impl<T> Called<T> for Result<T, DriverError> {
-    fn of(self, call: &'static str) -> Result<T, DeviceError> {
+impl<T> DriverResultExt<T> for Result<T, DriverError> {
+    fn in_call(self, call: &'static str) -> Result<T, DeviceError> {
         self.map_err(|error| DeviceError::Driver { call, reason: error.to_string() })
     }
 }

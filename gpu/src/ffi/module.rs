@@ -7,18 +7,18 @@ use std::time::Instant;
 
 use cudarc::driver::{result, sys};
 
-use super::Called;
-use super::context::{Context, Loaded, Source};
+use super::DriverResultExt;
+use super::context::{Context, KernelSource, LoadedModule};
 use crate::device::DeviceError;
 use crate::work::{Kernel, Launch, Stripe, THREADS, Work, launches};
 
-const CODE: Source =
-    Source { text: include_str!("../kernel/code.cu"), ptx: include_str!("../kernel/code.ptx") };
+const CODE: KernelSource =
+    KernelSource { text: include_str!("../kernel/code.cu"), ptx: include_str!("../kernel/code.ptx") };
 
 /// The kernels on one device, in its primary context.
 #[derive(Debug)]
 pub struct Module {
-    loaded: Loaded,
+    loaded: LoadedModule,
     functions: [sys::CUfunction; Kernel::ALL.len()],
     name: String,
 }
@@ -32,9 +32,9 @@ impl Module {
     /// On that device. The driver is there.
     pub(crate) fn open(ordinal: i32) -> Result<Arc<Self>, DeviceError> {
         let context = Context::open(ordinal)?;
-        let name = result::device::get_name(context.device).of("cuDeviceGetName")?;
-        context.enter()?;
-        let loaded = Loaded::new(&context, &CODE)?;
+        let name = result::device::get_name(context.device).in_call("cuDeviceGetName")?;
+        context.make_current()?;
+        let loaded = LoadedModule::new(&context, &CODE)?;
         let mut functions = [ptr::null_mut(); _];
         for (kernel, function) in Kernel::ALL.into_iter().zip(&mut functions) {
             *function = loaded.function(kernel.name())?;
@@ -53,8 +53,8 @@ impl Module {
     }
 
     /// Makes the context that of the calling thread.
-    pub(crate) fn enter(&self) -> Result<(), DeviceError> {
-        self.context().enter()
+    pub(crate) fn make_current(&self) -> Result<(), DeviceError> {
+        self.context().make_current()
     }
 }
 
@@ -72,9 +72,11 @@ unsafe impl Send for Stream {}
 impl Stream {
     /// In the context of the calling thread, which is this one.
     pub(crate) fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
-        let stream = result::stream::create(result::stream::StreamKind::NonBlocking).of("cuStreamCreate")?;
+        let stream =
+            result::stream::create(result::stream::StreamKind::NonBlocking).in_call("cuStreamCreate")?;
         let mut made = Self { context: context.clone(), stream, end: ptr::null_mut() };
-        made.end = result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING).of("cuEventCreate")?;
+        made.end =
+            result::event::create(sys::CUevent_flags::CU_EVENT_DISABLE_TIMING).in_call("cuEventCreate")?;
         Ok(made)
     }
 
@@ -85,7 +87,7 @@ impl Stream {
         // SAFETY: as the caller promises.
         unsafe { sys::cuMemcpyHtoDAsync_v2(to, from.cast(), bytes, self.stream) }
             .result()
-            .of("cuMemcpyHtoDAsync")
+            .in_call("cuMemcpyHtoDAsync")
     }
 
     /// # Safety
@@ -94,14 +96,14 @@ impl Stream {
         // SAFETY: as the caller promises.
         unsafe { sys::cuMemcpyDtoHAsync_v2(to.cast(), from, bytes, self.stream) }
             .result()
-            .of("cuMemcpyDtoHAsync")
+            .in_call("cuMemcpyDtoHAsync")
     }
 
     /// # Safety
     /// Both ranges are of the device's memory, and do not overlap.
     pub(crate) unsafe fn copy_within(&self, to: u64, from: u64, bytes: usize) -> Result<(), DeviceError> {
         // SAFETY: as the caller promises.
-        unsafe { result::memcpy_dtod_async(to, from, bytes, self.stream) }.of("cuMemcpyDtoDAsync")
+        unsafe { result::memcpy_dtod_async(to, from, bytes, self.stream) }.in_call("cuMemcpyDtoDAsync")
     }
 
     /// Launches equal work on stripes, with the kernels of this stream's context.
@@ -118,8 +120,8 @@ impl Stream {
         let function = module.functions[work.kernel as usize];
         for Launch { blocks, stripes, batch } in launches(stripes) {
             let batch = (&raw const *batch).cast_mut().cast::<c_void>();
-            let mut both = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
-            let parameters = if plan.is_empty() { &mut both[..1] } else { &mut both[..] };
+            let mut arguments = [batch, plan.as_ptr().cast_mut().cast::<c_void>()];
+            let parameters = if plan.is_empty() { &mut arguments[..1] } else { &mut arguments[..] };
             // SAFETY: the parameters are those of the kernel; the rest is the caller's promise.
             unsafe { self.run(function, (blocks, stripes), parameters)? };
         }
@@ -140,13 +142,13 @@ impl Stream {
         let (grid, block) = ((columns, rows, 1), (THREADS, 1, 1));
         // SAFETY: as the caller promises.
         unsafe { result::launch_kernel(function, grid, block, 0, self.stream, parameters) }
-            .of("cuLaunchKernel")
+            .in_call("cuLaunchKernel")
     }
 
     /// Marks the end of what was begun.
-    pub(crate) fn mark(&self) -> Result<(), DeviceError> {
+    pub(crate) fn record_event(&self) -> Result<(), DeviceError> {
         // SAFETY: both are alive as long as `self`.
-        unsafe { result::event::record(self.end, self.stream) }.of("cuEventRecord")
+        unsafe { result::event::record(self.end, self.stream) }.in_call("cuEventRecord")
     }
 
     /// Whether all that was begun before the mark is done.
@@ -154,17 +156,17 @@ impl Stream {
         // SAFETY: the event is alive as long as `self`.
         match unsafe { result::event::query(self.end) } {
             Err(error) if error.0 == sys::CUresult::CUDA_ERROR_NOT_READY => Ok(false),
-            other => other.map(|()| true).of("cuEventQuery"),
+            other => other.map(|()| true).in_call("cuEventQuery"),
         }
     }
 
     /// Waits for it, so long at most.
-    pub(crate) fn finish(&self, patience: std::time::Duration) -> Result<(), DeviceError> {
-        self.mark()?;
+    pub(crate) fn finish(&self, timeout: std::time::Duration) -> Result<(), DeviceError> {
+        self.record_event()?;
         let since = Instant::now();
         while !self.is_done()? {
-            if since.elapsed() > patience {
-                return Err(DeviceError::Hung(patience));
+            if since.elapsed() > timeout {
+                return Err(DeviceError::Hung(timeout));
             }
             std::hint::spin_loop();
         }
@@ -174,7 +176,7 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_for_now() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else { return };
         // SAFETY: made in `new`; the driver keeps a stream until what is in it is done.
         unsafe {
             if !self.end.is_null() {

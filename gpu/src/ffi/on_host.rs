@@ -11,28 +11,28 @@ use std::sync::OnceLock;
 use libloading::Library;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX, TOTAL_SHARDS};
 
-use crate::device::{Device, DeviceError, Input, Job, Slot, by_work};
+use crate::device::{Device, DeviceError, Input, Job, Slot, group_by_work};
 use crate::host_memory::Registrations;
 use crate::work::{Kernel, Launch, Work, launches};
 
-type OnHost = unsafe extern "C" fn(u32, u32, *const c_void, *const c_void);
+type HostKernel = unsafe extern "C" fn(u32, u32, *const c_void, *const c_void);
 
 /// The compiled kernels, in the order of [`Kernel::ALL`].
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Compiled([OnHost; Kernel::ALL.len()]);
+pub(crate) struct HostKernels([HostKernel; Kernel::ALL.len()]);
 
 /// They, compiled once; `None` where there is no compiler to do it.
-pub(crate) fn compiled() -> Option<Compiled> {
-    static COMPILED: OnceLock<Option<Compiled>> = OnceLock::new();
+pub(crate) fn compiled() -> Option<HostKernels> {
+    static COMPILED: OnceLock<Option<HostKernels>> = OnceLock::new();
     *COMPILED.get_or_init(|| compile("src/kernel/on_host.cpp", "code.so").map(load))
 }
 
 /// A folder with the library that is made of a source of this crate, so called; `None` where there is no compiler to do it.
 pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join(source);
-    let named = std::env::var("CXX").ok();
-    for compiler in named.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
+    let cxx = std::env::var("CXX").ok();
+    for compiler in cxx.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
         let mut command = Command::new(compiler);
         command.args([
             "-std=c++17",
@@ -44,37 +44,37 @@ pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> 
             "-shared",
             "-fPIC",
         ]);
-        let Ok(done) = command.arg("-o").arg(folder.path().join(library)).arg(&source).output() else {
+        let Ok(done) = command.arg("-o").arg(dir.path().join(library)).arg(&source).output() else {
             continue;
         };
         assert!(done.status.success(), "{compiler}: {}", String::from_utf8_lossy(&done.stderr));
-        return Some(folder);
+        return Some(dir);
     }
     assert!(std::env::var_os("CI").is_none(), "no C++ compiler: install g++ or clang++, or name it in CXX");
     eprintln!("skipped: no C++ compiler (g++, clang++, or what CXX names) to compile the CUDA kernels with");
     None
 }
 
-fn load(folder: tempfile::TempDir) -> Compiled {
+fn load(dir: tempfile::TempDir) -> HostKernels {
     // SAFETY: a library without initialisers, made of this folder's source.
-    let library = unsafe { Library::new(folder.path().join("code.so")) }.unwrap();
+    let library = unsafe { Library::new(dir.path().join("code.so")) }.unwrap();
     // For the rest of the process: nothing then outlives its code.
     let library: &'static Library = Box::leak(Box::new(library));
-    Compiled(Kernel::ALL.map(|kernel| {
+    HostKernels(Kernel::ALL.map(|kernel| {
         let name = format!("{}_on_host", kernel.name());
         // SAFETY: a function of that signature: on_host.cpp defines one for each kernel.
-        *unsafe { library.get::<OnHost>(name.as_bytes()) }.unwrap()
+        *unsafe { library.get::<HostKernel>(name.as_bytes()) }.unwrap()
     }))
 }
 
 /// The processor, as if it were a device. It computes while it is asked to begin.
 #[derive(Debug)]
 pub(crate) struct HostDevice {
-    kernels: Compiled,
+    kernels: HostKernels,
 }
 
 impl HostDevice {
-    pub(crate) fn new(kernels: Compiled) -> Self {
+    pub(crate) fn new(kernels: HostKernels) -> Self {
         Self { kernels }
     }
 }
@@ -92,9 +92,9 @@ impl HostSlot {
     }
 
     /// What comes next.
-    pub(crate) fn is_for(&mut self, work: &Work, shard_bytes: usize) {
+    pub(crate) fn prepare(&mut self, work: &Work, shard_bytes: usize) {
         let start = DATA_SHARDS * shard_bytes;
-        self.outputs = start..start + work.wanted().len() * shard_bytes;
+        self.outputs = start..start + work.requested().len() * shard_bytes;
     }
 
     pub(crate) fn outputs_mut(&mut self) -> &mut [u8] {
@@ -127,14 +127,14 @@ impl Device for HostDevice {
         Registrations::default()
     }
 
-    fn begin(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
+    fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
         let mut bases = Vec::new();
         for job in jobs.iter_mut() {
             assert!(job.inputs.iter().all(|input| matches!(input, Input::Staged)), "nothing is registered");
-            job.slot.is_for(&job.work, job.shard_bytes);
+            job.slot.prepare(&job.work, job.shard_bytes);
             bases.push(job.slot.memory.as_mut_ptr().expose_provenance() as u64);
         }
-        for (work, stripes) in by_work(jobs, |number, _| bases[number]) {
+        for (work, stripes) in group_by_work(jobs, |number, _| bases[number]) {
             let plan = work.plan();
             for Launch { blocks, stripes, batch } in launches(&stripes) {
                 let kernel = self.kernels.0[work.kernel as usize];

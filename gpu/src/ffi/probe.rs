@@ -5,7 +5,7 @@
 
 use cudarc::driver::{result, sys};
 
-use super::Called;
+use super::DriverResultExt;
 use crate::device::DeviceError;
 
 /// One CUDA device.
@@ -35,25 +35,25 @@ pub(crate) fn compiler_is_present() -> bool {
 
 /// The CUDA version that the driver serves.
 pub(crate) fn driver_version() -> Result<(i32, i32), DeviceError> {
-    result::init().of("cuInit")?;
+    result::init().in_call("cuInit")?;
     let mut version = 0;
     // SAFETY: the library is loaded and initialised; the pointer is to a live integer.
-    unsafe { sys::cuDriverGetVersion(&raw mut version) }.result().of("cuDriverGetVersion")?;
+    unsafe { sys::cuDriverGetVersion(&raw mut version) }.result().in_call("cuDriverGetVersion")?;
     Ok((version / 1000, version % 1000 / 10))
 }
 
 /// The devices that the driver shows.
 pub(crate) fn devices() -> Result<Vec<FoundDevice>, DeviceError> {
-    let count = result::device::get_count().of("cuDeviceGetCount")?;
+    let count = result::device::get_count().in_call("cuDeviceGetCount")?;
     (0..count).map(device).collect()
 }
 
 /// One of them.
 pub(super) fn device(ordinal: i32) -> Result<FoundDevice, DeviceError> {
-    described(ordinal).of("cuDeviceGetAttribute")
+    describe(ordinal).in_call("cuDeviceGetAttribute")
 }
 
-fn described(ordinal: i32) -> Result<FoundDevice, result::DriverError> {
+fn describe(ordinal: i32) -> Result<FoundDevice, result::DriverError> {
     use sys::CUdevice_attribute::{
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MAJOR as MAJOR,
         CU_DEVICE_ATTRIBUTE_COMPUTE_CAPABILITY_MINOR as MINOR,

@@ -18,15 +18,15 @@ use cudarc::driver::sys::{self, CUdevice_attribute as Attribute, CUpointer_attri
 use parking_lot::Mutex;
 use tenfour_types::Scaled;
 
-use super::Called;
+use super::DriverResultExt;
 use super::probe::driver_is_present;
 use super::worker::Worker;
-use crate::choice::STARTS_WITHIN;
-use crate::device::{DeviceError, guarded, within};
-use crate::digest::{PIECE_BYTES, digest, pieces};
+use crate::device::{DeviceError, call_with_timeout, catch_driver_panic};
+use crate::digest::{SUBTREE_BYTES, digest, subtree_count};
+use crate::selector::STARTUP_TIMEOUT;
 
 /// How often a stream is looked at that is waited for: it may have seconds of the program's own work.
-const LOOK_EVERY: Duration = Duration::from_micros(50);
+const POLL_INTERVAL: Duration = Duration::from_micros(50);
 /// The kernels read so many bytes at once.
 const VECTOR_BYTES: u64 = 16;
 
@@ -104,30 +104,30 @@ impl CudaDevices {
     /// Takes memory of a device, as the driver knows it, and waits for the stream that fills it.
     pub fn region(&self, memory: impl CudaMemory) -> Result<CudaRegion, PointerError> {
         let (address, bytes) = (memory.address(), memory.bytes());
-        let found = within(STARTS_WITHIN.scaled(), move || {
+        let info = call_with_timeout(STARTUP_TIMEOUT.scaled(), move || {
             // To look for it takes the loader a while, each time.
-            static FOUND: OnceLock<()> = OnceLock::new();
-            if FOUND.get().is_none() {
+            static DRIVER_LOADED: OnceLock<()> = OnceLock::new();
+            if DRIVER_LOADED.get().is_none() {
                 if !driver_is_present() {
                     return Err(DeviceError::Missing("the dynamic loader found no libcuda.so".to_owned()));
                 }
-                FOUND.get_or_init(|| ());
+                DRIVER_LOADED.get_or_init(|| ());
             }
-            result::init().of("cuInit")?;
-            Ok(find(address, bytes))
+            result::init().in_call("cuInit")?;
+            Ok(locate_range(address, bytes))
         })??;
-        let worker = self.worker(found.ordinal)?;
-        let region = CudaRegion { worker, found, memory: Arc::new(memory) };
-        guarded(|| region.wait_until_filled())?;
+        let worker = self.worker(info.ordinal)?;
+        let region = CudaRegion { worker, info, memory: Arc::new(memory) };
+        catch_driver_panic(|| region.wait_until_filled())?;
         Ok(region)
     }
 
     fn worker(&self, ordinal: i32) -> Result<Arc<Worker>, DeviceError> {
         let mut workers = self.workers.lock();
-        if let Some((_, worker)) = workers.iter().find(|(found, _)| *found == ordinal) {
+        if let Some((_, worker)) = workers.iter().find(|(info, _)| *info == ordinal) {
             return Ok(worker.clone());
         }
-        let worker = Arc::new(within(STARTS_WITHIN.scaled(), move || Worker::new(ordinal))?);
+        let worker = Arc::new(call_with_timeout(STARTUP_TIMEOUT.scaled(), move || Worker::new(ordinal))?);
         workers.push((ordinal, worker.clone()));
         Ok(worker)
     }
@@ -145,7 +145,7 @@ pub struct DmaBuf {
 /// Memory of a device that somebody else owns.
 pub struct CudaRegion {
     worker: Arc<Worker>,
-    found: Found,
+    info: PointerInfo,
     memory: Arc<dyn CudaMemory>,
 }
 
@@ -170,9 +170,9 @@ impl CudaRegion {
 
     /// Copies the bytes from `offset` on to the host.
     pub fn read(&self, offset: usize, into: &mut [u8]) -> Result<(), PointerError> {
-        let from = self.part(offset..offset.saturating_add(into.len()))?;
+        let from = self.range_address(offset..offset.saturating_add(into.len()))?;
         // SAFETY: the part lies in the region, whose owner keeps it allocated.
-        Ok(guarded(|| unsafe { self.worker.read(from, into) })?)
+        Ok(catch_driver_panic(|| unsafe { self.worker.read(from, into) })?)
     }
 
     /// Copies bytes of the host to the place at `offset`.
@@ -180,9 +180,9 @@ impl CudaRegion {
         if !self.is_writable() {
             return Err(PointerError::ReadOnly(self.address()));
         }
-        let to = self.part(offset..offset.saturating_add(from.len()))?;
+        let to = self.range_address(offset..offset.saturating_add(from.len()))?;
         // SAFETY: as above.
-        let written = guarded(|| unsafe { self.worker.write(to, from) });
+        let written = catch_driver_panic(|| unsafe { self.worker.write(to, from) });
         if matches!(written, Err(DeviceError::Hung(_))) {
             // The copy may come later, and must not meet what somebody else has there by then.
             std::mem::forget(self.memory.clone());
@@ -192,22 +192,24 @@ impl CudaRegion {
 
     /// Shows the memory to other drivers, such as a network card's, where it can also be digested in its place.
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
-        let not = |why: &str| Err(NotShared(why.to_owned()));
-        if self.found.is_managed {
-            return not("managed memory moves between device and host");
+        let not_shared = |reason: &str| Err(NotShared(reason.to_owned()));
+        if self.info.is_managed {
+            return not_shared("managed memory moves between device and host");
         }
-        if !self.worker.context.has(self.found.context as sys::CUcontext) {
-            return not("the memory is of another context than the device's primary one");
+        if !self.worker.context.matches(self.info.context as sys::CUcontext) {
+            return not_shared("the memory is of another context than the device's primary one");
         }
         if !self.address().is_multiple_of(VECTOR_BYTES) {
-            return not("the memory does not begin on a multiple of 16");
+            return not_shared("the memory does not begin on a multiple of 16");
         }
         let is_supported = Attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
-        if guarded(|| self.worker.context.attribute(is_supported))? == 0 {
-            return not("the driver has no DMA-BUF: it takes Linux 5.12 and NVIDIA's open kernel modules");
+        if catch_driver_panic(|| self.worker.context.attribute(is_supported))? == 0 {
+            return not_shared(
+                "the driver has no DMA-BUF: it takes Linux 5.12 and NVIDIA's open kernel modules",
+            );
         }
         self.order_writes()?;
-        Ok(guarded(|| {
+        Ok(catch_driver_panic(|| {
             self.worker.can_digest()?;
             dma_buf(&self.worker, self.address(), self.bytes())
         })?)
@@ -216,56 +218,56 @@ impl CudaRegion {
     /// Has the device see what another one has written to the memory.
     pub fn order_writes(&self) -> Result<(), DeviceError> {
         use sys::CUGPUDirectRDMAWritesOrdering::CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER as OWNER;
-        guarded(|| {
+        catch_driver_panic(|| {
             let context = &self.worker.context;
             let ordering =
                 context.attribute(Attribute::CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING)?;
             if ordering >= OWNER as i32 {
                 return Ok(());
             }
-            let _entered = context.enter_for_now()?;
+            let _entered = context.enter_scoped()?;
             let target =
                 sys::CUflushGPUDirectRDMAWritesTarget::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TARGET_CURRENT_CTX;
             let scope = sys::CUflushGPUDirectRDMAWritesScope::CU_FLUSH_GPU_DIRECT_RDMA_WRITES_TO_OWNER;
             // SAFETY: a context is current.
             unsafe { sys::cuFlushGPUDirectRDMAWrites(target, scope) }
                 .result()
-                .of("cuFlushGPUDirectRDMAWrites")
+                .in_call("cuFlushGPUDirectRDMAWrites")
         })
     }
 
     /// BLAKE3 of a part that begins on a multiple of 16, computed where it lies.
     pub fn blake3(&self, range: Range<usize>) -> Result<[u8; 32], PointerError> {
-        let from = self.part(range.clone())?;
-        let whole = pieces(range.len());
+        let from = self.range_address(range.clone())?;
+        let whole = subtree_count(range.len());
         // SAFETY: the part lies in the region, whose owner keeps it allocated.
-        let values = guarded(|| unsafe { self.worker.values(from, whole) })?;
-        let mut last = vec![0; range.len() - whole * PIECE_BYTES];
-        self.read(range.start + whole * PIECE_BYTES, &mut last)?;
+        let values = catch_driver_panic(|| unsafe { self.worker.chaining_values(from, whole) })?;
+        let mut last = vec![0; range.len() - whole * SUBTREE_BYTES];
+        self.read(range.start + whole * SUBTREE_BYTES, &mut last)?;
         Ok(digest(values, &last))
     }
 
     /// The address of a part, which must be inside.
-    fn part(&self, range: Range<usize>) -> Result<u64, PointerError> {
-        let (address, room) = (self.address(), self.bytes() as u64);
+    fn range_address(&self, range: Range<usize>) -> Result<u64, PointerError> {
+        let (address, space) = (self.address(), self.bytes() as u64);
         if range.start > range.end || range.end > self.bytes() {
-            return Err(PointerError::TooLong { address, bytes: range.end, room });
+            return Err(PointerError::TooLong { address, bytes: range.end, room: space });
         }
         Ok(address + range.start as u64)
     }
 
     fn wait_until_filled(&self) -> Result<(), DeviceError> {
         let Some(stream) = self.memory.filled_by() else { return Ok(()) };
-        let _entered = self.worker.context.enter_for_now()?;
+        let _entered = self.worker.context.enter_scoped()?;
         let since = Instant::now();
         loop {
             // SAFETY: the owner vouches for the handle.
             match unsafe { sys::cuStreamQuery(stream as sys::CUstream) } {
-                sys::CUresult::CUDA_ERROR_NOT_READY if since.elapsed() > STARTS_WITHIN.scaled() => {
+                sys::CUresult::CUDA_ERROR_NOT_READY if since.elapsed() > STARTUP_TIMEOUT.scaled() => {
                     return Err(DeviceError::Hung(since.elapsed()));
                 }
-                sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(LOOK_EVERY),
-                answer => return answer.result().of("cuStreamQuery"),
+                sys::CUresult::CUDA_ERROR_NOT_READY => std::thread::sleep(POLL_INTERVAL),
+                response => return response.result().in_call("cuStreamQuery"),
             }
         }
     }
@@ -279,7 +281,7 @@ impl fmt::Debug for CudaRegion {
 
 /// What the driver says of an address.
 #[derive(Clone, Copy)]
-struct Found {
+struct PointerInfo {
     ordinal: i32,
     is_managed: bool,
     /// A handle, or zero: memory of a pool has none.
@@ -289,13 +291,13 @@ struct Found {
 }
 
 /// What lies at an address; all of it must be of one device.
-fn find(address: u64, bytes: usize) -> Result<Found, PointerError> {
+fn locate_range(address: u64, bytes: usize) -> Result<PointerInfo, PointerError> {
     let end = address.checked_add(bytes as u64).ok_or(PointerError::Unknown(address))?;
-    let first = look(address)?;
+    let first = query_pointer(address)?;
     let mut reached = first.end;
     // What is mapped piece by piece is one allocation to its user.
     while reached < end {
-        match look(reached) {
+        match query_pointer(reached) {
             Ok(next) if next.ordinal == first.ordinal && next.end > reached => reached = next.end,
             _ => return Err(PointerError::TooLong { address, bytes, room: reached - address }),
         }
@@ -303,10 +305,10 @@ fn find(address: u64, bytes: usize) -> Result<Found, PointerError> {
     Ok(first)
 }
 
-fn look(address: u64) -> Result<Found, PointerError> {
+fn query_pointer(address: u64) -> Result<PointerInfo, PointerError> {
     let (mut kind, mut is_managed, mut ordinal) = (0_u32, 0_u32, -1_i32);
     let (mut context, mut start, mut size) = (ptr::null_mut::<u8>(), 0_u64, 0_usize);
-    let wanted = [
+    let attributes = [
         (Pointer::CU_POINTER_ATTRIBUTE_MEMORY_TYPE, (&raw mut kind).cast()),
         (Pointer::CU_POINTER_ATTRIBUTE_IS_MANAGED, (&raw mut is_managed).cast()),
         (Pointer::CU_POINTER_ATTRIBUTE_DEVICE_ORDINAL, (&raw mut ordinal).cast()),
@@ -314,16 +316,21 @@ fn look(address: u64) -> Result<Found, PointerError> {
         (Pointer::CU_POINTER_ATTRIBUTE_RANGE_START_ADDR, (&raw mut start).cast()),
         (Pointer::CU_POINTER_ATTRIBUTE_RANGE_SIZE, (&raw mut size).cast()),
     ];
-    let (mut names, mut places) = (wanted.map(|(name, _)| name), wanted.map(|(_, place)| place));
+    let (mut names, mut outputs) = (attributes.map(|(name, _)| name), attributes.map(|(_, place)| place));
     // SAFETY: each place is as large as its attribute, and the driver takes any address.
-    let answer = unsafe {
-        sys::cuPointerGetAttributes(wanted.len() as u32, names.as_mut_ptr(), places.as_mut_ptr(), address)
+    let response = unsafe {
+        sys::cuPointerGetAttributes(
+            attributes.len() as u32,
+            names.as_mut_ptr(),
+            outputs.as_mut_ptr(),
+            address,
+        )
     };
     let end = start.saturating_add(size as u64);
     let is_device = kind == sys::CUmemorytype::CU_MEMORYTYPE_DEVICE as u32 || is_managed != 0;
-    match answer.result() {
+    match response.result() {
         Ok(()) if is_device && ordinal >= 0 && end > address => {
-            Ok(Found { ordinal, is_managed: is_managed != 0, context: context as usize, end })
+            Ok(PointerInfo { ordinal, is_managed: is_managed != 0, context: context as usize, end })
         }
         Ok(()) if kind == sys::CUmemorytype::CU_MEMORYTYPE_HOST as u32 => Err(PointerError::Host(address)),
         Err(error) if error.0 != sys::CUresult::CUDA_ERROR_INVALID_VALUE => {
@@ -340,12 +347,12 @@ fn dma_buf(worker: &Worker, address: u64, bytes: usize) -> Result<DmaBuf, Device
     let length = (address + bytes as u64).next_multiple_of(page) - start;
     let mut file = -1_i32;
     let kind = sys::CUmemRangeHandleType::CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD;
-    let _entered = worker.context.enter_for_now()?;
+    let _entered = worker.context.enter_scoped()?;
     // SAFETY: a context is current, and there is a place for a descriptor.
     unsafe {
         sys::cuMemGetHandleForAddressRange((&raw mut file).cast(), start, length as usize, kind, 0)
             .result()
-            .of("cuMemGetHandleForAddressRange")?;
+            .in_call("cuMemGetHandleForAddressRange")?;
         // A new descriptor, which is ours.
         Ok(DmaBuf { file: OwnedFd::from_raw_fd(file), offset: address - start })
     }

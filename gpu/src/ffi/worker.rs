@@ -12,32 +12,32 @@ use cudarc::driver::{result, sys};
 use parking_lot::Mutex;
 use tenfour_types::Scaled;
 
-use super::Called;
-use super::context::{Context, Loaded, Source};
+use super::DriverResultExt;
+use super::context::{Context, KernelSource, LoadedModule};
 use super::memory::Pinned;
 use super::module::Stream;
 use crate::device::DeviceError;
-use crate::digest::{LEVELS, PIECE_BYTES};
+use crate::digest::{LEVELS, SUBTREE_BYTES};
 use crate::work::THREADS;
 
-const DIGEST: Source =
-    Source { text: include_str!("../kernel/digest.cu"), ptx: include_str!("../kernel/digest.ptx") };
+const DIGEST: KernelSource =
+    KernelSource { text: include_str!("../kernel/digest.cu"), ptx: include_str!("../kernel/digest.ptx") };
 
 /// What is copied at once, bytes.
 const STAGED_BYTES: usize = 4 << 20;
 /// Pieces whose values are computed at once.
-const PIECES_AT_ONCE: usize = 256;
-const CHUNKS_AT_ONCE: usize = PIECES_AT_ONCE << LEVELS;
+const SUBTREES_PER_BATCH: usize = 256;
+const CHUNKS_PER_BATCH: usize = SUBTREES_PER_BATCH << LEVELS;
 /// Of a chaining value.
 const VALUE_BYTES: usize = 32;
 /// What the program itself does on the device may come first.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// So long the end is looked for without a pause, and so long are the pauses.
 const SPIN: Duration = Duration::from_micros(50);
 
 /// One level of a digest's tree: the structure of `kernel/digest.cu`, word for word.
 #[repr(C)]
-struct Level {
+struct TreeLevel {
     from: u64,
     to: u64,
     first: u64,
@@ -48,7 +48,7 @@ struct Level {
 struct Kernels {
     chunks: sys::CUfunction,
     parents: sys::CUfunction,
-    _loaded: Loaded,
+    _loaded: LoadedModule,
 }
 
 // SAFETY: handles of the driver, which may be used from every thread.
@@ -57,25 +57,25 @@ unsafe impl Send for Kernels {}
 unsafe impl Sync for Kernels {}
 
 /// Memory of the device for chaining values.
-struct Values {
+struct ChainingValueBuffer {
     start: u64,
     context: Arc<Context>,
 }
 
-impl Values {
+impl ChainingValueBuffer {
     /// In the context of the calling thread, which is this one.
     fn new(context: &Arc<Context>) -> Result<Self, DeviceError> {
         // Those of the chunks, and behind them those of the first parents; the next levels take turns.
-        let bytes = (CHUNKS_AT_ONCE + CHUNKS_AT_ONCE / 2) * VALUE_BYTES;
+        let bytes = (CHUNKS_PER_BATCH + CHUNKS_PER_BATCH / 2) * VALUE_BYTES;
         // SAFETY: a context is current.
-        let start = unsafe { result::malloc_sync(bytes) }.of("cuMemAlloc")?;
+        let start = unsafe { result::malloc_sync(bytes) }.in_call("cuMemAlloc")?;
         Ok(Self { start, context: context.clone() })
     }
 }
 
-impl Drop for Values {
+impl Drop for ChainingValueBuffer {
     fn drop(&mut self) {
-        let Ok(_entered) = self.context.enter_for_now() else { return };
+        let Ok(_entered) = self.context.enter_scoped() else { return };
         // SAFETY: allocated in `new`; the stream that used it is past that.
         let _ = unsafe { result::free_sync(self.start) };
     }
@@ -85,17 +85,17 @@ impl Drop for Values {
 struct Lane {
     stream: Stream,
     staged: Pinned,
-    values: Option<Values>,
+    values: Option<ChainingValueBuffer>,
 }
 
 impl Lane {
     /// Waits for what was begun.
     fn finish(&self) -> Result<(), DeviceError> {
-        self.stream.mark()?;
+        self.stream.record_event()?;
         let since = Instant::now();
         while !self.stream.is_done()? {
             match since.elapsed() {
-                waited if waited > PATIENCE.scaled() => return Err(DeviceError::Hung(waited)),
+                waited if waited > TIMEOUT.scaled() => return Err(DeviceError::Hung(waited)),
                 waited if waited > SPIN => thread::sleep(SPIN),
                 _ => std::hint::spin_loop(),
             }
@@ -123,12 +123,12 @@ impl Worker {
     /// So many bytes are there.
     pub(super) unsafe fn read(&self, from: u64, into: &mut [u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (number, piece) in into.chunks_mut(STAGED_BYTES).enumerate() {
+            for (number, chunk) in into.chunks_mut(STAGED_BYTES).enumerate() {
                 let from = from + (number * STAGED_BYTES) as u64;
                 // SAFETY: the lane's memory is as long as the longest piece, and lives until the stream is past this.
-                unsafe { lane.stream.copy_out(lane.staged.as_mut_ptr(), from, piece.len())? };
+                unsafe { lane.stream.copy_out(lane.staged.as_mut_ptr(), from, chunk.len())? };
                 lane.finish()?;
-                piece.copy_from_slice(&lane.staged[..piece.len()]);
+                chunk.copy_from_slice(&lane.staged[..chunk.len()]);
             }
             Ok(())
         })
@@ -140,11 +140,11 @@ impl Worker {
     /// So many bytes are there.
     pub(super) unsafe fn write(&self, to: u64, from: &[u8]) -> Result<(), DeviceError> {
         self.with_lane(|lane| {
-            for (number, piece) in from.chunks(STAGED_BYTES).enumerate() {
+            for (number, chunk) in from.chunks(STAGED_BYTES).enumerate() {
                 let to = to + (number * STAGED_BYTES) as u64;
-                lane.staged[..piece.len()].copy_from_slice(piece);
+                lane.staged[..chunk.len()].copy_from_slice(chunk);
                 // SAFETY: as above.
-                unsafe { lane.stream.copy_in(to, lane.staged.as_ptr(), piece.len())? };
+                unsafe { lane.stream.copy_in(to, lane.staged.as_ptr(), chunk.len())? };
                 lane.finish()?;
             }
             Ok(())
@@ -160,21 +160,25 @@ impl Worker {
     ///
     /// # Safety
     /// They are there.
-    pub(super) unsafe fn values(&self, from: u64, pieces: usize) -> Result<Vec<[u8; 32]>, DeviceError> {
-        if pieces == 0 {
+    pub(super) unsafe fn chaining_values(
+        &self,
+        from: u64,
+        subtrees: usize,
+    ) -> Result<Vec<[u8; 32]>, DeviceError> {
+        if subtrees == 0 {
             return Ok(Vec::new());
         }
         let kernels = self.kernels()?;
         self.with_lane(|lane| {
             let scratch = match &mut lane.values {
                 Some(values) => values.start,
-                none => none.insert(Values::new(&self.context)?).start,
+                none => none.insert(ChainingValueBuffer::new(&self.context)?).start,
             };
-            let mut found = Vec::with_capacity(pieces);
-            for first in (0..pieces).step_by(PIECES_AT_ONCE) {
-                let count = PIECES_AT_ONCE.min(pieces - first);
+            let mut found = Vec::with_capacity(subtrees);
+            for first in (0..subtrees).step_by(SUBTREES_PER_BATCH) {
+                let count = SUBTREES_PER_BATCH.min(subtrees - first);
                 // SAFETY: as the caller promises; the rest is the lane's.
-                let values = unsafe { levels(lane, kernels, from, scratch, (first, count))? };
+                let values = unsafe { launch_levels(lane, kernels, from, scratch, (first, count))? };
                 let bytes = count * VALUE_BYTES;
                 // SAFETY: both are the lane's, and longer.
                 unsafe { lane.stream.copy_out(lane.staged.as_mut_ptr(), values, bytes)? };
@@ -187,8 +191,8 @@ impl Worker {
 
     fn kernels(&self) -> Result<&Kernels, DeviceError> {
         let load = || {
-            let _entered = self.context.enter_for_now()?;
-            let loaded = Loaded::new(&self.context, &DIGEST)?;
+            let _entered = self.context.enter_scoped()?;
+            let loaded = LoadedModule::new(&self.context, &DIGEST)?;
             let (chunks, parents) = (loaded.function("chunks")?, loaded.function("parents")?);
             Ok(Kernels { chunks, parents, _loaded: loaded })
         };
@@ -197,7 +201,7 @@ impl Worker {
 
     /// Works with a lane. One that the device does not finish is neither used again nor freed.
     fn with_lane<T>(&self, work: impl FnOnce(&mut Lane) -> Result<T, DeviceError>) -> Result<T, DeviceError> {
-        let _entered = self.context.enter_for_now()?;
+        let _entered = self.context.enter_scoped()?;
         let free = self.lanes.lock().pop();
         let mut lane = match free {
             Some(lane) => lane,
@@ -220,24 +224,28 @@ impl Worker {
 /// Begins to compute the values of some pieces, and says where they will lie.
 ///
 /// # Safety
-/// The pieces lie at `from`, and `scratch` is of [`Values`].
-unsafe fn levels(
+/// The pieces lie at `from`, and `scratch` is of [`ChainingValueBuffer`].
+unsafe fn launch_levels(
     lane: &Lane,
     kernels: &Kernels,
     from: u64,
     scratch: u64,
-    (first, pieces): (usize, usize),
+    (first, subtrees): (usize, usize),
 ) -> Result<u64, DeviceError> {
-    let mut count = (pieces << LEVELS) as u64;
-    let (mut done, mut next) = (scratch, scratch + (CHUNKS_AT_ONCE * VALUE_BYTES) as u64);
-    let chunks =
-        Level { from: from + (first * PIECE_BYTES) as u64, to: done, first: (first << LEVELS) as u64, count };
+    let mut count = (subtrees << LEVELS) as u64;
+    let (mut done, mut next) = (scratch, scratch + (CHUNKS_PER_BATCH * VALUE_BYTES) as u64);
+    let chunks = TreeLevel {
+        from: from + (first * SUBTREE_BYTES) as u64,
+        to: done,
+        first: (first << LEVELS) as u64,
+        count,
+    };
     // SAFETY: as the caller promises.
     unsafe { run(lane, kernels.chunks, chunks)? };
     for _ in 0..LEVELS {
         count /= 2;
         // SAFETY: each level lies behind the one that it is computed from, or before it, with room for both.
-        unsafe { run(lane, kernels.parents, Level { from: done, to: next, first: 0, count })? };
+        unsafe { run(lane, kernels.parents, TreeLevel { from: done, to: next, first: 0, count })? };
         (done, next) = (next, done);
     }
     Ok(done)
@@ -245,7 +253,7 @@ unsafe fn levels(
 
 /// # Safety
 /// The level's memory is of the device, and `function` one of [`Kernels`].
-unsafe fn run(lane: &Lane, function: sys::CUfunction, mut level: Level) -> Result<(), DeviceError> {
+unsafe fn run(lane: &Lane, function: sys::CUfunction, mut level: TreeLevel) -> Result<(), DeviceError> {
     let blocks = level.count.div_ceil(u64::from(THREADS)) as u32;
     let mut parameters = [(&raw mut level).cast::<c_void>()];
     // SAFETY: as the caller promises; a level is the parameter of both kernels.

@@ -20,17 +20,17 @@ fn check(device: &mut impl Device<Slot = HostSlot>, slots: &mut Vec<HostSlot>, b
             Job { work: work.clone(), shard_bytes, inputs: [Input::Staged; 10], slot }
         })
         .collect();
-    device.begin(0, &mut jobs).unwrap();
+    device.launch(0, &mut jobs).unwrap();
     for (job, (work, shards)) in jobs.into_iter().zip(batch) {
-        for (output, wanted) in job.slot.outputs().chunks_exact(job.shard_bytes).zip(work.wanted()) {
+        for (output, requested) in job.slot.outputs().chunks_exact(job.shard_bytes).zip(work.requested()) {
             assert!(
-                output == shards[*wanted],
-                "{:?}: shard {wanted}, {} bytes",
+                output == shards[*requested],
+                "{:?}: shard {requested}, {} bytes",
                 work.kernel,
                 job.shard_bytes
             );
         }
-        assert_eq!(job.slot.outputs().len(), work.wanted().len() * job.shard_bytes);
+        assert_eq!(job.slot.outputs().len(), work.requested().len() * job.shard_bytes);
         slots.push(job.slot);
     }
 }
@@ -46,10 +46,10 @@ fn all_patterns(mut device: impl Device<Slot = HostSlot>, shard_bytes: usize) {
             check(&mut device, &mut slots, &[(Work::encode(), &shards)]);
         }
         // Each number of them, from either end, each order.
-        for wanted in (1..=lost.len())
+        for requested in (1..=lost.len())
             .flat_map(|rows| [lost[..rows].to_vec(), lost.iter().rev().take(rows).copied().collect()])
         {
-            check(&mut device, &mut slots, &[(Work::rebuild(present, &wanted).unwrap(), &shards)]);
+            check(&mut device, &mut slots, &[(Work::rebuild(present, &requested).unwrap(), &shards)]);
             rebuilt += 1;
         }
     }
@@ -94,7 +94,7 @@ fn encode_at_many_lengths() {
 }
 
 /// Stripes of many sizes share launches, more of them than one launch takes.
-fn many(mut device: impl Device<Slot = HostSlot>) {
+fn check_large_batch(mut device: impl Device<Slot = HostSlot>) {
     let stripes: Vec<Shards> = (1..=27).map(|number| stripe(number * 320, number as u64)).collect();
     let present = std::array::from_fn(|shard| shard != 2 && shard != 12);
     let works =
@@ -105,12 +105,12 @@ fn many(mut device: impl Device<Slot = HostSlot>) {
 }
 
 #[test]
-fn a_batch_of_many() {
+fn large_batch() {
     let Some(kernels) = compiled() else { return };
-    many(HostDevice::new(kernels));
+    check_large_batch(HostDevice::new(kernels));
 }
 
 #[test]
-fn a_batch_of_many_in_ptx() {
-    many(PtxDevice::new());
+fn large_batch_in_ptx() {
+    check_large_batch(PtxDevice::new());
 }

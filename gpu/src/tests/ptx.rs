@@ -6,7 +6,7 @@
 
 use std::collections::HashMap;
 
-use crate::device::{Device, DeviceError, Job, by_work};
+use crate::device::{Device, DeviceError, Job, group_by_work};
 use crate::ffi::on_host::HostSlot;
 use crate::host_memory::Registrations;
 use crate::work::{Kernel, Launch, THREADS, launches};
@@ -51,7 +51,7 @@ pub(super) trait Memory {
 }
 
 impl Program {
-    pub(super) fn of(ptx: &'static str, kernel: &str) -> Self {
+    pub(super) fn parse(ptx: &'static str, kernel: &str) -> Self {
         let begin = format!(".visible .entry {kernel}(");
         let (_, text) = ptx.split_once(&begin).unwrap();
         let (head, body) = text.split_once("{\n").unwrap();
@@ -181,8 +181,8 @@ impl Program {
                 "shl.b32" => u64::from(word(1) << word(2)),
                 "shr.u32" => u64::from(word(1) >> word(2)),
                 "shf.l.wrap.b32" => {
-                    let both = u64::from(word(2)) << 32 | u64::from(word(1));
-                    both << (word(3) & 31) >> 32
+                    let combined = u64::from(word(2)) << 32 | u64::from(word(1));
+                    combined << (word(3) & 31) >> 32
                 }
                 "shl.b64" => value(1) << value(2),
                 "shr.u64" => value(1) >> value(2),
@@ -251,7 +251,7 @@ pub(super) struct PtxDevice([Program; Kernel::ALL.len()]);
 
 impl PtxDevice {
     pub(super) fn new() -> Self {
-        Self(Kernel::ALL.map(|kernel| Program::of(PTX, kernel.name())))
+        Self(Kernel::ALL.map(|kernel| Program::parse(PTX, kernel.name())))
     }
 }
 
@@ -270,9 +270,9 @@ impl Device for PtxDevice {
         Registrations::default()
     }
 
-    fn begin(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
-        jobs.iter_mut().for_each(|job| job.slot.is_for(&job.work, job.shard_bytes));
-        for (work, stripes) in by_work(jobs, |number, _| (number as u64 + 1) * SLOT_ADDRESSES) {
+    fn launch(&mut self, _lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
+        jobs.iter_mut().for_each(|job| job.slot.prepare(&job.work, job.shard_bytes));
+        for (work, stripes) in group_by_work(jobs, |number, _| (number as u64 + 1) * SLOT_ADDRESSES) {
             let program = &self.0[work.kernel as usize];
             let plan: Vec<u8> = work.plan().iter().flat_map(|word| word.to_le_bytes()).collect();
             for Launch { blocks, stripes, batch } in launches(&stripes) {
@@ -288,7 +288,7 @@ impl Device for PtxDevice {
 }
 
 #[test]
-fn prmt_is_as_defined() {
+fn prmt_matches_specification() {
     assert_eq!(permuted(0x8070_ff01, 0, 0xba98), 0xff00_ff00);
     assert_eq!(permuted(0x4433_2211, 0x8877_6655, 0x7531), 0x8866_4422);
     assert_eq!(permuted(0x4433_2211, 0x8877_6655, 0xf040), 0xff11_5511);

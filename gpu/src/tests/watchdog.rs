@@ -9,7 +9,6 @@ use std::time::{Duration, Instant};
 use tenfour_erasure::{BlockSums, Codec, CodecError, best, block_sums};
 
 use super::{Shards, data, stripe};
-use crate::choice::{Choice, Cost, Costs, Operation, When};
 use crate::codec::DeviceCodec;
 use crate::counters::Counters;
 use crate::device::{Device, DeviceError, Job};
@@ -17,50 +16,51 @@ use crate::engine::{Engine, SLOTS};
 use crate::ffi::on_host::{HostDevice, HostSlot, compiled};
 use crate::host_memory::Registrations;
 use crate::measure;
+use crate::selector::{CodecSelector, Cost, Costs, Operation, When};
 
 /// Short enough for a test, and as long as a crowded machine keeps a thread waiting.
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What goes wrong.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Fault {
     None,
-    BeginFails,
-    LookFails,
+    LaunchFails,
+    PollFails,
     NeverDone,
-    BeginNeverReturns,
+    LaunchHangs,
     Panics,
     /// One bit of the last byte.
     WrongBit,
     /// Nothing was written.
-    Nothing,
+    NoOutput,
     /// None: it computes for a second, and answers slowly whether that is over.
     Slow,
 }
 
 /// The fault that there is now, and a bell for who waits for another.
 #[derive(Debug)]
-struct Switch(Mutex<Fault>, Condvar);
+struct FaultSwitch(Mutex<Fault>, Condvar);
 
-impl Switch {
+impl FaultSwitch {
     fn set(&self, fault: Fault) {
         *self.0.lock().unwrap() = fault;
         self.1.notify_all();
     }
 
-    fn now(&self) -> Fault {
+    fn get(&self) -> Fault {
         *self.0.lock().unwrap()
     }
 }
 
 #[derive(Debug)]
-struct Faulty {
+struct FaultyDevice {
     device: HostDevice,
-    switch: Arc<Switch>,
-    begun: Instant,
+    switch: Arc<FaultSwitch>,
+    started: Instant,
 }
 
-impl Device for Faulty {
+impl Device for FaultyDevice {
     type Slot = HostSlot;
 
     fn name(&self) -> String {
@@ -75,24 +75,24 @@ impl Device for Faulty {
         self.device.registrations()
     }
 
-    fn begin(&mut self, lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
+    fn launch(&mut self, lane: usize, jobs: &mut [Job<HostSlot>]) -> Result<(), DeviceError> {
         let failed = || DeviceError::Driver { call: "cuLaunchKernel", reason: "an error".to_owned() };
-        match self.switch.now() {
-            Fault::BeginFails => return Err(failed()),
+        match self.switch.get() {
+            Fault::LaunchFails => return Err(failed()),
             Fault::Panics => std::panic::panic_any("no cuFoo"),
-            Fault::BeginNeverReturns => {
+            Fault::LaunchHangs => {
                 let stuck = self.switch.0.lock().unwrap();
-                drop(self.switch.1.wait_while(stuck, |fault| *fault == Fault::BeginNeverReturns).unwrap());
+                drop(self.switch.1.wait_while(stuck, |fault| *fault == Fault::LaunchHangs).unwrap());
                 return Err(failed());
             }
             _ => {}
         }
-        self.device.begin(lane, jobs)?;
-        self.begun = Instant::now();
+        self.device.launch(lane, jobs)?;
+        self.started = Instant::now();
         for job in jobs {
-            match self.switch.now() {
+            match self.switch.get() {
                 Fault::WrongBit => *job.slot.outputs_mut().last_mut().unwrap() ^= 1,
-                Fault::Nothing => job.slot.outputs_mut().fill(0),
+                Fault::NoOutput => job.slot.outputs_mut().fill(0),
                 _ => {}
             }
         }
@@ -100,14 +100,14 @@ impl Device for Faulty {
     }
 
     fn is_done(&mut self, lane: usize) -> Result<bool, DeviceError> {
-        match self.switch.now() {
-            Fault::LookFails => {
+        match self.switch.get() {
+            Fault::PollFails => {
                 Err(DeviceError::Driver { call: "cuEventQuery", reason: "the device is lost".to_owned() })
             }
             Fault::NeverDone => Ok(false),
             Fault::Slow => {
                 (0..20).for_each(|_| thread::sleep(Duration::from_millis(5)));
-                Ok(self.begun.elapsed() > Duration::from_secs(1))
+                Ok(self.started.elapsed() > Duration::from_secs(1))
             }
             _ => self.device.is_done(lane),
         }
@@ -115,18 +115,22 @@ impl Device for Faulty {
 }
 
 /// A codec on a device with that fault, and the switch to another.
-fn faulty(fault: Fault, patience: Duration) -> Option<(DeviceCodec<Faulty>, Arc<Counters>, Arc<Switch>)> {
+fn faulty(
+    fault: Fault,
+    timeout: Duration,
+) -> Option<(DeviceCodec<FaultyDevice>, Arc<Counters>, Arc<FaultSwitch>)> {
     let kernels = compiled()?;
-    let switch = Arc::new(Switch(Mutex::new(fault), Condvar::new()));
+    let switch = Arc::new(FaultSwitch(Mutex::new(fault), Condvar::new()));
     let of_device = switch.clone();
-    let open =
-        move || Ok(Faulty { device: HostDevice::new(kernels), switch: of_device, begun: Instant::now() });
+    let open = move || {
+        Ok(FaultyDevice { device: HostDevice::new(kernels), switch: of_device, started: Instant::now() })
+    };
     let counters = Arc::<Counters>::default();
-    let engine = Engine::start(open, patience, Duration::from_secs(60)).unwrap();
+    let engine = Engine::start(open, timeout, Duration::from_secs(60)).unwrap();
     Some((DeviceCodec::new(engine, best(), counters.clone()), counters, switch))
 }
 
-fn encoded(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
+fn check_encode(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     let mut parity: [Vec<u8>; 4] = std::array::from_fn(|_| vec![0; shards[0].len()]);
     let mut sums = [const { BlockSums::new() }; 14];
     codec.encode(&data(shards), &mut parity.each_mut().map(|shard| &mut shard[..]), Some(&mut sums))?;
@@ -135,7 +139,7 @@ fn encoded(codec: &dyn Codec, shards: &Shards) -> Result<(), CodecError> {
     Ok(())
 }
 
-fn rebuilt(codec: &dyn Codec, shards: &Shards, lost: &[usize]) {
+fn check_rebuild(codec: &dyn Codec, shards: &Shards, lost: &[usize]) {
     let present = std::array::from_fn(|shard| (!lost.contains(&shard)).then_some(&shards[shard][..]));
     let mut buffers: Vec<Vec<u8>> = lost.iter().map(|_| vec![0; shards[0].len()]).collect();
     let mut rebuild: Vec<(usize, &mut [u8])> =
@@ -144,35 +148,35 @@ fn rebuilt(codec: &dyn Codec, shards: &Shards, lost: &[usize]) {
     assert!(buffers.iter().zip(lost).all(|(buffer, shard)| *buffer == shards[*shard]));
 }
 
-fn until(what: impl Fn() -> bool) {
+fn wait_until(condition: impl Fn() -> bool) {
     let since = Instant::now();
-    while !what() {
+    while !condition() {
         assert!(since.elapsed() < Duration::from_secs(20), "it does not come");
         thread::sleep(Duration::from_millis(1));
     }
 }
 
-fn of(counter: &std::sync::atomic::AtomicU64) -> u64 {
+fn load(counter: &std::sync::atomic::AtomicU64) -> u64 {
     counter.load(Ordering::Relaxed)
 }
 
 #[test]
-fn a_device_that_works_is_used() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, PATIENCE) else { return };
+fn healthy_device_is_used() {
+    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
     for number in 1..=66 {
-        encoded(&codec, &stripe(64 * number as usize, number)).unwrap();
+        check_encode(&codec, &stripe(64 * number as usize, number)).unwrap();
     }
     let shards = stripe(40_000 / 64 * 64, 5);
     for lost in [&[3][..], &[13], &[3, 11], &[0, 4, 9], &[10, 11, 12, 13], &[1, 2, 3, 10]] {
-        rebuilt(&codec, &shards, lost);
+        check_rebuild(&codec, &shards, lost);
     }
-    assert_eq!(codec.engine().lost(), None);
-    assert_eq!((of(&counters.stripes), of(&counters.taken_over)), (72, 0));
+    assert_eq!(codec.engine().failure(), None);
+    assert_eq!((load(&counters.stripes), load(&counters.cpu_fallbacks)), (72, 0));
 }
 
 /// Each way to fail, from the first stripe on and in the middle, with callers from all sides.
 #[test]
-fn callers_do_not_notice() {
+fn device_faults_are_invisible_to_callers() {
     let loud = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
         // A test of a panic is not one.
@@ -181,13 +185,13 @@ fn callers_do_not_notice() {
         }
     }));
     let faults = [
-        (Fault::BeginFails, "cuLaunchKernel: an error"),
-        (Fault::LookFails, "cuEventQuery: the device is lost"),
+        (Fault::LaunchFails, "cuLaunchKernel: an error"),
+        (Fault::PollFails, "cuEventQuery: the device is lost"),
         (Fault::NeverDone, "no answer within"),
-        (Fault::BeginNeverReturns, "no answer within"),
+        (Fault::LaunchHangs, "no answer within"),
         (Fault::Panics, "the driver lacks what is needed: no cuFoo"),
         (Fault::WrongBit, "wrong bytes from encode"),
-        (Fault::Nothing, "wrong bytes from encode"),
+        (Fault::NoOutput, "wrong bytes from encode"),
     ];
     let shards = stripe(20_480, 7);
     for (fault, reason) in faults {
@@ -196,23 +200,23 @@ fn callers_do_not_notice() {
                 return;
             };
             for _ in 0..healthy_first {
-                encoded(&codec, &shards).unwrap();
+                check_encode(&codec, &shards).unwrap();
             }
             switch.set(fault);
             thread::scope(|scope| {
                 for _ in 0..4 {
-                    scope.spawn(|| encoded(&codec, &shards).unwrap());
+                    scope.spawn(|| check_encode(&codec, &shards).unwrap());
                 }
             });
-            let lost = codec.engine().lost().unwrap().to_string();
+            let lost = codec.engine().failure().unwrap().to_string();
             assert!(lost.starts_with(reason), "{fault:?}: {lost}");
-            assert!((1..=4).contains(&of(&counters.taken_over)), "{fault:?}");
+            assert!((1..=4).contains(&load(&counters.cpu_fallbacks)), "{fault:?}");
             // For good: also when it would work again.
             switch.set(Fault::None);
-            encoded(&codec, &shards).unwrap();
-            rebuilt(&codec, &shards, &[0, 5]);
-            assert!(of(&counters.stripes) <= healthy_first + 3, "{fault:?}");
-            assert!(!codec.engine().has_room() && of(&counters.declined) >= 2);
+            check_encode(&codec, &shards).unwrap();
+            check_rebuild(&codec, &shards, &[0, 5]);
+            assert!(load(&counters.stripes) <= healthy_first + 3, "{fault:?}");
+            assert!(!codec.engine().has_free_slot() && load(&counters.declined) >= 2);
         }
     }
     drop(std::panic::take_hook());
@@ -225,28 +229,28 @@ fn batches_form_under_load_only() {
     let shards = stripe(4096, 9);
     let (engine, lanes) = (codec.engine(), crate::device::LANES as u64);
     thread::scope(|scope| {
-        for begun in 1..=lanes {
-            scope.spawn(|| encoded(&codec, &shards).unwrap());
-            until(|| engine.batches() == begun);
+        for started in 1..=lanes {
+            scope.spawn(|| check_encode(&codec, &shards).unwrap());
+            wait_until(|| engine.batches() == started);
         }
         for _ in lanes..SLOTS as u64 {
-            scope.spawn(|| encoded(&codec, &shards).unwrap());
+            scope.spawn(|| check_encode(&codec, &shards).unwrap());
         }
-        until(|| !engine.has_room());
+        wait_until(|| !engine.has_free_slot());
         // On the processor, while the device keeps all slots.
-        encoded(&codec, &shards).unwrap();
-        assert_eq!(of(&counters.declined), 1);
+        check_encode(&codec, &shards).unwrap();
+        assert_eq!(load(&counters.declined), 1);
         // Whoever has a slot hands it over at once.
         thread::sleep(Duration::from_millis(100));
         switch.set(Fault::None);
     });
-    assert_eq!((engine.batches(), of(&counters.stripes)), (lanes + 1, SLOTS as u64));
-    assert_eq!(engine.lost(), None);
+    assert_eq!((engine.batches(), load(&counters.stripes)), (lanes + 1, SLOTS as u64));
+    assert_eq!(engine.failure(), None);
 }
 
 #[test]
-fn wrong_arguments_are_answered_as_by_the_processor() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, PATIENCE) else { return };
+fn invalid_arguments_fail_as_on_the_cpu() {
+    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
     let shards = stripe(128, 3);
     let mut parity = [[0; 128]; 4];
     let mut short = data(&shards);
@@ -269,16 +273,16 @@ fn wrong_arguments_are_answered_as_by_the_processor() {
     let present = std::array::from_fn(|shard| (shard != 4).then_some(&long[shard][..]));
     codec.reconstruct(&present, &mut [(4, &mut buffer)]).unwrap();
     assert!(buffer == long[4]);
-    assert_eq!((of(&counters.stripes), codec.engine().lost()), (0, None));
+    assert_eq!((load(&counters.stripes), codec.engine().failure()), (0, None));
 }
 
 #[test]
-fn the_choice_follows_what_was_measured() {
-    let Some((codec, counters, switch)) = faulty(Fault::None, PATIENCE) else { return };
-    let choice = Choice::new(codec, When::Measured, 2, counters.clone());
+fn selection_follows_measured_costs() {
+    let Some((codec, counters, switch)) = faulty(Fault::None, TIMEOUT) else { return };
+    let choice = CodecSelector::new(codec, When::Measured, 2, counters.clone());
     let shards = stripe(8192, 6);
-    encoded(&choice, &shards).unwrap();
-    assert_eq!((of(&counters.stripes), of(&counters.on_cpu)), (0, 1), "nothing was measured yet");
+    check_encode(&choice, &shards).unwrap();
+    assert_eq!((load(&counters.stripes), load(&counters.on_cpu)), (0, 1), "nothing was measured yet");
     assert!(!choice.takes_whole_stripes());
     let cost = Cost {
         operation: Operation::Encode,
@@ -290,21 +294,21 @@ fn the_choice_follows_what_was_measured() {
     };
     choice.set_costs(Costs(vec![cost]));
     assert!(choice.takes_whole_stripes(), "its pieces would be too short for the device");
-    encoded(&choice, &shards).unwrap();
-    encoded(&choice, &stripe(4096, 6)).unwrap();
-    rebuilt(&choice, &shards, &[2]);
-    assert_eq!((of(&counters.stripes), of(&counters.on_cpu)), (1, 3));
-    switch.set(Fault::BeginFails);
-    encoded(&choice, &shards).unwrap();
-    encoded(&choice, &shards).unwrap();
-    assert_eq!((of(&counters.stripes), of(&counters.taken_over), of(&counters.on_cpu)), (1, 1, 4));
+    check_encode(&choice, &shards).unwrap();
+    check_encode(&choice, &stripe(4096, 6)).unwrap();
+    check_rebuild(&choice, &shards, &[2]);
+    assert_eq!((load(&counters.stripes), load(&counters.on_cpu)), (1, 3));
+    switch.set(Fault::LaunchFails);
+    check_encode(&choice, &shards).unwrap();
+    check_encode(&choice, &shards).unwrap();
+    assert_eq!((load(&counters.stripes), load(&counters.cpu_fallbacks), load(&counters.on_cpu)), (1, 1, 4));
 }
 
 #[test]
-fn a_machine_is_busy_when_the_last_processor_asks() {
+fn machine_is_busy_when_all_cpus_encode() {
     for (processors, on_device) in [(1, 1), (2, 0)] {
-        let Some((codec, counters, _switch)) = faulty(Fault::None, PATIENCE) else { return };
-        let choice = Choice::new(codec, When::Measured, processors, counters.clone());
+        let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
+        let choice = CodecSelector::new(codec, When::Measured, processors, counters.clone());
         choice.set_costs(Costs(vec![Cost {
             operation: Operation::Encode,
             shard_bytes: 8192,
@@ -313,8 +317,8 @@ fn a_machine_is_busy_when_the_last_processor_asks() {
             device: Duration::from_micros(10),
             device_busy: Duration::from_micros(8),
         }]));
-        encoded(&choice, &stripe(8192, 6)).unwrap();
-        assert_eq!(of(&counters.stripes), on_device, "{processors} processors");
+        check_encode(&choice, &stripe(8192, 6)).unwrap();
+        assert_eq!(load(&counters.stripes), on_device, "{processors} processors");
     }
 }
 
@@ -322,36 +326,36 @@ fn a_machine_is_busy_when_the_last_processor_asks() {
 #[ignore = "stops its process: the test below gives it one"]
 fn stopped_with_a_stripe_under_way() {
     // The threads that wake again get their turn within it.
-    let patience = Duration::from_secs(6);
-    let Some((codec, counters, _switch)) = faulty(Fault::Slow, patience) else { return };
+    let timeout = Duration::from_secs(6);
+    let Some((codec, counters, _switch)) = faulty(Fault::Slow, timeout) else { return };
     thread::scope(|scope| {
-        scope.spawn(|| encoded(&codec, &stripe(4096, 2)).unwrap());
-        until(|| codec.engine().batches() == 1);
+        scope.spawn(|| check_encode(&codec, &stripe(4096, 2)).unwrap());
+        wait_until(|| codec.engine().batches() == 1);
         // Longer than anybody waits for a device.
-        let stop = format!("kill -STOP $PPID; sleep {}; kill -CONT $PPID", 3 * patience.as_secs() + 1);
+        let stop = format!("kill -STOP $PPID; sleep {}; kill -CONT $PPID", 3 * timeout.as_secs() + 1);
         assert!(Command::new("sh").args(["-c", &stop]).status().unwrap().success());
     });
-    assert_eq!((codec.engine().lost(), of(&counters.stripes)), (None, 1));
+    assert_eq!((codec.engine().failure(), load(&counters.stripes)), (None, 1));
 }
 
 /// By SIGSTOP, or with the virtual machine that it runs on.
 #[test]
-fn a_process_that_was_stopped_keeps_its_device() {
+fn suspended_process_keeps_its_device() {
     let mut command = Command::new(std::env::current_exe().unwrap());
     let done = command.args(["--ignored", "stopped_with_a_stripe_under_way"]).output().unwrap();
-    let told = String::from_utf8_lossy(&done.stdout);
-    assert!(told.contains("1 passed; 0 failed"), "{told}{}", String::from_utf8_lossy(&done.stderr));
+    let output = String::from_utf8_lossy(&done.stdout);
+    assert!(output.contains("1 passed; 0 failed"), "{output}{}", String::from_utf8_lossy(&done.stderr));
 }
 
 #[test]
 fn both_sides_are_measured() {
-    let Some((codec, counters, _switch)) = faulty(Fault::None, PATIENCE) else { return };
+    let Some((codec, counters, _switch)) = faulty(Fault::None, TIMEOUT) else { return };
     let Costs(costs) = measure::costs(&codec, &mut vec![0x5a; measure::STRIPE_BYTES]).unwrap();
     assert_eq!(costs.len(), 10);
     assert!(
         costs.iter().all(|cost| !cost.in_place && cost.cpu > Duration::ZERO && cost.device > Duration::ZERO)
     );
-    assert!(of(&counters.stripes) >= 50 && codec.engine().lost().is_none());
+    assert!(load(&counters.stripes) >= 50 && codec.engine().failure().is_none());
     let mut memories = vec![vec![1; measure::STRIPE_BYTES]; 2];
     let mut memories: Vec<&mut [u8]> = memories.iter_mut().map(|memory| &mut memory[..]).collect();
     let rate = measure::rate(&codec, &mut memories, 4096, true, Duration::from_millis(5)).unwrap();

@@ -49,42 +49,45 @@ mod with_another_driver {
     use tenfour_types::TimeScale;
 
     /// What is to come back, whatever the driver does.
-    fn returned<T: Send + 'static>(ask: impl FnOnce() -> T + Send + 'static) -> T {
-        let (told, answer) = channel();
-        thread::spawn(move || told.send(ask()));
-        answer.recv_timeout(Duration::from_secs(120)).expect("it waits for the driver")
+    fn must_return<T: Send + 'static>(call: impl FnOnce() -> T + Send + 'static) -> T {
+        let (sender, response) = channel();
+        thread::spawn(move || sender.send(call()));
+        response.recv_timeout(Duration::from_secs(120)).expect("it waits for the driver")
     }
 
     /// What hangs for ever need not be waited for longer.
-    fn hurry() {
+    fn shorten_timeouts() {
         TimeScale::try_from(0.1).unwrap().set_for_process();
     }
 
     #[test]
     #[ignore = "wants the driver of the test below"]
-    fn an_old_one_is_named() {
-        let told = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
-        assert!(told.contains("cuModuleLoadData") && told.contains("device 0: no device, sm_90"), "{told}");
+    fn old_driver_is_reported() {
+        let sender = Gpu::open(best(), When::Always, 1).unwrap_err().to_string();
+        assert!(
+            sender.contains("cuModuleLoadData") && sender.contains("device 0: no device, sm_90"),
+            "{sender}"
+        );
     }
 
     #[test]
     #[ignore = "wants the driver of the test below"]
-    fn one_that_never_answers_is_none() {
-        hurry();
+    fn hung_driver_counts_as_absent() {
+        shorten_timeouts();
         for when in [When::Measured, When::Always] {
             let OpenError { reason, .. } =
-                returned(move || Gpu::open(best(), when, 1)).expect_err("it is there");
-            let is_told =
+                must_return(move || Gpu::open(best(), when, 1)).expect_err("it is there");
+            let is_reported =
                 reason.starts_with("no answer within 6000 ms") && reason.contains("nvidia-persistenced");
-            assert!(is_told, "{reason}");
+            assert!(is_reported, "{reason}");
         }
     }
 
     #[test]
     #[ignore = "wants the driver of the test below"]
-    fn a_device_that_hangs_is_given_up_while_it_is_measured() {
+    fn hang_during_measurement_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
-        let measured = returned({
+        let measured = must_return({
             let gpu = gpu.clone();
             move || gpu.measure()
         });
@@ -94,10 +97,10 @@ mod with_another_driver {
 
     #[test]
     #[ignore = "wants the driver of the test below"]
-    fn a_device_that_hangs_is_given_up_while_it_is_shown_memory() {
+    fn hang_during_registration_disables_device() {
         let gpu = Arc::new(Gpu::open(best(), When::Measured, 1).unwrap());
-        hurry();
-        let (registered, measured) = returned({
+        shorten_timeouts();
+        let (registered, measured) = must_return({
             let gpu = gpu.clone();
             move || (gpu.register((), 4096, 40 << 30), gpu.measure())
         });
@@ -108,7 +111,7 @@ mod with_another_driver {
 
     #[test]
     #[ignore = "wants the driver of the test below"]
-    fn all_of_a_device_is_released() {
+    fn release_frees_all_resources() {
         let gpu = Gpu::open(best(), When::Always, 1).unwrap();
         let pages = vec![0_u8; 4096];
         let start = pages.as_ptr().addr();
@@ -133,15 +136,15 @@ mod with_another_driver {
 
 /// The library, if there is a compiler to make it.
 fn driver() -> Option<tempfile::TempDir> {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/driver/cuda.cpp");
-    let named = std::env::var("CXX").ok();
-    for compiler in named.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
+    let cxx = std::env::var("CXX").ok();
+    for compiler in cxx.as_deref().into_iter().chain(["c++", "g++", "clang++"]) {
         let mut command = Command::new(compiler);
         command.args(["-std=c++17", "-O2", "-Wall", "-Wno-unknown-pragmas", "-shared", "-fPIC", "-o"]);
-        let Ok(done) = command.arg(folder.path().join("libcuda.so")).arg(&source).output() else { continue };
+        let Ok(done) = command.arg(dir.path().join("libcuda.so")).arg(&source).output() else { continue };
         assert!(done.status.success(), "{compiler}: {}", String::from_utf8_lossy(&done.stderr));
-        return Some(folder);
+        return Some(dir);
     }
     assert!(std::env::var_os("CI").is_none(), "no C++ compiler: install g++ or clang++, or name it in CXX");
     eprintln!("skipped: no C++ compiler (g++, clang++, or what CXX names) to compile a driver with");
@@ -155,20 +158,20 @@ fn run(driver: &Path, tests: &str, (name, value): (&str, &str)) -> Output {
 }
 
 #[test]
-fn the_calls_are_those_of_the_driver() {
-    let Some(folder) = driver() else { return };
-    let released = folder.path().join("released");
+fn runs_against_mock_driver() {
+    let Some(dir) = driver() else { return };
+    let released = dir.path().join("released");
     for (tests, variable, passed) in [
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
-        ("an_old_one_is_named", ("TENFOUR_TEST_OLD_DRIVER", "1"), 1),
-        ("one_that_never_answers_is_none", ("TENFOUR_TEST_HANGS", "cuInit"), 1),
+        ("old_driver_is_reported", ("TENFOUR_TEST_OLD_DRIVER", "1"), 1),
+        ("hung_driver_counts_as_absent", ("TENFOUR_TEST_HANGS", "cuInit"), 1),
         ("given_up_while_it_is_measured", ("TENFOUR_TEST_HANGS", "cuEventQuery"), 1),
         ("given_up_while_it_is_shown_memory", ("TENFOUR_TEST_HANGS", "cuMemHostRegister"), 1),
-        ("all_of_a_device_is_released", ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()), 1),
+        ("release_frees_all_resources", ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()), 1),
     ] {
-        let done = run(folder.path(), tests, variable);
-        let told = String::from_utf8_lossy(&done.stdout);
-        let is_good = done.status.success() && told.contains(&format!("{passed} passed; 0 failed"));
-        assert!(is_good, "{told}{}", String::from_utf8_lossy(&done.stderr));
+        let done = run(dir.path(), tests, variable);
+        let sender = String::from_utf8_lossy(&done.stdout);
+        let is_good = done.status.success() && sender.contains(&format!("{passed} passed; 0 failed"));
+        assert!(is_good, "{sender}{}", String::from_utf8_lossy(&done.stderr));
     }
 }

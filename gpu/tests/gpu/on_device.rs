@@ -15,7 +15,7 @@ fn gpu() -> Gpu {
 }
 
 /// The counter of that name.
-fn counted(gpu: &Gpu, name: &str) -> u64 {
+fn counter(gpu: &Gpu, name: &str) -> u64 {
     gpu.counted().into_iter().find(|(known, _)| *known == name).unwrap().1
 }
 
@@ -53,7 +53,7 @@ pub fn encode_at_many_lengths_from_many_threads() {
     });
     println!("{gpu}: {:?}", gpu.counted());
     assert_eq!(gpu.lost(), None);
-    assert_eq!(counted(&gpu, "gpu_stripes"), 4 * lengths.len() as u64);
+    assert_eq!(counter(&gpu, "gpu_stripes"), 4 * lengths.len() as u64);
 }
 
 /// Each set of up to four shards.
@@ -70,7 +70,7 @@ pub fn every_loss_pattern() {
         assert!(buffers.iter().zip(&lost).all(|(buffer, shard)| *buffer == shards[*shard]), "{lost:?}");
     }
     assert_eq!(gpu.lost(), None);
-    assert_eq!(counted(&gpu, "gpu_stripes"), 1470);
+    assert_eq!(counter(&gpu, "gpu_stripes"), 1470);
 }
 
 /// Without a copy into a slot.
@@ -86,7 +86,7 @@ pub fn registered_memory_is_read_where_it_is() {
     let mut expected = [const { [0; 65536] }; 4];
     best().encode(&data, &mut expected.each_mut().map(|shard| &mut shard[..]), None).unwrap();
     assert!(parity == expected);
-    assert_eq!((gpu.lost(), counted(&gpu, "gpu_stripes")), (None, 1));
+    assert_eq!((gpu.lost(), counter(&gpu, "gpu_stripes")), (None, 1));
 }
 
 /// Where the bytes are in the device's memory already.

@@ -1,9 +1,9 @@
 //! Endpoints that speak the JSON API of AWS KMS.
 
 use super::super::KeyError;
-use super::client::{Answer, Client, Question};
+use super::client::{Client, ServiceRequest, ServiceResponse};
 use super::secret_file::SecretFile;
-use super::{Made, decoded, key_of};
+use super::{GeneratedKey, decode_base64, parse_key};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::Uri;
@@ -36,7 +36,7 @@ struct Credentials<'a> {
 }
 
 #[derive(Deserialize)]
-struct Told<'a> {
+struct KmsResponse<'a> {
     #[serde(rename = "Plaintext", default, borrow)]
     plaintext: Cow<'a, str>,
     #[serde(rename = "CiphertextBlob", default, borrow)]
@@ -50,15 +50,24 @@ impl Aws {
     }
 
     /// A new key, and what the endpoint makes of it.
-    pub async fn make(&self, client: &Client, key: &str, context: Option<&str>) -> Result<Made, KeyError> {
-        let body = json!({ "KeyId": key, "KeySpec": "AES_256", "EncryptionContext": pairs(context)? });
-        let answer = self.ask(client, "GenerateDataKey", &body).await?;
-        let told = read(&answer, key)?;
-        Ok(Made { key: key_of(&decoded(&told.plaintext)?)?, wrapped: decoded(&told.ciphertext)?.to_vec() })
+    pub async fn generate_data_key(
+        &self,
+        client: &Client,
+        key: &str,
+        context: Option<&str>,
+    ) -> Result<GeneratedKey, KeyError> {
+        let body =
+            json!({ "KeyId": key, "KeySpec": "AES_256", "EncryptionContext": parse_context(context)? });
+        let response = self.call(client, "GenerateDataKey", &body).await?;
+        let parsed = parse_response(&response, key)?;
+        Ok(GeneratedKey {
+            key: parse_key(&decode_base64(&parsed.plaintext)?)?,
+            wrapped: decode_base64(&parsed.ciphertext)?.to_vec(),
+        })
     }
 
     /// The key that the endpoint has wrapped. What it wrapped says by which of its keys: `key` may be an alias, which another key has by now.
-    pub async fn open(
+    pub async fn decrypt(
         &self,
         client: &Client,
         key: &str,
@@ -66,19 +75,24 @@ impl Aws {
         context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
         let blob = STANDARD.encode(wrapped);
-        let body = json!({ "CiphertextBlob": blob, "EncryptionContext": pairs(context)? });
-        let answer = self.ask(client, "Decrypt", &body).await?;
-        key_of(&decoded(&read(&answer, key)?.plaintext)?)
+        let body = json!({ "CiphertextBlob": blob, "EncryptionContext": parse_context(context)? });
+        let response = self.call(client, "Decrypt", &body).await?;
+        parse_key(&decode_base64(&parse_response(&response, key)?.plaintext)?)
     }
 
-    async fn ask(&self, client: &Client, operation: &str, body: &Value) -> Result<Answer, KeyError> {
+    async fn call(
+        &self,
+        client: &Client,
+        operation: &str,
+        body: &Value,
+    ) -> Result<ServiceResponse, KeyError> {
         let text = self.credentials.text().await?;
-        let credentials = Credentials::read(&text, self.profile.as_deref())
+        let credentials = Credentials::parse(&text, self.profile.as_deref())
             .map_err(|error| KeyError::Unavailable(error.to_string()))?;
         let body = body.to_string();
         let headers = self.headers(client.url(), &credentials, operation, &body);
         let headers = headers.map_err(|error| KeyError::Unavailable(error.to_string()))?;
-        client.ask(&Question { path: "/".to_owned(), headers, body: body.into() }).await
+        client.send(&ServiceRequest { path: "/".to_owned(), headers, body: body.into() }).await
     }
 
     fn headers(
@@ -128,7 +142,7 @@ struct IncompleteProfile(String);
 
 impl<'a> Credentials<'a> {
     /// Reads one profile: the named one, else `default`, else the only one. Lines before the first section belong to `default`.
-    fn read(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfile> {
+    fn parse(text: &'a str, profile: Option<&str>) -> Result<Self, IncompleteProfile> {
         let (mut profiles, mut section) = (BTreeMap::<&str, Self>::new(), DEFAULT_PROFILE);
         for line in text.lines().map(str::trim) {
             if let Some((name, _)) = line.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
@@ -157,27 +171,27 @@ impl<'a> Credentials<'a> {
 }
 
 /// The context that a client gave: an object whose values are texts.
-fn pairs(context: Option<&str>) -> Result<BTreeMap<String, String>, KeyError> {
-    let refused = |_| KeyError::Refused("the encryption context is no JSON object with texts".to_owned());
-    context.map_or_else(|| Ok(BTreeMap::new()), |context| serde_json::from_str(context).map_err(refused))
+fn parse_context(context: Option<&str>) -> Result<BTreeMap<String, String>, KeyError> {
+    let invalid = |_| KeyError::Rejected("the encryption context is no JSON object with texts".to_owned());
+    context.map_or_else(|| Ok(BTreeMap::new()), |context| serde_json::from_str(context).map_err(invalid))
 }
 
-fn read<'a>(answer: &'a Answer, key: &str) -> Result<Told<'a>, KeyError> {
-    if answer.status.is_success() {
-        let unread = |_| KeyError::Unavailable("its answer is not that of AWS KMS".to_owned());
-        return serde_json::from_slice(&answer.body).map_err(unread);
+fn parse_response<'a>(response: &'a ServiceResponse, key: &str) -> Result<KmsResponse<'a>, KeyError> {
+    if response.status.is_success() {
+        let malformed = |_| KeyError::Unavailable("its answer is not that of AWS KMS".to_owned());
+        return serde_json::from_slice(&response.body).map_err(malformed);
     }
-    let refusal: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+    let error: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     // Endpoints write it either way, or both.
-    let message = refusal["message"].as_str().or(refusal["Message"].as_str()).unwrap_or_default();
-    let kind = refusal["__type"].as_str().unwrap_or_default();
+    let message = error["message"].as_str().or(error["Message"].as_str()).unwrap_or_default();
+    let kind = error["__type"].as_str().unwrap_or_default();
     // Some put the name of a service in front.
     Err(match kind.rsplit('#').next().unwrap_or_default() {
         "AccessDeniedException" | "AccessDenied" => KeyError::Denied(message.to_owned()),
         "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key.to_owned()),
         "DisabledException" | "KMSInvalidStateException" => KeyError::Disabled(key.to_owned()),
         "InvalidCiphertextException" | "IncorrectKeyException" => KeyError::Damaged,
-        kind => KeyError::Unavailable(format!("it answers with {} {kind}: {message}", answer.status)),
+        kind => KeyError::Unavailable(format!("it answers with {} {kind}: {message}", response.status)),
     })
 }
 
@@ -186,14 +200,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn credentials_are_read_in_either_form() {
-        let own = Credentials::read("access_key = \"AK\"\nsecret_key = \"a=b\"\n", None).unwrap();
-        assert_eq!((own.access_key, own.secret_key, own.session_token), ("AK", "a=b", None));
+    fn credentials_parse_in_both_formats() {
+        let short_form = Credentials::parse("access_key = \"AK\"\nsecret_key = \"a=b\"\n", None).unwrap();
+        assert_eq!(
+            (short_form.access_key, short_form.secret_key, short_form.session_token),
+            ("AK", "a=b", None)
+        );
         let amazons =
             "[default]\naws_access_key_id = AK\naws_secret_access_key=s\naws_session_token = t\nregion = x\n";
-        let amazons = Credentials::read(amazons, None).unwrap();
+        let amazons = Credentials::parse(amazons, None).unwrap();
         assert_eq!((amazons.access_key, amazons.secret_key, amazons.session_token), ("AK", "s", Some("t")));
-        assert!(Credentials::read("access_key = \"AK\"", None).is_err());
+        assert!(Credentials::parse("access_key = \"AK\"", None).is_err());
     }
 
     #[test]
@@ -201,23 +218,23 @@ mod tests {
         let default = "[default]\naws_access_key_id = D\naws_secret_access_key = d\n";
         let other =
             "[profile kms]\naws_access_key_id = K\naws_secret_access_key = k\naws_session_token = t\n";
-        let read = |text: &str, profile| {
-            let found = Credentials::read(text, profile).ok()?;
+        let parse_response = |text: &str, profile| {
+            let found = Credentials::parse(text, profile).ok()?;
             Some([found.access_key, found.secret_key, found.session_token.unwrap_or("-")].concat())
         };
         for text in [format!("{default}{other}"), format!("{other}{default}")] {
-            assert_eq!(read(&text, None).as_deref(), Some("Dd-"));
-            assert_eq!(read(&text, Some("kms")).as_deref(), Some("Kkt"));
-            assert_eq!(read(&text, Some("missing")), None);
+            assert_eq!(parse_response(&text, None).as_deref(), Some("Dd-"));
+            assert_eq!(parse_response(&text, Some("kms")).as_deref(), Some("Kkt"));
+            assert_eq!(parse_response(&text, Some("missing")), None);
         }
-        assert_eq!(read(other, None).as_deref(), Some("Kkt"));
-        assert_eq!(read(&format!("{other}{}", default.replace("default", "second")), None), None);
+        assert_eq!(parse_response(other, None).as_deref(), Some("Kkt"));
+        assert_eq!(parse_response(&format!("{other}{}", default.replace("default", "second")), None), None);
     }
 
     #[test]
-    fn a_context_is_an_object_of_texts() {
-        assert_eq!(pairs(Some("{\"a\":\"b\"}")).unwrap()["a"], "b");
-        assert!(pairs(None).unwrap().is_empty());
-        assert!(pairs(Some("{\"a\":1}")).is_err());
+    fn context_must_be_an_object_of_strings() {
+        assert_eq!(parse_context(Some("{\"a\":\"b\"}")).unwrap()["a"], "b");
+        assert!(parse_context(None).unwrap().is_empty());
+        assert!(parse_context(Some("{\"a\":1}")).is_err());
     }
 }

@@ -16,15 +16,15 @@ use tokio::time::{sleep, timeout};
 use zeroize::Zeroizing;
 
 /// So often a question is asked.
-const ATTEMPTS: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 /// The pause after the first attempt, doubled after each.
-const PAUSE: Duration = Duration::from_millis(100);
+const FIRST_BACKOFF: Duration = Duration::from_millis(100);
 /// So long nobody asks a service that did not answer.
-const LEFT_ALONE: Duration = Duration::from_secs(1);
+const FAILURE_COOLDOWN: Duration = Duration::from_secs(1);
 /// Questions at once; others wait.
-const AT_ONCE: usize = 64;
+const CONCURRENT_REQUESTS_MAX: usize = 64;
 /// Longest answer.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// Why a service cannot be asked.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -53,7 +53,7 @@ enum AttemptError {
 }
 
 /// A question, to be sent as often as it takes.
-pub struct Question {
+pub struct ServiceRequest {
     /// Where to, below the service's URL: begins with a slash.
     pub path: String,
     /// Those that it needs.
@@ -63,7 +63,7 @@ pub struct Question {
 }
 
 /// What a service says.
-pub struct Answer {
+pub struct ServiceResponse {
     /// Whether it is an error.
     pub status: StatusCode,
     /// JSON.
@@ -74,22 +74,28 @@ pub struct Answer {
 pub struct Client {
     url: String,
     pool: HttpClient,
-    within: Duration,
-    turns: Semaphore,
+    attempt_timeout: Duration,
+    permits: Semaphore,
     /// When all attempts had failed, and why.
-    failed: Mutex<Option<(Instant, String)>>,
+    last_failure: Mutex<Option<(Instant, String)>>,
 }
 
 impl Client {
     /// One that asks there. It believes the certificates of the file, or those that the system does. Each attempt has so long.
-    pub fn new(url: &str, ca_file: Option<&Path>, within: Duration) -> Result<Self, ClientError> {
+    pub fn new(url: &str, ca_file: Option<&Path>, attempt_timeout: Duration) -> Result<Self, ClientError> {
         let url = url.trim_end_matches('/').to_owned();
         let is_url = |uri: &Uri| matches!(uri.scheme_str(), Some("http" | "https")) && uri.host().is_some();
         if !url.parse().is_ok_and(|uri| is_url(&uri)) {
             return Err(ClientError::Url(url));
         }
         let pool = HttpClient::new(Options { ca_file, ..Options::default() })?;
-        Ok(Self { url, pool, within, turns: Semaphore::new(AT_ONCE), failed: Mutex::default() })
+        Ok(Self {
+            url,
+            pool,
+            attempt_timeout,
+            permits: Semaphore::new(CONCURRENT_REQUESTS_MAX),
+            last_failure: Mutex::default(),
+        })
     }
 
     /// Where it asks.
@@ -98,49 +104,51 @@ impl Client {
     }
 
     /// Asks until there is an answer. One of its own errors (5xx) is none.
-    pub async fn ask(&self, question: &Question) -> Result<Answer, KeyError> {
-        if let Some((at, why)) = &*self.failed.lock()
-            && at.elapsed() < LEFT_ALONE
+    pub async fn send(&self, call: &ServiceRequest) -> Result<ServiceResponse, KeyError> {
+        if let Some((at, reason)) = &*self.last_failure.lock()
+            && at.elapsed() < FAILURE_COOLDOWN
         {
-            return Err(KeyError::Unavailable(why.clone()));
+            return Err(KeyError::Unavailable(reason.clone()));
         }
-        let (mut pause, mut why) = (PAUSE, String::new());
-        for attempt in 1..=ATTEMPTS {
-            let answered = timeout(self.within.scaled(), async {
-                let _turn = self.turns.acquire().await?;
-                self.attempt(question).await
+        let (mut pause, mut reason) = (FIRST_BACKOFF, String::new());
+        for attempt in 1..=ATTEMPTS_MAX {
+            let responded = timeout(self.attempt_timeout.scaled(), async {
+                let _turn = self.permits.acquire().await?;
+                self.attempt(call).await
             });
-            match answered.await {
-                Ok(Ok(answer)) => {
-                    *self.failed.lock() = None;
-                    return Ok(answer);
+            match responded.await {
+                Ok(Ok(response)) => {
+                    *self.last_failure.lock() = None;
+                    return Ok(response);
                 }
-                Ok(Err(error)) => why = error.to_string(),
-                Err(_) => why = format!("no answer within {} s", self.within.scaled().as_secs_f32()),
+                Ok(Err(error)) => reason = error.to_string(),
+                Err(_) => {
+                    reason = format!("no answer within {} s", self.attempt_timeout.scaled().as_secs_f32())
+                }
             }
-            if attempt < ATTEMPTS {
+            if attempt < ATTEMPTS_MAX {
                 sleep(pause.scaled()).await;
                 pause *= 2;
             }
         }
-        tracing::warn!(url = self.url, "the key service does not answer: {why}");
-        *self.failed.lock() = Some((Instant::now(), why.clone()));
-        Err(KeyError::Unavailable(why))
+        tracing::warn!(url = self.url, "the key service does not answer: {reason}");
+        *self.last_failure.lock() = Some((Instant::now(), reason.clone()));
+        Err(KeyError::Unavailable(reason))
     }
 
-    async fn attempt(&self, question: &Question) -> Result<Answer, AttemptError> {
-        let mut request = Request::new(Full::new(question.body.clone()));
-        let url = format!("{}{}", self.url, question.path);
+    async fn attempt(&self, call: &ServiceRequest) -> Result<ServiceResponse, AttemptError> {
+        let mut request = Request::new(Full::new(call.body.clone()));
+        let url = format!("{}{}", self.url, call.path);
         *request.method_mut() = Method::POST;
         *request.uri_mut() = url.parse().map_err(|_| AttemptError::Url)?;
-        *request.headers_mut() = question.headers.clone();
-        let answer = self.pool.send(request).await?;
-        let status = answer.status();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+        *request.headers_mut() = call.headers.clone();
+        let response = self.pool.send(request).await?;
+        let status = response.status();
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body = Zeroizing::new(body.map_err(AttemptError::Body)?.to_bytes().to_vec());
         if status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS {
             return Err(AttemptError::Status(status));
         }
-        Ok(Answer { status, body })
+        Ok(ServiceResponse { status, body })
     }
 }

@@ -5,10 +5,10 @@
 
 mod aws;
 mod client;
-mod expiring;
 mod secret_file;
 #[cfg(test)]
 mod tests;
+mod ttl_cache;
 mod vault;
 
 use crate::KeyError;
@@ -17,7 +17,6 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use client::Client;
 pub use client::ClientError;
-use expiring::{Expiring, digest};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -26,11 +25,12 @@ use tenfour_encryption::wrap::WRAPPED_BYTES;
 use tenfour_encryption::{DataKey, WrappingKey};
 use tenfour_types::Scaled as _;
 use thiserror::Error;
+use ttl_cache::{TtlCache, digest};
 use vault::Vault;
 use zeroize::Zeroizing;
 
 /// Stands for every key that nobody else has.
-pub const ALL_OTHERS: &str = "*";
+pub const WILDCARD_KEY: &str = "*";
 
 /// A key service, as the gateway's configuration names it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,7 +48,7 @@ pub struct ServiceConfig {
     /// An attempt to ask it has so long.
     pub timeout: Duration,
     /// Keys that it has unwrapped or made are kept in memory for so long.
-    pub cached_for: Duration,
+    pub cache_ttl: Duration,
 }
 
 /// What a key service speaks.
@@ -82,16 +82,16 @@ pub enum ServiceConfigError {
     Client(#[from] ClientError),
     /// No path or header can have these names.
     #[error("kms: {0:?} cannot be asked: look at its `mount` and `namespace`")]
-    Names(String),
+    InvalidMount(String),
     /// It has no keys.
     #[error("kms: name the `keys` that {0:?} has, or \"*\" for all that are not known otherwise")]
     NoKeys(String),
     /// Nobody can say who has it.
     #[error("kms: two services have the key {0:?}")]
-    Twice(String),
+    DuplicateKey(String),
     /// It is not one of its keys.
     #[error("kms: the `default_key` {0:?} is not among the `keys` of its service")]
-    ForeignDefault(String),
+    UnlistedDefault(String),
     /// There can be one.
     #[error("kms: two services have a `default_key`")]
     TwoDefaults,
@@ -99,7 +99,7 @@ pub enum ServiceConfigError {
 
 /// A key and its wrapped form.
 #[derive(Clone)]
-struct Made {
+struct GeneratedKey {
     key: DataKey,
     wrapped: Vec<u8>,
 }
@@ -116,13 +116,13 @@ struct Service {
     engine: Engine,
     client: Client,
     /// By wrapped form and context.
-    opened: Expiring<DataKey>,
+    unwrapped: TtlCache<DataKey>,
     /// By key and context, for buckets that share.
-    shared: Expiring<Made>,
+    shared: TtlCache<GeneratedKey>,
 }
 
 /// A key, and the service that has it.
-pub struct Held<'a> {
+pub struct ServiceKey<'a> {
     /// Its id, as the service knows it.
     pub id: &'a str,
     service: &'a Service,
@@ -141,12 +141,12 @@ impl Services {
                 return Err(ServiceConfigError::NoKeys(config.url.clone()));
             }
             let is_known = |key: &&String| services.iter().any(|service| service.keys.contains(key));
-            if let Some(twice) = config.keys.iter().find(is_known) {
-                return Err(ServiceConfigError::Twice(twice.clone()));
+            if let Some(duplicate) = config.keys.iter().find(is_known) {
+                return Err(ServiceConfigError::DuplicateKey(duplicate.clone()));
             }
             if let Some(default) = &config.default_key {
-                if !config.keys.contains(default) && !config.keys.iter().any(|key| key == ALL_OTHERS) {
-                    return Err(ServiceConfigError::ForeignDefault(default.clone()));
+                if !config.keys.contains(default) && !config.keys.iter().any(|key| key == WILDCARD_KEY) {
+                    return Err(ServiceConfigError::UnlistedDefault(default.clone()));
                 }
                 if services.iter().any(|service| service.default_key.is_some()) {
                     return Err(ServiceConfigError::TwoDefaults);
@@ -158,49 +158,50 @@ impl Services {
     }
 
     /// Who has the key that a request names; `by_id` is what remains of an ARN.
-    pub fn named<'a>(&'a self, named: &'a str, by_id: &'a str) -> Option<Held<'a>> {
+    pub fn find<'a>(&'a self, key_name: &'a str, by_id: &'a str) -> Option<ServiceKey<'a>> {
         let held = |service: &'a Service| {
-            let key = service.keys.iter().find(|key| *key != ALL_OTHERS && (*key == named || *key == by_id));
-            key.map(|id| Held { id, service })
+            let key =
+                service.keys.iter().find(|key| *key != WILDCARD_KEY && (*key == key_name || *key == by_id));
+            key.map(|id| ServiceKey { id, service })
         };
         self.0.iter().find_map(held)
     }
 
     /// Who may have a key that nobody else has.
-    pub fn other<'a>(&'a self, named: &'a str, by_id: &'a str) -> Option<Held<'a>> {
-        let service = self.0.iter().find(|service| service.keys.iter().any(|key| key == ALL_OTHERS))?;
+    pub fn find_wildcard<'a>(&'a self, key_name: &'a str, by_id: &'a str) -> Option<ServiceKey<'a>> {
+        let service = self.0.iter().find(|service| service.keys.iter().any(|key| key == WILDCARD_KEY))?;
         // AWS KMS takes ARNs, and has keys of other accounts.
-        let id = if matches!(service.engine, Engine::Aws(_)) { named } else { by_id };
-        Some(Held { id, service })
+        let id = if matches!(service.engine, Engine::Aws(_)) { key_name } else { by_id };
+        Some(ServiceKey { id, service })
     }
 
     /// Who has the key for what names none.
-    pub fn for_unnamed(&self) -> Option<Held<'_>> {
-        self.0.iter().find_map(|service| Some(Held { id: service.default_key.as_deref()?, service }))
+    pub fn default_key(&self) -> Option<ServiceKey<'_>> {
+        self.0.iter().find_map(|service| Some(ServiceKey { id: service.default_key.as_deref()?, service }))
     }
 
     /// Asks each service for a key, and for what it has wrapped: how long that took, by its URL and key.
     pub async fn check(&self) -> Vec<(String, Result<Duration, KeyError>)> {
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for service in &self.0 {
-            let ids = service.keys.iter().filter(|key| *key != ALL_OTHERS).chain(&service.default_key);
+            let ids = service.keys.iter().filter(|key| *key != WILDCARD_KEY).chain(&service.default_key);
             let ids: BTreeSet<&String> = ids.collect();
             for id in ids {
-                let (held, began) = (Held { id, service }, Instant::now());
-                let answer = match held.make(b"check", None).await {
-                    Ok(made) => held.open(&made.wrapped, b"check", None).await.map(|_| began.elapsed()),
+                let (held, started) = (ServiceKey { id, service }, Instant::now());
+                let response = match held.generate(b"check", None).await {
+                    Ok(made) => held.decrypt(&made.wrapped, b"check", None).await.map(|_| started.elapsed()),
                     Err(error) => Err(error),
                 };
-                answers.push((format!("{}, key {id}", service.client.url()), answer));
+                responses.push((format!("{}, key {id}", service.client.url()), response));
             }
         }
-        answers
+        responses
     }
 
     /// Clears what was kept long enough.
     pub fn sweep(&self) {
         for service in &self.0 {
-            service.opened.sweep();
+            service.unwrapped.sweep();
             service.shared.sweep();
         }
     }
@@ -211,7 +212,7 @@ impl Service {
         let engine = match &config.engine {
             EngineConfig::Vault { mount, namespace, token_file } => {
                 let vault = Vault::new(mount, namespace.as_deref(), token_file);
-                Engine::Vault(vault.ok_or_else(|| ServiceConfigError::Names(config.url.clone()))?)
+                Engine::Vault(vault.ok_or_else(|| ServiceConfigError::InvalidMount(config.url.clone()))?)
             }
             EngineConfig::Aws { region, credentials_file, profile } => {
                 Engine::Aws(Aws::new(region, credentials_file, profile.clone()))
@@ -222,19 +223,19 @@ impl Service {
             default_key: config.default_key.clone(),
             engine,
             client: Client::new(&config.url, config.ca_file.as_deref(), config.timeout)?,
-            opened: Expiring::new(config.cached_for.scaled()),
-            shared: Expiring::new(config.cached_for.scaled()),
+            unwrapped: TtlCache::new(config.cache_ttl.scaled()),
+            shared: TtlCache::new(config.cache_ttl.scaled()),
         })
     }
 }
 
-impl Held<'_> {
+impl ServiceKey<'_> {
     /// Wraps a data key: by a key that the service makes for it, or that objects with the same context share.
     pub async fn wrap(
         &self,
         key: &DataKey,
         bound_to: &[u8],
-        given: Option<&str>,
+        client_context: Option<&str>,
         is_shared: bool,
     ) -> Result<Vec<u8>, KeyError> {
         let name = digest(&[self.id.as_bytes(), bound_to]);
@@ -242,15 +243,15 @@ impl Held<'_> {
         let made = match known {
             Some(made) => made,
             None => {
-                let made = self.make(bound_to, given).await?;
-                self.service.opened.put(digest(&[&made.wrapped, bound_to]), made.key.clone());
+                let made = self.generate(bound_to, client_context).await?;
+                self.service.unwrapped.put(digest(&[&made.wrapped, bound_to]), made.key.clone());
                 if is_shared {
                     self.service.shared.put(name, made.clone());
                 }
                 made
             }
         };
-        Ok([WrappingKey::of(made.key).wrap(key, bound_to), made.wrapped].concat())
+        Ok([WrappingKey::from_data_key(made.key).wrap(key, bound_to), made.wrapped].concat())
     }
 
     /// The data key that was wrapped so.
@@ -258,45 +259,54 @@ impl Held<'_> {
         &self,
         wrapped: &[u8],
         bound_to: &[u8],
-        given: Option<&str>,
+        client_context: Option<&str>,
     ) -> Result<DataKey, KeyError> {
-        let (wrapped, by) = wrapped.split_at_checked(WRAPPED_BYTES).ok_or(KeyError::Damaged)?;
-        let name = digest(&[by, bound_to]);
-        let key = match self.service.opened.get(&name) {
+        let (wrapped, wrapped_key) = wrapped.split_at_checked(WRAPPED_BYTES).ok_or(KeyError::Damaged)?;
+        let name = digest(&[wrapped_key, bound_to]);
+        let key = match self.service.unwrapped.get(&name) {
             Some(key) => key,
             None => {
-                let key = self.open(by, bound_to, given).await?;
-                self.service.opened.put(name, key.clone());
+                let key = self.decrypt(wrapped_key, bound_to, client_context).await?;
+                self.service.unwrapped.put(name, key.clone());
                 key
             }
         };
-        WrappingKey::of(key).unwrap(wrapped, bound_to).map_err(|_| KeyError::Damaged)
+        WrappingKey::from_data_key(key).unwrap(wrapped, bound_to).map_err(|_| KeyError::Damaged)
     }
 
-    async fn make(&self, bound_to: &[u8], given: Option<&str>) -> Result<Made, KeyError> {
+    async fn generate(
+        &self,
+        bound_to: &[u8],
+        client_context: Option<&str>,
+    ) -> Result<GeneratedKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => vault.make(client, self.id, bound_to).await,
-            Engine::Aws(aws) => aws.make(client, self.id, given).await,
+            Engine::Vault(vault) => vault.generate_data_key(client, self.id, bound_to).await,
+            Engine::Aws(aws) => aws.generate_data_key(client, self.id, client_context).await,
         }
     }
 
-    async fn open(&self, by: &[u8], bound_to: &[u8], given: Option<&str>) -> Result<DataKey, KeyError> {
+    async fn decrypt(
+        &self,
+        wrapped_key: &[u8],
+        bound_to: &[u8],
+        client_context: Option<&str>,
+    ) -> Result<DataKey, KeyError> {
         let client = &self.service.client;
         match &self.service.engine {
-            Engine::Vault(vault) => vault.open(client, self.id, by, bound_to).await,
-            Engine::Aws(aws) => aws.open(client, self.id, by, given).await,
+            Engine::Vault(vault) => vault.decrypt(client, self.id, wrapped_key, bound_to).await,
+            Engine::Aws(aws) => aws.decrypt(client, self.id, wrapped_key, client_context).await,
         }
     }
 }
 
 /// What a service sent as Base64.
-fn decoded(text: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let unread = |_| KeyError::Unavailable("its answer holds no Base64".to_owned());
-    STANDARD.decode(text).map(Zeroizing::new).map_err(unread)
+fn decode_base64(text: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
+    let malformed = |_| KeyError::Unavailable("its answer holds no Base64".to_owned());
+    STANDARD.decode(text).map(Zeroizing::new).map_err(malformed)
 }
 
-fn key_of(bytes: &[u8]) -> Result<DataKey, KeyError> {
-    let unread = |_| KeyError::Unavailable("its answer holds no key of 256 bits".to_owned());
-    <[u8; KEY_BYTES]>::try_from(bytes).map(DataKey::new).map_err(unread)
+fn parse_key(bytes: &[u8]) -> Result<DataKey, KeyError> {
+    let malformed = |_| KeyError::Unavailable("its answer holds no key of 256 bits".to_owned());
+    <[u8; KEY_BYTES]>::try_from(bytes).map(DataKey::new).map_err(malformed)
 }

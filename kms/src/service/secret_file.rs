@@ -8,52 +8,56 @@ use std::time::{Duration, Instant};
 use zeroize::Zeroizing;
 
 /// How long what was read counts as new.
-const READ_EVERY: Duration = Duration::from_secs(10);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 /// Longer files are none.
 const BYTES_MAX: usize = 64 << 10;
 
 /// A secret's text. It is never shown, and cleared when nobody holds it.
-pub type Text = Arc<Zeroizing<String>>;
+pub type SecretText = Arc<Zeroizing<String>>;
 
 /// The file, and what it had when it was last read.
 pub struct SecretFile {
     path: PathBuf,
-    newest: Mutex<Option<(Instant, Text)>>,
+    cached: Mutex<Option<(Instant, SecretText)>>,
 }
 
 impl SecretFile {
     /// Not read yet.
     pub fn new(path: &Path) -> Self {
-        Self { path: path.to_owned(), newest: Mutex::default() }
+        Self { path: path.to_owned(), cached: Mutex::default() }
     }
 
     /// What it has, as of a few seconds ago.
-    pub async fn text(&self) -> Result<Text, KeyError> {
-        let known = self.newest.lock().clone();
+    pub async fn text(&self) -> Result<SecretText, KeyError> {
+        let known = self.cached.lock().clone();
         match known {
-            Some((at, text)) if at.elapsed() < READ_EVERY => Ok(text),
+            Some((at, text)) if at.elapsed() < RELOAD_INTERVAL => Ok(text),
             _ => self.read().await,
         }
     }
 
     /// What it has now, if that is not `known`.
-    pub async fn newer(&self, known: &Text) -> Option<Text> {
+    pub async fn reload_if_changed(&self, known: &SecretText) -> Option<SecretText> {
         self.read().await.ok().filter(|text| text != known)
     }
 
-    async fn read(&self) -> Result<Text, KeyError> {
+    async fn read(&self) -> Result<SecretText, KeyError> {
         let path = self.path.clone();
         // The file may be on a network's folder that hangs.
         let read = tokio::task::spawn_blocking(move || std::fs::read_to_string(path).map(Zeroizing::new));
-        let shown = self.path.display();
+        let display_path = self.path.display();
         let text = match read.await {
             Ok(Ok(text)) if text.len() <= BYTES_MAX => text,
-            Ok(Ok(_)) => return Err(KeyError::Unavailable(format!("{shown} is too long for a secret"))),
-            Ok(Err(error)) => return Err(KeyError::Unavailable(format!("cannot read {shown}: {error}"))),
+            Ok(Ok(_)) => {
+                return Err(KeyError::Unavailable(format!("{display_path} is too long for a secret")));
+            }
+            Ok(Err(error)) => {
+                return Err(KeyError::Unavailable(format!("cannot read {display_path}: {error}")));
+            }
             Err(error) => return Err(KeyError::Unavailable(error.to_string())),
         };
         let text = Arc::new(text);
-        *self.newest.lock() = Some((Instant::now(), text.clone()));
+        *self.cached.lock() = Some((Instant::now(), text.clone()));
         Ok(text)
     }
 }

@@ -1,8 +1,8 @@
 //! Key services that answer, refuse, change their tokens and go away. They are stand-ins, which follow the documented APIs of Vault's transit engine
-//! and of AWS KMS; [`a_real_vault_is_understood`] asks a real one, where there is a program `vault`.
+//! and of AWS KMS; [`works_with_real_vault`] asks a real one, where there is a program `vault`.
 
 use super::*;
-use crate::{Asked, Keys};
+use crate::{EncryptionRequest, KeyManager};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full};
 use hyper::body::Incoming;
@@ -31,20 +31,21 @@ use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 const REGION: &str = "eu-test-1";
 
 /// What stands in for a key service.
-struct StandIn {
+struct MockKeyService {
     wrapping: WrappingKey,
     /// `None`: it answers with 503.
     token: Mutex<Option<String>>,
-    asked: Mutex<Vec<String>>,
+    requests: Mutex<Vec<String>>,
 }
 
-impl StandIn {
+impl MockKeyService {
     fn new(token: &str) -> Arc<Self> {
-        let (wrapping, token) = (WrappingKey::of(DataKey::random()), Mutex::new(Some(token.to_owned())));
-        Arc::new(Self { wrapping, token, asked: Mutex::default() })
+        let (wrapping, token) =
+            (WrappingKey::from_data_key(DataKey::random()), Mutex::new(Some(token.to_owned())));
+        Arc::new(Self { wrapping, token, requests: Mutex::default() })
     }
 
-    async fn open(self: &Arc<Self>) -> String {
+    async fn listen(self: &Arc<Self>) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let this = self.clone();
@@ -65,11 +66,11 @@ impl StandIn {
                 let header =
                     |name| head.headers.get(name).map_or("", |value| value.to_str().unwrap_or_default());
                 let body = serde_json::from_slice(&body).unwrap();
-                let (status, answer) = match header("x-amz-target").strip_prefix("TrentService.") {
-                    Some(operation) => this.amazons(operation, header("authorization"), &body),
-                    None => this.vaults(head.uri.path(), header("x-vault-token"), &body),
+                let (status, reply) = match header("x-amz-target").strip_prefix("TrentService.") {
+                    Some(operation) => this.handle_aws(operation, header("authorization"), &body),
+                    None => this.handle_vault(head.uri.path(), header("x-vault-token"), &body),
                 };
-                let mut response = Response::new(Full::<Bytes>::from(answer.to_string()));
+                let mut response = Response::new(Full::<Bytes>::from(reply.to_string()));
                 *response.status_mut() = status;
                 Ok::<_, Infallible>(response)
             }
@@ -78,19 +79,19 @@ impl StandIn {
     }
 
     /// A new key, in plain text and wrapped.
-    fn made(&self, context: &str) -> (String, Vec<u8>) {
+    fn generate(&self, context: &str) -> (String, Vec<u8>) {
         let key = DataKey::random();
         (STANDARD.encode(key.bytes()), self.wrapping.wrap(&key, context.as_bytes()))
     }
 
-    fn unwrapped(&self, wrapped: &str, context: &str) -> Option<String> {
+    fn unwrap_key(&self, wrapped: &str, context: &str) -> Option<String> {
         let key = self.wrapping.unwrap(&STANDARD.decode(wrapped).ok()?, context.as_bytes()).ok()?;
         Some(STANDARD.encode(key.bytes()))
     }
 
-    fn vaults(&self, path: &str, token: &str, body: &Value) -> (StatusCode, Value) {
-        self.asked.lock().push(path.to_owned());
-        let error = |status, why: &str| (status, json!({ "errors": [why] }));
+    fn handle_vault(&self, path: &str, token: &str, body: &Value) -> (StatusCode, Value) {
+        self.requests.lock().push(path.to_owned());
+        let error = |status, reason: &str| (status, json!({ "errors": [reason] }));
         match &*self.token.lock() {
             None => return error(StatusCode::SERVICE_UNAVAILABLE, "Vault is sealed"),
             Some(known) if known != token => return error(StatusCode::FORBIDDEN, "permission denied"),
@@ -99,12 +100,12 @@ impl StandIn {
         let context = body["context"].as_str().unwrap();
         let data = match path.strip_prefix("/v1/transit/") {
             Some("datakey/plaintext/orders") => {
-                let (plaintext, wrapped) = self.made(context);
+                let (plaintext, wrapped) = self.generate(context);
                 json!({ "plaintext": plaintext, "ciphertext": format!("vault:v1:{}", STANDARD.encode(wrapped)) })
             }
             Some("decrypt/orders") => {
                 let wrapped = body["ciphertext"].as_str().unwrap().strip_prefix("vault:v1:").unwrap();
-                match self.unwrapped(wrapped, context) {
+                match self.unwrap_key(wrapped, context) {
                     Some(plaintext) => json!({ "plaintext": plaintext }),
                     None => return error(StatusCode::BAD_REQUEST, "cipher: message authentication failed"),
                 }
@@ -115,8 +116,8 @@ impl StandIn {
         (StatusCode::OK, json!({ "data": data }))
     }
 
-    fn amazons(&self, operation: &str, authorization: &str, body: &Value) -> (StatusCode, Value) {
-        self.asked.lock().push(operation.to_owned());
+    fn handle_aws(&self, operation: &str, authorization: &str, body: &Value) -> (StatusCode, Value) {
+        self.requests.lock().push(operation.to_owned());
         let known =
             format!("/{REGION}/kms/aws4_request, SignedHeaders=content-type;host;x-amz-date;x-amz-target,");
         assert!(authorization.starts_with("AWS4-HMAC-SHA256 Credential=AK/"), "{authorization}");
@@ -125,21 +126,21 @@ impl StandIn {
             (StatusCode::BAD_REQUEST, json!({ "__type": kind, "message": "no", "Message": "no" }))
         };
         let context = body["EncryptionContext"].to_string();
-        let answer = match (operation, body["KeyId"].as_str()) {
+        let response = match (operation, body["KeyId"].as_str()) {
             (_, Some("disabled")) => return error("DisabledException"),
             (_, Some("foreign")) => return error("AccessDeniedException"),
             (_, Some("missing")) => return error("com.amazonaws.kms#NotFoundException"),
             ("GenerateDataKey", Some(_)) => {
-                let (plaintext, wrapped) = self.made(&context);
+                let (plaintext, wrapped) = self.generate(&context);
                 json!({ "Plaintext": plaintext, "CiphertextBlob": STANDARD.encode(wrapped) })
             }
             (_, Some(_)) => panic!("an alias may name another key by now"),
-            (_, None) => match self.unwrapped(body["CiphertextBlob"].as_str().unwrap(), &context) {
+            (_, None) => match self.unwrap_key(body["CiphertextBlob"].as_str().unwrap(), &context) {
                 Some(plaintext) => json!({ "Plaintext": plaintext }),
                 None => return error("InvalidCiphertextException"),
             },
         };
-        (StatusCode::OK, answer)
+        (StatusCode::OK, response)
     }
 }
 
@@ -153,87 +154,95 @@ fn vault(url: &str, token_file: &Path) -> ServiceConfig {
         default_key: None,
         ca_file: None,
         timeout: Duration::from_secs(5),
-        cached_for: Duration::from_mins(5),
+        cache_ttl: Duration::from_mins(5),
     }
 }
 
 /// As another gateway, which has cached nothing.
-fn gateway(config: &ServiceConfig) -> Keys {
+fn gateway(config: &ServiceConfig) -> KeyManager {
     let services = Services::new(std::slice::from_ref(config)).unwrap();
-    Keys { services, ..Keys::default() }
+    KeyManager { services, ..KeyManager::default() }
 }
 
-fn asked(key: &str, context: Option<&str>, bucket_key: bool) -> Asked {
-    Asked::Kms { key_id: Some(key.to_owned()), context: context.map(str::to_owned), bucket_key }
+fn kms_request(key: &str, context: Option<&str>, bucket_key: bool) -> EncryptionRequest {
+    EncryptionRequest::Kms { key_id: Some(key.to_owned()), context: context.map(str::to_owned), bucket_key }
 }
 
-async fn make(keys: &Keys, asked: &Asked) -> Result<([u8; KEY_BYTES], Encryption), KeyError> {
-    keys.make(&Config::default(), asked).await.map(|(key, encryption)| (*key.bytes(), encryption))
+async fn make(
+    keys: &KeyManager,
+    request: &EncryptionRequest,
+) -> Result<([u8; KEY_BYTES], Encryption), KeyError> {
+    keys.generate_data_key(&Config::default(), request)
+        .await
+        .map(|(key, encryption)| (*key.bytes(), encryption))
 }
 
-async fn open(keys: &Keys, encryption: &Encryption) -> Result<[u8; KEY_BYTES], KeyError> {
-    keys.open(&Config::default(), encryption, None).await.map(|key| *key.bytes())
+async fn open(keys: &KeyManager, encryption: &Encryption) -> Result<[u8; KEY_BYTES], KeyError> {
+    keys.unwrap_data_key(&Config::default(), encryption, None).await.map(|key| *key.bytes())
 }
 
-fn token(folder: &Path, text: &str) -> PathBuf {
-    let file = folder.join("token");
+fn token(dir: &Path, text: &str) -> PathBuf {
+    let file = dir.join("token");
     fs::write(&file, text).unwrap();
     file
 }
 
 #[tokio::test]
-async fn vault_wraps_and_is_asked_once_for_what_is_known() {
-    let (service, folder) = (StandIn::new("t1"), tempfile::tempdir().unwrap());
-    let config = vault(&service.open().await, &token(folder.path(), "t1\n"));
+async fn vault_wraps_keys_and_results_are_cached() {
+    let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
+    let config = vault(&service.listen().await, &token(dir.path(), "t1\n"));
     let keys = gateway(&config);
-    let (key, encryption) = make(&keys, &asked("orders", Some("{\"a\":\"b\"}"), false)).await.unwrap();
+    let (key, encryption) = make(&keys, &kms_request("orders", Some("{\"a\":\"b\"}"), false)).await.unwrap();
     assert_eq!(open(&keys, &encryption).await.unwrap(), key);
-    assert_eq!(service.asked.lock().len(), 1, "what it made is known");
+    assert_eq!(service.requests.lock().len(), 1, "what it made is known");
     let other = gateway(&config);
     for _ in 0..3 {
         assert_eq!(open(&other, &encryption).await.unwrap(), key);
     }
-    assert_eq!(*service.asked.lock(), ["/v1/transit/datakey/plaintext/orders", "/v1/transit/decrypt/orders"]);
+    assert_eq!(
+        *service.requests.lock(),
+        ["/v1/transit/datakey/plaintext/orders", "/v1/transit/decrypt/orders"]
+    );
     let moved = Encryption { context: None, ..encryption.clone() };
     assert_eq!(open(&other, &moved).await, Err(KeyError::Damaged));
-    assert_eq!(make(&keys, &asked("none", None, false)).await, Err(KeyError::NoSuchKey("none".into())));
+    assert_eq!(make(&keys, &kms_request("none", None, false)).await, Err(KeyError::NoSuchKey("none".into())));
     let foreign = Encryption { key_id: "elsewhere".into(), ..encryption };
     assert!(open(&keys, &foreign).await.unwrap_err().to_string().contains("no `[[kms]]` of this gateway"));
 }
 
 #[tokio::test]
-async fn a_bucket_that_shares_asks_once_for_many_objects() {
-    let (service, folder) = (StandIn::new("t"), tempfile::tempdir().unwrap());
-    let keys = gateway(&vault(&service.open().await, &token(folder.path(), "t")));
-    let shared = asked("orders", None, true);
+async fn bucket_key_needs_one_request_for_many_objects() {
+    let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
+    let keys = gateway(&vault(&service.listen().await, &token(dir.path(), "t")));
+    let shared = kms_request("orders", None, true);
     let (first, second) = (make(&keys, &shared).await.unwrap(), make(&keys, &shared).await.unwrap());
     assert_ne!(first.0, second.0, "each object has a key of its own");
-    assert_eq!(service.asked.lock().len(), 1);
-    make(&keys, &asked("orders", None, false)).await.unwrap();
-    make(&keys, &asked("orders", None, false)).await.unwrap();
-    assert_eq!(service.asked.lock().len(), 3);
+    assert_eq!(service.requests.lock().len(), 1);
+    make(&keys, &kms_request("orders", None, false)).await.unwrap();
+    make(&keys, &kms_request("orders", None, false)).await.unwrap();
+    assert_eq!(service.requests.lock().len(), 3);
 }
 
 #[tokio::test]
-async fn a_renewed_token_is_read_and_one_that_is_away_is_told_of_quickly() {
-    let (service, folder) = (StandIn::new("t1"), tempfile::tempdir().unwrap());
-    let file = token(folder.path(), "t1");
-    let keys = gateway(&vault(&service.open().await, &file));
-    let object = asked("orders", None, false);
+async fn renewed_token_is_reloaded_and_outage_fails_fast() {
+    let (service, dir) = (MockKeyService::new("t1"), tempfile::tempdir().unwrap());
+    let file = token(dir.path(), "t1");
+    let keys = gateway(&vault(&service.listen().await, &file));
+    let object = kms_request("orders", None, false);
     let (key, known) = make(&keys, &object).await.unwrap();
     *service.token.lock() = Some("t2".into());
-    let refused = make(&keys, &object).await.unwrap_err().to_string();
-    assert!(refused.contains("403") && refused.contains("permission denied"), "{refused}");
+    let rejected = make(&keys, &object).await.unwrap_err().to_string();
+    assert!(rejected.contains("403") && rejected.contains("permission denied"), "{rejected}");
     fs::write(&file, "t2").unwrap();
     make(&keys, &object).await.unwrap();
 
     *service.token.lock() = None;
-    let before = service.asked.lock().len();
-    let away = make(&keys, &object).await.unwrap_err();
-    assert!(matches!(&away, KeyError::Unavailable(why) if why.contains("503")), "{away}");
-    assert_eq!(service.asked.lock().len(), before + 3);
-    assert_eq!(make(&keys, &object).await.unwrap_err(), away);
-    assert_eq!(service.asked.lock().len(), before + 3, "it is left alone for a moment");
+    let before = service.requests.lock().len();
+    let error = make(&keys, &object).await.unwrap_err();
+    assert!(matches!(&error, KeyError::Unavailable(reason) if reason.contains("503")), "{error}");
+    assert_eq!(service.requests.lock().len(), before + 3);
+    assert_eq!(make(&keys, &object).await.unwrap_err(), error);
+    assert_eq!(service.requests.lock().len(), before + 3, "it is left alone for a moment");
     assert_eq!(open(&keys, &known).await.unwrap(), key, "what is known needs nobody");
     *service.token.lock() = Some("t2".into());
     tokio::time::sleep(Duration::from_millis(1100)).await;
@@ -241,55 +250,58 @@ async fn a_renewed_token_is_read_and_one_that_is_away_is_told_of_quickly() {
 }
 
 #[tokio::test]
-async fn a_service_that_says_nothing_is_given_up() {
-    let (silent, folder) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
+async fn unresponsive_service_times_out() {
+    let (silent, dir) = (TcpListener::bind("127.0.0.1:0").await.unwrap(), tempfile::tempdir().unwrap());
     let url = format!("http://{}", silent.local_addr().unwrap());
-    let config =
-        ServiceConfig { timeout: Duration::from_millis(50), ..vault(&url, &token(folder.path(), "t")) };
-    let away = make(&gateway(&config), &asked("orders", None, false)).await.unwrap_err();
-    assert!(away.to_string().contains("no answer within"), "{away}");
+    let config = ServiceConfig { timeout: Duration::from_millis(50), ..vault(&url, &token(dir.path(), "t")) };
+    let error = make(&gateway(&config), &kms_request("orders", None, false)).await.unwrap_err();
+    assert!(error.to_string().contains("no answer within"), "{error}");
 }
 
 #[tokio::test]
-async fn aws_kms_is_signed_for_and_its_refusals_are_told_apart() {
-    let (service, folder) = (StandIn::new(""), tempfile::tempdir().unwrap());
-    let credentials_file = token(folder.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
+async fn aws_kms_requests_are_signed_and_errors_classified() {
+    let (service, dir) = (MockKeyService::new(""), tempfile::tempdir().unwrap());
+    let credentials_file = token(dir.path(), "access_key = \"AK\"\nsecret_key = \"s\"\n");
     let config = ServiceConfig {
         engine: EngineConfig::Aws { region: REGION.into(), credentials_file, profile: None },
         keys: vec!["*".into()],
-        ..vault(&service.open().await, Path::new(""))
+        ..vault(&service.listen().await, Path::new(""))
     };
     let keys = gateway(&config);
     let arn = "arn:aws:kms:eu-test-1:111122223333:key/1234";
-    let (key, encryption) = make(&keys, &asked(arn, Some("{\"a\":\"b\"}"), false)).await.unwrap();
+    let (key, encryption) = make(&keys, &kms_request(arn, Some("{\"a\":\"b\"}"), false)).await.unwrap();
     assert_eq!(encryption.key_id, arn);
     assert_eq!(open(&gateway(&config), &encryption).await.unwrap(), key);
-    assert_eq!(*service.asked.lock(), ["GenerateDataKey", "Decrypt"]);
-    let refusal = async |key: &str| make(&keys, &asked(key, None, false)).await.unwrap_err();
-    assert_eq!(refusal("disabled").await, KeyError::Disabled("disabled".into()));
-    assert!(matches!(refusal("foreign").await, KeyError::Denied(_)));
-    assert_eq!(refusal("missing").await, KeyError::NoSuchKey("missing".into()));
-    assert!(matches!(make(&keys, &asked(arn, Some("[]"), false)).await, Err(KeyError::Refused(_))));
+    assert_eq!(*service.requests.lock(), ["GenerateDataKey", "Decrypt"]);
+    let error = async |key: &str| make(&keys, &kms_request(key, None, false)).await.unwrap_err();
+    assert_eq!(error("disabled").await, KeyError::Disabled("disabled".into()));
+    assert!(matches!(error("foreign").await, KeyError::Denied(_)));
+    assert_eq!(error("missing").await, KeyError::NoSuchKey("missing".into()));
+    assert!(matches!(make(&keys, &kms_request(arn, Some("[]"), false)).await, Err(KeyError::Rejected(_))));
 }
 
 #[tokio::test]
-async fn a_default_key_wraps_what_names_none() {
-    let (service, folder) = (StandIn::new("t"), tempfile::tempdir().unwrap());
+async fn default_key_is_used_when_none_is_named() {
+    let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let config = ServiceConfig {
         default_key: Some("orders".into()),
-        ..vault(&service.open().await, &token(folder.path(), "t"))
+        ..vault(&service.listen().await, &token(dir.path(), "t"))
     };
     let keys = gateway(&config);
-    for asked in [Asked::S3, Asked::S3, Asked::Kms { key_id: None, context: None, bucket_key: true }] {
-        let (key, encryption) = make(&keys, &asked).await.unwrap();
+    for kms_request in [
+        EncryptionRequest::S3,
+        EncryptionRequest::S3,
+        EncryptionRequest::Kms { key_id: None, context: None, bucket_key: true },
+    ] {
+        let (key, encryption) = make(&keys, &kms_request).await.unwrap();
         assert_eq!((encryption.key_id.as_str(), open(&keys, &encryption).await.unwrap()), ("orders", key));
     }
-    assert_eq!(service.asked.lock().len(), 2, "objects with SSE-S3 share");
+    assert_eq!(service.requests.lock().len(), 2, "objects with SSE-S3 share");
 }
 
 #[tokio::test]
-async fn a_service_is_believed_by_its_certificate() {
-    let (service, folder) = (StandIn::new("t"), tempfile::tempdir().unwrap());
+async fn service_certificate_is_verified() {
+    let (service, dir) = (MockKeyService::new("t"), tempfile::tempdir().unwrap());
     let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
     let key = PrivateKeyDer::try_from(signing_key.serialize_der()).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
@@ -306,13 +318,14 @@ async fn a_service_is_believed_by_its_certificate() {
             }
         }
     });
-    let stranger = vault(&url, &token(folder.path(), "t"));
-    let unknown = make(&gateway(&stranger), &asked("orders", None, false)).await.unwrap_err().to_string();
+    let untrusting = vault(&url, &token(dir.path(), "t"));
+    let unknown =
+        make(&gateway(&untrusting), &kms_request("orders", None, false)).await.unwrap_err().to_string();
     assert!(unknown.contains("certificate"), "{unknown}");
-    let ca_file = folder.path().join("ca.pem");
+    let ca_file = dir.path().join("ca.pem");
     fs::write(&ca_file, cert.pem()).unwrap();
-    let known = ServiceConfig { ca_file: Some(ca_file), ..stranger };
-    make(&gateway(&known), &asked("orders", None, false)).await.unwrap();
+    let known = ServiceConfig { ca_file: Some(ca_file), ..untrusting };
+    make(&gateway(&known), &kms_request("orders", None, false)).await.unwrap();
 }
 
 /// A server that ends with the test.
@@ -326,12 +339,12 @@ impl Drop for Server {
 }
 
 #[tokio::test]
-async fn a_real_vault_is_understood() {
-    let folder = tempfile::tempdir().unwrap();
+async fn works_with_real_vault() {
+    let dir = tempfile::tempdir().unwrap();
     let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let mut command = Command::new("vault");
     command.args(["server", "-dev", "-dev-root-token-id=root", "-dev-no-store-token"]);
-    command.arg(format!("-dev-listen-address=127.0.0.1:{port}")).env("HOME", folder.path());
+    command.arg(format!("-dev-listen-address=127.0.0.1:{port}")).env("HOME", dir.path());
     let started = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn();
     let Ok(mut server) = started.map(Server) else {
         return eprintln!("SKIPPED: there is no program `vault`; the stand-in was asked");
@@ -341,30 +354,32 @@ async fn a_real_vault_is_understood() {
     let mut lines = lines.map_while(Result::ok);
     assert!(lines.any(|line| line.contains("Development mode")), "it has started");
     let url = format!("http://127.0.0.1:{port}");
-    let file = token(folder.path(), "root");
+    let file = token(dir.path(), "root");
     let client = client::Client::new(&url, None, Duration::from_secs(10)).unwrap();
     let set = async |path: &str, body: Value| {
         let mut headers = hyper::HeaderMap::new();
         headers.insert("x-vault-token", "root".parse().unwrap());
         let body = body.to_string().into();
-        let answer =
-            client.ask(&client::Question { path: format!("/v1/{path}"), headers, body }).await.unwrap();
-        assert!(answer.status.is_success(), "{path}: {}", String::from_utf8_lossy(&answer.body));
+        let response = client
+            .send(&client::ServiceRequest { path: format!("/v1/{path}"), headers, body })
+            .await
+            .unwrap();
+        assert!(response.status.is_success(), "{path}: {}", String::from_utf8_lossy(&response.body));
     };
     set("sys/mounts/transit", json!({ "type": "transit" })).await;
     set("transit/keys/orders", json!({ "derived": true })).await;
 
     let config = vault(&url, &file);
     let keys = gateway(&config);
-    let object = asked("orders", Some("{\"a\":\"b\"}"), false);
+    let object = kms_request("orders", Some("{\"a\":\"b\"}"), false);
     let (key, encryption) = make(&keys, &object).await.unwrap();
     set("transit/keys/orders/rotate", json!({})).await;
     assert_eq!(open(&gateway(&config), &encryption).await.unwrap(), key);
     let moved = Encryption { context: None, ..encryption.clone() };
     assert_eq!(open(&gateway(&config), &moved).await, Err(KeyError::Damaged));
-    assert_eq!(make(&keys, &asked("none", None, false)).await, Err(KeyError::NoSuchKey("none".into())));
+    assert_eq!(make(&keys, &kms_request("none", None, false)).await, Err(KeyError::NoSuchKey("none".into())));
     set("transit/keys/orders/config", json!({ "min_decryption_version": 2 })).await;
     assert_eq!(open(&gateway(&config), &encryption).await, Err(KeyError::Disabled("orders".into())));
-    let answers = Services::new(&[config]).unwrap().check().await;
-    assert_eq!(answers.iter().map(|(_, answer)| answer.is_ok()).collect::<Vec<_>>(), [false, true]);
+    let responses = Services::new(&[config]).unwrap().check().await;
+    assert_eq!(responses.iter().map(|(_, response)| response.is_ok()).collect::<Vec<_>>(), [false, true]);
 }

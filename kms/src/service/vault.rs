@@ -1,9 +1,9 @@
 //! The transit engine of HashiCorp Vault and of OpenBao: the key stays there, and wraps what we are given.
 
 use super::super::KeyError;
-use super::client::{Answer, Client, Question};
-use super::secret_file::{SecretFile, Text};
-use super::{Made, decoded, key_of};
+use super::client::{Client, ServiceRequest, ServiceResponse};
+use super::secret_file::{SecretFile, SecretText};
+use super::{GeneratedKey, decode_base64, parse_key};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderValue};
@@ -22,7 +22,7 @@ pub struct Vault {
 }
 
 #[derive(Deserialize)]
-struct Told<'a> {
+struct VaultResponse<'a> {
     #[serde(default, borrow)]
     data: Data<'a>,
     #[serde(default)]
@@ -50,15 +50,23 @@ impl Vault {
     }
 
     /// A new key, and what the engine makes of it.
-    pub async fn make(&self, client: &Client, key: &str, context: &[u8]) -> Result<Made, KeyError> {
+    pub async fn generate_data_key(
+        &self,
+        client: &Client,
+        key: &str,
+        context: &[u8],
+    ) -> Result<GeneratedKey, KeyError> {
         let body = json!({ "bits": 256, "context": STANDARD.encode(context) });
-        let answer = self.ask(client, "datakey/plaintext", key, &body.to_string()).await?;
-        let told = self.read(&answer, key)?;
-        Ok(Made { key: key_of(&decoded(&told.plaintext)?)?, wrapped: told.ciphertext.as_bytes().to_vec() })
+        let response = self.call(client, "datakey/plaintext", key, &body.to_string()).await?;
+        let data = self.parse_response(&response, key)?;
+        Ok(GeneratedKey {
+            key: parse_key(&decode_base64(&data.plaintext)?)?,
+            wrapped: data.ciphertext.as_bytes().to_vec(),
+        })
     }
 
     /// The key that the engine has wrapped.
-    pub async fn open(
+    pub async fn decrypt(
         &self,
         client: &Client,
         key: &str,
@@ -67,32 +75,42 @@ impl Vault {
     ) -> Result<DataKey, KeyError> {
         let wrapped = std::str::from_utf8(wrapped).map_err(|_| KeyError::Damaged)?;
         let body = json!({ "ciphertext": wrapped, "context": STANDARD.encode(context) });
-        let answer = self.ask(client, "decrypt", key, &body.to_string()).await?;
-        key_of(&decoded(&self.read(&answer, key)?.plaintext)?)
+        let response = self.call(client, "decrypt", key, &body.to_string()).await?;
+        parse_key(&decode_base64(&self.parse_response(&response, key)?.plaintext)?)
     }
 
     /// A token that is refused may have been renewed a moment ago.
-    async fn ask(&self, client: &Client, what: &str, key: &str, body: &str) -> Result<Answer, KeyError> {
+    async fn call(
+        &self,
+        client: &Client,
+        operation: &str,
+        key: &str,
+        body: &str,
+    ) -> Result<ServiceResponse, KeyError> {
         // It becomes part of a path.
         let is_known = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
         if key.is_empty() || !key.bytes().all(is_known) || key.starts_with('.') {
             return Err(KeyError::NoSuchKey(key.to_owned()));
         }
-        let path = format!("/v1/{}/{what}/{key}", self.mount);
-        let question = |token: &Text| {
-            Ok(Question { path: path.clone(), headers: self.headers(token)?, body: body.to_owned().into() })
+        let path = format!("/v1/{}/{operation}/{key}", self.mount);
+        let build_request = |token: &SecretText| {
+            Ok(ServiceRequest {
+                path: path.clone(),
+                headers: self.headers(token)?,
+                body: body.to_owned().into(),
+            })
         };
         let token = self.token.text().await?;
-        let answer = client.ask(&question(&token)?).await?;
-        if answer.status == StatusCode::FORBIDDEN
-            && let Some(newer) = self.token.newer(&token).await
+        let response = client.send(&build_request(&token)?).await?;
+        if response.status == StatusCode::FORBIDDEN
+            && let Some(newer) = self.token.reload_if_changed(&token).await
         {
-            return client.ask(&question(&newer)?).await;
+            return client.send(&build_request(&newer)?).await;
         }
-        Ok(answer)
+        Ok(response)
     }
 
-    fn headers(&self, token: &Text) -> Result<HeaderMap, KeyError> {
+    fn headers(&self, token: &SecretText) -> Result<HeaderMap, KeyError> {
         let unusable =
             |_| KeyError::Unavailable("the token has characters that a header cannot have".to_owned());
         let mut token = HeaderValue::from_str(token.trim()).map_err(unusable)?;
@@ -107,23 +125,25 @@ impl Vault {
         Ok(headers)
     }
 
-    fn read<'a>(&self, answer: &'a Answer, key: &str) -> Result<Data<'a>, KeyError> {
-        let told: Option<Told<'_>> = serde_json::from_slice(&answer.body).ok();
-        if answer.status.is_success() {
-            let unread = || KeyError::Unavailable("its answer is not that of a transit engine".to_owned());
-            return told.map(|told| told.data).ok_or_else(unread);
+    fn parse_response<'a>(&self, response: &'a ServiceResponse, key: &str) -> Result<Data<'a>, KeyError> {
+        let data: Option<VaultResponse<'_>> = serde_json::from_slice(&response.body).ok();
+        if response.status.is_success() {
+            let malformed = || KeyError::Unavailable("its answer is not that of a transit engine".to_owned());
+            return data.map(|data| data.data).ok_or_else(malformed);
         }
-        let errors = told.map(|told| told.errors.join("; ")).unwrap_or_default();
-        let says = |words: &str| errors.contains(words);
-        Err(match answer.status {
-            StatusCode::BAD_REQUEST if says("key not found") => KeyError::NoSuchKey(key.to_owned()),
-            StatusCode::BAD_REQUEST if says("disallowed by policy") => KeyError::Disabled(key.to_owned()),
-            StatusCode::BAD_REQUEST if says("authentication failed") || says("invalid ciphertext") => {
+        let errors = data.map(|data| data.errors.join("; ")).unwrap_or_default();
+        let mentions = |words: &str| errors.contains(words);
+        Err(match response.status {
+            StatusCode::BAD_REQUEST if mentions("key not found") => KeyError::NoSuchKey(key.to_owned()),
+            StatusCode::BAD_REQUEST if mentions("disallowed by policy") => KeyError::Disabled(key.to_owned()),
+            StatusCode::BAD_REQUEST
+                if mentions("authentication failed") || mentions("invalid ciphertext") =>
+            {
                 KeyError::Damaged
             }
             // An expired token is the gateway's own fault, and passes when the token is renewed.
-            StatusCode::FORBIDDEN if !says("invalid token") => {
-                KeyError::Denied(format!("{}: {}", answer.status, errors.trim()))
+            StatusCode::FORBIDDEN if !mentions("invalid token") => {
+                KeyError::Denied(format!("{}: {}", response.status, errors.trim()))
             }
             StatusCode::NOT_FOUND => KeyError::Unavailable(format!("nothing is mounted at {:?}", self.mount)),
             status => KeyError::Unavailable(format!("it answers with {status}: {}", errors.trim())),

@@ -1,18 +1,18 @@
 //! The client of the metadata service, and the formats that it shares with the service.
 //!
 //! Start at [`Metadata`], which sends the commands and queries of [`api`] to the leader of the right Raft group. [`net`] is the wire protocol and
-//! [`backup`] the backup format. [`folder`] and [`integrity`] protect the fjall databases of both metadata replicas and storage nodes.
+//! [`backup`] the backup format. [`dir`] and [`integrity`] protect the fjall databases of both metadata replicas and storage nodes.
 
 pub mod api;
 pub mod backup;
 pub mod client;
-pub mod folder;
+pub mod dir;
 pub mod integrity;
 pub mod net;
 
 pub use client::{
-    CommandTicket, ConfigScope, Export, FlushWait, GroupStatus, JoinError, Lease, Metadata, MetadataConfig,
-    MetadataError, MetadataStatus, Reached, ReadTicket, ReplicaStatus, Replicas, Room, StripeTicket, Welcome,
-    ask_to_join,
+    CommandTicket, ConfigScope, Export, FlushWait, GroupStatus, JoinError, JoinResponse, Lease, LogPositions,
+    Metadata, MetadataConfig, MetadataError, MetadataStatus, QuotaCheck, ReadTicket, ReplicaStatus, Replicas,
+    StripeTicket, request_join,
 };
 pub use net::{JoinToken, TokenError};

@@ -12,91 +12,94 @@ use tenfour_types::Scaled;
 /// Lag at which a replica has caught up, entries.
 pub(super) const LAG_ENTRIES: u64 = 100;
 /// A replica that has its snapshot and takes nothing more for so long is gone: nothing is kept for it.
-const SILENCE: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// A snapshot that broke off goes on within this, or there is a newer one.
-pub(crate) const RESUMED_WITHIN: Duration = Duration::from_secs(300);
+pub(crate) const RESUME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// So many bytes of a log are kept for them, and no more than the disk has free besides; who needs more than these gets another snapshot.
-const HELD_BYTES_MAX: u64 = 4 << 30;
+const RETAINED_BYTES_MAX: u64 = 4 << 30;
 
 /// The replicas, by id. Shared by a group's core and its network.
 #[derive(Default)]
-pub(crate) struct CatchingUp(Mutex<BTreeMap<u64, Sent>>);
+pub(crate) struct CatchUpTracker(Mutex<BTreeMap<u64, CatchUpProgress>>);
 
 /// How far a replica is that was sent a snapshot.
-struct Sent {
+struct CatchUpProgress {
     /// The index of the last entry in the snapshot.
     snapshot: u64,
     /// The last entry that it was seen to have, and since when.
-    has: (u64, Instant),
+    matched: (u64, Instant),
     /// Since when nothing more of the snapshot is sent, although not all of it was.
-    broke_off: Option<Instant>,
+    interrupted_at: Option<Instant>,
 }
 
-impl CatchingUp {
+impl CatchUpTracker {
     pub(super) fn begin(&self, replica: u64, snapshot: u64) {
-        self.0.lock().insert(replica, Sent { snapshot, has: (0, Instant::now()), broke_off: None });
+        self.0.lock().insert(
+            replica,
+            CatchUpProgress { snapshot, matched: (0, Instant::now()), interrupted_at: None },
+        );
     }
 
     /// The snapshot, if one was begun, did not arrive. It may go on.
-    pub(super) fn broke_off(&self, replica: u64, now: Instant) {
-        if let Some(sent) = self.0.lock().get_mut(&replica) {
-            sent.broke_off.get_or_insert(now);
+    pub(super) fn mark_interrupted(&self, replica: u64, now: Instant) {
+        if let Some(progress) = self.0.lock().get_mut(&replica) {
+            progress.interrupted_at.get_or_insert(now);
         }
     }
 
     /// Up to which index all of them have the log; `None` when nobody is catching up. `matching` is what the leader knows of its members, and empty
-    /// for who does not lead; `last` is the end of its log. Who needs entries below `kept_from` needs another snapshot, and counts no more.
-    pub(super) fn have(
+    /// for who does not lead; `last` is the end of its log. Who needs entries below `retained_from` needs another snapshot, and counts no more.
+    pub(super) fn min_matched(
         &self,
         matching: &BTreeMap<u64, Option<LogId>>,
         last: u64,
-        kept_from: u64,
+        retained_from: u64,
         now: Instant,
     ) -> Option<u64> {
         let mut replicas = self.0.lock();
-        replicas.retain(|replica, sent| {
+        replicas.retain(|replica, progress| {
             let Some(matching) = matching.get(replica) else { return false };
             let index = matching.map_or(0, |id| id.index);
-            if index != sent.has.0 {
-                sent.has = (index, now);
+            if index != progress.matched.0 {
+                progress.matched = (index, now);
             }
-            let is_given_up = sent.broke_off.is_some_and(|since| now - since > RESUMED_WITHIN.scaled());
-            let is_on_its_way = index < sent.snapshot && !is_given_up;
-            let is_behind = index >= sent.snapshot
+            let is_abandoned = progress.interrupted_at.is_some_and(|since| now - since > RESUME_TIMEOUT.scaled());
+            let is_in_transfer = index < progress.snapshot && !is_abandoned;
+            let is_behind = index >= progress.snapshot
                 && index + LAG_ENTRIES < last
-                && now - sent.has.1 < SILENCE.scaled();
-            let is_catching_up = is_on_its_way || is_behind;
-            let is_kept = index.max(sent.snapshot) >= kept_from;
-            if is_catching_up && !is_kept {
+                && now - progress.matched.1 < STALL_TIMEOUT.scaled();
+            let is_catching_up = is_in_transfer || is_behind;
+            let is_retained = index.max(progress.snapshot) >= retained_from;
+            if is_catching_up && !is_retained {
                 tracing::warn!(
                     replica,
                     "a replica that catches up needs more of the log than is kept for it, 4 GiB or what the disk has free: it gets another snapshot"
                 );
             }
-            is_catching_up && is_kept
+            is_catching_up && is_retained
         });
-        replicas.values().map(|sent| sent.has.0.max(sent.snapshot)).min()
+        replicas.values().map(|progress| progress.matched.0.max(progress.snapshot)).min()
     }
 }
 
 /// From which entry on the log can be kept for others, as exactly as it is looked at.
 #[derive(Default)]
-pub(super) struct Newest {
+pub(super) struct LogRetention {
     /// Ends of the log, and how many bytes had been appended then.
     ends: VecDeque<(u64, u64)>,
     from: u64,
 }
 
-impl Newest {
+impl LogRetention {
     /// Notes where the log ends now.
-    pub(super) fn note(&mut self, last: u64, appended: u64) {
+    pub(super) fn record(&mut self, last: u64, appended: u64) {
         self.ends.push_back((last, appended));
     }
 
     /// `free_disk`: bytes that the disk has free. The log takes no more of it than is left for everything else.
-    pub(super) fn kept_from(&mut self, appended: u64, free_disk: u64) -> u64 {
-        let bytes_max = free_disk.min(HELD_BYTES_MAX);
+    pub(super) fn retained_from(&mut self, appended: u64, free_disk: u64) -> u64 {
+        let bytes_max = free_disk.min(RETAINED_BYTES_MAX);
         while let Some((end, then)) = self.ends.front()
             && appended - then > bytes_max
         {
@@ -118,69 +121,74 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_kept_from_the_snapshot_on_until_the_replica_has_caught_up() {
-        let replicas = CatchingUp::default();
-        let have = |index, last| replicas.have(&matching(&[(3, index)]), last, 0, Instant::now());
-        assert_eq!(have(10, 5_000), None);
+    fn log_is_retained_until_replica_catches_up() {
+        let replicas = CatchUpTracker::default();
+        let min_matched =
+            |index, last| replicas.min_matched(&matching(&[(3, index)]), last, 0, Instant::now());
+        assert_eq!(min_matched(10, 5_000), None);
         replicas.begin(3, 5_000);
-        assert_eq!(have(10, 5_000), Some(5_000), "on its way");
-        assert_eq!(have(5_000, 90_000), Some(5_000), "arrived");
-        assert_eq!(have(70_000, 90_000), Some(70_000));
-        assert_eq!(have(90_000, 90_001), None);
-        assert_eq!(have(90_000, 200_000), None, "it is a follower like others again");
+        assert_eq!(min_matched(10, 5_000), Some(5_000), "on its way");
+        assert_eq!(min_matched(5_000, 90_000), Some(5_000), "arrived");
+        assert_eq!(min_matched(70_000, 90_000), Some(70_000));
+        assert_eq!(min_matched(90_000, 90_001), None);
+        assert_eq!(min_matched(90_000, 200_000), None, "it is a follower like others again");
         replicas.begin(3, 200_000);
         replicas.begin(3, 300_000);
-        assert_eq!(have(90_000, 300_000), Some(300_000));
-        assert_eq!(replicas.have(&BTreeMap::new(), 300_000, 0, Instant::now()), None, "another leads");
-        assert_eq!(have(90_000, 300_000), None);
+        assert_eq!(min_matched(90_000, 300_000), Some(300_000));
+        assert_eq!(replicas.min_matched(&BTreeMap::new(), 300_000, 0, Instant::now()), None, "another leads");
+        assert_eq!(min_matched(90_000, 300_000), None);
     }
 
     #[test]
-    fn nothing_is_kept_for_who_takes_nothing_or_needs_too_much_and_the_others_keep_theirs() {
-        let replicas = CatchingUp::default();
+    fn log_is_not_retained_for_stalled_or_far_behind_replica() {
+        let replicas = CatchUpTracker::default();
         let start = Instant::now();
         let hour = Duration::from_secs(3600);
         replicas.begin(3, 5_000);
         replicas.begin(4, 6_000);
         replicas.begin(5, 7_000);
-        let have = |indexes: [u64; 3], kept_from, now| {
+        let min_matched = |indexes: [u64; 3], retained_from, now| {
             let members = matching(&[(3, indexes[0]), (4, indexes[1]), (5, indexes[2])]);
-            replicas.have(&members, 90_000, kept_from, now)
+            replicas.min_matched(&members, 90_000, retained_from, now)
         };
-        assert_eq!(have([10, 10, 10], 0, start + hour), Some(5_000), "a snapshot may take long");
-        assert_eq!(have([5_000, 10, 10], 0, start + 2 * hour), Some(5_000));
-        assert_eq!(have([5_000, 10, 10], 0, start + 3 * hour), Some(6_000), "the first is gone");
-        assert_eq!(have([5_000, 10, 10], 6_500, start + 3 * hour), Some(7_000), "the second needs too much");
-    }
-
-    #[test]
-    fn the_log_is_kept_for_a_while_when_a_snapshot_breaks_off() {
-        let (replicas, start) = (CatchingUp::default(), Instant::now());
-        let have = |now| replicas.have(&matching(&[(3, 10)]), 90_000, 0, now);
-        replicas.begin(3, 5_000);
-        replicas.broke_off(3, start);
-        replicas.broke_off(3, start + RESUMED_WITHIN.scaled());
-        assert_eq!(have(start + RESUMED_WITHIN.scaled()), Some(5_000));
-        replicas.begin(3, 5_000);
-        assert_eq!(have(start + 2 * RESUMED_WITHIN.scaled()), Some(5_000), "it goes on");
-        replicas.broke_off(3, start);
-        assert_eq!(have(start + 2 * RESUMED_WITHIN.scaled()), None);
-    }
-
-    #[test]
-    fn no_more_of_the_log_is_kept_than_the_disk_has_free() {
-        let mut newest = Newest::default();
-        (1..=10).for_each(|checkpoint| newest.note(checkpoint * 100, checkpoint * 1_000));
-        assert_eq!(newest.kept_from(10_000, 20_000), 0);
-        assert_eq!(newest.kept_from(10_000, 4_000), 500, "the entries after it are no more than this");
-        assert_eq!(newest.kept_from(12_500, 4_000), 800);
+        assert_eq!(min_matched([10, 10, 10], 0, start + hour), Some(5_000), "a snapshot may take long");
+        assert_eq!(min_matched([5_000, 10, 10], 0, start + 2 * hour), Some(5_000));
+        assert_eq!(min_matched([5_000, 10, 10], 0, start + 3 * hour), Some(6_000), "the first is gone");
         assert_eq!(
-            newest.kept_from(12_500, 0),
+            min_matched([5_000, 10, 10], 6_500, start + 3 * hour),
+            Some(7_000),
+            "the second needs too much"
+        );
+    }
+
+    #[test]
+    fn log_is_retained_briefly_after_interrupted_snapshot() {
+        let (replicas, start) = (CatchUpTracker::default(), Instant::now());
+        let min_matched = |now| replicas.min_matched(&matching(&[(3, 10)]), 90_000, 0, now);
+        replicas.begin(3, 5_000);
+        replicas.mark_interrupted(3, start);
+        replicas.mark_interrupted(3, start + RESUME_TIMEOUT.scaled());
+        assert_eq!(min_matched(start + RESUME_TIMEOUT.scaled()), Some(5_000));
+        replicas.begin(3, 5_000);
+        assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), Some(5_000), "it goes on");
+        replicas.mark_interrupted(3, start);
+        assert_eq!(min_matched(start + 2 * RESUME_TIMEOUT.scaled()), None);
+    }
+
+    #[test]
+    fn log_retention_is_limited_by_free_space() {
+        let mut newest = LogRetention::default();
+        (1..=10).for_each(|checkpoint| newest.record(checkpoint * 100, checkpoint * 1_000));
+        assert_eq!(newest.retained_from(10_000, 20_000), 0);
+        assert_eq!(newest.retained_from(10_000, 4_000), 500, "the entries after it are no more than this");
+        assert_eq!(newest.retained_from(12_500, 4_000), 800);
+        assert_eq!(
+            newest.retained_from(12_500, 0),
             1_000,
             "a replica that has the last checkpoint needs no other"
         );
-        newest.note(1_100, 12_500 + HELD_BYTES_MAX);
-        newest.note(1_200, 12_501 + HELD_BYTES_MAX);
-        assert_eq!(newest.kept_from(12_501 + 2 * HELD_BYTES_MAX, u64::MAX), 1_100);
+        newest.record(1_100, 12_500 + RETAINED_BYTES_MAX);
+        newest.record(1_200, 12_501 + RETAINED_BYTES_MAX);
+        assert_eq!(newest.retained_from(12_501 + 2 * RETAINED_BYTES_MAX, u64::MAX), 1_100);
     }
 }

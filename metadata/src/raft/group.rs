@@ -3,16 +3,18 @@
 //! Alone a command waits for nobody; what waits while another is under way shares the next entry or the next round. The queues
 //! are bounded, and what does not fit is refused at once. A reply goes straight into the connection that asked.
 
-use crate::raft::catching_up::{LAG_ENTRIES, Newest};
-use crate::raft::election::{self, has_returned, leader};
-use crate::raft::network::{NetworkFactory, Pulse, Shared, survey};
+use crate::raft::catching_up::{LAG_ENTRIES, LogRetention};
+use crate::raft::election::{self, has_rejoined, leader};
+use crate::raft::network::{GroupLiveness, GroupNetwork, NetworkFactory, survey};
 use crate::raft::proposer::Proposer;
 use crate::raft::reader::Reader;
-use crate::raft::reply::answer_soon;
+use crate::raft::reply::respond_and_flush;
 use crate::raft::timing::RaftTiming;
-use crate::raft::{AnswerCluster, Failure, Links, Machine, Outcome, Question, ReadReply, ReplyTo};
+use crate::raft::{
+    ClusterQueryHandler, Outcome, PeerLinks, ReadQuery, ReadReply, ReplyTo, RequestError, StateMachine,
+};
 use crate::raft_types::{ENVELOPE_BYTES_MAX, LogId, Raft, Replica, TypeConfig, Vote};
-use crate::store::{GroupArchive, JOIN_ANEW, LogStore};
+use crate::store::{GroupArchive, LogStore, REJOIN_HELP};
 use bytes::Bytes;
 use openraft::error::{Fatal, RaftError};
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, VoteRequest, VoteResponse};
@@ -22,13 +24,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_types::bugs::{Bug, RAFT_PANIC_FILE, is_planted};
-use tenfour_types::figures::{Histogram, Times};
+use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::JoinHandle;
 
 /// Commands, and as many reads, that wait at a group; more are refused as busy.
-const WAITING_MAX: usize = 4096;
+const QUEUE_MAX: usize = 4096;
 /// The log is checkpointed and purged when so many entries came since.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
 /// The log is checkpointed and purged when so many bytes came since.
@@ -47,7 +49,7 @@ pub(crate) enum GroupError {
     #[error(
         "the leader's log lacks entries that this replica has applied, up to index {applied}: a majority has lost acknowledged writes, probably because a \
                  replica was restored from a snapshot. This replica's directory may hold the only copy. To go back to its state, stop all replicas and run \
-                 `tenfour admin restore-metadata --from-replica` on it; to accept the loss, move the directory aside and {JOIN_ANEW}"
+                 `tenfour admin restore-metadata --from-replica` on it; to accept the loss, move the directory aside and {REJOIN_HELP}"
     )]
     Diverged { applied: u64 },
 }
@@ -56,34 +58,34 @@ pub(crate) struct GroupConfig {
     pub(crate) group: MetaGroupId,
     pub(crate) replica: u64,
     pub(crate) timing: RaftTiming,
-    pub(crate) log_kept_entries: u64,
+    pub(crate) log_retained_entries: u64,
     /// Of all groups of the process.
     pub(crate) log_archive_bytes: u64,
     pub(crate) log: LogStore,
-    pub(crate) machine: Machine,
-    pub(crate) links: Arc<Links>,
-    pub(crate) answer_cluster: AnswerCluster,
+    pub(crate) machine: StateMachine,
+    pub(crate) links: Arc<PeerLinks>,
+    pub(crate) cluster_query_handler: ClusterQueryHandler,
 }
 
 /// One group.
 pub(crate) struct Group {
     pub(crate) id: MetaGroupId,
     pub(crate) raft: Raft,
-    pub(crate) machine: Machine,
+    pub(crate) machine: StateMachine,
     log: LogStore,
-    log_kept_entries: u64,
+    log_retained_entries: u64,
     archive: GroupArchive,
-    network: Arc<Shared>,
-    pulse: Arc<Pulse>,
+    network: Arc<GroupNetwork>,
+    liveness: Arc<GroupLiveness>,
     commands: mpsc::Sender<(Bytes, ReplyTo)>,
-    reads: mpsc::Sender<(Question, ReadReply)>,
-    commits: Arc<Histogram>,
+    reads: mpsc::Sender<(ReadQuery, ReadReply)>,
+    commit_latency: Arc<Histogram>,
     tasks: Vec<JoinHandle<()>>,
     /// A leader of which no majority has heard for so long may have been replaced.
-    replaced_after: Duration,
-    checkpointed: Mutex<Checkpointed>,
+    quorum_timeout: Duration,
+    last_checkpoint: Mutex<LastCheckpoint>,
     /// It takes nothing from peers, because it is about to go.
-    is_held: AtomicBool,
+    is_paused: AtomicBool,
 }
 
 impl Group {
@@ -92,15 +94,15 @@ impl Group {
             group,
             replica,
             timing,
-            log_kept_entries,
+            log_retained_entries,
             log_archive_bytes,
             log,
             machine,
             links,
-            answer_cluster,
+            cluster_query_handler,
         } = config;
-        let archive = log.archived(log_archive_bytes);
-        let machine = machine.archiving(archive.clone());
+        let archive = log.archive(log_archive_bytes);
+        let machine = machine.with_archive(archive.clone());
         let factory = NetworkFactory::new(group.0, links, log.clone(), archive.clone());
         let network = factory.shared();
         let left = log.left_at();
@@ -113,78 +115,81 @@ impl Group {
             .run(starting)
             .await
             .map_err(|error| GroupError::Start(error.into()))?;
-        let pulse = Pulse::start(raft.clone(), Arc::clone(&network), machine.applied(), timing);
-        let (commands, waiting_commands) = mpsc::channel(WAITING_MAX);
-        let (reads, waiting_reads) = mpsc::channel(WAITING_MAX);
+        let liveness = GroupLiveness::start(raft.clone(), Arc::clone(&network), machine.applied(), timing);
+        let (commands, waiting_commands) = mpsc::channel(QUEUE_MAX);
+        let (reads, waiting_reads) = mpsc::channel(QUEUE_MAX);
         let commits = Arc::<Histogram>::default();
-        let proposer = Proposer { group, raft: raft.clone(), commits: Arc::clone(&commits) };
+        let proposer = Proposer { group, raft: raft.clone(), commit_latency: Arc::clone(&commits) };
         let reader = Reader {
             group,
             raft: raft.clone(),
-            pulse: Arc::clone(&pulse),
+            liveness: Arc::clone(&liveness),
             machine: machine.clone(),
-            answer_cluster,
+            cluster_query_handler,
         };
         let tasks = vec![
             tokio::spawn(proposer.run(waiting_commands)),
             tokio::spawn(reader.run(waiting_reads)),
             tokio::spawn(survey(raft.clone(), Arc::clone(&network), replica, timing)),
-            tokio::spawn(election::stand(
+            tokio::spawn(election::run_elections(
                 raft.clone(),
                 timing,
                 Arc::clone(&network.outvoted),
-                Arc::clone(&pulse),
+                Arc::clone(&liveness),
                 left,
             )),
         ];
-        let replaced_after = 2 * timing.election_max.scaled();
+        let quorum_timeout = 2 * timing.election_max.scaled();
         Ok(Self {
             id: group,
             raft,
             machine,
             log,
-            log_kept_entries,
+            log_retained_entries,
             archive,
             network,
-            pulse,
+            liveness,
             commands,
             reads,
-            commits,
+            commit_latency: commits,
             tasks,
-            replaced_after,
-            checkpointed: Mutex::default(),
-            is_held: AtomicBool::new(false),
+            quorum_timeout,
+            last_checkpoint: Mutex::default(),
+            is_paused: AtomicBool::new(false),
         })
     }
 
     /// Takes an encoded envelope; its outcome is sent when it is decided. Never waits.
     pub(crate) fn commit(&self, envelope: Bytes, reply: ReplyTo) {
-        let refused = if envelope.len() > ENVELOPE_BYTES_MAX {
+        let rejected = if envelope.len() > ENVELOPE_BYTES_MAX {
             Some((
                 reply,
-                Failure::Refused(format!("a command of {} bytes exceeds a log entry", envelope.len())),
+                RequestError::Rejected(format!("a command of {} bytes exceeds a log entry", envelope.len())),
             ))
         } else {
-            self.commands.try_send((envelope, reply)).err().map(|error| (error.into_inner().1, Failure::Busy))
+            self.commands
+                .try_send((envelope, reply))
+                .err()
+                .map(|error| (error.into_inner().1, RequestError::Busy))
         };
-        if let Some((reply, failure)) = refused {
-            answer_soon(self.id.0, reply, Err(failure));
+        if let Some((reply, failure)) = rejected {
+            respond_and_flush(self.id.0, reply, Err(failure));
         }
     }
 
     /// [`Group::commit`], with the outcome here.
-    pub(crate) async fn commit_here(&self, envelope: Bytes) -> Outcome {
+    pub(crate) async fn commit_local(&self, envelope: Bytes) -> Outcome {
         let (sender, outcome) = oneshot::channel();
-        self.commit(envelope, ReplyTo::Here(sender));
-        outcome.await.unwrap_or(Err(Failure::Undecided))
+        self.commit(envelope, ReplyTo::Local(sender));
+        outcome.await.unwrap_or(Err(RequestError::OutcomeUnknown))
     }
 
     /// Takes a read; it is answered when it is certain to see everything acknowledged before. Never waits.
-    pub(crate) fn ask(&self, question: Question, reply: ReadReply) {
-        if let Err(error) = self.reads.try_send((question, reply)) {
+    pub(crate) fn read(&self, query: ReadQuery, reply: ReadReply) {
+        if let Err(error) = self.reads.try_send((query, reply)) {
             let ReadReply { outbox, id, .. } = error.into_inner().1;
-            outbox.put(|out| Failure::Busy.write(out, id, self.id.0));
-            outbox.send_soon();
+            outbox.enqueue(|out| RequestError::Busy.write(out, id, self.id.0));
+            outbox.schedule_flush();
         }
     }
 
@@ -199,16 +204,16 @@ impl Group {
     }
 
     /// Whether this replica leads and a majority has followed it lately: openraft lets a leader lead on that is cut off.
-    pub(crate) fn is_followed(&self) -> bool {
-        self.pulse.is_followed(self.replaced_after).unwrap_or_else(|| {
+    pub(crate) fn has_quorum(&self) -> bool {
+        self.liveness.has_quorum(self.quorum_timeout).unwrap_or_else(|| {
             let silent_ms = self.raft.metrics().borrow().millis_since_quorum_ack;
-            silent_ms.is_some_and(|ms| Duration::from_millis(ms) <= self.replaced_after)
+            silent_ms.is_some_and(|ms| Duration::from_millis(ms) <= self.quorum_timeout)
         })
     }
 
     /// Handles a candidate's request for this replica's vote.
     pub(crate) async fn vote(&self, request: VoteRequest<u64>) -> Result<VoteResponse<u64>, GroupError> {
-        if let Some(rejection) = self.pulse.refuses() {
+        if let Some(rejection) = self.liveness.lease_rejection() {
             return Ok(rejection);
         }
         // A peer's survey asks for no real vote, and must learn where this replica's own log ends.
@@ -225,18 +230,18 @@ impl Group {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<u64>, GroupError> {
-        if let Some(applied) = self.contradicted_by(&request) {
+        if let Some(applied) = self.conflicting_applied_entry(&request) {
             let error = GroupError::Diverged { applied: applied.index };
             self.network.supervisor.fail(error.to_string());
             return Err(error);
         }
-        self.network.vote_guard.hear_commit(request.leader_commit);
+        self.network.vote_guard.record_commit(request.leader_commit);
         self.raft.append_entries(request).await.map_err(|error| GroupError::Raft(error.into()))
     }
 
     /// The last applied entry, if a current leader has an entry of a later term at or before its index. Raft rules that out unless voters forgot what they
     /// acknowledged; openraft would follow that leader, and the tables of the replicas would differ from then on.
-    fn contradicted_by(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    fn conflicting_applied_entry(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
         let applied = self.raft.data_metrics().borrow().last_applied?;
         let mut ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
         let contradicts = ids.any(|id| id.index <= applied.index && id > applied);
@@ -249,37 +254,37 @@ impl Group {
 
     /// Whether this replica may vote: one that has come back to a group that it had left knows first what it had acknowledged then.
     pub(crate) fn may_vote(&self) -> bool {
-        self.log.left_at().is_none_or(|left| has_returned(&self.raft, left))
+        self.log.left_at().is_none_or(|left| has_rejoined(&self.raft, left))
     }
 
     /// Whether it takes nothing from peers.
-    pub(crate) fn is_held(&self) -> bool {
-        self.is_held.load(Ordering::Acquire)
+    pub(crate) fn is_paused(&self) -> bool {
+        self.is_paused.load(Ordering::Acquire)
     }
 
     /// Has it take nothing from peers, or go on.
-    pub(crate) fn hold(&self, is_held: bool) {
-        self.is_held.store(is_held, Ordering::Release);
+    pub(crate) fn set_paused(&self, is_paused: bool) {
+        self.is_paused.store(is_paused, Ordering::Release);
     }
 
     /// Whether this replica follows who leads by this vote.
     pub(crate) fn follows(&self, leader: Vote) -> bool {
-        self.pulse.follows(leader)
+        self.liveness.follows(leader)
     }
 
     #[cfg(test)]
-    pub(crate) fn pulse(&self) -> &Pulse {
-        &self.pulse
+    pub(crate) fn liveness(&self) -> &GroupLiveness {
+        &self.liveness
     }
 
     /// How long its commands took until a majority had them, while this replica led.
-    pub(crate) fn commits(&self) -> Times {
-        self.commits.times()
+    pub(crate) fn commit_latency(&self) -> HistogramSnapshot {
+        self.commit_latency.snapshot()
     }
 
     /// How long the logs of all groups of this process take to be written and flushed.
-    pub(crate) fn log_flushes(&self) -> Times {
-        self.log.flushes()
+    pub(crate) fn log_flush_latency(&self) -> HistogramSnapshot {
+        self.log.flush_latency()
     }
 
     /// What the replica's disk has room for; as much as there can be when nobody knows.
@@ -288,12 +293,12 @@ impl Group {
     }
 
     /// Why the group cannot go on in this process, once that is so.
-    pub(crate) fn fatal(&self) -> Option<String> {
+    pub(crate) fn fatal_error(&self) -> Option<String> {
         // It is to end.
-        if self.is_held() {
+        if self.is_paused() {
             return None;
         }
-        let failed = self.pulse.failure();
+        let failed = self.liveness.failure();
         // Tasks end with the group, or by a panic.
         let has_ended =
             || self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadCoreIgnored);
@@ -308,40 +313,45 @@ impl Group {
 
     /// Makes the table durable when enough has come since, and purges the log below it, but for what comes behind the entry `needed`.
     pub(crate) async fn checkpoint_if_due(&self, needed: Option<u64>) {
-        let mut done = self.checkpointed.lock().await;
-        let (applied, checkpointed) = {
+        let mut checkpoint = self.last_checkpoint.lock().await;
+        let (applied, last_checkpoint) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             (metrics.last_applied.map_or(0, |id| id.index), metrics.snapshot.map_or(0, |id| id.index))
         };
         let bytes = self.log.appended_bytes();
-        let due = applied.saturating_sub(checkpointed.max(done.applied)) >= CHECKPOINT_ENTRIES
-            || (bytes - done.bytes >= CHECKPOINT_BYTES && applied > checkpointed);
+        let due = applied.saturating_sub(last_checkpoint.max(checkpoint.applied)) >= CHECKPOINT_ENTRIES
+            || (bytes - checkpoint.bytes >= CHECKPOINT_BYTES && applied > last_checkpoint);
         if due && self.raft.trigger().snapshot().await.is_ok() {
-            (done.applied, done.bytes) = (applied, bytes);
-            done.newest.note(applied, bytes);
+            (checkpoint.applied, checkpoint.bytes) = (applied, bytes);
+            checkpoint.retention.record(applied, bytes);
         }
-        self.purge(bytes, &mut done, needed).await;
+        self.purge(bytes, &mut checkpoint, needed).await;
     }
 
     /// Lets go of the log below the last checkpoint, but for its newest entries and what replicas need that catch up.
-    async fn purge(&self, bytes: u64, done: &mut Checkpointed, needed: Option<u64>) {
-        let (purged, upto, have) = {
+    async fn purge(&self, bytes: u64, checkpoint: &mut LastCheckpoint, needed: Option<u64>) {
+        let (purged, upto, min_matched) = {
             let metrics = self.raft.metrics();
             let metrics = metrics.borrow();
             let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
             let nobody = BTreeMap::new();
             let members = metrics.replication.as_ref().unwrap_or(&nobody);
             let last = metrics.last_log_index.unwrap_or(0);
-            let kept_from = done.newest.kept_from(bytes, self.log.free_disk_bytes());
-            let have = self.network.catching_up.have(members, last, kept_from, Instant::now());
-            self.archive.need(have);
+            let retained_from = checkpoint.retention.retained_from(bytes, self.log.free_disk_bytes());
+            let min_matched =
+                self.network.catching_up.min_matched(members, last, retained_from, Instant::now());
+            self.archive.pin_from(min_matched);
             // Who needs what the archive has is served from there, and sled's file would never shrink again.
             // With its last entry, behind which the others are sent.
-            let have = have.filter(|have| !self.archive.covers(*have));
-            (index(metrics.purged), index(metrics.snapshot).saturating_sub(self.log_kept_entries), have)
+            let min_matched = min_matched.filter(|min_matched| !self.archive.covers(*min_matched));
+            (
+                index(metrics.purged),
+                index(metrics.snapshot).saturating_sub(self.log_retained_entries),
+                min_matched,
+            )
         };
-        let upto = upto.min(have.unwrap_or(u64::MAX)).min(needed.unwrap_or(u64::MAX));
+        let upto = upto.min(min_matched.unwrap_or(u64::MAX)).min(needed.unwrap_or(u64::MAX));
         if upto > purged {
             let _ = self.raft.trigger().purge_log(upto).await;
         }
@@ -353,11 +363,11 @@ impl Group {
     }
 
     pub(crate) async fn stop(&self) {
-        self.end_tasks();
+        self.abort_tasks();
         let _ = self.raft.shutdown().await;
     }
 
-    fn end_tasks(&self) {
+    fn abort_tasks(&self) {
         self.tasks.iter().for_each(JoinHandle::abort);
     }
 }
@@ -365,19 +375,23 @@ impl Group {
 impl Drop for Group {
     /// They hold the core, which would go on.
     fn drop(&mut self) {
-        self.end_tasks();
+        self.abort_tasks();
     }
 }
 
 /// What the last checkpoint covered.
 #[derive(Default)]
-struct Checkpointed {
+struct LastCheckpoint {
     applied: u64,
     bytes: u64,
-    newest: Newest,
+    retention: LogRetention,
 }
 
-fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Result<Config, Box<ConfigError>> {
+fn raft_config(
+    group: MetaGroupId,
+    timing: RaftTiming,
+    may_campaign: bool,
+) -> Result<Config, Box<ConfigError>> {
     let ms = |duration: Duration| duration.as_millis() as u64;
     Config {
         cluster_name: format!("group {}", group.0),
@@ -385,7 +399,7 @@ fn raft_config(group: MetaGroupId, timing: RaftTiming, may_stand: bool) -> Resul
         election_timeout_min: ms(timing.election_min.scaled()),
         election_timeout_max: ms(timing.election_max.scaled()),
         install_snapshot_timeout: 10_000,
-        enable_elect: may_stand,
+        enable_elect: may_campaign,
         max_payload_entries: ENTRIES_PER_MESSAGE,
         replication_lag_threshold: LAG_ENTRIES,
         snapshot_policy: SnapshotPolicy::Never,

@@ -4,7 +4,7 @@
 //! what comes after is replayed from the log. So a "built snapshot" is a checkpoint and costs no copy; bytes are streamed
 //! only when a replica needs them, from a frozen view. All of it runs on threads that may block.
 
-use crate::raft::tables::{APPLIED, MEMBERSHIP, Tables, row};
+use crate::raft::tables::{APPLIED, MEMBERSHIP, Tables, raft_row};
 use crate::raft_types::{
     Entry, LogId, Replies, SnapshotMeta, SnapshotStream, StorageError, StoredMembership, TypeConfig,
 };
@@ -22,7 +22,7 @@ use tokio::sync::watch;
 
 /// A group's state machine. A clone is the same machine.
 #[derive(Clone)]
-pub(crate) struct Machine {
+pub(crate) struct StateMachine {
     group: MetaGroupId,
     tables: Arc<Tables>,
     /// Where the file of an arriving snapshot is made.
@@ -33,10 +33,11 @@ pub(crate) struct Machine {
     archive: Option<GroupArchive>,
 }
 
-impl Machine {
+impl StateMachine {
     /// Over tables just opened. Blocks; what they hold is durable when this returns, for openraft purges the log by it.
-    pub(crate) fn open(group: MetaGroupId, tables: Tables, folder: &Path) -> Result<Self, TableError> {
-        if matches!(tables, Tables::Index(_)) && tables.read(|table| row::<LogId>(table, APPLIED))?.is_none()
+    pub(crate) fn open(group: MetaGroupId, tables: Tables, dir: &Path) -> Result<Self, TableError> {
+        if matches!(tables, Tables::Index(_))
+            && tables.read(|table| raft_row::<LogId>(table, APPLIED))?.is_none()
         {
             let changes = tables.read(|table| {
                 let mut overlay = Overlay::new(table);
@@ -47,15 +48,15 @@ impl Machine {
         }
         tables.checkpoint()?;
         // All that openraft reads before it starts: where that is damaged, it is known now.
-        tables.read(|table| row::<StoredMembership>(table, MEMBERSHIP))?;
-        let applied = tables.read(|table| row::<LogId>(table, APPLIED))?;
+        tables.read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP))?;
+        let applied = tables.read(|table| raft_row::<LogId>(table, APPLIED))?;
         let applied = watch::Sender::new(applied.map_or(0, |log_id| log_id.index));
-        let incoming = folder.join(format!("incoming-{}.snapshot", group.0));
+        let incoming = dir.join(format!("incoming-{}.snapshot", group.0));
         Ok(Self { group, tables: Arc::new(tables), incoming, applied: Arc::new(applied), archive: None })
     }
 
     /// The same machine, which archives what it applies.
-    pub(crate) fn archiving(self, archive: GroupArchive) -> Self {
+    pub(crate) fn with_archive(self, archive: GroupArchive) -> Self {
         Self { archive: Some(archive), ..self }
     }
 
@@ -65,7 +66,7 @@ impl Machine {
         read: impl FnOnce(&dyn Table, u64) -> Result<R, TableError>,
     ) -> Result<R, TableError> {
         self.tables.read(|table| {
-            let applied = row::<LogId>(table, APPLIED)?;
+            let applied = raft_row::<LogId>(table, APPLIED)?;
             read(table, applied.map_or(0, |log_id| log_id.index))
         })
     }
@@ -74,14 +75,14 @@ impl Machine {
     /// everything, from a frozen view.
     pub(crate) fn digest(&self) -> Result<(u64, [u8; 16]), TableError> {
         let table = self.tables.freeze()?;
-        let applied = row::<LogId>(&*table, APPLIED)?;
+        let applied = raft_row::<LogId>(&*table, APPLIED)?;
         Ok((applied.map_or(0, |log_id| log_id.index), digest(&*table)?))
     }
 
     /// A view that stays as it is, and the index of the last entry applied to it. Blocks.
     pub(crate) fn freeze(&self) -> Result<(Box<dyn Table + Send>, u64), TableError> {
         let table = self.tables.freeze()?;
-        let applied = row::<LogId>(&*table, APPLIED)?;
+        let applied = raft_row::<LogId>(&*table, APPLIED)?;
         Ok((table, applied.map_or(0, |log_id| log_id.index)))
     }
 
@@ -97,17 +98,17 @@ impl Machine {
 
     /// The last entry that was applied. Blocks.
     pub(crate) fn last_applied(&self) -> Result<Option<LogId>, TableError> {
-        self.tables.read(|table| row(table, APPLIED))
+        self.tables.read(|table| raft_row(table, APPLIED))
     }
 
     /// Whether others vote in the group, who may answer where this replica cannot. Blocks.
-    pub(crate) fn has_others(&self) -> bool {
-        let membership = self.tables.read(|table| row::<StoredMembership>(table, MEMBERSHIP));
+    pub(crate) fn has_other_voters(&self) -> bool {
+        let membership = self.tables.read(|table| raft_row::<StoredMembership>(table, MEMBERSHIP));
         membership.is_ok_and(|known| known.is_some_and(|known| known.voter_ids().count() > 1))
     }
 
     /// A file for an arriving snapshot. Blocks.
-    pub(crate) fn receive(&self) -> std::io::Result<SnapshotStream> {
+    pub(crate) fn create_snapshot_file(&self) -> std::io::Result<SnapshotStream> {
         SnapshotStream::incoming(&self.incoming)
     }
 
@@ -124,31 +125,31 @@ impl Machine {
     }
 
     /// A frozen view of the tables as a snapshot, not read yet.
-    fn frozen(&self) -> Result<Snapshot<TypeConfig>, TableError> {
+    fn frozen_snapshot(&self) -> Result<Snapshot<TypeConfig>, TableError> {
         let table = self.tables.freeze()?;
-        let last_log_id: Option<LogId> = row(&*table, APPLIED)?;
-        let last_membership: StoredMembership = row(&*table, MEMBERSHIP)?.unwrap_or_default();
+        let last_log_id: Option<LogId> = raft_row(&*table, APPLIED)?;
+        let last_membership: StoredMembership = raft_row(&*table, MEMBERSHIP)?.unwrap_or_default();
         let last = last_log_id.map_or_else(String::new, |last| last.to_string());
         let meta =
             SnapshotMeta { last_log_id, last_membership, snapshot_id: format!("{}-{last}", self.group.0) };
         Ok(Snapshot { meta, snapshot: Box::new(SnapshotStream::outgoing(table)) })
     }
 
-    fn current(&self) -> Result<Option<Snapshot<TypeConfig>>, TableError> {
-        Ok(Some(self.frozen()?).filter(|snapshot| snapshot.meta.last_log_id.is_some()))
+    fn current_snapshot(&self) -> Result<Option<Snapshot<TypeConfig>>, TableError> {
+        Ok(Some(self.frozen_snapshot()?).filter(|snapshot| snapshot.meta.last_log_id.is_some()))
     }
 
     /// Openraft purges the log up to what this returns, so it is durable then.
     fn build(&self) -> Result<Snapshot<TypeConfig>, TableError> {
-        let frozen = self.frozen()?;
+        let frozen_snapshot = self.frozen_snapshot()?;
         self.tables.checkpoint()?;
-        Ok(frozen)
+        Ok(frozen_snapshot)
     }
 
     fn install(&self, snapshot: SnapshotStream) -> Result<(), TableError> {
         self.tables.install(&mut *snapshot.into_reader()?)?;
         self.tables.checkpoint()?;
-        let applied = self.tables.read(|table| row::<LogId>(table, APPLIED))?;
+        let applied = self.tables.read(|table| raft_row::<LogId>(table, APPLIED))?;
         self.applied.send_replace(applied.map_or(0, |log_id| log_id.index));
         Ok(())
     }
@@ -159,8 +160,8 @@ impl Machine {
         work: impl FnOnce(Self) -> Result<T, TableError> + Send + 'static,
     ) -> Result<T, StorageError> {
         let this = self.clone();
-        let failed = |what: String| {
-            let error = AnyError::error(format!("tables of group {}: {what}", self.group.0));
+        let failed = |message: String| {
+            let error = AnyError::error(format!("tables of group {}: {message}", self.group.0));
             StorageIOError::new(ErrorSubject::StateMachine, verb, error).into()
         };
         match tokio::task::spawn_blocking(move || work(this)).await {
@@ -170,12 +171,14 @@ impl Machine {
     }
 }
 
-impl RaftStateMachine<TypeConfig> for Machine {
+impl RaftStateMachine<TypeConfig> for StateMachine {
     type SnapshotBuilder = Self;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
         self.blocking(ErrorVerb::Read, |this| {
-            this.tables.read(|table| Ok((row(table, APPLIED)?, row(table, MEMBERSHIP)?.unwrap_or_default())))
+            this.tables.read(|table| {
+                Ok((raft_row(table, APPLIED)?, raft_row(table, MEMBERSHIP)?.unwrap_or_default()))
+            })
         })
         .await
     }
@@ -194,7 +197,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn begin_receiving_snapshot(&mut self) -> Result<Box<SnapshotStream>, StorageError> {
-        self.blocking(ErrorVerb::Write, |this| Ok(Box::new(this.receive()?))).await
+        self.blocking(ErrorVerb::Write, |this| Ok(Box::new(this.create_snapshot_file()?))).await
     }
 
     async fn install_snapshot(
@@ -206,11 +209,11 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
-        self.blocking(ErrorVerb::Read, |this| this.current()).await
+        self.blocking(ErrorVerb::Read, |this| this.current_snapshot()).await
     }
 }
 
-impl RaftSnapshotBuilder<TypeConfig> for Machine {
+impl RaftSnapshotBuilder<TypeConfig> for StateMachine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         self.blocking(ErrorVerb::Write, |this| this.build()).await
     }

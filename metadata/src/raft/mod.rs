@@ -15,12 +15,12 @@ mod reply;
 mod tables;
 mod timing;
 
-pub(crate) use catching_up::{CatchingUp, RESUMED_WITHIN};
+pub(crate) use catching_up::{CatchUpTracker, RESUME_TIMEOUT};
 pub(crate) use group::{Group, GroupConfig, GroupError};
-pub(crate) use machine::Machine;
-pub(crate) use network::{GroupHeartbeat, InvalidAddress, Links, SnapshotBegin, send_heartbeats};
-pub(crate) use reader::{AnswerCluster, Question};
-pub(crate) use reply::{CommandReply, Failure, Outcome, ReadReply, ReplyTo, put_done};
+pub(crate) use machine::StateMachine;
+pub(crate) use network::{GroupHeartbeat, InvalidAddress, PeerLinks, SnapshotBegin, send_heartbeats};
+pub(crate) use reader::{ClusterQueryHandler, ReadQuery};
+pub(crate) use reply::{CommandReply, Outcome, ReadReply, ReplyTo, RequestError, enqueue_response};
 pub use tables::index_groups;
-pub(crate) use tables::{Tables, applied, change_members, members, tables_folder};
+pub(crate) use tables::{Tables, applied, change_members, members, tables_dir};
 pub use timing::RaftTiming;

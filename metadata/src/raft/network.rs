@@ -9,14 +9,14 @@ mod heartbeats;
 mod transfers;
 mod vote_guard;
 
-pub(crate) use heartbeats::{GroupHeartbeat, Pulse, send_heartbeats};
+pub(crate) use heartbeats::{GroupHeartbeat, GroupLiveness, send_heartbeats};
 pub(super) use vote_guard::survey;
 
-use crate::raft::CatchingUp;
+use crate::raft::CatchUpTracker;
 use crate::raft_types::{LogId, Replica, SnapshotMeta, Supervisor, TypeConfig, Vote};
 use crate::store::{GroupArchive, LogStore};
 use append::{InFlight, SizeLimit};
-use heartbeats::Pulses;
+use heartbeats::LivenessRegistry;
 use openraft::error::{
     Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable,
 };
@@ -32,7 +32,7 @@ use std::future::Future;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{Expect, Frame, Identity, Kind, Link, LinkError, Pipe};
+use tenfour_metadata_client::net::{Connection, ExpectedPeer, Frame, Identity, Kind, Link, LinkError};
 use tenfour_types::{HostPort, Scaled};
 use thiserror::Error;
 use tokio::sync::Notify;
@@ -43,7 +43,7 @@ use vote_guard::VoteGuard;
 const BACKOFF: Duration = Duration::from_millis(150);
 
 /// By id and address, with the life of the replica's store.
-type Known = BTreeMap<(u64, HostPort), (u128, Arc<Peer>)>;
+type PeerMap = BTreeMap<(u64, HostPort), (u128, Arc<Peer>)>;
 
 /// The connections to one replica, shared by all groups.
 struct Peer {
@@ -54,25 +54,25 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(address: HostPort, identity: &Identity, expect: Expect) -> Arc<Self> {
+    fn new(address: HostPort, identity: &Identity, expect: ExpectedPeer) -> Arc<Self> {
         let link = || Link::new(address.clone(), identity.clone(), expect);
         Arc::new(Self { link: Arc::new(link()), bulk: link(), limit: SizeLimit::default() })
     }
 }
 
 /// The connections to the other replicas.
-pub(crate) struct Links {
+pub(crate) struct PeerLinks {
     identity: Identity,
     configured: BTreeMap<u64, HostPort>,
-    known: Mutex<Known>,
+    peers: Mutex<PeerMap>,
     transfers: Arc<Transfers>,
-    pulses: Pulses,
+    liveness: LivenessRegistry,
 }
 
-impl Links {
+impl PeerLinks {
     pub(crate) fn new(identity: Identity, configured: BTreeMap<u64, HostPort>) -> Self {
-        let (known, transfers, pulses) = (Mutex::default(), Arc::default(), Pulses::default());
-        Self { identity, configured, known, transfers, pulses }
+        let (peers, transfers, liveness) = (Mutex::default(), Arc::default(), LivenessRegistry::default());
+        Self { identity, configured, peers, transfers, liveness }
     }
 
     /// The connection to a member.
@@ -87,36 +87,36 @@ impl Links {
             None => replica.address.parse().map_err(|_| InvalidAddress(replica.address.clone()))?,
         };
         let incarnation = replica.incarnation;
-        let mut known = self.known.lock();
-        if let Some((found, peer)) = known.get(&(id, address.clone()))
+        let mut peers = self.peers.lock();
+        if let Some((found, peer)) = peers.get(&(id, address.clone()))
             && *found == incarnation
         {
             return Ok(Arc::clone(peer));
         }
-        let expect = Expect::Replica { id, incarnation };
+        let expect = ExpectedPeer::Replica { id, incarnation };
         let peer = Peer::new(address.clone(), &self.identity, expect);
-        known.insert((id, address), (incarnation, Arc::clone(&peer)));
+        peers.insert((id, address), (incarnation, Arc::clone(&peer)));
         Ok(peer)
     }
 
     /// Ends all connections.
     pub(crate) fn close(&self) {
         self.transfers.close();
-        self.known.lock().clear();
+        self.peers.lock().clear();
     }
 }
 
 /// Makes openraft's clients for one group.
-pub(crate) struct NetworkFactory(Arc<Shared>);
+pub(crate) struct NetworkFactory(Arc<GroupNetwork>);
 
 /// What all clients of a group use.
-pub(super) struct Shared {
+pub(super) struct GroupNetwork {
     group: u16,
-    links: Arc<Links>,
+    links: Arc<PeerLinks>,
     /// Told when this replica should stand for election again.
     pub(super) outvoted: Arc<Notify>,
     /// Told who is sent a snapshot.
-    pub(super) catching_up: CatchingUp,
+    pub(super) catching_up: CatchUpTracker,
     pub(super) supervisor: Supervisor,
     pub(super) vote_guard: VoteGuard,
     /// This replica's vote, as it is on the disk.
@@ -127,10 +127,10 @@ pub(super) struct Shared {
 }
 
 impl NetworkFactory {
-    pub(super) fn new(group: u16, links: Arc<Links>, log: LogStore, archive: GroupArchive) -> Self {
-        let (outvoted, catching_up, vote) = (Arc::default(), CatchingUp::default(), log.vote());
+    pub(super) fn new(group: u16, links: Arc<PeerLinks>, log: LogStore, archive: GroupArchive) -> Self {
+        let (outvoted, catching_up, vote) = (Arc::default(), CatchUpTracker::default(), log.vote());
         let (supervisor, vote_guard) = (Supervisor::default(), VoteGuard::default());
-        Self(Arc::new(Shared {
+        Self(Arc::new(GroupNetwork {
             group,
             links,
             outvoted,
@@ -143,7 +143,7 @@ impl NetworkFactory {
         }))
     }
 
-    pub(super) fn shared(&self) -> Arc<Shared> {
+    pub(super) fn shared(&self) -> Arc<GroupNetwork> {
         Arc::clone(&self.0)
     }
 }
@@ -160,7 +160,7 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
 pub(crate) struct Client {
     peer: u64,
     connections: Result<Arc<Peer>, InvalidAddress>,
-    shared: Arc<Shared>,
+    shared: Arc<GroupNetwork>,
     in_flight: Option<InFlight>,
     /// The last entry that the peer acknowledged.
     acknowledged: Option<LogId>,
@@ -185,15 +185,15 @@ enum CallError {
     #[error(transparent)]
     Address(InvalidAddress),
     #[error("the peer refused: {0}")]
-    Refused(String),
+    Rejected(String),
     #[error("the peer's answer is not readable")]
     Malformed,
     #[error("this replica has voted for another leader since")]
-    Replaced,
+    Deposed,
 }
 
 impl Client {
-    fn new(peer: u64, connections: Result<Arc<Peer>, InvalidAddress>, shared: Arc<Shared>) -> Self {
+    fn new(peer: u64, connections: Result<Arc<Peer>, InvalidAddress>, shared: Arc<GroupNetwork>) -> Self {
         Self { peer, connections, shared, in_flight: None, acknowledged: None }
     }
 
@@ -226,67 +226,67 @@ impl Client {
     }
 
     /// openraft lets what a replaced leader has begun to send go on, from a log that is another's by now.
-    fn check_leads(&self, vote: Vote) -> Result<(), CallError> {
+    fn ensure_leader(&self, vote: Vote) -> Result<(), CallError> {
         let is_replaced = self.shared.vote.lock().is_some_and(|newer| newer > vote);
-        if is_replaced { Err(CallError::Replaced) } else { Ok(()) }
+        if is_replaced { Err(CallError::Deposed) } else { Ok(()) }
     }
 
     async fn call<A: serde::de::DeserializeOwned>(
         &self,
-        wait: Duration,
+        timeout: Duration,
         kind: Kind,
-        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
         let link = self.link()?;
         // openraft gives up what takes longer than this, and says so in words of its own, several times a second.
-        let _late = Late::after(link.address(), wait);
-        self.call_on(&*link.pipe().await?, wait, kind, fill).await
+        let _late = TimeoutLogger::new(link.address(), timeout);
+        self.call_on(&*link.connection().await?, timeout, kind, encode).await
     }
 
     async fn call_on<A: serde::de::DeserializeOwned>(
         &self,
-        pipe: &Pipe,
-        wait: Duration,
+        connection: &Connection,
+        timeout: Duration,
         kind: Kind,
-        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<A, CallError> {
-        response(&pipe.ask_within(wait, kind, self.shared.group, fill).await?)
+        response(&connection.request_with_timeout(timeout, kind, self.shared.group, encode).await?)
     }
 }
 
 fn response<A: serde::de::DeserializeOwned>(frame: &Frame) -> Result<A, CallError> {
     match frame.kind {
         Kind::Done => frame.decode().ok_or(CallError::Malformed),
-        _ => Err(CallError::Refused(refusal(frame))),
+        _ => Err(CallError::Rejected(refusal(frame))),
     }
 }
 
 /// Tells of a peer that has not answered when it is dropped too late.
-struct Late {
+struct TimeoutLogger {
     address: HostPort,
-    at: Instant,
+    deadline: Instant,
 }
 
-impl Late {
-    fn after(address: &HostPort, wait: Duration) -> Self {
-        Self { address: address.clone(), at: Instant::now() + wait.mul_f64(0.9) }
+impl TimeoutLogger {
+    fn new(address: &HostPort, timeout: Duration) -> Self {
+        Self { address: address.clone(), deadline: Instant::now() + timeout.mul_f64(0.9) }
     }
 }
 
-impl Drop for Late {
+impl Drop for TimeoutLogger {
     fn drop(&mut self) {
         let now = Instant::now();
-        if now >= self.at {
-            LinkError::Unreachable(self.address.clone(), "no answer in time".to_owned()).tell(now);
+        if now >= self.deadline {
+            LinkError::Unreachable(self.address.clone(), "no answer in time".to_owned()).log(now);
         }
     }
 }
 
-fn refusal(answer: &Frame) -> String {
-    answer.decode().unwrap_or_else(|| format!("{:?}", answer.kind))
+fn refusal(response: &Frame) -> String {
+    response.decode().unwrap_or_else(|| format!("{:?}", response.kind))
 }
 
-fn fill<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
+fn encode<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
     move |out| postcard::to_io(value, out).map(drop).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
@@ -302,10 +302,10 @@ type RpcError = RPCError<u64, Replica, RaftError<u64>>;
 
 fn rpc_error(error: CallError) -> RpcError {
     if let CallError::Link(error @ (LinkError::Unreachable(..) | LinkError::WrongPeer(..))) = &error {
-        error.tell(Instant::now());
+        error.log(Instant::now());
     }
     match &error {
-        CallError::Link(LinkError::Broken) => RPCError::Network(NetworkError::new(&error)),
+        CallError::Link(LinkError::ConnectionLost) => RPCError::Network(NetworkError::new(&error)),
         _ => RPCError::Unreachable(Unreachable::new(&error)),
     }
 }
@@ -316,13 +316,13 @@ impl RaftNetwork<TypeConfig> for Client {
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<u64>, RpcError> {
-        self.check_leads(rpc.vote).map_err(rpc_error)?;
-        let (prev, wait) = (rpc.prev_log_id, option.hard_ttl());
+        self.ensure_leader(rpc.vote).map_err(rpc_error)?;
+        let (prev, timeout) = (rpc.prev_log_id, option.hard_ttl());
         let last = rpc.entries.last().map(|entry| entry.log_id).or(prev);
         let response = if rpc.entries.is_empty() {
-            self.call(wait, Kind::Append, fill(&rpc)).await
+            self.call(timeout, Kind::Append, encode(&rpc)).await
         } else {
-            self.replicate(rpc, wait).await
+            self.replicate(rpc, timeout).await
         };
         let response = response.map_err(rpc_error)?;
         self.detect_rollback(prev, last, &response);
@@ -337,7 +337,7 @@ impl RaftNetwork<TypeConfig> for Client {
         openraft::raft::InstallSnapshotResponse<u64>,
         RPCError<u64, Replica, RaftError<u64, openraft::error::InstallSnapshotError>>,
     > {
-        let error = CallError::Refused("snapshots are streamed, not sent by openraft's chunks".to_owned());
+        let error = CallError::Rejected("snapshots are streamed, not sent by openraft's chunks".to_owned());
         Err(RPCError::Unreachable(Unreachable::new(&error)))
     }
 
@@ -349,7 +349,7 @@ impl RaftNetwork<TypeConfig> for Client {
         if let Some(rejection) = self.shared.vote_guard.rejection(&rpc, rpc.vote) {
             return Ok(rejection);
         }
-        let response = self.call(option.hard_ttl(), Kind::Vote, fill(&rpc)).await.map_err(rpc_error)?;
+        let response = self.call(option.hard_ttl(), Kind::Vote, encode(&rpc)).await.map_err(rpc_error)?;
         if is_outvoted(&rpc, &response) {
             self.shared.outvoted.notify_one();
         }
@@ -366,13 +366,13 @@ impl RaftNetwork<TypeConfig> for Client {
         let mut copy = None;
         let brought = tokio::select! {
             closed = cancel => Err(closed.into()),
-            brought = self.bring_up_to_date(vote, snapshot, &mut copy) => brought,
+            brought = self.catch_up_peer(vote, snapshot, &mut copy) => brought,
         };
         if brought.is_err() {
-            let Shared { group, links, catching_up, .. } = &*self.shared;
-            catching_up.broke_off(self.peer, Instant::now());
-            if let Some(copy) = copy.filter(|copy| !copy.is_whole) {
-                links.transfers.keep(*group, self.peer, copy);
+            let GroupNetwork { group, links, catching_up, .. } = &*self.shared;
+            catching_up.mark_interrupted(self.peer, Instant::now());
+            if let Some(copy) = copy.filter(|copy| !copy.is_fully_sent) {
+                links.transfers.suspend(*group, self.peer, copy);
             }
         }
         brought.map(SnapshotResponse::new)
@@ -400,7 +400,7 @@ mod tests {
     use tokio::sync::watch;
     use tokio::time::timeout;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn identity() -> Identity {
         let hello = Hello::new(ClusterId([1; 16]), Role::Replica { id: 2, incarnation: 2 });
@@ -408,13 +408,13 @@ mod tests {
     }
 
     /// Of group 1, whose log is empty.
-    fn shared(folder: &Path) -> Arc<Shared> {
-        let database = Arc::new(Database::open(&folder.join("log")).unwrap());
+    fn shared(dir: &Path) -> Arc<GroupNetwork> {
+        let database = Arc::new(Database::open(&dir.join("log")).unwrap());
         let loaded = database.load().unwrap().remove(&1).unwrap_or_default();
         let writer = Writer::start(Arc::clone(&database)).unwrap();
         let log = LogStore::new(1, database, writer, loaded);
-        let archive = log.archived(1 << 30);
-        NetworkFactory::new(1, Arc::new(Links::new(identity(), BTreeMap::new())), log, archive).shared()
+        let archive = log.archive(1 << 30);
+        NetworkFactory::new(1, Arc::new(PeerLinks::new(identity(), BTreeMap::new())), log, archive).shared()
     }
 
     fn status(applied_index: u64) -> ReplicaStatus {
@@ -433,17 +433,17 @@ mod tests {
 
     /// What has come of a snapshot.
     #[derive(Default)]
-    struct Arrived {
-        begun: usize,
+    struct ReceivedSnapshot {
+        started: usize,
         bytes: Vec<u8>,
         is_broken: bool,
         is_installed: bool,
     }
 
     /// A replica that takes a snapshot of 30 bytes. Its connection breaks once, before the third chunk counts.
-    async fn takes(listener: TcpListener, arrived: Arc<Mutex<Arrived>>) {
+    async fn mock_snapshot_receiver(listener: TcpListener, received: Arc<Mutex<ReceivedSnapshot>>) {
         while let Ok((mut stream, _)) = listener.accept().await {
-            let (identity, arrived) = (identity(), Arc::clone(&arrived));
+            let (identity, received) = (identity(), Arc::clone(&received));
             tokio::spawn(async move {
                 handshake::accept(&mut stream, &identity.key, &identity.hello.to_bytes()).await.unwrap();
                 let (read, mut write) = stream.into_split();
@@ -451,30 +451,30 @@ mod tests {
                 while let Ok(Some(Frame { id, kind, group, body })) = frames.next().await {
                     let (mut out, done) = (Vec::new(), Kind::Done);
                     {
-                        let mut arrived = arrived.lock();
+                        let mut received = received.lock();
                         match kind {
                             Kind::Status => {
-                                let applied = if arrived.is_installed { 9 } else { 0 };
+                                let applied = if received.is_installed { 9 } else { 0 };
                                 Frame::write(&mut out, id, done, group, &status(applied)).unwrap();
                             }
                             Kind::SnapshotBegin => {
-                                arrived.begun += 1;
+                                received.started += 1;
                                 Frame::write(&mut out, id, done, group, &7u64).unwrap();
                             }
                             Kind::SnapshotChunk => {
-                                if arrived.bytes.len() == 20 && !arrived.is_broken {
-                                    arrived.is_broken = true;
+                                if received.bytes.len() == 20 && !received.is_broken {
+                                    received.is_broken = true;
                                     return;
                                 }
-                                arrived.bytes.extend_from_slice(&body[8..]);
+                                received.bytes.extend_from_slice(&body[8..]);
                                 Frame::write(&mut out, id, done, group, &()).unwrap();
                             }
                             Kind::SnapshotResume => {
-                                let has = (8u64, arrived.bytes.len() as u64);
+                                let has = (8u64, received.bytes.len() as u64);
                                 Frame::write(&mut out, id, done, group, &has).unwrap();
                             }
                             Kind::SnapshotEnd => {
-                                arrived.is_installed = true;
+                                received.is_installed = true;
                                 Frame::write(&mut out, id, done, group, &Vote::new(1, 1)).unwrap();
                             }
                             _ => {
@@ -490,13 +490,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_breaks_off_goes_on_where_it_was() {
+    async fn interrupted_snapshot_resumes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let peer = Peer::new(listener.local_addr().unwrap().into(), &identity(), Expect::AnyReplica);
-        let arrived = Arc::<Mutex<Arrived>>::default();
-        let replica = tokio::spawn(takes(listener, Arc::clone(&arrived)));
-        let folder = tempfile::tempdir().unwrap();
-        let mut client = Client::new(2, Ok(peer), shared(folder.path()));
+        let peer = Peer::new(listener.local_addr().unwrap().into(), &identity(), ExpectedPeer::AnyReplica);
+        let received = Arc::<Mutex<ReceivedSnapshot>>::default();
+        let replica = tokio::spawn(mock_snapshot_receiver(listener, Arc::clone(&received)));
+        let dir = tempfile::tempdir().unwrap();
+        let mut client = Client::new(2, Ok(peer), shared(dir.path()));
         let mut send = async |number: u8| {
             let (chunks, arriving) = tokio::sync::mpsc::channel(3);
             for part in 0..3 {
@@ -504,19 +504,19 @@ mod tests {
             }
             let last_log_id = Some(LogId::new(CommittedLeaderId::new(1, 1), 9));
             let meta = SnapshotMeta { last_log_id, ..SnapshotMeta::default() };
-            let snapshot = Snapshot { meta, snapshot: Box::new(SnapshotStream::arriving(arriving)) };
-            let option = RPCOption::new(PATIENCE);
+            let snapshot = Snapshot { meta, snapshot: Box::new(SnapshotStream::from_chunks(arriving)) };
+            let option = RPCOption::new(TIMEOUT);
             client.full_snapshot(Vote::new(1, 1), snapshot, std::future::pending(), option).await.is_ok()
         };
         assert!(!send(1).await, "the connection broke");
         assert!(send(100).await);
-        let arrived = arrived.lock();
-        assert_eq!((arrived.begun, &arrived.bytes), (1, &[[1; 10], [2; 10], [3; 10]].concat()));
+        let received = received.lock();
+        assert_eq!((received.started, &received.bytes), (1, &[[1; 10], [2; 10], [3; 10]].concat()));
         replica.abort();
     }
 
     /// A replica that answers no heartbeats, and has installed a snapshot when it is connected to for the third time.
-    async fn installs(listener: TcpListener, identity: Identity) {
+    async fn mock_unresponsive_installer(listener: TcpListener, identity: Identity) {
         let connections = Arc::new(watch::Sender::new(0));
         loop {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -545,15 +545,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_snapshot_outlives_the_connection_on_which_nobody_answers() {
+    async fn snapshot_survives_unresponsive_connection() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let replica = tokio::spawn(installs(listener, identity()));
-        let peer = Peer::new(address.into(), &identity(), Expect::AnyReplica);
-        let folder = tempfile::tempdir().unwrap();
-        let shared = shared(folder.path());
+        let replica = tokio::spawn(mock_unresponsive_installer(listener, identity()));
+        let peer = Peer::new(address.into(), &identity(), ExpectedPeer::AnyReplica);
+        let dir = tempfile::tempdir().unwrap();
+        let shared = shared(dir.path());
         let client = || Client::new(2, Ok(Arc::clone(&peer)), Arc::clone(&shared));
-        peer.link.pipe().await.unwrap();
+        peer.link.connection().await.unwrap();
         let heartbeats = async {
             loop {
                 let (vote, entries) = (Vote::new(1, 1), Vec::new());
@@ -563,20 +563,20 @@ mod tests {
                 client().append_entries(heartbeat, wait).await.unwrap_err();
             }
         };
-        let stream = SnapshotStream::incoming(&folder.path().join("snapshot")).unwrap();
+        let stream = SnapshotStream::incoming(&dir.path().join("snapshot")).unwrap();
         let snapshot = Snapshot { meta: SnapshotMeta::default(), snapshot: Box::new(stream) };
         let (sender, mut copy) = (client(), None);
-        let sent = sender.bring_up_to_date(Vote::new(1, 1), snapshot, &mut copy);
+        let sent = sender.catch_up_peer(Vote::new(1, 1), snapshot, &mut copy);
         tokio::select! {
             () = heartbeats => {}
-            sent = timeout(PATIENCE, sent) => assert_eq!(sent.unwrap().unwrap(), Vote::new(1, 1)),
+            sent = timeout(TIMEOUT, sent) => assert_eq!(sent.unwrap().unwrap(), Vote::new(1, 1)),
         }
         replica.abort();
     }
 
     #[test]
-    fn groups_that_name_different_addresses_keep_their_connections() {
-        let links = Links::new(identity(), BTreeMap::new());
+    fn groups_with_different_peer_addresses_keep_their_connections() {
+        let links = PeerLinks::new(identity(), BTreeMap::new());
         let at = |port: u16| {
             let replica = Replica { address: format!("127.0.0.1:{port}"), incarnation: 1 };
             links.link(3, &replica).unwrap()
@@ -587,15 +587,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_leader_that_was_replaced_sends_nothing_more() {
-        let folder = tempfile::tempdir().unwrap();
-        let shared = shared(folder.path());
+    async fn deposed_leader_stops_sending() {
+        let dir = tempfile::tempdir().unwrap();
+        let shared = shared(dir.path());
         *shared.vote.lock() = Some(Vote::new(2, 3));
         let mut client = Client::new(2, Err(InvalidAddress("nowhere".to_owned())), shared);
         let mut sent = async |vote| {
             let rpc =
                 AppendEntriesRequest { vote, prev_log_id: None, entries: Vec::new(), leader_commit: None };
-            let error = client.append_entries(rpc, RPCOption::new(PATIENCE)).await.unwrap_err();
+            let error = client.append_entries(rpc, RPCOption::new(TIMEOUT)).await.unwrap_err();
             !error.to_string().contains("another leader")
         };
         assert!(!sent(Vote::new_committed(1, 1)).await);

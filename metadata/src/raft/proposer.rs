@@ -3,8 +3,8 @@
 //! It knows nothing of what a command does, only whether it can be read: what cannot is never proposed.
 
 use crate::raft::election::leader;
-use crate::raft::reply::{answer, answer_soon, fail};
-use crate::raft::{CommandReply, Failure, ReplyTo};
+use crate::raft::reply::{fail, respond, respond_and_flush};
+use crate::raft::{CommandReply, ReplyTo, RequestError};
 use crate::raft_types::{BatchBuilder, Raft, Replica, Replies};
 use bytes::Bytes;
 use openraft::ServerState;
@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Instant;
 use tenfour_metadata_client::api::{ClusterEnvelope, Envelope, IndexCommand};
 use tenfour_types::MetaGroupId;
-use tenfour_types::figures::Histogram;
+use tenfour_types::metrics::Histogram;
 use tokio::sync::mpsc;
 
 /// Most commands of one entry.
@@ -23,7 +23,7 @@ pub(super) struct Proposer {
     pub(super) group: MetaGroupId,
     pub(super) raft: Raft,
     /// How long entries take until a majority has them.
-    pub(super) commits: Arc<Histogram>,
+    pub(super) commit_latency: Arc<Histogram>,
 }
 
 impl Proposer {
@@ -31,9 +31,9 @@ impl Proposer {
     pub(super) async fn run(self, mut queue: mpsc::Receiver<(Bytes, ReplyTo)>) {
         let mut waiting = Vec::new();
         loop {
-            let room = COMMANDS_PER_ENTRY_MAX.saturating_sub(waiting.len()).max(1);
+            let capacity = COMMANDS_PER_ENTRY_MAX.saturating_sub(waiting.len()).max(1);
             if waiting.is_empty() {
-                if queue.recv_many(&mut waiting, room).await == 0 {
+                if queue.recv_many(&mut waiting, capacity).await == 0 {
                     return;
                 }
             } else {
@@ -49,9 +49,9 @@ impl Proposer {
             for (envelope, reply) in waiting.drain(..) {
                 if !left.is_empty() {
                     left.push((envelope, reply));
-                } else if !self.is_readable(&envelope) {
-                    let failure = Failure::Refused("the command is not readable".to_owned());
-                    answer_soon(self.group.0, reply, Err(failure));
+                } else if !self.is_decodable(&envelope) {
+                    let failure = RequestError::Rejected("the command is not readable".to_owned());
+                    respond_and_flush(self.group.0, reply, Err(failure));
                 } else if batch.push(&envelope) {
                     senders.push(reply);
                 } else {
@@ -66,7 +66,7 @@ impl Proposer {
     }
 
     /// What the leader cannot read is never proposed, for every replica would have to stop at it.
-    fn is_readable(&self, envelope: &[u8]) -> bool {
+    fn is_decodable(&self, envelope: &[u8]) -> bool {
         if self.group.0 == 0 {
             matches!(postcard::take_from_bytes::<ClusterEnvelope>(envelope), Ok((_, [])))
         } else {
@@ -77,18 +77,18 @@ impl Proposer {
     async fn propose(&self, batch: BatchBuilder, senders: Vec<ReplyTo>) {
         let mut touched = Vec::new();
         let mut metrics = self.raft.server_metrics();
-        let (vote, elsewhere) = {
+        let (vote, redirect) = {
             let now = metrics.borrow();
-            (now.vote, elsewhere(&now))
+            (now.vote, not_leader_error(&now))
         };
-        if let Some(elsewhere) = elsewhere {
-            fail(self.group.0, senders, &elsewhere, &mut touched);
+        if let Some(redirect) = redirect {
+            fail(self.group.0, senders, &redirect, &mut touched);
             for outbox in touched {
-                outbox.send_soon();
+                outbox.schedule_flush();
             }
             return;
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let written = tokio::select! {
             biased;
             written = self.raft.client_write(batch.build()) => written.ok(),
@@ -97,36 +97,38 @@ impl Proposer {
             _ = metrics.wait_for(|now| now.vote != vote || now.state != ServerState::Leader) => None,
         };
         if written.is_some() {
-            self.commits.record(begun.elapsed());
+            self.commit_latency.record(started.elapsed());
         }
         match written.map(|written| written.data) {
             Some(Replies::Index(replies)) => {
                 for (sender, reply) in senders.into_iter().zip(replies) {
-                    answer(self.group.0, sender, Ok(CommandReply::Index(reply)), &mut touched);
+                    respond(self.group.0, sender, Ok(CommandReply::Index(reply)), &mut touched);
                 }
             }
             Some(Replies::Cluster(replies)) => {
                 for (sender, (reply, fence)) in senders.into_iter().zip(replies) {
-                    answer(self.group.0, sender, Ok(CommandReply::Cluster(reply, fence)), &mut touched);
+                    respond(self.group.0, sender, Ok(CommandReply::Cluster(reply, fence)), &mut touched);
                 }
             }
             // Also when openraft says that another one leads: an entry that was cut off this log may live on in another's, and be
             // committed by a later leader.
-            Some(Replies::None) | None => fail(self.group.0, senders, &Failure::Undecided, &mut touched),
+            Some(Replies::None) | None => {
+                fail(self.group.0, senders, &RequestError::OutcomeUnknown, &mut touched)
+            }
         }
         for outbox in touched {
-            outbox.send_now();
+            outbox.try_flush();
         }
     }
 }
 
 /// Before anything is proposed: who leads, when it is not this replica.
-fn elsewhere(metrics: &RaftServerMetrics<u64, Replica>) -> Option<Failure> {
+fn not_leader_error(metrics: &RaftServerMetrics<u64, Replica>) -> Option<RequestError> {
     let leader = leader(metrics);
     if leader == Some(metrics.id) {
         return None;
     }
     let membership = metrics.membership_config.membership();
     let address = |id: u64| membership.get_node(&id).map(|node| node.address.clone()).unwrap_or_default();
-    Some(Failure::NotLeader(leader.map(|id| (id, address(id)))))
+    Some(RequestError::NotLeader(leader.map(|id| (id, address(id)))))
 }

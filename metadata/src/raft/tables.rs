@@ -4,8 +4,8 @@ use crate::raft_types::{Batch, Entry, LogId, MalformedBatch, Replica, Replies, S
 use crate::state::{apply_cluster, apply_index};
 use crate::store::Database;
 use crate::table::{
-    Changes, FjallStore, Overlay, SledStore, SnapshotSummary, Space, Store, Table, TableError, TableMut,
-    Worth,
+    Changes, CompactionThresholds, FjallStore, Overlay, SledStore, SnapshotSummary, Space, Store, Table,
+    TableError, TableMut,
 };
 use openraft::Membership;
 use openraft::entry::EntryPayload;
@@ -32,12 +32,12 @@ pub(crate) enum Tables {
 
 impl Tables {
     /// The tables of a group in a replica's folder; empty ones when there are none. Blocks.
-    pub(crate) fn open(group: u16, database: &Arc<Database>, folder: &Path) -> Result<Self, TableError> {
+    pub(crate) fn open(group: u16, database: &Arc<Database>, dir: &Path) -> Result<Self, TableError> {
         Ok(if group == 0 {
             let (sled, sync) = database.shared();
             Self::Cluster(SledStore::open(sled, "cluster", sync)?)
         } else {
-            Self::Index(FjallStore::open(&tables_folder(folder, group))?)
+            Self::Index(FjallStore::open(&tables_dir(dir, group))?)
         })
     }
     pub(crate) fn read<R>(
@@ -96,7 +96,7 @@ impl Tables {
     }
 
     /// Reads them as they will be once these entries of the group's log are applied, and changes nothing.
-    pub(crate) fn read_behind<R>(
+    pub(crate) fn read_with_entries<R>(
         &self,
         entries: &[Entry],
         read: impl FnOnce(&dyn Table) -> Result<R, TableError>,
@@ -119,11 +119,11 @@ impl Tables {
                 Ok(Replies::None)
             }
             EntryPayload::Normal(batch) => match *self {
-                Tables::Index(_) => each(batch, |envelope: Envelope<IndexCommand>| {
+                Tables::Index(_) => apply_each(batch, |envelope: Envelope<IndexCommand>| {
                     apply_index(table, entry.log_id.index, &envelope)
                 })
                 .map(Replies::Index),
-                Tables::Cluster(_) => each(batch, |envelope: ClusterEnvelope| {
+                Tables::Cluster(_) => apply_each(batch, |envelope: ClusterEnvelope| {
                     let applied = apply_cluster(table, envelope.id, &envelope.command)?;
                     Ok((applied.reply, applied.fence))
                 })
@@ -132,10 +132,10 @@ impl Tables {
         }
     }
     /// Whether somebody else still works on them, or reads a view of them.
-    pub(crate) fn are_in_use(self: &Arc<Self>) -> bool {
+    pub(crate) fn is_in_use(self: &Arc<Self>) -> bool {
         let is_viewed = match &**self {
             Self::Cluster(_) => false,
-            Self::Index(store) => store.is_viewed(),
+            Self::Index(store) => store.has_readers(),
         };
         is_viewed || Arc::strong_count(self) > 1
     }
@@ -153,10 +153,10 @@ impl Tables {
         }
     }
     /// Gives back a part of what removed rows take on the disk, which has so much room meanwhile; whether there may be more to do. Blocks.
-    pub(crate) fn merge_removed(&self, room_bytes: u64) -> Result<bool, TableError> {
+    pub(crate) fn compact_deleted(&self, free_bytes: u64) -> Result<bool, TableError> {
         match self {
             Self::Cluster(_) => Ok(false),
-            Self::Index(store) => store.merge_removed(&Worth::with_room(room_bytes)),
+            Self::Index(store) => store.compact_deleted(&CompactionThresholds::with_free_space(free_bytes)),
         }
     }
     /// For how long nothing was written out that waits for it.
@@ -169,7 +169,7 @@ impl Tables {
 }
 
 /// The folder of an index group's tables in that of a replica.
-pub(crate) fn tables_folder(replica: &Path, group: u16) -> PathBuf {
+pub(crate) fn tables_dir(replica: &Path, group: u16) -> PathBuf {
     replica.join(format!("group-{group}"))
 }
 
@@ -181,7 +181,7 @@ pub fn index_groups(replica: &Path) -> usize {
     entries.filter_map(number).count()
 }
 
-fn each<C: DeserializeOwned, R>(
+fn apply_each<C: DeserializeOwned, R>(
     batch: &Batch,
     mut apply: impl FnMut(C) -> Result<R, TableError>,
 ) -> Result<Vec<R>, TableError> {
@@ -199,12 +199,12 @@ fn each<C: DeserializeOwned, R>(
 
 /// The last entry that was applied to the tables.
 pub(crate) fn applied(table: &(impl Table + ?Sized)) -> Result<Option<LogId>, TableError> {
-    row(table, APPLIED)
+    raft_row(table, APPLIED)
 }
 
 /// The members as of the last entry that was applied to the tables, and where they are.
 pub(crate) fn members(table: &(impl Table + ?Sized)) -> Result<BTreeMap<u64, String>, TableError> {
-    let stored = row::<StoredMembership>(table, MEMBERSHIP)?.unwrap_or_default();
+    let stored = raft_row::<StoredMembership>(table, MEMBERSHIP)?.unwrap_or_default();
     Ok(stored.membership().nodes().map(|(id, replica)| (*id, replica.address.clone())).collect())
 }
 
@@ -214,7 +214,7 @@ pub(crate) fn change_members(
     voters: BTreeSet<u64>,
     members: &BTreeMap<u64, Replica>,
 ) -> Result<LogId, TableError> {
-    let applied = row::<LogId>(table, APPLIED)?;
+    let applied = raft_row::<LogId>(table, APPLIED)?;
     let applied = applied.ok_or_else(|| TableError::Corrupt("nothing was ever applied to them".into()))?;
     let membership = Membership::new(vec![voters], members.clone());
     let stored = StoredMembership::new(Some(applied), membership);
@@ -227,7 +227,7 @@ fn encode<T: serde::Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
 }
 
 /// One of the rows that Raft has in the tables.
-pub(super) fn row<T: DeserializeOwned>(
+pub(super) fn raft_row<T: DeserializeOwned>(
     table: &(impl Table + ?Sized),
     key: &[u8],
 ) -> Result<Option<T>, TableError> {
@@ -240,11 +240,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn groups_are_counted_by_the_folders_of_their_tables() {
+    fn groups_are_counted_from_table_directories() {
         let replica = tempfile::tempdir().unwrap();
         assert_eq!(index_groups(&replica.path().join("none")), 0);
-        for folder in [1, 2, 11].map(|group| tables_folder(replica.path(), group)) {
-            fs::create_dir(folder).unwrap();
+        for dir in [1, 2, 11].map(|group| tables_dir(replica.path(), group)) {
+            fs::create_dir(dir).unwrap();
         }
         fs::create_dir(replica.path().join("log")).unwrap();
         assert_eq!(index_groups(replica.path()), 3);

@@ -78,8 +78,8 @@ impl Batch {
             if std::mem::take(&mut failed) {
                 return Some(Err(MalformedBatch));
             }
-            let left = rest.as_mut().filter(|left| !left.is_empty())?;
-            let taken = take(left);
+            let remaining = rest.as_mut().filter(|remaining| !remaining.is_empty())?;
+            let taken = take_envelope(remaining);
             if taken.is_none() {
                 rest = None;
             }
@@ -88,10 +88,10 @@ impl Batch {
     }
 }
 
-fn take(left: &mut Bytes) -> Option<Bytes> {
-    let (length, _) = left.split_first_chunk::<LENGTH_BYTES>()?;
+fn take_envelope(remaining: &mut Bytes) -> Option<Bytes> {
+    let (length, _) = remaining.split_first_chunk::<LENGTH_BYTES>()?;
     let end = LENGTH_BYTES.checked_add(u32::from_le_bytes(*length) as usize)?;
-    (end <= left.len()).then(|| left.split_to(end).slice(LENGTH_BYTES..))
+    (end <= remaining.len()).then(|| remaining.split_to(end).slice(LENGTH_BYTES..))
 }
 
 /// Bytes that are no batch of a format that this build reads.
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_batch_takes_no_more_and_stays_below_the_largest_entry() {
+    fn full_batch_rejects_more_and_fits_max_entry_size() {
         let mut builder = BatchBuilder::new();
         assert!(builder.push(&vec![0; ENVELOPE_BYTES_MAX]));
         assert!(!builder.push(&[]));

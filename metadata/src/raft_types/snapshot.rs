@@ -17,17 +17,17 @@ use tokio::sync::mpsc;
 /// Bytes of a snapshot in one message.
 const CHUNK_BYTES: usize = 512 << 10;
 /// Chunks that wait for the network.
-const CHUNKS_WAITING: usize = 2;
+const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// A snapshot that is sent or was received.
 pub struct SnapshotStream(Inner);
 
 /// What writes a stream from a frozen table. Blocks.
-type WriteAll = Box<dyn FnOnce(&mut dyn Write) -> Result<(), TableError> + Send>;
+type SnapshotWriter = Box<dyn FnOnce(&mut dyn Write) -> Result<(), TableError> + Send>;
 
 enum Inner {
     /// To be streamed by this.
-    Frozen(WriteAll),
+    Frozen(SnapshotWriter),
     /// Being streamed by a thread.
     Streaming(mpsc::Receiver<io::Result<Bytes>>),
     /// Received, or being received.
@@ -38,18 +38,18 @@ enum Inner {
 
 impl SnapshotStream {
     pub(crate) fn outgoing(table: Box<dyn Table + Send>) -> Self {
-        Self::written_by(move |out| write_snapshot(&*table, out).map(drop))
+        Self::from_writer(move |out| write_snapshot(&*table, out).map(drop))
     }
 
     /// What this writes, a chunk at a time as it is asked for.
-    pub(crate) fn written_by(
+    pub(crate) fn from_writer(
         write: impl FnOnce(&mut dyn Write) -> Result<(), TableError> + Send + 'static,
     ) -> Self {
         Self(Inner::Frozen(Box::new(write)))
     }
 
     /// What arrives in these pieces, to be installed at once.
-    pub(crate) fn arriving(chunks: mpsc::Receiver<io::Result<Bytes>>) -> Self {
+    pub(crate) fn from_chunks(chunks: mpsc::Receiver<io::Result<Bytes>>) -> Self {
         Self(Inner::Streaming(chunks))
     }
 
@@ -96,7 +96,7 @@ impl SnapshotStream {
         if let Inner::Frozen(_) = self.0
             && let Inner::Frozen(write) = std::mem::replace(&mut self.0, Inner::Empty)
         {
-            let (sender, receiver) = mpsc::channel(CHUNKS_WAITING);
+            let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
             tokio::task::spawn_blocking(move || {
                 let mut out = ChunkWriter { sender, buffer: Vec::with_capacity(CHUNK_BYTES) };
                 if let Err(error) = write(&mut out) {
@@ -195,9 +195,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_that_begins_anew_leaves_alone_what_is_being_installed() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("incoming");
+    fn new_snapshot_does_not_disturb_one_being_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("incoming");
         let mut first = SnapshotStream::incoming(&path).unwrap();
         first.append(b"whole").unwrap();
         let mut reader = first.into_reader().unwrap();

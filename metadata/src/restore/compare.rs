@@ -2,21 +2,21 @@
 //!
 //! Rows are corrected where their shards lie elsewhere than the restored map says; what has no row is counted and named, and never touched.
 
-use super::{RestoreError, of_group};
+use super::{RestoreError, group_error};
 use crate::raft::Tables;
-use crate::state::{may_name, relocate, was_decided};
+use crate::state::{may_hold_stripes_of, relocate, was_decided};
 use crate::table::{Overlay, Scan, Space, TableError};
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::sync::Arc;
 use tenfour_metadata_client::api::Config;
-use tenfour_metadata_client::backup::HeldShard;
+use tenfour_metadata_client::backup::StoredShard;
 use tenfour_placement::ClusterMap;
 use tenfour_types::limits::{DATA_SHARDS, SHARD_BYTES_MAX};
 use tenfour_types::{MetaGroupId, Override, ShardIndex, StripeId, StripeRow, TargetId, Wire};
 
 /// Rows that are read, and corrected, together.
-const ROWS_AT_ONCE: usize = 1024;
+const BATCH_ROWS: usize = 1024;
 
 /// How disks and restored table fit.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -36,7 +36,7 @@ pub struct Comparison {
 }
 
 /// What is told while the comparison runs: a stripe, and what it is.
-pub enum Notable {
+pub enum Mismatch {
     /// The table knows it, and fewer than ten of its shards are there.
     Unreadable(StripeId),
     /// The disks hold it, and the table does not know it.
@@ -44,29 +44,29 @@ pub enum Notable {
 }
 
 /// The shards of all disks, in the order of their stripes.
-pub type Inventory<'a> = Peekable<&'a mut dyn Iterator<Item = HeldShard>>;
+pub type Inventory<'a> = Peekable<&'a mut dyn Iterator<Item = StoredShard>>;
 
 /// The rows of an index group, page by page.
-struct Rows<'a> {
+struct RowCursor<'a> {
     group: MetaGroupId,
     tables: &'a Tables,
-    ahead: VecDeque<StripeRow>,
+    buffered: VecDeque<StripeRow>,
     after: Option<StripeId>,
     is_done: bool,
     /// Those of the last page whose shards lie elsewhere.
     corrected: Vec<(StripeRow, Vec<Override>)>,
 }
 
-impl Rows<'_> {
+impl RowCursor<'_> {
     /// The stripe of the next row. What was corrected before it is written down.
     fn peek(&mut self) -> Result<Option<StripeId>, TableError> {
-        if self.ahead.is_empty() && !self.is_done {
+        if self.buffered.is_empty() && !self.is_done {
             self.write()?;
-            self.ahead = self.tables.read(|table| page(table, self.after))?.into();
-            self.after = self.ahead.back().map(|last| last.id);
-            self.is_done = self.ahead.is_empty();
+            self.buffered = self.tables.read(|table| page(table, self.after))?.into();
+            self.after = self.buffered.back().map(|last| last.id);
+            self.is_done = self.buffered.is_empty();
         }
-        Ok(self.ahead.front().map(|row| row.id))
+        Ok(self.buffered.front().map(|row| row.id))
     }
 
     fn write(&mut self) -> Result<(), TableError> {
@@ -86,41 +86,41 @@ impl Rows<'_> {
 pub(super) fn compare(
     groups: &[Tables],
     map: &ClusterMap,
-    held: &mut Inventory<'_>,
-    tell: &mut dyn FnMut(Notable),
-    sum: &mut Comparison,
+    inventory: &mut Inventory<'_>,
+    on_mismatch: &mut dyn FnMut(Mismatch),
+    totals: &mut Comparison,
 ) -> Result<(), RestoreError> {
-    let rows = |(group, tables)| Rows {
+    let rows = |(group, tables)| RowCursor {
         group,
         tables,
-        ahead: VecDeque::new(),
+        buffered: VecDeque::new(),
         after: None,
         is_done: false,
         corrected: Vec::new(),
     };
-    let mut all: Vec<Rows<'_>> = (1..).map(MetaGroupId).zip(groups).map(rows).collect();
+    let mut all: Vec<RowCursor<'_>> = (1..).map(MetaGroupId).zip(groups).map(rows).collect();
     loop {
         let mut next: Option<StripeId> = None;
         for rows in &mut all {
-            let stripe = rows.peek().map_err(|error| of_group(rows.group.0, error))?;
+            let stripe = rows.peek().map_err(|error| group_error(rows.group.0, error))?;
             next = next.into_iter().chain(stripe).min();
         }
-        unknown(groups, next, held, tell, sum)?;
+        report_unknown_stripes(groups, next, inventory, on_mismatch, totals)?;
         let Some(stripe) = next else { return Ok(()) };
         let mut shards = Vec::new();
-        while let Some(shard) = held.next_if(|shard| shard.stripe == stripe) {
+        while let Some(shard) = inventory.next_if(|shard| shard.stripe == stripe) {
             shards.push(shard);
         }
         let mut is_counted = false;
         for rows in &mut all {
-            let Some(row) = rows.ahead.pop_front_if(|row| row.id == stripe) else { continue };
+            let Some(row) = rows.buffered.pop_front_if(|row| row.id == stripe) else { continue };
             let mut again = Comparison::default();
-            let counts = if is_counted { &mut again } else { &mut *sum };
-            let (overrides, readable) = whereabouts(map, &row, &shards, counts);
+            let counts = if is_counted { &mut again } else { &mut *totals };
+            let (overrides, readable) = locate_shards(map, &row, &shards, counts);
             counts.stripes += 1;
             if readable < DATA_SHARDS && !is_counted {
                 counts.unreadable += 1;
-                tell(Notable::Unreadable(stripe));
+                on_mismatch(Mismatch::Unreadable(stripe));
             }
             is_counted = true;
             if overrides != row.overrides {
@@ -132,11 +132,11 @@ pub(super) fn compare(
 
 /// Where the shards of a row are that are not where the map has them, and how many can be read at all. A shard that is nowhere keeps what the row
 /// says: its disk may be one that is not here today.
-fn whereabouts(
+fn locate_shards(
     map: &ClusterMap,
     row: &StripeRow,
-    shards: &[HeldShard],
-    sum: &mut Comparison,
+    shards: &[StoredShard],
+    totals: &mut Comparison,
 ) -> (Vec<Override>, usize) {
     let (mut overrides, mut readable) = (Vec::new(), 0);
     for index in ShardIndex::all() {
@@ -148,12 +148,12 @@ fn whereabouts(
         };
         let found = shards.iter().map(|shard| shard.target).find(|target| holds(*target));
         readable += usize::from(found.is_some());
-        let known = row.override_of(index);
+        let known = row.override_for(index);
         let target = match found {
             None => known,
             Some(_) if map.holders(row, index).any(holds) => known,
             Some(found) => {
-                sum.moved_shards += 1;
+                totals.moved_shards += 1;
                 let home = map.home(row, index).filter(|home| holds(*home));
                 if home.is_some() { None } else { Some(found) }
             }
@@ -164,28 +164,29 @@ fn whereabouts(
 }
 
 /// Tells of the stripes before `upto` (or all that are left) that no table knows.
-fn unknown(
+fn report_unknown_stripes(
     groups: &[Tables],
     upto: Option<StripeId>,
-    held: &mut Inventory<'_>,
-    tell: &mut dyn FnMut(Notable),
-    sum: &mut Comparison,
+    inventory: &mut Inventory<'_>,
+    on_mismatch: &mut dyn FnMut(Mismatch),
+    totals: &mut Comparison,
 ) -> Result<(), RestoreError> {
-    while let Some(first) = held.next_if(|shard| upto.is_none_or(|upto| shard.stripe < upto)) {
-        while held.next_if(|shard| shard.stripe == first.stripe).is_some() {}
-        let named = first.stripe.meta_group;
+    while let Some(first) = inventory.next_if(|shard| upto.is_none_or(|upto| shard.stripe < upto)) {
+        while inventory.next_if(|shard| shard.stripe == first.stripe).is_some() {}
+        let origin_group = first.stripe.meta_group;
         // Backups of the metadata are in no table.
-        let is_of_group = (1..=groups.len()).contains(&usize::from(named.0));
+        let is_of_group = (1..=groups.len()).contains(&usize::from(origin_group.0));
         let mut is_decided = true;
         for (group, tables) in (1..).zip(groups).filter(|_| is_of_group) {
-            let decided =
-                tables.read(|table| Ok(!may_name(table, named)? || was_decided(table, first.stripe)?));
-            is_decided &= decided.map_err(|error| of_group(group, error))?;
+            let decided = tables.read(|table| {
+                Ok(!may_hold_stripes_of(table, origin_group)? || was_decided(table, first.stripe)?)
+            });
+            is_decided &= decided.map_err(|error| group_error(group, error))?;
         }
         if !is_decided {
-            sum.newer += 1;
-            sum.newer_bytes += DATA_SHARDS as u64 * u64::from(first.bytes.min(SHARD_BYTES_MAX as u32));
-            tell(Notable::Newer(first.stripe));
+            totals.newer += 1;
+            totals.newer_bytes += DATA_SHARDS as u64 * u64::from(first.bytes.min(SHARD_BYTES_MAX as u32));
+            on_mismatch(Mismatch::Newer(first.stripe));
         }
     }
     Ok(())
@@ -199,7 +200,7 @@ fn page(table: &dyn crate::table::Table, after: Option<StripeId>) -> Result<Vec<
     let mut rows = Vec::new();
     table.scan(Space::Stripes, &start, &mut |_, value| {
         rows.push(StripeRow::from_bytes(value).map_err(|error| TableError::Corrupt(error.to_string()))?);
-        Ok(if rows.len() == ROWS_AT_ONCE { Scan::Stop } else { Scan::On })
+        Ok(if rows.len() == BATCH_ROWS { Scan::Stop } else { Scan::On })
     })?;
     Ok(rows)
 }
@@ -213,14 +214,14 @@ mod tests {
     use tenfour_types::{Epoch, GroupId, LeaseId};
 
     #[test]
-    fn a_row_follows_its_shards_wherever_they_went() {
+    fn row_overrides_are_updated_to_actual_shard_locations() {
         let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
         let map = ClusterMap {
             groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
             ..ClusterMap::default()
         };
         let at = |index| ShardIndex::new(index).unwrap();
-        let away = |index, target| Override { index: at(index), target: TargetId(target) };
+        let override_at = |index, target| Override { index: at(index), target: TargetId(target) };
         let row = StripeRow {
             id: StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 1 },
             group: GroupId(0),
@@ -228,26 +229,26 @@ mod tests {
             data_bytes: 1,
             live_bytes: 1,
             digests: std::array::from_fn(|index| Digest([index as u8; 16])),
-            overrides: vec![away(4, 40), away(5, 50), away(6, 60)],
+            overrides: vec![override_at(4, 40), override_at(5, 50), override_at(6, 60)],
         };
-        let held = |index: usize, target, digest: usize| HeldShard {
+        let inventory = |index: usize, target, digest: usize| StoredShard {
             stripe: row.id,
             index: at(index),
             digest: Digest([digest as u8; 16]),
             target: TargetId(target),
             bytes: 64,
         };
-        let mut shards: Vec<HeldShard> =
-            (0..TOTAL_SHARDS).map(|index| held(index, index as u32, index)).collect();
+        let mut shards: Vec<StoredShard> =
+            (0..TOTAL_SHARDS).map(|index| inventory(index, index as u32, index)).collect();
         // It moved; it is nowhere; another shard has its name; it is where the override says; it came home; its override's disk is away.
-        shards[1] = held(1, 91, 1);
-        shards[2] = held(2, 92, 77);
-        shards[3] = held(3, 3, 77);
-        shards[4] = held(4, 40, 4);
+        shards[1] = inventory(1, 91, 1);
+        shards[2] = inventory(2, 92, 77);
+        shards[3] = inventory(3, 3, 77);
+        shards[4] = inventory(4, 40, 4);
         shards.remove(6);
-        let mut sum = Comparison::default();
-        let (overrides, readable) = whereabouts(&map, &row, &shards, &mut sum);
-        assert_eq!(overrides, [away(1, 91), away(4, 40), away(6, 60)]);
-        assert_eq!((readable, sum.moved_shards), (TOTAL_SHARDS - 3, 2));
+        let mut totals = Comparison::default();
+        let (overrides, readable) = locate_shards(&map, &row, &shards, &mut totals);
+        assert_eq!(overrides, [override_at(1, 91), override_at(4, 40), override_at(6, 60)]);
+        assert_eq!((readable, totals.moved_shards), (TOTAL_SHARDS - 3, 2));
     }
 }

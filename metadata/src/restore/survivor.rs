@@ -4,10 +4,10 @@
 //! and this one had not is lost. Its folder is read, and not changed but as any start of the replica does.
 
 use super::RestoreError;
-use crate::raft::{Tables, applied, members, tables_folder};
+use crate::raft::{Tables, applied, members, tables_dir};
 use crate::raft_types::{Entry, LogId, SnapshotStream};
 use crate::state::{backups, group_of_tables, split_at, split_off};
-use crate::store::{Database, Identity, Loaded};
+use crate::store::{Database, Identity, LoadedLog};
 use crate::table::{Overlay, TableError};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -17,23 +17,23 @@ use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataStatus};
 use tenfour_types::{ClusterId, HostPort, MetaGroupId};
 
 /// Entries of a log that are read, and applied, together.
-const ENTRIES_AT_ONCE: u64 = 256;
+const BATCH_ENTRIES: u64 = 256;
 
 /// How the replicas fare that answer at these addresses, whoever leads; `None` when there is none.
-pub async fn answering(config: &MetadataConfig) -> Option<MetadataStatus> {
+pub async fn running_replicas(config: &MetadataConfig) -> Option<MetadataStatus> {
     Metadata::unconnected(config).status().await.ok()
 }
 
 /// A replica that is left.
 pub struct Survivor {
     identity: Identity,
-    folder: PathBuf,
+    dir: PathBuf,
     database: Arc<Database>,
     /// The groups that have begun here, by number.
-    groups: BTreeMap<u16, Begun>,
+    groups: BTreeMap<u16, SurvivingGroup>,
 }
 
-struct Begun {
+struct SurvivingGroup {
     tables: Tables,
     /// The last entry of its log.
     last: LogId,
@@ -41,27 +41,29 @@ struct Begun {
 
 impl Survivor {
     /// Opens the replica of a cluster that this folder holds, and that does not run. Blocks.
-    pub fn open(folder: &Path, cluster: ClusterId) -> Result<Self, RestoreError> {
-        let log = folder.join("log");
-        let identity = Identity::found(folder).filter(|found| found.cluster == cluster);
+    pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, RestoreError> {
+        let log = dir.join("log");
+        let identity = Identity::peek(dir).filter(|found| found.cluster == cluster);
         let identity = identity.filter(|_| log.join("db").exists());
-        let identity = identity.ok_or_else(|| RestoreError::NoReplica(folder.to_owned()))?;
+        let identity = identity.ok_or_else(|| RestoreError::NoReplica(dir.to_owned()))?;
         let database = Arc::new(Database::open(&log)?);
-        identity.check_store(folder, &database)?;
+        identity.check_store(dir, &database)?;
         let logs = database.load()?;
         let has_vote = |group: &&u16| logs.get(*group).is_some_and(|log| log.vote.is_some());
-        let later = logs.keys().filter(|group| **group > identity.index_groups).filter(has_vote).copied();
+        let split_groups =
+            logs.keys().filter(|group| **group > identity.index_groups).filter(has_vote).copied();
         let mut groups = BTreeMap::new();
-        for group in (0..=identity.index_groups).chain(later) {
+        for group in (0..=identity.index_groups).chain(split_groups) {
             let failed = |error| RestoreError::Survivor { group, error };
             // Groups need not be on all replicas.
-            let is_elsewhere = |log: &Loaded| log.left.is_some() && log.last.or(log.purged).is_none();
-            if logs.get(&group).is_some_and(is_elsewhere) {
+            let has_moved_away =
+                |log: &LoadedLog| log.departure.is_some() && log.last.or(log.purged).is_none();
+            if logs.get(&group).is_some_and(has_moved_away) {
                 return Err(failed(TableError::Store("only other replicas had it".to_owned())));
             }
-            let tables = Tables::open(group, &database, folder).map_err(failed)?;
-            if let Some(why) = tables.damage() {
-                return Err(failed(TableError::Damaged(why)));
+            let tables = Tables::open(group, &database, dir).map_err(failed)?;
+            if let Some(reason) = tables.damage() {
+                return Err(failed(TableError::Damaged(reason)));
             }
             let held = tables.read(|table| applied(table)).map_err(failed)?;
             let (last, purged) = logs.get(&group).map_or((None, None), |log| (log.last, log.purged));
@@ -71,7 +73,7 @@ impl Survivor {
                 )));
             }
             match last.max(held) {
-                Some(last) => drop(groups.insert(group, Begun { tables, last })),
+                Some(last) => drop(groups.insert(group, SurvivingGroup { tables, last })),
                 // It has yet to learn it from the others.
                 None if group <= identity.index_groups => {
                     return Err(RestoreError::Behind(MetaGroupId(group)));
@@ -79,12 +81,12 @@ impl Survivor {
                 None => {}
             }
         }
-        Ok(Self { identity, folder: folder.to_owned(), database, groups })
+        Ok(Self { identity, dir: dir.to_owned(), database, groups })
     }
 
     /// How far the log of each group goes.
     pub fn log_ends(&self) -> impl Iterator<Item = (MetaGroupId, u64)> + '_ {
-        self.groups.iter().map(|(group, begun)| (MetaGroupId(*group), begun.last.index))
+        self.groups.iter().map(|(group, started)| (MetaGroupId(*group), started.last.index))
     }
 
     /// The backups that it has heard of, also where only the end of its log tells: after a kill the tables may lack that. Blocks.
@@ -93,15 +95,15 @@ impl Survivor {
         let Some(tables) = self.tables(0) else { return Ok(Backups::default()) };
         let held = tables.read(|table| applied(table)).map_err(failed)?;
         let mut rest = Vec::new();
-        self.each_behind(0, held, u64::MAX, &mut |entries| {
+        self.for_each_unapplied_batch(0, held, u64::MAX, &mut |entries| {
             rest.extend(entries);
             Ok(())
         })?;
-        tables.read_behind(&rest, |table| backups(table)).map_err(failed)
+        tables.read_with_entries(&rest, |table| backups(table)).map_err(failed)
     }
 
     /// The other members that it knows, by number, wherever they have moved. Blocks.
-    pub fn others(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
+    pub fn other_members(&self) -> Result<BTreeMap<u64, HostPort>, RestoreError> {
         let failed = |error| RestoreError::Survivor { group: 0, error };
         let known = self.tables(0).map(|tables| tables.read(|table| members(table)));
         let known = known.transpose().map_err(failed)?.unwrap_or_default().into_iter();
@@ -119,13 +121,13 @@ impl Survivor {
     }
 
     fn tables(&self, group: u16) -> Option<&Tables> {
-        self.groups.get(&group).map(|begun| &begun.tables)
+        self.groups.get(&group).map(|started| &started.tables)
     }
 
     /// Gives empty tables of a group all that this replica has. Blocks.
     pub(super) fn copy_to(&self, group: u16, tables: &Tables) -> Result<(), RestoreError> {
         let Some(from) = self.tables(group) else { return Ok(()) };
-        copy(from, tables).map_err(|error| RestoreError::Survivor { group, error })?;
+        copy_tables(from, tables).map_err(|error| RestoreError::Survivor { group, error })?;
         self.replay(group, tables, u64::MAX)
     }
 
@@ -134,19 +136,22 @@ impl Survivor {
     pub(super) fn split_to(
         &self,
         child: MetaGroupId,
-        (parent, whole): (MetaGroupId, &Tables),
+        (parent, parent_tables): (MetaGroupId, &Tables),
         tables: &Tables,
     ) -> Result<bool, RestoreError> {
         if self.groups.contains_key(&child.0) {
             return self.copy_to(child.0, tables).map(|()| true);
         }
         let failed = |error| RestoreError::Survivor { group: child.0, error };
-        let (group, divided) =
-            whole.read(|table| Ok((group_of_tables(table)?, split_at(table, child)?))).map_err(failed)?;
+        let (group, divided) = parent_tables
+            .read(|table| Ok((group_of_tables(table)?, split_at(table, child)?)))
+            .map_err(failed)?;
         if group != parent {
             return Err(RestoreError::Behind(child));
         }
-        let Some(divided) = divided else { return copy(whole, tables).map(|()| false).map_err(failed) };
+        let Some(divided) = divided else {
+            return copy_tables(parent_tables, tables).map(|()| false).map_err(failed);
+        };
         let is_before = |from: &&Tables| {
             let held = from.read(|table| Ok((group_of_tables(table)?, applied(table)?)));
             held.is_ok_and(|(group, held)| {
@@ -154,9 +159,9 @@ impl Survivor {
             })
         };
         // Either the copy that followed the old group, or that group's own tables, where the disk has them as they were before.
-        let followed = self.copy_of(child).map_err(failed)?;
+        let followed = self.open_split_copy(child).map_err(failed)?;
         for from in followed.iter().chain(self.tables(parent.0)).filter(is_before) {
-            copy(from, tables).map_err(failed)?;
+            copy_tables(from, tables).map_err(failed)?;
             self.replay(parent.0, tables, divided)?;
             let held = tables.read(|table| applied(table)).map_err(failed)?;
             if held.is_some_and(|held| held.index == divided) {
@@ -172,11 +177,11 @@ impl Survivor {
     }
 
     /// What a split has left of the tables of a group that has not begun.
-    fn copy_of(&self, child: MetaGroupId) -> Result<Option<Tables>, TableError> {
-        if !tables_folder(&self.folder, child.0).exists() {
+    fn open_split_copy(&self, child: MetaGroupId) -> Result<Option<Tables>, TableError> {
+        if !tables_dir(&self.dir, child.0).exists() {
             return Ok(None);
         }
-        match Tables::open(child.0, &self.database, &self.folder) {
+        match Tables::open(child.0, &self.database, &self.dir) {
             Err(TableError::Damaged(_) | TableError::Corrupt(_)) => Ok(None),
             opened => opened.map(|tables| Some(tables).filter(|tables| tables.damage().is_none())),
         }
@@ -186,43 +191,45 @@ impl Survivor {
     fn replay(&self, group: u16, tables: &Tables, upto: u64) -> Result<(), RestoreError> {
         let failed = |error| RestoreError::Survivor { group, error };
         let held = tables.read(|table| applied(table)).map_err(failed)?;
-        self.each_behind(group, held, upto, &mut |entries| tables.apply(entries).map(drop).map_err(failed))
+        self.for_each_unapplied_batch(group, held, upto, &mut |entries| {
+            tables.apply(entries).map(drop).map_err(failed)
+        })
     }
 
     /// Hands over what tables that are at `held` lack of a group's log, up to this entry.
-    fn each_behind(
+    fn for_each_unapplied_batch(
         &self,
         group: u16,
-        held: Option<LogId>,
+        applied: Option<LogId>,
         upto: u64,
-        take: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
+        visit: &mut dyn FnMut(Vec<Entry>) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
-        let mut next = held.map_or(0, |held| held.index);
+        let mut next = applied.map_or(0, |applied| applied.index);
         // Tables that came from another replica may be ahead of a log that was decided otherwise: then nothing of it counts.
         let same = self.database.read_entries(group, next, next + 1)?;
-        if same.first().is_some_and(|(entry, _)| Some(entry.log_id) != held) && held.is_some() {
+        if same.first().is_some_and(|(entry, _)| Some(entry.log_id) != applied) && applied.is_some() {
             return Ok(());
         }
-        next += u64::from(held.is_some());
+        next += u64::from(applied.is_some());
         while next <= upto {
-            let end = next.saturating_add(ENTRIES_AT_ONCE).min(upto.saturating_add(1));
+            let end = next.saturating_add(BATCH_ENTRIES).min(upto.saturating_add(1));
             let entries = self.database.read_entries(group, next, end)?;
             let (Some((first, _)), Some((last, _))) = (entries.first(), entries.last()) else {
                 return Ok(());
             };
             // A copy may be older than what is left of the log.
-            if held.is_some() && first.log_id.index != next {
+            if applied.is_some() && first.log_id.index != next {
                 return Ok(());
             }
             next = last.log_id.index + 1;
-            take(entries.into_iter().map(|(entry, _)| entry).collect())?;
+            visit(entries.into_iter().map(|(entry, _)| entry).collect())?;
         }
         Ok(())
     }
 }
 
 /// Gives tables all that others have. Blocks.
-pub(super) fn copy(from: &Tables, to: &Tables) -> Result<(), TableError> {
+pub(super) fn copy_tables(from: &Tables, to: &Tables) -> Result<(), TableError> {
     let mut snapshot = SnapshotStream::outgoing(from.freeze()?).into_reader()?;
     to.install(&mut *snapshot).map(drop)
 }

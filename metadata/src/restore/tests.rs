@@ -1,19 +1,20 @@
 //! A lone replica whose log tells more than its tables: of backups, and of a group that was divided and has not begun there.
 
 use super::*;
-use crate::raft::{Tables, tables_folder};
+use crate::raft::{Tables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId};
-use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
+use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
 use crate::state::pending_fences;
 use openraft::EntryPayload;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
-use survivor::copy;
+use survivor::copy_tables;
 use tenfour_metadata_client::api::cluster::{ClusterDone, SplitPhase};
-use tenfour_metadata_client::api::index::{IndexAnswer, IndexCommand};
+use tenfour_metadata_client::api::index::{IndexCommand, IndexResponse};
 use tenfour_metadata_client::api::{
-    Bucket, ClusterAnswer, ClusterCommand, ClusterEnvelope, ClusterQuery, Envelope, IndexQuery, Precondition,
+    Bucket, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterResponse, Envelope, IndexQuery,
+    Precondition,
 };
 use tenfour_metadata_client::client::{Metadata, MetadataConfig};
 use tenfour_rdma::ClusterKey;
@@ -28,7 +29,7 @@ const KEYS: u8 = 60;
 
 /// How far the replica is with the old group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Has {
+enum SplitProgress {
     /// It has not heard that the keys are divided.
     Nothing,
     /// Its log says so, and its tables are older.
@@ -41,13 +42,13 @@ enum Has {
 
 async fn connect(address: SocketAddr) -> Metadata {
     let config = MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![address]);
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         match Metadata::connect(config.clone()).await {
             Ok(metadata) if !metadata.index_groups().is_empty() => return metadata,
-            other => assert!(began.elapsed() < PATIENCE, "{:?}", other.err()),
+            other => assert!(started.elapsed() < TIMEOUT, "{:?}", other.err()),
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -83,24 +84,26 @@ async fn check(metadata: &Metadata, bucket: &Bucket) {
     for number in 0..KEYS {
         let key = key(number);
         let (group, bucket) = (metadata.group_of(bucket.id, &key), bucket.id);
-        let answer = metadata.query(group, IndexQuery::Object { bucket, key, range: None }).await.unwrap();
-        let IndexAnswer::Object(Some(found)) = answer.answer else { panic!("key {number} of {group}") };
-        assert_eq!(found.manifest.etag.md5, [number; 16]);
+        let response = metadata.query(group, IndexQuery::Object { bucket, key, range: None }).await.unwrap();
+        let IndexResponse::Object(Some(restore_from_survivor)) = response.response else {
+            panic!("key {number} of {group}")
+        };
+        assert_eq!(restore_from_survivor.manifest.etag.md5, [number; 16]);
     }
 }
 
 /// A stopped replica's store, to whose logs entries are added.
-struct Stopped {
-    folder: PathBuf,
+struct StoppedReplica {
+    dir: PathBuf,
     database: Arc<Database>,
 }
 
-impl Stopped {
+impl StoppedReplica {
     fn tables(&self, group: MetaGroupId) -> Tables {
-        Tables::open(group.0, &self.database, &self.folder).unwrap()
+        Tables::open(group.0, &self.database, &self.dir).unwrap()
     }
 
-    fn add<T: serde::Serialize>(&self, group: MetaGroupId, envelopes: &[T]) -> Vec<Entry> {
+    fn append<T: serde::Serialize>(&self, group: MetaGroupId, envelopes: &[T]) -> Vec<Entry> {
         let log = self.database.load().unwrap().remove(&group.0).unwrap();
         let mut last = log.last.max(log.purged).unwrap();
         let entry = |envelope: &T| {
@@ -116,7 +119,7 @@ impl Stopped {
     }
 
     /// Divides the keys of a group, as the replica hears of it.
-    fn divide(&self, has: Has) {
+    fn split(&self, progress: SplitProgress) {
         let voters = [1].into();
         let commands = [
             ClusterCommand::SplitGroup { group: PARENT },
@@ -124,7 +127,7 @@ impl Stopped {
             ClusterCommand::DivideGroup { group: CHILD, voters },
         ];
         let commands = commands.map(|command| ClusterEnvelope { id: None, command });
-        let entries = self.add(MetaGroupId(0), &commands);
+        let entries = self.append(MetaGroupId(0), &commands);
         let zero = self.tables(MetaGroupId(0));
         zero.apply(entries).unwrap();
         let fences = zero.read(|table| pending_fences(table, PARENT, 100)).unwrap();
@@ -135,16 +138,16 @@ impl Stopped {
         };
         let fences: Vec<_> = fences.into_iter().map(fence).collect();
         assert!(fences.len() >= 2, "that a split begins, and that the keys are divided");
-        if has == Has::Nothing {
+        if progress == SplitProgress::Nothing {
             return self.database.persist().unwrap();
         }
-        let (parent, entries) = (self.tables(PARENT), self.add(PARENT, &fences));
-        if has == Has::Copy {
+        let (parent, entries) = (self.tables(PARENT), self.append(PARENT, &fences));
+        if progress == SplitProgress::Copy {
             let followed = self.tables(CHILD);
-            copy(&parent, &followed).unwrap();
+            copy_tables(&parent, &followed).unwrap();
             followed.checkpoint().unwrap();
         }
-        if has != Has::Log {
+        if progress != SplitProgress::Log {
             parent.apply(entries).unwrap();
             parent.checkpoint().unwrap();
         }
@@ -153,24 +156,24 @@ impl Stopped {
 }
 
 /// Founds the replica anew in another folder, from what the first has.
-fn found(from: &Path, to: &Path, address: SocketAddr) -> Result<(), RestoreError> {
+fn restore_from_survivor(from: &Path, to: &Path, address: SocketAddr) -> Result<(), RestoreError> {
     let survivor = Survivor::open(from, CLUSTER)?;
-    let places = BTreeMap::from([(1, ReplicaPlace { address: address.into(), folder: to.to_owned() })]);
-    let source = Source {
-        state: State::Replica(&survivor),
+    let locations = BTreeMap::from([(1, ReplicaLocation { address: address.into(), dir: to.to_owned() })]);
+    let source = RestoreInput {
+        state: RestoreFrom::Replica(&survivor),
         others: &BTreeMap::new(),
-        in_use: &InUse::default(),
+        in_use: &UsedIds::default(),
         shards: Some(&mut std::iter::empty()),
-        tell: &mut |_| panic!("there are no stripes"),
+        on_mismatch: &mut |_| panic!("there are no stripes"),
     };
-    restore(&places, source)?.0.publish()
+    restore(&locations, source)?.0.publish()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_had_not_begun_on_the_last_replica_begins_with_what_that_has() {
-    for has in [Has::Nothing, Has::Log, Has::Copy, Has::Tables] {
-        let folder = tempfile::tempdir().unwrap();
-        let (old, new) = (folder.path().join("old"), folder.path().join("new"));
+async fn unstarted_split_group_is_restored_from_survivor() {
+    for progress in [SplitProgress::Nothing, SplitProgress::Log, SplitProgress::Copy, SplitProgress::Tables] {
+        let dir = tempfile::tempdir().unwrap();
+        let (old, new) = (dir.path().join("old"), dir.path().join("new"));
         let peers = BTreeMap::from([(1, free_address())]);
         let server = start(1, &peers, &old).await;
         let metadata = connect(peers[&1]).await;
@@ -187,29 +190,30 @@ async fn a_group_that_had_not_begun_on_the_last_replica_begins_with_what_that_ha
 
         let address = peers[&1];
         let (from, to) = (old.join("1"), new.join("1"));
-        let founded = tokio::task::spawn_blocking(move || {
+        let restored = tokio::task::spawn_blocking(move || {
             let database = Arc::new(Database::open(&from.join("log")).unwrap());
-            Stopped { folder: from.clone(), database }.divide(has);
-            assert_eq!(tables_folder(&from, CHILD.0).exists(), has == Has::Copy);
-            found(&from, &to, address)
+            StoppedReplica { dir: from.clone(), database }.split(progress);
+            assert_eq!(tables_dir(&from, CHILD.0).exists(), progress == SplitProgress::Copy);
+            restore_from_survivor(&from, &to, address)
         });
-        let founded = founded.await.unwrap();
-        if has == Has::Tables {
-            assert!(matches!(founded, Err(RestoreError::Behind(CHILD))), "{founded:?}");
+        let restored = restored.await.unwrap();
+        if progress == SplitProgress::Tables {
+            assert!(matches!(restored, Err(RestoreError::Behind(CHILD))), "{restored:?}");
             continue;
         }
-        founded.unwrap_or_else(|error| panic!("{has:?}: {error}"));
+        restored.unwrap_or_else(|error| panic!("{progress:?}: {error}"));
 
         let server = start(1, &peers, &new).await;
         let metadata = connect(address).await;
-        let began = Instant::now();
+        let started = Instant::now();
         // Neither group has the other's rows any more, and both take commands.
-        while let ClusterAnswer::Splits(splits) = metadata.cluster_query(ClusterQuery::Splits).await.unwrap()
+        while let ClusterResponse::Splits(splits) =
+            metadata.cluster_query(ClusterQuery::Splits).await.unwrap()
             && let Some(split) = splits.current
         {
-            assert_ne!(split.phase, SplitPhase::Copying, "{has:?}");
-            assert!(began.elapsed() < PATIENCE, "{has:?}: {split:?}");
-            tokio::time::sleep(PAUSE).await;
+            assert_ne!(split.phase, SplitPhase::Copying, "{progress:?}");
+            assert!(started.elapsed() < TIMEOUT, "{progress:?}: {split:?}");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         metadata.refresh_config().await.unwrap();
         assert_eq!(metadata.index_groups(), [PARENT, MetaGroupId(2), CHILD]);
@@ -222,40 +226,40 @@ async fn a_group_that_had_not_begun_on_the_last_replica_begins_with_what_that_ha
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_replica_knows_of_backups_that_only_its_log_tells_of() {
-    let folder = tempfile::tempdir().unwrap();
+async fn survivor_reports_backups_recorded_only_in_its_log() {
+    let dir = tempfile::tempdir().unwrap();
     let peers = BTreeMap::from([(1, free_address())]);
-    let server = start(1, &peers, folder.path()).await;
+    let server = start(1, &peers, dir.path()).await;
     drop(connect(peers[&1]).await);
     server.shutdown().await;
-    let place = folder.path().join("1");
+    let place = dir.path().join("1");
     let known = tokio::task::spawn_blocking(move || {
         let database = Arc::new(Database::open(&place.join("log")).unwrap());
-        let stopped = Stopped { folder: place.clone(), database };
+        let stopped = StoppedReplica { dir: place.clone(), database };
         let begin = |after| ClusterEnvelope { id: None, command: ClusterCommand::BeginBackup { after } };
-        stopped.add(MetaGroupId(0), &[begin(0), begin(1)]);
+        stopped.append(MetaGroupId(0), &[begin(0), begin(1)]);
         stopped.database.persist().unwrap();
         drop(stopped);
         Survivor::open(&place, CLUSTER).unwrap().backups().unwrap()
     });
-    assert_eq!(known.await.unwrap().begun, 2);
+    assert_eq!(known.await.unwrap().last_started, 2);
 }
 
 #[test]
-fn a_replica_that_is_out_of_sight_when_it_is_to_come_to_its_place_is_no_success() {
+fn publish_fails_if_staging_directory_is_missing() {
     let above = tempfile::tempdir().unwrap();
-    let (folder, hidden) = (above.path().join("meta"), above.path().join("hidden"));
-    let place = ReplicaPlace { address: free_address().into(), folder: folder.clone() };
+    let (dir, hidden) = (above.path().join("meta"), above.path().join("hidden"));
+    let place = ReplicaLocation { address: free_address().into(), dir: dir.clone() };
     let restored =
-        || Restored { places: BTreeMap::from([(1, place.clone())]), mark: "all are whole".to_owned() };
-    fs::create_dir(draft(&folder)).unwrap();
-    write_mark(&draft(&folder), "all are whole").unwrap();
+        || Restored { locations: BTreeMap::from([(1, place.clone())]), marker: "all are whole".to_owned() };
+    fs::create_dir(staging_dir(&dir)).unwrap();
+    write_marker(&staging_dir(&dir), "all are whole").unwrap();
     // As when a disk is mounted there: what was built beside the folder is not looked for any more.
-    fs::rename(draft(&folder), &hidden).unwrap();
-    assert!(restored().in_the_way().is_err());
+    fs::rename(staging_dir(&dir), &hidden).unwrap();
+    assert!(restored().occupied_dirs().is_err());
     assert!(restored().publish().is_err());
-    fs::rename(&hidden, draft(&folder)).unwrap();
+    fs::rename(&hidden, staging_dir(&dir)).unwrap();
     restored().publish().unwrap();
-    assert!(folder.join("restored").exists());
+    assert!(dir.join("restored").exists());
     restored().publish().expect("it is there already");
 }

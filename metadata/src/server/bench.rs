@@ -4,10 +4,10 @@
 //! State machines, tables and failure detector are those that serve. There is no Raft here, no log and no connection, so that millions of entries are
 //! applied in minutes.
 
-use crate::raft::{Machine, Tables, tables_folder};
+use crate::raft::{StateMachine, Tables, tables_dir};
 use crate::raft_types::{BatchBuilder, Entry, LogId, Replies};
 use crate::server::cluster::{Cluster, LastHeartbeat};
-use crate::server::leader::detector::{SilenceLimits, judge};
+use crate::server::leader::detector::{SilenceLimits, detect};
 use crate::state::{pending_fences, query_index};
 use crate::store::{Database, StoreError};
 use crate::table::{FjallStore, Scan, Space, Table, TableError, Visit, write_snapshot};
@@ -21,8 +21,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::Heartbeat;
 use tenfour_metadata_client::api::{
-    ClusterAnswer, ClusterCommand, ClusterEnvelope, ClusterQuery, Envelope, IndexAnswer, IndexCommand,
-    IndexQuery,
+    ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery,
+    IndexResponse,
 };
 use tenfour_types::limits::{NODE_DOWN_AFTER_MS, NODE_OUT_AFTER_MS, NODE_SUSPECT_AFTER_MS};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
@@ -33,36 +33,36 @@ pub const INDEX_GROUP: MetaGroupId = MetaGroupId(1);
 const COMMANDS_PER_ENTRY: usize = 16;
 
 /// What an answer took.
-pub struct Asked<A> {
+pub struct Measured<A> {
     /// The answer.
-    pub answer: A,
+    pub response: A,
     /// Reading and encoding it.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// Rows that were looked at, also those that are not there.
     pub rows: u64,
     /// Its length as it is sent.
     pub bytes: u64,
 }
 
-impl<A: Serialize> Asked<A> {
-    fn of(
+impl<A: Serialize> Measured<A> {
+    fn measure(
         table: &dyn Table,
-        ask: impl FnOnce(&dyn Table) -> Result<A, TableError>,
+        run_query: impl FnOnce(&dyn Table) -> Result<A, TableError>,
     ) -> Result<Self, TableError> {
-        let (began, counted) = (Instant::now(), Counted { table, rows: Cell::new(0) });
-        let answer = ask(&counted)?;
-        let bytes = encode(&answer)?.len() as u64;
-        Ok(Self { answer, took: began.elapsed(), rows: counted.rows.get(), bytes })
+        let (started, counted) = (Instant::now(), CountingTable { table, rows: Cell::new(0) });
+        let response = run_query(&counted)?;
+        let bytes = encode(&response)?.len() as u64;
+        Ok(Self { response, elapsed: started.elapsed(), rows: counted.rows.get(), bytes })
     }
 }
 
 /// A view that counts the rows which are looked at.
-struct Counted<'a> {
+struct CountingTable<'a> {
     table: &'a dyn Table,
     rows: Cell<u64>,
 }
 
-impl Table for Counted<'_> {
+impl Table for CountingTable<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         self.rows.set(self.rows.get() + 1);
         self.table.get(space, key)
@@ -81,9 +81,9 @@ pub struct IndexGroup(Group);
 
 impl IndexGroup {
     /// Opens the tables in a folder, or begins empty ones. Blocks, as all of this does.
-    pub fn open(folder: &Path) -> io::Result<Self> {
-        let store = FjallStore::open(&tables_folder(folder, INDEX_GROUP.0)).map_err(io::Error::other)?;
-        Group::open(INDEX_GROUP, Tables::Index(store), folder).map(Self)
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        let store = FjallStore::open(&tables_dir(dir, INDEX_GROUP.0)).map_err(io::Error::other)?;
+        Group::open(INDEX_GROUP, Tables::Index(store), dir).map(Self)
     }
 
     /// Applies commands, none of which may be refused, and says how long that took.
@@ -92,8 +92,8 @@ impl IndexGroup {
     }
 
     /// Where its tables are in a folder.
-    pub fn tables_in(folder: &Path) -> PathBuf {
-        tables_folder(folder, INDEX_GROUP.0)
+    pub fn tables_in(dir: &Path) -> PathBuf {
+        tables_dir(dir, INDEX_GROUP.0)
     }
 
     /// The index of the last entry that was applied.
@@ -107,19 +107,21 @@ impl IndexGroup {
     }
 
     /// What a replica answers.
-    pub fn ask(&self, query: &IndexQuery) -> io::Result<Asked<IndexAnswer>> {
-        let ask = |table: &dyn Table, applied: u64| {
-            Asked::of(table, |table| query_index(table, applied, query).map(|answer| answer.answer))
+    pub fn query(&self, query: &IndexQuery) -> io::Result<Measured<IndexResponse>> {
+        let run_query = |table: &dyn Table, applied: u64| {
+            Measured::measure(table, |table| {
+                query_index(table, applied, query).map(|response| response.response)
+            })
         };
-        self.0.machine.read(ask).map_err(io::Error::other)
+        self.0.machine.read(run_query).map_err(io::Error::other)
     }
 
     /// Reads the snapshot that a backup stores, and says how many rows it has. Its bytes are thrown away.
-    pub fn back_up(&self) -> io::Result<Asked<()>> {
-        let began = Instant::now();
+    pub fn back_up(&self) -> io::Result<Measured<()>> {
+        let started = Instant::now();
         let (table, _) = self.0.machine.freeze().map_err(io::Error::other)?;
         let written = write_snapshot(&*table, &mut io::sink()).map_err(io::Error::other)?;
-        Ok(Asked { answer: (), took: began.elapsed(), rows: written.rows, bytes: written.bytes })
+        Ok(Measured { response: (), elapsed: started.elapsed(), rows: written.rows, bytes: written.bytes })
     }
 }
 
@@ -128,17 +130,17 @@ pub struct ClusterGroup {
     group: Group,
     cluster: Cluster,
     /// Since when it leads.
-    since: Instant,
+    leader_since: Instant,
 }
 
 impl ClusterGroup {
     /// Opens the tables in a folder, or creates empty ones.
-    pub fn open(folder: &Path) -> io::Result<Self> {
-        let log = Arc::new(Database::open(&folder.join("log")).map_err(StoreError::into_io)?);
-        let tables = Tables::open(0, &log, folder).map_err(io::Error::other)?;
-        let group = Group::open(MetaGroupId(0), tables, folder)?;
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        let log = Arc::new(Database::open(&dir.join("log")).map_err(StoreError::into_io)?);
+        let tables = Tables::open(0, &log, dir).map_err(io::Error::other)?;
+        let group = Group::open(MetaGroupId(0), tables, dir)?;
         let cluster = Cluster::new(group.machine.clone(), Duration::from_millis(NODE_SUSPECT_AFTER_MS));
-        Ok(Self { group, cluster, since: Instant::now() })
+        Ok(Self { group, cluster, leader_since: Instant::now() })
     }
 
     /// Applies commands, none of which may be refused, and says how long that took.
@@ -148,7 +150,7 @@ impl ClusterGroup {
     }
 
     /// Applies the pending fences to the cluster's only index group, as the leader would.
-    pub fn carry_fences(&mut self, index: &mut IndexGroup) -> io::Result<()> {
+    pub fn apply_fences(&mut self, index: &mut IndexGroup) -> io::Result<()> {
         let pending = self.group.machine.read(|table, _| pending_fences(table, INDEX_GROUP, usize::MAX));
         let pending = pending.map_err(io::Error::other)?;
         let Some(&(last, _)) = pending.last() else { return Ok(()) };
@@ -167,73 +169,74 @@ impl ClusterGroup {
     }
 
     /// What each replica does with every entry of the group: it decodes what has changed.
-    pub fn follow(&self) -> io::Result<Duration> {
-        let began = Instant::now();
-        self.cluster.local().map_err(io::Error::other)?;
-        Ok(began.elapsed())
+    pub fn refresh_view(&self) -> io::Result<Duration> {
+        let started = Instant::now();
+        self.cluster.local_view().map_err(io::Error::other)?;
+        Ok(started.elapsed())
     }
 
     /// What the leader answers.
-    pub fn ask(&self, query: ClusterQuery) -> io::Result<Asked<ClusterAnswer>> {
-        let ask = |table: &dyn Table, applied: u64| {
-            Asked::of(table, |table| self.cluster.answer(table, applied, query))
+    pub fn query(&self, query: ClusterQuery) -> io::Result<Measured<ClusterResponse>> {
+        let run_query = |table: &dyn Table, applied: u64| {
+            Measured::measure(table, |table| self.cluster.respond(table, applied, query))
         };
-        self.group.machine.read(ask).map_err(io::Error::other)
+        self.group.machine.read(run_query).map_err(io::Error::other)
     }
 
     /// A heartbeat arrives so long after the leader began to lead; its length as it is sent.
-    pub fn hear(&self, heartbeat: Heartbeat, after: Duration) -> io::Result<u64> {
+    pub fn record_heartbeat(&self, heartbeat: Heartbeat, after: Duration) -> io::Result<u64> {
         let bytes = encode(&heartbeat).map_err(io::Error::other)?.len() as u64;
-        let at = self.since + after;
-        let heard = LastHeartbeat {
+        let at = self.leader_since + after;
+        let last_heartbeat = LastHeartbeat {
             at,
-            served: Some(at),
+            last_serving: Some(at),
             poisoned: heartbeat.poisoned,
             repair: heartbeat.repair,
-            collect: heartbeat.collect,
+            gc: heartbeat.collect,
             scrub: heartbeat.scrub,
             targets: heartbeat.targets,
-            disks_out: heartbeat.disks_out,
-            figures: heartbeat.figures,
+            offline_disks: heartbeat.disks_out,
+            metrics: heartbeat.metrics,
             clock: Some((heartbeat.clock_ms, at)),
         };
-        self.cluster.heard.lock().insert(heartbeat.node, heard);
+        self.cluster.heartbeats.lock().insert(heartbeat.node, last_heartbeat);
         Ok(bytes)
     }
 
     /// One look of the failure detector, so long after the leader began to lead: what it decides, and how long that took.
     pub fn detect(&self, after: Duration) -> io::Result<(Vec<ClusterCommand>, Duration)> {
-        let patience = SilenceLimits {
+        let timeout = SilenceLimits {
             down: Duration::from_millis(NODE_DOWN_AFTER_MS),
             out: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
             gateway_out: None,
         };
-        let view = self.cluster.local().map_err(io::Error::other)?;
-        let (began, heard) = (Instant::now(), self.cluster.heard.lock());
-        let decided = judge(&view.map, &heard, (self.since, self.since + after), patience);
-        Ok((decided, began.elapsed()))
+        let view = self.cluster.local_view().map_err(io::Error::other)?;
+        let (started, last_heartbeat) = (Instant::now(), self.cluster.heartbeats.lock());
+        let decided =
+            detect(&view.map, &last_heartbeat, (self.leader_since, self.leader_since + after), timeout);
+        Ok((decided, started.elapsed()))
     }
 }
 
 /// What both kinds of groups have.
 struct Group {
-    machine: Machine,
+    machine: StateMachine,
     /// The last entry that was applied.
     applied: Option<LogId>,
 }
 
 impl Group {
-    fn open(id: MetaGroupId, tables: Tables, folder: &Path) -> io::Result<Self> {
-        let machine = Machine::open(id, tables, folder).map_err(io::Error::other)?;
+    fn open(id: MetaGroupId, tables: Tables, dir: &Path) -> io::Result<Self> {
+        let machine = StateMachine::open(id, tables, dir).map_err(io::Error::other)?;
         let applied = machine.last_applied().map_err(io::Error::other)?;
         Ok(Self { machine, applied })
     }
 
     /// As if whoever led last went on: a log that is there still ends before these entries then, in no later term.
     fn apply(&mut self, envelopes: &[impl Serialize]) -> io::Result<Duration> {
-        let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|together| {
+        let entries = envelopes.chunks(COMMANDS_PER_ENTRY).map(|commands| {
             let mut batch = BatchBuilder::new();
-            for envelope in together {
+            for envelope in commands {
                 if !batch.push(&encode(envelope).map_err(io::Error::other)?) {
                     return Err(io::Error::other("more than a log entry holds"));
                 }
@@ -245,16 +248,16 @@ impl Group {
             Ok(Entry { log_id, payload: EntryPayload::Normal(batch.build()) })
         });
         let entries = entries.collect::<io::Result<Vec<_>>>()?;
-        let began = Instant::now();
+        let started = Instant::now();
         let replies = self.machine.tables().apply(entries).map_err(io::Error::other)?;
-        let took = began.elapsed();
-        replies.into_iter().try_for_each(accept)?;
-        Ok(took)
+        let elapsed = started.elapsed();
+        replies.into_iter().try_for_each(check_replies)?;
+        Ok(elapsed)
     }
 }
 
 /// A refusal is an error: what is measured then is not what was meant.
-fn accept(replies: Replies) -> io::Result<()> {
+fn check_replies(replies: Replies) -> io::Result<()> {
     match replies {
         Replies::None => Ok(()),
         Replies::Index(replies) => {

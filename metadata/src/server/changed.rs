@@ -29,7 +29,7 @@ impl Changed {
     ) -> Result<Self, TableError> {
         let (first, last) = (known.last_fence, now.last_fence);
         // One that was restored is another state, whatever its numbers are.
-        if known.founding != now.founding || first > last {
+        if known.bootstrap != now.bootstrap || first > last {
             return Ok(Self::ALL);
         }
         if first == last {
@@ -61,7 +61,7 @@ mod tests {
     use tenfour_types::{BucketName, ClusterId, Level, MetaGroupId, NodeId, TargetId};
 
     #[test]
-    fn only_what_an_entry_changed_is_decoded_again() {
+    fn only_changed_parts_are_decoded_again() {
         let mut table = MemoryTable::default();
         let register = |node: u32| ClusterCommand::RegisterNode {
             node: NodeId(node),

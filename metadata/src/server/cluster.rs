@@ -1,16 +1,16 @@
 //! What this replica knows of group 0: a decoded view, kept while nothing changes, and who was heard of when.
 //!
-//! Only reads through [`Cluster::answer`] are linearizable (they come behind a `ReadIndex` round); everything else here is what
+//! Only reads through [`Cluster::respond`] are linearizable (they come behind a `ReadIndex` round); everything else here is what
 //! this replica has applied so far, and serves as a hint.
 
-use crate::raft::Machine;
+use crate::raft::StateMachine;
 use crate::server::changed::Changed;
 use crate::server::history::History;
 use crate::server::levels::Levels;
 use crate::server::repair_rate::RepairRate;
 use crate::state::{
-    ClusterOverview, backup_series, backups, backups_before, cluster_config, cluster_config_after,
-    cluster_map, config_page, config_slots, config_updates, locations, pace, query_cluster, removed_numbers,
+    ClusterOverview, backup_series, backups, cluster_config, cluster_config_after, cluster_map, config_page,
+    config_slots, config_updates, last_backup_before_restore, locations, pace, query_cluster, removed_ids,
     splits, was_removed,
 };
 use crate::table::{Table, TableError};
@@ -19,24 +19,24 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
-    ClusterStatus, CollectProgress, DiskOut, Locations, Pace, Rebalancing, RepairProgress, ScrubProgress,
-    Splits,
+    ClusterStatus, GcProgress, Locations, OfflineDisk, RebalanceRate, Rebalancing, RepairProgress,
+    ScrubProgress, Splits,
 };
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery, Config};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Config};
 use tenfour_placement::{ClusterMap, NodeState};
-use tenfour_types::figures::DiskFigures;
 use tenfour_types::level::CONFIG_ENTRIES;
+use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{ConfigVersion, Epoch, LeaseId, NodeId, TargetId};
 use tokio::sync::{Notify, watch};
 
 /// Group 0 at one log index.
-pub(super) struct View {
+pub(super) struct ClusterView {
     applied: u64,
     pub(super) map: Arc<ClusterMap>,
     pub(super) config: Arc<Config>,
     pub(super) overview: ClusterOverview,
-    pub(super) pace: Pace,
+    pub(super) pace: RebalanceRate,
     pub(super) splits: Splits,
     /// Which replicas have which index group; `None`: every replica has all.
     pub(super) locations: Option<Locations>,
@@ -58,30 +58,30 @@ pub(super) struct Versions {
 pub(super) struct LastHeartbeat {
     pub(super) at: Instant,
     /// When it said last that it serves; `None` while it opens its targets since this replica leads.
-    pub(super) served: Option<Instant>,
+    pub(super) last_serving: Option<Instant>,
     pub(super) poisoned: Vec<TargetId>,
     pub(super) repair: RepairProgress,
-    pub(super) collect: CollectProgress,
+    pub(super) gc: GcProgress,
     pub(super) scrub: ScrubProgress,
     pub(super) targets: Vec<TargetStatus>,
-    pub(super) disks_out: Vec<DiskOut>,
-    pub(super) figures: Vec<DiskFigures>,
+    pub(super) offline_disks: Vec<OfflineDisk>,
+    pub(super) metrics: Vec<DiskMetrics>,
     /// What its clock showed, milliseconds since 1970, and when it said so.
     pub(super) clock: Option<(u64, Instant)>,
 }
 
 pub(super) struct Cluster {
-    machine: Machine,
-    view: Mutex<Option<Arc<View>>>,
+    machine: StateMachine,
+    view: Mutex<Option<Arc<ClusterView>>>,
     /// Locked before `view`.
     history: Mutex<History>,
     versions: watch::Sender<Versions>,
     /// By node; only the leader is told.
-    pub(super) heard: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
+    pub(super) heartbeats: Mutex<BTreeMap<NodeId, LastHeartbeat>>,
     /// When the holder of each lease was last heard of, or first missed; only the leader is told.
-    pub(super) holders: Mutex<BTreeMap<LeaseId, Instant>>,
+    pub(super) lease_heartbeats: Mutex<BTreeMap<LeaseId, Instant>>,
     /// How fast repair is, all nodes together; only the leader knows.
-    pub(super) rate: Mutex<RepairRate>,
+    pub(super) repair_rate: Mutex<RepairRate>,
     suspect_after: Duration,
     pub(super) levels: Levels,
     /// Signalled on the leader by [`ClusterQuery::RefreshTime`].
@@ -89,18 +89,18 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    pub(super) fn new(machine: Machine, suspect_after: Duration) -> Self {
-        let (versions, heard) = (watch::Sender::default(), Mutex::default());
-        let (holders, rate, levels) = (Mutex::default(), Mutex::default(), Levels::default());
+    pub(super) fn new(machine: StateMachine, suspect_after: Duration) -> Self {
+        let (versions, heartbeats) = (watch::Sender::default(), Mutex::default());
+        let (lease_heartbeats, repair_rate, levels) = (Mutex::default(), Mutex::default(), Levels::default());
         let (view, history) = (Mutex::new(None), Mutex::default());
         Self {
             machine,
             view,
             history,
             versions,
-            heard,
-            holders,
-            rate,
+            heartbeats,
+            lease_heartbeats,
+            repair_rate,
             suspect_after,
             levels,
             time_requested: Notify::new(),
@@ -108,123 +108,135 @@ impl Cluster {
     }
 
     /// The answer to a query on a view of the table.
-    pub(super) fn answer(
+    pub(super) fn respond(
         &self,
         table: &dyn Table,
         applied: u64,
         query: ClusterQuery,
-    ) -> Result<ClusterAnswer, TableError> {
+    ) -> Result<ClusterResponse, TableError> {
         let view = self.decode(table, applied)?;
         Ok(match query {
             ClusterQuery::ConfigSince { known } | ClusterQuery::ConfigChangesSince { known }
                 if view.config.version <= known =>
             {
-                ClusterAnswer::ConfigIsNewest
+                ClusterResponse::ConfigUpToDate
             }
             ClusterQuery::Config
             | ClusterQuery::ConfigSince { .. }
             | ClusterQuery::ConfigChangesSince { .. }
                 if view.overview.level >= CONFIG_ENTRIES =>
             {
-                ClusterAnswer::ConfigIsPaged
+                ClusterResponse::ConfigIsPaged
             }
             ClusterQuery::ConfigPage { after } => {
-                ClusterAnswer::ConfigBatch(Some(config_page(table, after.as_ref())?))
+                ClusterResponse::ConfigBatch(Some(config_page(table, after.as_ref())?))
             }
             ClusterQuery::ConfigUpdates { known } => {
-                ClusterAnswer::ConfigBatch(config_updates(table, known)?)
+                ClusterResponse::ConfigBatch(config_updates(table, known)?)
             }
-            ClusterQuery::ConfigSlots => ClusterAnswer::ConfigBatch(Some(config_slots(table)?)),
+            ClusterQuery::ConfigSlots => ClusterResponse::ConfigBatch(Some(config_slots(table)?)),
             ClusterQuery::Config | ClusterQuery::ConfigSince { .. } => {
-                ClusterAnswer::Config(Arc::clone(&view.config))
+                ClusterResponse::Config(Arc::clone(&view.config))
             }
-            ClusterQuery::Founding => ClusterAnswer::Founding(view.overview.founding),
+            ClusterQuery::StateMark => ClusterResponse::StateMark(view.overview.bootstrap),
             ClusterQuery::Map { known } => {
-                ClusterAnswer::Map((view.map.epoch > known).then(|| Arc::clone(&view.map)))
+                ClusterResponse::Map((view.map.epoch > known).then(|| Arc::clone(&view.map)))
             }
-            ClusterQuery::MapSince { known } if view.map.epoch <= known => ClusterAnswer::Map(None),
+            ClusterQuery::MapSince { known } if view.map.epoch <= known => ClusterResponse::Map(None),
             ClusterQuery::MapSince { known } => match self.history.lock().map_since(known) {
-                Some(steps) => ClusterAnswer::MapChanges(steps),
-                None => ClusterAnswer::Map(Some(Arc::clone(&view.map))),
+                Some(steps) => ClusterResponse::MapChanges(steps),
+                None => ClusterResponse::Map(Some(Arc::clone(&view.map))),
             },
             ClusterQuery::ConfigChangesSince { known } => match self.history.lock().config_since(known) {
-                Some(steps) => ClusterAnswer::ConfigChanges(steps),
-                None => ClusterAnswer::Config(Arc::clone(&view.config)),
+                Some(steps) => ClusterResponse::ConfigChanges(steps),
+                None => ClusterResponse::Config(Arc::clone(&view.config)),
             },
             ClusterQuery::Targets => {
-                let heard = self.heard.lock();
-                let known = heard.iter().filter(|(node, _)| view.map.nodes.contains_key(node));
-                ClusterAnswer::Targets(known.flat_map(|(_, heard)| heard.targets.clone()).collect())
+                let heartbeats = self.heartbeats.lock();
+                let known = heartbeats.iter().filter(|(node, _)| view.map.nodes.contains_key(node));
+                ClusterResponse::Targets(
+                    known.flat_map(|(_, heartbeats)| heartbeats.targets.clone()).collect(),
+                )
             }
-            ClusterQuery::Level => ClusterAnswer::Level(self.levels.status(view.overview.level)),
-            ClusterQuery::Backups => ClusterAnswer::Backups(backups(table)?),
-            ClusterQuery::BackupSeries => ClusterAnswer::BackupSeries(backup_series(table)?),
-            ClusterQuery::BackupsBefore => ClusterAnswer::BackupsBefore(backups_before(table)?),
-            ClusterQuery::WasRemoved { node } => ClusterAnswer::WasRemoved(was_removed(table, node, &[])?),
+            ClusterQuery::Level => ClusterResponse::Level(self.levels.status(view.overview.level)),
+            ClusterQuery::Backups => ClusterResponse::Backups(backups(table)?),
+            ClusterQuery::BackupSeries => ClusterResponse::BackupSeries(backup_series(table)?),
+            ClusterQuery::BackupsBefore => ClusterResponse::BackupsBefore(last_backup_before_restore(table)?),
+            ClusterQuery::WasRemoved { node } => ClusterResponse::WasRemoved(was_removed(table, node, &[])?),
             ClusterQuery::Removed => {
-                let (nodes, targets) = removed_numbers(table)?;
-                ClusterAnswer::Removed { nodes, targets }
+                let (nodes, targets) = removed_ids(table)?;
+                ClusterResponse::Removed { nodes, targets }
             }
-            ClusterQuery::Splits => ClusterAnswer::Splits(view.splits.clone()),
-            ClusterQuery::Locations => ClusterAnswer::Locations(view.locations.clone()),
+            ClusterQuery::Splits => ClusterResponse::Splits(view.splits.clone()),
+            ClusterQuery::Locations => ClusterResponse::Locations(view.locations.clone()),
             ClusterQuery::RefreshTime => {
                 self.time_requested.notify_one();
-                ClusterAnswer::TimeRequested
+                ClusterResponse::TimeRequested
             }
             ClusterQuery::Rebalancing => {
-                let bytes_per_second = self.rate.lock().per_second();
-                ClusterAnswer::Rebalancing(Rebalancing { pace: view.pace, bytes_per_second })
+                let bytes_per_second = self.repair_rate.lock().per_second();
+                ClusterResponse::Rebalancing(Rebalancing { pace: view.pace, bytes_per_second })
             }
-            ClusterQuery::LeaseLives { lease } => {
+            ClusterQuery::LeaseAlive { lease } => {
                 let lives = view.overview.leases.iter().any(|(known, _)| *known == lease);
                 if lives {
-                    self.holders.lock().insert(lease, Instant::now());
+                    self.lease_heartbeats.lock().insert(lease, Instant::now());
                 }
-                ClusterAnswer::LeaseLives(lives)
+                ClusterResponse::LeaseAlive(lives)
             }
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster else {
                     return Err(TableError::Store("the cluster has not been begun".to_owned()));
                 };
-                let heard = self.heard.lock();
+                let heartbeats = self.heartbeats.lock();
                 // One that was removed is no longer told of.
-                let heard = || heard.iter().filter(|(node, _)| view.map.nodes.contains_key(node));
-                let silent_ms = heard().map(|(node, heard)| (*node, heard.at.elapsed().as_millis() as u64));
-                let is_suspect = |(node, heard): &(&NodeId, &LastHeartbeat)| {
+                let heartbeats = || heartbeats.iter().filter(|(node, _)| view.map.nodes.contains_key(node));
+                let silent_ms = heartbeats()
+                    .map(|(node, heartbeats)| (*node, heartbeats.at.elapsed().as_millis() as u64));
+                let is_suspect = |(node, heartbeats): &(&NodeId, &LastHeartbeat)| {
                     let is_up = view.map.nodes.get(*node).is_some_and(|node| node.state == NodeState::Up);
-                    is_up && heard.at.elapsed() > self.suspect_after
+                    is_up && heartbeats.at.elapsed() > self.suspect_after
                 };
-                ClusterAnswer::Status(ClusterStatus {
+                ClusterResponse::Status(ClusterStatus {
                     cluster,
                     map: Arc::clone(&view.map),
                     leases: view.overview.leases.clone(),
                     fences_pending: view.overview.fences_pending.clone(),
                     silent_ms: silent_ms.collect(),
-                    suspected: heard().filter(is_suspect).map(|(node, _)| *node).collect(),
-                    repair: heard().map(|(node, heard)| (*node, heard.repair)).collect(),
-                    collect: heard().map(|(node, heard)| (*node, heard.collect)).collect(),
-                    scrub: heard().map(|(node, heard)| (*node, heard.scrub)).collect(),
-                    holders_silent_ms: self.holders_silent_ms(),
-                    targets: heard().map(|(node, heard)| (*node, heard.targets.clone())).collect(),
-                    disks_out: heard().map(|(node, heard)| (*node, heard.disks_out.clone())).collect(),
-                    figures: heard().map(|(node, heard)| (*node, heard.figures.clone())).collect(),
+                    suspected: heartbeats().filter(is_suspect).map(|(node, _)| *node).collect(),
+                    repair: heartbeats().map(|(node, heartbeats)| (*node, heartbeats.repair)).collect(),
+                    collect: heartbeats().map(|(node, heartbeats)| (*node, heartbeats.gc)).collect(),
+                    scrub: heartbeats().map(|(node, heartbeats)| (*node, heartbeats.scrub)).collect(),
+                    holders_silent_ms: self.lease_idle_ms(),
+                    targets: heartbeats()
+                        .map(|(node, heartbeats)| (*node, heartbeats.targets.clone()))
+                        .collect(),
+                    disks_out: heartbeats()
+                        .map(|(node, heartbeats)| (*node, heartbeats.offline_disks.clone()))
+                        .collect(),
+                    figures: heartbeats()
+                        .map(|(node, heartbeats)| (*node, heartbeats.metrics.clone()))
+                        .collect(),
                 })
             }
         })
     }
 
-    fn holders_silent_ms(&self) -> BTreeMap<LeaseId, u64> {
-        let holders = self.holders.lock();
-        holders.iter().map(|(lease, heard)| (*lease, heard.elapsed().as_millis() as u64)).collect()
+    fn lease_idle_ms(&self) -> BTreeMap<LeaseId, u64> {
+        let lease_heartbeats = self.lease_heartbeats.lock();
+        lease_heartbeats
+            .iter()
+            .map(|(lease, heartbeats)| (*lease, heartbeats.elapsed().as_millis() as u64))
+            .collect()
     }
 
     /// What this replica has applied. Blocks for no longer than decoding takes.
-    pub(super) fn local(&self) -> Result<Arc<View>, TableError> {
+    pub(super) fn local_view(&self) -> Result<Arc<ClusterView>, TableError> {
         self.machine.read(|table, applied| self.decode(table, applied))
     }
 
-    fn decode(&self, table: &dyn Table, applied: u64) -> Result<Arc<View>, TableError> {
-        let known: Option<Arc<View>> = self.view.lock().clone();
+    fn decode(&self, table: &dyn Table, applied: u64) -> Result<Arc<ClusterView>, TableError> {
+        let known: Option<Arc<ClusterView>> = self.view.lock().clone();
         if let Some(view) = known.as_ref().filter(|view| view.applied == applied) {
             return Ok(Arc::clone(view));
         }
@@ -243,15 +255,15 @@ impl Cluster {
             None => cluster_config(table)?,
         };
         let (pace, splits, locations) = (pace(table)?, splits(table)?, locations(table)?);
-        let view = Arc::new(View { applied, map, config, overview, pace, splits, locations });
+        let view = Arc::new(ClusterView { applied, map, config, overview, pace, splits, locations });
         // Before anybody hears of it: all who do ask at once what has changed.
         let mut history = self.history.lock();
-        let kept: Option<Arc<View>> = self.view.lock().clone();
-        if kept.as_ref().is_none_or(|kept| kept.applied < applied) {
-            if let Some(kept) = kept {
-                history.add_map(&kept.map, &view.map);
+        let cached: Option<Arc<ClusterView>> = self.view.lock().clone();
+        if cached.as_ref().is_none_or(|cached| cached.applied < applied) {
+            if let Some(cached) = cached {
+                history.add_map(&cached.map, &view.map);
                 if view.overview.level < CONFIG_ENTRIES {
-                    history.add_config(&kept.config, &view.config);
+                    history.add_config(&cached.config, &view.config);
                 }
             }
             *self.view.lock() = Some(Arc::clone(&view));
@@ -265,11 +277,11 @@ impl Cluster {
     }
 
     /// Follows what is applied, and tells those who wait.
-    pub(super) async fn follow(self: Arc<Self>) {
+    pub(super) async fn watch_applied(self: Arc<Self>) {
         let mut applied = self.machine.applied();
         loop {
             let this = Arc::clone(&self);
-            let view = match tokio::task::spawn_blocking(move || this.local()).await {
+            let view = match tokio::task::spawn_blocking(move || this.local_view()).await {
                 Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
                 view => view,
             };

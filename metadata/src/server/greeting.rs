@@ -3,19 +3,19 @@
 use crate::server::Core;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
-use tenfour_metadata_client::net::{Expect, Identity as Introduction, Kind, Link, LinkError};
+use tenfour_metadata_client::net::{ExpectedPeer, Identity as Introduction, Kind, Link, LinkError};
 use tenfour_types::{HostPort, Scaled};
 
 /// A replica answers within this.
 pub(super) const GREET_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Pause before one that did not answer is asked again.
-pub(super) const ASK_AGAIN: Duration = Duration::from_millis(100);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What a replica says of itself.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Greeting {
     /// It belongs to a cluster.
-    pub(crate) begun: bool,
+    pub(crate) is_bootstrapped: bool,
     pub(crate) index_groups: u16,
     /// Members of group 0 as it knows them.
     pub(crate) members: Vec<(u64, u128)>,
@@ -26,42 +26,42 @@ pub(super) fn greeting(core: &Core) -> Greeting {
     let metrics = metrics.borrow();
     let membership = metrics.membership_config.membership();
     Greeting {
-        begun: metrics.last_log_index.is_some(),
+        is_bootstrapped: metrics.last_log_index.is_some(),
         index_groups: core.index_groups().count() as u16,
         members: membership.nodes().map(|(id, replica)| (*id, replica.incarnation)).collect(),
     }
 }
 
 /// Who answers at an address, and what it knows.
-pub(super) struct Greeted {
+pub(super) struct GreetedPeer {
     pub(super) id: u64,
     pub(super) incarnation: u128,
     pub(super) greeting: Greeting,
 }
 
-pub(super) async fn greet(introduction: &Introduction, address: &HostPort) -> Result<Greeted, LinkError> {
-    greet_by(&Link::new(address.clone(), introduction.clone(), Expect::AnyReplica)).await
+pub(super) async fn greet(identity: &Introduction, address: &HostPort) -> Result<GreetedPeer, LinkError> {
+    greet_over(&Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica)).await
 }
 
-async fn greet_by(link: &Link) -> Result<Greeted, LinkError> {
-    let pipe = link.pipe().await?;
-    let answer = pipe.ask_within(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(())).await?;
+async fn greet_over(link: &Link) -> Result<GreetedPeer, LinkError> {
+    let pipe = link.connection().await?;
+    let response = pipe.request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(())).await?;
     let unreadable =
         || LinkError::WrongPeer(link.address().clone(), "its greeting is not readable".to_owned());
-    let greeting = answer.decode().ok_or_else(unreadable)?;
-    Ok(Greeted { id: pipe.replica, incarnation: pipe.incarnation, greeting })
+    let greeting = response.decode().ok_or_else(unreadable)?;
+    Ok(GreetedPeer { id: pipe.replica, incarnation: pipe.incarnation, greeting })
 }
 
 /// Asks until there is an answer, and until whoever belongs to a cluster knows its members.
-pub(super) async fn greeted(introduction: &Introduction, address: &HostPort) -> Greeting {
+pub(super) async fn wait_for_greeting(identity: &Introduction, address: &HostPort) -> Greeting {
     // It remembers failures, and asks a stranger more and more seldom.
-    let link = Link::new(address.clone(), introduction.clone(), Expect::AnyReplica);
+    let link = Link::new(address.clone(), identity.clone(), ExpectedPeer::AnyReplica);
     loop {
-        match greet_by(&link).await {
-            Ok(Greeted { greeting, .. }) if !greeting.begun || !greeting.members.is_empty() => {
+        match greet_over(&link).await {
+            Ok(GreetedPeer { greeting, .. }) if !greeting.is_bootstrapped || !greeting.members.is_empty() => {
                 return greeting;
             }
-            _ => tokio::time::sleep(ASK_AGAIN).await,
+            _ => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
 }

@@ -6,7 +6,7 @@ use serde::Serialize;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use tenfour_metadata_client::api::{Config, Delta};
-use tenfour_placement::{ClusterMap, MapDifference};
+use tenfour_placement::{ClusterMap, MapDelta};
 use tenfour_types::{ConfigVersion, Epoch, Wire};
 
 /// Steps that are remembered, at most.
@@ -15,7 +15,7 @@ const STEPS_MAX: usize = 256;
 /// Between the versions that this replica has seen.
 #[derive(Default)]
 pub(super) struct History {
-    map: Steps<MapDifference>,
+    map: Steps<MapDelta>,
     config: Steps<Delta>,
 }
 
@@ -38,7 +38,7 @@ impl History {
     /// Nothing happens if it is the same map.
     pub(super) fn add_map(&mut self, old: &ClusterMap, new: &ClusterMap) {
         if old.epoch != new.epoch {
-            let change = MapDifference::between(old, new);
+            let change = MapDelta::between(old, new);
             self.map.add((old.epoch.0, new.epoch.0), change, new.to_bytes().len());
         }
     }
@@ -54,7 +54,7 @@ impl History {
     }
 
     /// The steps from the map of an epoch to the newest; `None` when that epoch is not known any more.
-    pub(super) fn map_since(&self, known: Epoch) -> Option<Vec<Arc<MapDifference>>> {
+    pub(super) fn map_since(&self, known: Epoch) -> Option<Vec<Arc<MapDelta>>> {
         self.map.since(known.0)
     }
 
@@ -66,7 +66,7 @@ impl History {
 
 impl<T: Serialize> Steps<T> {
     /// `whole_bytes`: of what comes out.
-    fn add(&mut self, (from, to): (u64, u64), change: T, whole_bytes: usize) {
+    fn add(&mut self, (from, to): (u64, u64), change: T, full_bytes: usize) {
         let Self(steps) = self;
         if steps.back().is_some_and(|last| last.to != from) {
             steps.clear();
@@ -76,7 +76,7 @@ impl<T: Serialize> Steps<T> {
         let sum = |steps: &VecDeque<Step<T>>| {
             steps.iter().fold(0, |sum: usize, step| sum.saturating_add(step.bytes))
         };
-        while steps.len() > STEPS_MAX || sum(steps) > whole_bytes / 2 {
+        while steps.len() > STEPS_MAX || sum(steps) > full_bytes / 2 {
             steps.pop_front();
         }
     }
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_was_here_lately_is_told_what_changed_in_the_map() {
+    fn recent_epoch_gets_map_differences() {
         let mut history = History::default();
         for epoch in 1..=50 {
             history.add_map(&map(epoch - 1), &map(epoch));
@@ -113,7 +113,7 @@ mod tests {
         for known in [40, 45, 49] {
             let steps = history.map_since(Epoch(known)).expect("it is remembered");
             let steps = steps.iter().map(AsRef::as_ref);
-            assert_eq!(MapDifference::apply_all(steps, &map(known)), Ok(map(50)));
+            assert_eq!(MapDelta::apply_all(steps, &map(known)), Ok(map(50)));
         }
         assert_eq!(history.map_since(Epoch(50)), None, "nothing has changed since");
         assert_eq!(history.map_since(Epoch(0)), None, "the steps would be as large as the map");
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_bucket_is_told_without_the_others() {
+    fn new_bucket_delta_excludes_other_buckets() {
         let config = |buckets: u64| {
             let bucket = |number: u64| {
                 let name = BucketName::new(&format!("bucket-{number:04}")).unwrap();

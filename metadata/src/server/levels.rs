@@ -16,9 +16,9 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope, LevelStatus}
 use tenfour_placement::{ClusterMap, NodeState};
 use tenfour_types::{Level, NodeId, Scaled};
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Nobody older has been connected for so long before the level is raised unasked: every gateway comes by in less.
-const QUIET_FOR: Duration = Duration::from_secs(60);
+const QUIET_PERIOD: Duration = Duration::from_secs(60);
 
 /// Who speaks what, as far as this replica has heard.
 #[derive(Default)]
@@ -29,42 +29,45 @@ pub(super) struct Levels {
     /// Connections of clients that speak less than this process.
     older_clients: AtomicUsize,
     /// Who keeps the cluster from the newest level, once this replica has looked as the leader.
-    behind: Mutex<Option<Vec<String>>>,
+    blockers: Mutex<Option<Vec<String>>>,
 }
 
 impl Levels {
     pub(super) fn status(&self, level: Level) -> LevelStatus {
-        let newest = Level::of_process();
-        let looks =
+        let newest = Level::process_max();
+        let not_checked_yet =
             || vec!["who leads the metadata has only begun to look: ask again in a moment".to_owned()];
-        let behind =
-            if level >= newest { Vec::new() } else { self.behind.lock().clone().unwrap_or_else(looks) };
-        LevelStatus { level, newest, behind }
+        let blockers = if level >= newest {
+            Vec::new()
+        } else {
+            self.blockers.lock().clone().unwrap_or_else(not_checked_yet)
+        };
+        LevelStatus { level, newest, behind: blockers }
     }
 
-    pub(super) fn applied(&self, level: Level) {
+    pub(super) fn set_cluster_level(&self, level: Level) {
         self.cluster.fetch_max(level.0, Ordering::Relaxed);
     }
 
     /// What is said to somebody who does not speak the cluster's level.
-    pub(super) fn refusal(&self, speaks: Level) -> Option<String> {
+    pub(super) fn refusal(&self, max_level: Level) -> Option<String> {
         let cluster = Level(self.cluster.load(Ordering::Relaxed));
-        (speaks < cluster).then(|| {
-            format!("this process speaks level {speaks}, and the cluster is at level {cluster}: start a newer version of tenfour")
+        (max_level < cluster).then(|| {
+            format!("this process speaks level {max_level}, and the cluster is at level {cluster}: start a newer version of tenfour")
         })
     }
 
-    pub(super) fn node_speaks(&self, node: NodeId, level: Level) {
+    pub(super) fn set_node_level(&self, node: NodeId, level: Level) {
         self.nodes.lock().insert(node, level);
     }
 }
 
 /// A client's connection while it stands.
-pub(super) struct Connected(Option<Arc<Core>>);
+pub(super) struct ClientGuard(Option<Arc<Core>>);
 
-impl Connected {
-    pub(super) fn new(core: &Arc<Core>, speaks: Level) -> Self {
-        let older = (speaks < Level::of_process()).then(|| Arc::clone(core));
+impl ClientGuard {
+    pub(super) fn new(core: &Arc<Core>, max_level: Level) -> Self {
+        let older = (max_level < Level::process_max()).then(|| Arc::clone(core));
         if let Some(core) = &older {
             core.cluster.levels.older_clients.fetch_add(1, Ordering::Relaxed);
         }
@@ -72,7 +75,7 @@ impl Connected {
     }
 }
 
-impl Drop for Connected {
+impl Drop for ClientGuard {
     fn drop(&mut self) {
         if let Some(core) = &self.0 {
             core.cluster.levels.older_clients.fetch_sub(1, Ordering::Relaxed);
@@ -82,83 +85,84 @@ impl Drop for Connected {
 
 pub(super) async fn run(core: Arc<Core>) {
     let mut quiet_since = Instant::now();
-    let mut ticks = tokio::time::interval(LOOK_EVERY.scaled());
+    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let Ok(view) = core.cluster.local() else { continue };
-        core.cluster.levels.applied(view.overview.level);
-        if !core.leads(0) {
+        let Ok(view) = core.cluster.local_view() else { continue };
+        core.cluster.levels.set_cluster_level(view.overview.level);
+        if !core.is_leader(0) {
             quiet_since = Instant::now();
             core.cluster.levels.nodes.lock().clear();
-            *core.cluster.levels.behind.lock() = None;
+            *core.cluster.levels.blockers.lock() = None;
             continue;
         }
-        if view.overview.cluster.is_none() || view.overview.level >= Level::of_process() {
+        if view.overview.cluster.is_none() || view.overview.level >= Level::process_max() {
             continue;
         }
         let membership = core.cluster_group().raft.metrics().borrow().membership_config.membership().clone();
-        let replicas = replicas_speak(&core, membership.nodes()).await;
+        let replicas = replica_levels(&core, membership.nodes()).await;
         let older_clients = core.cluster.levels.older_clients.load(Ordering::Relaxed);
-        let behind = behind(&view.map, &core.cluster.levels.nodes.lock(), &replicas, older_clients);
+        let behind = upgrade_blockers(&view.map, &core.cluster.levels.nodes.lock(), &replicas, older_clients);
         if !behind.is_empty() {
             quiet_since = Instant::now();
         }
-        *core.cluster.levels.behind.lock() = Some(behind);
-        if quiet_since.elapsed() >= QUIET_FOR.scaled() {
+        *core.cluster.levels.blockers.lock() = Some(behind);
+        if quiet_since.elapsed() >= QUIET_PERIOD.scaled() {
             raise(&core).await;
         }
     }
 }
 
 async fn raise(core: &Core) {
-    let level = Level::of_process();
+    let level = Level::process_max();
     let command = ClusterCommand::RaiseLevel { level };
     let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { return };
-    if core.cluster_group().commit_here(Bytes::from(envelope)).await.is_ok() {
+    if core.cluster_group().commit_local(Bytes::from(envelope)).await.is_ok() {
         tracing::info!(%level, "all processes speak a newer level: the cluster is raised to it");
     }
 }
 
 /// What these replicas speak; nothing of those that do not answer.
-async fn replicas_speak(
+async fn replica_levels(
     core: &Core,
     members: impl Iterator<Item = (&u64, &Replica)>,
 ) -> BTreeMap<u64, Option<Level>> {
-    let mut replicas = BTreeMap::from([(core.id, Some(Level::of_process()))]);
+    let mut replicas = BTreeMap::from([(core.id, Some(Level::process_max()))]);
     for (id, replica) in members.filter(|(id, _)| **id != core.id) {
-        let speaks = match core.links.link(*id, replica) {
-            Ok(link) => link.pipe().await.ok().map(|pipe| pipe.speaks),
+        let max_level = match core.links.link(*id, replica) {
+            Ok(link) => link.connection().await.ok().map(|pipe| pipe.max_level),
             Err(_) => None,
         };
-        replicas.insert(*id, speaks);
+        replicas.insert(*id, max_level);
     }
     replicas
 }
 
 /// The lowest level of a new cluster's replicas; `None` if one of them does not respond.
-pub(super) async fn lowest_of(core: &Core, plan: &BTreeMap<u64, Replica>) -> Option<Level> {
-    let speak = replicas_speak(core, plan.iter()).await;
+pub(super) async fn lowest_level(core: &Core, plan: &BTreeMap<u64, Replica>) -> Option<Level> {
+    let speak = replica_levels(core, plan.iter()).await;
     let all: Option<Vec<Level>> = speak.into_values().collect();
     all.and_then(|levels| levels.into_iter().min())
 }
 
 /// Who keeps the cluster from the newest level, in words.
-fn behind(
+fn upgrade_blockers(
     map: &ClusterMap,
     nodes: &BTreeMap<NodeId, Level>,
     replicas: &BTreeMap<u64, Option<Level>>,
     older_clients: usize,
 ) -> Vec<String> {
-    let newest = Level::of_process();
-    let told = |who: String, speaks: Option<Level>| match speaks {
+    let newest = Level::process_max();
+    let describe = |name: String, max_level: Option<Level>| match max_level {
         Some(level) if level >= newest => None,
-        Some(level) => Some(format!("{who} speaks level {level}")),
-        None => Some(format!("{who} has not been heard")),
+        Some(level) => Some(format!("{name} speaks level {level}")),
+        None => Some(format!("{name} has not been heard")),
     };
-    let replicas = replicas.iter().filter_map(|(id, speaks)| told(format!("metadata replica {id}"), *speaks));
-    let here = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
-    let nodes = here.filter_map(|(id, _)| told(format!("node {}", id.0), nodes.get(id).copied()));
+    let replicas =
+        replicas.iter().filter_map(|(id, max_level)| describe(format!("metadata replica {id}"), *max_level));
+    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
+    let nodes = members.filter_map(|(id, _)| describe(format!("node {}", id.0), nodes.get(id).copied()));
     let clients = (older_clients > 0)
         .then(|| format!("{older_clients} connections of gateways or commands of an older version"));
     replicas.chain(nodes).chain(clients).collect()
@@ -170,19 +174,19 @@ mod tests {
     use tenfour_placement::Node;
 
     #[test]
-    fn everybody_is_waited_for_but_who_was_taken_out() {
+    fn raise_waits_for_all_but_out_nodes() {
         let node = |state| Node { endpoints: Vec::new(), rack: "r".to_owned(), state };
         let states = [NodeState::Up, NodeState::Down, NodeState::Out];
         let nodes = (1..).map(NodeId).zip(states.map(node)).collect();
         let map = ClusterMap { nodes, ..ClusterMap::default() };
         let (old, new) = (Level::FIRST, Level::NEWEST);
         let replicas = BTreeMap::from([(1, Some(new)), (2, Some(old)), (4, None)]);
-        let heard = BTreeMap::from([(NodeId(1), old)]);
-        let told = behind(&map, &heard, &replicas, 2);
-        assert_eq!(told.len(), 5, "{told:?}");
-        assert_eq!(told[0], "metadata replica 2 speaks level 1");
-        assert_eq!(told[3], "node 2 has not been heard");
-        let heard = BTreeMap::from([(NodeId(1), new), (NodeId(2), new)]);
-        assert!(behind(&map, &heard, &BTreeMap::from([(1, Some(new))]), 0).is_empty());
+        let reported = BTreeMap::from([(NodeId(1), old)]);
+        let describe = upgrade_blockers(&map, &reported, &replicas, 2);
+        assert_eq!(describe.len(), 5, "{describe:?}");
+        assert_eq!(describe[0], "metadata replica 2 speaks level 1");
+        assert_eq!(describe[3], "node 2 has not been heard");
+        let reported = BTreeMap::from([(NodeId(1), new), (NodeId(2), new)]);
+        assert!(upgrade_blockers(&map, &reported, &BTreeMap::from([(1, Some(new))]), 0).is_empty());
     }
 }

@@ -21,16 +21,16 @@ mod start;
 #[cfg(test)]
 pub(crate) mod testing;
 
-pub use service::joining::{HandOut, HandOutError, Joiner};
+pub use service::joining::{HandOutError, JoinHandler, JoinRequest};
 pub use start::StartError;
 
-use crate::raft::{Group, Links, RaftTiming, Tables};
+use crate::raft::{Group, PeerLinks, RaftTiming, Tables};
 use crate::raft_types::Replica;
-use crate::server::cluster::{Cluster, View};
+use crate::server::cluster::{Cluster, ClusterView};
 use crate::server::groups::Groups;
 use crate::server::leader::detector::SilenceLimits;
 use crate::server::service::export::Exports;
-use crate::server::service::peers::Receiving;
+use crate::server::service::peers::IncomingSnapshots;
 use crate::store::{Database, Writer};
 use futures::future::BoxFuture;
 use openraft::RaftMetrics;
@@ -58,7 +58,7 @@ pub const LOG_ARCHIVE_BYTES_DEFAULT: u64 = 4 << 30;
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// A server that stops waits so long for its store to be released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(30);
-const RELEASE_PAUSE: Duration = Duration::from_millis(5);
+const RELEASE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// What a replica has to know to start.
 #[derive(Clone)]
@@ -74,16 +74,16 @@ pub struct MetadataServerConfig {
     /// All replicas that are known, with this one, and where the others reach them.
     pub peers: BTreeMap<u64, HostPort>,
     /// Where replicas were seen since `peers` was written: they are asked as well.
-    pub learned: Vec<HostPort>,
+    pub discovered_peers: Vec<HostPort>,
     /// Its own folder.
-    pub folder: PathBuf,
+    pub dir: PathBuf,
     /// How many groups the object index is divided into when the cluster is begun. More come by splits.
     pub index_groups: u16,
     /// This replica may begin a brand-new cluster, of all `peers`, when none of them nor its folder knows of one.
     pub bootstrap: bool,
-    /// Files outside `folder` that say that the cluster was begun: made by each replica of it, which begins it no second time while one of them
+    /// Files outside `dir` that say that the cluster was begun: made by each replica of it, which begins it no second time while one of them
     /// is there.
-    pub founding_notes: Vec<PathBuf>,
+    pub bootstrap_markers: Vec<PathBuf>,
     /// When its store is lost or damaged, this replica joins again, unasked, under an id that it chooses, and takes the place of the one that
     /// it was. `id` is then only its first.
     pub replace_lost: bool,
@@ -101,12 +101,12 @@ pub struct MetadataServerConfig {
     /// The clocks of Raft.
     pub timing: RaftTiming,
     /// Entries that a group's log keeps below its last checkpoint, for replicas that are a moment behind.
-    pub log_kept_entries: u64,
+    pub log_retained_entries: u64,
     /// Bytes that are kept of what has left the logs of all groups, for replicas that were away, where the disk has room: who lacks no more than that
     /// needs no snapshot.
     pub log_archive_bytes: u64,
     /// Says what machines are given that have a token to join; `None`: nothing.
-    pub hand_out: Option<HandOut>,
+    pub join_handler: Option<JoinHandler>,
 }
 
 impl MetadataServerConfig {
@@ -117,7 +117,7 @@ impl MetadataServerConfig {
         cluster_key: ClusterKey,
         peers: BTreeMap<u64, impl Into<HostPort>>,
         listen: SocketAddr,
-        folder: PathBuf,
+        dir: PathBuf,
     ) -> Self {
         Self {
             id,
@@ -125,11 +125,11 @@ impl MetadataServerConfig {
             cluster_key,
             listen,
             peers: peers.into_iter().map(|(id, address)| (id, address.into())).collect(),
-            learned: Vec::new(),
-            folder,
+            discovered_peers: Vec::new(),
+            dir,
             index_groups: 2,
             bootstrap: false,
-            founding_notes: Vec::new(),
+            bootstrap_markers: Vec::new(),
             replace_lost: false,
             root_user: None,
             node_suspect_after: Duration::from_millis(NODE_SUSPECT_AFTER_MS),
@@ -137,18 +137,20 @@ impl MetadataServerConfig {
             node_out_after: Some(Duration::from_millis(NODE_OUT_AFTER_MS)),
             gateway_out_after: Some(Duration::from_millis(GATEWAY_OUT_AFTER_MS)),
             timing: RaftTiming::default(),
-            log_kept_entries: 2_000,
+            log_retained_entries: 2_000,
             log_archive_bytes: LOG_ARCHIVE_BYTES_DEFAULT,
-            hand_out: None,
+            join_handler: None,
         }
     }
 
     /// Where the other replicas are, or may be.
-    fn others(&self) -> Vec<HostPort> {
+    fn other_peers(&self) -> Vec<HostPort> {
         let configured = self.peers.iter().filter(|(id, _)| **id != self.id).map(|(_, address)| address);
-        let learned =
-            self.learned.iter().filter(|address| !self.peers.values().any(|known| known == *address));
-        configured.chain(learned).cloned().collect()
+        let discovered_peers = self
+            .discovered_peers
+            .iter()
+            .filter(|address| !self.peers.values().any(|known| known == *address));
+        configured.chain(discovered_peers).cloned().collect()
     }
 }
 
@@ -158,21 +160,21 @@ pub(crate) struct Core {
     incarnation: u128,
     peers: BTreeMap<u64, HostPort>,
     /// Where the other replicas are, or may be.
-    others: Vec<HostPort>,
-    patience: SilenceLimits,
-    introduction: Introduction,
+    other_peers: Vec<HostPort>,
+    silence_limits: SilenceLimits,
+    identity: Introduction,
     hello: Hello,
-    links: Arc<Links>,
+    links: Arc<PeerLinks>,
     groups: Groups,
     /// The index groups that this replica knew of when it started.
     known_groups: Vec<MetaGroupId>,
     cluster: Arc<Cluster>,
     /// Of each group, held while its voters change.
-    voters_change: Vec<Mutex<()>>,
-    receiving: Receiving,
+    membership_locks: Vec<Mutex<()>>,
+    incoming_snapshots: IncomingSnapshots,
     exports: Exports,
-    log_of_copy: splits::LogOfCopy,
-    hand_out: Option<HandOut>,
+    split_log_pin: splits::SplitLogPin,
+    join_handler: Option<JoinHandler>,
     fatal: watch::Sender<Option<String>>,
 }
 
@@ -192,7 +194,7 @@ impl Core {
     }
 
     fn cluster_group(&self) -> &Group {
-        self.groups.zero()
+        self.groups.cluster_group()
     }
 
     /// The index groups that this replica knew of when it started, wherever they are.
@@ -217,9 +219,9 @@ impl Core {
     }
 
     /// Whether a group that is not here comes by a split, and not from other replicas.
-    fn comes_by_split(&self, view: &View, group: MetaGroupId) -> bool {
-        let may_have = |all: &Locations| all.may_have(group, self.id);
-        !self.groups.was_left(group.0) && view.locations.as_ref().is_none_or(may_have)
+    fn is_created_by_split(&self, view: &ClusterView, group: MetaGroupId) -> bool {
+        let may_have = |all: &Locations| all.may_host(group, self.id);
+        !self.groups.has_departed(group.0) && view.locations.as_ref().is_none_or(may_have)
     }
 
     /// Begins a group that has no log yet; one that has stays as it is.
@@ -231,20 +233,20 @@ impl Core {
         }
     }
 
-    fn leads(&self, group: u16) -> bool {
+    fn is_leader(&self, group: u16) -> bool {
         self.group(group).is_some_and(|group| group.leader() == Some(self.id))
     }
 
     /// A task that panics ends the process: what it did would not be done any more, and nobody would notice.
-    async fn watched(self: Arc<Self>, name: &'static str, task: impl Future<Output = ()>) {
+    async fn supervise(self: Arc<Self>, name: &'static str, task: impl Future<Output = ()>) {
         let _alarm = PanicGuard { core: self, name };
         task.await;
     }
 
-    fn die(&self, why: String) {
+    fn fail(&self, reason: String) {
         self.fatal.send_if_modified(|fatal| {
             let first = fatal.is_none();
-            fatal.get_or_insert(why);
+            fatal.get_or_insert(reason);
             first
         });
     }
@@ -264,7 +266,7 @@ struct PanicGuard {
 impl Drop for PanicGuard {
     fn drop(&mut self) {
         if std::thread::panicking() {
-            self.core.die(format!("the {} panicked", self.name));
+            self.core.fail(format!("the {} panicked", self.name));
         }
     }
 }
@@ -293,13 +295,13 @@ impl MetadataServer {
     pub async fn fatal(&self) -> String {
         let mut fatal = self.core.fatal.subscribe();
         match fatal.wait_for(Option::is_some).await {
-            Ok(why) => why.clone().unwrap_or_default(),
+            Ok(reason) => reason.clone().unwrap_or_default(),
             Err(_) => "the replica has stopped".to_owned(),
         }
     }
 
     /// Where the replicas are, once there are some and they are not where `known` says.
-    pub async fn replicas_after(&self, known: &[HostPort]) -> Vec<HostPort> {
+    pub async fn wait_for_replica_change(&self, known: &[HostPort]) -> Vec<HostPort> {
         let mut metrics = self.core.cluster_group().raft.metrics();
         let is_news = |found: &Vec<HostPort>| !found.is_empty() && found != known;
         let changed = metrics.wait_for(|now| is_news(&addresses_of(now))).await.map(|now| addresses_of(&now));
@@ -319,10 +321,10 @@ impl MetadataServer {
 
     /// Stops: connections end, groups stop, the store is released. What was acknowledged is durable already.
     pub fn shutdown(self) -> BoxFuture<'static, ()> {
-        Box::pin(self.end())
+        Box::pin(self.stop())
     }
 
-    async fn end(self) {
+    async fn stop(self) {
         let Self { core, database, writer, mut tasks, .. } = self;
         tasks.shutdown().await;
         for group in core.groups.iter() {
@@ -334,12 +336,12 @@ impl MetadataServer {
         // Work that had begun on a thread of its own ends by itself. Who lets go of a store last closes it, and that is to be done when this returns:
         // the folder may be opened again at once.
         let released = async {
-            while tables.iter().any(Tables::are_in_use) {
-                tokio::time::sleep(RELEASE_PAUSE).await;
+            while tables.iter().any(Tables::is_in_use) {
+                tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || (drop(tables), writer.stop())).await;
             while Arc::strong_count(&database) > 1 {
-                tokio::time::sleep(RELEASE_PAUSE).await;
+                tokio::time::sleep(RELEASE_POLL_INTERVAL).await;
             }
             let _ = tokio::task::spawn_blocking(move || drop(database)).await;
         };
@@ -351,7 +353,7 @@ impl MetadataServer {
 
 #[cfg(test)]
 mod tests {
-    use super::testing::{PATIENCE, PAUSE, free_address, start};
+    use super::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
     use super::*;
     use crate::raft_types::SupervisedRuntime;
     use openraft::AsyncRuntime;
@@ -359,13 +361,13 @@ mod tests {
 
     /// The failed replica is left running: the election must not depend on the end of its process.
     async fn leader_reports_its_failure_and_is_replaced(fail: impl Fn(&Group)) {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let servers = futures::future::join_all((1..=3).map(|id| start(id, &peers, folder.path()))).await;
+        let servers = futures::future::join_all((1..=3).map(|id| start(id, &peers, dir.path()))).await;
         let leader_except = async |id: u64| loop {
-            match servers.iter().find(|server| server.core.id != id && server.core.leads(1)) {
+            match servers.iter().find(|server| server.core.id != id && server.core.is_leader(1)) {
                 Some(leader) => break leader,
-                None => sleep(PAUSE).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         };
         let checked = async {
@@ -375,7 +377,7 @@ mod tests {
             assert!(reason.contains("Raft group 1: a task panicked"), "{reason}");
             leader_except(leader.core.id).await;
         };
-        timeout(PATIENCE, checked).await.unwrap();
+        timeout(TIMEOUT, checked).await.unwrap();
         futures::future::join_all(servers.into_iter().map(MetadataServer::shutdown)).await;
     }
 

@@ -9,11 +9,11 @@ use tenfour_types::NodeId;
 const WINDOW: Duration = Duration::from_secs(60);
 /// Shorter than this says nothing.
 const WINDOW_MIN: Duration = Duration::from_secs(3);
-const SAMPLE_EVERY: Duration = Duration::from_secs(1);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct RepairRate {
-    known: BTreeMap<NodeId, u64>,
+    last_reported: BTreeMap<NodeId, u64>,
     total: u64,
     /// At most one a second, of the last minute.
     samples: VecDeque<(Instant, u64)>,
@@ -22,11 +22,11 @@ pub(super) struct RepairRate {
 impl RepairRate {
     /// `rebuilt`: the bytes that each node has repaired since it started.
     pub(super) fn sample(&mut self, now: Instant, rebuilt: impl IntoIterator<Item = (NodeId, u64)>) {
-        if self.samples.back().is_some_and(|(at, _)| now.saturating_duration_since(*at) < SAMPLE_EVERY) {
+        if self.samples.back().is_some_and(|(at, _)| now.saturating_duration_since(*at) < SAMPLE_INTERVAL) {
             return;
         }
         for (node, bytes) in rebuilt {
-            let before = self.known.insert(node, bytes).unwrap_or(bytes);
+            let before = self.last_reported.insert(node, bytes).unwrap_or(bytes);
             self.total += bytes.checked_sub(before).unwrap_or(bytes);
         }
         self.samples.push_back((now, self.total));
@@ -39,9 +39,9 @@ impl RepairRate {
     pub(super) fn per_second(&self) -> Option<u64> {
         // The time in which nothing had moved yet does not count.
         let (last, first) = (self.samples.back()?, self.samples.front()?.1);
-        let began = self.samples.iter().rev().find(|(_, total)| *total == first)?;
-        let took = last.0.saturating_duration_since(began.0);
-        let bytes = last.1 - began.1;
+        let started = self.samples.iter().rev().find(|(_, total)| *total == first)?;
+        let took = last.0.saturating_duration_since(started.0);
+        let bytes = last.1 - started.1;
         (took >= WINDOW_MIN)
             .then(|| bytes.saturating_mul(1000) / took.as_millis().max(1) as u64)
             .filter(|rate| *rate > 0)
@@ -56,9 +56,9 @@ mod tests {
     }
 
     #[test]
-    fn a_rate_is_known_after_a_while_and_counts_what_was_seen_alone() {
-        let (mut rate, began) = (RepairRate::default(), Instant::now());
-        let at = |seconds| began + Duration::from_secs(seconds);
+    fn rate_needs_minimum_window_and_counts_only_observed_bytes() {
+        let (mut rate, started) = (RepairRate::default(), Instant::now());
+        let at = |seconds| started + Duration::from_secs(seconds);
         rate.sample(at(0), rebuilt(&[5_000_000]));
         rate.sample(at(10), rebuilt(&[5_000_000, 7_000_000]));
         assert_eq!(rate.per_second(), None, "nothing moved yet");

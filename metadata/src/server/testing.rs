@@ -10,8 +10,8 @@ use tenfour_metadata_client::api::User;
 use tenfour_rdma::ClusterKey;
 use tenfour_types::ClusterId;
 
-pub(crate) const PATIENCE: Duration = Duration::from_secs(120);
-pub(crate) const PAUSE: Duration = Duration::from_millis(20);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 static PORTS: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
 
@@ -28,9 +28,9 @@ pub(crate) fn free_address() -> SocketAddr {
 }
 
 /// The first one begins a cluster of all its peers.
-pub(crate) async fn start(id: u64, peers: &BTreeMap<u64, SocketAddr>, folder: &Path) -> MetadataServer {
+pub(crate) async fn start(id: u64, peers: &BTreeMap<u64, SocketAddr>, dir: &Path) -> MetadataServer {
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([7; 32]));
-    let place = folder.join(format!("{id}"));
+    let place = dir.join(format!("{id}"));
     let config = MetadataServerConfig::new(id, cluster, key, peers.clone(), peers[&id], place);
     let root = User {
         access_key: "root".to_owned(),

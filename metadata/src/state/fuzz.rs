@@ -5,12 +5,12 @@
 //! something in them was understood.
 
 use super::rows::{
-    self, BucketFence, CompletedRow, CompletedVersionRow, Head, LeaseRow, ManifestHead, PartHead, PastRow,
-    ReleasedRow, UploadRow, VersionRow,
+    self, BucketFence, CompletedRow, CompletedVersionRow, GroupHead, LeaseRow, ManifestHead, PartHead,
+    ReleasedRow, ReplacedRow, UploadRow, VersionRow,
 };
 use super::{
-    apply_cluster, apply_index, are_lists_true, cluster_config, cluster_map, init_index, is_usage_true, keys,
-    pending_fences, query_cluster, query_index,
+    apply_cluster, apply_index, cluster_config, cluster_map, init_index, is_stripe_index_consistent,
+    is_usage_consistent, keys, pending_fences, query_cluster, query_index,
 };
 use crate::table::{MemoryTable, Overlay};
 use serde::{Serialize, de::DeserializeOwned};
@@ -42,8 +42,8 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
     while let Some((kind, rest)) = bytes.split_first().filter(|_| understood < STEPS_MAX) {
         let left = match *kind {
             QUERY => next::<IndexQuery>(rest).map(|(query, rest)| {
-                let answer = query_index(&replica.table, replica.index, &query);
-                assert!(answer.is_ok(), "{query:?} is answered {answer:?}");
+                let response = query_index(&replica.table, replica.index, &query);
+                assert!(response.is_ok(), "{query:?} is answered {response:?}");
                 rest
             }),
             COMMAND => next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
@@ -55,32 +55,32 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
         let Some(rest) = left else { break };
         (bytes, understood) = (rest, understood + 1);
     }
-    assert!(are_lists_true(&replica.table).is_ok_and(|are_true| are_true));
-    assert!(is_usage_true(&replica.table).is_ok_and(|is_true| is_true));
+    assert!(is_stripe_index_consistent(&replica.table).is_ok_and(|are_true| are_true));
+    assert!(is_usage_consistent(&replica.table).is_ok_and(|is_true| is_true));
     understood > 0
 }
 
 /// Commands of the cluster group, one after the other; an index group takes every fence that they make.
 pub fn cluster_commands(mut bytes: &[u8]) -> bool {
-    let (mut zero, mut replica) = (MemoryTable::default(), Replica::new());
+    let (mut group_0, mut replica) = (MemoryTable::default(), Replica::new());
     let mut understood = 0;
     while let Some((ClusterEnvelope { id, command }, rest)) = next(bytes).filter(|_| understood < STEPS_MAX) {
         (bytes, understood) = (rest, understood + 1);
-        if takes_too_long(&command, &zero) {
+        if takes_too_long(&command, &group_0) {
             continue;
         }
-        let applied = apply_cluster(&mut zero, id, &command);
+        let applied = apply_cluster(&mut group_0, id, &command);
         let Ok(applied) = applied else { panic!("{command:?} made the table corrupt: {applied:?}") };
         if id.is_some() {
-            let again = apply_cluster(&mut zero, id, &command);
+            let again = apply_cluster(&mut group_0, id, &command);
             assert!(
                 again.is_ok_and(|again| again == applied),
                 "{command:?} sent twice is not answered as at first"
             );
         }
-        drive(&mut zero, &mut replica);
+        apply_fences(&mut group_0, &mut replica);
     }
-    assert!(query_cluster(&zero).is_ok() && cluster_config(&zero).is_ok());
+    assert!(query_cluster(&group_0).is_ok() && cluster_config(&group_0).is_ok());
     understood > 0
 }
 
@@ -88,12 +88,12 @@ fn next<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
     postcard::take_from_bytes(bytes).ok()
 }
 
-fn takes_too_long(command: &ClusterCommand, zero: &MemoryTable) -> bool {
+fn takes_too_long(command: &ClusterCommand, group_0: &MemoryTable) -> bool {
     match command {
         ClusterCommand::BuildGroups { count } => count.is_none_or(|count| count > GROUPS_MAX),
         ClusterCommand::Bootstrap { index_groups, .. } => *index_groups > INDEX_GROUPS_MAX,
         ClusterCommand::RegisterNode { targets, .. } => {
-            let map = cluster_map(zero).unwrap_or_default();
+            let map = cluster_map(group_0).unwrap_or_default();
             map.nodes.len() > NODES_MAX || map.targets.len() + targets.len() > NODES_MAX
         }
         _ => false,
@@ -101,14 +101,14 @@ fn takes_too_long(command: &ClusterCommand, zero: &MemoryTable) -> bool {
 }
 
 /// Carries the fences of the group to its tables, as the driver does.
-fn drive(zero: &mut MemoryTable, replica: &mut Replica) {
-    let pending = pending_fences(zero, GROUP, usize::MAX).unwrap_or_default();
+fn apply_fences(group_0: &mut MemoryTable, replica: &mut Replica) {
+    let pending = pending_fences(group_0, GROUP, usize::MAX).unwrap_or_default();
     let Some(last) = pending.last().map(|(number, _)| *number) else { return };
     for (number, fence) in pending {
         replica.fence(number, fence);
     }
     let done = ClusterCommand::FenceDone { group: GROUP, number: last };
-    assert!(apply_cluster(zero, None, &done).is_ok_and(|applied| applied.reply.is_ok()));
+    assert!(apply_cluster(group_0, None, &done).is_ok_and(|applied| applied.reply.is_ok()));
 }
 
 /// An index group in memory.
@@ -170,30 +170,30 @@ impl Replica {
 /// Rows and keys of the tables; the first byte says which.
 pub fn rows(bytes: &[u8]) -> bool {
     let kinds: [fn(&[u8]) -> bool; 18] = [
-        survives::<Head>,
-        survives::<LeaseRow>,
-        survives::<BucketFence>,
-        survives::<UploadRow>,
-        survives::<CompletedRow>,
-        survives::<PastRow>,
-        survives::<ReleasedRow>,
-        |bytes| survives::<Manifest>(bytes) && rows::decode_head::<ManifestHead>(bytes).is_ok(),
-        |bytes| survives::<Part>(bytes) && rows::decode_head::<PartHead>(bytes).is_ok(),
-        survives::<StripeRow>,
-        survives::<User>,
+        round_trips::<GroupHead>,
+        round_trips::<LeaseRow>,
+        round_trips::<BucketFence>,
+        round_trips::<UploadRow>,
+        round_trips::<CompletedRow>,
+        round_trips::<ReplacedRow>,
+        round_trips::<ReleasedRow>,
+        |bytes| round_trips::<Manifest>(bytes) && rows::decode_head::<ManifestHead>(bytes).is_ok(),
+        |bytes| round_trips::<Part>(bytes) && rows::decode_head::<PartHead>(bytes).is_ok(),
+        round_trips::<StripeRow>,
+        round_trips::<User>,
         move_key,
         upload_key,
         command_key,
         version,
-        survives::<CompletedVersionRow>,
-        survives::<Event>,
-        kept_key,
+        round_trips::<CompletedVersionRow>,
+        round_trips::<Event>,
+        noncurrent_key,
     ];
     let Some((kind, body)) = bytes.split_first() else { return false };
     kinds.get(usize::from(*kind)).is_some_and(|check| check(body))
 }
 
-fn survives<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
+fn round_trips<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
     let Ok(row) = rows::decode::<T>(bytes) else { return false };
     let encode = |row: &T| rows::encode(row).unwrap_or_default();
     let encoded = encode(&row);
@@ -225,16 +225,16 @@ fn version(bytes: &[u8]) -> bool {
     let encoded = row.encode().unwrap_or_default();
     assert_eq!(VersionRow::decode(&encoded).ok().as_ref(), Some(&row));
     let head = VersionRow::decode_head(bytes).ok();
-    assert_eq!(head, Some((row.attributes, ManifestHead::of(&row.manifest))));
+    assert_eq!(head, Some((row.attributes, ManifestHead::from_manifest(&row.manifest))));
     true
 }
 
-fn kept_key(key: &[u8]) -> bool {
-    let parsed = keys::parse_kept(key).zip(key.first_chunk::<8>());
+fn noncurrent_key(key: &[u8]) -> bool {
+    let parsed = keys::parse_noncurrent(key).zip(key.first_chunk::<8>());
     parsed.is_some_and(|(name, bucket)| {
         let bucket = tenfour_types::BucketId(u64::from_be_bytes(*bucket));
-        let written = keys::kept(bucket, &name, tenfour_types::VersionId::default());
-        assert_eq!(keys::parse_kept(&written), Some(name));
+        let written = keys::noncurrent(bucket, &name, tenfour_types::VersionId::default());
+        assert_eq!(keys::parse_noncurrent(&written), Some(name));
         true
     })
 }
@@ -255,16 +255,16 @@ mod tests {
     };
     use super::*;
     use crate::fuzz::replay::replay;
-    use tenfour_metadata_client::api::cluster::Founding;
-    use tenfour_metadata_client::api::cluster::Pace;
+    use tenfour_metadata_client::api::cluster::RebalanceRate;
+    use tenfour_metadata_client::api::cluster::StateMark;
     use tenfour_metadata_client::api::cluster::{
         BucketChange, BucketSettings, IdentityChange, ObjectLock, Quota,
     };
     use tenfour_metadata_client::api::index::{
-        AttributeChange, Conditions, EventKind, NewVersion, Notice, VersionsRequest,
+        AttributeChange, Conditions, EventKind, EventNotification, NewVersion, VersionsRequest,
     };
     use tenfour_metadata_client::api::index::{
-        ListRequest, Precondition, ShardAway, Share, SlotMove, StripeSelector, Watermark,
+        DisplacedShard, ListRequest, Precondition, QuotaShare, SlotMove, StripeSelector, Watermark,
     };
     use tenfour_placement::NodeState;
     use tenfour_types::{
@@ -277,12 +277,13 @@ mod tests {
     fn new_version(attributes: Attributes, kind: EventKind) -> NewVersion {
         let [user, address, request, bucket, owner, rule, target] =
             ["root", "::1", "R1", "b", "root", "all", "queue"].map(str::to_owned);
-        let notice = Some(Notice { kind, user, address, request, at_ms: 9, bucket, owner, rule, target });
+        let notice =
+            Some(EventNotification { kind, user, address, request, at_ms: 9, bucket, owner, rule, target });
         NewVersion {
             versioning: Versioning::Enabled,
             nonce: 1 << 40,
             attributes,
-            notice,
+            notification: notice,
             is_retained_by_default: true,
         }
     }
@@ -325,11 +326,12 @@ mod tests {
         let (first, bucket) = (VersionId { order: 5, nonce: 1 << 40 }, BUCKET);
         let request = |bucket, delimiter: Option<&str>, after| {
             let delimiter = delimiter.map(str::to_owned);
-            VersionsRequest { bucket, prefix: String::new(), delimiter, after, most: 2, with_tags: true }
+            VersionsRequest { bucket, prefix: String::new(), delimiter, after, limit: 2, with_tags: true }
         };
         let kept = BucketId(BUCKET.0 | 1 << 62);
-        let list = ListRequest { bucket: kept, prefix: String::new(), delimiter: None, after: None, most: 9 };
-        story(&[
+        let list =
+            ListRequest { bucket: kept, prefix: String::new(), delimiter: None, after: None, limit: 9 };
+        sequence_of(&[
             put(1, "k", 5),
             put_version(2, locked, Versioning::Enabled),
             put_version(3, Attributes::default(), Versioning::Enabled),
@@ -364,7 +366,7 @@ mod tests {
                 range: (0, 9),
             }),
             query(&IndexQuery::Time),
-            query(&IndexQuery::Events { target: "queue".into(), most: 3 }),
+            query(&IndexQuery::Events { target: "queue".into(), limit: 3 }),
             delete(10, Some(VersionRef::Id(first)), true),
             command(
                 11,
@@ -395,7 +397,7 @@ mod tests {
                 IndexCommand::CompleteVersion { bucket, key, upload, precondition, manifest, new },
             )
         };
-        story(&[
+        sequence_of(&[
             command(1, create_command("big")),
             command(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
             command(3, part_command(id(1, 3), "big", upload, 7, 1)),
@@ -404,7 +406,7 @@ mod tests {
         ])
     }
 
-    fn story(steps: &[Vec<u8>]) -> Vec<u8> {
+    fn sequence_of(steps: &[Vec<u8>]) -> Vec<u8> {
         steps.concat()
     }
 
@@ -422,18 +424,18 @@ mod tests {
     }
 
     #[test]
-    fn index_groups_answer_whatever_they_are_sent() {
+    fn index_group_handles_any_input() {
         let list = ListRequest {
             bucket: BUCKET,
             prefix: "a".into(),
             delimiter: Some("/".into()),
             after: Some("a/1".into()),
-            most: 5,
+            limit: 5,
         };
         let object = IndexQuery::Object { bucket: BUCKET, key: key("a/b"), range: Some((3, u64::MAX)) };
         let (version, range) = (id(1, 1), (0, 1));
         let past = IndexQuery::Segments { bucket: BUCKET, key: key("a/b"), version, range };
-        let objects = story(&[
+        let objects = sequence_of(&[
             put(1, "a/b", 5),
             put(2, "a/b", MIB),
             query(&object),
@@ -441,20 +443,20 @@ mod tests {
             query(&IndexQuery::List(list)),
             command(3, delete_command("a/b")),
             query(&IndexQuery::IsEmpty { bucket: BUCKET }),
-            query(&IndexQuery::Stripes { after: None, most: 9 }),
+            query(&IndexQuery::Stripes { after: None, limit: 9 }),
         ]);
         let upload = UploadId(id(1, 1));
         let parts = [(1, id(1, 2), 5 * MIB), (7, id(1, 3), 1)];
-        let uploads = story(&[
+        let uploads = sequence_of(&[
             command(1, create_command("big")),
             command(2, part_command(id(1, 2), "big", upload, 1, 5 * MIB)),
             command(3, part_command(id(1, 3), "big", upload, 7, 1)),
-            query(&IndexQuery::Parts { bucket: BUCKET, key: key("big"), upload, after: 0, most: 5 }),
+            query(&IndexQuery::Parts { bucket: BUCKET, key: key("big"), upload, after: 0, limit: 5 }),
             query(&IndexQuery::Uploads {
                 bucket: BUCKET,
                 prefix: "b".into(),
                 after: Some(("b".into(), None)),
-                most: 5,
+                limit: 5,
             }),
             command(4, complete_command(id(1, 4), "big", upload, &parts)),
             query(&IndexQuery::ObjectPart { bucket: BUCKET, key: key("big"), number: 2 }),
@@ -474,7 +476,7 @@ mod tests {
             to: TargetId(5),
         };
         let fence = |number, fence| command(0, IndexCommand::Fence { number, fence });
-        let fences = story(&[
+        let fences = sequence_of(&[
             put(1, "k", 5),
             fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
             fence(4, Fence::Epoch(Epoch(2))),
@@ -488,64 +490,64 @@ mod tests {
             put(10, "k", 7),
             fence(9, Fence::BucketRemoved(BucketId(3))),
         ]);
-        let away = ShardAway {
+        let away = DisplacedShard {
             stripe: StripeId { meta_group: GROUP, lease: LeaseId(1), counter: 1000 },
             index: moved.index,
             target: moved.from,
         };
-        let home = story(&[
+        let home = sequence_of(&[
             fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
-            query(&IndexQuery::StripesAway { after: None, most: 9 }),
+            query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
             command(0, IndexCommand::BringHome { epoch: Epoch(2), shards: vec![away] }),
-            query(&IndexQuery::StripesAway { after: None, most: 9 }),
+            query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
         ]);
-        let spread = story(&[
+        let spread = sequence_of(&[
             fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
             command(0, IndexCommand::SpreadShards { shards: vec![(away, TargetId(9))] }),
-            query(&IndexQuery::StripesAway { after: None, most: 9 }),
+            query(&IndexQuery::StripesWithOverrides { after: None, limit: 9 }),
         ]);
         let selectors =
-            vec![StripeSelector::Group(GroupId(0)), StripeSelector::AwayFrom(GroupId(0), moved.index)];
-        let listed = story(&[
+            vec![StripeSelector::Group(GroupId(0)), StripeSelector::OverrideFrom(GroupId(0), moved.index)];
+        let listed = sequence_of(&[
             fence(3, Fence::Moves { epoch: Epoch(2), moves: vec![moved] }),
             fence(4, Fence::Epoch(Epoch(2))),
             put(1, "k", 5),
-            command(0, IndexCommand::ListStripes { most: 1 }),
+            command(0, IndexCommand::ListStripes { limit: 1 }),
             put(2, "l", 5),
-            command(0, IndexCommand::ListStripes { most: 9 }),
-            query(&IndexQuery::StripesAt { selectors, after: None, most: 9 }),
-            query(&IndexQuery::StripeIds { groups: vec![GroupId(0)], after: None, upto: None, most: 1 }),
+            command(0, IndexCommand::ListStripes { limit: 9 }),
+            query(&IndexQuery::StripesAt { selectors, after: None, limit: 9 }),
+            query(&IndexQuery::StripeIds { groups: vec![GroupId(0)], after: None, up_to: None, limit: 1 }),
             command(3, delete_command("k")),
         ]);
-        let fates = story(&[
+        let outcomes = sequence_of(&[
             put(1, "k", 5),
-            query(&IndexQuery::Fates {
+            query(&IndexQuery::StripeStates {
                 stripes: vec![away.stripe, StripeId { lease: LeaseId(9), ..away.stripe }],
             }),
         ]);
-        let share = Share { objects: Some(2), bytes: Some(20) };
-        let usage = story(&[
+        let share = QuotaShare { objects: Some(2), bytes: Some(20) };
+        let usage = sequence_of(&[
             put(1, "k", 5),
             command(2, create_command("u")),
             command(3, part_command(id(1, 3), "u", UploadId(id(1, 2)), 1, 3)),
-            command(0, IndexCommand::CountUsage { most: 1 }),
+            command(0, IndexCommand::CountUsage { limit: 1 }),
             put(4, "a", 9),
-            command(0, IndexCommand::CountUsage { most: 9 }),
-            fence(3, Fence::Shares { bucket: BUCKET, revision: 1, shares: vec![(GROUP, share)] }),
-            command(0, IndexCommand::CountUsage { most: 9 }),
+            command(0, IndexCommand::CountUsage { limit: 9 }),
+            fence(3, Fence::QuotaShares { bucket: BUCKET, revision: 1, shares: vec![(GROUP, share)] }),
+            command(0, IndexCommand::CountUsage { limit: 9 }),
             query(&IndexQuery::Usage { buckets: vec![BUCKET, BucketId(9)] }),
             put(5, "b", 1),
             command(6, delete_command("k")),
         ]);
         let (row, extent) = stripe(id(1, 2), 0, 5);
         let from = vec![stripe(id(1, 1), 0, 5).1];
-        let repacked = story(&[
+        let repacked = sequence_of(&[
             put(1, "k", 5),
-            query(&IndexQuery::Repackable { after: None, most: 9, bytes_max: 9 }),
+            query(&IndexQuery::Repackable { after: None, limit: 9, bytes_max: 9 }),
             command(
                 2,
                 IndexCommand::Repack {
@@ -559,7 +561,7 @@ mod tests {
             ),
         ]);
         // What once stopped every replica: a client may name any fence.
-        let short_slots = story(&[fence(3, Fence::Slots(vec![GROUP])), put(1, "k", 5)]);
+        let short_slots = sequence_of(&[fence(3, Fence::Slots(vec![GROUP])), put(1, "k", 5)]);
         let conditions = [Precondition::Absent, Precondition::Present, Precondition::Match(vec![etag(1)])];
         let conditions: Vec<_> = (1..)
             .zip(conditions)
@@ -574,9 +576,9 @@ mod tests {
             ("home", home),
             ("spread", spread),
             ("listed", listed),
-            ("fates", fates),
+            ("fates", outcomes),
             ("short-slots", short_slots),
-            ("conditions", story(&conditions)),
+            ("conditions", sequence_of(&conditions)),
             ("versions", versions()),
             ("completed-version", completed_version()),
             ("usage", usage),
@@ -586,9 +588,9 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_group_answers_whatever_it_is_sent_and_its_fences_are_taken() {
+    fn cluster_group_handles_any_input_and_its_fences_apply() {
         let mut sequence = 0;
-        let mut of = |command: ClusterCommand| {
+        let mut encode_with_kind = |command: ClusterCommand| {
             sequence += 1;
             postcard::to_stdvec(&ClusterEnvelope { id: Some(id(1 << 40, sequence)), command }).unwrap()
         };
@@ -611,28 +613,32 @@ mod tests {
             targets: vec![(TargetId(node), 10)],
         };
         let name = BucketName::new("photos").unwrap();
-        let buckets = story(&[
-            of(bootstrap.clone()),
-            of(ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 5 }),
-            of(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
-            of(ClusterCommand::FinishCloseBucket { bucket: BucketId(1), round: 1, empty: true }),
-            of(ClusterCommand::PutUser { user: user("eve") }),
-            of(ClusterCommand::RemoveUser { access_key: "eve".into() }),
-            of(ClusterCommand::GrantLease { holder: "gateway".into() }),
-            of(ClusterCommand::GrantLease { holder: "gateway".into() }),
-            of(ClusterCommand::EndLease { lease: LeaseId(2) }),
-            of(ClusterCommand::FenceDone { group: MetaGroupId(2), number: 3 }),
+        let buckets = sequence_of(&[
+            encode_with_kind(bootstrap.clone()),
+            encode_with_kind(ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 5 }),
+            encode_with_kind(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
+            encode_with_kind(ClusterCommand::FinishCloseBucket {
+                bucket: BucketId(1),
+                round: 1,
+                empty: true,
+            }),
+            encode_with_kind(ClusterCommand::PutUser { user: user("eve") }),
+            encode_with_kind(ClusterCommand::RemoveUser { access_key: "eve".into() }),
+            encode_with_kind(ClusterCommand::GrantLease { holder: "gateway".into() }),
+            encode_with_kind(ClusterCommand::GrantLease { holder: "gateway".into() }),
+            encode_with_kind(ClusterCommand::EndLease { lease: LeaseId(2) }),
+            encode_with_kind(ClusterCommand::FenceDone { group: MetaGroupId(2), number: 3 }),
         ]);
-        let nodes = story(&[
-            of(bootstrap.clone()),
-            of(register(1)),
-            of(register(2)),
-            of(ClusterCommand::BuildGroups { count: Some(2) }),
-            of(register(3)),
-            of(ClusterCommand::PoisonTarget { target: TargetId(1) }),
-            of(ClusterCommand::SetNodeState { node: NodeId(2), state: NodeState::Out }),
-            of(ClusterCommand::SetNodeState { node: NodeId(3), state: NodeState::Down }),
-            of(register(3)),
+        let nodes = sequence_of(&[
+            encode_with_kind(bootstrap.clone()),
+            encode_with_kind(register(1)),
+            encode_with_kind(register(2)),
+            encode_with_kind(ClusterCommand::BuildGroups { count: Some(2) }),
+            encode_with_kind(register(3)),
+            encode_with_kind(ClusterCommand::PoisonTarget { target: TargetId(1) }),
+            encode_with_kind(ClusterCommand::SetNodeState { node: NodeId(2), state: NodeState::Out }),
+            encode_with_kind(ClusterCommand::SetNodeState { node: NodeId(3), state: NodeState::Down }),
+            encode_with_kind(register(3)),
         ]);
         let successor = TargetId(1_000_000);
         let again = ClusterCommand::RegisterNode {
@@ -647,21 +653,25 @@ mod tests {
             .flat_map(|group| ShardIndex::all().map(move |index| (group, index)));
         let [bootstrap_again, bootstrap_once_more, bootstrap_for_quotas] =
             [&bootstrap, &bootstrap, &bootstrap].map(Clone::clone);
-        let repair = story(&[
-            of(bootstrap),
-            of(register(1)),
-            of(register(2)),
-            of(ClusterCommand::BuildGroups { count: Some(2) }),
-            of(ClusterCommand::ReplaceTarget { node: NodeId(2), target: TargetId(2) }),
-            of(again),
-            of(ClusterCommand::SlotsWhole { target: successor, epoch: Epoch(4), slots: slots.collect() }),
+        let repair = sequence_of(&[
+            encode_with_kind(bootstrap),
+            encode_with_kind(register(1)),
+            encode_with_kind(register(2)),
+            encode_with_kind(ClusterCommand::BuildGroups { count: Some(2) }),
+            encode_with_kind(ClusterCommand::ReplaceTarget { node: NodeId(2), target: TargetId(2) }),
+            encode_with_kind(again),
+            encode_with_kind(ClusterCommand::SlotsRepaired {
+                target: successor,
+                epoch: Epoch(4),
+                slots: slots.collect(),
+            }),
         ]);
-        let founding = Founding { mark: 1 << 100, adopts_all: false };
-        let found = story(&[
-            of(ClusterCommand::Found { replaces: None, founding }),
-            of(ClusterCommand::Found {
+        let bootstrapping = StateMark { mark: 1 << 100, adopts_all: false };
+        let found = sequence_of(&[
+            encode_with_kind(ClusterCommand::SetStateMark { replaces: None, state_mark: bootstrapping }),
+            encode_with_kind(ClusterCommand::SetStateMark {
                 replaces: Some(1 << 100),
-                founding: Founding { adopts_all: true, ..founding },
+                state_mark: StateMark { adopts_all: true, ..bootstrapping },
             }),
         ]);
         let place = |index| SlotMove {
@@ -671,59 +681,70 @@ mod tests {
             to: TargetId(3),
         };
         let moves = (0..14).map(place).collect();
-        let growth = story(&[
-            of(bootstrap_again),
-            of(ClusterCommand::RaiseLevel { level: Level(3) }),
-            of(register(1)),
-            of(register(2)),
-            of(ClusterCommand::BuildGroups { count: Some(1) }),
-            of(register(3)),
-            of(register(4)),
-            of(ClusterCommand::AdmitNodes { nodes: vec![NodeId(3)] }),
-            of(ClusterCommand::SetPace { pace: Pace { slots: Some(9), bytes_per_second: None } }),
-            of(ClusterCommand::MoveSlots { epoch: Epoch(6), moves }),
-            of(ClusterCommand::ReplaceNode { from: NodeId(2), to: NodeId(4) }),
-            of(ClusterCommand::DrainNode { node: NodeId(1) }),
-            of(ClusterCommand::CloseNode { node: NodeId(2) }),
-            of(ClusterCommand::RemoveNode { node: NodeId(2) }),
+        let growth = sequence_of(&[
+            encode_with_kind(bootstrap_again),
+            encode_with_kind(ClusterCommand::RaiseLevel { level: Level(3) }),
+            encode_with_kind(register(1)),
+            encode_with_kind(register(2)),
+            encode_with_kind(ClusterCommand::BuildGroups { count: Some(1) }),
+            encode_with_kind(register(3)),
+            encode_with_kind(register(4)),
+            encode_with_kind(ClusterCommand::AdmitNodes { nodes: vec![NodeId(3)] }),
+            encode_with_kind(ClusterCommand::SetRebalanceRate {
+                rate: RebalanceRate { slots: Some(9), bytes_per_second: None },
+            }),
+            encode_with_kind(ClusterCommand::MoveSlots { epoch: Epoch(6), moves }),
+            encode_with_kind(ClusterCommand::ReplaceNode { from: NodeId(2), to: NodeId(4) }),
+            encode_with_kind(ClusterCommand::DrainNode { node: NodeId(1) }),
+            encode_with_kind(ClusterCommand::CloseNode { node: NodeId(2) }),
+            encode_with_kind(ClusterCommand::RemoveNode { node: NodeId(2) }),
         ]);
         let name = BucketName::new("vault").unwrap();
         let lock = ObjectLock::default();
         let settings = BucketSettings { versioning: Versioning::Enabled, ..BucketSettings::default() };
         let change = |change| ClusterCommand::ChangeBucket { bucket: BucketId(1), change };
         let (rules, text) = ("lifecycle".to_owned(), Some("<rules/>".to_owned()));
-        let settings = story(&[
-            of(bootstrap_once_more),
-            of(ClusterCommand::CreateBucketWith { name, owner: "root".into(), created_ms: 5, settings }),
-            of(change(BucketChange::ObjectLock(lock))),
-            of(change(BucketChange::Versioning(Versioning::Suspended))),
-            of(change(BucketChange::Document { name: rules.clone(), text })),
-            of(ClusterCommand::SetTime { now_ms: 1 << 40 }),
-            of(change(BucketChange::Document { name: rules, text: None })),
-            of(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
-            of(ClusterCommand::FinishCloseBucket { bucket: BucketId(1), round: 1, empty: true }),
+        let settings = sequence_of(&[
+            encode_with_kind(bootstrap_once_more),
+            encode_with_kind(ClusterCommand::CreateBucketWithSettings {
+                name,
+                owner: "root".into(),
+                created_ms: 5,
+                settings,
+            }),
+            encode_with_kind(change(BucketChange::ObjectLock(lock))),
+            encode_with_kind(change(BucketChange::Versioning(Versioning::Suspended))),
+            encode_with_kind(change(BucketChange::Document { name: rules.clone(), text })),
+            encode_with_kind(ClusterCommand::SetTime { now_ms: 1 << 40 }),
+            encode_with_kind(change(BucketChange::Document { name: rules, text: None })),
+            encode_with_kind(ClusterCommand::CloseBucket { bucket: BucketId(1) }),
+            encode_with_kind(ClusterCommand::FinishCloseBucket {
+                bucket: BucketId(1),
+                round: 1,
+                empty: true,
+            }),
         ]);
         let quota = Some(Quota { buckets: Some(1), ..Quota::default() }.to_string());
-        let documents = vec![(Quota::of_user("root"), quota)];
+        let documents = vec![(Quota::user_document("root"), quota)];
         let create = |name| {
             let name = BucketName::new(name).unwrap();
             ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 5 }
         };
-        let deal = |revision| {
-            let share = Share { objects: None, bytes: Some(7) };
+        let allocate = |revision| {
+            let share = QuotaShare { objects: None, bytes: Some(7) };
             let (bucket, quota) = (BucketId(1), Quota::default());
-            ClusterCommand::DealQuota { bucket, quota, revision, shares: vec![(MetaGroupId(1), share)] }
+            ClusterCommand::DistributeQuota { bucket, quota, revision, shares: vec![(MetaGroupId(1), share)] }
         };
-        let quotas = story(&[
-            of(bootstrap_for_quotas),
-            of(ClusterCommand::ChangeIdentities {
+        let quotas = sequence_of(&[
+            encode_with_kind(bootstrap_for_quotas),
+            encode_with_kind(ClusterCommand::ChangeIdentities {
                 change: IdentityChange { documents, ..IdentityChange::default() },
             }),
-            of(create("one")),
-            of(create("two")),
-            of(deal(0)),
-            of(deal(0)),
-            of(deal(1)),
+            encode_with_kind(create("one")),
+            encode_with_kind(create("two")),
+            encode_with_kind(allocate(0)),
+            encode_with_kind(allocate(0)),
+            encode_with_kind(allocate(1)),
         ]);
         let seeds = [
             ("quotas", quotas),
@@ -738,8 +759,8 @@ mod tests {
     }
 
     #[test]
-    fn rows_and_keys_survive() {
-        fn of<T: Serialize>(kind: u8, row: &T) -> Vec<u8> {
+    fn rows_and_keys_round_trip() {
+        fn encode_with_kind<T: Serialize>(kind: u8, row: &T) -> Vec<u8> {
             [vec![kind], rows::encode(row).unwrap()].concat()
         }
         let with = |kind: u8, key: Vec<u8>| [vec![kind], key].concat();
@@ -749,9 +770,10 @@ mod tests {
         else {
             unreachable!()
         };
-        let past = PastRow { replaced_at: 5, bucket: BUCKET, key: "k".into(), manifest: manifest.clone() };
+        let past =
+            ReplacedRow { replaced_at: 5, bucket: BUCKET, key: "k".into(), manifest: manifest.clone() };
         let released = rows::Released::Parts { upload: UploadId(version), numbers: vec![1, 300] };
-        let lease = LeaseRow { ended: Some(3), watermark: Watermark::default(), forgotten_below: 4 };
+        let lease = LeaseRow { ended: Some(3), watermark: Watermark::default(), pruned_below: 4 };
         let upload = UploadRow { created_ms: 5, checksum: None, headers: Headers::default() };
         let completed = CompletedRow { version, etag: etag(7) };
         let attributes = Attributes {
@@ -769,28 +791,31 @@ mod tests {
             version: attributes.id,
             size: 5,
             etag: Some(etag(7)),
-            notice: new_version(Attributes::default(), EventKind::Put).notice.unwrap(),
+            notification: new_version(Attributes::default(), EventKind::Put).notification.unwrap(),
         };
         let kept = VersionRow { attributes, manifest: manifest.clone() };
         let seeds = [
-            ("head", of(0, &Head { group: GROUP, floor: 300, ..Head::default() })),
-            ("lease", of(1, &lease)),
-            ("bucket-fence", of(2, &BucketFence::Removed)),
-            ("upload", of(3, &upload)),
-            ("completed", of(4, &completed)),
-            ("past", of(5, &past)),
-            ("released", of(6, &ReleasedRow { what: released, done: 1 })),
-            ("manifest", of(7, &manifest)),
-            ("part", of(8, &part)),
-            ("stripe", of(9, &stripes[0])),
+            ("head", encode_with_kind(0, &GroupHead { group: GROUP, floor: 300, ..GroupHead::default() })),
+            ("lease", encode_with_kind(1, &lease)),
+            ("bucket-fence", encode_with_kind(2, &BucketFence::Removed)),
+            ("upload", encode_with_kind(3, &upload)),
+            ("completed", encode_with_kind(4, &completed)),
+            ("past", encode_with_kind(5, &past)),
+            ("released", encode_with_kind(6, &ReleasedRow { what: released, done: 1 })),
+            ("manifest", encode_with_kind(7, &manifest)),
+            ("part", encode_with_kind(8, &part)),
+            ("stripe", encode_with_kind(9, &stripes[0])),
             ("move-key", with(11, keys::moves(Epoch(4), Some(GroupId(5)), ShardIndex::new(13)))),
             ("upload-key", with(12, keys::upload(upload_tag::OPEN, BUCKET, "a\0b", UploadId(version)))),
             ("command-key", with(13, keys::command(version))),
             ("version", [vec![14], kept.encode().unwrap()].concat()),
-            ("plain-version", of(14, &kept.manifest)),
-            ("completed-version", of(15, &CompletedVersionRow { completed, id: kept.attributes.id })),
-            ("event", of(16, &event)),
-            ("kept-key", with(17, keys::kept(BUCKET, "a\0b", kept.attributes.id))),
+            ("plain-version", encode_with_kind(14, &kept.manifest)),
+            (
+                "completed-version",
+                encode_with_kind(15, &CompletedVersionRow { completed, id: kept.attributes.id }),
+            ),
+            ("event", encode_with_kind(16, &event)),
+            ("kept-key", with(17, keys::noncurrent(BUCKET, "a\0b", kept.attributes.id))),
         ];
         replay("metadata_rows", rows, &seeds);
     }

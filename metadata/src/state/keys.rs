@@ -23,13 +23,13 @@ pub(super) mod tag {
     /// Index group: the epochs whose moves are kept.
     pub(in crate::state) const MOVE_EPOCHS: u8 = 6;
     /// Index group: a stripe whose row has overrides.
-    pub(in crate::state) const AWAY: u8 = 7;
+    pub(in crate::state) const OVERRIDDEN: u8 = 7;
     /// Index group: a target that takes no shards any more.
     pub(in crate::state) const CLOSED_TARGET: u8 = 8;
     /// Index group: a selector, and a stripe that it finds.
-    pub(in crate::state) const SELECTED: u8 = 9;
+    pub(in crate::state) const STRIPE_INDEX: u8 = 9;
     /// Index group: how far the secondary index of the stripe table is complete.
-    pub(in crate::state) const LISTED: u8 = 10;
+    pub(in crate::state) const STRIPE_INDEX_PROGRESS: u8 = 10;
     /// Index group: what time it is, milliseconds since 1970.
     pub(in crate::state) const TIME: u8 = 11;
     /// Index group: target, number → `Event` that waits to be delivered.
@@ -41,15 +41,15 @@ pub(super) mod tag {
     /// Index group: bucket → `BucketUsage`.
     pub(in crate::state) const USAGE: u8 = 15;
     /// Index group: how far the rows are `Counted`.
-    pub(in crate::state) const COUNTED: u8 = 16;
-    /// Index group: the `Leaving` keys, while it is about to be split.
+    pub(in crate::state) const COUNT_PROGRESS: u8 = 16;
+    /// Index group: the `LeavingKeys` keys, while it is about to be split.
     pub(in crate::state) const LEAVING: u8 = 17;
     /// Index group: bucket → `BucketUsage` of the keys that leave, or have left.
     pub(in crate::state) const LEAVING_USAGE: u8 = 18;
     /// Index group: how far the rows of the leaving keys are `Counted`.
     pub(in crate::state) const LEAVING_COUNTED: u8 = 19;
     /// Index group: the version of the config since which the groups are those of the slots; none before the first split.
-    pub(in crate::state) const GROUPED: u8 = 20;
+    pub(in crate::state) const GROUPING_VERSION: u8 = 20;
     /// Index group: the groups that it came out of, whose stripes it may name.
     pub(in crate::state) const ANCESTORS: u8 = 21;
     /// Index group: how far rows of keys that are another group's are removed, while there are some.
@@ -80,7 +80,7 @@ pub(super) mod tag {
     /// Cluster group: placement group, shard → the epoch in which the slot moved last, as long as it is not whole.
     pub(in crate::state) const SLOT_MOVED: u8 = 42;
     /// Cluster group: the `Founding`.
-    pub(in crate::state) const FOUNDING: u8 = 43;
+    pub(in crate::state) const BOOTSTRAP_MARK: u8 = 43;
     /// Cluster group: the cluster's `Level`; the first where there is none.
     pub(in crate::state) const LEVEL: u8 = 48;
     /// Cluster group: the `Backups`.
@@ -194,42 +194,42 @@ pub(super) fn removed_target(target: TargetId) -> Vec<u8> {
 }
 
 /// The mark of a stripe that has overrides.
-pub(super) fn away(stripe: StripeId) -> Vec<u8> {
-    tagged(tag::AWAY, &stripe.to_bytes())
+pub(super) fn overridden(stripe: StripeId) -> Vec<u8> {
+    tagged(tag::OVERRIDDEN, &stripe.to_bytes())
 }
 
-/// The inverse of [`away`].
-pub(super) fn parse_away(key: &[u8]) -> Option<StripeId> {
-    let (&tag::AWAY, id) = key.split_first()? else { return None };
+/// The inverse of [`overridden`].
+pub(super) fn parse_overridden(key: &[u8]) -> Option<StripeId> {
+    let (&tag::OVERRIDDEN, id) = key.split_first()? else { return None };
     Some(StripeId::from_bytes(id.try_into().ok()?))
 }
 
 /// A stripe that a selector finds; without one, where these begin. The order is that of selectors, then that of stripes.
-pub(super) fn selected(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
+pub(super) fn stripe_index(selector: StripeSelector, stripe: Option<StripeId>) -> Vec<u8> {
     let (kind, number, index) = match selector {
         StripeSelector::Group(group) => (0, group.0, None),
-        StripeSelector::AwayFrom(group, index) => (1, group.0, Some(index)),
-        StripeSelector::AwayOn(target) => (2, target.0, None),
+        StripeSelector::OverrideFrom(group, index) => (1, group.0, Some(index)),
+        StripeSelector::OverrideOn(target) => (2, target.0, None),
     };
-    let mut key = tagged(tag::SELECTED, &[kind]);
+    let mut key = tagged(tag::STRIPE_INDEX, &[kind]);
     key.extend(number.to_be_bytes());
     key.extend(index.map(u8::from));
     key.extend(stripe.into_iter().flat_map(StripeId::to_bytes));
     key
 }
 
-/// The inverse of [`selected`], with a stripe.
-pub(super) fn parse_selected(key: &[u8]) -> Option<(StripeSelector, StripeId)> {
-    let (&[tag::SELECTED, kind], rest) = key.split_first_chunk()? else { return None };
+/// The inverse of [`stripe_index`], with a stripe.
+pub(super) fn parse_stripe_index(key: &[u8]) -> Option<(StripeSelector, StripeId)> {
+    let (&[tag::STRIPE_INDEX, kind], rest) = key.split_first_chunk()? else { return None };
     let (&number, rest) = rest.split_first_chunk()?;
     let number = u32::from_be_bytes(number);
     let (selector, stripe) = match kind {
         0 => (StripeSelector::Group(GroupId(number)), rest),
         1 => {
             let (&index, rest) = rest.split_first()?;
-            (StripeSelector::AwayFrom(GroupId(number), ShardIndex::try_from(index).ok()?), rest)
+            (StripeSelector::OverrideFrom(GroupId(number), ShardIndex::try_from(index).ok()?), rest)
         }
-        2 => (StripeSelector::AwayOn(TargetId(number)), rest),
+        2 => (StripeSelector::OverrideOn(TargetId(number)), rest),
         _ => return None,
     };
     Some((selector, StripeId::from_bytes(stripe.try_into().ok()?)))
@@ -275,68 +275,72 @@ pub(super) fn object(bucket: BucketId, key: &str) -> Vec<u8> {
 }
 
 /// Beside the objects of a bucket are the versions that are not, or no longer, the current object: under the bucket's number with this bit.
-const KEPT: u64 = 1 << 62;
+const NONCURRENT_BIT: u64 = 1 << 62;
 /// And with this one, where the null version of a key is among them.
-const NULLS: u64 = 1 << 61;
+const NULL_VERSION_BIT: u64 = 1 << 61;
 
 /// Whether a bucket can have this number: those of the versions are none.
 pub(super) fn is_bucket(bucket: BucketId) -> bool {
-    bucket.0 < NULLS
+    bucket.0 < NULL_VERSION_BIT
 }
 
 /// A version that is not the current object. The newest of a key comes first.
-pub(super) fn kept(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
-    let mut out = kept_of_key(bucket, key);
+pub(super) fn noncurrent(bucket: BucketId, key: &str, id: VersionId) -> Vec<u8> {
+    let mut out = noncurrent_of_key(bucket, key);
     out.extend_from_slice(&(!id.order).to_be_bytes());
     out.extend_from_slice(&id.nonce.to_be_bytes());
     out
 }
 
 /// Where those of exactly this key begin.
-pub(super) fn kept_of_key(bucket: BucketId, key: &str) -> Vec<u8> {
-    let mut out = kept_of_prefix(bucket, key);
+pub(super) fn noncurrent_of_key(bucket: BucketId, key: &str) -> Vec<u8> {
+    let mut out = noncurrent_of_prefix(bucket, key);
     out.extend_from_slice(&[0, 0]);
     out
 }
 
 /// Where those of keys with this prefix begin.
-pub(super) fn kept_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
+pub(super) fn noncurrent_of_prefix(bucket: BucketId, prefix: &str) -> Vec<u8> {
     let mut out = Vec::with_capacity(8 + prefix.len() + 18);
-    out.extend_from_slice(&(bucket.0 | KEPT).to_be_bytes());
+    out.extend_from_slice(&(bucket.0 | NONCURRENT_BIT).to_be_bytes());
     escape(&mut out, prefix);
     out
 }
 
-/// The key of a [`kept`] version.
-pub(super) fn parse_kept(row: &[u8]) -> Option<String> {
+/// The key of a [`noncurrent`] version.
+pub(super) fn parse_noncurrent(row: &[u8]) -> Option<String> {
     unescape(row.get(8..)?).map(|(key, _)| key)
 }
 
 /// Which version of a key is null, when it is not the current object.
 pub(super) fn null_version(bucket: BucketId, key: &str) -> Vec<u8> {
-    object(BucketId(bucket.0 | NULLS), key)
+    object(BucketId(bucket.0 | NULL_VERSION_BIT), key)
 }
 
 /// The bucket of a row that is a version; `None` where it only says which one is null.
 pub(super) fn bucket_of_version(row: &[u8]) -> Option<BucketId> {
-    let number = row.first_chunk().copied().map(u64::from_be_bytes)? & !KEPT;
+    let number = row.first_chunk().copied().map(u64::from_be_bytes)? & !NONCURRENT_BIT;
     Some(BucketId(number)).filter(|bucket| is_bucket(*bucket))
 }
 
 /// The bucket and the key of such a row.
 pub(super) fn parse_version(row: &[u8]) -> Option<(BucketId, String)> {
     let (bucket, (number, key)) = (bucket_of_version(row)?, row.split_first_chunk()?);
-    let is_kept = u64::from_be_bytes(*number) & KEPT != 0;
-    let key = if is_kept { parse_kept(row)? } else { String::from_utf8(key.to_vec()).ok()? };
+    let is_noncurrent = u64::from_be_bytes(*number) & NONCURRENT_BIT != 0;
+    let key = if is_noncurrent { parse_noncurrent(row)? } else { String::from_utf8(key.to_vec()).ok()? };
     Some((bucket, key))
 }
 
 /// The bucket and the key of any row among the objects, also of one that only says which version is null.
-pub(super) fn place_of(row: &[u8]) -> Option<(BucketId, String)> {
+pub(super) fn parse_bucket_and_key(row: &[u8]) -> Option<(BucketId, String)> {
     let (number, key) = row.split_first_chunk()?;
     let number = u64::from_be_bytes(*number);
-    let key = if number & KEPT != 0 { parse_kept(row)? } else { String::from_utf8(key.to_vec()).ok()? };
-    Some((BucketId(number & !(KEPT | NULLS)), key))
+    let key = if number & NONCURRENT_BIT != 0 {
+        parse_noncurrent(row)?
+    } else {
+        String::from_utf8(key.to_vec()).ok()?
+    };
+    Some((BucketId(number & !(NONCURRENT_BIT | NULL_VERSION_BIT)), key))
 }
 
 /// The bucket of an upload's row.
@@ -345,7 +349,7 @@ pub(super) fn bucket_of_upload(row: &[u8]) -> Option<BucketId> {
 }
 
 /// The first key above all that begin with this one (whose last byte is not 0xff: it ends in UTF-8 or a tag).
-pub(super) fn past_prefix(mut key: Vec<u8>) -> Vec<u8> {
+pub(super) fn prefix_end(mut key: Vec<u8>) -> Vec<u8> {
     while let Some(last) = key.pop() {
         if last < u8::MAX {
             key.push(last + 1);
@@ -457,19 +461,20 @@ mod tests {
     }
 
     #[test]
-    fn kept_versions_are_in_the_order_of_keys_the_newest_first() {
+    fn noncurrent_versions_sort_by_key_then_newest_first() {
         let id = |order| VersionId { order, nonce: 5 };
         let rows = [("a", 9), ("a", 2), ("a\0", 3), ("a/b", 1)]
-            .map(|(key, order)| kept(BucketId(7), key, id(order)));
+            .map(|(key, order)| noncurrent(BucketId(7), key, id(order)));
         assert!(
-            rows.is_sorted() && rows.iter().all(|row| row.starts_with(&kept_of_prefix(BucketId(7), "a")))
+            rows.is_sorted()
+                && rows.iter().all(|row| row.starts_with(&noncurrent_of_prefix(BucketId(7), "a")))
         );
-        assert_eq!(parse_kept(&rows[2]).as_deref(), Some("a\0"));
+        assert_eq!(parse_noncurrent(&rows[2]).as_deref(), Some("a\0"));
     }
 
     #[test]
-    fn past_a_prefix_is_past_all_that_begin_with_it() {
-        assert_eq!(past_prefix(vec![1, 2]), [1, 3]);
-        assert_eq!(past_prefix(vec![1, 0xff]), [2]);
+    fn prefix_end_sorts_after_all_keys_with_prefix() {
+        assert_eq!(prefix_end(vec![1, 2]), [1, 3]);
+        assert_eq!(prefix_end(vec![1, 0xff]), [2]);
     }
 }

@@ -14,14 +14,15 @@ mod rows;
 mod tests;
 
 pub use cluster::{
-    ClusterOverview, apply_cluster, backup_series, backups, backups_before, cluster_config,
-    cluster_config_after, cluster_level, cluster_map, config_page, config_slots, config_updates, locations,
-    pace, pending_fences, query_cluster, removed_numbers, restored, resume_fences, series_restored, splits,
-    was_removed,
+    ClusterOverview, apply_cluster, backup_series, backups, cluster_config, cluster_config_after,
+    cluster_level, cluster_map, config_page, config_slots, config_updates, last_backup_before_restore,
+    locations, pace, pending_fences, prepare_restored_state, query_cluster, removed_ids, restore_series,
+    resume_fences, splits, was_removed,
 };
 pub use index::{
-    apply_index, are_stripes_listed, fenced_number, group_of_tables, init_index, is_leaving_counted,
-    is_trimmed, is_usage_counted, may_name, objects, query_index, relocate, split_at, split_off, was_decided,
+    apply_index, group_of_tables, init_index, is_leaving_counted, is_stripe_index_complete, is_trimmed,
+    is_usage_counted, last_fence, may_hold_stripes_of, object_count, query_index, relocate, split_at,
+    split_off, was_decided,
 };
 #[cfg(any(test, feature = "fuzzing"))]
-pub use index::{are_lists_true, is_usage_true};
+pub use index::{is_stripe_index_consistent, is_usage_consistent};

@@ -16,11 +16,11 @@ const ROW_VERSION: u8 = 1;
 /// Version of a manifest's row with attributes before it (*stored*, from level 3 on).
 const ATTRIBUTES_VERSION: u8 = 2;
 /// Attributes that were stored without their last fields are shorter by no more than this, bytes, when those are empty.
-const ATTRIBUTES_GROWN_MAX: usize = 64;
+const ATTRIBUTES_PADDING_MAX: usize = 64;
 
 /// What an index group knows of itself: read by every command, so it is small.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct GroupHead {
     /// Which group this is.
     pub(super) group: MetaGroupId,
     /// Buckets and users, fenced.
@@ -47,7 +47,7 @@ pub(super) struct LeaseRow {
     /// How far its gateway is.
     pub(super) watermark: Watermark,
     /// Replies below this sequence have been removed.
-    pub(super) forgotten_below: u64,
+    pub(super) pruned_below: u64,
 }
 
 /// Why a bucket takes no commits.
@@ -81,7 +81,7 @@ pub(super) struct CompletedVersionRow {
 
 /// A version that was replaced or deleted.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct PastRow {
+pub(super) struct ReplacedRow {
     /// The log index at which: once the floor has passed it, the row counts as gone, for it is being let go piece by piece.
     pub(super) replaced_at: u64,
     pub(super) bucket: BucketId,
@@ -125,7 +125,7 @@ pub(super) struct ManifestHead {
 }
 
 impl ManifestHead {
-    pub(super) fn of(manifest: &Manifest) -> Self {
+    pub(super) fn from_manifest(manifest: &Manifest) -> Self {
         let Manifest { version, size, etag, modified_ms, ref checksums, .. } = *manifest;
         Self { version, size, etag, modified_ms, checksums: checksums.clone() }
     }
@@ -190,7 +190,7 @@ fn split_version(bytes: &[u8]) -> Result<(Attributes, &[u8]), TableError> {
                 postcard::take_from_bytes(rest).map_err(|_| corrupt::<Attributes>())?;
             let whole = postcard::take_from_bytes(stored).map(|(attributes, _)| attributes);
             let attributes = whole.or_else(|_| {
-                let longer = [stored, &[0; ATTRIBUTES_GROWN_MAX]].concat();
+                let longer = [stored, &[0; ATTRIBUTES_PADDING_MAX]].concat();
                 postcard::take_from_bytes(&longer).map(|(attributes, _)| attributes)
             });
             Ok((attributes.map_err(|_| corrupt::<Attributes>())?, manifest))
@@ -265,7 +265,7 @@ pub(super) fn scan_prefix(
     })
 }
 
-impl Head {
+impl GroupHead {
     pub(super) fn load(table: &dyn Table) -> Result<Self, TableError> {
         Ok(get(table, Space::State, &keys::state(keys::tag::HEAD))?.unwrap_or_default())
     }
@@ -293,16 +293,16 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
 pub(super) fn stripes(
     table: &dyn Table,
     after: Option<StripeId>,
-    most: u32,
+    limit: u32,
 ) -> Result<Vec<StripeRow>, TableError> {
     let mut start = after.map_or(Vec::new(), |id| id.to_bytes().to_vec());
     if after.is_some() {
         start.push(0);
     }
-    let most = (most as usize).min(STRIPES_MAX);
+    let limit = (limit as usize).min(STRIPES_MAX);
     let mut found = Vec::new();
     table.scan(Space::Stripes, &start, &mut |_, value| {
-        if found.len() == most {
+        if found.len() == limit {
             return Ok(Scan::Stop);
         }
         found.push(decode(value)?);

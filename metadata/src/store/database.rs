@@ -1,6 +1,6 @@
 //! The sled database, with the guards that make its acknowledgements true.
 //!
-//! Layout (stored): tree `log` maps (group, index, piece) to a piece of an entry, tree `notes` maps (group, name) to a small
+//! Layout (stored): tree `log` maps (group, index, piece) to a piece of an entry, tree `records` maps (group, name) to a small
 //! record; numbers in keys are big-endian. A value begins with the CRC-32C of key and rest; the first piece of an entry
 //! says, behind its CRC, how many pieces there are.
 
@@ -8,7 +8,7 @@ use crate::raft_types::{Entry, LogId, Vote};
 use crate::store::StoreError;
 use crate::store::archive::Segments;
 use crate::store::checksum::{CRC_BYTES, checksum};
-use crate::store::loaded::{Left, Loaded};
+use crate::store::loaded::{Departure, LoadedLog};
 use crate::store::lock::wait_until_free;
 use crate::store::mark::Marks;
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 const SEGMENT_BYTES: usize = 16 << 20;
 const CACHE_BYTES: u64 = 16 << 20;
 /// Bytes of an entry in one value; the rest of the bound is the key, the CRC and sled's own heads.
-pub(crate) const PIECE_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
+pub(crate) const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 64;
 const KEY_BYTES: usize = 12;
 
 /// Name of a group's vote.
@@ -38,23 +38,23 @@ pub(crate) const PROCESS: u16 = u16::MAX;
 pub(crate) struct Database {
     db: sled::Db,
     log: sled::Tree,
-    notes: sled::Tree,
+    records: sled::Tree,
     /// The file that sled appends to; synced after each of its flushes.
     file: File,
-    folder: PathBuf,
+    dir: PathBuf,
     archive: Arc<Segments>,
 }
 
 impl Database {
-    /// Opens or creates it in `folder`. A created one is durable, folder and all, when this returns. Blocks, also until whoever had it last has
+    /// Opens or creates it in `dir`. A created one is durable, folder and all, when this returns. Blocks, also until whoever had it last has
     /// let go of it.
-    pub(crate) fn open(folder: &Path) -> Result<Self, StoreError> {
-        let failed = |what: String| StoreError::Failed { folder: folder.to_owned(), what };
-        let damaged = |what: String| StoreError::Damaged { folder: folder.to_owned(), what };
-        tenfour_metadata_client::folder::create(folder).map_err(|error| failed(error.to_string()))?;
-        wait_until_free(&folder.join("db"));
+    pub(crate) fn open(dir: &Path) -> Result<Self, StoreError> {
+        let failed = |what: String| StoreError::Failed { dir: dir.to_owned(), what };
+        let damaged = |what: String| StoreError::Damaged { dir: dir.to_owned(), what };
+        tenfour_metadata_client::dir::create(dir).map_err(|error| failed(error.to_string()))?;
+        wait_until_free(&dir.join("db"));
         let config = sled::Config::default()
-            .path(folder)
+            .path(dir)
             .segment_size(SEGMENT_BYTES)
             .cache_capacity(CACHE_BYTES)
             .flush_every_ms(None)
@@ -70,14 +70,14 @@ impl Database {
             Ok(Err(error)) => return Err(damaged(error.to_string())),
             Err(_) => return Err(damaged("sled cannot read it".to_owned())),
         };
-        let file = File::open(folder.join("db")).map_err(|error| failed(error.to_string()))?;
-        let archive = Arc::new(Segments::open(folder));
-        let this = Self { db, log, notes, file, folder: folder.to_owned(), archive };
+        let file = File::open(dir.join("db")).map_err(|error| failed(error.to_string()))?;
+        let archive = Arc::new(Segments::open(dir));
+        let this = Self { db, log, records: notes, file, dir: dir.to_owned(), archive };
         this.persist()?;
         this.check_blobs()?;
         // sled does not flush its settings, and without them nothing can be read after a power cut.
-        let settings = folder.join("conf");
-        for synced in [settings.as_path(), folder] {
+        let settings = dir.join("conf");
+        for synced in [settings.as_path(), dir] {
             File::open(synced)
                 .and_then(|opened| opened.sync_all())
                 .map_err(|error| failed(error.to_string()))?;
@@ -87,13 +87,13 @@ impl Database {
 
     /// Makes everything that was put durable: sled's flush, then `fdatasync`, which sled leaves out.
     pub(crate) fn persist(&self) -> Result<(), StoreError> {
-        self.db.flush().map_err(|error| self.broken(&error))?;
+        self.db.flush().map_err(|error| self.sled_error(&error))?;
         self.file.sync_data().map_err(|error| self.failed(&error))?;
-        self.check_place()
+        self.check_dir_exists()
     }
 
     /// Whether its folder is still there.
-    pub(crate) fn check_place(&self) -> Result<(), StoreError> {
+    pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.file.metadata() {
             Ok(metadata) if metadata.nlink() == 0 => Err(self.failed(&"its folder was taken away")),
             Ok(_) => Ok(()),
@@ -119,12 +119,12 @@ impl Database {
     }
 
     pub(super) fn marks(&self) -> io::Result<Marks> {
-        Marks::open(&self.folder)
+        Marks::open(&self.dir)
     }
 
     /// A file in `blobs/` is a value that nothing syncs.
     pub(crate) fn check_blobs(&self) -> Result<(), StoreError> {
-        let blobs = self.folder.join("blobs");
+        let blobs = self.dir.join("blobs");
         match fs::read_dir(&blobs) {
             Ok(mut files) => match files.next() {
                 None => Ok(()),
@@ -139,16 +139,16 @@ impl Database {
 
     /// Puts an entry; not durable before [`Database::persist`].
     pub(crate) fn put_entry(&self, group: u16, index: u64, bytes: &[u8]) -> Result<(), StoreError> {
-        let pieces = bytes.len().div_ceil(PIECE_BYTES).max(1);
-        let mut parts = bytes.chunks(PIECE_BYTES);
-        for piece in 0..pieces {
-            let key = entry_key(group, index, piece as u16);
-            let mut rest = Vec::with_capacity(PIECE_BYTES.min(bytes.len()) + 2);
-            if piece == 0 {
-                rest.extend_from_slice(&(pieces as u16).to_le_bytes());
+        let chunks = bytes.len().div_ceil(CHUNK_BYTES).max(1);
+        let mut parts = bytes.chunks(CHUNK_BYTES);
+        for chunk in 0..chunks {
+            let key = entry_key(group, index, chunk as u16);
+            let mut rest = Vec::with_capacity(CHUNK_BYTES.min(bytes.len()) + 2);
+            if chunk == 0 {
+                rest.extend_from_slice(&(chunks as u16).to_le_bytes());
             }
             rest.extend_from_slice(parts.next().unwrap_or_default());
-            self.log.insert(key, seal(&key, &rest)).map_err(|error| self.broken(&error))?;
+            self.log.insert(key, seal(&key, &rest)).map_err(|error| self.sled_error(&error))?;
         }
         Ok(())
     }
@@ -157,21 +157,27 @@ impl Database {
     pub(crate) fn remove_entries(&self, group: u16, from: u64, to: u64) -> Result<(), StoreError> {
         let mut removed = sled::Batch::default();
         for item in self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0)).rev() {
-            let (key, _) = item.map_err(|error| self.broken(&error))?;
+            let (key, _) = item.map_err(|error| self.sled_error(&error))?;
             removed.remove(key);
         }
-        self.log.apply_batch(removed).map_err(|error| self.broken(&error))
+        self.log.apply_batch(removed).map_err(|error| self.sled_error(&error))
     }
 
     /// Removes at most `most` pieces of the entries `from..to`, the first ones first; whether any are left.
-    pub(crate) fn purge_some(&self, group: u16, from: u64, to: u64, most: usize) -> Result<bool, StoreError> {
+    pub(crate) fn purge_some(
+        &self,
+        group: u16,
+        from: u64,
+        to: u64,
+        limit: usize,
+    ) -> Result<bool, StoreError> {
         let purged = self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0));
         for (count, item) in purged.enumerate() {
-            let (key, _) = item.map_err(|error| self.broken(&error))?;
-            if count == most {
+            let (key, _) = item.map_err(|error| self.sled_error(&error))?;
+            if count == limit {
                 return Ok(true);
             }
-            self.log.remove(key).map_err(|error| self.broken(&error))?;
+            self.log.remove(key).map_err(|error| self.sled_error(&error))?;
         }
         Ok(false)
     }
@@ -184,24 +190,24 @@ impl Database {
         to: u64,
     ) -> Result<Vec<(Entry, usize)>, StoreError> {
         let mut entries = Vec::new();
-        self.each_entry(group, from, to, |entry, bytes| entries.push((entry, bytes)))?;
+        self.for_each_entry(group, from, to, |entry, bytes| entries.push((entry, bytes)))?;
         Ok(entries)
     }
 
     /// [`Database::read_entries`], one after the other, with none of them held.
-    fn each_entry(
+    fn for_each_entry(
         &self,
         group: u16,
         from: u64,
         to: u64,
-        mut take: impl FnMut(Entry, usize),
+        mut visit: impl FnMut(Entry, usize),
     ) -> Result<(), StoreError> {
-        let mut pieces = self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0));
+        let mut chunks = self.log.range(entry_key(group, from, 0)..entry_key(group, to, 0));
         let mut expected = None;
-        while let Some(item) = pieces.next() {
-            let (key, value) = item.map_err(|error| self.broken(&error))?;
-            let (_, index, piece) = self.parse_key(&key)?;
-            if piece != 0 || expected.is_some_and(|expected| expected != index) {
+        while let Some(item) = chunks.next() {
+            let (key, value) = item.map_err(|error| self.sled_error(&error))?;
+            let (_, index, chunk) = self.parse_key(&key)?;
+            if chunk != 0 || expected.is_some_and(|expected| expected != index) {
                 return Err(self.damaged(format!("group {group}: a piece of entry {index} is missing")));
             }
             let rest = self.unseal(&key, &value)?;
@@ -210,8 +216,8 @@ impl Database {
             };
             let mut bytes = head.to_vec();
             for number in 1..u16::from_le_bytes(*count) {
-                let Some(item) = pieces.next() else { return Ok(()) };
-                let (key, value) = item.map_err(|error| self.broken(&error))?;
+                let Some(item) = chunks.next() else { return Ok(()) };
+                let (key, value) = item.map_err(|error| self.sled_error(&error))?;
                 if self.parse_key(&key)? != (group, index, number) {
                     return Err(
                         self.damaged(format!("group {group}: piece {number} of entry {index} is missing"))
@@ -228,16 +234,16 @@ impl Database {
                 )));
             }
             expected = Some(index + 1);
-            take(entry, bytes.len());
+            visit(entry, bytes.len());
         }
         Ok(())
     }
 
     /// Reads and checks everything. What a power cut left of an entry that was never acknowledged is removed.
-    pub(crate) fn load(&self) -> Result<BTreeMap<u16, Loaded>, StoreError> {
-        let mut groups: BTreeMap<u16, Loaded> = BTreeMap::new();
-        for item in &self.notes {
-            let (key, value) = item.map_err(|error| self.broken(&error))?;
+    pub(crate) fn load(&self) -> Result<BTreeMap<u16, LoadedLog>, StoreError> {
+        let mut groups: BTreeMap<u16, LoadedLog> = BTreeMap::new();
+        for item in &self.records {
+            let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let rest = self.unseal(&key, &value)?;
             let Some((group, [name])) = key.split_first_chunk::<2>() else {
                 return Err(self.damaged("a record of an unknown name".to_owned()));
@@ -251,7 +257,7 @@ impl Database {
             match *name {
                 VOTE => loaded.vote = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
                 PURGED => loaded.purged = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
-                LEFT => loaded.left = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
+                LEFT => loaded.departure = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
                 _ => return Err(malformed()),
             }
         }
@@ -264,11 +270,11 @@ impl Database {
             let first = loaded.purged.map_or(0, |purged| purged.index + 1);
             self.remove_entries(group, 0, first)?;
             let (mut found, mut last) = (None, None);
-            self.each_entry(group, first, u64::MAX, |entry, bytes| {
+            self.for_each_entry(group, first, u64::MAX, |entry, bytes| {
                 found.get_or_insert(entry.log_id.index);
                 last = Some(entry.log_id);
-                loaded.newest.push(entry, bytes);
-                loaded.newest.shrink();
+                loaded.recent.push(entry, bytes);
+                loaded.recent.shrink();
             })?;
             loaded.last = last;
             if let (Some(purged), Some(found)) = (loaded.purged, found)
@@ -279,7 +285,7 @@ impl Database {
             let end = last.map_or(first, |last| last.index + 1);
             self.remove_entries(group, end, u64::MAX)?;
         }
-        Marks::open(&self.folder).map_err(|error| self.failed(&error))?.check(&self.folder, &groups)?;
+        Marks::open(&self.dir).map_err(|error| self.failed(&error))?.check(&self.dir, &groups)?;
         self.persist()?;
         Ok(groups)
     }
@@ -291,52 +297,54 @@ impl Database {
             Some(group) => group + 1,
         };
         let Some(item) = self.log.range(entry_key(from, 0, 0)..).next() else { return Ok(None) };
-        let (key, _) = item.map_err(|error| self.broken(&error))?;
+        let (key, _) = item.map_err(|error| self.sled_error(&error))?;
         Ok(Some(self.parse_key(&key)?.0))
     }
 
     pub(crate) fn put_vote(&self, group: u16, vote: &Vote) -> Result<(), StoreError> {
-        self.put_note(group, VOTE, vote)
+        self.put_record(group, VOTE, vote)
     }
 
     pub(crate) fn put_purged(&self, group: u16, purged: &LogId) -> Result<(), StoreError> {
-        self.put_note(group, PURGED, purged)
+        self.put_record(group, PURGED, purged)
     }
 
-    pub(crate) fn put_left(&self, group: u16, left: &Left) -> Result<(), StoreError> {
-        self.put_note(group, LEFT, left)
+    pub(crate) fn put_left(&self, group: u16, left: &Departure) -> Result<(), StoreError> {
+        self.put_record(group, LEFT, left)
     }
 
     /// What is kept of a group that the replica has left: its vote, and since when.
-    pub(crate) fn kept_of(&self, group: u16) -> Result<Loaded, StoreError> {
-        let (vote, left) = (self.note(group, VOTE)?, self.note(group, LEFT)?);
-        Ok(Loaded { vote, left, ..Loaded::default() })
+    pub(crate) fn load_departed(&self, group: u16) -> Result<LoadedLog, StoreError> {
+        let (vote, left) = (self.get_record(group, VOTE)?, self.get_record(group, LEFT)?);
+        Ok(LoadedLog { vote, departure: left, ..LoadedLog::default() })
     }
 
     /// Removes a group's log, but not its vote.
     pub(crate) fn remove_log(&self, group: u16) -> Result<(), StoreError> {
-        self.notes.remove(note_key(group, PURGED)).map_err(|error| self.broken(&error))?;
+        self.records.remove(record_key(group, PURGED)).map_err(|error| self.sled_error(&error))?;
         self.remove_entries(group, 0, u64::MAX)
     }
 
-    pub(crate) fn put_note<T: serde::Serialize>(
+    pub(crate) fn put_record<T: serde::Serialize>(
         &self,
         group: u16,
         name: u8,
         value: &T,
     ) -> Result<(), StoreError> {
-        let key = note_key(group, name);
+        let key = record_key(group, name);
         let rest = postcard::to_stdvec(value).map_err(|error| self.failed(&error))?;
-        self.notes.insert(key, seal(&key, &rest)).map(drop).map_err(|error| self.broken(&error))
+        self.records.insert(key, seal(&key, &rest)).map(drop).map_err(|error| self.sled_error(&error))
     }
 
-    pub(crate) fn note<T: serde::de::DeserializeOwned>(
+    pub(crate) fn get_record<T: serde::de::DeserializeOwned>(
         &self,
         group: u16,
         name: u8,
     ) -> Result<Option<T>, StoreError> {
-        let key = note_key(group, name);
-        let Some(value) = self.notes.get(key).map_err(|error| self.broken(&error))? else { return Ok(None) };
+        let key = record_key(group, name);
+        let Some(value) = self.records.get(key).map_err(|error| self.sled_error(&error))? else {
+            return Ok(None);
+        };
         let rest = self.unseal(&key, &value)?;
         postcard::from_bytes(rest).map(Some).map_err(|_| self.damaged("a record is not readable".to_owned()))
     }
@@ -344,12 +352,15 @@ impl Database {
     /// Whether no group has a vote or an entry.
     pub(crate) fn is_unused(&self) -> Result<bool, StoreError> {
         let group = self
-            .notes
+            .records
             .iter()
             .keys()
             .filter(|key| !matches!(key, Ok(key) if key.starts_with(&PROCESS.to_be_bytes())));
-        let found =
-            group.chain(self.log.iter().keys()).next().transpose().map_err(|error| self.broken(&error))?;
+        let found = group
+            .chain(self.log.iter().keys())
+            .next()
+            .transpose()
+            .map_err(|error| self.sled_error(&error))?;
         Ok(found.is_none())
     }
 
@@ -371,7 +382,7 @@ impl Database {
         }
     }
 
-    fn broken(&self, error: &sled::Error) -> StoreError {
+    fn sled_error(&self, error: &sled::Error) -> StoreError {
         match error {
             sled::Error::Corruption { .. } => self.damaged(error.to_string()),
             _ => self.failed(error),
@@ -379,22 +390,22 @@ impl Database {
     }
 
     fn failed(&self, error: &dyn std::fmt::Display) -> StoreError {
-        StoreError::Failed { folder: self.folder.clone(), what: error.to_string() }
+        StoreError::Failed { dir: self.dir.clone(), what: error.to_string() }
     }
 
     fn damaged(&self, what: String) -> StoreError {
-        StoreError::Damaged { folder: self.folder.clone(), what }
+        StoreError::Damaged { dir: self.dir.clone(), what }
     }
 }
 
-fn entry_key(group: u16, index: u64, piece: u16) -> [u8; KEY_BYTES] {
+fn entry_key(group: u16, index: u64, chunk: u16) -> [u8; KEY_BYTES] {
     let mut key = [0; KEY_BYTES];
-    let number = (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(piece);
+    let number = (u128::from(group) << 80) | (u128::from(index) << 16) | u128::from(chunk);
     key.copy_from_slice(&number.to_be_bytes()[16 - KEY_BYTES..]);
     key
 }
 
-fn note_key(group: u16, name: u8) -> [u8; 3] {
+fn record_key(group: u16, name: u8) -> [u8; 3] {
     let [a, b] = group.to_be_bytes();
     [a, b, name]
 }

@@ -4,7 +4,7 @@
 //! so that a folder whose log was taken away, or swapped for another's, is noticed. A folder without the file is a new
 //! replica with a new incarnation; that its id is not in use already is for its peers to say.
 
-use crate::store::{Database, JOIN_ANEW, StoreError, database::PROCESS};
+use crate::store::{Database, REJOIN_HELP, StoreError, database::PROCESS};
 use serde::{Deserialize, Serialize};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -35,10 +35,10 @@ impl Wire for Identity {
 #[derive(Debug, Error)]
 pub enum IdentityError {
     /// It belongs to something else.
-    #[error("{} belongs to replica {found_replica} of cluster {found_cluster}; it is not replica {replica} of cluster {cluster}: give the right folder", folder.display())]
+    #[error("{} belongs to replica {found_replica} of cluster {found_cluster}; it is not replica {replica} of cluster {cluster}: give the right dir", dir.display())]
     Foreign {
         /// The folder.
-        folder: PathBuf,
+        dir: PathBuf,
         /// Whose it is.
         found_replica: u64,
         /// Whose it is.
@@ -49,27 +49,27 @@ pub enum IdentityError {
         cluster: ClusterId,
     },
     /// The number of index groups cannot change.
-    #[error("the cluster has {found} index groups, not {wanted}: set it back")]
+    #[error("the cluster has {found} index groups, not {expected}: set it back")]
     IndexGroups {
         /// As it was begun.
         found: u16,
         /// As configured.
-        wanted: u16,
+        expected: u16,
     },
     /// The identity is there and the log is not.
     #[error(
-        "{} has lost its log store. This replica must not come back as who it was: {JOIN_ANEW}",
-        folder.display()
+        "{} has lost its log store. This replica must not come back as who it was: {REJOIN_HELP}",
+        dir.display()
     )]
     LostStore {
         /// The folder.
-        folder: PathBuf,
+        dir: PathBuf,
     },
     /// The file cannot be read or written.
-    #[error("the identity in {}: {error}", folder.display())]
+    #[error("the identity in {}: {error}", dir.display())]
     Io {
         /// The folder.
-        folder: PathBuf,
+        dir: PathBuf,
         /// What happened.
         error: io::Error,
     },
@@ -80,38 +80,38 @@ pub enum IdentityError {
 
 impl Identity {
     /// Whose a folder is, if it says so.
-    pub(crate) fn found(folder: &Path) -> Option<Self> {
-        Self::from_bytes(&fs::read(folder.join(FILE)).ok()?).ok()
+    pub(crate) fn peek(dir: &Path) -> Option<Self> {
+        Self::from_bytes(&fs::read(dir.join(FILE)).ok()?).ok()
     }
 
     /// Whether a file of a replica's folder is the one that says whose it is.
-    pub(crate) fn is_file(name: &OsStr) -> bool {
+    pub(crate) fn is_identity_file(name: &OsStr) -> bool {
         name == FILE
     }
 
     /// The identity in the folder, checked against what is configured; `None` in a new folder.
-    pub(crate) fn read(folder: &Path, wanted: &Self) -> Result<Option<Self>, IdentityError> {
-        let failed = |error| IdentityError::Io { folder: folder.to_owned(), error };
-        let bytes = match fs::read(folder.join(FILE)) {
+    pub(crate) fn read(dir: &Path, expected: &Self) -> Result<Option<Self>, IdentityError> {
+        let failed = |error| IdentityError::Io { dir: dir.to_owned(), error };
+        let bytes = match fs::read(dir.join(FILE)) {
             Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(failed(error)),
         };
         let found = Self::from_bytes(&bytes).map_err(|error| failed(io::Error::other(error)))?;
-        if (found.cluster, found.replica) != (wanted.cluster, wanted.replica) {
+        if (found.cluster, found.replica) != (expected.cluster, expected.replica) {
             return Err(IdentityError::Foreign {
-                folder: folder.to_owned(),
+                dir: dir.to_owned(),
                 found_replica: found.replica,
                 found_cluster: found.cluster,
-                replica: wanted.replica,
-                cluster: wanted.cluster,
+                replica: expected.replica,
+                cluster: expected.cluster,
             });
         }
         // More are there where the state was restored after splits.
-        if found.index_groups < wanted.index_groups {
+        if found.index_groups < expected.index_groups {
             return Err(IdentityError::IndexGroups {
                 found: found.index_groups,
-                wanted: wanted.index_groups,
+                expected: expected.index_groups,
             });
         }
         Ok(Some(found))
@@ -119,14 +119,14 @@ impl Identity {
 
     /// Makes a new folder this replica's, durably: the log store first, so that an identity without its store never arises. A
     /// start that was cut off between the two is taken up where it was; a log store in use without its identity is refused.
-    pub(crate) fn create(self, folder: &Path, database: &Database) -> Result<Self, IdentityError> {
-        let failed = |error| IdentityError::Io { folder: folder.to_owned(), error };
-        let identity = match database.note::<Self>(PROCESS, NAME)? {
+    pub(crate) fn create(self, dir: &Path, database: &Database) -> Result<Self, IdentityError> {
+        let failed = |error| IdentityError::Io { dir: dir.to_owned(), error };
+        let identity = match database.get_record::<Self>(PROCESS, NAME)? {
             None => self,
-            Some(begun)
-                if database.is_unused()? && Self { incarnation: self.incarnation, ..begun } == self =>
+            Some(started)
+                if database.is_unused()? && Self { incarnation: self.incarnation, ..started } == self =>
             {
-                begun
+                started
             }
             Some(_) => {
                 return Err(failed(io::Error::other(
@@ -134,23 +134,23 @@ impl Identity {
                 )));
             }
         };
-        database.put_note(PROCESS, NAME, &identity)?;
+        database.put_record(PROCESS, NAME, &identity)?;
         database.persist()?;
         // What is left of a log archive has the entries of another log.
-        database.archive().allow(0);
-        let new = folder.join("identity.new");
+        database.archive().set_limit(0);
+        let new = dir.join("identity.new");
         let mut file = File::create(&new).map_err(failed)?;
         file.write_all(&identity.to_bytes()).and_then(|()| file.sync_all()).map_err(failed)?;
-        fs::rename(&new, folder.join(FILE)).map_err(failed)?;
-        File::open(folder).and_then(|folder| folder.sync_all()).map_err(failed)?;
+        fs::rename(&new, dir.join(FILE)).map_err(failed)?;
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
         Ok(identity)
     }
 
     /// Whether the log store is the one that this identity was made with.
-    pub(crate) fn check_store(self, folder: &Path, database: &Database) -> Result<(), IdentityError> {
-        match database.note::<Self>(PROCESS, NAME)? {
+    pub(crate) fn check_store(self, dir: &Path, database: &Database) -> Result<(), IdentityError> {
+        match database.get_record::<Self>(PROCESS, NAME)? {
             Some(found) if found == self => Ok(()),
-            _ => Err(IdentityError::LostStore { folder: folder.to_owned() }),
+            _ => Err(IdentityError::LostStore { dir: dir.to_owned() }),
         }
     }
 }
@@ -164,49 +164,49 @@ mod tests {
     }
 
     #[test]
-    fn a_first_start_that_was_cut_off_is_taken_up() {
-        let folder = tempfile::tempdir().unwrap();
-        let database = Database::open(&folder.path().join("log")).unwrap();
-        identity(7).create(folder.path(), &database).unwrap();
-        fs::remove_file(folder.path().join(FILE)).unwrap();
-        assert_eq!(Identity::read(folder.path(), &identity(8)).unwrap(), None);
-        assert_eq!(identity(8).create(folder.path(), &database).unwrap(), identity(7));
-        assert_eq!(Identity::read(folder.path(), &identity(9)).unwrap(), Some(identity(7)));
-        identity(7).check_store(folder.path(), &database).unwrap();
+    fn interrupted_first_start_resumes() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(&dir.path().join("log")).unwrap();
+        identity(7).create(dir.path(), &database).unwrap();
+        fs::remove_file(dir.path().join(FILE)).unwrap();
+        assert_eq!(Identity::read(dir.path(), &identity(8)).unwrap(), None);
+        assert_eq!(identity(8).create(dir.path(), &database).unwrap(), identity(7));
+        assert_eq!(Identity::read(dir.path(), &identity(9)).unwrap(), Some(identity(7)));
+        identity(7).check_store(dir.path(), &database).unwrap();
     }
 
     #[test]
-    fn a_new_life_has_no_archive_of_an_earlier_one() {
-        let folder = tempfile::tempdir().unwrap();
-        let left = folder.path().join("log/archive/1-5.entries");
+    fn new_incarnation_discards_old_archive() {
+        let dir = tempfile::tempdir().unwrap();
+        let left = dir.path().join("log/archive/1-5.entries");
         fs::create_dir_all(left.parent().unwrap()).unwrap();
         fs::write(&left, "entries").unwrap();
-        let database = Database::open(&folder.path().join("log")).unwrap();
-        identity(7).create(folder.path(), &database).unwrap();
+        let database = Database::open(&dir.path().join("log")).unwrap();
+        identity(7).create(dir.path(), &database).unwrap();
         assert!(!left.exists());
     }
 
     #[test]
-    fn a_log_in_use_is_not_taken_over_without_its_identity() {
-        let folder = tempfile::tempdir().unwrap();
-        let database = Database::open(&folder.path().join("log")).unwrap();
-        identity(7).create(folder.path(), &database).unwrap();
+    fn used_log_without_identity_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(&dir.path().join("log")).unwrap();
+        identity(7).create(dir.path(), &database).unwrap();
         database.put_vote(1, &openraft::Vote::new(1, 2)).unwrap();
-        fs::remove_file(folder.path().join(FILE)).unwrap();
-        assert!(identity(8).create(folder.path(), &database).is_err());
+        fs::remove_file(dir.path().join(FILE)).unwrap();
+        assert!(identity(8).create(dir.path(), &database).is_err());
     }
 
     #[test]
-    fn the_folder_of_another_and_another_log_are_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let database = Database::open(&folder.path().join("log")).unwrap();
-        identity(7).create(folder.path(), &database).unwrap();
+    fn foreign_directory_and_log_are_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let database = Database::open(&dir.path().join("log")).unwrap();
+        identity(7).create(dir.path(), &database).unwrap();
         let other = Identity { replica: 3, ..identity(8) };
-        assert!(matches!(Identity::read(folder.path(), &other), Err(IdentityError::Foreign { .. })));
+        assert!(matches!(Identity::read(dir.path(), &other), Err(IdentityError::Foreign { .. })));
         let more = Identity { index_groups: 4, ..identity(8) };
-        assert!(matches!(Identity::read(folder.path(), &more), Err(IdentityError::IndexGroups { .. })));
+        assert!(matches!(Identity::read(dir.path(), &more), Err(IdentityError::IndexGroups { .. })));
         assert!(matches!(
-            identity(8).check_store(folder.path(), &database),
+            identity(8).check_store(dir.path(), &database),
             Err(IdentityError::LostStore { .. })
         ));
     }

@@ -4,10 +4,10 @@
 //! the newest entries without gaps, so that replication and apply of a healthy group never touch sled.
 
 use crate::raft_types::{Entry, LogId, Replica, StorageError, TypeConfig, Vote};
-use crate::store::loaded::{Left, Loaded};
-use crate::store::recent_entries::{RecentEntries, Run};
-use crate::store::waits::Waits;
-use crate::store::writer::{Done, Request};
+use crate::store::loaded::{Departure, LoadedLog};
+use crate::store::recent_entries::{EntryRun, RecentEntries};
+use crate::store::waits::StallTracker;
+use crate::store::writer::{DoneSender, Request};
 use crate::store::{Database, GroupArchive, StoreError, Writer};
 use openraft::entry::EntryPayload;
 use openraft::storage::{LogFlushed, LogState, RaftLogStorage};
@@ -18,14 +18,14 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
-use tenfour_types::figures::Times;
+use tenfour_types::metrics::HistogramSnapshot;
 
 /// Entries of one message to a follower, bytes (one more entry may exceed it, and still fits a message).
 const READ_BYTES_MAX: usize = 2 << 20;
 /// Entries that are read from the disk at once.
-const ENTRIES_PER_PORTION: u64 = 64;
+const READ_BATCH_ENTRIES: u64 = 64;
 /// What an entry takes beside its batch, bytes.
-const ENTRY_BYTES: usize = 96;
+const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// A group's log and vote. A clone reads the same log until its end is cut off. A leader never cuts its own; but openraft lets what read it for a
 /// follower go on after another leads, and what comes in the place of the cut entries does not follow what was sent before.
@@ -37,12 +37,12 @@ pub(crate) struct LogStore {
     log: Arc<Mutex<Log>>,
     appended_bytes: Arc<AtomicU64>,
     /// The cuts that it knows of.
-    cuts: u64,
+    truncations: u64,
     vote: Arc<Mutex<Option<Vote>>>,
     /// The last entry that is known to be committed. Not on the disk: openraft finds out after a start.
     committed: Arc<Mutex<Option<LogId>>>,
-    waits: Waits,
-    left: Option<Left>,
+    waits: StallTracker,
+    departure: Option<Departure>,
 }
 
 struct Log {
@@ -54,13 +54,15 @@ struct Log {
     last: Option<LogId>,
     cached: RecentEntries,
     /// How often its end was cut off.
-    cuts: u64,
+    truncations: u64,
 }
 
 impl Log {
     /// Whether an entry is there for a reader that knows of so many cuts.
-    fn has(&self, index: u64, cuts: u64) -> bool {
-        cuts == self.cuts && index >= self.first && self.last.is_some_and(|last| index <= last.index)
+    fn has(&self, index: u64, truncations: u64) -> bool {
+        truncations == self.truncations
+            && index >= self.first
+            && self.last.is_some_and(|last| index <= last.index)
     }
 
     fn push(&mut self, entry: Entry, bytes: usize) {
@@ -76,8 +78,8 @@ impl LogStore {
     /// Who led when this replica ended leads no more: openraft would take the leadership up again at once, by its old term, and what
     /// it then knows to be committed is what its table held. What was acknowledged after that would be missing from reads that are
     /// called linearizable. The vote itself stays.
-    pub(crate) fn new(group: u16, database: Arc<Database>, writer: Writer, loaded: Loaded) -> Self {
-        let Loaded { vote, purged, last, left, newest } = loaded;
+    pub(crate) fn new(group: u16, database: Arc<Database>, writer: Writer, loaded: LoadedLog) -> Self {
+        let LoadedLog { vote, purged, last, departure, recent: newest } = loaded;
         let vote = vote.map(|vote| Vote { committed: false, ..vote });
         let log = Log {
             first: purged.map_or(0, |purged| purged.index + 1),
@@ -85,7 +87,7 @@ impl LogStore {
             unwritten_purge: None,
             last: last.or(purged),
             cached: newest,
-            cuts: 0,
+            truncations: 0,
         };
         Self {
             group,
@@ -93,19 +95,21 @@ impl LogStore {
             writer,
             log: Arc::new(Mutex::new(log)),
             appended_bytes: Arc::default(),
-            cuts: 0,
+            truncations: 0,
             vote: Arc::new(Mutex::new(vote)),
             committed: Arc::default(),
-            waits: Waits::default(),
-            left,
+            waits: StallTracker::default(),
+            departure,
         }
     }
 
     /// Cuts off the entries that others have decided otherwise, when tables were taken from them: what was applied is committed.
-    pub(crate) async fn follow(&mut self, applied: Option<LogId>) -> Result<(), StorageError> {
+    pub(crate) async fn truncate_conflicts(&mut self, applied: Option<LogId>) -> Result<(), StorageError> {
         let Some(applied) = applied else { return Ok(()) };
-        let there = self.try_get_log_entries(applied.index..=applied.index).await?;
-        if let Some(other) = there.first().map(|entry| entry.log_id).filter(|there| *there != applied) {
+        let existing = self.try_get_log_entries(applied.index..=applied.index).await?;
+        if let Some(other) =
+            existing.first().map(|entry| entry.log_id).filter(|existing| *existing != applied)
+        {
             self.truncate(other).await?;
         }
         // openraft closes the gap between the two only where the log's end is of no later term than what was applied.
@@ -114,13 +118,13 @@ impl LogStore {
     }
 
     /// Whether the group has ever been begun here.
-    pub(crate) fn is_begun(&self) -> bool {
+    pub(crate) fn is_initialised(&self) -> bool {
         self.vote.lock().is_some() || self.log.lock().last.is_some()
     }
 
     /// As of which index of the group's log the replica was no member, if it has come back to it.
     pub(crate) fn left_at(&self) -> Option<u64> {
-        self.left.map(|left| left.since)
+        self.departure.map(|departure| departure.since)
     }
 
     /// The vote as it is on the disk, also later.
@@ -134,12 +138,12 @@ impl LogStore {
     }
 
     /// How long the logs of all groups take to be written and flushed.
-    pub(crate) fn flushes(&self) -> Times {
-        self.writer.flushes.times()
+    pub(crate) fn flush_latency(&self) -> HistogramSnapshot {
+        self.writer.flush_latency.snapshot()
     }
 
     /// For how long openraft has waited for something of this log: it does nothing else for the group meanwhile.
-    pub(crate) fn waited_for(&self) -> Duration {
+    pub(crate) fn stall_duration(&self) -> Duration {
         self.waits.duration()
     }
 
@@ -149,15 +153,15 @@ impl LogStore {
     }
 
     /// Where the group is to put what it applies, as many bytes of all groups of the process.
-    pub(crate) fn archived(&self, bytes_max: u64) -> GroupArchive {
-        self.database.archive().allow(bytes_max);
+    pub(crate) fn archive(&self, bytes_max: u64) -> GroupArchive {
+        self.database.archive().set_limit(bytes_max);
         GroupArchive::new(self.group, Arc::clone(self.database.archive()))
     }
 
     /// The log as it is now, to be read until its end is cut off the next time.
     pub(crate) fn reader(&self) -> Self {
-        let cuts = self.log.lock().cuts;
-        Self { cuts, ..self.clone() }
+        let truncations = self.log.lock().truncations;
+        Self { truncations, ..self.clone() }
     }
 
     /// What its disk has room for; as much as there can be when nobody knows.
@@ -167,14 +171,14 @@ impl LogStore {
 
     /// The entries from `from` on, as far as they are there: the answer begins with that one, or is empty.
     async fn read(&self, from: u64, to: u64, bytes_max: usize) -> Result<Vec<Entry>, StorageError> {
-        let mut run = Run::new(from, to, bytes_max);
+        let mut run = EntryRun::new(from, to, bytes_max);
         while let Some(missing) = self.read_memory(&mut run) {
             // In portions: a long log that is read from its beginning does not have to fit in memory.
-            let (start, end) = (missing.start, missing.end.min(missing.start + ENTRIES_PER_PORTION));
+            let (start, end) = (missing.start, missing.end.min(missing.start + READ_BATCH_ENTRIES));
             let (database, group) = (Arc::clone(&self.database), self.group);
             let portion = tokio::task::spawn_blocking(move || database.read_entries(group, start, end)).await;
             // What was purged or cut off meanwhile may have been half there.
-            if !self.log.lock().has(start, self.cuts) {
+            if !self.log.lock().has(start, self.truncations) {
                 break;
             }
             let portion = portion.map_err(|error| self.failed(ErrorVerb::Read, error.to_string()))?;
@@ -188,9 +192,9 @@ impl LogStore {
 
     /// Goes on with a run as far as memory has it; says what has to come from the disk first. All of it under one lock: entries leave the memory
     /// whenever others come.
-    fn read_memory(&self, run: &mut Run) -> Option<Range<u64>> {
+    fn read_memory(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let log = self.log.lock();
-        if run.is_complete() || !log.has(run.next, self.cuts) { None } else { log.cached.add_to(run) }
+        if run.is_complete() || !log.has(run.next, self.truncations) { None } else { log.cached.add_to(run) }
     }
 
     /// Comes before whatever else is written. While a snapshot is installed, openraft has the log purged already but asks for nothing else, so a crash
@@ -201,9 +205,9 @@ impl LogStore {
         self.write(|done| Request::Purge { group, upto, done }).await
     }
 
-    async fn write(&self, request: impl FnOnce(Done) -> Request) -> Result<(), StorageError> {
+    async fn write(&self, request: impl FnOnce(DoneSender) -> Request) -> Result<(), StorageError> {
         let _waiting = self.waits.begin();
-        self.writer.write(request).await.map_err(|error| self.not_written(&error))
+        self.writer.write(request).await.map_err(|error| self.write_error(&error))
     }
 
     fn failed(&self, verb: ErrorVerb, what: String) -> StorageError {
@@ -211,7 +215,7 @@ impl LogStore {
         StorageIOError::new(ErrorSubject::Store, verb, error).into()
     }
 
-    fn not_written(&self, error: &StoreError) -> StorageError {
+    fn write_error(&self, error: &StoreError) -> StorageError {
         self.failed(ErrorVerb::Write, error.to_string())
     }
 }
@@ -289,10 +293,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         }
         self.appended_bytes.fetch_add(sum, Ordering::Relaxed);
         let (group, waiting) = (self.group, self.waits.begin());
-        if self.writer.queue(Request::Append { group, entries, done: callback, waiting }) {
+        if self.writer.queue(Request::Append { group, entries, done: callback, stall_guard: waiting }) {
             Ok(())
         } else {
-            Err(self.not_written(&self.writer.why()))
+            Err(self.write_error(&self.writer.error()))
         }
     }
 
@@ -302,8 +306,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut log = self.log.lock();
             log.cached.drop_from(from);
-            log.cuts += 1;
-            self.cuts = log.cuts;
+            log.truncations += 1;
+            self.truncations = log.truncations;
         }
         self.write(|done| Request::Truncate { group, from, done }).await?;
         let before = from.checked_sub(1);
@@ -329,7 +333,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
 /// Approximate size of an entry, in memory and encoded.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
-    ENTRY_BYTES
+    ENTRY_OVERHEAD_BYTES
         + match &entry.payload {
             EntryPayload::Normal(batch) => batch.bytes(),
             EntryPayload::Blank => 0,

@@ -8,7 +8,7 @@
 use crate::raft_types::Vote;
 use crate::store::StoreError;
 use crate::store::checksum::{CRC_BYTES, checksum};
-use crate::store::loaded::Loaded;
+use crate::store::loaded::LoadedLog;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -37,9 +37,9 @@ pub(super) struct Marks {
 
 impl Marks {
     /// Opens or begins it. A block that is not readable is as good as none: it protects nothing, and harms nothing.
-    pub(super) fn open(folder: &Path) -> io::Result<Self> {
+    pub(super) fn open(dir: &Path) -> io::Result<Self> {
         let file =
-            File::options().read(true).write(true).create(true).truncate(false).open(folder.join(FILE))?;
+            File::options().read(true).write(true).create(true).truncate(false).open(dir.join(FILE))?;
         let mut blocks = Vec::new();
         loop {
             let mut block = vec![0; BLOCK_BYTES];
@@ -66,7 +66,7 @@ impl Marks {
                 return Err(io::Error::other("the marks of some groups exceed a block"));
             }
             block.resize(BLOCK_BYTES, 0);
-            self.file.write_all_at(&sealed(&block), u64::from(number) * BLOCK_BYTES as u64)?;
+            self.file.write_all_at(&with_checksum(&block), u64::from(number) * BLOCK_BYTES as u64)?;
         }
         Ok(())
     }
@@ -80,7 +80,7 @@ impl Marks {
     }
 
     /// Whether what was found in the log store is all that was there.
-    pub(super) fn check(&self, folder: &Path, loaded: &BTreeMap<u16, Loaded>) -> Result<(), StoreError> {
+    pub(super) fn check(&self, dir: &Path, loaded: &BTreeMap<u16, LoadedLog>) -> Result<(), StoreError> {
         for (group, mark) in &self.groups {
             let (vote, last) = loaded.get(group).map_or((None, None), |loaded| {
                 let purged = loaded.purged.map(|purged| purged.index);
@@ -91,7 +91,7 @@ impl Marks {
                     "group {group} had entries up to {:?} and the vote {:?}, and what is left reaches {last:?} and {vote:?}",
                     mark.last, mark.vote
                 );
-                return Err(StoreError::Damaged { folder: folder.to_owned(), what });
+                return Err(StoreError::Damaged { dir: dir.to_owned(), what });
             }
         }
         Ok(())
@@ -99,7 +99,7 @@ impl Marks {
 }
 
 /// The block with its checksum in its first bytes.
-pub(crate) fn sealed(block: &[u8]) -> Vec<u8> {
+pub(crate) fn with_checksum(block: &[u8]) -> Vec<u8> {
     let rest = block.get(CRC_BYTES..).unwrap_or_default();
     [&checksum(&[], rest)[..], rest].concat()
 }
@@ -123,19 +123,19 @@ mod tests {
     }
 
     #[test]
-    fn many_groups_have_their_marks() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut written = Marks::open(folder.path()).unwrap();
+    fn marks_of_many_groups_round_trip() {
+        let dir = tempfile::tempdir().unwrap();
+        let mut written = Marks::open(dir.path()).unwrap();
         assert!(written.groups.is_empty());
         written.groups = marks(0..1000, u64::MAX);
         written.write().unwrap();
-        assert_eq!(Marks::open(folder.path()).unwrap().groups, written.groups);
+        assert_eq!(Marks::open(dir.path()).unwrap().groups, written.groups);
 
         // An earlier version wrote the first block since, with all groups that it had.
         let mut block = postcard::to_extend(&marks(0..70, 7), vec![0; CRC_BYTES]).unwrap();
         block.resize(BLOCK_BYTES, 0);
-        written.file.write_all_at(&sealed(&block), 0).unwrap();
-        let found = Marks::open(folder.path()).unwrap().groups;
+        written.file.write_all_at(&with_checksum(&block), 0).unwrap();
+        let found = Marks::open(dir.path()).unwrap().groups;
         assert_eq!((found[&69].last, found[&70].last), (Some(7), Some(u64::MAX)));
     }
 }

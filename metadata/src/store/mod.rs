@@ -28,7 +28,7 @@ mod tests;
 pub(crate) use archive::{ArchiveReader, GroupArchive};
 pub(crate) use database::Database;
 pub(crate) use identity::{Identity, IdentityError};
-pub(crate) use loaded::{Left, Loaded};
+pub(crate) use loaded::{Departure, LoadedLog};
 pub(crate) use log::{LogStore, entry_bytes};
 pub(crate) use writer::Writer;
 
@@ -37,27 +37,27 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 /// What to do about a replica whose store is lost or damaged.
-pub(crate) const JOIN_ANEW: &str = "start it again with `replace_lost = true` in its configuration, and it joins the others anew by itself, under another number";
+pub(crate) const REJOIN_HELP: &str = "start it again with `replace_lost = true` in its configuration, and it joins the others anew by itself, under another number";
 
 /// Why the log store cannot be used.
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {
     /// Its bytes are not what was written.
     #[error(
-        "the log store in {} is damaged: {what}. Its replica must not vote any more: {JOIN_ANEW}",
-        folder.display()
+        "the log store in {} is damaged: {what}. Its replica must not vote any more: {REJOIN_HELP}",
+        dir.display()
     )]
     Damaged {
         /// Where.
-        folder: PathBuf,
+        dir: PathBuf,
         /// What was found.
         what: String,
     },
     /// The operating system refused, or the disk failed. Nothing is retried: what was not acknowledged may or may not be there.
-    #[error("the log store in {} failed: {what}", folder.display())]
+    #[error("the log store in {} failed: {what}", dir.display())]
     Failed {
         /// Where.
-        folder: PathBuf,
+        dir: PathBuf,
         /// What happened.
         what: String,
     },

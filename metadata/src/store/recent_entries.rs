@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 /// Entries kept in memory, bytes of one group; the newest is kept always.
-const KEPT_BYTES_MAX: usize = 8 << 20;
+const CACHE_BYTES_MAX: usize = 8 << 20;
 
 /// Entries with their sizes in bytes.
 #[derive(Default)]
@@ -23,7 +23,7 @@ impl RecentEntries {
     }
 
     /// Goes on with a run from memory. When entries come before that which are on the disk only, says which, and adds nothing.
-    pub(super) fn add_to(&self, run: &mut Run) -> Option<Range<u64>> {
+    pub(super) fn add_to(&self, run: &mut EntryRun) -> Option<Range<u64>> {
         let from = self.first().unwrap_or(u64::MAX);
         let Some(skip) = run.next.checked_sub(from) else { return Some(run.next..run.to.min(from)) };
         run.extend(self.entries.iter().skip(skip as usize).cloned());
@@ -36,7 +36,7 @@ impl RecentEntries {
     }
 
     pub(super) fn shrink(&mut self) {
-        while self.bytes > KEPT_BYTES_MAX && self.entries.len() > 1 {
+        while self.bytes > CACHE_BYTES_MAX && self.entries.len() > 1 {
             self.bytes -= self.entries.pop_front().map_or(0, |(_, bytes)| bytes);
         }
     }
@@ -55,14 +55,14 @@ impl RecentEntries {
 }
 
 /// Entries that are read: one after the other, and no more than were asked for.
-pub(super) struct Run {
+pub(super) struct EntryRun {
     pub(super) entries: Vec<Entry>,
     pub(super) next: u64,
     to: u64,
     bytes_left: usize,
 }
 
-impl Run {
+impl EntryRun {
     /// Of the entries `from..to`; the last one may exceed the bytes.
     pub(super) fn new(from: u64, to: u64, bytes_max: usize) -> Self {
         Self { entries: Vec::new(), next: from, to, bytes_left: bytes_max }
@@ -97,10 +97,10 @@ mod tests {
     }
 
     #[test]
-    fn a_run_never_skips_what_has_left_the_memory() {
+    fn read_never_skips_evicted_entries() {
         let mut newest = RecentEntries::default();
         (5..10).map(entry).for_each(|(entry, bytes)| newest.push(entry, bytes));
-        let mut run = Run::new(3, 9, usize::MAX);
+        let mut run = EntryRun::new(3, 9, usize::MAX);
         assert_eq!(newest.add_to(&mut run), Some(3..5));
         assert!(run.entries.is_empty());
         run.extend([entry(4)]);

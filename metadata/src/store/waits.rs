@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// Of one group. A clone is the same.
 #[derive(Clone, Default)]
-pub(super) struct Waits(Arc<Mutex<State>>);
+pub(super) struct StallTracker(Arc<Mutex<State>>);
 
 #[derive(Default)]
 struct State {
@@ -15,14 +15,14 @@ struct State {
 }
 
 /// Something is waited for until this is dropped.
-pub(crate) struct Waiting(Waits);
+pub(crate) struct StallGuard(StallTracker);
 
-impl Waits {
-    pub(super) fn begin(&self) -> Waiting {
+impl StallTracker {
+    pub(super) fn begin(&self) -> StallGuard {
         let mut state = self.0.lock();
         state.count += 1;
         state.since.get_or_insert_with(Instant::now);
-        Waiting(self.clone())
+        StallGuard(self.clone())
     }
 
     /// For how long it has waited without a pause.
@@ -31,7 +31,7 @@ impl Waits {
     }
 }
 
-impl Drop for Waiting {
+impl Drop for StallGuard {
     fn drop(&mut self) {
         let mut state = self.0.0.lock();
         state.count -= 1;
@@ -44,8 +44,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wait_lasts_until_everything_is_there() {
-        let waits = Waits::default();
+    fn stall_lasts_until_all_guards_drop() {
+        let waits = StallTracker::default();
         assert_eq!(waits.duration(), Duration::ZERO);
         let (first, second) = (waits.begin(), waits.begin());
         std::thread::sleep(Duration::from_millis(2));

@@ -5,9 +5,9 @@
 //! waits gets the error, and the process has to exit.
 
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
-use crate::store::loaded::Left;
+use crate::store::loaded::Departure;
 use crate::store::mark::Marks;
-use crate::store::waits::Waiting;
+use crate::store::waits::StallGuard;
 use crate::store::{Database, StoreError};
 use openraft::storage::LogFlushed;
 use std::collections::VecDeque;
@@ -15,19 +15,19 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, mpsc};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tenfour_types::figures::Histogram;
+use tenfour_types::metrics::Histogram;
 use tokio::sync::{Notify, oneshot};
 
 /// Most requests of one flush.
 const REQUESTS_PER_FLUSH_MAX: usize = 1024;
 /// Pieces of purged entries that are removed between two flushes.
-const PURGED_PIECES_AT_ONCE: usize = 128;
+const PURGE_BATCH_CHUNKS: usize = 128;
 /// While there is something to purge, a quiet writer goes on with it after this long.
-const PURGE_PAUSE: Duration = Duration::from_millis(2);
+const PURGE_INTERVAL: Duration = Duration::from_millis(2);
 /// `blobs/` is looked at once in so many flushes.
 const FLUSHES_BETWEEN_CHECKS: u64 = 1024;
 
-pub(super) type Done = oneshot::Sender<Result<(), StoreError>>;
+pub(super) type DoneSender = oneshot::Sender<Result<(), StoreError>>;
 
 /// What is to be written.
 pub(crate) enum Request {
@@ -35,28 +35,28 @@ pub(crate) enum Request {
         group: u16,
         entries: Vec<Entry>,
         done: LogFlushed<TypeConfig>,
-        waiting: Waiting,
+        stall_guard: StallGuard,
     },
     Vote {
         group: u16,
         vote: Vote,
-        done: Done,
+        done: DoneSender,
     },
     Truncate {
         group: u16,
         from: u64,
-        done: Done,
+        done: DoneSender,
     },
     Purge {
         group: u16,
         upto: LogId,
-        done: Done,
+        done: DoneSender,
     },
     /// The replica has left the group. Once that is clear, nothing but the vote stays of its log.
     Leave {
         group: u16,
-        left: Left,
-        done: Done,
+        departure: Departure,
+        done: DoneSender,
     },
 }
 
@@ -64,28 +64,28 @@ pub(crate) enum Request {
 #[derive(Clone)]
 pub(crate) struct Writer {
     requests: mpsc::Sender<Request>,
-    dead: Arc<Dead>,
+    failure: Arc<WriterFailure>,
     /// How long it takes to write and flush what waits.
-    pub(super) flushes: Arc<Histogram>,
+    pub(super) flush_latency: Arc<Histogram>,
     thread: Arc<OnceLock<JoinHandle<()>>>,
 }
 
 /// Why the writer ended, once it has failed.
 #[derive(Default)]
-pub(crate) struct Dead {
-    why: OnceLock<StoreError>,
-    told: Notify,
+pub(crate) struct WriterFailure {
+    error: OnceLock<StoreError>,
+    notify: Notify,
 }
 
-impl Dead {
+impl WriterFailure {
     /// Waits for the failure.
     pub(crate) async fn wait(&self) -> StoreError {
         loop {
-            let told = self.told.notified();
-            if let Some(why) = self.why.get() {
-                return why.clone();
+            let notify = self.notify.notified();
+            if let Some(reason) = self.error.get() {
+                return reason.clone();
             }
-            told.await;
+            notify.await;
         }
     }
 }
@@ -93,24 +93,24 @@ impl Dead {
 impl Writer {
     pub(crate) fn start(database: Arc<Database>) -> std::io::Result<Self> {
         let (requests, receiver) = mpsc::channel();
-        let dead = Arc::new(Dead::default());
+        let failure = Arc::new(WriterFailure::default());
         let marks = database.marks()?;
-        let took = Arc::<Histogram>::default();
+        let flush_latency = Arc::<Histogram>::default();
         let state = State {
             database,
             marks,
-            dead: Arc::clone(&dead),
+            failure: Arc::clone(&failure),
             purging: VecDeque::new(),
             flushes: 0,
-            took: Arc::clone(&took),
+            flush_latency: Arc::clone(&flush_latency),
         };
         let thread =
             std::thread::Builder::new().name("raft-log".to_owned()).spawn(move || state.run(&receiver))?;
-        Ok(Self { requests, dead, flushes: took, thread: Arc::new(OnceLock::from(thread)) })
+        Ok(Self { requests, failure, flush_latency, thread: Arc::new(OnceLock::from(thread)) })
     }
 
-    pub(crate) fn dead(&self) -> Arc<Dead> {
-        Arc::clone(&self.dead)
+    pub(crate) fn failure(&self) -> Arc<WriterFailure> {
+        Arc::clone(&self.failure)
     }
 
     /// Queues a request; false when the thread has ended (its `done` is dropped then).
@@ -119,24 +119,24 @@ impl Writer {
     }
 
     /// Queues a request and waits until it is durable.
-    pub(crate) async fn write(&self, request: impl FnOnce(Done) -> Request) -> Result<(), StoreError> {
+    pub(crate) async fn write(&self, request: impl FnOnce(DoneSender) -> Request) -> Result<(), StoreError> {
         let (done, written) = oneshot::channel();
         self.queue(request(done));
         match written.await {
             Ok(result) => result,
-            Err(_) => Err(self.why()),
+            Err(_) => Err(self.error()),
         }
     }
 
     /// Notes that the replica has left a group. Once that is clear, nothing but its vote stays of the group's log.
-    pub(crate) async fn leave(&self, group: u16, left: Left) -> Result<(), StoreError> {
-        self.write(|done| Request::Leave { group, left, done }).await
+    pub(crate) async fn leave(&self, group: u16, departure: Departure) -> Result<(), StoreError> {
+        self.write(|done| Request::Leave { group, departure, done }).await
     }
 
     /// Why nothing is written any more.
-    pub(crate) fn why(&self) -> StoreError {
-        self.dead.why.get().cloned().unwrap_or_else(|| StoreError::Failed {
-            folder: Default::default(),
+    pub(crate) fn error(&self) -> StoreError {
+        self.failure.error.get().cloned().unwrap_or_else(|| StoreError::Failed {
+            dir: Default::default(),
             what: "the writer has ended".to_owned(),
         })
     }
@@ -154,11 +154,11 @@ impl Writer {
 struct State {
     database: Arc<Database>,
     marks: Marks,
-    dead: Arc<Dead>,
+    failure: Arc<WriterFailure>,
     /// Group and range of entries that are purged but still there.
     purging: VecDeque<(u16, u64)>,
     flushes: u64,
-    took: Arc<Histogram>,
+    flush_latency: Arc<Histogram>,
 }
 
 impl State {
@@ -168,7 +168,7 @@ impl State {
             let first = if self.purging.is_empty() {
                 requests.recv().map_err(|_| mpsc::RecvTimeoutError::Disconnected)
             } else {
-                requests.recv_timeout(PURGE_PAUSE)
+                requests.recv_timeout(PURGE_INTERVAL)
             };
             match first {
                 Ok(request) => {
@@ -178,23 +178,23 @@ impl State {
                 Err(mpsc::RecvTimeoutError::Timeout) => {}
                 Err(mpsc::RecvTimeoutError::Disconnected) => return,
             }
-            let begun = Instant::now();
+            let started = Instant::now();
             let written = catch_unwind(AssertUnwindSafe(|| self.write(&batch)));
             if !batch.is_empty() {
-                self.took.record(begun.elapsed());
+                self.flush_latency.record(started.elapsed());
             }
             let written = written.unwrap_or_else(|_| {
-                Err(StoreError::Failed { folder: Default::default(), what: "sled panicked".to_owned() })
+                Err(StoreError::Failed { dir: Default::default(), what: "sled panicked".to_owned() })
             });
             if let Err(error) = &written {
                 tracing::error!(%error, "the log store failed");
-                let _ = self.dead.why.set(error.clone());
+                let _ = self.failure.error.set(error.clone());
             }
             for request in batch.drain(..) {
                 acknowledge(request, &written);
             }
             if written.is_err() {
-                self.dead.told.notify_waiters();
+                self.failure.notify.notify_waiters();
                 return;
             }
         }
@@ -206,7 +206,7 @@ impl State {
                 Request::Append { group, entries, .. } => {
                     for entry in entries {
                         let bytes = postcard::to_stdvec(entry).map_err(|error| StoreError::Failed {
-                            folder: Default::default(),
+                            dir: Default::default(),
                             what: format!("an entry cannot be encoded: {error}"),
                         })?;
                         self.database.put_entry(*group, entry.log_id.index, &bytes)?;
@@ -221,19 +221,19 @@ impl State {
                     self.database.put_purged(*group, upto)?;
                     self.purging.push_back((*group, upto.index + 1));
                 }
-                Request::Leave { group, left, .. } => {
-                    if left.is_clear {
+                Request::Leave { group, departure, .. } => {
+                    if departure.is_cleaned_up {
                         self.marks.lower(*group, 0).map_err(failed)?;
                         // Where the replica comes back, its new log may begin below what was purged.
                         self.purging.retain(|(purged, _)| purged != group);
                         self.database.remove_log(*group)?;
                     }
-                    self.database.put_left(*group, left)?;
+                    self.database.put_left(*group, departure)?;
                 }
             }
         }
         if let Some((group, to)) = self.purging.front().copied()
-            && !self.database.purge_some(group, 0, to, PURGED_PIECES_AT_ONCE)?
+            && !self.database.purge_some(group, 0, to, PURGE_BATCH_CHUNKS)?
         {
             self.purging.pop_front();
         }
@@ -241,7 +241,7 @@ impl State {
             return Ok(());
         }
         self.database.persist()?;
-        self.mark(batch).map_err(failed)?;
+        self.update_marks(batch).map_err(failed)?;
         self.flushes += 1;
         if self.flushes.is_multiple_of(FLUSHES_BETWEEN_CHECKS) {
             self.database.check_blobs()?;
@@ -252,24 +252,24 @@ impl State {
 
 impl State {
     /// Notes what the flush made durable.
-    fn mark(&mut self, batch: &[Request]) -> std::io::Result<()> {
+    fn update_marks(&mut self, batch: &[Request]) -> std::io::Result<()> {
         for request in batch {
             match request {
                 Request::Append { group, entries, .. } => {
                     let last = entries.last().map(|entry| entry.log_id.index);
-                    let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = last.or(mark.last);
+                    let update_marks = self.marks.groups.entry(*group).or_default();
+                    update_marks.last = last.or(update_marks.last);
                 }
                 Request::Vote { group, vote, .. } => {
                     self.marks.groups.entry(*group).or_default().vote = Some(*vote);
                 }
                 Request::Truncate { group, from, .. } => {
-                    let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = mark.last.min(from.checked_sub(1));
+                    let update_marks = self.marks.groups.entry(*group).or_default();
+                    update_marks.last = update_marks.last.min(from.checked_sub(1));
                 }
                 Request::Purge { group, upto, .. } => {
-                    let mark = self.marks.groups.entry(*group).or_default();
-                    mark.last = mark.last.max(Some(upto.index));
+                    let update_marks = self.marks.groups.entry(*group).or_default();
+                    update_marks.last = update_marks.last.max(Some(upto.index));
                 }
                 Request::Leave { .. } => {}
             }
@@ -279,13 +279,13 @@ impl State {
 }
 
 fn failed(error: std::io::Error) -> StoreError {
-    StoreError::Failed { folder: Default::default(), what: error.to_string() }
+    StoreError::Failed { dir: Default::default(), what: error.to_string() }
 }
 
 fn acknowledge(request: Request, written: &Result<(), StoreError>) {
     match request {
-        Request::Append { done, waiting, .. } => {
-            drop(waiting);
+        Request::Append { done, stall_guard, .. } => {
+            drop(stall_guard);
             done.log_io_completed(written.clone().map_err(StoreError::into_io));
         }
         Request::Vote { done, .. }

@@ -21,10 +21,10 @@ use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8; 8] = b"10-4keys";
 const VERSION: u16 = 1;
-const HEAD_BYTES: usize = 16;
-const NOTE_HEAD_BYTES: usize = 28;
+const HEADER_BYTES: usize = 16;
+const RECORD_HEADER_BYTES: usize = 28;
 const HASH_BYTES: usize = 8;
-const KEY_HEAD_BYTES: usize = 5;
+const KEY_HEADER_BYTES: usize = 5;
 /// Another file is begun when one has grown to this, bytes.
 const FILE_BYTES: usize = 16 << 20;
 /// Most files. Where more has changed, everything is read again.
@@ -32,13 +32,13 @@ const FILES_MAX: usize = 32;
 
 /// The notes of one group.
 pub(super) struct ChangeLog {
-    folder: PathBuf,
-    current: Mutex<Current>,
+    dir: PathBuf,
+    current: Mutex<CurrentFile>,
     file_bytes: usize,
 }
 
 #[derive(Default)]
-struct Current {
+struct CurrentFile {
     /// Where notes are appended, and how long it is.
     file: Option<(File, usize)>,
     has_failed: bool,
@@ -46,12 +46,12 @@ struct Current {
 
 impl ChangeLog {
     /// Nothing is read or made before it is needed.
-    pub(super) fn at(folder: PathBuf) -> Self {
-        Self { folder, current: Mutex::default(), file_bytes: FILE_BYTES }
+    pub(super) fn new(dir: PathBuf) -> Self {
+        Self { dir, current: Mutex::default(), file_bytes: FILE_BYTES }
     }
 
     /// Notes what these entries of the Raft log are about to change.
-    pub(super) fn note(&self, entries: &RangeInclusive<u64>, changes: &Changes) {
+    pub(super) fn record(&self, entries: &RangeInclusive<u64>, changes: &Changes) {
         let mut current = self.current.lock();
         match self.append(&mut current, entries, changes) {
             Ok(()) => current.has_failed = false,
@@ -59,7 +59,7 @@ impl ChangeLog {
                 // What follows a torn note would not be read.
                 current.file = None;
                 if !std::mem::replace(&mut current.has_failed, true) {
-                    tracing::warn!(folder = %self.folder.display(), %error, "the next metadata backup has to read everything");
+                    tracing::warn!(folder = %self.dir.display(), %error, "the next metadata backup has to read everything");
                 }
             }
         }
@@ -67,38 +67,38 @@ impl ChangeLog {
 
     fn append(
         &self,
-        current: &mut Current,
+        current: &mut CurrentFile,
         entries: &RangeInclusive<u64>,
         changes: &Changes,
     ) -> io::Result<()> {
-        let note = encode(entries, changes)?;
+        let record = encode(entries, changes)?;
         if current.file.as_ref().is_some_and(|(_, bytes)| *bytes >= self.file_bytes) {
             current.file = None;
         }
         let (file, bytes) = match &mut current.file {
             Some(file) => file,
-            none => none.insert((self.begin(*entries.start())?, HEAD_BYTES)),
+            none => none.insert((self.create_file(*entries.start())?, HEADER_BYTES)),
         };
-        file.write_all(&note)?;
-        *bytes += note.len();
+        file.write_all(&record)?;
+        *bytes += record.len();
         Ok(())
     }
 
     /// A new file for what comes from this entry on.
-    fn begin(&self, first: u64) -> io::Result<File> {
-        fs::create_dir_all(&self.folder)?;
+    fn create_file(&self, first: u64) -> io::Result<File> {
+        fs::create_dir_all(&self.dir)?;
         let files = self.files()?;
         // Those of later entries are from before a crash: all that they have is noted again.
         let earlier = files.iter().take_while(|(number, _)| *number < first).count();
         let surplus = (earlier + 1).saturating_sub(FILES_MAX);
         files.iter().take(surplus).chain(files.iter().skip(earlier)).try_for_each(remove)?;
-        let mut file = File::create(self.folder.join(format!("{first:016x}")))?;
-        file.write_all(&head())?;
+        let mut file = File::create(self.dir.join(format!("{first:016x}")))?;
+        file.write_all(&header())?;
         Ok(file)
     }
 
     /// What the entries after `since` have changed, up to `until` and perhaps later ones; `None` when that is not known of all of them.
-    pub(super) fn since(&self, since: u64, until: u64) -> io::Result<Option<Changed>> {
+    pub(super) fn since(&self, since: u64, until: u64) -> io::Result<Option<ChangedKeys>> {
         if since > until {
             return Ok(None);
         }
@@ -114,19 +114,19 @@ impl ChangeLog {
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
                 file => file?,
             };
-            let mut notes = Notes::of(&file)?;
-            while let Some(note) = notes.next()? {
-                if *note.entries.start() <= known.saturating_add(1) {
-                    known = known.max(*note.entries.end());
+            let mut records = RecordReader::from_file(&file)?;
+            while let Some(record) = records.next()? {
+                if *record.entries.start() <= known.saturating_add(1) {
+                    known = known.max(*record.entries.end());
                 }
             }
             opened.push(file);
         }
-        Ok((known >= until).then_some(Changed { files: opened, since, until }))
+        Ok((known >= until).then_some(ChangedKeys { files: opened, since, until }))
     }
 
     /// Nobody will ask for what changed up to this entry.
-    pub(super) fn forget(&self, upto: u64) -> io::Result<()> {
+    pub(super) fn trim(&self, upto: u64) -> io::Result<()> {
         let files = self.files()?;
         let has_successor = files.iter().skip(1).take_while(|(first, _)| *first <= upto.saturating_add(1));
         let unneeded = has_successor.count();
@@ -135,7 +135,7 @@ impl ChangeLog {
 
     /// All files, by their first entries.
     fn files(&self) -> io::Result<Vec<(u64, PathBuf)>> {
-        let entries = match fs::read_dir(&self.folder) {
+        let entries = match fs::read_dir(&self.dir) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };
@@ -156,62 +156,62 @@ fn remove((_, path): &(u64, PathBuf)) -> io::Result<()> {
 }
 
 /// What a file begins with.
-fn head() -> [u8; HEAD_BYTES] {
-    let mut head = [0; HEAD_BYTES];
+fn header() -> [u8; HEADER_BYTES] {
+    let mut head = [0; HEADER_BYTES];
     head[..8].copy_from_slice(MAGIC);
     head[8..10].copy_from_slice(&VERSION.to_le_bytes());
     head
 }
 
 fn encode(entries: &RangeInclusive<u64>, changes: &Changes) -> io::Result<Vec<u8>> {
-    let mut note = vec![0; NOTE_HEAD_BYTES];
+    let mut record = vec![0; RECORD_HEADER_BYTES];
     let mut before: &[u8] = &[];
     for (space, key, _) in changes.iter() {
         let shared = before.iter().zip(key).take_while(|(ours, theirs)| ours == theirs).count();
         let rest = key.get(shared..).unwrap_or_default();
         let length =
             |bytes: usize| u16::try_from(bytes).map_err(|_| io::Error::from(ErrorKind::InvalidInput));
-        note.push(space as u8);
-        note.extend_from_slice(&length(shared)?.to_le_bytes());
-        note.extend_from_slice(&length(rest.len())?.to_le_bytes());
-        note.extend_from_slice(rest);
+        record.push(space as u8);
+        record.extend_from_slice(&length(shared)?.to_le_bytes());
+        record.extend_from_slice(&length(rest.len())?.to_le_bytes());
+        record.extend_from_slice(rest);
         before = key;
     }
-    let keys =
-        u32::try_from(note.len() - NOTE_HEAD_BYTES).map_err(|_| io::Error::from(ErrorKind::InvalidInput))?;
-    note[..4].copy_from_slice(&keys.to_le_bytes());
-    note[4..12].copy_from_slice(&entries.start().to_le_bytes());
-    note[12..20].copy_from_slice(&entries.end().to_le_bytes());
-    let hash = hash_of(&note[..20], &note[NOTE_HEAD_BYTES..]);
-    note[20..NOTE_HEAD_BYTES].copy_from_slice(&hash);
-    Ok(note)
+    let keys = u32::try_from(record.len() - RECORD_HEADER_BYTES)
+        .map_err(|_| io::Error::from(ErrorKind::InvalidInput))?;
+    record[..4].copy_from_slice(&keys.to_le_bytes());
+    record[4..12].copy_from_slice(&entries.start().to_le_bytes());
+    record[12..20].copy_from_slice(&entries.end().to_le_bytes());
+    let hash = hash_of(&record[..20], &record[RECORD_HEADER_BYTES..]);
+    record[20..RECORD_HEADER_BYTES].copy_from_slice(&hash);
+    Ok(record)
 }
 
-fn hash_of(head: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
+fn hash_of(header: &[u8], keys: &[u8]) -> [u8; HASH_BYTES] {
     let mut hash = [0; HASH_BYTES];
-    blake3::Hasher::new().update(head).update(keys).finalize_xof().fill(&mut hash);
+    blake3::Hasher::new().update(header).update(keys).finalize_xof().fill(&mut hash);
     hash
 }
 
-struct Note {
+struct Record {
     entries: RangeInclusive<u64>,
     keys: Vec<u8>,
 }
 
-impl Note {
+impl Record {
     /// Hands over its keys; `None` where they are none, which no hash lets pass but by a bug.
-    fn visit(&self, take: &mut TakeKey<'_>) -> Option<Result<(), TableError>> {
+    fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Option<Result<(), TableError>> {
         let (mut rest, mut key) = (&*self.keys, Vec::new());
         while !rest.is_empty() {
-            let ([space, s0, s1, r0, r1], tail) = rest.split_first_chunk::<KEY_HEAD_BYTES>()?;
+            let ([space, s0, s1, r0, r1], tail) = rest.split_first_chunk::<KEY_HEADER_BYTES>()?;
             let shared = usize::from(u16::from_le_bytes([*s0, *s1]));
-            let (own, tail) = tail.split_at_checked(usize::from(u16::from_le_bytes([*r0, *r1])))?;
+            let (suffix, tail) = tail.split_at_checked(usize::from(u16::from_le_bytes([*r0, *r1])))?;
             if shared > key.len() {
                 return None;
             }
             key.truncate(shared);
-            key.extend_from_slice(own);
-            if let Err(error) = take(*Space::ALL.get(usize::from(*space))?, &key) {
+            key.extend_from_slice(suffix);
+            if let Err(error) = visitor(*Space::ALL.get(usize::from(*space))?, &key) {
                 return Some(Err(error));
             }
             rest = tail;
@@ -221,37 +221,37 @@ impl Note {
 }
 
 /// Reads the notes of a file up to the first that is not whole.
-struct Notes<R>(Option<BufReader<R>>);
+struct RecordReader<R>(Option<BufReader<R>>);
 
-impl<'a> Notes<&'a File> {
+impl<'a> RecordReader<&'a File> {
     /// From the beginning of the file, wherever it was read last.
-    fn of(mut file: &'a File) -> io::Result<Self> {
+    fn from_file(mut file: &'a File) -> io::Result<Self> {
         file.seek(SeekFrom::Start(0))?;
         Self::from(file)
     }
 }
 
-impl<R: Read> Notes<R> {
+impl<R: Read> RecordReader<R> {
     fn from(input: R) -> io::Result<Self> {
         let mut input = BufReader::with_capacity(256 << 10, input);
-        let mut found = [0; HEAD_BYTES];
-        let is_known = fill(&mut input, &mut found)? && found == head();
+        let mut found = [0; HEADER_BYTES];
+        let is_known = fill(&mut input, &mut found)? && found == header();
         Ok(Self(is_known.then_some(input)))
     }
 
-    fn next(&mut self) -> io::Result<Option<Note>> {
+    fn next(&mut self) -> io::Result<Option<Record>> {
         let Some(input) = &mut self.0 else { return Ok(None) };
-        let mut head = [0; NOTE_HEAD_BYTES];
-        if !fill(input, &mut head)? {
+        let mut header = [0; RECORD_HEADER_BYTES];
+        if !fill(input, &mut header)? {
             return Ok(None);
         }
-        let number = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| head[at + byte]));
+        let number = |at: usize| u64::from_le_bytes(std::array::from_fn(|byte| header[at + byte]));
         let length = u64::from(number(0) as u32);
         // Memory grows with what comes, whatever was announced.
         let mut keys = Vec::new();
         input.take(length).read_to_end(&mut keys)?;
-        let is_whole = keys.len() as u64 == length && hash_of(&head[..20], &keys)[..] == head[20..];
-        Ok(is_whole.then_some(Note { entries: number(4)..=number(12), keys }))
+        let is_whole = keys.len() as u64 == length && hash_of(&header[..20], &keys)[..] == header[20..];
+        Ok(is_whole.then_some(Record { entries: number(4)..=number(12), keys }))
     }
 }
 
@@ -264,24 +264,24 @@ fn fill(input: &mut impl Read, bytes: &mut [u8]) -> io::Result<bool> {
 }
 
 /// What takes the keys that have changed.
-pub(super) type TakeKey<'a> = dyn FnMut(Space, &[u8]) -> Result<(), TableError> + 'a;
+pub(super) type KeyVisitor<'a> = dyn FnMut(Space, &[u8]) -> Result<(), TableError> + 'a;
 
 /// The keys that some entries of the log have changed.
-pub struct Changed {
+pub struct ChangedKeys {
     files: Vec<File>,
     since: u64,
     until: u64,
 }
 
-impl Changed {
+impl ChangedKeys {
     /// Hands them over, in no order, those that changed several times as often.
-    pub(super) fn visit(&self, take: &mut TakeKey<'_>) -> Result<(), TableError> {
+    pub(super) fn visit(&self, visitor: &mut KeyVisitor<'_>) -> Result<(), TableError> {
         for file in &self.files {
-            let mut notes = Notes::of(file)?;
-            while let Some(note) = notes.next()? {
-                if *note.entries.end() > self.since && *note.entries.start() <= self.until {
+            let mut records = RecordReader::from_file(file)?;
+            while let Some(record) = records.next()? {
+                if *record.entries.end() > self.since && *record.entries.start() <= self.until {
                     let corrupt = || Err(TableError::Corrupt("a note of changed keys".to_owned()));
-                    note.visit(take).unwrap_or_else(corrupt)?;
+                    record.visit(visitor).unwrap_or_else(corrupt)?;
                 }
             }
         }
@@ -291,17 +291,17 @@ impl Changed {
 
 /// Reads a file of notes, whatever it holds; how many notes and keys there are.
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) fn read_notes(bytes: &[u8]) -> (usize, usize) {
-    let (mut notes, mut keys) = (0, 0);
-    let Ok(mut reader) = Notes::from(bytes) else { return (0, 0) };
-    while let Ok(Some(note)) = reader.next() {
-        notes += 1;
-        let _ = note.visit(&mut |_, _| {
+pub(crate) fn read_records(bytes: &[u8]) -> (usize, usize) {
+    let (mut records, mut keys) = (0, 0);
+    let Ok(mut reader) = RecordReader::from(bytes) else { return (0, 0) };
+    while let Ok(Some(record)) = reader.next() {
+        records += 1;
+        let _ = record.visit(&mut |_, _| {
             keys += 1;
             Ok(())
         });
     }
-    (notes, keys)
+    (records, keys)
 }
 
 #[cfg(test)]
@@ -320,11 +320,11 @@ mod tests {
     fn keys_since(log: &ChangeLog, since: u64, until: u64) -> Option<BTreeSet<String>> {
         let changed = log.since(since, until).unwrap()?;
         let mut keys = BTreeSet::new();
-        let take = &mut |_: Space, key: &[u8]| {
+        let visitor = &mut |_: Space, key: &[u8]| {
             keys.insert(String::from_utf8_lossy(key).into_owned());
             Ok(())
         };
-        changed.visit(take).unwrap();
+        changed.visit(visitor).unwrap();
         Some(keys)
     }
 
@@ -333,59 +333,59 @@ mod tests {
     }
 
     #[test]
-    fn what_changed_is_told_from_any_entry_on_that_is_known_and_from_no_other() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = ChangeLog { file_bytes: 40, ..ChangeLog::at(folder.path().join("changed")) };
+    fn changes_are_available_only_from_recorded_entries() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = ChangeLog { file_bytes: 40, ..ChangeLog::new(dir.path().join("changed")) };
         assert_eq!(keys_since(&log, 4, 4), names(&[]), "nothing was committed");
         assert_eq!(keys_since(&log, 4, 5), None);
-        log.note(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
-        log.note(&(7..=7), &changes(&["a", "b"]));
-        log.note(&(8..=12), &changes(&["c"]));
+        log.record(&(5..=6), &changes(&["a", "photos/1", "photos/2"]));
+        log.record(&(7..=7), &changes(&["a", "b"]));
+        log.record(&(8..=12), &changes(&["c"]));
         assert_eq!(keys_since(&log, 4, 12), names(&["a", "b", "c", "photos/1", "photos/2"]));
         assert_eq!(keys_since(&log, 3, 12), None, "what entry 4 changed was never noted");
         assert_eq!(keys_since(&log, 6, 7), names(&["a", "b"]));
         assert_eq!(keys_since(&log, 9, 12), names(&["c"]));
         assert_eq!(keys_since(&log, 9, 13), None);
         // Tables that came from another replica are ahead of what was noted.
-        log.note(&(20..=20), &changes(&["d"]));
+        log.record(&(20..=20), &changes(&["d"]));
         assert_eq!(keys_since(&log, 12, 20), None);
         assert_eq!(keys_since(&log, 19, 20), names(&["d"]));
-        log.forget(19).unwrap();
+        log.trim(19).unwrap();
         assert_eq!((keys_since(&log, 9, 12), keys_since(&log, 19, 20)), (None, names(&["d"])));
     }
 
     #[test]
-    fn after_a_crash_entries_are_noted_again_and_a_torn_note_hides_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = ChangeLog::at(folder.path().to_owned());
-        log.note(&(1..=3), &changes(&["a"]));
-        log.note(&(4..=6), &changes(&["b"]));
-        let file = folder.path().join(format!("{:016x}", 1));
+    fn torn_record_loses_no_changes_after_replay() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = ChangeLog::new(dir.path().to_owned());
+        log.record(&(1..=3), &changes(&["a"]));
+        log.record(&(4..=6), &changes(&["b"]));
+        let file = dir.path().join(format!("{:016x}", 1));
         let whole = fs::read(&file).unwrap();
         // A power cut took the end of the second note, and the tables are those of entry 3, 5 or 6.
         fs::write(&file, &whole[..whole.len() - 1]).unwrap();
         for (applied, known) in [(3, true), (5, false), (6, false)] {
-            let log = ChangeLog::at(folder.path().to_owned());
-            log.note(&(applied + 1..=applied + 1), &changes(&["c"]));
-            let told = keys_since(&log, 2, applied + 1);
-            assert_eq!(told, names(&["a", "c"]).filter(|_| known), "the tables were at {applied}");
+            let log = ChangeLog::new(dir.path().to_owned());
+            log.record(&(applied + 1..=applied + 1), &changes(&["c"]));
+            let keys = keys_since(&log, 2, applied + 1);
+            assert_eq!(keys, names(&["a", "c"]).filter(|_| known), "the tables were at {applied}");
             assert_eq!(keys_since(&log, applied, applied + 1), names(&["c"]));
         }
         for at in 0..whole.len() {
             let mut damaged = whole.clone();
             damaged[at] ^= 4;
-            assert!(read_notes(&damaged).0 < 2, "at {at}");
+            assert!(read_records(&damaged).0 < 2, "at {at}");
         }
-        assert_eq!(read_notes(&whole), (2, 2));
+        assert_eq!(read_records(&whole), (2, 2));
     }
 
     #[test]
-    fn the_oldest_go_when_there_are_too_many() {
-        let folder = tempfile::tempdir().unwrap();
-        let log = ChangeLog { file_bytes: 1, ..ChangeLog::at(folder.path().to_owned()) };
+    fn oldest_files_are_removed_at_limit() {
+        let dir = tempfile::tempdir().unwrap();
+        let log = ChangeLog { file_bytes: 1, ..ChangeLog::new(dir.path().to_owned()) };
         let last = 3 * FILES_MAX as u64;
         for entry in 1..=last {
-            log.note(&(entry..=entry), &changes(&["a"]));
+            log.record(&(entry..=entry), &changes(&["a"]));
         }
         assert_eq!(log.files().unwrap().len(), FILES_MAX);
         assert_eq!(keys_since(&log, last - FILES_MAX as u64, last), names(&["a"]));

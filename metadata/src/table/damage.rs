@@ -12,57 +12,57 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 /// What is known of the damage of one generation of tables.
-pub(super) struct Damage {
+pub(super) struct DamageTracker {
     /// Says what was found.
     found: PathBuf,
     /// Is there when something unknown ended fjall's workers.
-    doubted: PathBuf,
-    why: OnceLock<String>,
+    suspect_marker: PathBuf,
+    reason: OnceLock<String>,
 }
 
-impl Damage {
+impl DamageTracker {
     /// As it was noted beside the folder of the generation.
-    pub(super) fn of(generation: &Path) -> Self {
+    pub(super) fn for_generation(generation: &Path) -> Self {
         let this = Self {
             found: generation.with_extension("damaged"),
-            doubted: generation.with_extension("doubted"),
-            why: OnceLock::new(),
+            suspect_marker: generation.with_extension("doubted"),
+            reason: OnceLock::new(),
         };
-        if let Ok(why) = fs::read_to_string(&this.found) {
-            let _ = this.why.set(why);
+        if let Ok(reason) = fs::read_to_string(&this.found) {
+            let _ = this.reason.set(reason);
         }
         this
     }
 
     /// What was found first.
-    pub(super) fn why(&self) -> Option<&str> {
-        self.why.get().map(String::as_str)
+    pub(super) fn reason(&self) -> Option<&str> {
+        self.reason.get().map(String::as_str)
     }
 
     /// Reads, and notes what that says of the tables. fjall trusts what it has checked, and panics where that was not all.
-    pub(super) fn watch<T>(&self, read: impl FnOnce() -> fjall::Result<T>) -> Result<T, TableError> {
-        let why = match catch_unwind(AssertUnwindSafe(read)) {
+    pub(super) fn guard_read<T>(&self, read: impl FnOnce() -> fjall::Result<T>) -> Result<T, TableError> {
+        let reason = match catch_unwind(AssertUnwindSafe(read)) {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) if !is_damage(&error) => return Err(failed(error)),
             Ok(Err(error)) => error.to_string(),
             Err(_) => "reading them panicked".to_owned(),
         };
-        self.found(&why);
-        Err(TableError::Damaged(why))
+        self.found(&reason);
+        Err(TableError::Damaged(reason))
     }
 
     /// Notes what is wrong with the tables, unless something is noted.
-    pub(super) fn found(&self, why: &str) {
-        self.why.get_or_init(|| {
-            note(&self.found, why);
-            why.to_owned()
+    pub(super) fn found(&self, reason: &str) {
+        self.reason.get_or_init(|| {
+            write_marker(&self.found, reason);
+            reason.to_owned()
         });
     }
 
     /// What a failed write means: when fjall had given up before, it does not say why.
     pub(super) fn write_failed(&self, error: fjall::Error) -> TableError {
         if matches!(error, fjall::Error::Poisoned) {
-            note(&self.doubted, "");
+            write_marker(&self.suspect_marker, "");
         }
         failed(error)
     }
@@ -76,18 +76,18 @@ impl Damage {
     }
 
     /// Whether the tables are to be read as a whole before they are trusted.
-    pub(super) fn is_doubted(&self) -> bool {
-        self.doubted.exists()
+    pub(super) fn is_suspect(&self) -> bool {
+        self.suspect_marker.exists()
     }
 
     /// They were.
-    pub(super) fn is_settled(&self) {
-        remove(&self.doubted);
+    pub(super) fn clear_suspect(&self) {
+        remove(&self.suspect_marker);
     }
 
     /// Forgets it, with the tables.
-    pub(super) fn forget(&self) {
-        remove(&self.doubted);
+    pub(super) fn clear(&self) {
+        remove(&self.suspect_marker);
         remove(&self.found);
     }
 }
@@ -112,7 +112,7 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
 }
 
 /// Best effort: where nothing can be written, the next start finds it again.
-fn note(path: &Path, text: &str) {
+fn write_marker(path: &Path, text: &str) {
     if let Err(error) = fs::write(path, text) {
         tracing::warn!(path = %path.display(), %error, "that tables are damaged cannot be noted");
     }

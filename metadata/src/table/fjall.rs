@@ -8,15 +8,15 @@
 //! generation, synced, and then `CURRENT` is replaced by a rename: a crash leaves the old state or the new one, wholly.
 //! Readers of the old generation finish; its folder is removed when the last of them is gone, or at the next start.
 //!
-//! Beside a generation's folder there may be `gen-<n>.damaged` and `gen-<n>.doubted` ([`Damage`]), and `changed/`, which says what entries of the
+//! Beside a generation's folder there may be `gen-<n>.damaged` and `gen-<n>.doubted` ([`DamageTracker`]), and `changed/`, which says what entries of the
 //! Raft log have changed ([`ChangeLog`]).
 
-use super::change_log::{ChangeLog, Changed};
-use super::damage::{Damage, failed, is_damage};
+use super::change_log::{ChangeLog, ChangedKeys};
+use super::damage::{DamageTracker, failed, is_damage};
 use super::flushes::FlushWatch;
 use super::generations::{self, Remover};
-use super::removed::{Removed, Worth};
 use super::snapshot::{self, SnapshotSummary};
+use super::tombstones::{CompactionThresholds, TombstoneCompactor};
 use super::{Changes, Scan, Space, Store, Table, TableError, Visit};
 use arc_swap::{ArcSwap, ArcSwapOption};
 use fjall::config::{BlockSizePolicy, CompressionPolicy, FilterPolicy};
@@ -34,7 +34,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::integrity::{check_tables, journal};
 
-const CHANGED: &str = "changed";
+const CHANGE_LOG_DIR: &str = "changed";
 /// Block cache of one group, bytes.
 const CACHE_BYTES: u64 = 32 << 20;
 /// A memtable is written out when it has grown to this, bytes.
@@ -52,38 +52,38 @@ const WORKERS: usize = 1;
 
 /// The tables of one index group on disk.
 pub struct FjallStore {
-    folder: PathBuf,
+    dir: PathBuf,
     current: ArcSwap<Generation>,
     /// Held while the tables are changed: by a commit, or for as long as a snapshot is installed.
-    changing: Mutex<()>,
+    write_lock: Mutex<()>,
     flushes: Mutex<FlushWatch>,
-    removed: Mutex<Removed>,
+    tombstones: Mutex<TombstoneCompactor>,
     changed: ChangeLog,
 }
 
 impl FjallStore {
     /// Opens the store in a folder, or begins an empty one there.
-    pub fn open(folder: &Path) -> Result<Self, TableError> {
-        tenfour_metadata_client::folder::create(folder)?;
-        let number = match generations::current(folder)? {
+    pub fn open(dir: &Path) -> Result<Self, TableError> {
+        tenfour_metadata_client::dir::create(dir)?;
+        let number = match generations::current(dir)? {
             Some(number) => number,
             None => {
-                generations::remove_but(folder, None)?;
-                drop(Generation::open(folder, 1)?);
-                generations::name_current(folder, 1)?;
+                generations::remove_all_except(dir, None)?;
+                drop(Generation::open(dir, 1)?);
+                generations::set_current(dir, 1)?;
                 1
             }
         };
-        generations::remove_but(folder, Some(number))?;
-        let current = Generation::open(folder, number)?;
-        current.settle_doubts()?;
+        generations::remove_all_except(dir, Some(number))?;
+        let current = Generation::open(dir, number)?;
+        current.verify_if_suspect()?;
         Ok(Self {
-            folder: folder.to_owned(),
+            dir: dir.to_owned(),
             current: ArcSwap::from_pointee(current),
-            changing: Mutex::default(),
+            write_lock: Mutex::default(),
             flushes: Mutex::default(),
-            removed: Mutex::default(),
-            changed: ChangeLog::at(folder.join(CHANGED)),
+            tombstones: Mutex::default(),
+            changed: ChangeLog::new(dir.join(CHANGE_LOG_DIR)),
         })
     }
 
@@ -93,39 +93,39 @@ impl FjallStore {
         entries: &RangeInclusive<u64>,
         changes: Changes,
     ) -> Result<(), TableError> {
-        self.changed.note(entries, &changes);
+        self.changed.record(entries, &changes);
         self.commit(changes)
     }
 
     /// Which rows the entries after `since` have changed, up to `until`; `None` when this replica does not know it of all of them.
-    pub(crate) fn changed(&self, since: u64, until: u64) -> Result<Option<Changed>, TableError> {
+    pub(crate) fn changed(&self, since: u64, until: u64) -> Result<Option<ChangedKeys>, TableError> {
         Ok(self.changed.since(since, until)?)
     }
 
     /// Nobody will ask which rows were changed up to this entry.
-    pub(crate) fn forget_changed(&self, upto: u64) -> Result<(), TableError> {
-        Ok(self.changed.forget(upto)?)
+    pub(crate) fn trim_change_log(&self, upto: u64) -> Result<(), TableError> {
+        Ok(self.changed.trim(upto)?)
     }
 
     /// Puts the tables of a snapshot in the place of those in a folder, which need not be readable. What was there stays until they are whole.
-    pub fn replace(folder: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        tenfour_metadata_client::folder::create(folder)?;
-        let old = generations::all(folder)?.into_iter().max().unwrap_or(0);
-        let new = Generation::open(folder, old + 1)?;
-        let filled = new.fill(snapshot).and_then(|summary| {
-            generations::name_current(folder, new.number)?;
+    pub fn replace(dir: &Path, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
+        tenfour_metadata_client::dir::create(dir)?;
+        let old = generations::all(dir)?.into_iter().max().unwrap_or(0);
+        let new = Generation::open(dir, old + 1)?;
+        let filled = new.load_snapshot(snapshot).and_then(|summary| {
+            generations::set_current(dir, new.number)?;
             Ok(summary)
         });
-        new.doomed.store(filled.is_err(), Ordering::Release);
+        new.is_obsolete.store(filled.is_err(), Ordering::Release);
         if filled.is_ok() {
-            generations::remove_but(folder, Some(new.number))?;
+            generations::remove_all_except(dir, Some(new.number))?;
         }
         filled
     }
 
     /// What is wrong with the tables, once something that cannot be read was met.
     pub fn damage(&self) -> Option<String> {
-        self.current.load().damage.why().map(str::to_owned)
+        self.current.load().damage.reason().map(str::to_owned)
     }
 
     /// For how long full memtables have waited to be written out, as far as it was looked at: looked at from time to time, this is about zero unless
@@ -135,31 +135,31 @@ impl FjallStore {
         let waits = Space::ALL.map(|space| {
             let tree = &generation.keyspace(space).tree;
             let written = (tree.sealed_memtable_count() > 0).then(|| tree.get_highest_persisted_seqno());
-            watch.look(space, written, now)
+            watch.observe(space, written, now)
         });
         waits.into_iter().max().unwrap_or_default()
     }
 
     /// Gives back a part of what removed rows take on the disk, where it is worth it; whether there may be more to do. Blocks.
-    pub(crate) fn merge_removed(&self, worth: &Worth) -> Result<bool, TableError> {
+    pub(crate) fn compact_deleted(&self, thresholds: &CompactionThresholds) -> Result<bool, TableError> {
         let (generation, mut removed, mut has_merged) =
-            (self.current.load_full(), self.removed.lock(), false);
+            (self.current.load_full(), self.tombstones.lock(), false);
         for space in Space::ALL {
-            let merged = removed.merge(&generation.database, space, generation.keyspace(space), worth);
+            let merged = removed.compact(&generation.database, space, generation.keyspace(space), thresholds);
             has_merged |= merged.map_err(|error| generation.damage.merge_failed(error))?;
         }
         if !has_merged && removed.take_old_files() {
             // fjall removes them when it begins a memtable. In a group that is idle it would not: see `rotate_full`.
-            let _changing = self.changing.lock();
+            let _changing = self.write_lock.lock();
             let persisted = generation.database.persist(PersistMode::SyncAll);
-            let begun = persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
-            begun.map_err(|error| generation.damage.write_failed(error))?;
+            let started = persisted.and_then(|()| generation.keyspace(Space::Raft).rotate_memtable());
+            started.map_err(|error| generation.damage.write_failed(error))?;
         }
         Ok(has_merged)
     }
 
     /// Whether somebody still reads a view of it.
-    pub(crate) fn is_viewed(&self) -> bool {
+    pub(crate) fn has_readers(&self) -> bool {
         // One is the store's, one is this look.
         Arc::strong_count(&self.current.load_full()) > 2
     }
@@ -174,7 +174,7 @@ impl FjallStore {
         let generation = self.current.load_full();
         // In this order: of a commit that ends in between, the newest state has everything.
         let newest = generation.database.snapshot();
-        let before = generation.before.load_full();
+        let before = generation.pre_commit.load_full();
         View { snapshot: before.map_or(newest, Arc::unwrap_or_clone), generation }
     }
 }
@@ -185,7 +185,7 @@ impl Store for FjallStore {
     }
 
     fn commit(&self, changes: Changes) -> Result<(), TableError> {
-        let _changing = self.changing.lock();
+        let _changing = self.write_lock.lock();
         let generation = self.current.load();
         let mut batch = fjall::OwnedWriteBatch::with_capacity(generation.database.clone(), changes.len());
         for (space, key, value) in changes.iter() {
@@ -195,9 +195,9 @@ impl Store for FjallStore {
                 None => batch.remove(keyspace, key),
             }
         }
-        generation.before.store(Some(Arc::new(generation.database.snapshot())));
+        generation.pre_commit.store(Some(Arc::new(generation.database.snapshot())));
         let committed = batch.commit();
-        generation.before.store(None);
+        generation.pre_commit.store(None);
         let written = committed.and_then(|()| generation.rotate_full());
         written.map_err(|error| generation.damage.write_failed(error))
     }
@@ -210,27 +210,27 @@ impl Store for FjallStore {
 
     fn freeze(&self) -> Result<Box<dyn Table + Send>, TableError> {
         // With what is just committed, or installed.
-        let _changing = self.changing.lock();
+        let _changing = self.write_lock.lock();
         Ok(Box::new(self.view()))
     }
 
     fn install(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
-        let _changing = self.changing.lock();
+        let _changing = self.write_lock.lock();
         let old = self.current.load_full();
         let number = old.number + 1;
         // What an attempt has left that failed. Earlier ones may still be read, and go with their last reader.
-        generations::remove(&self.folder, number)?;
-        let new = Generation::open(&self.folder, number)?;
-        let filled = new.fill(snapshot).and_then(|summary| {
-            generations::name_current(&self.folder, number)?;
+        generations::remove(&self.dir, number)?;
+        let new = Generation::open(&self.dir, number)?;
+        let filled = new.load_snapshot(snapshot).and_then(|summary| {
+            generations::set_current(&self.dir, number)?;
             Ok(summary)
         });
         match &filled {
             Ok(_) => {
                 self.current.store(Arc::new(new));
-                old.doomed.store(true, Ordering::Release);
+                old.is_obsolete.store(true, Ordering::Release);
             }
-            Err(_) => new.doomed.store(true, Ordering::Release),
+            Err(_) => new.is_obsolete.store(true, Ordering::Release),
         }
         filled
     }
@@ -239,11 +239,11 @@ impl Store for FjallStore {
 /// One database. When it is doomed, its folder goes with its last user.
 struct Generation {
     number: u64,
-    doomed: AtomicBool,
-    damage: Arc<Damage>,
+    is_obsolete: AtomicBool,
+    damage: Arc<DamageTracker>,
     /// While a commit is under way, what was there before it, which is read until it ends: when fjall writes out or merges a table meanwhile, it makes visible
     /// what it has of the commit by then.
-    before: ArcSwapOption<Snapshot>,
+    pre_commit: ArcSwapOption<Snapshot>,
     keyspaces: Vec<Keyspace>,
     database: Database,
     // The last field: dropped when the database is closed.
@@ -252,26 +252,26 @@ struct Generation {
 
 impl Generation {
     /// What is left of damaged tables may make fjall panic.
-    fn open(folder: &Path, number: u64) -> Result<Self, TableError> {
-        catch_unwind(AssertUnwindSafe(|| Self::open_checked(folder, number)))
+    fn open(dir: &Path, number: u64) -> Result<Self, TableError> {
+        catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir, number)))
             .unwrap_or_else(|_| Err(TableError::Damaged("opening them panicked".to_owned())))
     }
 
-    fn open_checked(folder: &Path, number: u64) -> Result<Self, TableError> {
+    fn open_checked(dir: &Path, number: u64) -> Result<Self, TableError> {
         let opening_failed = |error: fjall::Error| match is_damage(&error) {
             true => TableError::Damaged(error.to_string()),
             false => failed(error),
         };
-        let path = generations::place(folder, number);
-        let mut lacks_from = None;
+        let path = generations::path_of(dir, number);
+        let mut missing_from = None;
         if path.try_exists()? {
             // fjall removes the tables that a damaged list leaves out.
             check_tables(&path).map_err(|error| opening_failed(error.into()))?;
-            lacks_from = journal::lacks_from(&path)?;
+            missing_from = journal::missing_from(&path)?;
         }
         let database = match open_database(&path) {
             Err(fjall::Error::JournalRecovery(_)) => {
-                let torn_bytes = journal::cut_torn_tail(&path)?;
+                let torn_bytes = journal::truncate_torn_tail(&path)?;
                 tracing::warn!(path = %path.display(), torn_bytes, "cut a torn tail: the log replays it");
                 open_database(&path)
             }
@@ -280,35 +280,35 @@ impl Generation {
         .map_err(opening_failed)?;
         let open = |space: Space| database.keyspace(space.name(), options).map_err(opening_failed);
         let keyspaces = Space::ALL.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
-        tenfour_metadata_client::folder::keep_keyspaces(&path)?;
-        let damage = Arc::new(Damage::of(&path));
+        tenfour_metadata_client::dir::sync_keyspaces(&path)?;
+        let damage = Arc::new(DamageTracker::for_generation(&path));
         let newest =
             keyspaces.iter().filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno()).max();
-        if lacks_from.is_some_and(|from| newest >= Some(from)) {
+        if missing_from.is_some_and(|from| newest >= Some(from)) {
             damage.found("their journal ends before what was written out of it, so that rows are missing");
         }
         let remover = Remover { path, damage: Arc::clone(&damage), remove: AtomicBool::new(false) };
-        let (doomed, before) = (AtomicBool::new(false), ArcSwapOption::empty());
-        Ok(Self { number, doomed, damage, before, keyspaces, database, remover })
+        let (is_obsolete, before) = (AtomicBool::new(false), ArcSwapOption::empty());
+        Ok(Self { number, is_obsolete, damage, pre_commit: before, keyspaces, database, remover })
     }
 
     /// Reads everything where something unknown had stopped fjall: if that was a damaged table, it is known from then on.
-    fn settle_doubts(&self) -> Result<(), TableError> {
-        if !self.damage.is_doubted() {
+    fn verify_if_suspect(&self) -> Result<(), TableError> {
+        if !self.damage.is_suspect() {
             return Ok(());
         }
         tracing::warn!(path = %self.remover.path.display(), "the tables could not be written to: all of them are read first");
         for space in Space::ALL {
             let mut rows = self.keyspace(space).iter();
             loop {
-                match self.damage.watch(|| rows.next().map(Guard::into_inner).transpose()) {
+                match self.damage.guard_read(|| rows.next().map(Guard::into_inner).transpose()) {
                     Ok(Some(_)) => {}
                     Ok(None) | Err(TableError::Damaged(_)) => break,
                     Err(error) => return Err(error),
                 }
             }
         }
-        self.damage.is_settled();
+        self.damage.clear_suspect();
         Ok(())
     }
 
@@ -328,7 +328,7 @@ impl Generation {
     }
 
     /// Takes a snapshot into an empty generation, durably.
-    fn fill(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
+    fn load_snapshot(&self, snapshot: &mut dyn Read) -> Result<SnapshotSummary, TableError> {
         let begin = |space| self.keyspace(space).start_ingestion().map_err(failed);
         let mut open = Some((Space::Raft, begin(Space::Raft)?));
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
@@ -350,7 +350,7 @@ impl Generation {
 
 impl Drop for Generation {
     fn drop(&mut self) {
-        self.remover.remove.store(self.doomed.load(Ordering::Acquire), Ordering::Release);
+        self.remover.remove.store(self.is_obsolete.load(Ordering::Acquire), Ordering::Release);
     }
 }
 
@@ -383,13 +383,14 @@ struct View {
 impl Table for View {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         let keyspace = self.generation.keyspace(space);
-        let found = self.generation.damage.watch(|| self.snapshot.get(keyspace, key))?;
+        let found = self.generation.damage.guard_read(|| self.snapshot.get(keyspace, key))?;
         Ok(found.map(|value| value.to_vec()))
     }
 
     fn scan(&self, space: Space, start: &[u8], visit: &mut Visit<'_>) -> Result<(), TableError> {
         let mut rows = self.snapshot.range(self.generation.keyspace(space), start..);
-        let mut next = || self.generation.damage.watch(|| rows.next().map(Guard::into_inner).transpose());
+        let mut next =
+            || self.generation.damage.guard_read(|| rows.next().map(Guard::into_inner).transpose());
         while let Some((key, value)) = next()? {
             if visit(&key, &value)? == Scan::Stop {
                 break;

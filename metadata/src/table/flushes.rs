@@ -12,7 +12,7 @@ pub(super) struct FlushWatch(BTreeMap<Space, (Option<SeqNo>, Instant)>);
 impl FlushWatch {
     /// For how long a keyspace has had full memtables without writing any of them out. `written`: `None` when it has none, else up to where it is
     /// written out now.
-    pub(super) fn look(&mut self, space: Space, written: Option<Option<SeqNo>>, now: Instant) -> Duration {
+    pub(super) fn observe(&mut self, space: Space, written: Option<Option<SeqNo>>, now: Instant) -> Duration {
         let Some(written) = written else {
             self.0.remove(&space);
             return Duration::ZERO;
@@ -30,11 +30,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_memtable_that_is_not_written_out_waits() {
+    fn only_unflushed_memtable_counts_as_waiting() {
         let (mut watch, start) = (FlushWatch::default(), Instant::now());
         let mut waits = |written, after| {
             let now = start + Duration::from_secs(after);
-            watch.look(Space::Objects, written, now).as_secs()
+            watch.observe(Space::Objects, written, now).as_secs()
         };
         assert_eq!(waits(None, 0), 0);
         assert_eq!(waits(Some(None), 10), 0);

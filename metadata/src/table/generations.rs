@@ -1,7 +1,7 @@
 //! Which generation of a group's tables counts, and which are left over.
 
 use super::TableError;
-use super::damage::Damage;
+use super::damage::DamageTracker;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -12,13 +12,13 @@ const CURRENT: &str = "CURRENT";
 const GENERATION: &str = "gen-";
 
 /// The folder of a generation.
-pub(super) fn place(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("{GENERATION}{number}"))
+pub(super) fn path_of(dir: &Path, number: u64) -> PathBuf {
+    dir.join(format!("{GENERATION}{number}"))
 }
 
 /// The current one; `None` while nothing has begun.
-pub(super) fn current(folder: &Path) -> Result<Option<u64>, TableError> {
-    match fs::read_to_string(folder.join(CURRENT)) {
+pub(super) fn current(dir: &Path) -> Result<Option<u64>, TableError> {
+    match fs::read_to_string(dir.join(CURRENT)) {
         Ok(text) => {
             text.trim().parse().map(Some).map_err(|_| TableError::Corrupt(format!("{CURRENT}: {text:?}")))
         }
@@ -28,37 +28,37 @@ pub(super) fn current(folder: &Path) -> Result<Option<u64>, TableError> {
 }
 
 /// Makes a generation the current one, durably.
-pub(super) fn name_current(folder: &Path, number: u64) -> Result<(), TableError> {
-    let draft = folder.join("CURRENT.new");
+pub(super) fn set_current(dir: &Path, number: u64) -> Result<(), TableError> {
+    let draft = dir.join("CURRENT.new");
     let mut file = File::create(&draft)?;
     writeln!(file, "{number}")?;
     file.sync_all()?;
-    fs::rename(&draft, folder.join(CURRENT))?;
+    fs::rename(&draft, dir.join(CURRENT))?;
     // The folder names the generation too: one sync for both.
-    File::open(folder)?.sync_all()?;
+    File::open(dir)?.sync_all()?;
     Ok(())
 }
 
 /// The numbers of all that are there.
-pub(super) fn all(folder: &Path) -> io::Result<Vec<u64>> {
-    let names = fs::read_dir(folder)?.map(|entry| Ok(entry?.file_name()));
+pub(super) fn all(dir: &Path) -> io::Result<Vec<u64>> {
+    let names = fs::read_dir(dir)?.map(|entry| Ok(entry?.file_name()));
     let names = names.collect::<io::Result<Vec<_>>>()?;
     let number = |name: &std::ffi::OsString| name.to_str()?.strip_prefix(GENERATION)?.parse().ok();
     Ok(names.iter().filter_map(number).collect())
 }
 
 /// Removes what is left of the others, which nobody reads any more.
-pub(super) fn remove_but(folder: &Path, keep: Option<u64>) -> Result<(), TableError> {
-    for number in all(folder)?.into_iter().filter(|number| Some(*number) != keep) {
-        remove(folder, number)?;
+pub(super) fn remove_all_except(dir: &Path, keep: Option<u64>) -> Result<(), TableError> {
+    for number in all(dir)?.into_iter().filter(|number| Some(*number) != keep) {
+        remove(dir, number)?;
     }
     Ok(())
 }
 
 /// Removes what is left of one, if there is anything.
-pub(super) fn remove(folder: &Path, number: u64) -> Result<(), TableError> {
-    let path = place(folder, number);
-    Damage::of(&path).forget();
+pub(super) fn remove(dir: &Path, number: u64) -> Result<(), TableError> {
+    let path = path_of(dir, number);
+    DamageTracker::for_generation(&path).clear();
     match fs::remove_dir_all(path) {
         Err(error) if error.kind() != ErrorKind::NotFound => Err(error.into()),
         _ => Ok(()),
@@ -68,7 +68,7 @@ pub(super) fn remove(folder: &Path, number: u64) -> Result<(), TableError> {
 /// Removes a folder when it is dropped, if told so.
 pub(super) struct Remover {
     pub(super) path: PathBuf,
-    pub(super) damage: Arc<Damage>,
+    pub(super) damage: Arc<DamageTracker>,
     pub(super) remove: AtomicBool,
 }
 
@@ -77,7 +77,7 @@ impl Drop for Remover {
         if !self.remove.load(Ordering::Acquire) {
             return;
         }
-        self.damage.forget();
+        self.damage.clear();
         if let Err(error) = fs::remove_dir_all(&self.path) {
             tracing::warn!(path = %self.path.display(), %error, "an old generation stays until the next start");
         }

@@ -5,7 +5,7 @@
 //! length. The keys come in runs, each in order. One that changed several times may be in several runs, always with the same value, since all are
 //! read from one frozen view. Memory: the keys of one run.
 
-use super::change_log::Changed;
+use super::change_log::ChangedKeys;
 use super::snapshot::{Row, SnapshotError, SnapshotSummary, Writer, read_chunks, split_row};
 use super::{Changes, Space, Table, TableError};
 use std::collections::BTreeSet;
@@ -20,7 +20,7 @@ const KEY_OVERHEAD_BYTES: usize = 64;
 /// Writes what has changed as it is in this view, which has all those changes.
 pub fn write_increment(
     table: &(impl Table + ?Sized),
-    changed: &Changed,
+    changed: &ChangedKeys,
     out: &mut dyn Write,
 ) -> Result<SnapshotSummary, TableError> {
     write_runs(table, changed, out, RUN_BYTES)
@@ -28,7 +28,7 @@ pub fn write_increment(
 
 fn write_runs(
     table: &(impl Table + ?Sized),
-    changed: &Changed,
+    changed: &ChangedKeys,
     out: &mut dyn Write,
     run_bytes: usize,
 ) -> Result<SnapshotSummary, TableError> {
@@ -57,7 +57,7 @@ fn write_runs(
 /// Reads an increment, handing over the changes of each chunk once it has proved intact. Only when this returns `Ok` was the whole stream intact.
 pub fn read_increment(
     input: &mut dyn Read,
-    take: &mut dyn FnMut(Changes) -> Result<(), TableError>,
+    visit: &mut dyn FnMut(Changes) -> Result<(), TableError>,
 ) -> Result<SnapshotSummary, TableError> {
     read_chunks(input, MAGIC, &mut |mut chunk| {
         let (mut changes, mut rows) = (Changes::default(), 0);
@@ -67,7 +67,7 @@ pub fn read_increment(
             rows += 1;
             chunk = rest;
         }
-        take(changes)?;
+        visit(changes)?;
         Ok(rows)
     })
 }
@@ -133,9 +133,9 @@ mod tests {
     }
 
     #[test]
-    fn an_increment_that_is_cut_or_altered_is_refused_and_so_is_a_snapshot_in_its_place() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = FjallStore::open(folder.path()).unwrap();
+    fn truncated_altered_or_wrong_kind_increment_is_rejected() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = FjallStore::open(dir.path()).unwrap();
         let mut changes = Changes::default();
         changes.set(Space::Objects, b"there".to_vec(), Some(b"1".to_vec()));
         changes.set(Space::Objects, b"gone".to_vec(), None);
@@ -158,7 +158,10 @@ mod tests {
             altered[at] ^= 0x10;
             assert!(read(&altered).is_err(), "altered at {at}");
         }
-        assert!(matches!(read(&rows_of(&store)), Err(TableError::Snapshot(SnapshotError::Unknown))));
-        assert!(matches!(store.install(&mut &*stream), Err(TableError::Snapshot(SnapshotError::Unknown))));
+        assert!(matches!(read(&rows_of(&store)), Err(TableError::Snapshot(SnapshotError::UnknownFormat))));
+        assert!(matches!(
+            store.install(&mut &*stream),
+            Err(TableError::Snapshot(SnapshotError::UnknownFormat))
+        ));
     }
 }

@@ -17,11 +17,11 @@ mod memory;
 mod overlay;
 #[cfg(any(test, feature = "fuzzing"))]
 mod reference;
-mod removed;
 mod sled;
 mod snapshot;
 #[cfg(test)]
 mod tests;
+mod tombstones;
 
 pub use fjall::FjallStore;
 pub use increment::{read_increment, write_increment};
@@ -29,9 +29,9 @@ pub use memory::MemoryTable;
 pub use overlay::{Changes, Overlay};
 #[cfg(any(test, feature = "fuzzing"))]
 pub use reference::MemoryStore;
-pub(crate) use removed::Worth;
 pub use sled::SledStore;
 pub use snapshot::{SnapshotError, SnapshotSummary, digest, write_snapshot};
+pub(crate) use tombstones::CompactionThresholds;
 
 use std::io::Read;
 use thiserror::Error;

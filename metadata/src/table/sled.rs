@@ -15,9 +15,9 @@ use std::sync::Arc;
 use tenfour_types::limits::SLED_VALUE_BYTES_MAX;
 
 /// Largest piece of a value: with its key and sled's own head it stays below `SLED_VALUE_BYTES_MAX`.
-const PIECE_BYTES: usize = SLED_VALUE_BYTES_MAX - 2048;
+const CHUNK_BYTES: usize = SLED_VALUE_BYTES_MAX - 2048;
 /// Length of a piece's number and of the number of pieces, at the end of each key and the head of each piece.
-const PIECE_NUMBER_BYTES: usize = 2;
+const CHUNK_NUMBER_BYTES: usize = 2;
 /// Pieces in one step of an installation.
 const INSTALL_BATCH: usize = 256;
 
@@ -29,12 +29,12 @@ pub struct SledStore {
     database: sled::Db,
     name: String,
     sync: Sync,
-    current: Mutex<Current>,
+    current: Mutex<CurrentTree>,
     mirror: RwLock<Arc<MemoryTable>>,
 }
 
 /// The tree in use: two take turns, so that a snapshot is installed beside the old state.
-struct Current {
+struct CurrentTree {
     number: u8,
     tree: sled::Tree,
 }
@@ -56,7 +56,7 @@ impl SledStore {
             database,
             name: name.to_owned(),
             sync,
-            current: Mutex::new(Current { number, tree }),
+            current: Mutex::new(CurrentTree { number, tree }),
             mirror,
         })
     }
@@ -78,13 +78,13 @@ impl Store for SledStore {
         let mut batch = sled::Batch::default();
         let before = self.mirror.read();
         for (space, key, value) in changes.iter() {
-            let old_pieces = before.get(space, key)?.map_or(0, |old| piece_count(old.len()));
-            let pieces = value.map_or(0, |value| piece_count(value.len()));
-            for number in pieces..old_pieces {
-                batch.remove(piece_key(space, key, number));
+            let old_chunks = before.get(space, key)?.map_or(0, |old| chunk_count(old.len()));
+            let chunks = value.map_or(0, |value| chunk_count(value.len()));
+            for number in chunks..old_chunks {
+                batch.remove(chunk_key(space, key, number));
             }
-            for (number, piece) in value.into_iter().flat_map(pieces_of).enumerate() {
-                batch.insert(piece_key(space, key, number), piece);
+            for (number, chunk) in value.into_iter().flat_map(chunks_of).enumerate() {
+                batch.insert(chunk_key(space, key, number), chunk);
             }
         }
         drop(before);
@@ -107,15 +107,15 @@ impl Store for SledStore {
         self.database.drop_tree(tree_name(&self.name, number)).map_err(failed)?;
         let tree = self.database.open_tree(tree_name(&self.name, number)).map_err(failed)?;
         let mut mirror = MemoryTable::default();
-        let (mut batch, mut pieces) = (sled::Batch::default(), 0);
+        let (mut batch, mut chunks) = (sled::Batch::default(), 0);
         let summary = snapshot::read_snapshot(snapshot, &mut |space, key, value| {
-            for (number, piece) in pieces_of(value).enumerate() {
-                batch.insert(piece_key(space, key, number), piece);
-                pieces += 1;
+            for (number, chunk) in chunks_of(value).enumerate() {
+                batch.insert(chunk_key(space, key, number), chunk);
+                chunks += 1;
             }
-            if pieces >= INSTALL_BATCH {
+            if chunks >= INSTALL_BATCH {
                 tree.apply_batch(std::mem::take(&mut batch)).map_err(failed)?;
-                pieces = 0;
+                chunks = 0;
             }
             mirror.put(space, key.to_vec(), value.to_vec());
             Ok(())
@@ -125,7 +125,7 @@ impl Store for SledStore {
         self.database.insert(current_key(&self.name), &[number]).map_err(failed)?;
         self.flush()?;
         *self.mirror.write() = Arc::new(mirror);
-        *current = Current { number, tree };
+        *current = CurrentTree { number, tree };
         self.database.drop_tree(tree_name(&self.name, 1 - number)).map_err(failed)?;
         Ok(summary)
     }
@@ -148,12 +148,12 @@ fn tree_name(name: &str, number: u8) -> String {
     format!("{name}.{number}")
 }
 
-fn piece_count(value_bytes: usize) -> usize {
-    value_bytes.div_ceil(PIECE_BYTES).max(1)
+fn chunk_count(value_bytes: usize) -> usize {
+    value_bytes.div_ceil(CHUNK_BYTES).max(1)
 }
 
-fn piece_key(space: Space, key: &[u8], number: usize) -> Vec<u8> {
-    let mut out = Vec::with_capacity(1 + key.len() + PIECE_NUMBER_BYTES);
+fn chunk_key(space: Space, key: &[u8], number: usize) -> Vec<u8> {
+    let mut out = Vec::with_capacity(1 + key.len() + CHUNK_NUMBER_BYTES);
     out.push(space as u8);
     out.extend_from_slice(key);
     out.extend_from_slice(&(number as u16).to_be_bytes());
@@ -161,14 +161,14 @@ fn piece_key(space: Space, key: &[u8], number: usize) -> Vec<u8> {
 }
 
 /// A value cut to pieces; each begins with the number of all of them.
-fn pieces_of(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
-    let count = piece_count(value.len());
+fn chunks_of(value: &[u8]) -> impl Iterator<Item = Vec<u8>> {
+    let count = chunk_count(value.len());
     (0..count).map(move |number| {
-        let begin = number * PIECE_BYTES;
-        let end = value.len().min(begin + PIECE_BYTES);
-        let mut piece = (count as u16).to_be_bytes().to_vec();
-        piece.extend_from_slice(value.get(begin..end).unwrap_or_default());
-        piece
+        let begin = number * CHUNK_BYTES;
+        let end = value.len().min(begin + CHUNK_BYTES);
+        let mut chunk = (count as u16).to_be_bytes().to_vec();
+        chunk.extend_from_slice(value.get(begin..end).unwrap_or_default());
+        chunk
     })
 }
 
@@ -177,24 +177,24 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut rows: BTreeMap<(Space, Vec<u8>), BTreeMap<u16, Vec<u8>>> = BTreeMap::new();
     let mut counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
     for row in tree {
-        let (key, piece) = row.map_err(failed)?;
+        let (key, chunk) = row.map_err(failed)?;
         let corrupt = || TableError::Corrupt(format!("a row of {} bytes in sled", key.len()));
         let (&space, rest) = key.split_first().ok_or_else(corrupt)?;
         let space = *Space::ALL.get(usize::from(space)).ok_or_else(corrupt)?;
-        let (key, &number) = rest.split_last_chunk::<PIECE_NUMBER_BYTES>().ok_or_else(corrupt)?;
-        let (&count, piece) = piece.split_first_chunk::<PIECE_NUMBER_BYTES>().ok_or_else(corrupt)?;
+        let (key, &number) = rest.split_last_chunk::<CHUNK_NUMBER_BYTES>().ok_or_else(corrupt)?;
+        let (&count, chunk) = chunk.split_first_chunk::<CHUNK_NUMBER_BYTES>().ok_or_else(corrupt)?;
         let name = (space, key.to_vec());
         counts.insert(name.clone(), usize::from(u16::from_be_bytes(count)));
-        rows.entry(name).or_default().insert(u16::from_be_bytes(number), piece.to_vec());
+        rows.entry(name).or_default().insert(u16::from_be_bytes(number), chunk.to_vec());
     }
     let mut table = MemoryTable::default();
-    for ((space, key), pieces) in rows {
-        let whole = pieces.keys().copied().map(usize::from).eq(0..pieces.len());
+    for ((space, key), chunks) in rows {
+        let is_complete = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
         let name = (space, key);
-        if !whole || counts.get(&name) != Some(&pieces.len()) {
+        if !is_complete || counts.get(&name) != Some(&chunks.len()) {
             return Err(TableError::Corrupt(format!("pieces of a row are missing in {}", space.name())));
         }
-        table.put(space, name.1, pieces.into_values().flatten().collect());
+        table.put(space, name.1, chunks.into_values().flatten().collect());
     }
     Ok(table)
 }

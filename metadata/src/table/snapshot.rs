@@ -17,10 +17,10 @@ use thiserror::Error;
 const MAGIC: &[u8; 8] = b"10-4snap";
 const VERSION: u16 = 1;
 const HEADER_BYTES: usize = 16;
-const ROW_HEAD_BYTES: usize = 9;
+const ROW_HEADER_BYTES: usize = 9;
 const HASH_BYTES: usize = 16;
 /// In the place of a value's length, of a row that is gone: only increments have such ones.
-const GONE: u32 = u32::MAX;
+const TOMBSTONE: u32 = u32::MAX;
 /// Longest key of any store, bytes.
 const KEY_BYTES_MAX: usize = u16::MAX as usize;
 /// A chunk is closed when it has grown to this.
@@ -33,7 +33,7 @@ const CHUNK_BYTES_MAX: usize = 64 << 20;
 pub enum SnapshotError {
     /// It does not begin like one, or was written by a newer version.
     #[error("not a snapshot that this build reads")]
-    Unknown,
+    UnknownFormat,
     /// A hash does not match, the rows are out of order, or it is cut off.
     #[error("the snapshot is corrupt or cut off")]
     Corrupt,
@@ -91,7 +91,7 @@ impl<'a> Writer<'a> {
     pub(super) fn row(&mut self, space: Space, key: &[u8], value: Option<&[u8]>) -> Result<(), TableError> {
         self.chunk.push(space as u8);
         self.chunk.extend_from_slice(&(key.len() as u32).to_le_bytes());
-        self.chunk.extend_from_slice(&value.map_or(GONE, |value| value.len() as u32).to_le_bytes());
+        self.chunk.extend_from_slice(&value.map_or(TOMBSTONE, |value| value.len() as u32).to_le_bytes());
         self.chunk.extend_from_slice(key);
         self.chunk.extend_from_slice(value.unwrap_or_default());
         self.rows += 1;
@@ -130,7 +130,7 @@ impl<'a> Writer<'a> {
     }
 
     fn emit_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
-        let hash = running(&self.hasher);
+        let hash = running_hash(&self.hasher);
         self.bytes += HASH_BYTES as u64;
         self.out.write_all(&hash)?;
         Ok(hash)
@@ -144,36 +144,36 @@ fn header(magic: &[u8; 8]) -> [u8; HEADER_BYTES] {
     header
 }
 
-fn running(hasher: &blake3::Hasher) -> [u8; HASH_BYTES] {
+fn running_hash(hasher: &blake3::Hasher) -> [u8; HASH_BYTES] {
     let mut hash = [0; HASH_BYTES];
     hasher.finalize_xof().fill(&mut hash);
     hash
 }
 
 /// What takes the rows of a snapshot: space, key, value.
-pub(super) type TakeRow<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
+pub(super) type RowVisitor<'a> = dyn FnMut(Space, &[u8], &[u8]) -> Result<(), TableError> + 'a;
 
 /// Reads a snapshot, handing over the rows of each chunk once the chunk has proved intact. Only when this returns `Ok` was
 /// the whole stream intact: the taker has to be ready to throw everything away.
 pub(super) fn read_snapshot(
     input: &mut dyn Read,
-    take: &mut TakeRow<'_>,
+    visit: &mut RowVisitor<'_>,
 ) -> Result<SnapshotSummary, TableError> {
     let mut last = None;
-    read_chunks(input, MAGIC, &mut |chunk| take_chunk(chunk, &mut last, take))
+    read_chunks(input, MAGIC, &mut |chunk| visit_chunk(chunk, &mut last, visit))
 }
 
 /// Reads a stream of rows that begins with this, handing over each chunk that has proved intact to who says how many rows it has.
 pub(super) fn read_chunks(
     input: &mut dyn Read,
     magic: &[u8; 8],
-    take: &mut dyn FnMut(&[u8]) -> Result<u64, TableError>,
+    visit: &mut dyn FnMut(&[u8]) -> Result<u64, TableError>,
 ) -> Result<SnapshotSummary, TableError> {
     let mut reader = Reader { input, hasher: blake3::Hasher::new(), bytes: 0 };
     let mut found = [0; HEADER_BYTES];
     reader.fill(&mut found)?;
     if found[..10] != header(magic)[..10] {
-        return Err(SnapshotError::Unknown.into());
+        return Err(SnapshotError::UnknownFormat.into());
     }
     let (mut chunk, mut rows) = (Vec::new(), 0);
     loop {
@@ -188,7 +188,7 @@ pub(super) fn read_chunks(
         }
         reader.chunk(length, &mut chunk)?;
         reader.check_hash()?;
-        rows += take(&chunk)?;
+        rows += visit(&chunk)?;
     }
     let mut count = [0; 8];
     reader.fill(&mut count)?;
@@ -235,15 +235,15 @@ impl Reader<'_> {
     fn check_hash(&mut self) -> Result<[u8; HASH_BYTES], TableError> {
         let mut found = [0; HASH_BYTES];
         self.fill_unhashed(&mut found)?;
-        if found == running(&self.hasher) { Ok(found) } else { Err(SnapshotError::Corrupt.into()) }
+        if found == running_hash(&self.hasher) { Ok(found) } else { Err(SnapshotError::Corrupt.into()) }
     }
 }
 
 /// Hands over the rows of a chunk; they have to ascend, over chunks too.
-fn take_chunk(
+fn visit_chunk(
     mut chunk: &[u8],
     last: &mut Option<(Space, Vec<u8>)>,
-    take: &mut TakeRow<'_>,
+    visit: &mut RowVisitor<'_>,
 ) -> Result<u64, TableError> {
     let mut rows = 0;
     while !chunk.is_empty() {
@@ -252,11 +252,11 @@ fn take_chunk(
         if last.as_ref().is_some_and(|(at, before)| (*at, before.as_slice()) >= (space, key)) {
             return Err(SnapshotError::Corrupt.into());
         }
-        let kept = last.get_or_insert_with(|| (space, Vec::new()));
-        kept.0 = space;
-        kept.1.clear();
-        kept.1.extend_from_slice(key);
-        take(space, key, value)?;
+        let previous = last.get_or_insert_with(|| (space, Vec::new()));
+        previous.0 = space;
+        previous.1.clear();
+        previous.1.extend_from_slice(key);
+        visit(space, key, value)?;
         rows += 1;
         chunk = rest;
     }
@@ -265,7 +265,7 @@ fn take_chunk(
 
 /// The first row of a chunk and what follows it.
 pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
-    let (head, rest) = chunk.split_first_chunk::<ROW_HEAD_BYTES>()?;
+    let (head, rest) = chunk.split_first_chunk::<ROW_HEADER_BYTES>()?;
     let [space, k0, k1, k2, k3, v0, v1, v2, v3] = *head;
     let space = *Space::ALL.get(usize::from(space))?;
     let (key, rest) = rest.split_at_checked(u32::from_le_bytes([k0, k1, k2, k3]) as usize)?;
@@ -273,7 +273,7 @@ pub(super) fn split_row(chunk: &[u8]) -> Option<(Row<'_>, &[u8])> {
         return None;
     }
     let (value, rest) = match u32::from_le_bytes([v0, v1, v2, v3]) {
-        GONE => (None, rest),
+        TOMBSTONE => (None, rest),
         length => rest.split_at_checked(length as usize).map(|(value, rest)| (Some(value), rest))?,
     };
     Some((Row { space, key, value }, rest))

@@ -77,21 +77,21 @@ fn sample() -> MemoryTable {
 }
 
 #[test]
-fn a_snapshot_that_is_cut_or_altered_anywhere_is_refused_and_nothing_changes() {
+fn truncated_or_altered_snapshot_is_rejected_without_changes() {
     let bytes = bytes_of(&sample());
     let store = MemoryStore::new();
-    let refused = |bytes: &[u8]| {
+    let rejected = |bytes: &[u8]| {
         let error = store.install(&mut &*bytes).unwrap_err();
         assert!(matches!(error, TableError::Snapshot(_)), "{error}");
         store.read(|table| Ok(rows(table, Space::Raft, &[]).is_empty())).unwrap()
     };
     for cut in (0..bytes.len()).step_by(4099).chain(bytes.len() - 40..bytes.len()) {
-        assert!(refused(&bytes[..cut]), "cut at {cut}");
+        assert!(rejected(&bytes[..cut]), "cut at {cut}");
     }
     let mut altered = bytes.clone();
     for at in (0..bytes.len()).step_by(5003).chain(0..16).chain(bytes.len() - 40..bytes.len()) {
         altered[at] ^= 0x10;
-        assert!(refused(&altered), "altered at {at}");
+        assert!(rejected(&altered), "altered at {at}");
         altered[at] ^= 0x10;
     }
     let summary = store.install(&mut bytes.as_slice()).unwrap();
@@ -114,9 +114,9 @@ proptest! {
 }
 
 #[test]
-fn a_refused_snapshot_leaves_fjall_as_it_was() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = FjallStore::open(folder.path()).unwrap();
+fn rejected_snapshot_leaves_fjall_unchanged() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     let bytes = bytes_of(&sample());
     store.install(&mut bytes.as_slice()).unwrap();
     let old = store.freeze().unwrap();
@@ -127,14 +127,14 @@ fn a_refused_snapshot_leaves_fjall_as_it_was() {
     assert_eq!(bytes_of(&*old), bytes);
     assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]).is_empty())).unwrap());
     drop(old);
-    let generations = std::fs::read_dir(folder.path()).unwrap().count();
+    let generations = std::fs::read_dir(dir.path()).unwrap().count();
     assert_eq!(generations, 2, "CURRENT and one generation");
 }
 
 #[test]
-fn a_view_is_read_to_its_end_however_many_snapshots_are_installed_meanwhile() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = FjallStore::open(folder.path()).unwrap();
+fn view_stays_readable_across_snapshot_installs() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     let (bytes, empty) = (bytes_of(&sample()), bytes_of(&MemoryTable::default()));
     store.install(&mut bytes.as_slice()).unwrap();
     // An export that has yet to read its first row.
@@ -142,10 +142,10 @@ fn a_view_is_read_to_its_end_however_many_snapshots_are_installed_meanwhile() {
     for _ in 0..2 {
         store.install(&mut empty.as_slice()).unwrap();
     }
-    assert!(folder.path().join("gen-2").exists());
+    assert!(dir.path().join("gen-2").exists());
     assert!(bytes_of(&*view) == bytes);
     drop(view);
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "CURRENT and one generation");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "CURRENT and one generation");
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -178,9 +178,9 @@ fn commit(number: u64) -> Changes {
 }
 
 #[test]
-fn a_killed_fjall_store_is_as_it_was_after_some_commit_since_the_checkpoint() {
-    let folder = tempfile::tempdir().unwrap();
-    let live = folder.path().join("live");
+fn killed_fjall_store_recovers_to_commit_since_checkpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let live = dir.path().join("live");
     let store = FjallStore::open(&live).unwrap();
     let (mut model, mut states, mut checkpoint) = (MemoryTable::default(), BTreeMap::new(), 0);
     states.insert(0, bytes_of(&model));
@@ -195,7 +195,7 @@ fn a_killed_fjall_store_is_as_it_was_after_some_commit_since_the_checkpoint() {
         }
         if number % 30 == 17 {
             // What a killed process leaves: its files as they are, and nothing that was still in its memory.
-            let image = folder.path().join(format!("image-{number}"));
+            let image = dir.path().join(format!("image-{number}"));
             copy(&live, &image);
             let reopened = FjallStore::open(&image).unwrap();
             let applied = reopened.read(|table| table.get(Space::Raft, b"applied")).unwrap();
@@ -218,9 +218,9 @@ fn a_killed_fjall_store_is_as_it_was_after_some_commit_since_the_checkpoint() {
 }
 
 #[test]
-fn pages_that_never_reached_the_disk_cost_only_commits_since_the_checkpoint() {
-    let folder = tempfile::tempdir().unwrap();
-    let live = folder.path().join("live");
+fn lost_pages_lose_only_commits_since_checkpoint() {
+    let dir = tempfile::tempdir().unwrap();
+    let live = dir.path().join("live");
     let (mut model, mut states) = (MemoryTable::default(), Vec::new());
     states.push(bytes_of(&model));
     let store = FjallStore::open(&live).unwrap();
@@ -240,7 +240,7 @@ fn pages_that_never_reached_the_disk_cost_only_commits_since_the_checkpoint() {
     let end = whole.iter().rposition(|&byte| byte != 0).unwrap();
     let mut applied_after = Vec::new();
     for hole in (synced_bytes + 1..end).step_by(1777) {
-        let image = folder.path().join(format!("image-{hole}"));
+        let image = dir.path().join(format!("image-{hole}"));
         copy(&live, &image);
         let mut torn = whole.clone();
         torn[hole..end.min(hole + 700)].fill(0);
@@ -262,9 +262,9 @@ fn pages_that_never_reached_the_disk_cost_only_commits_since_the_checkpoint() {
 
 #[test]
 fn large_values_survive_sled_and_shrink_again() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let open = || {
-        let database = ::sled::Config::default().path(folder.path()).segment_size(16 << 20).open().unwrap();
+        let database = ::sled::Config::default().path(dir.path()).segment_size(16 << 20).open().unwrap();
         SledStore::open(database, "cluster", std::sync::Arc::new(|| Ok(()))).unwrap()
     };
     let store = open();
@@ -299,9 +299,9 @@ fn row_in_each(spaces: &[Space], key: u64, value_bytes: usize) -> Changes {
 }
 
 #[test]
-fn memtables_are_written_out_however_many_commits_come_while_the_worker_is_busy() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = std::sync::Arc::new(FjallStore::open(folder.path()).unwrap());
+fn memtables_are_flushed_despite_busy_worker() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = std::sync::Arc::new(FjallStore::open(dir.path()).unwrap());
     let (first, others) = (&Space::ALL[..1], &Space::ALL[1..]);
     // A commit that waits for the worker waits for ever when that is blocked.
     let (done, is_done) = std::sync::mpsc::channel();
@@ -320,18 +320,18 @@ fn memtables_are_written_out_however_many_commits_come_while_the_worker_is_busy(
     });
     is_done.recv_timeout(Duration::from_secs(100)).expect("the commits are taken");
     writer.join().unwrap();
-    let (began, mut waits) = (Instant::now(), Duration::MAX);
+    let (started, mut waits) = (Instant::now(), Duration::MAX);
     while waits > Duration::ZERO || store.unwritten_bytes() > 9 << 20 {
-        assert!(began.elapsed() < Duration::from_secs(100), "not written out for {waits:?}");
+        assert!(started.elapsed() < Duration::from_secs(100), "not written out for {waits:?}");
         waits = store.flush_wait(Instant::now());
         std::thread::sleep(Duration::from_millis(10));
     }
 }
 
 #[test]
-fn a_reader_sees_all_of_a_commit_or_nothing_while_tables_are_written_out() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = FjallStore::open(folder.path()).unwrap();
+fn commits_are_atomic_to_readers_during_flush() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     let (first, last) = (Space::Raft, Space::Released);
     let write = || {
         for number in 0..25u8 {
@@ -373,114 +373,114 @@ fn damage(store: &Path, space: Space) {
 
 #[test]
 fn a_damaged_table_is_noticed_remembered_and_replaced() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let bytes = bytes_of(&sample());
-    let store = FjallStore::open(folder.path()).unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     store.install(&mut bytes.as_slice()).unwrap();
     drop(store);
-    damage(folder.path(), Space::Stripes);
-    let store = FjallStore::open(folder.path()).unwrap();
+    damage(dir.path(), Space::Stripes);
+    let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(store.damage(), None, "nobody has read it yet");
     assert_eq!(store.read(|table| Ok(rows(table, Space::Objects, &[]).len())).unwrap(), 200);
     let key = [6u32.to_be_bytes(), 0u32.to_be_bytes()].concat();
     let read = |store: &FjallStore| store.read(|table| table.get(Space::Stripes, &key));
     assert!(matches!(read(&store), Err(TableError::Damaged(_))), "{:?}", read(&store));
-    let why = store.damage().unwrap();
+    let reason = store.damage().unwrap();
     drop(store);
-    assert_eq!(FjallStore::open(folder.path()).unwrap().damage(), Some(why), "the next start knows");
+    assert_eq!(FjallStore::open(dir.path()).unwrap().damage(), Some(reason), "the next start knows");
 
-    FjallStore::replace(folder.path(), &mut &bytes[..bytes.len() / 2]).unwrap_err();
+    FjallStore::replace(dir.path(), &mut &bytes[..bytes.len() / 2]).unwrap_err();
     assert!(
-        FjallStore::open(folder.path()).unwrap().damage().is_some(),
+        FjallStore::open(dir.path()).unwrap().damage().is_some(),
         "what did not arrive whole changes nothing"
     );
-    FjallStore::replace(folder.path(), &mut bytes.as_slice()).unwrap();
-    let store = FjallStore::open(folder.path()).unwrap();
+    FjallStore::replace(dir.path(), &mut bytes.as_slice()).unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(store.damage(), None);
     assert!(store.read(|table| Ok(bytes_of(table))).unwrap() == bytes);
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 2, "CURRENT and one generation");
+    assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 2, "CURRENT and one generation");
 }
 
 #[test]
-fn a_damaged_list_of_tables_costs_none_of_them() {
-    let folder = tempfile::tempdir().unwrap();
+fn damaged_table_list_deletes_no_tables() {
+    let dir = tempfile::tempdir().unwrap();
     let bytes = bytes_of(&sample());
-    FjallStore::open(folder.path()).unwrap().install(&mut bytes.as_slice()).unwrap();
-    let keyspace = folder.path().join(format!("gen-2/keyspaces/{}", Space::Objects as usize + 1));
+    FjallStore::open(dir.path()).unwrap().install(&mut bytes.as_slice()).unwrap();
+    let keyspace = dir.path().join(format!("gen-2/keyspaces/{}", Space::Objects as usize + 1));
     let tables = || std::fs::read_dir(keyspace.join("tables")).unwrap().count();
     let current = std::fs::read(keyspace.join("current")).unwrap();
     let list = keyspace.join(format!("v{}", current[0]));
-    let (sound, before) = (std::fs::read(&list).unwrap(), tables());
-    for at in (0..sound.len()).step_by(41) {
-        let mut flipped = sound.clone();
+    let (intact, before) = (std::fs::read(&list).unwrap(), tables());
+    for at in (0..intact.len()).step_by(41) {
+        let mut flipped = intact.clone();
         flipped[at] ^= 1;
         std::fs::write(&list, flipped).unwrap();
-        let opened = FjallStore::open(folder.path()).map(drop);
+        let opened = FjallStore::open(dir.path()).map(drop);
         assert!(matches!(opened, Err(TableError::Damaged(_))), "{at}: {opened:?}");
         assert_eq!(tables(), before);
     }
-    std::fs::write(&list, sound).unwrap();
-    assert!(FjallStore::open(folder.path()).unwrap().read(|table| Ok(bytes_of(table))).unwrap() == bytes);
+    std::fs::write(&list, intact).unwrap();
+    assert!(FjallStore::open(dir.path()).unwrap().read(|table| Ok(bytes_of(table))).unwrap() == bytes);
 }
 
 #[test]
-fn a_journal_that_is_damaged_before_what_was_written_out_of_it_is_no_torn_one() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = FjallStore::open(folder.path()).unwrap();
+fn journal_damage_before_flushed_data_is_not_treated_as_torn() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     for number in 0..9 {
         store.commit(row_in_each(&Space::ALL, number, 100)).unwrap();
     }
     store.commit(row_in_each(&[Space::State], 9, 9_000_000)).unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     while store.unwritten_bytes() > 1 << 20 {
-        assert!(began.elapsed() < Duration::from_secs(100), "it is not written out");
+        assert!(started.elapsed() < Duration::from_secs(100), "it is not written out");
         std::thread::sleep(Duration::from_millis(10));
     }
     drop(store);
-    let store = FjallStore::open(folder.path()).unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     assert_eq!(store.damage(), None);
     drop(store);
-    let journal = folder.path().join("gen-1/0.jnl");
-    let sound = std::fs::read(&journal).unwrap();
+    let journal = dir.path().join("gen-1/0.jnl");
+    let intact = std::fs::read(&journal).unwrap();
     // In the first batch, in one behind it, and in the tag of an item.
     for at in [60, 3_000, 13] {
-        let image = folder.path().join(format!("image-{at}"));
+        let image = dir.path().join(format!("image-{at}"));
         std::fs::create_dir(&image).unwrap();
-        copy(&folder.path().join("gen-1"), &image.join("gen-1"));
-        std::fs::copy(folder.path().join("CURRENT"), image.join("CURRENT")).unwrap();
-        let mut rotten = sound.clone();
+        copy(&dir.path().join("gen-1"), &image.join("gen-1"));
+        std::fs::copy(dir.path().join("CURRENT"), image.join("CURRENT")).unwrap();
+        let mut rotten = intact.clone();
         rotten[at] ^= 0x40;
         std::fs::write(image.join("gen-1/0.jnl"), rotten).unwrap();
-        let why = FjallStore::open(&image).unwrap().damage();
-        assert!(why.is_some_and(|why| why.contains("rows are missing")), "at {at}");
+        let reason = FjallStore::open(&image).unwrap().damage();
+        assert!(reason.is_some_and(|reason| reason.contains("rows are missing")), "at {at}");
         assert!(FjallStore::open(&image).unwrap().damage().is_some(), "the next start knows");
     }
 }
 
 #[test]
-fn tables_that_stopped_their_worker_are_read_before_they_are_trusted() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = FjallStore::open(folder.path()).unwrap();
+fn tables_are_verified_after_worker_failure() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     store.install(&mut bytes_of(&sample()).as_slice()).unwrap();
     drop(store);
-    let doubted = folder.path().join("gen-2.doubted");
+    let doubted = dir.path().join("gen-2.doubted");
     std::fs::write(&doubted, "").unwrap();
-    assert_eq!(FjallStore::open(folder.path()).unwrap().damage(), None);
+    assert_eq!(FjallStore::open(dir.path()).unwrap().damage(), None);
     assert!(!doubted.exists());
-    damage(folder.path(), Space::Released);
+    damage(dir.path(), Space::Released);
     std::fs::write(&doubted, "").unwrap();
-    assert!(FjallStore::open(folder.path()).unwrap().damage().is_some());
+    assert!(FjallStore::open(dir.path()).unwrap().damage().is_some());
     assert!(!doubted.exists());
 }
 
 #[test]
-fn a_table_from_which_half_was_removed_shrinks() {
-    let folder = tempfile::tempdir().unwrap();
-    let store = FjallStore::open(folder.path()).unwrap();
+fn table_shrinks_after_half_is_deleted() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     let written_out = || {
-        let began = Instant::now();
+        let started = Instant::now();
         while store.unwritten_bytes() > 1 << 20 {
-            assert!(began.elapsed() < Duration::from_secs(100), "it is not written out");
+            assert!(started.elapsed() < Duration::from_secs(100), "it is not written out");
             std::thread::sleep(Duration::from_millis(10));
         }
     };
@@ -509,27 +509,27 @@ fn a_table_from_which_half_was_removed_shrinks() {
     let before = rows(&*view, Space::Objects, &[]);
     assert_eq!(before.len() as u64, 15 * rows_each + 1);
     drop(view);
-    let worth = Worth { removals: 1000, level_bytes: 1 << 20, room_bytes: 1 << 30 };
-    let full = Worth { room_bytes: 1 << 20, ..worth };
-    assert!(!store.merge_removed(&full).unwrap(), "the disk has no room for old and new");
-    let (began, mut merged, mut rests) = (Instant::now(), 0, 0);
+    let worth = CompactionThresholds { tombstones: 1000, level_bytes: 1 << 20, free_bytes: 1 << 30 };
+    let full = CompactionThresholds { free_bytes: 1 << 20, ..worth };
+    assert!(!store.compact_deleted(&full).unwrap(), "the disk has no room for old and new");
+    let (started, mut merged, mut idle_rounds) = (Instant::now(), 0, 0);
     // Nothing is merged either while fjall is at it.
-    while rests < 20 {
-        if store.merge_removed(&worth).unwrap() {
-            (merged, rests) = (merged + 1, 0);
+    while idle_rounds < 20 {
+        if store.compact_deleted(&worth).unwrap() {
+            (merged, idle_rounds) = (merged + 1, 0);
         } else {
-            rests += 1;
+            idle_rounds += 1;
             std::thread::sleep(Duration::from_millis(20));
         }
-        assert!(began.elapsed() < Duration::from_secs(100), "it has no end");
+        assert!(started.elapsed() < Duration::from_secs(100), "it has no end");
     }
     assert!(merged > 0);
     assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]))).unwrap() == before);
     drop(store);
     // What nobody needs any more is gone then.
-    let store = FjallStore::open(folder.path()).unwrap();
+    let store = FjallStore::open(dir.path()).unwrap();
     assert!(store.read(|table| Ok(rows(table, Space::Objects, &[]))).unwrap() == before);
-    let tables = folder.path().join(format!("gen-1/keyspaces/{}/tables", Space::Objects as usize + 1));
+    let tables = dir.path().join(format!("gen-1/keyspaces/{}/tables", Space::Objects as usize + 1));
     let bytes: u64 =
         std::fs::read_dir(tables).unwrap().map(|table| table.unwrap().metadata().unwrap().len()).sum();
     assert!(bytes < 30_000_000, "{bytes} bytes for 15 MB of rows, and 9 MB of another");

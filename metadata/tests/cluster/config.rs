@@ -1,17 +1,17 @@
 //! Buckets and users that exceed a message.
 
 use crate::harness::Cluster;
-use crate::members::caught_up;
-use crate::service::decided;
+use crate::members::wait_until_caught_up;
+use crate::service::retry_until_decided;
 use std::cell::Cell;
 use tenfour_metadata_client::api::cluster::{IDENTITY_BYTES_MAX, IdentityChange};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, ClusterReply};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, ClusterReply};
 use tenfour_metadata_client::{ConfigScope, Metadata};
 
 async fn set(metadata: &Metadata, documents: &[(&str, &str)]) -> ClusterReply {
     let documents: Vec<_> =
         documents.iter().map(|(name, text)| ((*name).to_owned(), Some((*text).to_owned()))).collect();
-    decided(async || {
+    retry_until_decided(async || {
         let revision = metadata.refresh_config().await?.identities.revision;
         let change = IdentityChange { revision, documents: documents.clone(), ..IdentityChange::default() };
         metadata.cluster(ClusterCommand::ChangeIdentities { change }).await
@@ -27,13 +27,13 @@ async fn fill(metadata: &Metadata) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_config_that_changes_while_its_pages_are_loaded_is_consistent() {
+async fn paged_config_load_is_consistent_under_changes() {
     let mut cluster = Cluster::prepare_replicas(1, 2_000).await;
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
     fill(&metadata).await;
     let too_large = "x".repeat(IDENTITY_BYTES_MAX);
-    assert_eq!(set(&metadata, &[("m/0", &too_large)]).await, Err(ClusterRefusal::IdentityTooLarge));
+    assert_eq!(set(&metadata, &[("m/0", &too_large)]).await, Err(ClusterRejection::IdentityTooLarge));
 
     // These two are on the first and the last page, and always change together.
     let write = async |number: u32| {
@@ -59,16 +59,18 @@ async fn a_config_that_changes_while_its_pages_are_loaded_is_consistent() {
     };
     tokio::join!(writing, loading);
 
-    let full = decided(async || metadata.refresh_config().await).await;
-    let slots = decided(async || Metadata::connect_with(cluster.client_config(), ConfigScope::Slots).await)
-        .await
-        .config();
+    let full = retry_until_decided(async || metadata.refresh_config().await).await;
+    let slots = retry_until_decided(async || {
+        Metadata::connect_with(cluster.client_config(), ConfigScope::Slots).await
+    })
+    .await
+    .config();
     assert_eq!((slots.version, &slots.slots), (full.version, &full.slots));
     assert!(slots.users.is_empty() && slots.identities.documents.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_was_away_catches_up_and_handles_keep_their_entries() {
+async fn returning_replica_catches_up_and_clients_keep_entries() {
     let mut cluster = Cluster::prepare(1).await;
     cluster.start_all(true).await;
     let metadata = cluster.connect().await;
@@ -78,12 +80,12 @@ async fn a_replica_that_was_away_catches_up_and_handles_keep_their_entries() {
         server.checkpoint().await;
     }
     cluster.start_one(3).await.unwrap();
-    caught_up(&metadata, 3).await;
-    let before = decided(async || metadata.refresh_config().await).await;
+    wait_until_caught_up(&metadata, 3).await;
+    let before = retry_until_decided(async || metadata.refresh_config().await).await;
 
     cluster.stop(1).await;
     set(&metadata, &[("a", "new")]).await.unwrap();
-    let after = decided(async || metadata.refresh_config().await).await;
+    let after = retry_until_decided(async || metadata.refresh_config().await).await;
     assert!(
         std::ptr::eq(&before.identities.documents["m/7"], &after.identities.documents["m/7"]),
         "it was sent again"

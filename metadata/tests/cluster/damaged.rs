@@ -1,8 +1,8 @@
 //! Tables of a replica that its disk does not give back as they were written.
 
-use crate::harness::{Cluster, PATIENCE, Writer, leader_of, status_of};
-use crate::members::{caught_up, purge};
-use crate::splits::{begin, complete, splits};
+use crate::harness::{Cluster, TIMEOUT, Writer, leader_of, status_of};
+use crate::members::{purge, wait_until_caught_up};
+use crate::splits::{begin_split, splits, wait_for_split};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::{Metadata, MetadataConfig};
@@ -16,7 +16,7 @@ async fn with_tables() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataConfig { deadline: PATIENCE, ..cluster.client_config() };
+    let config = MetadataConfig { deadline: TIMEOUT, ..cluster.client_config() };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
     cluster.stop(3).await;
     for number in 0..60u8 {
@@ -24,18 +24,18 @@ async fn with_tables() -> (Cluster, Writer) {
     }
     purge(&cluster, &writer.metadata).await;
     cluster.start_one(3).await.unwrap();
-    caught_up(&writer.metadata, 3).await;
+    wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(3).await;
     (cluster, writer)
 }
 
 /// Flips eight bytes in each table file of a group's keyspace, or of all of them.
 fn damage(replica: &Path, group: MetaGroupId, keyspace: Option<&str>) {
-    let files = |folder: PathBuf| std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let files = |dir: PathBuf| std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let store = replica.join(format!("group-{}", group.0));
     let generation = files(store).find(|path| path.join("keyspaces").is_dir()).unwrap();
     let keyspaces = files(generation.join("keyspaces"))
-        .filter(|path| keyspace.is_none_or(|wanted| path.ends_with(wanted)) && !path.ends_with("0"));
+        .filter(|path| keyspace.is_none_or(|requested| path.ends_with(requested)) && !path.ends_with("0"));
     let mut damaged = 0;
     for table in keyspaces.flat_map(|keyspace| files(keyspace.join("tables"))) {
         let mut bytes = std::fs::read(&table).unwrap();
@@ -47,8 +47,8 @@ fn damage(replica: &Path, group: MetaGroupId, keyspace: Option<&str>) {
 }
 
 /// Waits until all replicas hold the same rows, each under the id that it had.
-async fn all_are_alike(cluster: &mut Cluster, metadata: &Metadata) {
-    let deadline = Instant::now() + PATIENCE;
+async fn wait_until_identical(cluster: &mut Cluster, metadata: &Metadata) {
+    let deadline = Instant::now() + TIMEOUT;
     for group in metadata.index_groups() {
         loop {
             cluster.supervise().await;
@@ -70,18 +70,18 @@ async fn all_are_alike(cluster: &mut Cluster, metadata: &Metadata) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_cannot_apply_a_write_to_a_damaged_table_takes_it_from_the_others() {
+async fn damaged_table_is_fetched_from_peers_after_failed_apply() {
     let (mut cluster, writer) = with_tables().await;
-    damage(&cluster.folder(3), writer.group("key-7"), Some(OBJECTS));
+    damage(&cluster.dir(3), writer.group("key-7"), Some(OBJECTS));
     cluster.start_one(3).await.unwrap();
     writer.write("key-7", 99).await;
-    all_are_alike(&mut cluster, &writer.metadata).await;
+    wait_until_identical(&mut cluster, &writer.metadata).await;
     // Nothing at all can be read: that is found when the replica starts.
     cluster.stop(3).await;
-    writer.metadata.index_groups().into_iter().for_each(|group| damage(&cluster.folder(3), group, None));
+    writer.metadata.index_groups().into_iter().for_each(|group| damage(&cluster.dir(3), group, None));
     writer.write("key-8", 98).await;
     cluster.start_one(3).await.unwrap();
-    all_are_alike(&mut cluster, &writer.metadata).await;
+    wait_until_identical(&mut cluster, &writer.metadata).await;
     cluster.stop(1).await;
     for (key, tag) in [("key-7", 99), ("key-8", 98), ("key-9", 9)] {
         assert_eq!(writer.tag(key).await, Some(tag));
@@ -89,14 +89,14 @@ async fn a_replica_that_cannot_apply_a_write_to_a_damaged_table_takes_it_from_th
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_cannot_read_a_damaged_table_lets_another_one_lead() {
+async fn leader_with_damaged_table_steps_down() {
     let (mut cluster, writer) = with_tables().await;
     let group = writer.group("key-7");
-    damage(&cluster.folder(3), group, Some(OBJECTS));
+    damage(&cluster.dir(3), group, Some(OBJECTS));
     cluster.start_one(3).await.unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        caught_up(&writer.metadata, 3).await;
+        wait_until_caught_up(&writer.metadata, 3).await;
         let leader = leader_of(&writer.metadata, group).await;
         if leader == 3 {
             break;
@@ -116,33 +116,33 @@ async fn a_leader_that_cannot_read_a_damaged_table_lets_another_one_lead() {
         }
     };
     assert_eq!(tag, Some(7));
-    all_are_alike(&mut cluster, &writer.metadata).await;
+    wait_until_identical(&mut cluster, &writer.metadata).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_copy_for_a_split_is_damaged_has_the_new_group_nevertheless() {
+async fn replica_with_damaged_split_copy_still_gets_new_group() {
     let mut cluster = Cluster::start().await;
     cluster.connect().await;
-    let config = MetadataConfig { deadline: PATIENCE, ..cluster.client_config() };
+    let config = MetadataConfig { deadline: TIMEOUT, ..cluster.client_config() };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
     for number in 0..60u8 {
         writer.write(&format!("key-{number}"), number).await;
     }
     // Until it has a copy as well, nothing is divided.
     cluster.stop(3).await;
-    let (metadata, deadline) = (&writer.metadata, Instant::now() + PATIENCE);
-    let child = begin(metadata, writer.group("key-7")).await;
+    let (metadata, deadline) = (&writer.metadata, Instant::now() + TIMEOUT);
+    let child = begin_split(metadata, writer.group("key-7")).await;
     while splits(metadata).await.current.unwrap().copied != [1, 2].into() {
         assert!(Instant::now() < deadline, "the group is not copied");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     cluster.stop(1).await;
-    damage(&cluster.folder(1), child, Some(OBJECTS));
+    damage(&cluster.dir(1), child, Some(OBJECTS));
     cluster.start_one(1).await.unwrap();
     // The copy cannot take it.
     writer.write("key-7", 99).await;
     cluster.start_one(3).await.unwrap();
-    complete(&mut cluster, metadata).await;
+    wait_for_split(&mut cluster, metadata).await;
     // There is no majority without the first one.
     cluster.stop(2).await;
     for number in 0..60u8 {

@@ -1,7 +1,7 @@
 //! A leader is lost, cut off, everything restarts: nothing acknowledged is lost, nothing happens twice, nothing stale is read.
 
-use crate::harness::{Cluster, PATIENCE, Writer, group_with_cluster_leader, leader_of, status_of};
-use crate::members::caught_up;
+use crate::harness::{Cluster, TIMEOUT, Writer, group_with_cluster_leader, leader_of, status_of};
+use crate::members::wait_until_caught_up;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::{IndexQuery, Precondition};
 use tenfour_metadata_client::{Metadata, MetadataConfig, MetadataError, MetadataStatus};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_leader_is_lost_service_is_back_in_3_seconds_with_everything() {
+async fn failover_takes_under_3_seconds_and_loses_nothing() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
     let group = writer.group("0/0");
@@ -43,7 +43,7 @@ async fn after_a_leader_is_lost_service_is_back_in_3_seconds_with_everything() {
     // Twice: what one election leaves behind must not delay the next. The bound is that of a machine which has time for it: one that is busy
     // with other things may try again.
     let mut in_time = 0;
-    for turn in 1.. {
+    for round in 1.. {
         longest.store(0, Ordering::Relaxed);
         let lost = leader_of(&writer.metadata, group).await;
         cluster.stop(lost).await;
@@ -57,7 +57,7 @@ async fn after_a_leader_is_lost_service_is_back_in_3_seconds_with_everything() {
         if in_time == 2 {
             break;
         }
-        assert!(turn < 20, "a write took {took_ms} ms, again");
+        assert!(round < 20, "a write took {took_ms} ms, again");
         cluster.start_one(lost).await.unwrap();
     }
     stop.store(true, Ordering::Relaxed);
@@ -68,11 +68,11 @@ async fn after_a_leader_is_lost_service_is_back_in_3_seconds_with_everything() {
     }
     assert_eq!(writer.metadata.commit(at, envelope).await.unwrap(), Ok(IndexDone::Done));
     assert_eq!(writer.tag("twice").await, Some(2));
-    assert_eq!(status_of(&writer.metadata).await.losses_survived(), Some(0));
+    assert_eq!(status_of(&writer.metadata).await.tolerated_failures(), Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_cut_off_answers_no_reads_and_acknowledges_nothing() {
+async fn partitioned_leader_serves_no_reads_or_writes() {
     let (cluster, writer, group, old) = loop {
         let mut cluster = Cluster::start().await;
         let writer = Writer::new(cluster.connect().await).await;
@@ -90,7 +90,7 @@ async fn a_leader_that_was_cut_off_answers_no_reads_and_acknowledges_nothing() {
     let only_old =
         Metadata::connect(MetadataConfig { deadline: Duration::from_secs(2), ..only_old }).await.unwrap();
 
-    cluster.cut(old, true);
+    cluster.set_partitioned(old, true);
     let ticket = writer.lease.command();
     let lost = writer.put(ticket.id(), key, 66, Precondition::None);
     let to_old = tokio::spawn({
@@ -99,7 +99,7 @@ async fn a_leader_that_was_cut_off_answers_no_reads_and_acknowledges_nothing() {
     });
     let others = cluster.addresses.iter().filter(|(id, _)| **id != old).map(|(_, address)| (*address).into());
     let others = MetadataConfig { peers: others.collect(), ..cluster.client_config() };
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     let majority = loop {
         match Metadata::connect(others.clone()).await {
             Ok(metadata) => break metadata,
@@ -121,7 +121,7 @@ async fn a_leader_that_was_cut_off_answers_no_reads_and_acknowledges_nothing() {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 
-    cluster.cut(old, false);
+    cluster.set_partitioned(old, false);
     // What was not acknowledged may be sent again and then is decided; it is never both.
     assert_eq!(majority.metadata.commit(group, lost).await.unwrap(), Ok(IndexDone::Done));
     assert_eq!(majority.tag(key).await, Some(66));
@@ -129,11 +129,11 @@ async fn a_leader_that_was_cut_off_answers_no_reads_and_acknowledges_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_that_was_cut_off_until_the_log_was_purged_leads_again() {
+async fn leader_partitioned_past_log_purge_can_lead_again() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     cluster.connect().await;
-    let config = MetadataConfig { deadline: PATIENCE, ..cluster.client_config() };
+    let config = MetadataConfig { deadline: TIMEOUT, ..cluster.client_config() };
     let writer = Writer::new(Metadata::connect(config).await.unwrap()).await;
     let group = writer.group("0");
     let mut keys = (0..).map(|number: u32| number.to_string()).filter(|key| writer.group(key) == group);
@@ -142,21 +142,21 @@ async fn a_leader_that_was_cut_off_until_the_log_was_purged_leads_again() {
     let old = leader_of(&writer.metadata, group).await;
 
     // The first of them is under way at the old leader when the others elect a new one.
-    cluster.cut(old, true);
+    cluster.set_partitioned(old, true);
     for _ in 0..40 {
         write(2).await;
     }
     for (_, server) in cluster.servers.iter().filter(|(id, _)| **id != old) {
         server.checkpoint().await;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(&writer.metadata).await;
         let views = status.replicas.iter().flat_map(|(_, replica)| {
             replica.groups.iter().filter(|view| view.group == group).map(|view| (replica.replica, view))
         });
-        let (its, others): (Vec<_>, Vec<_>) = views.partition(|(id, _)| *id == old);
-        let end = its.first().map_or(u64::MAX, |(_, view)| view.last_log_index);
+        let (old_leader_views, others): (Vec<_>, Vec<_>) = views.partition(|(id, _)| *id == old);
+        let end = old_leader_views.first().map_or(u64::MAX, |(_, view)| view.last_log_index);
         if others.len() == 2 && others.iter().all(|(_, view)| view.purged_index > end) {
             break;
         }
@@ -164,23 +164,23 @@ async fn a_leader_that_was_cut_off_until_the_log_was_purged_leads_again() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.break_connections(old);
-    cluster.cut(old, false);
-    caught_up(&writer.metadata, old).await;
+    cluster.set_partitioned(old, false);
+    wait_until_caught_up(&writer.metadata, old).await;
 
     let new = leader_of(&writer.metadata, group).await;
     if new != old {
         // Only these two have the last entry, so when the new one is gone the old one is elected.
         let third = 6 - old - new;
-        cluster.cut(third, true);
+        cluster.set_partitioned(third, true);
         write(3).await;
         cluster.stop(new).await;
-        cluster.cut(third, false);
+        cluster.set_partitioned(third, false);
     }
     write(4).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_was_away_is_served_from_the_log_archive() {
+async fn returning_replica_catches_up_from_log_archive() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.log_archive_bytes = 1 << 30;
     cluster.start_all(true).await;
@@ -189,7 +189,7 @@ async fn a_replica_that_was_away_is_served_from_the_log_archive() {
     for number in 0..30 {
         writer.write(&key(number), 1).await;
     }
-    caught_up(&writer.metadata, 3).await;
+    wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(3).await;
     for number in 0..90 {
         writer.write(&key(number), 2).await;
@@ -203,7 +203,7 @@ async fn a_replica_that_was_away_is_served_from_the_log_archive() {
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(&writer.metadata).await;
         let views = status.replicas.iter().flat_map(|(_, replica)| &replica.groups);
@@ -215,8 +215,8 @@ async fn a_replica_that_was_away_is_served_from_the_log_archive() {
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     cluster.start_one(3).await.unwrap();
-    caught_up(&writer.metadata, 3).await;
-    assert_eq!(*cluster.snapshots.begun.borrow(), 0, "no table was copied");
+    wait_until_caught_up(&writer.metadata, 3).await;
+    assert_eq!(*cluster.snapshots.started.borrow(), 0, "no table was copied");
 
     // It has everything: with another gone it is needed for each write, and may lead.
     cluster.stop(1).await;
@@ -227,7 +227,7 @@ async fn a_replica_that_was_away_is_served_from_the_log_archive() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn after_a_restart_of_all_everything_is_there() {
+async fn data_survives_full_restart() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     for number in 0..100u8 {
@@ -252,14 +252,14 @@ async fn after_a_restart_of_all_everything_is_there() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_whose_log_is_taken_away_under_it_says_that_it_must_exit() {
+async fn removing_log_directory_is_fatal() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     writer.write("key", 1).await;
-    while std::fs::remove_dir_all(cluster.folder(3).join("log")).is_err() {}
+    while std::fs::remove_dir_all(cluster.dir(3).join("log")).is_err() {}
     writer.write("key", 2).await;
-    let why = tokio::time::timeout(PATIENCE, cluster.servers[&3].fatal()).await.unwrap();
-    assert!(why.contains("taken away"), "{why}");
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal()).await.unwrap();
+    assert!(reason.contains("taken away"), "{reason}");
     writer.write("key", 3).await;
     assert_eq!(writer.tag("key").await, Some(3));
 }

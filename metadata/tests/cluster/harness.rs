@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tenfour_metadata::{MetadataServer, MetadataServerConfig, StartError};
 use tenfour_metadata_client::api::cluster::ClusterDone;
-use tenfour_metadata_client::api::index::IndexAnswer;
+use tenfour_metadata_client::api::index::IndexResponse;
 use tenfour_metadata_client::api::{
     Bucket, ClusterCommand, Envelope, IndexCommand, IndexQuery, ObjectView, Precondition, User,
 };
@@ -31,7 +31,7 @@ pub fn key() -> ClusterKey {
 }
 
 /// What has to happen happens within this, also on a machine that does a lot besides: only a test that fails waits for so long.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 pub const NODE_DOWN_AFTER: Duration = Duration::from_secs(1);
 
@@ -51,14 +51,14 @@ pub fn free_address() -> SocketAddr {
 }
 
 pub struct Cluster {
-    folder: TempDir,
+    dir: TempDir,
     pub addresses: BTreeMap<u64, SocketAddr>,
     /// (from, to): what `from` takes for the address of `to`.
     proxies: BTreeMap<(u64, u64), Proxy>,
     pub servers: BTreeMap<u64, MetadataServer>,
     /// On their way between replicas.
-    pub snapshots: Arc<Snapshots>,
-    pub log_kept_entries: u64,
+    pub snapshots: Arc<SnapshotGate>,
+    pub log_retained_entries: u64,
     pub log_archive_bytes: u64,
     pub replace_lost: bool,
 }
@@ -72,60 +72,54 @@ impl Cluster {
     }
 
     /// Three replicas that have not started yet. Where the log keeps few entries, there is no archive of it either, so that snapshots are sent.
-    pub async fn prepare(log_kept_entries: u64) -> Self {
-        Self::prepare_replicas(3, log_kept_entries).await
+    pub async fn prepare(log_retained_entries: u64) -> Self {
+        Self::prepare_replicas(3, log_retained_entries).await
     }
 
-    pub async fn prepare_replicas(replicas: u64, log_kept_entries: u64) -> Self {
+    pub async fn prepare_replicas(replicas: u64, log_retained_entries: u64) -> Self {
         let addresses: BTreeMap<u64, SocketAddr> = (1..=replicas).map(|id| (id, free_address())).collect();
-        let (mut proxies, snapshots) = (BTreeMap::new(), Arc::<Snapshots>::default());
+        let (mut proxies, snapshots) = (BTreeMap::new(), Arc::<SnapshotGate>::default());
         for from in 1..=replicas {
             for to in (1..=replicas).filter(|to| *to != from) {
                 proxies.insert((from, to), Proxy::start(addresses[&to], Arc::clone(&snapshots)).await);
             }
         }
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let (servers, replace_lost) = (BTreeMap::new(), false);
-        let log_archive_bytes = if log_kept_entries < 2_000 { 0 } else { 1 << 30 };
+        let log_archive_bytes = if log_retained_entries < 2_000 { 0 } else { 1 << 30 };
         Self {
-            folder,
+            dir,
             addresses,
             proxies,
             servers,
             snapshots,
-            log_kept_entries,
+            log_retained_entries,
             log_archive_bytes,
             replace_lost,
         }
     }
 
-    pub fn folder(&self, id: u64) -> PathBuf {
-        self.folder.path().join(format!("replica-{id}"))
+    pub fn dir(&self, id: u64) -> PathBuf {
+        self.dir.path().join(format!("replica-{id}"))
     }
 
-    pub fn founding_notes(&self, id: u64) -> Vec<PathBuf> {
-        ["one", "other"].map(|name| self.folder.path().join(format!("founded-{id}-{name}"))).into()
+    pub fn bootstrap_markers(&self, id: u64) -> Vec<PathBuf> {
+        ["one", "other"].map(|name| self.dir.path().join(format!("founded-{id}-{name}"))).into()
     }
 
     pub fn config(&self, id: u64) -> MetadataServerConfig {
         let peers = (self.addresses.iter()).map(|(&peer, &address)| {
             (peer, self.proxies.get(&(id, peer)).map_or(address, |proxy| proxy.address))
         });
-        let mut config = MetadataServerConfig::new(
-            id,
-            CLUSTER,
-            key(),
-            peers.collect(),
-            self.addresses[&id],
-            self.folder(id),
-        );
+        let mut config =
+            MetadataServerConfig::new(id, CLUSTER, key(), peers.collect(), self.addresses[&id], self.dir(id));
         config.node_suspect_after = Duration::from_millis(500);
         config.node_down_after = NODE_DOWN_AFTER;
-        config.log_kept_entries = self.log_kept_entries;
+        config.log_retained_entries = self.log_retained_entries;
         config.log_archive_bytes = self.log_archive_bytes;
         config.index_groups = 3;
         config.replace_lost = self.replace_lost;
-        config.founding_notes = self.founding_notes(id);
+        config.bootstrap_markers = self.bootstrap_markers(id);
         config.root_user = Some(User {
             access_key: ROOT.to_owned(),
             secret_key: "secret".to_owned(),
@@ -163,10 +157,10 @@ impl Cluster {
 
     /// Does what a supervisor does, for as long as something is waited for: who says that it cannot go on is started again.
     pub async fn supervise(&mut self) {
-        let is_over = |server: &MetadataServer| server.fatal().now_or_never().is_some();
-        let over: Vec<u64> =
-            self.servers.iter().filter(|(_, server)| is_over(server)).map(|(id, _)| *id).collect();
-        for id in over {
+        let has_failed = |server: &MetadataServer| server.fatal().now_or_never().is_some();
+        let failed: Vec<u64> =
+            self.servers.iter().filter(|(_, server)| has_failed(server)).map(|(id, _)| *id).collect();
+        for id in failed {
             self.stop(id).await;
             while let Err(error) = self.start_one(id).await {
                 assert!(error.is_retryable(), "{error}");
@@ -181,18 +175,18 @@ impl Cluster {
     }
 
     /// Cuts a replica off from its peers, or joins it again: what waited meanwhile arrives then. Clients still reach it.
-    pub fn cut(&self, id: u64, cut: bool) {
+    pub fn set_partitioned(&self, id: u64, partitioned: bool) {
         for ((from, to), proxy) in &self.proxies {
             if *from == id || *to == id {
-                proxy.cut.send_replace(cut);
+                proxy.partitioned.send_replace(partitioned);
             }
         }
     }
 
     /// Breaks the connections of a replica with its peers, and loses what waits in them.
     pub fn break_connections(&self, id: u64) {
-        let its = self.proxies.iter().filter(|((from, to), _)| *from == id || *to == id);
-        its.for_each(|(_, proxy)| proxy.broken.notify_waiters());
+        let proxies = self.proxies.iter().filter(|((from, to), _)| *from == id || *to == id);
+        proxies.for_each(|(_, proxy)| proxy.reset.notify_waiters());
     }
 
     /// Limits what each peer sends to a replica, over all its connections together.
@@ -219,7 +213,7 @@ impl Cluster {
     }
 
     pub async fn connect(&self) -> Metadata {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             match Metadata::connect(self.client_config()).await {
                 Ok(metadata) if !metadata.index_groups().is_empty() => return metadata,
@@ -243,7 +237,7 @@ pub async fn group_with_cluster_leader(metadata: &Metadata) -> Option<(MetaGroup
 
 /// How the replicas fare, as soon as one answers.
 pub async fn status_of(metadata: &Metadata) -> MetadataStatus {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match metadata.status().await {
             Ok(status) => return status,
@@ -253,7 +247,7 @@ pub async fn status_of(metadata: &Metadata) -> MetadataStatus {
 }
 
 pub async fn leader_of(metadata: &Metadata, group: MetaGroupId) -> u64 {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
         if let Some(leader) = status_of(metadata).await.group(group).and_then(|view| view.leader) {
             return leader;
@@ -338,35 +332,35 @@ pub async fn read(metadata: &Metadata, bucket: &Bucket, key: &str) -> Option<Obj
     let key = ObjectKey::new(key).unwrap();
     let group = metadata.group_of(bucket.id, &key);
     let query = IndexQuery::Object { bucket: bucket.id, key, range: None };
-    match metadata.query(group, query).await.unwrap().answer {
-        IndexAnswer::Object(view) => view,
+    match metadata.query(group, query).await.unwrap().response {
+        IndexResponse::Object(view) => view,
         other => panic!("{other:?}"),
     }
 }
 
 /// Snapshots that replicas send each other, counted as they begin, and let through in this order.
-pub struct Snapshots {
-    pub begun: watch::Sender<u64>,
+pub struct SnapshotGate {
+    pub started: watch::Sender<u64>,
     /// So many may pass.
-    pub let_through: watch::Sender<u64>,
+    pub allowed: watch::Sender<u64>,
 }
 
-impl Default for Snapshots {
+impl Default for SnapshotGate {
     fn default() -> Self {
-        Self { begun: watch::Sender::new(0), let_through: watch::Sender::new(u64::MAX) }
+        Self { started: watch::Sender::new(0), allowed: watch::Sender::new(u64::MAX) }
     }
 }
 
-impl Snapshots {
+impl SnapshotGate {
     /// Waits with bytes in which a snapshot begins until it may pass.
-    async fn pass(&self, bytes: &[u8]) {
+    async fn wait_for_turn(&self, bytes: &[u8]) {
         if bytes.windows(8).any(|window| window == b"10-4snap") {
             let mut number = 0;
-            self.begun.send_modify(|begun| {
-                *begun += 1;
-                number = *begun;
+            self.started.send_modify(|started| {
+                *started += 1;
+                number = *started;
             });
-            let _ = self.let_through.subscribe().wait_for(|through| *through >= number).await;
+            let _ = self.allowed.subscribe().wait_for(|allowed_count| *allowed_count >= number).await;
         }
     }
 }
@@ -381,7 +375,7 @@ struct Wire {
 }
 
 impl Wire {
-    async fn carry(&self, bytes: usize) {
+    async fn transmit(&self, bytes: usize) {
         self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         if let rate @ 1.. = self.bytes_per_second.load(Ordering::Relaxed) {
             let _busy = self.busy.lock().await;
@@ -393,53 +387,55 @@ impl Wire {
 /// Forwards connections; while it is cut, bytes wait in it.
 struct Proxy {
     address: SocketAddr,
-    cut: Arc<watch::Sender<bool>>,
-    broken: Arc<Notify>,
+    partitioned: Arc<watch::Sender<bool>>,
+    reset: Arc<Notify>,
     /// Towards the replica.
     wire: Arc<Wire>,
 }
 
 impl Proxy {
-    async fn start(to: SocketAddr, snapshots: Arc<Snapshots>) -> Self {
+    async fn start(to: SocketAddr, snapshots: Arc<SnapshotGate>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let cut = Arc::new(watch::Sender::new(false));
-        let broken = Arc::new(Notify::new());
+        let partitioned = Arc::new(watch::Sender::new(false));
+        let reset = Arc::new(Notify::new());
         let wire = Arc::<Wire>::default();
-        let (switch, end, there) = (Arc::clone(&cut), Arc::clone(&broken), Arc::clone(&wire));
+        let (switch, end, outbound) = (Arc::clone(&partitioned), Arc::clone(&reset), Arc::clone(&wire));
         tokio::spawn(async move {
             while let Ok((from, _)) = listener.accept().await {
                 let (switch, end, snapshots) = (switch.subscribe(), Arc::clone(&end), Arc::clone(&snapshots));
-                let (there, back) = (Arc::clone(&there), Wire::default());
+                let (outbound, inbound) = (Arc::clone(&outbound), Wire::default());
                 tokio::spawn(async move {
                     let Ok(to) = TcpStream::connect(to).await else { return };
                     let ((a, b), (c, d)) = (from.into_split(), to.into_split());
                     tokio::select! {
-                        () = forward(a, d, switch.clone(), &snapshots, &there) => {}
-                        () = forward(c, b, switch, &snapshots, &back) => {}
+                        () = forward(a, d, switch.clone(), &snapshots, &outbound) => {}
+                        () = forward(c, b, switch, &snapshots, &inbound) => {}
                         () = end.notified() => {}
                     }
                 });
             }
         });
-        Self { address, cut, broken, wire }
+        Self { address, partitioned, reset, wire }
     }
 }
 
 async fn forward(
     mut from: tokio::net::tcp::OwnedReadHalf,
     mut to: tokio::net::tcp::OwnedWriteHalf,
-    mut cut: watch::Receiver<bool>,
-    snapshots: &Snapshots,
+    mut partitioned: watch::Receiver<bool>,
+    snapshots: &SnapshotGate,
     wire: &Wire,
 ) {
     let mut buffer = vec![0; 64 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {
-        snapshots.pass(&buffer[..count]).await;
+        snapshots.wait_for_turn(&buffer[..count]).await;
         // In packets, so that connections share a slow wire.
         for packet in buffer[..count].chunks(8 << 10) {
-            wire.carry(packet.len()).await;
-            if cut.wait_for(|cut| !cut).await.is_err() || to.write_all(packet).await.is_err() {
+            wire.transmit(packet.len()).await;
+            if partitioned.wait_for(|partitioned| !partitioned).await.is_err()
+                || to.write_all(packet).await.is_err()
+            {
                 return;
             }
         }

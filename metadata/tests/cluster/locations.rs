@@ -1,44 +1,44 @@
 //! Groups that move between replicas while clients write, and while whoever leads them ends.
 
-use crate::harness::{Cluster, PATIENCE, Writer, leader_of, status_of};
-use crate::members::{newcomer, purge};
-use crate::splits::{Load, begin, complete, listed, splits};
+use crate::harness::{Cluster, TIMEOUT, Writer, leader_of, status_of};
+use crate::members::{purge, start_new_replica};
+use crate::splits::{Load, begin_split, listed, splits, wait_for_split};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata::MetadataServer;
 use tenfour_metadata_client::Metadata;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_types::MetaGroupId;
 
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Three replicas that vote, and a fourth that learns group 0. Groups move by command alone.
 async fn with_host() -> (Cluster, MetadataServer, Arc<Writer>) {
     let cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
-    let (host, listen) = newcomer(&cluster, 4).await;
+    let (host, listen) = start_new_replica(&cluster, 4).await;
     writer.metadata.add_host(4, listen).await.unwrap();
-    writer.metadata.cluster(ClusterCommand::SpreadGroups { is_on: false }).await.unwrap().unwrap();
+    writer.metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: false }).await.unwrap().unwrap();
     (cluster, host, writer)
 }
 
-fn moves(group: MetaGroupId, from: u64, to: u64) -> ClusterCommand {
+fn move_command(group: MetaGroupId, from: u64, to: u64) -> ClusterCommand {
     ClusterCommand::MoveGroup { group, from, to }
 }
 
 /// Waits until no group moves.
-async fn settle(metadata: &Metadata) {
-    let began = Instant::now();
+async fn wait_for_moves(metadata: &Metadata) {
+    let started = Instant::now();
     while let Some(current) = metadata.locations().await.unwrap().unwrap().current {
-        assert!(began.elapsed() < PATIENCE, "{current:?}");
-        tokio::time::sleep(PAUSE).await;
+        assert!(started.elapsed() < TIMEOUT, "{current:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until exactly these have a group, and nobody else has anything of it.
-async fn is_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
-    let (began, expected) = (Instant::now(), BTreeSet::from_iter(replicas.iter().copied()));
+async fn wait_until_hosted_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
+    let (started, expected) = (Instant::now(), BTreeSet::from_iter(replicas.iter().copied()));
     loop {
         let status = status_of(metadata).await;
         let runs = status
@@ -50,112 +50,112 @@ async fn is_on(metadata: &Metadata, group: MetaGroupId, replicas: &[u64]) {
         if runs == expected && BTreeSet::from_iter(voters.iter().copied()) == expected {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{group} runs on {runs:?}, and {voters:?} vote");
-        tokio::time::sleep(PAUSE).await;
+        assert!(started.elapsed() < TIMEOUT, "{group} runs on {runs:?}, and {voters:?} vote");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_moves_there_and_back_under_load_and_nothing_is_left_where_it_was() {
+async fn group_moves_and_returns_under_load_without_leftovers() {
     let (mut cluster, host, writer) = with_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(2));
     let load = Load::start(&writer);
     // The leader itself goes, wherever it is.
     let leader = leader_of(&metadata, group).await;
     let others: Vec<u64> = (1..=3).filter(|id| *id != leader).collect();
-    metadata.cluster(moves(group, leader, 4)).await.unwrap().unwrap();
-    settle(&metadata).await;
-    is_on(&metadata, group, &[others[0], others[1], 4]).await;
-    let tables = cluster.folder(leader).join("group-2");
-    let began = Instant::now();
+    metadata.cluster(move_command(group, leader, 4)).await.unwrap().unwrap();
+    wait_for_moves(&metadata).await;
+    wait_until_hosted_on(&metadata, group, &[others[0], others[1], 4]).await;
+    let tables = cluster.dir(leader).join("group-2");
+    let started = Instant::now();
     while tables.exists() {
-        assert!(began.elapsed() < PATIENCE, "its folder is still there");
-        tokio::time::sleep(PAUSE).await;
+        assert!(started.elapsed() < TIMEOUT, "its folder is still there");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     // One that has let go of a group knows that also after it has started again.
     cluster.stop(leader).await;
     cluster.start_one(leader).await.unwrap();
     assert!(!tables.exists());
-    is_on(&metadata, group, &[others[0], others[1], 4]).await;
+    wait_until_hosted_on(&metadata, group, &[others[0], others[1], 4]).await;
 
-    let again = metadata.cluster(moves(group, leader, 4)).await.unwrap();
-    assert_eq!(again, Err(ClusterRefusal::CannotMove(group)));
-    metadata.cluster(moves(group, others[0], leader)).await.unwrap().unwrap();
-    settle(&metadata).await;
-    is_on(&metadata, group, &[others[1], leader, 4]).await;
+    let again = metadata.cluster(move_command(group, leader, 4)).await.unwrap();
+    assert_eq!(again, Err(ClusterRejection::CannotMove(group)));
+    metadata.cluster(move_command(group, others[0], leader)).await.unwrap().unwrap();
+    wait_for_moves(&metadata).await;
+    wait_until_hosted_on(&metadata, group, &[others[1], leader, 4]).await;
     // It votes there: without it there is no majority now.
     cluster.stop(others[1]).await;
-    let written = load.end().await;
+    let written = load.stop().await;
     assert_eq!(listed(&writer).await, written);
     host.shutdown().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_that_end_while_a_group_moves_go_on_with_it() {
+async fn move_resumes_after_replica_restarts() {
     let (mut cluster, host, writer) = with_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(1));
     let load = Load::start(&writer);
-    metadata.cluster(moves(group, 1, 4)).await.unwrap().unwrap();
-    for turn in 0..4 {
+    metadata.cluster(move_command(group, 1, 4)).await.unwrap().unwrap();
+    for round in 0..4 {
         // By turns who leads the group, and who has it moved.
-        let id = leader_of(&metadata, MetaGroupId(turn % 2)).await;
+        let id = leader_of(&metadata, MetaGroupId(round % 2)).await;
         if cluster.servers.contains_key(&id) {
             cluster.stop(id).await;
             cluster.start_one(id).await.unwrap();
         }
     }
-    settle(&metadata).await;
-    is_on(&metadata, group, &[2, 3, 4]).await;
+    wait_for_moves(&metadata).await;
+    wait_until_hosted_on(&metadata, group, &[2, 3, 4]).await;
 
     // A group that came there is split there, and the new one goes by itself to who has fewer.
-    let child = begin(&metadata, group).await;
-    complete(&mut cluster, &metadata).await;
-    is_on(&metadata, child, &[2, 3, 4]).await;
-    metadata.cluster(ClusterCommand::SpreadGroups { is_on: true }).await.unwrap().unwrap();
-    let began = Instant::now();
+    let child = begin_split(&metadata, group).await;
+    wait_for_split(&mut cluster, &metadata).await;
+    wait_until_hosted_on(&metadata, child, &[2, 3, 4]).await;
+    metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: true }).await.unwrap().unwrap();
+    let started = Instant::now();
     let has = async |replica| {
         let locations = metadata.locations().await.unwrap().unwrap();
         locations.groups.values().filter(|location| location.replicas.contains(&replica)).count()
     };
     while has(4).await != 3 {
-        assert!(began.elapsed() < PATIENCE, "{:?}", metadata.locations().await);
-        tokio::time::sleep(PAUSE).await;
+        assert!(started.elapsed() < TIMEOUT, "{:?}", metadata.locations().await);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let written = load.end().await;
+    let written = load.stop().await;
     assert_eq!(listed(&writer).await, written);
     host.shutdown().await;
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_group_that_has_gone_before_it_began_on_a_replica_leaves_nothing_there() {
+async fn group_moved_away_before_starting_leaves_no_data() {
     let (mut cluster, host, writer) = with_host().await;
     let metadata = writer.metadata.clone();
     cluster.stop(3).await;
-    let child = begin(&metadata, MetaGroupId(1)).await;
-    let began = Instant::now();
+    let child = begin_split(&metadata, MetaGroupId(1)).await;
+    let started = Instant::now();
     while splits(&metadata).await.current.unwrap().copied != [1, 2].into() {
-        assert!(began.elapsed() < PATIENCE, "{:?}", splits(&metadata).await);
-        tokio::time::sleep(PAUSE).await;
+        assert!(started.elapsed() < TIMEOUT, "{:?}", splits(&metadata).await);
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     // One that has its copy is away from before the keys are divided until the new group is elsewhere.
     cluster.stop(2).await;
     cluster.start_one(3).await.unwrap();
     // As soon as there is a majority again.
     drop(cluster.connect().await);
-    complete(&mut cluster, &metadata).await;
-    metadata.cluster(moves(child, 2, 4)).await.unwrap().unwrap();
-    settle(&metadata).await;
-    is_on(&metadata, child, &[1, 3, 4]).await;
-    let tables = cluster.folder(2).join(format!("group-{}", child.0));
+    wait_for_split(&mut cluster, &metadata).await;
+    metadata.cluster(move_command(child, 2, 4)).await.unwrap().unwrap();
+    wait_for_moves(&metadata).await;
+    wait_until_hosted_on(&metadata, child, &[1, 3, 4]).await;
+    let tables = cluster.dir(2).join(format!("group-{}", child.0));
     assert!(tables.exists());
 
     cluster.start_one(2).await.unwrap();
-    let began = Instant::now();
+    let started = Instant::now();
     while tables.exists() {
-        assert!(began.elapsed() < PATIENCE, "the copy is still there");
-        tokio::time::sleep(PAUSE).await;
+        assert!(started.elapsed() < TIMEOUT, "the copy is still there");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     writer.write("after", 1).await;
     assert_eq!(writer.tag("after").await, Some(1));
@@ -164,23 +164,23 @@ async fn a_group_that_has_gone_before_it_began_on_a_replica_leaves_nothing_there
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_move_to_a_replica_that_is_gone_can_be_given_up() {
+async fn move_to_dead_replica_can_be_cancelled() {
     let (mut cluster, host, writer) = with_host().await;
     let (metadata, group) = (writer.metadata.clone(), MetaGroupId(3));
     host.shutdown().await;
-    metadata.cluster(moves(group, 2, 4)).await.unwrap().unwrap();
+    metadata.cluster(move_command(group, 2, 4)).await.unwrap().unwrap();
     writer.write("meanwhile", 1).await;
     tokio::time::sleep(Duration::from_secs(1)).await;
     assert!(metadata.locations().await.unwrap().unwrap().current.is_some());
     metadata.cluster(ClusterCommand::CancelMove).await.unwrap().unwrap();
-    settle(&metadata).await;
-    is_on(&metadata, group, &[1, 2, 3]).await;
+    wait_for_moves(&metadata).await;
+    wait_until_hosted_on(&metadata, group, &[1, 2, 3]).await;
     assert_eq!(writer.tag("meanwhile").await, Some(1));
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn young_group_survives_a_death_while_its_learner_has_nothing() {
+async fn new_group_survives_replica_loss_while_learner_is_empty() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
@@ -189,27 +189,27 @@ async fn young_group_survives_a_death_while_its_learner_has_nothing() {
         writer.write(&format!("key-{number}"), number).await;
     }
     purge(&cluster, &metadata).await;
-    let (host, listen) = newcomer(&cluster, 4).await;
-    metadata.cluster(ClusterCommand::SpreadGroups { is_on: false }).await.unwrap().unwrap();
+    let (host, listen) = start_new_replica(&cluster, 4).await;
+    metadata.cluster(ClusterCommand::SpreadGroups { is_enabled: false }).await.unwrap().unwrap();
     metadata.add_host(4, cluster.proxy_for(listen).await).await.unwrap();
 
     // The learner needs a snapshot, which is held back.
-    let begun = *cluster.snapshots.begun.borrow();
-    cluster.snapshots.let_through.send_replace(begun);
+    let started = *cluster.snapshots.started.borrow();
+    cluster.snapshots.allowed.send_replace(started);
     let leader = leader_of(&metadata, group).await;
     let from = leader % 3 + 1;
-    metadata.cluster(moves(group, from, 4)).await.unwrap().unwrap();
-    let mut snapshots = cluster.snapshots.begun.subscribe();
-    tokio::time::timeout(PATIENCE, snapshots.wait_for(|now| *now > begun)).await.unwrap().unwrap();
+    metadata.cluster(move_command(group, from, 4)).await.unwrap().unwrap();
+    let mut snapshots = cluster.snapshots.started.subscribe();
+    tokio::time::timeout(TIMEOUT, snapshots.wait_for(|now| *now > started)).await.unwrap().unwrap();
     tokio::time::sleep(Duration::from_secs(2)).await;
     assert_eq!(status_of(&metadata).await.group(group).unwrap().voters, [1, 2, 3]);
     cluster.stop(leader).await;
     writer.write("key", 1).await;
 
-    cluster.snapshots.let_through.send_replace(u64::MAX);
+    cluster.snapshots.allowed.send_replace(u64::MAX);
     cluster.start_one(leader).await.unwrap();
-    settle(&metadata).await;
-    is_on(&metadata, group, &[leader, from % 3 + 1, 4]).await;
+    wait_for_moves(&metadata).await;
+    wait_until_hosted_on(&metadata, group, &[leader, from % 3 + 1, 4]).await;
     host.shutdown().await;
     cluster.stop_all().await;
 }

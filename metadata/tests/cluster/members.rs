@@ -1,6 +1,6 @@
 //! Replicas that fall behind, join, and leave.
 
-use crate::harness::{Cluster, PATIENCE, Writer, free_address, status_of};
+use crate::harness::{Cluster, TIMEOUT, Writer, free_address, status_of};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
@@ -9,7 +9,7 @@ use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataSta
 use tenfour_types::MetaGroupId;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_fell_behind_the_log_catches_up_by_a_snapshot() {
+async fn lagging_replica_catches_up_by_snapshot() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
@@ -20,7 +20,7 @@ async fn a_replica_that_fell_behind_the_log_catches_up_by_a_snapshot() {
     purge(&cluster, &writer.metadata).await;
     cluster.start_one(3).await.unwrap();
     // The replica that was away is needed for a majority now.
-    caught_up(&writer.metadata, 3).await;
+    wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(1).await;
     for number in 0..60u8 {
         assert_eq!(writer.tag(&format!("key-{number}")).await, Some(number));
@@ -30,7 +30,7 @@ async fn a_replica_that_fell_behind_the_log_catches_up_by_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_catches_up_although_the_log_is_purged_while_its_snapshot_is_on_the_way() {
+async fn replica_catches_up_despite_purge_during_snapshot() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
@@ -42,17 +42,17 @@ async fn a_replica_catches_up_although_the_log_is_purged_while_its_snapshot_is_o
     };
     write().await;
     purge(&cluster, &writer.metadata).await;
-    cluster.snapshots.let_through.send_replace(0);
+    cluster.snapshots.allowed.send_replace(0);
     cluster.start_one(3).await.unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !has_caught_up(&status_of(&writer.metadata).await, 3) {
         assert!(Instant::now() < deadline, "it needs one snapshot after the other");
-        let begun = *cluster.snapshots.begun.borrow();
-        if begun > *cluster.snapshots.let_through.borrow() {
+        let started = *cluster.snapshots.started.borrow();
+        if started > *cluster.snapshots.allowed.borrow() {
             let before = status_of(&writer.metadata).await;
             write().await;
             purge_past(&cluster, &writer.metadata, &before).await;
-            cluster.snapshots.let_through.send_replace(begun);
+            cluster.snapshots.allowed.send_replace(started);
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -69,9 +69,9 @@ async fn a_lost_replica_is_replaced_by_a_new_one() {
     purge(&cluster, &writer.metadata).await;
     cluster.stop(3).await;
 
-    let (fourth, listen) = newcomer(&cluster, 4).await;
+    let (fourth, listen) = start_new_replica(&cluster, 4).await;
     writer.metadata.add_replica(4, listen).await.unwrap();
-    asked_again_changes_nothing(&writer.metadata, 4, listen).await;
+    assert_repeat_is_noop(&writer.metadata, 4, listen).await;
     writer.metadata.change_voters(Some(4), Some(3)).await.unwrap();
     let status = status_of(&writer.metadata).await;
     for group in writer.metadata.index_groups() {
@@ -92,20 +92,20 @@ async fn a_lost_replica_is_replaced_by_a_new_one() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_whose_stores_are_lost_or_damaged_join_anew_and_the_last_old_one_may_go() {
-    let (mut cluster, writer) = replaceable().await;
+async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
+    let (mut cluster, writer) = replaceable_cluster().await;
 
     // Taken away under it. What it is just writing may come in between.
-    while std::fs::remove_dir_all(cluster.folder(3)).is_err() {}
-    let why = tokio::time::timeout(PATIENCE, cluster.servers[&3].fatal()).await.unwrap();
-    assert!(why.contains("taken away"), "{why}");
-    voters_become(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
+    while std::fs::remove_dir_all(cluster.dir(3)).is_err() {}
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal()).await.unwrap();
+    assert!(reason.contains("taken away"), "{reason}");
+    wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 
     // Bit rot in the log of another.
     writer.write("the newest", 7).await;
-    let file = cluster.folder(2).join("log/db");
+    let file = cluster.dir(2).join("log/db");
     let find = || std::fs::read(&file).unwrap().windows(10).position(|window| window == b"the newest");
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while find().is_none() {
         assert!(Instant::now() < deadline, "the entry does not come to the replica's log");
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -115,13 +115,13 @@ async fn replicas_whose_stores_are_lost_or_damaged_join_anew_and_the_last_old_on
     bytes[find().unwrap() + 4] ^= 1;
     std::fs::write(&file, bytes).unwrap();
     cluster.start_one(2).await.unwrap();
-    voters_become(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
-    assert!(cluster.folder(2).join("lost/log/db").exists(), "what was left is kept");
+    wait_for_voters(&mut cluster, &writer.metadata, &[1, 4, 5]).await;
+    assert!(cluster.dir(2).join("lost/log/db").exists(), "what was left is kept");
 
     // Started again, it is who it has become.
     cluster.stop(2).await;
     cluster.start_one(2).await.unwrap();
-    caught_up(&writer.metadata, 5).await;
+    wait_until_caught_up(&writer.metadata, 5).await;
     cluster.stop(1).await;
     assert_eq!(writer.tag("the newest").await, Some(7));
     for number in 0..40u8 {
@@ -134,7 +134,7 @@ async fn replicas_whose_stores_are_lost_or_damaged_join_anew_and_the_last_old_on
     cluster.stop(2).await;
     cluster.replace_lost = false;
     cluster.start_one(2).await.unwrap();
-    caught_up(&writer.metadata, 5).await;
+    wait_until_caught_up(&writer.metadata, 5).await;
     cluster.stop(2).await;
     let mut config = cluster.config(2);
     config.peers.insert(5, free_address().into());
@@ -148,17 +148,17 @@ async fn replicas_whose_stores_are_lost_or_damaged_join_anew_and_the_last_old_on
     assert!(error.to_string().contains("belongs to replica 5"), "{error}");
     cluster.replace_lost = true;
     cluster.start_one(2).await.unwrap();
-    caught_up(&writer.metadata, 5).await;
+    wait_until_caught_up(&writer.metadata, 5).await;
 
     // The one that began the cluster is told to whenever it starts, and meets nobody under an id that it knows.
-    std::fs::remove_dir_all(cluster.folder(1)).unwrap();
+    std::fs::remove_dir_all(cluster.dir(1)).unwrap();
     cluster.start_one(1).await.unwrap();
-    voters_become(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
+    wait_for_voters(&mut cluster, &writer.metadata, &[4, 5, 6]).await;
     assert_eq!(writer.tag("after").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_replicas_that_lose_their_stores_together_both_join_anew() {
+async fn two_replicas_with_lost_stores_both_rejoin() {
     let mut cluster = Cluster::prepare_replicas(5, 5).await;
     cluster.replace_lost = true;
     cluster.start_all(true).await;
@@ -166,15 +166,15 @@ async fn two_replicas_that_lose_their_stores_together_both_join_anew() {
     writer.write("key", 1).await;
     for id in [4, 5] {
         cluster.stop(id).await;
-        std::fs::remove_dir_all(cluster.folder(id)).unwrap();
+        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
     cluster.start_together(&[4, 5], false).await;
-    voters_become(&mut cluster, &writer.metadata, &[1, 2, 3, 6, 7]).await;
+    wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 3, 6, 7]).await;
     assert_eq!(writer.tag("key").await, Some(1));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_replicas_move_to_other_machines_while_a_client_goes_on() {
+async fn client_survives_migration_of_all_replicas() {
     let mut cluster = Cluster::prepare(5).await;
     cluster.start_all(true).await;
     let writer = Writer::new(cluster.connect().await).await;
@@ -183,9 +183,9 @@ async fn all_replicas_move_to_other_machines_while_a_client_goes_on() {
     for old in 1..=3u64 {
         let (new, listen) = (old + 3, free_address());
         members.insert(new, listen.into());
-        let folder = cluster.folder(new);
+        let dir = cluster.dir(new);
         let config =
-            MetadataServerConfig { id: new, listen, folder, peers: members.clone(), ..cluster.config(old) };
+            MetadataServerConfig { id: new, listen, dir, peers: members.clone(), ..cluster.config(old) };
         moved.push(MetadataServer::start(config).await.unwrap());
         assert_eq!(writer.metadata.replica_at(listen).await.unwrap(), new);
         writer.metadata.add_replica(new, listen).await.unwrap();
@@ -197,7 +197,7 @@ async fn all_replicas_move_to_other_machines_while_a_client_goes_on() {
         let user = User { access_key: access_key.clone(), ..cluster.config(1).root_user.unwrap() };
         let change = ClusterCommand::PutUser { user: User { root: false, ..user } };
         writer.metadata.cluster(change).await.unwrap().unwrap();
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while !writer.metadata.config().users.contains_key(&access_key) {
             assert!(Instant::now() < deadline, "the handle does not follow");
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -214,90 +214,90 @@ async fn all_replicas_move_to_other_machines_while_a_client_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_lost_its_store_finds_the_others_where_they_have_moved() {
+async fn rejoining_replica_finds_moved_peers() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let mut moved = Vec::new();
     for (old, new) in [(1, 4), (2, 5)] {
-        let (server, listen) = newcomer(&cluster, new).await;
+        let (server, listen) = start_new_replica(&cluster, new).await;
         metadata.add_replica(new, listen).await.unwrap();
         metadata.change_voters(Some(new), Some(old)).await.unwrap();
         cluster.stop(old).await;
         moved.push((server, listen));
     }
     let mut known = metadata.replicas();
-    let told = known.wait_for(|now| now.addresses.keys().copied().eq([3, 4, 5]));
-    tokio::time::timeout(PATIENCE, told).await.unwrap().unwrap();
+    let updated = known.wait_for(|now| now.addresses.keys().copied().eq([3, 4, 5]));
+    tokio::time::timeout(TIMEOUT, updated).await.unwrap().unwrap();
 
     cluster.stop(3).await;
-    std::fs::remove_dir_all(cluster.folder(3)).unwrap();
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     let learned = moved.iter().map(|(_, listen)| (*listen).into()).collect();
-    let config = MetadataServerConfig { replace_lost: true, learned, ..cluster.config(3) };
+    let config = MetadataServerConfig { replace_lost: true, discovered_peers: learned, ..cluster.config(3) };
     cluster.servers.insert(3, MetadataServer::start(config).await.unwrap());
-    voters_become(&mut cluster, &metadata, &[4, 5, 6]).await;
+    wait_for_voters(&mut cluster, &metadata, &[4, 5, 6]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_that_was_lost_while_it_learned_keeps_no_other_from_joining_anew() {
+async fn lost_learner_does_not_block_rejoin() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let (fourth, listen) = newcomer(&cluster, 4).await;
+    let (fourth, listen) = start_new_replica(&cluster, 4).await;
     metadata.add_replica(4, listen).await.unwrap();
     fourth.shutdown().await;
 
     cluster.replace_lost = true;
     cluster.stop(3).await;
-    std::fs::remove_dir_all(cluster.folder(3)).unwrap();
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
     cluster.start_one(3).await.unwrap();
     // Whoever is joining at that time is not taken out with it.
     metadata.change_voters(None, Some(4)).await.unwrap();
-    voters_become(&mut cluster, &metadata, &[1, 2, 5]).await;
+    wait_for_voters(&mut cluster, &metadata, &[1, 2, 5]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_joins_anew_although_the_lost_one_is_taken_out_meanwhile() {
-    let (mut cluster, writer) = replaceable().await;
+async fn rejoin_succeeds_if_lost_member_is_removed_meanwhile() {
+    let (mut cluster, writer) = replaceable_cluster().await;
     cluster.stop(3).await;
-    std::fs::remove_dir_all(cluster.folder(3)).unwrap();
+    std::fs::remove_dir_all(cluster.dir(3)).unwrap();
 
     // Group 0 has it, and the first index group's snapshot does not arrive.
-    cluster.snapshots.let_through.send_replace(0);
+    cluster.snapshots.allowed.send_replace(0);
     cluster.start_one(3).await.unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        let begun = *cluster.snapshots.begun.borrow();
+        let started = *cluster.snapshots.started.borrow();
         let status = status_of(&writer.metadata).await;
         if status.group(MetaGroupId(0)).is_some_and(|view| view.voters == [1, 2, 4]) {
             break;
         }
         assert!(Instant::now() < deadline, "group 0 does not let it in: {status:?}");
-        cluster.snapshots.let_through.send_replace(begun);
+        cluster.snapshots.allowed.send_replace(started);
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     writer.metadata.change_voters(None, Some(3)).await.unwrap();
-    cluster.snapshots.let_through.send_replace(u64::MAX);
-    voters_become(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
+    cluster.snapshots.allowed.send_replace(u64::MAX);
+    wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn two_replicas_join_at_a_time_although_one_that_is_out_is_asked_first() {
+async fn concurrent_joins_succeed_when_removed_replica_is_contacted_first() {
     let mut cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
-    let (_fourth, listen) = newcomer(&cluster, 4).await;
+    let (_fourth, listen) = start_new_replica(&cluster, 4).await;
     metadata.add_replica(4, listen).await.unwrap();
     metadata.change_voters(Some(4), Some(1)).await.unwrap();
     // The first still runs, and knows nothing of these.
-    let (_fifth, listen) = newcomer(&cluster, 5).await;
+    let (_fifth, listen) = start_new_replica(&cluster, 5).await;
     metadata.add_replica(5, listen).await.unwrap();
-    let (_sixth, listen) = newcomer(&cluster, 6).await;
+    let (_sixth, listen) = start_new_replica(&cluster, 6).await;
     metadata.add_replica(6, listen).await.unwrap();
     cluster.connect().await.change_voters(Some(5), Some(2)).await.unwrap();
     cluster.connect().await.change_voters(Some(6), None).await.unwrap();
-    voters_become(&mut cluster, &metadata, &[3, 4, 5, 6]).await;
+    wait_for_voters(&mut cluster, &metadata, &[3, 4, 5, 6]).await;
 }
 
 /// Replicas that join again when they lose their stores, and can learn what was written by a snapshot only.
-async fn replaceable() -> (Cluster, Writer) {
+async fn replaceable_cluster() -> (Cluster, Writer) {
     let mut cluster = Cluster::prepare(5).await;
     cluster.replace_lost = true;
     cluster.start_all(true).await;
@@ -310,16 +310,16 @@ async fn replaceable() -> (Cluster, Writer) {
 }
 
 /// A replica with an empty folder, which nobody has added yet, and where it listens.
-pub async fn newcomer(cluster: &Cluster, id: u64) -> (MetadataServer, SocketAddr) {
+pub async fn start_new_replica(cluster: &Cluster, id: u64) -> (MetadataServer, SocketAddr) {
     let listen = free_address();
-    let mut config = MetadataServerConfig { id, listen, folder: cluster.folder(id), ..cluster.config(1) };
+    let mut config = MetadataServerConfig { id, listen, dir: cluster.dir(id), ..cluster.config(1) };
     config.peers = cluster.addresses.iter().map(|(id, address)| (*id, (*address).into())).collect();
     config.peers.insert(id, listen.into());
     (MetadataServer::start(config).await.unwrap(), listen)
 }
 
 /// A new membership would begin the replication again, and a snapshot that takes longer than the client's patience would never arrive.
-async fn asked_again_changes_nothing(metadata: &Metadata, id: u64, address: SocketAddr) {
+async fn assert_repeat_is_noop(metadata: &Metadata, id: u64, address: SocketAddr) {
     let logs = async || {
         let status = status_of(metadata).await;
         let groups = metadata.index_groups().into_iter().map(|group| status.group(group).cloned().unwrap());
@@ -337,14 +337,14 @@ async fn asked_again_changes_nothing(metadata: &Metadata, id: u64, address: Sock
 }
 
 /// Waits until exactly these vote in every group.
-pub async fn voters_become(cluster: &mut Cluster, metadata: &Metadata, voters: &[u64]) {
-    let deadline = Instant::now() + PATIENCE;
+pub async fn wait_for_voters(cluster: &mut Cluster, metadata: &Metadata, voters: &[u64]) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         cluster.supervise().await;
         let status = status_of(metadata).await;
         let groups = metadata.index_groups().into_iter().chain([MetaGroupId(0)]);
-        let only_they = |view: &GroupStatus| view.voters == voters && view.learners.is_empty();
-        if groups.map(|group| status.group(group)).all(|view| view.is_some_and(only_they)) {
+        let has_exact_voters = |view: &GroupStatus| view.voters == voters && view.learners.is_empty();
+        if groups.map(|group| status.group(group)).all(|view| view.is_some_and(has_exact_voters)) {
             return;
         }
         assert!(Instant::now() < deadline, "not {voters:?}: {status:?}");
@@ -357,7 +357,7 @@ pub async fn purge(cluster: &Cluster, metadata: &Metadata) {
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(metadata).await;
         if status.replicas.iter().flat_map(|(_, replica)| &replica.groups).all(|group| group.purged_index > 0)
@@ -374,7 +374,7 @@ async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataSta
     for server in cluster.servers.values() {
         server.checkpoint().await;
     }
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(metadata).await;
         let is_past = |group: MetaGroupId| {
@@ -394,8 +394,8 @@ async fn purge_past(cluster: &Cluster, metadata: &Metadata, before: &MetadataSta
     }
 }
 
-pub async fn caught_up(metadata: &Metadata, id: u64) {
-    let deadline = Instant::now() + PATIENCE;
+pub async fn wait_until_caught_up(metadata: &Metadata, id: u64) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(metadata).await;
         if has_caught_up(&status, id) {
@@ -409,10 +409,10 @@ pub async fn caught_up(metadata: &Metadata, id: u64) {
 fn has_caught_up(status: &MetadataStatus, id: u64) -> bool {
     let replica = status.replicas.iter().find(|(_, replica)| replica.replica == id);
     // Without a word of its leader, nobody knows how far a group is.
-    let is_heard = |leader| status.replicas.iter().any(|(_, replica)| Some(replica.replica) == leader);
+    let is_reachable = |leader| status.replicas.iter().any(|(_, replica)| Some(replica.replica) == leader);
     let level = |group: &GroupStatus| {
-        let led = status.group(group.group).filter(|view| is_heard(view.leader));
-        led.is_some_and(|leader| leader.applied_index <= group.applied_index)
+        let leader_view = status.group(group.group).filter(|view| is_reachable(view.leader));
+        leader_view.is_some_and(|leader| leader.applied_index <= group.applied_index)
     };
     replica.is_some_and(|(_, replica)| replica.groups.iter().all(level))
 }

@@ -1,18 +1,20 @@
 //! A cut through all groups while they change, and a cluster that is founded again from it.
 
-use crate::harness::{CLUSTER, Cluster, PATIENCE, ROOT, Writer, read, status_of};
-use crate::members::{caught_up, voters_become};
+use crate::harness::{CLUSTER, Cluster, ROOT, TIMEOUT, Writer, read, status_of};
+use crate::members::{wait_for_voters, wait_until_caught_up};
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read};
 use std::time::Instant;
-use tenfour_metadata::restore::{ReplicaPlace, RestoreError, Source, State, Survivor, restore, resume};
-use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone, ObjectLock};
-use tenfour_metadata_client::api::index::{Conditions, IndexAnswer, IndexDone, NewVersion};
-use tenfour_metadata_client::api::{
-    ClusterAnswer, ClusterCommand, ClusterQuery, IndexCommand, IndexQuery, IndexRefusal, Precondition,
+use tenfour_metadata::restore::{
+    ReplicaLocation, RestoreError, RestoreFrom, RestoreInput, Survivor, restore, resume,
 };
-use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, Chains, InUse, Part};
-use tenfour_metadata_client::{Export, Metadata, Reached};
+use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone, ObjectLock};
+use tenfour_metadata_client::api::index::{Conditions, IndexDone, IndexResponse, NewVersion};
+use tenfour_metadata_client::api::{
+    ClusterCommand, ClusterQuery, ClusterResponse, IndexCommand, IndexQuery, IndexRejection, Precondition,
+};
+use tenfour_metadata_client::backup::{Backup, Catalogue, Chain, Chains, GroupSnapshot, UsedIds};
+use tenfour_metadata_client::{Export, LogPositions, Metadata};
 use tenfour_types::{
     Attributes, BucketName, HostPort, LeaseId, ObjectKey, Retention, RetentionMode, VersionId, VersionRef,
     Versioning,
@@ -20,35 +22,41 @@ use tenfour_types::{
 
 /// All snapshots of a cut, as somebody would store them.
 async fn back_up(metadata: &Metadata) -> (Catalogue, Vec<Vec<u8>>) {
-    store(metadata.cut().await.unwrap(), 4).await
+    store(metadata.export_all().await.unwrap(), 4).await
 }
 
-async fn store(cut: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
+async fn store(exports: Vec<Export>, number: u64) -> (Catalogue, Vec<Vec<u8>>) {
     let (mut parts, mut snapshots) = (Vec::new(), Vec::new());
-    for mut export in cut {
+    for mut export in exports {
         let mut snapshot = Vec::new();
         while let Some(chunk) = export.next().await.unwrap() {
             snapshot.extend(chunk);
         }
         let bytes = snapshot.len() as u64;
-        parts.push(Part { group: export.group, applied: export.applied, first: 1, pieces: 1, bytes });
+        parts.push(GroupSnapshot {
+            group: export.group,
+            applied: export.applied,
+            first_chunk: 1,
+            chunks: 1,
+            bytes,
+        });
         snapshots.push(snapshot);
     }
     (Catalogue { cluster: CLUSTER, number, taken_ms: 1, parts }, snapshots)
 }
 
 /// How far a backup goes in each index group.
-fn reached(catalogue: &Catalogue) -> Reached {
+fn log_positions(catalogue: &Catalogue) -> LogPositions {
     catalogue.parts.iter().skip(1).map(|part| (part.group, part.applied)).collect()
 }
 
-const FOR_EVER: Retention = Retention { mode: RetentionMode::Compliance, until_ms: u64::MAX };
+const FOREVER: Retention = Retention { mode: RetentionMode::Compliance, until_ms: u64::MAX };
 
 /// Adds a version that is retained for ever.
-async fn keep(writer: &Writer, key: &str, tag: u8) -> VersionId {
+async fn put_retained(writer: &Writer, key: &str, tag: u8) -> VersionId {
     let ticket = writer.lease.command();
     let mut envelope = writer.put(ticket.id(), key, tag, Precondition::None);
-    let attributes = Attributes { retention: Some(FOR_EVER), ..Attributes::default() };
+    let attributes = Attributes { retention: Some(FOREVER), ..Attributes::default() };
     let new = NewVersion { versioning: Versioning::Enabled, nonce: 7, attributes, ..NewVersion::default() };
     if let IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } = envelope.command {
         envelope.command = IndexCommand::PutVersion { bucket, key, precondition, manifest, stripes, new };
@@ -63,14 +71,14 @@ async fn keep(writer: &Writer, key: &str, tag: u8) -> VersionId {
 async fn read_version(writer: &Writer, key: &str, version: VersionId) -> (u8, Attributes) {
     let (bucket, name, version) = (writer.bucket.id, ObjectKey::new(key).unwrap(), VersionRef::Id(version));
     let query = IndexQuery::Version { bucket, key: name, version: Some(version), range: None, part: None };
-    match writer.metadata.query(writer.group(key), query).await.unwrap().answer {
-        IndexAnswer::Object(Some(view)) => (view.manifest.etag.md5[0], view.attributes),
+    match writer.metadata.query(writer.group(key), query).await.unwrap().response {
+        IndexResponse::Object(Some(view)) => (view.manifest.etag.md5[0], view.attributes),
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_lost_all_replicas_goes_on_from_its_backup() {
+async fn cluster_is_restored_from_backup_after_losing_all_replicas() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let vault = Writer::new(writer.metadata.clone()).await;
@@ -81,7 +89,7 @@ async fn a_cluster_that_lost_all_replicas_goes_on_from_its_backup() {
         vault.metadata.cluster(change).await.unwrap().unwrap();
     }
     vault.metadata.refresh_config().await.unwrap();
-    let kept = [keep(&vault, "kept", 1).await, keep(&vault, "kept", 2).await];
+    let retained = [put_retained(&vault, "kept", 1).await, put_retained(&vault, "kept", 2).await];
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
@@ -109,43 +117,43 @@ async fn a_cluster_that_lost_all_replicas_goes_on_from_its_backup() {
     let late_lease = writer.metadata.lease("late").await.unwrap().id();
     cluster.stop_all().await;
 
-    let places: BTreeMap<u64, ReplicaPlace> = (1..=3)
-        .map(|id| (id, ReplicaPlace { address: cluster.addresses[&id].into(), folder: cluster.folder(id) }))
+    let locations: BTreeMap<u64, ReplicaLocation> = (1..=3)
+        .map(|id| (id, ReplicaLocation { address: cluster.addresses[&id].into(), dir: cluster.dir(id) }))
         .collect();
-    let in_place = places.clone();
-    let in_use = InUse { lease: late_lease, backup: 6, targets: Vec::new() };
+    let in_place = locations.clone();
+    let in_use = UsedIds { lease: late_lease, backup: 6, targets: Vec::new() };
     let found = move |cut_off: bool| {
-        let (places, catalogue) = (places.clone(), catalogue.clone());
+        let (locations, catalogue) = (locations.clone(), catalogue.clone());
         let (snapshots, in_use) = (snapshots.clone(), in_use.clone());
         tokio::task::spawn_blocking(move || {
-            assert!(cut_off || resume(&places).unwrap().is_none());
-            let mut open = |_: u64, part: &Part| {
+            assert!(cut_off || resume(&locations).unwrap().is_none());
+            let mut open = |_: u64, part: &GroupSnapshot| {
                 let mut snapshot = snapshots[usize::from(part.group.0)].clone();
                 if cut_off && part.group.0 == 2 {
                     snapshot.truncate(snapshot.len() / 2);
                 }
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
-            let source = Source {
-                state: State::Backup { chain: &Chain::from(Backup::from(catalogue)), open: &mut open },
+            let source = RestoreInput {
+                state: RestoreFrom::Backup { chain: &Chain::from(Backup::from(catalogue)), open: &mut open },
                 others: &BTreeMap::new(),
                 in_use: &in_use,
                 shards: Some(&mut std::iter::empty()),
-                tell: &mut |_| panic!("there are no stripes"),
+                on_mismatch: &mut |_| panic!("there are no stripes"),
             };
-            let (restored, comparison) = restore(&places, source)?;
+            let (restored, comparison) = restore(&locations, source)?;
             restored.publish().map(|()| comparison)
         })
     };
     assert!(matches!(found(false).await.unwrap(), Err(RestoreError::Occupied(_))), "replicas are there");
     let whole = resume(&in_place).unwrap().expect("the new ones wait beside them");
-    assert_eq!(whole.in_the_way().unwrap().len(), 3);
+    assert_eq!(whole.occupied_dirs().unwrap().len(), 3);
     drop(whole);
     for id in 1..=3 {
-        std::fs::remove_dir_all(cluster.folder(id)).unwrap();
+        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
     assert!(matches!(found(true).await.unwrap(), Err(RestoreError::Backup { group: 2, .. })));
-    assert!(!cluster.folder(1).exists(), "nothing is there before everything is");
+    assert!(!cluster.dir(1).exists(), "nothing is there before everything is");
     found(false).await.unwrap().unwrap();
 
     cluster.start_all(true).await;
@@ -159,9 +167,9 @@ async fn a_cluster_that_lost_all_replicas_goes_on_from_its_backup() {
     let vault = Writer { metadata: metadata.clone(), lease: metadata.lease("vault").await.unwrap(), ..vault };
     let settings = metadata.refresh_config().await.unwrap().settings_of(vault.bucket.id);
     assert_eq!((settings.versioning, settings.object_lock.is_some()), (Versioning::Enabled, true));
-    for (version, tag) in kept.into_iter().zip(1..) {
-        let (told, attributes) = read_version(&vault, "kept", version).await;
-        assert_eq!((told, attributes.id, attributes.retention), (tag, version, Some(FOR_EVER)));
+    for (version, tag) in retained.into_iter().zip(1..) {
+        let (reported, attributes) = read_version(&vault, "kept", version).await;
+        assert_eq!((reported, attributes.id, attributes.retention), (tag, version, Some(FOREVER)));
         let ticket = vault.lease.command();
         let mut delete = vault.put(ticket.id(), "kept", 9, Precondition::None);
         delete.command = IndexCommand::DeleteVersion {
@@ -173,16 +181,16 @@ async fn a_cluster_that_lost_all_replicas_goes_on_from_its_backup() {
             deleted_ms: 1,
             bypass_governance: true,
         };
-        let refused = metadata.commit(vault.group("kept"), delete).await.unwrap();
-        assert_eq!(refused, Err(IndexRefusal::Locked));
+        let rejected = metadata.commit(vault.group("kept"), delete).await.unwrap();
+        assert_eq!(rejected, Err(IndexRejection::Locked));
         ticket.decided();
     }
     // Who slept through it all is refused as soon as the group has heard of it, and whoever comes gets a lease that nobody ever had.
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let old = writer.put(writer.lease.command().id(), "key-1", 7, Precondition::None);
         match metadata.commit(writer.group("key-1"), old).await.unwrap() {
-            Err(refusal) => break assert_eq!(refusal, IndexRefusal::LeaseEnded),
+            Err(error) => break assert_eq!(error, IndexRejection::LeaseEnded),
             Ok(_) => assert!(Instant::now() < deadline, "a lease from before is still taken"),
         }
     }
@@ -203,13 +211,13 @@ async fn a_cluster_that_lost_all_replicas_goes_on_from_its_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_backup_and_increments_lead_to_any_of_their_moments_whoever_leads_and_restarts() {
+async fn incremental_chain_restores_any_point_across_failovers() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
-    let (first, snapshots) = store(writer.metadata.cut().await.unwrap(), 1).await;
+    let (first, snapshots) = store(writer.metadata.export_all().await.unwrap(), 1).await;
     let mut stored = BTreeMap::from([(1, snapshots)]);
     let mut backups = vec![Backup { series: 7, ..Backup::from(first) }];
     for number in 2..=4u64 {
@@ -222,46 +230,47 @@ async fn a_full_backup_and_increments_lead_to_any_of_their_moments_whoever_leads
         cluster.stop(restarted).await;
         writer.write("meanwhile", number as u8).await;
         cluster.start_one(restarted).await.unwrap();
-        caught_up(&writer.metadata, 3).await;
+        wait_until_caught_up(&writer.metadata, 3).await;
         let before = backups.last().unwrap();
-        let since = reached(&before.catalogue);
-        let cut = writer.metadata.cut_since(&since).await.unwrap().expect("somebody knows what changed");
-        let (catalogue, increments) = store(cut, number).await;
+        let since = log_positions(&before.catalogue);
+        let exports =
+            writer.metadata.export_since(&since).await.unwrap().expect("somebody knows what changed");
+        let (catalogue, increments) = store(exports, number).await;
         let length = |snapshots: &[Vec<u8>]| snapshots.iter().skip(1).map(Vec::len).sum::<usize>();
         assert!(length(&increments) < length(&stored[&1]), "it has what changed");
         stored.insert(number, increments);
         let after = before.catalogue.number;
-        backups.push(Backup { catalogue, series: 7, after, since: since.into_iter().collect() });
+        backups.push(Backup { catalogue, series: 7, parent: after, since: since.into_iter().collect() });
     }
-    writer.metadata.forget_changes(&reached(&backups[3].catalogue)).await;
+    writer.metadata.trim_change_logs(&log_positions(&backups[3].catalogue)).await;
     assert!(
-        writer.metadata.cut_since(&Reached::new()).await.unwrap().is_none(),
+        writer.metadata.export_since(&LogPositions::new()).await.unwrap().is_none(),
         "groups that it does not name"
     );
     cluster.stop_all().await;
 
     for number in [4, 3] {
-        let mut places = BTreeMap::new();
+        let mut locations = BTreeMap::new();
         for id in 1..=3 {
-            let folder = cluster.folder(id);
-            std::fs::remove_dir_all(&folder).unwrap();
-            places.insert(id, ReplicaPlace { address: cluster.addresses[&id].into(), folder });
+            let dir = cluster.dir(id);
+            std::fs::remove_dir_all(&dir).unwrap();
+            locations.insert(id, ReplicaLocation { address: cluster.addresses[&id].into(), dir });
         }
-        let chain = Chains::of(&backups).to(number).unwrap();
+        let chain = Chains::new(&backups).chain_to(number).unwrap();
         let stored = stored.clone();
         let restored = tokio::task::spawn_blocking(move || {
-            let mut open = |number: u64, part: &Part| {
+            let mut open = |number: u64, part: &GroupSnapshot| {
                 let snapshot = stored[&number][usize::from(part.group.0)].clone();
                 Ok(Box::new(Cursor::new(snapshot)) as Box<dyn Read + Send>)
             };
-            let source = Source {
-                state: State::Backup { chain: &chain, open: &mut open },
+            let source = RestoreInput {
+                state: RestoreFrom::Backup { chain: &chain, open: &mut open },
                 others: &BTreeMap::new(),
-                in_use: &InUse::default(),
+                in_use: &UsedIds::default(),
                 shards: None,
-                tell: &mut |_| panic!("nothing is compared"),
+                on_mismatch: &mut |_| panic!("nothing is compared"),
             };
-            restore(&places, source).and_then(|(restored, _)| restored.publish())
+            restore(&locations, source).and_then(|(restored, _)| restored.publish())
         });
         restored.await.unwrap().unwrap();
         cluster.start_all(true).await;
@@ -278,7 +287,7 @@ async fn a_full_backup_and_increments_lead_to_any_of_their_moments_whoever_leads
         assert_eq!(tag("new-4".to_owned()).await.is_some(), number == 4);
         // What was lost with the later moment is not continued by an increment.
         let series = match metadata.cluster_query(ClusterQuery::BackupSeries).await.unwrap() {
-            ClusterAnswer::BackupSeries(series) => series,
+            ClusterResponse::BackupSeries(series) => series,
             other => panic!("{other:?}"),
         };
         assert_eq!((series.full.series, series.backups.newest().unwrap().number), (0, number));
@@ -288,47 +297,47 @@ async fn a_full_backup_and_increments_lead_to_any_of_their_moments_whoever_leads
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_last_replica_of_three_becomes_the_truth_and_the_others_join_it_by_themselves() {
+async fn cluster_is_restored_from_last_replica_and_others_rejoin() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     for key in 0..40u8 {
         writer.write(&format!("key-{key}"), key).await;
     }
-    caught_up(&writer.metadata, 3).await;
+    wait_until_caught_up(&writer.metadata, 3).await;
     let ends = status_of(&writer.metadata).await;
     cluster.stop_all().await;
     for id in [1, 2] {
-        std::fs::remove_dir_all(cluster.folder(id)).unwrap();
+        std::fs::remove_dir_all(cluster.dir(id)).unwrap();
     }
     let address = |id: u64| -> HostPort { cluster.addresses[&id].into() };
-    let places = BTreeMap::from([(3, ReplicaPlace { address: address(3), folder: cluster.folder(3) })]);
+    let locations = BTreeMap::from([(3, ReplicaLocation { address: address(3), dir: cluster.dir(3) })]);
     let others = BTreeMap::from([1, 2].map(|id| (id, address(id))));
-    let (folder, lost) = (cluster.folder(3), cluster.folder(1));
-    let founded = tokio::task::spawn_blocking(move || {
+    let (dir, lost) = (cluster.dir(3), cluster.dir(1));
+    let restored_task = tokio::task::spawn_blocking(move || {
         assert!(matches!(Survivor::open(&lost, CLUSTER), Err(RestoreError::NoReplica(_))));
-        let survivor = Survivor::open(&folder, CLUSTER)?;
+        let survivor = Survivor::open(&dir, CLUSTER)?;
         let (_, own) = ends.replicas.iter().find(|(_, replica)| replica.replica == 3).unwrap();
         for ((group, end), known) in survivor.log_ends().zip(&own.groups) {
             assert!(group == known.group && end >= known.applied_index, "{known:?}");
         }
-        assert!(survivor.others()?.keys().eq(&[1, 2]));
-        let source = Source {
-            state: State::Replica(&survivor),
+        assert!(survivor.other_members()?.keys().eq(&[1, 2]));
+        let source = RestoreInput {
+            state: RestoreFrom::Replica(&survivor),
             others: &others,
-            in_use: &InUse::default(),
+            in_use: &UsedIds::default(),
             shards: None,
-            tell: &mut |_| panic!("nothing is compared"),
+            on_mismatch: &mut |_| panic!("nothing is compared"),
         };
-        let (restored, _) = restore(&places, source)?;
+        let (restored, _) = restore(&locations, source)?;
         drop(survivor);
-        assert!(restored.is_of_replica());
-        assert_eq!(restored.in_the_way()?, [&folder]);
-        let aside = restored.set_aside(&folder, 7)?;
+        assert!(restored.is_from_replica());
+        assert_eq!(restored.occupied_dirs()?, [&dir]);
+        let aside = restored.move_aside(&dir, 7)?;
         restored.publish()?;
-        assert!(aside.join("log/db").exists() && folder.join("log/db").exists());
+        assert!(aside.join("log/db").exists() && dir.join("log/db").exists());
         Ok::<_, RestoreError>(())
     });
-    founded.await.unwrap().unwrap();
+    restored_task.await.unwrap().unwrap();
 
     cluster.start_one(3).await.unwrap();
     let metadata = cluster.connect().await;
@@ -341,7 +350,7 @@ async fn the_last_replica_of_three_becomes_the_truth_and_the_others_join_it_by_t
     // Two machines in the places of those that are gone.
     cluster.replace_lost = true;
     cluster.start_together(&[1, 2], false).await;
-    voters_become(&mut cluster, &metadata, &[3, 4, 5]).await;
+    wait_for_voters(&mut cluster, &metadata, &[3, 4, 5]).await;
     cluster.stop(3).await;
     assert_eq!(writer.tag("after").await, Some(1));
     cluster.stop_all().await;

@@ -1,7 +1,7 @@
 //! A replica whose directory is restored from an earlier copy, as from a volume snapshot.
 
-use crate::harness::{Cluster, PATIENCE, Writer};
-use crate::members::caught_up;
+use crate::harness::{Cluster, TIMEOUT, Writer};
+use crate::members::wait_until_caught_up;
 use futures::FutureExt;
 use std::fs;
 use std::process::Command;
@@ -14,18 +14,18 @@ const OBJECTS: u8 = 50;
 async fn roll_back_replica_2() -> (Cluster, Writer) {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
-    let (directory, copy) = (cluster.folder(2), cluster.folder(2).with_extension("copy"));
-    caught_up(&writer.metadata, 2).await;
+    let (directory, copy) = (cluster.dir(2), cluster.dir(2).with_extension("copy"));
+    wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop(2).await;
     assert!(Command::new("cp").arg("-a").args([&directory, &copy]).status().unwrap().success());
     cluster.start_one(2).await.unwrap();
-    caught_up(&writer.metadata, 3).await;
+    wait_until_caught_up(&writer.metadata, 3).await;
     cluster.stop(3).await;
     drop(cluster.connect().await);
     for number in 0..OBJECTS {
         writer.write(&format!("key-{number}"), number).await;
     }
-    caught_up(&writer.metadata, 1).await;
+    wait_until_caught_up(&writer.metadata, 1).await;
     cluster.stop(2).await;
     fs::remove_dir_all(&directory).unwrap();
     fs::rename(&copy, &directory).unwrap();
@@ -48,7 +48,7 @@ async fn rolled_back_follower_is_replicated_again() {
     cluster.start_one(2).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
     writer.write("after", 1).await;
-    caught_up(&writer.metadata, 2).await;
+    wait_until_caught_up(&writer.metadata, 2).await;
     cluster.stop(1).await;
     cluster.start_one(3).await.unwrap();
     assert_nothing_lost(&cluster, &writer).await;
@@ -83,7 +83,7 @@ async fn replica_with_writes_that_the_majority_lost_stops_instead_of_diverging()
     drop(cluster.connect().await);
     assert_eq!(writer.tag("key-49").await, None, "nobody who runs can know of it");
     cluster.start_one(1).await.unwrap();
-    let reason = tokio::time::timeout(PATIENCE, cluster.servers[&1].fatal()).await.unwrap();
+    let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&1].fatal()).await.unwrap();
     assert!(reason.contains("restore-metadata --from-replica"), "{reason}");
     cluster.stop_all().await;
 }

@@ -1,15 +1,15 @@
 //! What the handle promises while nothing fails.
 
-use crate::harness::{Cluster, NODE_DOWN_AFTER, PATIENCE, ROOT, Writer, key, read, status_of};
+use crate::harness::{Cluster, NODE_DOWN_AFTER, ROOT, TIMEOUT, Writer, key, read, status_of};
 use futures::StreamExt;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
-    BucketSettings, ClusterDone, CollectProgress, Heartbeat, ObjectLock, RepairProgress,
+    BucketSettings, ClusterDone, GcProgress, Heartbeat, ObjectLock, RepairProgress,
 };
-use tenfour_metadata_client::api::index::{IndexAnswer, IndexDone, StripeSelector};
+use tenfour_metadata_client::api::index::{IndexDone, IndexResponse, StripeSelector};
 use tenfour_metadata_client::api::{
-    ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal, IndexQuery, IndexRefusal, ListEntry,
+    ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse, IndexQuery, IndexRejection, ListEntry,
     ListRequest, Precondition,
 };
 use tenfour_metadata_client::{GroupStatus, Metadata, MetadataConfig, MetadataError};
@@ -18,7 +18,7 @@ use tenfour_rdma::ClusterKey;
 use tenfour_types::{BucketName, ClusterId, ConfigVersion, ETag, NodeId, TargetId, Versioning};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_handle_committed_the_other_reads_at_once() {
+async fn commit_is_immediately_visible_to_other_client() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let other = cluster.connect().await;
@@ -33,15 +33,15 @@ async fn what_one_handle_committed_the_other_reads_at_once() {
         prefix: "key-".to_owned(),
         delimiter: None,
         after: Some("key-0".to_owned()),
-        most: 3,
+        limit: 3,
     };
     let (_, page) = other.list(request).await.unwrap();
     assert_eq!(page.entries.iter().map(ListEntry::sort_key).collect::<Vec<_>>(), ["key-1", "key-2", "key-3"]);
-    assert!(page.more);
+    assert!(page.has_more);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_that_is_sent_twice_happens_once() {
+async fn duplicate_command_applies_once() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let ticket = writer.lease.command();
@@ -52,12 +52,15 @@ async fn a_command_that_is_sent_twice_happens_once() {
     writer.write("key", 2).await;
     assert_eq!(writer.metadata.commit(group, envelope).await.unwrap(), first);
     assert_eq!(writer.tag("key").await, Some(2));
-    let refused = writer.put(writer.lease.command().id(), "key", 3, Precondition::Absent);
-    assert_eq!(writer.metadata.commit(group, refused).await.unwrap(), Err(IndexRefusal::PreconditionFailed));
+    let rejected = writer.put(writer.lease.command().id(), "key", 3, Precondition::Absent);
+    assert_eq!(
+        writer.metadata.commit(group, rejected).await.unwrap(),
+        Err(IndexRejection::PreconditionFailed)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_commands_at_once_share_entries() {
+async fn concurrent_commands_share_log_entries() {
     let cluster = Cluster::start().await;
     let writer = std::sync::Arc::new(Writer::new(cluster.connect().await).await);
     let before = applied(&writer.metadata).await;
@@ -80,25 +83,26 @@ async fn many_commands_at_once_share_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_secondary_index_is_built_without_being_asked() {
+async fn secondary_index_is_built_automatically() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     for number in 0..9 {
         writer.write(&format!("key-{number}"), number).await;
     }
     for group in writer.metadata.index_groups() {
-        let ask = async |query| writer.metadata.query(group, query).await.unwrap().answer;
-        let IndexAnswer::Stripes(rows) = ask(IndexQuery::Stripes { after: None, most: 99 }).await else {
+        let query_group = async |query| writer.metadata.query(group, query).await.unwrap().response;
+        let IndexResponse::Stripes(rows) = query_group(IndexQuery::Stripes { after: None, limit: 99 }).await
+        else {
             panic!()
         };
         let selectors: Vec<StripeSelector> =
             rows.iter().map(|row| StripeSelector::Group(row.group)).collect();
-        let query = IndexQuery::StripesAt { selectors, after: None, most: 99 };
-        let began = Instant::now();
+        let query = IndexQuery::StripesAt { selectors, after: None, limit: 99 };
+        let started = Instant::now();
         let listed = loop {
-            match ask(query.clone()).await {
-                IndexAnswer::StripesAt(Some(listed)) => break listed.found,
-                IndexAnswer::StripesAt(None) => assert!(began.elapsed() < PATIENCE),
+            match query_group(query.clone()).await {
+                IndexResponse::StripesAt(Some(listed)) => break listed.items,
+                IndexResponse::StripesAt(None) => assert!(started.elapsed() < TIMEOUT),
                 other => panic!("{other:?}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -113,13 +117,13 @@ async fn applied(metadata: &Metadata) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_bucket_is_answered_when_every_group_has_its_fence() {
+async fn bucket_command_returns_after_all_fences_commit() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let name = BucketName::new("fenced").unwrap();
     let create = ClusterCommand::CreateBucket { name, owner: "root".to_owned(), created_ms: 1 };
     let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create.clone()).await.unwrap() else { panic!() };
-    let ClusterAnswer::Status(status) = metadata.cluster_query(ClusterQuery::Status).await.unwrap() else {
+    let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await.unwrap() else {
         panic!()
     };
     assert_eq!(status.fences_pending, []);
@@ -127,20 +131,20 @@ async fn a_bucket_is_answered_when_every_group_has_its_fence() {
     assert_eq!(config.buckets.values().next(), Some(&bucket));
     // What has not changed does not travel again.
     let since = async |known| metadata.cluster_query(ClusterQuery::ConfigSince { known }).await.unwrap();
-    assert_eq!(since(config.version).await, ClusterAnswer::ConfigIsNewest);
+    assert_eq!(since(config.version).await, ClusterResponse::ConfigUpToDate);
     let older = ConfigVersion(config.version.0 - 1);
-    assert_eq!(since(older).await, ClusterAnswer::ConfigIsPaged);
+    assert_eq!(since(older).await, ClusterResponse::ConfigIsPaged);
     assert!(std::sync::Arc::ptr_eq(&metadata.refresh_config().await.unwrap(), &metadata.config()));
     let query = tenfour_metadata_client::api::IndexQuery::IsEmpty { bucket: bucket.id };
     for group in metadata.index_groups() {
         assert_eq!(metadata.query(group, query.clone()).await.unwrap().config, config.version);
     }
-    let again = ClusterRefusal::BucketOwnedByYou;
+    let again = ClusterRejection::BucketOwnedByYou;
     assert_eq!(metadata.cluster(create).await.unwrap(), Err(again));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn another_key_and_another_cluster_are_refused() {
+async fn wrong_key_and_wrong_cluster_are_rejected() {
     let cluster = Cluster::start().await;
     cluster.connect().await;
     let good = cluster.client_config();
@@ -148,13 +152,13 @@ async fn another_key_and_another_cluster_are_refused() {
     let other_cluster = MetadataConfig { cluster: ClusterId([9; 16]), ..good.clone() };
     for wrong in [other_key, other_cluster] {
         let error = Metadata::connect(wrong).await.err();
-        assert!(matches!(error, Some(MetadataError::Stranger(_))), "{error:?}");
+        assert!(matches!(error, Some(MetadataError::ClusterMismatch(_))), "{error:?}");
     }
     assert!(Metadata::connect(MetadataConfig { cluster_key: key(), ..good }).await.is_ok());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_silent_node_is_marked_down_and_up_again_when_it_is_heard() {
+async fn silent_node_is_marked_down_and_up_on_heartbeat() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let node = NodeId(1);
@@ -166,14 +170,15 @@ async fn a_silent_node_is_marked_down_and_up_again_when_it_is_heard() {
     };
     metadata.cluster(register.clone()).await.unwrap().unwrap();
     let repair = RepairProgress { shards_left: 3, ..RepairProgress::default() };
-    let collect = CollectProgress { copies_buried: 7, ..CollectProgress::default() };
-    let beat = || Heartbeat { node, epoch: metadata.map().epoch, repair, collect, ..Heartbeat::default() };
+    let collect = GcProgress { copies_buried: 7, ..GcProgress::default() };
+    let heartbeat =
+        || Heartbeat { node, epoch: metadata.map().epoch, repair, collect, ..Heartbeat::default() };
     // The state reaches this handle through its own follower.
     let becomes = async |state: NodeState, beating: bool| {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while Instant::now() < deadline {
             if beating {
-                let _ = metadata.heartbeat(beat()).await;
+                let _ = metadata.heartbeat(heartbeat()).await;
             }
             if metadata.map().nodes.get(&node).is_some_and(|known| known.state == state) {
                 return true;
@@ -188,12 +193,12 @@ async fn a_silent_node_is_marked_down_and_up_again_when_it_is_heard() {
     // One that registers again is up at once, and is not judged by when it was heard of before.
     assert!(becomes(NodeState::Down, false).await);
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let up = metadata.cluster(register.clone()).await.unwrap().unwrap();
         tokio::time::sleep(Duration::from_millis(600)).await;
         let map = metadata.refresh_map().await.unwrap();
         // On a busy machine so much time may have passed that it is down again.
-        if began.elapsed() < NODE_DOWN_AFTER {
+        if started.elapsed() < NODE_DOWN_AFTER {
             assert_eq!((map.nodes[&node].state, ClusterDone::Epoch(map.epoch)), (NodeState::Up, up));
             return;
         }
@@ -201,7 +206,7 @@ async fn a_silent_node_is_marked_down_and_up_again_when_it_is_heard() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_time_is_that_of_most_nodes_and_only_told_where_a_bucket_needs_it() {
+async fn cluster_time_follows_majority_and_is_committed_only_when_needed() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     for node in 1..=3 {
@@ -211,50 +216,51 @@ async fn the_time_is_that_of_most_nodes_and_only_told_where_a_bucket_needs_it() 
     }
     // One of them is ten years ahead.
     let (right_ms, ahead_ms) = (1_800_000_000_000, 2_100_000_000_000);
-    let beat = async || {
+    let heartbeat = async || {
         for (node, clock_ms) in (1..).map(NodeId).zip([right_ms, ahead_ms, right_ms]) {
             let _ = metadata.heartbeat(Heartbeat { node, clock_ms, ..Heartbeat::default() }).await;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     };
-    let time = async |group| match metadata.query(group, IndexQuery::Time).await.unwrap().answer {
-        IndexAnswer::Time(time) => time,
+    let time = async |group| match metadata.query(group, IndexQuery::Time).await.unwrap().response {
+        IndexResponse::Time(time) => time,
         other => panic!("{other:?}"),
     };
     let groups = metadata.index_groups();
     for _ in 0..20 {
-        beat().await;
+        heartbeat().await;
     }
     assert_eq!(time(groups[0]).await, 0, "no bucket needs it");
     let name = BucketName::new("vault").unwrap();
     let object_lock = Some(ObjectLock::default());
     let settings =
         BucketSettings { versioning: Versioning::Enabled, object_lock, ..BucketSettings::default() };
-    let create = ClusterCommand::CreateBucketWith { name, owner: ROOT.to_owned(), created_ms: 1, settings };
+    let create =
+        ClusterCommand::CreateBucketWithSettings { name, owner: ROOT.to_owned(), created_ms: 1, settings };
     metadata.cluster(create).await.unwrap().unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     for group in groups {
         while time(group).await == 0 {
             assert!(Instant::now() < deadline, "nobody says what time it is");
-            beat().await;
+            heartbeat().await;
         }
         assert!((right_ms..right_ms + 120_000).contains(&time(group).await));
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_opens_its_disks_is_down_and_heard_of() {
+async fn opening_node_is_down_but_not_silent() {
     let cluster = Cluster::start().await;
     let (metadata, node) = (cluster.connect().await, NodeId(1));
     let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(1), 1)]);
     let register = ClusterCommand::RegisterNode { node, endpoints, rack, targets };
     metadata.cluster(register).await.unwrap().unwrap();
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let opening = Heartbeat { node, is_opening: true, ..Heartbeat::default() };
         let _ = metadata.heartbeat(opening).await;
-        let answer = metadata.cluster_query(ClusterQuery::Status).await.unwrap();
-        let ClusterAnswer::Status(status) = answer else { panic!("{answer:?}") };
+        let response = metadata.cluster_query(ClusterQuery::Status).await.unwrap();
+        let ClusterResponse::Status(status) = response else { panic!("{response:?}") };
         // A silent one is not called down before it was silent for so long.
         let silent = status.silent_ms.get(&node).map(|silent| Duration::from_millis(*silent));
         let is_heard = silent.is_some_and(|silent| silent < NODE_DOWN_AFTER);
@@ -267,7 +273,7 @@ async fn a_node_that_opens_its_disks_is_down_and_heard_of() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_let_in_again_has_the_full_time_to_be_heard() {
+async fn readmitted_node_gets_full_timeout() {
     let (mut cluster, out_after) = (Cluster::prepare(2_000).await, Duration::from_secs(4));
     let started = futures::future::join_all((1..=3).map(async |id| {
         let mut config = cluster.config(id);
@@ -279,23 +285,23 @@ async fn a_node_that_is_let_in_again_has_the_full_time_to_be_heard() {
     let (endpoints, rack, targets) = (Vec::new(), "r".to_owned(), vec![(TargetId(1), 1)]);
     let register = ClusterCommand::RegisterNode { node, endpoints, rack, targets };
     metadata.cluster(register).await.unwrap().unwrap();
-    let goes_out = async || {
-        let deadline = Instant::now() + PATIENCE;
+    let wait_until_out = async || {
+        let deadline = Instant::now() + TIMEOUT;
         while metadata.refresh_map().await.unwrap().nodes[&node].state != NodeState::Out {
             assert!(Instant::now() < deadline, "a silent node is not taken out");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    goes_out().await;
+    wait_until_out().await;
     let returned = Instant::now();
-    let let_in = ClusterCommand::SetNodeState { node, state: NodeState::Up };
-    metadata.cluster(let_in).await.unwrap().unwrap();
-    goes_out().await;
+    let readmit = ClusterCommand::SetNodeState { node, state: NodeState::Up };
+    metadata.cluster(readmit).await.unwrap().unwrap();
+    wait_until_out().await;
     assert!(returned.elapsed() > out_after, "out again after {:?}", returned.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watermarks_let_replies_go_and_never_pass_what_is_undecided() {
+async fn watermarks_prune_replies_and_stop_at_undecided_commands() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("key");
@@ -307,33 +313,33 @@ async fn watermarks_let_replies_go_and_never_pass_what_is_undecided() {
     assert_eq!(writer.metadata.commit(group, envelope.clone()).await.unwrap(), Ok(IndexDone::Done));
     first.decided();
     writer.lease.publish().await.unwrap();
-    assert_eq!(writer.metadata.commit(group, envelope).await.unwrap(), Err(IndexRefusal::BelowWatermark));
+    assert_eq!(writer.metadata.commit(group, envelope).await.unwrap(), Err(IndexRejection::BelowWatermark));
     let late = writer.put(writer.lease.command().id(), "key", 3, Precondition::None);
     writer.lease.clone().end().await.unwrap();
-    assert_eq!(writer.metadata.commit(group, late).await.unwrap(), Err(IndexRefusal::LeaseEnded));
+    assert_eq!(writer.metadata.commit(group, late).await.unwrap(), Err(IndexRejection::LeaseEnded));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_waited_for_one_reader_is_let_go_however_much_it_is() {
+async fn large_backlog_is_released_after_reader_ends() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("key");
-    let waiting = async || writer.metadata.query(group, IndexQuery::Waiting).await.unwrap().answer;
-    let (_, reader) = writer.lease.query(group, IndexQuery::Waiting).await.unwrap();
+    let waiting = async || writer.metadata.query(group, IndexQuery::PendingRelease).await.unwrap().response;
+    let (_, reader) = writer.lease.query(group, IndexQuery::PendingRelease).await.unwrap();
     futures::stream::iter(0..4_000).for_each_concurrent(256, |_| writer.write("key", 1)).await;
-    assert!(matches!(waiting().await, IndexAnswer::Waiting(Some(_))));
+    assert!(matches!(waiting().await, IndexResponse::PendingRelease(Some(_))));
     drop(reader);
     // How many it takes depends on how busy the group is.
-    let deadline = Instant::now() + PATIENCE;
-    while waiting().await != IndexAnswer::Waiting(None) {
+    let deadline = Instant::now() + TIMEOUT;
+    while waiting().await != IndexResponse::PendingRelease(None) {
         assert!(Instant::now() < deadline, "{:?}", waiting().await);
         writer.lease.publish().await.unwrap();
     }
 }
 
 /// What became of a command that may be given again. On a busy machine a majority can take a large entry too late.
-pub async fn decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
-    let deadline = Instant::now() + PATIENCE;
+pub async fn retry_until_decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         match attempt().await {
             Ok(done) => return done,
@@ -343,7 +349,7 @@ pub async fn decided<T>(attempt: impl AsyncFn() -> Result<T, MetadataError>) -> 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_command_may_be_as_large_as_an_entry_and_no_larger() {
+async fn command_size_is_limited_to_entry_size() {
     let cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     let group = writer.group("large");
@@ -353,15 +359,16 @@ async fn a_command_may_be_as_large_as_an_entry_and_no_larger() {
     };
     // The largest that fit take a log entry each, and all replicas take them.
     for _ in 0..6 {
-        let reply = decided(async || writer.metadata.commit(group, with_etags(57_000)).await).await;
-        assert_eq!(reply, Err(IndexRefusal::NoSuchKey));
+        let reply =
+            retry_until_decided(async || writer.metadata.commit(group, with_etags(57_000)).await).await;
+        assert_eq!(reply, Err(IndexRejection::NoSuchKey));
     }
     let error = writer.metadata.commit(group, with_etags(60_000)).await;
-    assert!(matches!(error, Err(MetadataError::Refused(_))), "{error:?}");
+    assert!(matches!(error, Err(MetadataError::Rejected(_))), "{error:?}");
     writer.write("large", 2).await;
     assert_eq!(writer.tag("large").await, Some(2));
     let has_all = |view: &GroupStatus| view.group == group && view.last_log_index >= 7;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let status = status_of(&writer.metadata).await;
         if status.replicas.iter().all(|(_, replica)| replica.groups.iter().any(has_all)) {
@@ -373,14 +380,14 @@ async fn a_command_may_be_as_large_as_an_entry_and_no_larger() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_holder_of_a_lease_is_heard_and_hears_that_it_was_ended() {
+async fn lease_holder_sends_keepalives_and_learns_of_expiry() {
     let cluster = Cluster::start().await;
     let metadata = cluster.connect().await;
     let lease = metadata.lease("quiet").await.unwrap();
     tokio::time::sleep(Duration::from_millis(300)).await;
     let before = Instant::now();
     lease.publish().await.unwrap();
-    let ClusterAnswer::Status(status) = metadata.cluster_query(ClusterQuery::Status).await.unwrap() else {
+    let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await.unwrap() else {
         panic!()
     };
     let silent = Duration::from_millis(status.holders_silent_ms[&lease.id()]);
@@ -394,12 +401,12 @@ async fn the_holder_of_a_lease_is_heard_and_hears_that_it_was_ended() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_that_vanishes_without_a_word_is_probed() {
+async fn vanished_client_is_probed() {
     let cluster = Cluster::start().await;
     let _metadata = cluster.connect().await;
     let SocketAddr::V4(address) = cluster.addresses[&1] else { panic!() };
     let address = format!("{:08X}:{:04X}", u32::from_ne_bytes(address.ip().octets()), address.port());
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         // Local and remote address, state (01: established), queues, timer (02: keep-alive).
         let table = std::fs::read_to_string("/proc/self/net/tcp").unwrap();

@@ -1,7 +1,7 @@
 //! Replicas that their leaders reach slowly, or not at all.
 
-use crate::harness::{Cluster, PATIENCE, Writer, status_of};
-use crate::members::caught_up;
+use crate::harness::{Cluster, TIMEOUT, Writer, status_of};
+use crate::members::wait_until_caught_up;
 use futures::StreamExt;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
@@ -20,8 +20,8 @@ async fn write_large_manifest(writer: &Writer, key: String) {
 }
 
 async fn wait_until_losses_survived(writer: &Writer, losses: usize) {
-    let deadline = Instant::now() + PATIENCE;
-    while status_of(&writer.metadata).await.losses_survived() != Some(losses) {
+    let deadline = Instant::now() + TIMEOUT;
+    while status_of(&writer.metadata).await.tolerated_failures() != Some(losses) {
         assert!(Instant::now() < deadline, "{:?}", status_of(&writer.metadata).await);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -39,7 +39,7 @@ async fn replica_catches_up_over_a_slow_link_without_being_sent_copies() {
     cluster.throttle(3, 300_000);
     let before = cluster.bytes_sent_to(3);
     cluster.start_one(3).await.unwrap();
-    caught_up(&writer.metadata, 3).await;
+    wait_until_caught_up(&writer.metadata, 3).await;
     let (sent, backlog) = (cluster.bytes_sent_to(3) - before, OBJECTS * HEADER_BYTES);
     assert!((backlog..2 * backlog).contains(&sent), "{sent} bytes were sent for a backlog of {backlog}");
     wait_until_losses_survived(&writer, 1).await;
@@ -54,19 +54,19 @@ async fn voter_that_makes_no_progress_counts_as_behind() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     wait_until_losses_survived(&writer, 1).await;
-    cluster.cut(3, true);
+    cluster.set_partitioned(3, true);
     writer.write("key", 1).await;
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         // Clients still reach it, so it is behind and not silent.
         let status = status_of(&writer.metadata).await;
-        assert_ne!(status.losses_survived(), Some(1), "{status:?}");
+        assert_ne!(status.tolerated_failures(), Some(1), "{status:?}");
         if status.group(writer.group("key")).is_some_and(|group| status.voters(group) == (2, 1)) {
             break;
         }
         assert!(Instant::now() < deadline, "{status:?}");
     }
-    cluster.cut(3, false);
+    cluster.set_partitioned(3, false);
     wait_until_losses_survived(&writer, 1).await;
     cluster.stop_all().await;
 }

@@ -1,36 +1,36 @@
 //! Index groups that split while clients write, read and list.
 
-use crate::harness::{Cluster, PATIENCE, Writer};
+use crate::harness::{Cluster, TIMEOUT, Writer};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::{ClusterDone, SplitPhase, Splits};
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ListEntry, ListRequest};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse, ListEntry, ListRequest};
 use tenfour_types::MetaGroupId;
 
 const WRITERS: u64 = 4;
 
 pub async fn splits(metadata: &Metadata) -> Splits {
     match metadata.cluster_query(ClusterQuery::Splits).await.unwrap() {
-        ClusterAnswer::Splits(splits) => splits,
+        ClusterResponse::Splits(splits) => splits,
         other => panic!("{other:?}"),
     }
 }
 
 /// Begins to split a group; the one that is to come out of it.
-pub async fn begin(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId {
+pub async fn begin_split(metadata: &Metadata, group: MetaGroupId) -> MetaGroupId {
     match metadata.cluster(ClusterCommand::SplitGroup { group }).await.unwrap().unwrap() {
         ClusterDone::Group(child) => child,
         other => panic!("{other:?}"),
     }
 }
 
-pub async fn complete(cluster: &mut Cluster, metadata: &Metadata) {
-    let began = Instant::now();
+pub async fn wait_for_split(cluster: &mut Cluster, metadata: &Metadata) {
+    let started = Instant::now();
     while let Some(split) = splits(metadata).await.current {
-        assert!(began.elapsed() < PATIENCE, "{split:?}");
+        assert!(started.elapsed() < TIMEOUT, "{split:?}");
         cluster.supervise().await;
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -44,11 +44,11 @@ pub async fn listed(writer: &Writer) -> Vec<String> {
             prefix: String::new(),
             delimiter: None,
             after: after.clone(),
-            most: 100,
+            limit: 100,
         };
         let (_, page) = writer.metadata.list(request).await.unwrap();
         all.extend(page.entries.iter().map(ListEntry::sort_key).map(str::to_owned));
-        if !page.more {
+        if !page.has_more {
             return all;
         }
         after = all.last().cloned();
@@ -83,7 +83,7 @@ impl Load {
     }
 
     /// All keys that were written.
-    pub async fn end(self) -> Vec<String> {
+    pub async fn stop(self) -> Vec<String> {
         self.stop.store(true, Ordering::Relaxed);
         for task in self.tasks {
             task.await.unwrap();
@@ -97,25 +97,25 @@ impl Load {
 
 /// As a gateway does: who was authorised by an old version looks again, and sends under a new name.
 async fn write(writer: &Writer, key: &str, tag: u8) {
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         let ticket = writer.lease.command();
         let envelope = writer.put(ticket.id(), key, tag, Default::default());
         match writer.metadata.commit(writer.group(key), envelope).await {
             Ok(Ok(_)) => return ticket.decided(),
-            Ok(Err(refusal)) => {
+            Ok(Err(rejection)) => {
                 ticket.decided();
-                assert!(began.elapsed() < PATIENCE, "{refusal}");
+                assert!(started.elapsed() < TIMEOUT, "{rejection}");
                 writer.metadata.refresh_config().await.unwrap();
             }
             // Written again, it is the same.
-            Err(error) => assert!(error.is_retryable() && began.elapsed() < PATIENCE, "{error}"),
+            Err(error) => assert!(error.is_retryable() && started.elapsed() < TIMEOUT, "{error}"),
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn groups_split_under_load_and_nothing_is_lost_or_listed_twice() {
+async fn split_under_load_loses_and_duplicates_nothing() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
     let load = Load::start(&writer);
@@ -138,13 +138,13 @@ async fn groups_split_under_load_and_nothing_is_lost_or_listed_twice() {
     };
     let mut groups = writer.metadata.index_groups();
     for parent in [1, 2, 1] {
-        let child = begin(&writer.metadata, MetaGroupId(parent)).await;
-        complete(&mut cluster, &writer.metadata).await;
+        let child = begin_split(&writer.metadata, MetaGroupId(parent)).await;
+        wait_for_split(&mut cluster, &writer.metadata).await;
         groups.push(child);
         writer.metadata.refresh_config().await.unwrap();
         assert_eq!(writer.metadata.index_groups(), groups);
     }
-    let written = load.end().await;
+    let written = load.stop().await;
     lister.await.unwrap();
     assert_eq!(listed(&writer).await, written);
     assert!(written.len() > 100, "{}", written.len());
@@ -160,14 +160,14 @@ async fn groups_split_under_load_and_nothing_is_lost_or_listed_twice() {
     assert_eq!(writer.metadata.index_groups(), groups);
     assert_eq!(listed(&writer).await, written);
     for group in &groups {
-        same_rows(&writer.metadata, *group).await;
+        assert_replicas_match(&writer.metadata, *group).await;
     }
     cluster.stop_all().await;
 }
 
 /// Waits until all replicas are at one entry of a group, and compares their rows then. One that is known by two addresses is asked twice.
-async fn same_rows(metadata: &Metadata, group: MetaGroupId) {
-    let began = Instant::now();
+async fn assert_replicas_match(metadata: &Metadata, group: MetaGroupId) {
+    let started = Instant::now();
     loop {
         let found = metadata.digests(group).await;
         let all: BTreeSet<_> = found.iter().map(|(_, index, digest)| (*index, *digest)).collect();
@@ -175,36 +175,36 @@ async fn same_rows(metadata: &Metadata, group: MetaGroupId) {
         if found.len() >= 3 && is_one_entry {
             return assert_eq!(all.len(), 1, "{group}: the replicas differ");
         }
-        assert!(began.elapsed() < PATIENCE, "{group}: {found:?}");
+        assert!(started.elapsed() < TIMEOUT, "{group}: {found:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replicas_that_end_during_a_split_go_on_with_it() {
+async fn split_resumes_after_replica_restarts() {
     let mut cluster = Cluster::start().await;
     let writer = Arc::new(Writer::new(cluster.connect().await).await);
     let load = Load::start(&writer);
-    begin(&writer.metadata, MetaGroupId(1)).await;
-    let (mut turn, began) = (0, Instant::now());
+    begin_split(&writer.metadata, MetaGroupId(1)).await;
+    let (mut round, started) = (0, Instant::now());
     while let Some(split) = splits(&writer.metadata).await.current {
-        assert!(began.elapsed() < PATIENCE, "{split:?}");
+        assert!(started.elapsed() < TIMEOUT, "{split:?}");
         // One after the other, whatever it is doing just then.
-        turn += 1;
-        if turn <= 6 {
-            let id = turn % 3 + 1;
+        round += 1;
+        if round <= 6 {
+            let id = round % 3 + 1;
             cluster.stop(id).await;
             cluster.start_one(id).await.unwrap();
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let written = load.end().await;
+    let written = load.stop().await;
     assert_eq!(listed(&writer).await, written);
     cluster.stop_all().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_replica_that_was_away_learns_the_new_group_and_one_split_comes_at_a_time() {
+async fn returning_replica_gets_new_group_and_splits_are_serial() {
     let mut cluster = Cluster::start().await;
     let writer = Writer::new(cluster.connect().await).await;
     for number in 0..50 {
@@ -212,12 +212,12 @@ async fn a_replica_that_was_away_learns_the_new_group_and_one_split_comes_at_a_t
     }
     cluster.stop(3).await;
     let metadata = &writer.metadata;
-    begin(metadata, MetaGroupId(2)).await;
-    let refused = metadata.cluster(ClusterCommand::SplitGroup { group: MetaGroupId(1) }).await.unwrap();
-    assert!(refused.is_err(), "{refused:?}");
-    let began = Instant::now();
+    begin_split(metadata, MetaGroupId(2)).await;
+    let rejected = metadata.cluster(ClusterCommand::SplitGroup { group: MetaGroupId(1) }).await.unwrap();
+    assert!(rejected.is_err(), "{rejected:?}");
+    let started = Instant::now();
     while splits(metadata).await.current.unwrap().copied != [1, 2].into() {
-        assert!(began.elapsed() < PATIENCE);
+        assert!(started.elapsed() < TIMEOUT);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // Without the copy of every voter nothing is divided.
@@ -225,13 +225,13 @@ async fn a_replica_that_was_away_learns_the_new_group_and_one_split_comes_at_a_t
     assert_eq!(splits(metadata).await.current.unwrap().phase, SplitPhase::Copying);
     metadata.cluster(ClusterCommand::CancelSplit).await.unwrap().unwrap();
     assert_eq!(splits(metadata).await.current, None);
-    let refused = metadata.cluster(ClusterCommand::CancelSplit).await.unwrap();
-    assert!(refused.is_err(), "{refused:?}");
+    let rejected = metadata.cluster(ClusterCommand::CancelSplit).await.unwrap();
+    assert!(rejected.is_err(), "{rejected:?}");
 
     // The next one has the same number, and the copies that are there are of another group.
-    begin(metadata, MetaGroupId(1)).await;
+    begin_split(metadata, MetaGroupId(1)).await;
     cluster.start_one(3).await.unwrap();
-    complete(&mut cluster, &writer.metadata).await;
+    wait_for_split(&mut cluster, &writer.metadata).await;
     for number in 0..50 {
         assert_eq!(writer.tag(&format!("key-{number:02}")).await, Some(number));
     }

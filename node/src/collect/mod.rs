@@ -2,38 +2,38 @@
 //!
 //! **What is garbage.** A copy whose stripe has no row and never gets one: its object was deleted or replaced and nobody reads it any
 //! more, or its commit never came. And a copy beside the one that a row names: of a hedged write, of a shard that repair has brought
-//! home, of a slot that moved and is whole elsewhere. Metadata decides all that ([`StripeFate`] and the map), never a clock.
+//! home, of a slot that moved and is whole elsewhere. Metadata decides all that ([`StripeState`] and the map), never a clock.
 //!
 //! **Why it is safe** beside everything else is told in `docs/adr/0006-garbage-collection.md`. In short: what was found to be garbage
-//! is asked about again while nobody on this node may call a copy good ([`Target::burial`]), by a map that is fetched after that; a
+//! is asked about again while nobody on this node may call a copy good ([`Target::lock_for_tombstoning`]), by a map that is fetched after that; a
 //! copy on the home of its shard is kept while a row exists, whatever the row's overrides say; and a metadata service that is not in
 //! the state that the target knows, or in a later one of it, is not believed (`trust`).
 //!
 //! It keeps no state but which incarnation of the metadata a target knows: after a restart it looks again. A round over all copies begins only when something has
 //! changed since the last one.
 //!
-//! [`StripeFate`]: tenfour_metadata_client::api::index::StripeFate
+//! [`StripeState`]: tenfour_metadata_client::api::index::StripeFate
 
+mod classify;
 mod misplaced;
 mod progress;
-mod sort;
 mod sweep;
 mod trust;
 
-pub(crate) use trust::forgotten;
+pub(crate) use trust::unknown_to_metadata;
 
 use crate::Targets;
-use crate::background::Background;
+use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::rate_limiter::RateLimiter;
 use crate::store::Target;
-use progress::{Counters, Round};
+use progress::{Counters, RoundStats};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use sweep::Sweep;
-use tenfour_metadata_client::api::cluster::{CollectProgress, Founding};
-use tenfour_metadata_client::api::{IndexAnswer, IndexQuery};
+use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_rdma::Buffer;
 use tenfour_types::shard_service::ShardError;
@@ -46,7 +46,7 @@ use tokio::time::sleep;
 pub struct Collector {
     counters: Arc<Counters>,
     opened: watch::Receiver<Targets>,
-    _task: Background,
+    _task: BackgroundTask,
 }
 
 impl Collector {
@@ -55,15 +55,15 @@ impl Collector {
         let limiter = RateLimiter::new(config.collect.copies_per_second);
         let (pause, counters_of_worker) = (config.collect.pause, Arc::clone(&counters));
         let worker = Arc::new(Worker { metadata, limiter, pause, counters: counters_of_worker });
-        let _task = Background::start(worker.run(opened.clone()));
+        let _task = BackgroundTask::spawn(worker.run(opened.clone()));
         Self { counters, opened, _task }
     }
 
     /// What it has done, and what it knows of.
-    pub fn progress(&self) -> CollectProgress {
+    pub fn progress(&self) -> GcProgress {
         let targets = self.opened.borrow().clone();
         let sum = |of: fn(&Target<Buffer>) -> u64| targets.values().map(|target| of(target)).sum();
-        CollectProgress {
+        GcProgress {
             bytes_dead: sum(Target::dead_bytes),
             bytes_moved: sum(Target::moved_bytes),
             ..self.counters.progress()
@@ -85,26 +85,26 @@ enum CollectError {
     #[error("metadata: {0}")]
     Metadata(#[from] MetadataError),
     #[error("metadata answered something else than was asked")]
-    Answer,
+    UnexpectedResponse,
     #[error("metadata is not in the state any more in which the round began")]
-    Changed,
+    MetadataChanged,
     #[error("the target: {0}")]
     Target(#[from] ShardError),
     #[error("the target's folder: {0}")]
-    Folder(#[from] std::io::Error),
+    Directory(#[from] std::io::Error),
     #[error("the look at a target: {0}")]
     Sweep(#[from] JoinError),
 }
 
 /// The targets that a round looks at: they were open when it began, and no earlier look at them goes on.
-type Due = BTreeMap<TargetId, Arc<Target<Buffer>>>;
+type DueTargets = BTreeMap<TargetId, Arc<Target<Buffer>>>;
 /// The looks at targets whose disks do not answer. They go on when these do: what is to be buried must not be called good before.
-type Hanging = BTreeMap<TargetId, Background<Result<Round, CollectError>>>;
+type StalledSweeps = BTreeMap<TargetId, BackgroundTask<Result<RoundStats, CollectError>>>;
 
 /// What a round depends on: while it is the same, another round would find what the last one found.
 #[derive(Clone, PartialEq, Eq, Debug)]
-struct Occasion {
-    founding: Founding,
+struct RoundInputs {
+    mark: StateMark,
     epoch: Epoch,
     applied: BTreeMap<MetaGroupId, u64>,
     shards: BTreeMap<TargetId, u64>,
@@ -112,20 +112,20 @@ struct Occasion {
 
 impl Worker {
     async fn run(self: Arc<Self>, opened: watch::Receiver<Targets>) {
-        let (mut done, mut hanging) = (None, Hanging::new());
+        let (mut last_inputs, mut stalled) = (None, StalledSweeps::new());
         loop {
-            hanging.retain(|_, sweep| !sweep.has_ended());
-            let targets: Due = opened
+            stalled.retain(|_, sweep| !sweep.is_finished());
+            let targets: DueTargets = opened
                 .borrow()
                 .iter()
-                .filter(|(id, _)| !hanging.contains_key(*id))
+                .filter(|(id, _)| !stalled.contains_key(*id))
                 .map(|(id, target)| (*id, Arc::clone(target)))
                 .collect();
-            match self.round_if_due(&targets, done.as_ref(), &mut hanging).await {
-                Ok(occasion) => done = Some(occasion),
+            match self.round_if_due(&targets, last_inputs.as_ref(), &mut stalled).await {
+                Ok(round_inputs) => last_inputs = Some(round_inputs),
                 Err(error) => {
                     tracing::warn!(%error, "garbage collection goes on later");
-                    done = None;
+                    last_inputs = None;
                 }
             }
             sleep(self.pause.scaled()).await;
@@ -135,24 +135,25 @@ impl Worker {
     /// Looks at everything, unless nothing has changed since; what it was like before the look.
     async fn round_if_due(
         self: &Arc<Self>,
-        targets: &Due,
-        done: Option<&Occasion>,
-        hanging: &mut Hanging,
-    ) -> Result<Occasion, CollectError> {
-        let mut occasion = self.occasion(targets).await?;
-        if done == Some(&occasion) {
-            self.counters.nothing_new();
-            return Ok(occasion);
+        targets: &DueTargets,
+        last_inputs: Option<&RoundInputs>,
+        stalled: &mut StalledSweeps,
+    ) -> Result<RoundInputs, CollectError> {
+        let mut round_inputs = self.round_inputs(targets).await?;
+        if last_inputs == Some(&round_inputs) {
+            self.counters.record_skipped_round();
+            return Ok(round_inputs);
         }
-        let mut round = Round::default();
+        let mut round = RoundStats::default();
         let mut failed = None;
         // One after the other. A target that fails, or whose disk hangs, keeps no other from being looked at.
         for (id, target) in targets.iter().filter(|(_, target)| target.is_in_service()) {
-            let hangs = Arc::<Notify>::default();
-            let mut sweep = Background::start(Arc::clone(self).sweep(Arc::clone(target), Arc::clone(&hangs)));
+            let stall_signal = Arc::<Notify>::default();
+            let mut sweep =
+                BackgroundTask::spawn(Arc::clone(self).sweep(Arc::clone(target), Arc::clone(&stall_signal)));
             let swept = tokio::select! {
-                swept = sweep.ended() => Some(swept),
-                () = hangs.notified() => None,
+                swept = sweep.join() => Some(swept),
+                () = stall_signal.notified() => None,
             };
             match swept {
                 Some(Ok(Ok(swept))) => round.add(swept),
@@ -160,16 +161,16 @@ impl Worker {
                 Some(Err(error)) => failed = Some(error.into()),
                 None => {
                     tracing::warn!(target_id = %id, "the disk does not answer: garbage is collected on the others");
-                    occasion.shards.remove(id);
-                    hanging.insert(*id, sweep);
+                    round_inputs.shards.remove(id);
+                    stalled.insert(*id, sweep);
                 }
             }
         }
         match failed {
             Some(error) => Err(error),
             None => {
-                self.counters.finished(round);
-                Ok(occasion)
+                self.counters.record_round(round);
+                Ok(round_inputs)
             }
         }
     }
@@ -177,24 +178,25 @@ impl Worker {
     async fn sweep(
         self: Arc<Self>,
         target: Arc<Target<Buffer>>,
-        hangs: Arc<Notify>,
-    ) -> Result<Round, CollectError> {
-        Sweep { worker: &self, target: &target, hangs: &hangs }.run().await
+        stall_signal: Arc<Notify>,
+    ) -> Result<RoundStats, CollectError> {
+        Sweep { worker: &self, target: &target, stall_signal: &stall_signal }.run().await
     }
 
-    async fn occasion(&self, targets: &Due) -> Result<Occasion, CollectError> {
+    async fn round_inputs(&self, targets: &DueTargets) -> Result<RoundInputs, CollectError> {
         let mut applied = BTreeMap::new();
         for group in self.metadata.index_groups() {
-            let answer = self.metadata.query(group, IndexQuery::Fates { stripes: Vec::new() }).await?;
-            if !matches!(answer.answer, IndexAnswer::Fates(_)) {
-                return Err(CollectError::Answer);
+            let response =
+                self.metadata.query(group, IndexQuery::StripeStates { stripes: Vec::new() }).await?;
+            if !matches!(response.response, IndexResponse::StripeStates(_)) {
+                return Err(CollectError::UnexpectedResponse);
             }
-            applied.insert(group, answer.applied);
+            applied.insert(group, response.applied);
         }
         // Others are not looked at.
         let in_service = targets.iter().filter(|(_, target)| target.is_in_service());
         let shards = in_service.map(|(id, target)| (*id, target.status().shards)).collect();
-        let founding = self.founding().await?;
-        Ok(Occasion { founding, epoch: self.metadata.map().epoch, applied, shards })
+        let mark = self.bootstrap_mark().await?;
+        Ok(RoundInputs { mark, epoch: self.metadata.map().epoch, applied, shards })
     }
 }

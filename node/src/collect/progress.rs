@@ -1,61 +1,61 @@
 //! What garbage collection has done and what it knows of: for heartbeats, and so for `status`.
 
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use tenfour_metadata_client::api::cluster::CollectProgress;
+use tenfour_metadata_client::api::cluster::GcProgress;
 
 /// What one look at all copies of all targets came to.
 #[derive(Clone, Copy, Default, Debug)]
-pub(super) struct Round {
+pub(super) struct RoundStats {
     pub(super) copies_open: u64,
     pub(super) copies_unknown: u64,
-    pub(super) targets_barred: u32,
+    pub(super) targets_blocked: u32,
 }
 
-impl Round {
-    pub(super) fn add(&mut self, of_one: Self) {
-        self.copies_open += of_one.copies_open;
-        self.copies_unknown += of_one.copies_unknown;
-        self.targets_barred += of_one.targets_barred;
+impl RoundStats {
+    pub(super) fn add(&mut self, other: Self) {
+        self.copies_open += other.copies_open;
+        self.copies_unknown += other.copies_unknown;
+        self.targets_blocked += other.targets_blocked;
     }
 }
 
 #[derive(Default)]
 pub(super) struct Counters {
     rounds: AtomicU64,
-    copies_buried: AtomicU64,
-    bytes_buried: AtomicU64,
+    copies_tombstoned: AtomicU64,
+    bytes_tombstoned: AtomicU64,
     copies_open: AtomicU64,
     copies_unknown: AtomicU64,
-    targets_barred: AtomicU32,
+    targets_blocked: AtomicU32,
 }
 
 impl Counters {
-    pub(super) fn buried(&self, copies: usize, bytes: u64) {
-        self.copies_buried.fetch_add(copies as u64, Ordering::Relaxed);
-        self.bytes_buried.fetch_add(bytes, Ordering::Relaxed);
+    pub(super) fn record_tombstones(&self, copies: usize, bytes: u64) {
+        self.copies_tombstoned.fetch_add(copies as u64, Ordering::Relaxed);
+        self.bytes_tombstoned.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Nothing has changed since the last round: another one would find what that did.
-    pub(super) fn nothing_new(&self) {
+    pub(super) fn record_skipped_round(&self) {
         self.rounds.fetch_add(1, Ordering::Release);
     }
 
-    pub(super) fn finished(&self, round: Round) {
+    pub(super) fn record_round(&self, round: RoundStats) {
         self.copies_open.store(round.copies_open, Ordering::Relaxed);
         self.copies_unknown.store(round.copies_unknown, Ordering::Relaxed);
-        self.targets_barred.store(round.targets_barred, Ordering::Relaxed);
+        self.targets_blocked.store(round.targets_blocked, Ordering::Relaxed);
         self.rounds.fetch_add(1, Ordering::Release);
     }
 
-    pub(super) fn progress(&self) -> CollectProgress {
+    pub(super) fn progress(&self) -> GcProgress {
         let of = |counter: &AtomicU64| counter.load(Ordering::Acquire);
-        CollectProgress {
+        GcProgress {
             rounds: of(&self.rounds),
-            copies_buried: of(&self.copies_buried),
-            bytes_buried: of(&self.bytes_buried),
+            copies_buried: of(&self.copies_tombstoned),
+            bytes_buried: of(&self.bytes_tombstoned),
             copies_open: of(&self.copies_open),
             copies_unknown: of(&self.copies_unknown),
-            targets_barred: self.targets_barred.load(Ordering::Relaxed),
+            targets_barred: self.targets_blocked.load(Ordering::Relaxed),
             bytes_dead: 0,
             bytes_moved: 0,
         }

@@ -4,7 +4,7 @@
 //! after a power cut: flushed bytes and names are there; each block that was only written is there or not, as the seed says.
 //! A failed flush loses what it should have flushed, and the next one succeeds: what Linux does.
 
-use super::{BLOCK_BYTES, Disk, Engine, Identity, Kind, Read};
+use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{self, ErrorKind};
@@ -13,13 +13,13 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A flush that is delayed notices so soon that it is no more.
-const FAULTS_SEEN_WITHIN: Duration = Duration::from_millis(10);
+const FAULT_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// A disk in memory. Clones are the same disk.
 #[derive(Clone)]
 pub struct FaultyDisk {
     state: Arc<Mutex<State>>,
-    index_folder: PathBuf,
+    index_dir: PathBuf,
 }
 
 /// An open file of a [`FaultyDisk`]; it lives on after its name is removed.
@@ -43,7 +43,7 @@ pub struct Faults {
     /// Of the first so many segments, so many more reads fail with `EIO`.
     pub fail_segment_reads: (u32, u32),
     /// The next call of this kind panics, as a bug would.
-    pub panic_at: Option<Call>,
+    pub panic_at: Option<DiskOp>,
     /// Each flush takes so long, or until this is less.
     pub flush_delay: Duration,
     /// Each batch of reads takes so long.
@@ -54,7 +54,7 @@ pub struct Faults {
 
 /// Where a [`FaultyDisk`] can be told to panic.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Call {
+pub enum DiskOp {
     /// [`Disk::create`].
     Create,
     /// [`Engine::write`].
@@ -85,9 +85,9 @@ struct Contents {
 }
 
 impl FaultyDisk {
-    /// An empty disk; the index keeps its files in `index_folder`.
-    pub fn new(index_folder: &Path) -> Self {
-        Self { state: Arc::default(), index_folder: index_folder.to_owned() }
+    /// An empty disk; the index keeps its files in `index_dir`.
+    pub fn new(index_dir: &Path) -> Self {
+        Self { state: Arc::default(), index_dir: index_dir.to_owned() }
     }
 
     /// What goes wrong from now on.
@@ -108,7 +108,7 @@ impl FaultyDisk {
 
     /// Another disk: this one as found after a power cut. Each unflushed block survives when its bit of
     /// the seed's sequence says so; with seed 0 none does.
-    pub fn after_power_cut(&self, seed: u64, index_folder: &Path) -> Self {
+    pub fn after_power_cut(&self, seed: u64, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let mut dice = seed;
         let mut files = state.files.clone();
@@ -118,7 +118,7 @@ impl FaultyDisk {
                 dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
                 let mixed = (dice ^ (dice >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
                 if (mixed ^ (mixed >> 31)) & 1 == 1 && seed != 0 {
-                    file.keep(offset);
+                    file.persist_block(offset);
                 }
             }
             file.written.clone_from(&file.durable);
@@ -126,11 +126,11 @@ impl FaultyDisk {
         let names = state.durable_names.clone();
         let (next_inode, durable_names) = (state.next_inode, names.clone());
         let found = State { names, durable_names, files, next_inode, ..State::default() };
-        Self { state: Arc::new(Mutex::new(found)), index_folder: index_folder.to_owned() }
+        Self { state: Arc::new(Mutex::new(found)), index_dir: index_dir.to_owned() }
     }
 
     /// Another disk: this one as found after its process died: everything written is there, and what was not flushed still is not.
-    pub fn after_process_death(&self, index_folder: &Path) -> Self {
+    pub fn after_process_death(&self, index_dir: &Path) -> Self {
         let state = self.state.lock();
         let found = State {
             names: state.names.clone(),
@@ -139,11 +139,11 @@ impl FaultyDisk {
             next_inode: state.next_inode,
             ..State::default()
         };
-        Self { state: Arc::new(Mutex::new(found)), index_folder: index_folder.to_owned() }
+        Self { state: Arc::new(Mutex::new(found)), index_dir: index_dir.to_owned() }
     }
 
     /// Takes the folder away, as `rm -r` or a lost mount would; open files stay open.
-    pub fn remove_folder(&self) {
+    pub fn remove_dir(&self) {
         let mut state = self.state.lock();
         state.removed = true;
         state.names.clear();
@@ -168,7 +168,7 @@ impl FaultyDisk {
 
 impl Contents {
     /// Makes one written block durable.
-    fn keep(&mut self, offset: usize) {
+    fn persist_block(&mut self, offset: usize) {
         let end = (offset + BLOCK_BYTES).min(self.written.len());
         if self.durable.len() < end {
             self.durable.resize(end, 0);
@@ -191,7 +191,7 @@ impl Contents {
 }
 
 impl State {
-    fn panic_if_told(&mut self, call: Call) {
+    fn maybe_panic(&mut self, call: DiskOp) {
         if self.faults.panic_at == Some(call) {
             self.faults.panic_at = None;
             std::panic::panic_any("the disk was told to panic");
@@ -204,7 +204,7 @@ impl State {
 }
 
 /// Counts down to a single event.
-fn due(counter: &mut Option<u32>) -> bool {
+fn count_down(counter: &mut Option<u32>) -> bool {
     match counter {
         Some(0) => {
             *counter = None;
@@ -218,7 +218,7 @@ fn due(counter: &mut Option<u32>) -> bool {
     }
 }
 
-fn input_output_error() -> io::Error {
+fn eio() -> io::Error {
     io::Error::from_raw_os_error(libc::EIO)
 }
 
@@ -228,7 +228,7 @@ impl Disk for FaultyDisk {
 
     fn create(&self, name: &str) -> io::Result<FaultyFile> {
         let mut state = self.state.lock();
-        state.panic_if_told(Call::Create);
+        state.maybe_panic(DiskOp::Create);
         if state.removed {
             return Err(ErrorKind::NotFound.into());
         }
@@ -246,7 +246,7 @@ impl Disk for FaultyDisk {
     }
     fn length(&self, file: &FaultyFile) -> io::Result<u64> {
         let state = self.state.lock();
-        state.files.get(&file.0).map(|file| file.written.len() as u64).ok_or_else(input_output_error)
+        state.files.get(&file.0).map(|file| file.written.len() as u64).ok_or_else(eio)
     }
     fn lock(&self, _file: &FaultyFile) -> io::Result<()> {
         Ok(())
@@ -267,13 +267,13 @@ impl Disk for FaultyDisk {
         state.names.insert(to.to_owned(), inode);
         Ok(())
     }
-    fn flush_folder(&self) -> io::Result<()> {
+    fn flush_dir(&self) -> io::Result<()> {
         let mut state = self.state.lock();
         state.durable_names = state.names.clone();
         Ok(())
     }
-    fn identity(&self, name: &str) -> io::Result<Identity> {
-        Ok(Identity { device: 1, inode: self.state.lock().find(name)?, links: 1 })
+    fn identity(&self, name: &str) -> io::Result<FileIdentity> {
+        Ok(FileIdentity { device: 1, inode: self.state.lock().find(name)?, links: 1 })
     }
     fn free_bytes(&self) -> io::Result<u64> {
         let state = self.state.lock();
@@ -285,14 +285,14 @@ impl Disk for FaultyDisk {
             .sum();
         Ok(state.faults.space_bytes.unwrap_or(1 << 50).saturating_sub(used))
     }
-    fn index_folder(&self) -> PathBuf {
-        self.index_folder.clone()
+    fn index_dir(&self) -> PathBuf {
+        self.index_dir.clone()
     }
     fn engine(&self) -> io::Result<FaultyDisk> {
         Ok(self.clone())
     }
-    fn kind(&self) -> Kind {
-        Kind { direct: true, ring: false }
+    fn kind(&self) -> IoMode {
+        IoMode { direct: true, ring: false }
     }
 }
 
@@ -306,19 +306,19 @@ impl Engine for FaultyDisk {
         if !(offset as usize).is_multiple_of(BLOCK_BYTES) || !total.is_multiple_of(BLOCK_BYTES) {
             return Err(ErrorKind::InvalidInput.into());
         }
-        state.panic_if_told(Call::Write);
+        state.maybe_panic(DiskOp::Write);
         state.writes += 1;
         if state.faults.fail_writes_after == Some(0) {
-            return Err(input_output_error());
+            return Err(eio());
         }
         if let Some(left) = &mut state.faults.fail_writes_after {
             *left -= 1;
         }
-        if due(&mut state.faults.lose_write_after) {
+        if count_down(&mut state.faults.lose_write_after) {
             return Ok(());
         }
-        let torn = due(&mut state.faults.tear_write_after);
-        let contents = state.files.get_mut(&file.0).ok_or_else(input_output_error)?;
+        let torn = count_down(&mut state.faults.tear_write_after);
+        let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
         if (offset as usize + total).saturating_sub(contents.written.len()) as u64 > free {
             return Err(io::Error::from_raw_os_error(libc::ENOSPC));
         }
@@ -327,7 +327,7 @@ impl Engine for FaultyDisk {
             bytes.truncate((total / 2).next_multiple_of(BLOCK_BYTES));
         }
         contents.write(offset as usize, &bytes);
-        if torn { Err(input_output_error()) } else { Ok(()) }
+        if torn { Err(eio()) } else { Ok(()) }
     }
 
     fn read(&mut self, reads: &mut [Read<'_, FaultyFile>]) {
@@ -336,7 +336,7 @@ impl Engine for FaultyDisk {
             std::thread::sleep(delay);
         }
         let mut state = self.state.lock();
-        state.panic_if_told(Call::Read);
+        state.maybe_panic(DiskOp::Read);
         let state = &mut *state;
         state.reads += reads.len() as u64;
         for read in reads {
@@ -355,7 +355,7 @@ impl Engine for FaultyDisk {
             }
             let found = file.and_then(|file| file.written.get(start..start + read.into.len()));
             read.result = match found {
-                _ if state.faults.fail_reads || is_bad => Err(input_output_error()),
+                _ if state.faults.fail_reads || is_bad => Err(eio()),
                 Some(bytes) => {
                     read.into.copy_from_slice(bytes);
                     Ok(())
@@ -366,22 +366,24 @@ impl Engine for FaultyDisk {
     }
 
     fn flush(&mut self, file: &FaultyFile) -> io::Result<()> {
-        let began = Instant::now();
+        let started = Instant::now();
         loop {
             let delay = self.state.lock().faults.flush_delay;
-            let Some(left) = delay.checked_sub(began.elapsed()).filter(|left| !left.is_zero()) else { break };
-            std::thread::sleep(left.min(FAULTS_SEEN_WITHIN));
+            let Some(left) = delay.checked_sub(started.elapsed()).filter(|left| !left.is_zero()) else {
+                break;
+            };
+            std::thread::sleep(left.min(FAULT_POLL_INTERVAL));
         }
         let mut state = self.state.lock();
         state.flushes += 1;
-        let fails = due(&mut state.faults.fail_flush_after);
-        let contents = state.files.get_mut(&file.0).ok_or_else(input_output_error)?;
+        let fails = count_down(&mut state.faults.fail_flush_after);
+        let contents = state.files.get_mut(&file.0).ok_or_else(eio)?;
         let dirty = std::mem::take(&mut contents.dirty);
         if fails {
-            return Err(input_output_error());
+            return Err(eio());
         }
         for offset in dirty {
-            contents.keep(offset);
+            contents.persist_block(offset);
         }
         Ok(())
     }

@@ -2,7 +2,7 @@
 //!
 //! A [`Disk`] knows nothing of shards or segments, retries nothing, and hides no error. "Written" and "flushed" are different
 //! words here: what [`Engine::write`] wrote is durable only when a later [`Engine::flush`] of that file returned, and a new
-//! file's name only when [`Disk::flush_folder`] did. [`RealDisk`] is the real one; [`FaultyDisk`] keeps everything in memory and
+//! file's name only when [`Disk::flush_dir`] did. [`RealDisk`] is the real one; [`FaultyDisk`] keeps everything in memory and
 //! loses, tears, delays and refuses on demand.
 
 // Unsafe: io_uring is handed addresses, which it uses until the completion is seen (`ring`), and a block-aligned buffer is
@@ -15,7 +15,7 @@ mod real;
 mod ring;
 
 pub use aligned::AlignedBuffer;
-pub use faulty::{Call, Faults, FaultyDisk};
+pub use faulty::{DiskOp, Faults, FaultyDisk};
 pub use real::{RealDisk, RealEngine, RealFile};
 
 use std::io;
@@ -31,7 +31,7 @@ pub trait Disk: Send + Sync + 'static {
     /// What one thread does its transfers with.
     type Engine: Engine<File = Self::File>;
 
-    /// Creates a file that must not exist, empty. Its name is durable after [`Disk::flush_folder`].
+    /// Creates a file that must not exist, empty. Its name is durable after [`Disk::flush_dir`].
     fn create(&self, name: &str) -> io::Result<Self::File>;
     /// Opens a file for reading and writing.
     fn open(&self, name: &str) -> io::Result<Self::File>;
@@ -46,21 +46,21 @@ pub trait Disk: Send + Sync + 'static {
     /// Renames a file.
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
     /// Makes names that were created, renamed and removed durable (`fsync` of the folder).
-    fn flush_folder(&self) -> io::Result<()>;
+    fn flush_dir(&self) -> io::Result<()>;
     /// Which file the name leads to *now*; an error when there is none.
-    fn identity(&self, name: &str) -> io::Result<Identity>;
+    fn identity(&self, name: &str) -> io::Result<FileIdentity>;
     /// Bytes that can still be allocated.
     fn free_bytes(&self) -> io::Result<u64>;
     /// Where the index, which is no part of what is promised, may keep its own files.
-    fn index_folder(&self) -> PathBuf;
+    fn index_dir(&self) -> PathBuf;
     /// Where it is, for messages.
-    fn folder(&self) -> PathBuf {
-        self.index_folder().parent().map(Path::to_owned).unwrap_or_default()
+    fn dir(&self) -> PathBuf {
+        self.index_dir().parent().map(Path::to_owned).unwrap_or_default()
     }
     /// An engine for the calling thread.
     fn engine(&self) -> io::Result<Self::Engine>;
     /// How transfers are done, for the log and for `status`.
-    fn kind(&self) -> Kind;
+    fn kind(&self) -> IoMode;
 }
 
 /// Transfers of one thread.
@@ -90,7 +90,7 @@ pub struct Read<'a, File> {
 
 /// Which file a name leads to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Identity {
+pub struct FileIdentity {
     /// The file system's device.
     pub device: u64,
     /// The inode.
@@ -101,7 +101,7 @@ pub struct Identity {
 
 /// How a disk does its transfers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Kind {
+pub struct IoMode {
     /// Past the page cache (`O_DIRECT`).
     pub direct: bool,
     /// Reads side by side, by `io_uring`.

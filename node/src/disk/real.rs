@@ -4,7 +4,7 @@
 //! flush is repeated after it failed (the kernel forgets what it could not write, so a second flush would lie).
 
 use super::ring::Ring;
-use super::{BLOCK_BYTES, Disk, Engine, Identity, Kind, Read};
+use super::{BLOCK_BYTES, Disk, Engine, FileIdentity, IoMode, Read};
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice};
@@ -13,13 +13,13 @@ use std::path::{Path, PathBuf};
 
 /// Most parts of one vectored write (`IOV_MAX` is 1024).
 const PARTS_PER_CALL_MAX: usize = 512;
-const INDEX_FOLDER: &str = "index";
+const INDEX_DIR: &str = "index";
 const PROBE: &str = ".probe";
 
 /// A folder on a real file system.
 pub struct RealDisk {
-    folder: PathBuf,
-    kind: Kind,
+    dir: PathBuf,
+    kind: IoMode,
 }
 
 /// An open file of a [`RealDisk`].
@@ -33,20 +33,20 @@ pub struct RealEngine {
 
 impl RealDisk {
     /// Opens the folder and finds out how it can be written.
-    pub fn open(folder: &Path) -> io::Result<Self> {
-        let kind = Kind { direct: takes_direct(folder)?, ring: Ring::new().is_some() };
-        Ok(Self { folder: folder.to_owned(), kind })
+    pub fn open(dir: &Path) -> io::Result<Self> {
+        let kind = IoMode { direct: probe_direct_io(dir)?, ring: Ring::new().is_some() };
+        Ok(Self { dir: dir.to_owned(), kind })
     }
 
     /// The same folder by plain calls, whatever the kernel and the file system could do.
-    pub fn open_plain(folder: &Path) -> io::Result<Self> {
-        folder.read_dir().map_err(|error| named(folder, error))?;
-        Ok(Self { folder: folder.to_owned(), kind: Kind { direct: false, ring: false } })
+    pub fn open_plain(dir: &Path) -> io::Result<Self> {
+        dir.read_dir().map_err(|error| with_path(dir, error))?;
+        Ok(Self { dir: dir.to_owned(), kind: IoMode { direct: false, ring: false } })
     }
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<RealFile> {
         let direct = if self.kind.direct { OFlags::DIRECT } else { OFlags::empty() };
-        open_at(&self.folder.join(name), flags | direct).map(RealFile)
+        open_at(&self.dir.join(name), flags | direct).map(RealFile)
     }
 }
 
@@ -69,34 +69,34 @@ impl Disk for RealDisk {
     fn list(&self) -> io::Result<Vec<String>> {
         let name =
             |entry: io::Result<std::fs::DirEntry>| Ok(entry?.file_name().to_string_lossy().into_owned());
-        self.folder.read_dir().map_err(|error| named(&self.folder, error))?.map(name).collect()
+        self.dir.read_dir().map_err(|error| with_path(&self.dir, error))?.map(name).collect()
     }
     fn remove(&self, name: &str) -> io::Result<()> {
-        std::fs::remove_file(self.folder.join(name))
+        std::fs::remove_file(self.dir.join(name))
     }
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        std::fs::rename(self.folder.join(from), self.folder.join(to))
+        std::fs::rename(self.dir.join(from), self.dir.join(to))
     }
-    fn flush_folder(&self) -> io::Result<()> {
-        File::open(&self.folder)?.sync_all()
+    fn flush_dir(&self) -> io::Result<()> {
+        File::open(&self.dir)?.sync_all()
     }
-    fn identity(&self, name: &str) -> io::Result<Identity> {
-        let path = self.folder.join(name);
-        let found = std::fs::metadata(&path).map_err(|error| named(&path, error))?;
-        Ok(Identity { device: found.dev(), inode: found.ino(), links: found.nlink() })
+    fn identity(&self, name: &str) -> io::Result<FileIdentity> {
+        let path = self.dir.join(name);
+        let found = std::fs::metadata(&path).map_err(|error| with_path(&path, error))?;
+        Ok(FileIdentity { device: found.dev(), inode: found.ino(), links: found.nlink() })
     }
     fn free_bytes(&self) -> io::Result<u64> {
-        let system = rustix::fs::statvfs(&self.folder)?;
+        let system = rustix::fs::statvfs(&self.dir)?;
         Ok(system.f_bavail.saturating_mul(system.f_frsize))
     }
-    fn index_folder(&self) -> PathBuf {
-        self.folder.join(INDEX_FOLDER)
+    fn index_dir(&self) -> PathBuf {
+        self.dir.join(INDEX_DIR)
     }
     fn engine(&self) -> io::Result<RealEngine> {
         let ring = if self.kind.ring { Ring::new() } else { None };
         Ok(RealEngine { ring, direct: self.kind.direct })
     }
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> IoMode {
         self.kind
     }
 }
@@ -174,11 +174,11 @@ fn write_all_at(file: &File, mut offset: u64, mut parts: &[&[u8]]) -> io::Result
 fn open_at(path: &Path, flags: OFlags) -> io::Result<File> {
     let mode = Mode::RUSR | Mode::WUSR;
     let opened = rustix::fs::open(path, flags | OFlags::RDWR | OFlags::CLOEXEC, mode);
-    opened.map(File::from).map_err(|error| named(path, error.into()))
+    opened.map(File::from).map_err(|error| with_path(path, error.into()))
 }
 
 /// Says of which file somebody has to change the owner or the mode.
-fn named(path: &Path, error: io::Error) -> io::Error {
+fn with_path(path: &Path, error: io::Error) -> io::Error {
     match error.kind() {
         ErrorKind::PermissionDenied => {
             io::Error::new(ErrorKind::PermissionDenied, format!("{}: {error}", path.display()))
@@ -188,20 +188,20 @@ fn named(path: &Path, error: io::Error) -> io::Error {
 }
 
 /// Whether files of the folder can be opened with `O_DIRECT` and written by whole blocks.
-fn takes_direct(folder: &Path) -> io::Result<bool> {
-    let path = folder.join(PROBE);
-    let taken = open_at(&path, OFlags::CREATE | OFlags::DIRECT)
+fn probe_direct_io(dir: &Path) -> io::Result<bool> {
+    let path = dir.join(PROBE);
+    let result = open_at(&path, OFlags::CREATE | OFlags::DIRECT)
         .and_then(|file| write_all_at(&file, 0, &[&super::AlignedBuffer::zeroed(BLOCK_BYTES)]));
     match std::fs::remove_file(&path) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    is_direct(taken)
+    is_direct(result)
 }
 
 /// What it means how that went. A disk without room for a single block does not say: it is served by plain calls until it is opened again.
-fn is_direct(taken: io::Result<()>) -> io::Result<bool> {
-    match taken {
+fn is_direct(result: io::Result<()>) -> io::Result<bool> {
+    match result {
         Ok(()) => Ok(true),
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(false),
         Err(error) => match error.kind() {
@@ -216,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_on_which_not_a_block_is_free_can_be_opened() {
+    fn full_disk_can_be_opened() {
         let tried = |code| is_direct(Err(io::Error::from_raw_os_error(code))).ok();
         assert_eq!([libc::ENOSPC, libc::EDQUOT, libc::EINVAL].map(tried), [Some(false); 3]);
         assert_eq!((tried(libc::EIO), is_direct(Ok(())).ok()), (None, Some(true)));

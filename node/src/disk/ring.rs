@@ -27,9 +27,9 @@ impl Ring {
     /// A ring, when the kernel has them, lets us, and knows how to read by them. Rings came with Linux 5.1, `IORING_OP_READ` with 5.6
     /// (io_uring_enter(2)), as did the question for it: before, each read is answered with `EINVAL`, which would be taken for a damaged disk.
     pub(super) fn new() -> Option<Self> {
-        let (ring, mut known) = (IoUring::new(DEPTH).ok()?, Probe::new());
-        ring.submitter().register_probe(&mut known).ok()?;
-        can_read(&known).then_some(Self(ring))
+        let (ring, mut probe) = (IoUring::new(DEPTH).ok()?, Probe::new());
+        ring.submitter().register_probe(&mut probe).ok()?;
+        can_read(&probe).then_some(Self(ring))
     }
 
     /// Reads all ranges; each has its own result.
@@ -51,7 +51,7 @@ impl Ring {
                 Ok(read) if read == range.into.len() => Ok(()),
                 Ok(0) => Err(ErrorKind::UnexpectedEof.into()),
                 Ok(_) => range.file.read_exact_at(range.into, range.offset),
-                Err(_) if is_passing(result) => range.file.read_exact_at(range.into, range.offset),
+                Err(_) if is_transient(result) => range.file.read_exact_at(range.into, range.offset),
                 Err(_) => Err(io::Error::from_raw_os_error(-result)),
             };
         }
@@ -73,7 +73,7 @@ impl Ring {
                 let Some(entry) = entries.next() else { break };
                 // SAFETY: the caller vouches for what the entry points to; there is room, since at most `DEPTH` are in flight.
                 if unsafe { self.0.submission().push(&entry.user_data(submitted as u64)) }.is_err() {
-                    abandon("the submission queue is full");
+                    abort_process("the submission queue is full");
                 }
                 submitted += 1;
             }
@@ -81,7 +81,7 @@ impl Ring {
                 Ok(_) => {}
                 Err(error)
                     if matches!(error.raw_os_error(), Some(libc::EINTR | libc::EAGAIN | libc::EBUSY)) => {}
-                Err(error) => abandon(&error.to_string()),
+                Err(error) => abort_process(&error.to_string()),
             }
             for completion in self.0.completion() {
                 if let Some(result) = results.get_mut(completion.user_data() as usize) {
@@ -93,17 +93,17 @@ impl Ring {
     }
 }
 
-fn can_read(known: &Probe) -> bool {
-    known.is_supported(opcode::Read::CODE)
+fn can_read(probe: &Probe) -> bool {
+    probe.is_supported(opcode::Read::CODE)
 }
 
 /// The kernel may still use memory that we could not go on to keep: ending the process is the only safe way out.
-fn abandon(why: &str) -> ! {
-    tracing::error!(why, "io_uring failed with transfers in flight");
+fn abort_process(reason: &str) -> ! {
+    tracing::error!(why = reason, "io_uring failed with transfers in flight");
     std::process::abort()
 }
 
-fn is_passing(result: i32) -> bool {
+fn is_transient(result: i32) -> bool {
     matches!(-result, libc::EINTR | libc::EAGAIN)
 }
 
@@ -112,13 +112,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_kernel_that_cannot_read_by_a_ring_has_none() {
+    fn ring_is_disabled_without_read_opcode() {
         assert!(!can_read(&Probe::new()), "as a kernel answers that knows no operation");
         // Where there are rings at all: a sandbox may refuse them.
         if let Ok(ring) = IoUring::new(1) {
-            let mut known = Probe::new();
-            let is_asked = ring.submitter().register_probe(&mut known).is_ok();
-            assert_eq!(Ring::new().is_some(), is_asked && can_read(&known));
+            let mut probe = Probe::new();
+            let is_probed = ring.submitter().register_probe(&mut probe).is_ok();
+            assert_eq!(Ring::new().is_some(), is_probed && can_read(&probe));
         }
     }
 }

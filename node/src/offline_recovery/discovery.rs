@@ -1,7 +1,7 @@
 //! Finds all nodes and metadata replicas of a cluster that has no metadata, starting from any of its nodes.
 
-use super::nodes::{NodePlace, domain_for};
-use crate::peer::{ANSWER_DEADLINE, Peer};
+use super::nodes::{NodeAddress, domain_for};
+use crate::peer::{Peer, RESPONSE_TIMEOUT};
 use crate::store::TOPOLOGY_BYTES_MAX;
 use futures::future::join_all;
 use std::collections::BTreeSet;
@@ -13,7 +13,7 @@ use tenfour_types::{ClusterId, NodeId, Wire};
 #[derive(Debug, Default)]
 pub struct Discovered {
     /// The seeds, followed by the nodes that were learned from them. Includes those that did not respond.
-    pub nodes: Vec<NodePlace>,
+    pub nodes: Vec<NodeAddress>,
     /// The newest topology that any node reported.
     pub topology: Option<Topology>,
 }
@@ -23,41 +23,45 @@ pub struct Discovered {
 pub async fn discover(
     cluster: ClusterId,
     key: &ClusterKey,
-    seeds: Vec<NodePlace>,
+    seeds: Vec<NodeAddress>,
 ) -> Result<Discovered, OpenError> {
     let (mut found, mut responded, mut pending) = (Discovered::default(), BTreeSet::new(), seeds);
-    while pending.iter().any(|place| !place.endpoints.is_empty()) {
+    while pending.iter().any(|address| !address.endpoints.is_empty()) {
         let domain = domain_for(key, &pending)?;
-        let responses = join_all(pending.iter().map(|place| query(&domain, cluster, place))).await;
+        let responses = join_all(pending.iter().map(|address| query(&domain, cluster, address))).await;
         for (node, topology) in responses.into_iter().flatten() {
             responded.insert(node);
             found.topology =
                 found.topology.take().into_iter().chain(topology).max_by_key(|one| one.changed_ms);
         }
         found.nodes.append(&mut pending);
-        let was_tried = |place: &NodePlace| {
-            let mut endpoints = place.endpoints.iter();
+        let was_tried = |address: &NodeAddress| {
+            let mut endpoints = address.endpoints.iter();
             endpoints.all(|endpoint| found.nodes.iter().any(|known| known.endpoints.contains(endpoint)))
         };
         let listed = found.topology.iter().flat_map(|topology| &topology.nodes);
         let new = listed
             .filter(|(id, _)| !responded.contains(*id))
-            .map(|(id, advertised)| place_of(*id, advertised));
-        pending = new.filter(|place| !was_tried(place)).collect();
+            .map(|(id, advertised)| address_of(*id, advertised));
+        pending = new.filter(|address| !was_tried(address)).collect();
     }
     found.nodes.append(&mut pending);
     Ok(found)
 }
 
-fn place_of(id: NodeId, advertised: &[String]) -> NodePlace {
+fn address_of(id: NodeId, advertised: &[String]) -> NodeAddress {
     let parsed = advertised.iter().filter_map(|text| text.parse::<Advertised>().ok());
-    NodePlace::new(format!("node {}", id.0), parsed.map(|advertised| advertised.endpoint))
+    NodeAddress::new(format!("node {}", id.0), parsed.map(|advertised| advertised.endpoint))
 }
 
 /// The id of the node that responds at `place`, and its topology if it has one.
-async fn query(domain: &Domain, cluster: ClusterId, place: &NodePlace) -> Option<(NodeId, Option<Topology>)> {
-    let hello = Hello::to_whoever_answers(cluster);
-    for endpoint in place.endpoints.iter().filter(|endpoint| domain.carries(endpoint.provider())) {
+async fn query(
+    domain: &Domain,
+    cluster: ClusterId,
+    address: &NodeAddress,
+) -> Option<(NodeId, Option<Topology>)> {
+    let hello = Hello::to_any_node(cluster);
+    for endpoint in address.endpoints.iter().filter(|endpoint| domain.supports(endpoint.provider())) {
         // Unreachable nodes are reported when their disks are listed.
         let Ok(peer) = Peer::connect(domain, endpoint, &hello).await else { continue };
         let topology = topology_of(&peer).await;
@@ -71,7 +75,7 @@ async fn topology_of(peer: &Peer) -> Option<Topology> {
     let mut encoded = Vec::new();
     while encoded.len() < TOPOLOGY_BYTES_MAX {
         let offset = encoded.len() as u32;
-        let response = peer.ask(ANSWER_DEADLINE, |request| ToNode::Topology { request, offset }).await;
+        let response = peer.request(RESPONSE_TIMEOUT, |request| ToNode::Topology { request, offset }).await;
         let Ok(FromNode::Topology { chunk, .. }) = response else { return None };
         encoded.extend_from_slice(&chunk);
         if chunk.len() < TOPOLOGY_CHUNK_BYTES {
@@ -96,13 +100,9 @@ mod tests {
         ClusterKey::from_bytes([3; 32])
     }
 
-    async fn start(id: u32, folder: &Path) -> Node {
-        let target = TargetConfig {
-            id: TargetId(id),
-            folder: folder.to_owned(),
-            capacity_bytes: 64 << 20,
-            create: true,
-        };
+    async fn start(id: u32, dir: &Path) -> Node {
+        let target =
+            TargetConfig { id: TargetId(id), dir: dir.to_owned(), capacity_bytes: 64 << 20, create: true };
         let config = NodeConfig {
             fabric: Fabric::Auto.endpoints(&["tcp:127.0.0.1:0".to_owned()]).unwrap(),
             targets: vec![target],
@@ -115,10 +115,10 @@ mod tests {
 
     #[tokio::test]
     async fn stale_seed_leads_to_the_newest_topology() {
-        let folders = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let dirs = [(); 3].map(|()| tempfile::tempdir().unwrap());
         let mut nodes = Vec::new();
-        for (id, folder) in (1..).zip(&folders) {
-            nodes.push(start(id, folder.path()).await);
+        for (id, dir) in (1..).zip(&dirs) {
+            nodes.push(start(id, dir.path()).await);
         }
         let topology = |changed_ms, count: usize, replicas: u64| Topology {
             changed_ms,
@@ -136,9 +136,9 @@ mod tests {
         nodes[0].inner.set_topology(Arc::new(stale));
         nodes[1].target(TargetId(2)).unwrap().store_topology(Arc::new(newest.clone())).unwrap();
 
-        let seed = NodePlace::new("seed".to_owned(), nodes[0].endpoints().to_vec());
+        let seed = NodeAddress::new("seed".to_owned(), nodes[0].endpoints().to_vec());
         let found = discover(CLUSTER, &key(), vec![seed]).await.unwrap();
-        let names: Vec<&str> = found.nodes.iter().map(|place| place.name.as_str()).collect();
+        let names: Vec<&str> = found.nodes.iter().map(|address| address.name.as_str()).collect();
         assert_eq!(names, ["seed", "node 2", "node 3"]);
         assert_eq!(found.topology, Some(newest));
         for node in nodes {

@@ -3,9 +3,9 @@
 //! What passes is waited for: a disk that is busy or still being opened, a connection that broke. A node that stays away is given up once, and its
 //! disks hold nothing from then on.
 
-use super::{Disks, Readable, TargetError};
-use crate::peer::{ANSWER_DEADLINE, FetchError, Peer, PeerError};
-use crate::store::{Held, Page, ShardKey};
+use super::{RecoveryDisks, RecoverySource, TargetError};
+use crate::peer::{FetchError, Peer, PeerError, RESPONSE_TIMEOUT};
+use crate::store::{Page, ShardKey, StoredCopy};
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tenfour_rdma::{ClusterKey, Domain, DomainConfig, Endpoint, OpenError, Provid
 use tenfour_types::limits::SHARD_BYTES_MAX;
 use tenfour_types::record::{record_bytes, shard_digest};
 use tenfour_types::shard_service::{
-    COPIES_MAX, CopyName, FromNode, Hello, ShardError, ShardRef, TargetStatus, ToNode,
+    COPIES_MAX, CopyKey, FromNode, Hello, ShardError, ShardRef, TargetStatus, ToNode,
 };
 use tenfour_types::{ClusterId, NodeId, Scaled, TargetId};
 use tokio::runtime::Handle;
@@ -26,19 +26,19 @@ use tokio::time::sleep;
 /// Registered memory: one shard is read at a time.
 const POOL_BYTES: usize = 4 * SHARD_BYTES_MAX;
 /// What passes is tried so often, with this pause in between.
-const TRIES: u32 = 20;
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const ATTEMPTS_MAX: u32 = 20;
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A node, and where it may answer.
 #[derive(Clone, Debug)]
-pub struct NodePlace {
+pub struct NodeAddress {
     /// What operators call it.
     pub name: String,
     /// Tried in this order.
     pub endpoints: Vec<Endpoint>,
 }
 
-impl NodePlace {
+impl NodeAddress {
     /// A node that listens at these endpoints. Sockets are used only if there is nothing else, since they work only on the node's own host.
     pub fn new(name: String, endpoints: impl IntoIterator<Item = Endpoint>) -> Self {
         let (sockets, mut network): (Vec<_>, Vec<_>) =
@@ -49,27 +49,27 @@ impl NodePlace {
     }
 }
 
-impl Disks {
+impl RecoveryDisks {
     /// Finds the targets of these nodes, and says of which there is no answer, and why. What is read from them later on blocks, and needs the runtime
     /// that this is called on.
-    pub async fn of_nodes(
+    pub async fn from_nodes(
         cluster: ClusterId,
         key: ClusterKey,
-        places: &[NodePlace],
+        addresses: &[NodeAddress],
     ) -> Result<(Self, Vec<(String, String)>), OpenError> {
-        let domain = domain_for(&key, places)?;
-        let found = join_all(places.iter().map(|place| targets_of(&domain, cluster, place))).await;
-        let (mut targets, mut failed) = (Vec::<Box<dyn Readable>>::new(), Vec::new());
+        let domain = domain_for(&key, addresses)?;
+        let found = join_all(addresses.iter().map(|address| targets_of(&domain, cluster, address))).await;
+        let (mut targets, mut failed) = (Vec::<Box<dyn RecoverySource>>::new(), Vec::new());
         let mut known = BTreeSet::new();
-        for (place, found) in places.iter().zip(found) {
+        for (address, found) in addresses.iter().zip(found) {
             match found {
                 Ok((open, closed)) => {
                     // One that was named twice counts once.
                     let new = open.into_iter().filter(|target| known.insert(target.id()));
-                    targets.extend(new.map(|target| Box::new(target) as Box<dyn Readable>));
-                    failed.extend(closed.into_iter().map(|why| (place.name.clone(), why)));
+                    targets.extend(new.map(|target| Box::new(target) as Box<dyn RecoverySource>));
+                    failed.extend(closed.into_iter().map(|reason| (address.name.clone(), reason)));
                 }
-                Err(error) => failed.push((place.name.clone(), error.to_string())),
+                Err(error) => failed.push((address.name.clone(), error.to_string())),
             }
         }
         Ok((Self { cluster, key, targets }, failed))
@@ -77,8 +77,8 @@ impl Disks {
 }
 
 /// A fabric domain with the providers that these nodes need.
-pub(super) fn domain_for(key: &ClusterKey, places: &[NodePlace]) -> Result<Domain, OpenError> {
-    let endpoints = || places.iter().flat_map(|place| &place.endpoints);
+pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<Domain, OpenError> {
+    let endpoints = || addresses.iter().flat_map(|address| &address.endpoints);
     let mut providers: Vec<Provider> = Vec::new();
     for provider in endpoints().map(Endpoint::provider) {
         if !providers.contains(&provider) {
@@ -88,8 +88,8 @@ pub(super) fn domain_for(key: &ClusterKey, places: &[NodePlace]) -> Result<Domai
     // Whoever can be reached over TCP need not be by a device.
     let optional: Vec<_> =
         providers.iter().copied().filter(|provider| *provider == Provider::Verbs).collect();
-    let config = DomainConfig::carrying(providers, "restore", key.clone(), POOL_BYTES);
-    Domain::open_without(config, &optional)
+    let config = DomainConfig::with_providers(providers, "restore", key.clone(), POOL_BYTES);
+    Domain::open_with_fallback(config, &optional)
 }
 
 /// Why a node's targets cannot be listed.
@@ -109,35 +109,35 @@ enum NodeError {
 async fn targets_of(
     domain: &Domain,
     cluster: ClusterId,
-    place: &NodePlace,
+    address: &NodeAddress,
 ) -> Result<(Vec<RemoteTarget>, Vec<String>), NodeError> {
-    let (hello, mut why) = (Hello::to_whoever_answers(cluster), NodeError::NoRoute);
-    for endpoint in place.endpoints.iter().filter(|endpoint| domain.carries(endpoint.provider())) {
+    let (hello, mut reason) = (Hello::to_any_node(cluster), NodeError::NoRoute);
+    for endpoint in address.endpoints.iter().filter(|endpoint| domain.supports(endpoint.provider())) {
         let peer = match Peer::connect(domain, endpoint, &hello).await {
             Ok(peer) => peer,
             Err(error) => {
-                why = NodeError::Connect { endpoint: endpoint.to_string(), error };
+                reason = NodeError::Connect { endpoint: endpoint.to_string(), error };
                 continue;
             }
         };
         let node = Arc::new(RemoteNode {
             id: peer.node(),
-            name: place.name.clone(),
+            name: address.name.clone(),
             endpoint: endpoint.clone(),
             hello,
             domain: domain.clone(),
             peer: Mutex::new(Some(Arc::new(peer))),
-            is_given_up: AtomicBool::new(false),
+            is_abandoned: AtomicBool::new(false),
             runtime: Handle::current(),
         });
-        let asked = node.asked(async |peer| {
-            match peer.ask(ANSWER_DEADLINE, |request| ToNode::Status { request }).await? {
+        let req = node.with_retries(async |peer| {
+            match peer.request(RESPONSE_TIMEOUT, |request| ToNode::Status { request }).await? {
                 FromNode::Status { targets, .. } => Ok(targets),
-                _ => Err(FetchError::Wrong),
+                _ => Err(FetchError::WrongShard),
             }
         });
-        let looked = asked.await?.into_iter();
-        let looked = looked.map(|TargetStatus { target, .. }| {
+        let statuses = req.await?.into_iter();
+        let statuses = statuses.map(|TargetStatus { target, .. }| {
             let target = RemoteTarget { node: Arc::clone(&node), id: target };
             async move {
                 match target.page(None, 1).await {
@@ -146,13 +146,13 @@ async fn targets_of(
                 }
             }
         });
-        let (open, closed): (Vec<_>, Vec<_>) = join_all(looked).await.into_iter().partition(Result::is_ok);
+        let (open, closed): (Vec<_>, Vec<_>) = join_all(statuses).await.into_iter().partition(Result::is_ok);
         return Ok((
             open.into_iter().flatten().collect(),
             closed.into_iter().filter_map(Result::err).collect(),
         ));
     }
-    Err(why)
+    Err(reason)
 }
 
 /// A node, connected to again when that breaks.
@@ -163,7 +163,7 @@ struct RemoteNode {
     hello: Hello,
     domain: Domain,
     peer: Mutex<Option<Arc<Peer>>>,
-    is_given_up: AtomicBool,
+    is_abandoned: AtomicBool,
     runtime: Handle,
 }
 
@@ -176,30 +176,36 @@ impl RemoteNode {
         let connected = Peer::connect(&self.domain, &self.endpoint, &self.hello).await;
         let new = connected.ok().filter(|new| new.node() == self.id).map(Arc::new);
         peer.clone_from(&new);
-        new.ok_or(FetchError::Lost)
+        new.ok_or(FetchError::ConnectionLost)
     }
 
     /// The answer to a question, asked again while the reason for none may pass.
-    async fn asked<T>(&self, ask: impl AsyncFn(&Peer) -> Result<T, FetchError>) -> Result<T, FetchError> {
+    async fn with_retries<T>(
+        &self,
+        request: impl AsyncFn(&Peer) -> Result<T, FetchError>,
+    ) -> Result<T, FetchError> {
         let mut tries = 1;
         loop {
-            let answer = match self.peer().await {
-                Ok(peer) => ask(&peer).await,
+            let response = match self.peer().await {
+                Ok(peer) => request(&peer).await,
                 Err(error) => Err(error),
             };
             let passes = matches!(
-                answer,
-                Err(FetchError::Lost | FetchError::Memory | FetchError::Refused(ShardError::Overloaded))
+                response,
+                Err(FetchError::ConnectionLost
+                    | FetchError::MemoryTimeout
+                    | FetchError::Rejected(ShardError::Overloaded))
             );
-            if !passes || tries == TRIES || self.is_given_up.load(Ordering::Relaxed) {
-                if matches!(answer, Err(FetchError::Lost)) && !self.is_given_up.swap(true, Ordering::Relaxed)
+            if !passes || tries == ATTEMPTS_MAX || self.is_abandoned.load(Ordering::Relaxed) {
+                if matches!(response, Err(FetchError::ConnectionLost))
+                    && !self.is_abandoned.swap(true, Ordering::Relaxed)
                 {
                     tracing::error!(node = self.name, "the node no longer answers: its disks are left out");
                 }
-                return answer;
+                return response;
             }
             tries += 1;
-            sleep(AGAIN_AFTER.scaled()).await;
+            sleep(RETRY_INTERVAL.scaled()).await;
         }
     }
 }
@@ -210,61 +216,63 @@ struct RemoteTarget {
 }
 
 impl RemoteTarget {
-    async fn page(&self, after: Option<ShardKey>, most: usize) -> Result<Page, FetchError> {
-        let (target, after) = (self.id, after.as_ref().map(CopyName::from));
-        let most = most.min(usize::from(COPIES_MAX)) as u16;
-        let asked = self.node.asked(async |peer| {
-            match peer.ask(ANSWER_DEADLINE, |request| ToNode::Copies { request, target, after, most }).await?
+    async fn page(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, FetchError> {
+        let (target, after) = (self.id, after.as_ref().map(CopyKey::from));
+        let limit = limit.min(usize::from(COPIES_MAX)) as u16;
+        let requested = self.node.with_retries(async |peer| {
+            match peer
+                .request(RESPONSE_TIMEOUT, |request| ToNode::ListCopies { request, target, after, limit })
+                .await?
             {
                 FromNode::Copies { result, .. } => Ok(result?),
-                _ => Err(FetchError::Wrong),
+                _ => Err(FetchError::WrongShard),
             }
         });
-        let listed = asked.await?;
-        let held = |(name, payload_bytes)| Held {
+        let listed = requested.await?;
+        let held = |(name, payload_bytes)| StoredCopy {
             key: ShardKey::from(name),
             payload_bytes,
             record_bytes: record_bytes(payload_bytes as usize) as u64,
             sequence: 0,
         };
         Ok(Page {
-            copies: listed.held.into_iter().map(held).collect(),
+            copies: listed.entries.into_iter().map(held).collect(),
             next: listed.next.map(ShardKey::from),
         })
     }
 
-    async fn payload(&self, held: &Held) -> Result<Vec<u8>, FetchError> {
-        let Held { key: ShardKey { stripe, index, digest }, payload_bytes, .. } = *held;
+    async fn payload(&self, held: &StoredCopy) -> Result<Vec<u8>, FetchError> {
+        let StoredCopy { key: ShardKey { stripe, index, digest }, payload_bytes, .. } = *held;
         let (shard, bytes) = (ShardRef { stripe, index, target: self.id, digest }, payload_bytes as usize);
         if bytes > SHARD_BYTES_MAX {
-            return Err(FetchError::Wrong);
+            return Err(FetchError::WrongShard);
         }
-        let asked = self.node.asked(async |peer| {
-            let memory = self.node.domain.pool().lease(bytes).await.map_err(|_| FetchError::Memory)?;
-            let ask = |request, into| ToNode::Fetch { request, shard, offset: 0, bytes: payload_bytes, into };
-            let (memory, table) = peer.fetch(memory, 0..bytes, ANSWER_DEADLINE, ask).await?;
-            let payload = memory.get(..bytes).ok_or(FetchError::Wrong)?;
-            let is_it = table.payload_bytes == payload_bytes
+        let requested = self.node.with_retries(async |peer| {
+            let memory = self.node.domain.pool().lease(bytes).await.map_err(|_| FetchError::MemoryTimeout)?;
+            let req = |request, into| ToNode::Fetch { request, shard, offset: 0, bytes: payload_bytes, into };
+            let (memory, table) = peer.fetch(memory, 0..bytes, RESPONSE_TIMEOUT, req).await?;
+            let payload = memory.get(..bytes).ok_or(FetchError::WrongShard)?;
+            let is_expected = table.payload_bytes == payload_bytes
                 && shard_digest(stripe, index, payload_bytes, &table.block_sums) == digest
                 && verify_blocks(payload, 0, &table.block_sums).is_ok();
-            if is_it { Ok(payload.to_vec()) } else { Err(FetchError::Wrong) }
+            if is_expected { Ok(payload.to_vec()) } else { Err(FetchError::WrongShard) }
         });
-        asked.await
+        requested.await
     }
 }
 
-impl Readable for RemoteTarget {
+impl RecoverySource for RemoteTarget {
     fn id(&self) -> (NodeId, TargetId) {
         (self.node.id, self.id)
     }
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, TargetError> {
-        match self.node.runtime.block_on(self.page(after, most)) {
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, TargetError> {
+        match self.node.runtime.block_on(self.page(after, limit)) {
             // The log has said so.
-            Err(FetchError::Lost) => Ok(Page::default()),
+            Err(FetchError::ConnectionLost) => Ok(Page::default()),
             page => page.map_err(TargetError::Remote),
         }
     }
-    fn read(&self, held: &Held) -> Result<Vec<u8>, TargetError> {
+    fn read(&self, held: &StoredCopy) -> Result<Vec<u8>, TargetError> {
         self.node.runtime.block_on(self.payload(held)).map_err(TargetError::Remote)
     }
 }

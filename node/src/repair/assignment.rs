@@ -1,7 +1,7 @@
 //! What a map asks of this node: which shards of a stripe have to come to be on its targets.
 
-use super::postponed::Failed;
-use crate::stripe_table::{Fallback, Rows};
+use super::postponed::FailedShards;
+use crate::stripe_table::{Fallback, RowScan};
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::index::StripeSelector;
@@ -10,41 +10,41 @@ use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 
 /// A shard that belongs on one of this node's targets and may not be there.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Wanted {
+pub(super) struct NeededShard {
     pub(super) index: ShardIndex,
     /// Its home.
     pub(super) target: TargetId,
     /// Where an override says that it is.
-    pub(super) away: Option<TargetId>,
+    pub(super) override_target: Option<TargetId>,
 }
 
 /// By one map.
 pub(super) struct Assignment<'a> {
     map: &'a ClusterMap,
-    mine: BTreeSet<TargetId>,
+    local_targets: BTreeSet<TargetId>,
     /// Slots that are not whole and whose target is here.
     moving: BTreeMap<(GroupId, ShardIndex), TargetId>,
-    left_out: Option<&'a Failed>,
+    skipped: Option<&'a FailedShards>,
 }
 
 impl<'a> Assignment<'a> {
-    pub(super) fn new(map: &'a ClusterMap, mine: impl Iterator<Item = TargetId>) -> Self {
-        let mine: BTreeSet<TargetId> = mine.collect();
+    pub(super) fn new(map: &'a ClusterMap, local_targets: impl Iterator<Item = TargetId>) -> Self {
+        let local_targets: BTreeSet<TargetId> = local_targets.collect();
         let mut moving = BTreeMap::new();
         for (group, row) in (0..).map(GroupId).zip(&map.groups) {
             for (index, slot) in ShardIndex::all().zip(&row.slots) {
-                if !slot.sources.is_empty() && mine.contains(&slot.target) {
+                if !slot.sources.is_empty() && local_targets.contains(&slot.target) {
                     moving.insert((group, index), slot.target);
                 }
             }
         }
-        Self { map, mine, moving, left_out: None }
+        Self { map, local_targets, moving, skipped: None }
     }
 
     /// Without what is not tried now.
-    pub(super) fn without(mut self, left_out: &'a Failed) -> Self {
-        self.moving.retain(|slot, _| !left_out.slots.contains(slot));
-        self.left_out = Some(left_out);
+    pub(super) fn skipping(mut self, skipped: &'a FailedShards) -> Self {
+        self.moving.retain(|slot, _| !skipped.slots.contains(slot));
+        self.skipped = Some(skipped);
         self
     }
 
@@ -54,7 +54,7 @@ impl<'a> Assignment<'a> {
     }
 
     /// Whether a newer map gives this node slots whose shards were lost, and which are not among these.
-    pub(super) fn lacks_losses_of(&self, newer: &ClusterMap) -> bool {
+    pub(super) fn misses_losses_in(&self, newer: &ClusterMap) -> bool {
         let is_gone = |source: &TargetId| {
             let node = newer.node_of(*source).and_then(|node| newer.nodes.get(&node));
             newer.is_lost(*source) || node.is_none_or(|node| node.state == NodeState::Out)
@@ -63,14 +63,13 @@ impl<'a> Assignment<'a> {
             newer.row(*group).is_some_and(|row| row.slot(*index).sources.iter().any(is_gone))
         };
         let is_known = |slot: &(GroupId, ShardIndex)| {
-            self.moving.contains_key(slot)
-                || self.left_out.is_some_and(|left_out| left_out.slots.contains(slot))
+            self.moving.contains_key(slot) || self.skipped.is_some_and(|skipped| skipped.slots.contains(slot))
         };
-        let newer = Assignment::new(newer, self.mine.iter().copied());
+        let newer = Assignment::new(newer, self.local_targets.iter().copied());
         newer.moving.keys().any(|slot| !is_known(slot) && is_lost(slot))
     }
 
-    /// What selects the rows that have [`Assignment::wanted`] shards.
+    /// What selects the rows that have [`Assignment::needed`] shards.
     fn selectors(&self) -> Vec<StripeSelector> {
         let slots = (0..).map(GroupId).zip(&self.map.groups).flat_map(|(group, row)| {
             ShardIndex::all().zip(&row.slots).map(move |(index, slot)| (group, index, slot))
@@ -78,29 +77,29 @@ impl<'a> Assignment<'a> {
         let is_moving = |slot: (GroupId, ShardIndex)| self.moving.contains_key(&slot);
         let selector = |(group, index, _): (GroupId, ShardIndex, &Slot)| match is_moving((group, index)) {
             true => StripeSelector::Group(group),
-            false => StripeSelector::AwayFrom(group, index),
+            false => StripeSelector::OverrideFrom(group, index),
         };
-        slots.filter(|(_, _, slot)| self.mine.contains(&slot.target)).map(selector).collect()
+        slots.filter(|(_, _, slot)| self.local_targets.contains(&slot.target)).map(selector).collect()
     }
 
-    /// The rows that have [`Assignment::wanted`] shards; others may come too.
-    pub(super) fn rows(&self, metadata: &Metadata) -> Rows {
-        let fallback = if self.moving.is_empty() { Fallback::Away } else { Fallback::All };
-        Rows::at(metadata, self.selectors(), fallback)
+    /// The rows that have [`Assignment::needed`] shards; others may come too.
+    pub(super) fn rows(&self, metadata: &Metadata) -> RowScan {
+        let fallback = if self.moving.is_empty() { Fallback::Overridden } else { Fallback::All };
+        RowScan::new(metadata, self.selectors(), fallback)
     }
 
     /// The shards of a stripe that are this node's business.
-    pub(super) fn wanted(&self, row: &StripeRow) -> Vec<Wanted> {
-        let wanted = |index| {
-            let target = self.map.home(row, index).filter(|home| self.mine.contains(home))?;
-            let away = row.override_of(index);
-            let is_tried = self.left_out.is_none_or(|left_out| !left_out.has(row.id, index));
+    pub(super) fn needed(&self, row: &StripeRow) -> Vec<NeededShard> {
+        let needed = |index| {
+            let target = self.map.home(row, index).filter(|home| self.local_targets.contains(home))?;
+            let override_target = row.override_for(index);
+            let is_tried = self.skipped.is_none_or(|skipped| !skipped.contains(row.id, index));
             let is_moving = self.moving.contains_key(&(row.group, index));
-            let is_wanted =
-                ((away.is_some() && is_tried) || is_moving) && !self.map.is_better_away(row, index);
-            is_wanted.then_some(Wanted { index, target, away })
+            let is_requested = ((override_target.is_some() && is_tried) || is_moving)
+                && !self.map.should_stay_misplaced(row, index);
+            is_requested.then_some(NeededShard { index, target, override_target })
         };
-        ShardIndex::all().filter_map(wanted).collect()
+        ShardIndex::all().filter_map(needed).collect()
     }
 
     /// How urgent a stripe is: the lower, the fewer further losses it survives.
@@ -149,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_business_is_what_belongs_on_its_targets_and_may_not_be_there() {
+    fn assignment_covers_possibly_missing_local_shards() {
         let mut map = map();
         map.groups[0].slots[3].sources = vec![TargetId(14)];
         map.groups[0].slots[4].sources = vec![TargetId(14)];
@@ -159,73 +158,84 @@ mod tests {
             assignment.moving().iter().map(|(slot, target)| (*slot, *target)).collect::<Vec<_>>(),
             [((GroupId(0), three), TargetId(3))]
         );
-        let wanted = |row: &StripeRow| {
+        let needed = |row: &StripeRow| {
             assignment
-                .wanted(row)
+                .needed(row)
                 .into_iter()
-                .map(|wanted| (wanted.index.get(), wanted.target.0, wanted.away.map(|target| target.0)))
+                .map(|needed| {
+                    (needed.index.get(), needed.target.0, needed.override_target.map(|target| target.0))
+                })
                 .collect::<Vec<_>>()
         };
-        assert_eq!(wanted(&stripe(0, &[])), [(3, 3, None)]);
-        assert_eq!(wanted(&stripe(1, &[])), []);
+        assert_eq!(needed(&stripe(0, &[])), [(3, 3, None)]);
+        assert_eq!(needed(&stripe(1, &[])), []);
         assert_eq!(
-            wanted(&stripe(1, &[(5, 9), (6, 3)])),
+            needed(&stripe(1, &[(5, 9), (6, 3)])),
             [(5, 5, Some(9))],
             "what lies here and belongs elsewhere is not"
         );
-        assert_eq!(wanted(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
-        assert_eq!(wanted(&stripe(9, &[(3, 9)])), [], "a row that the map does not know");
+        assert_eq!(needed(&stripe(0, &[(3, 9)])), [(3, 3, Some(9))]);
+        assert_eq!(needed(&stripe(9, &[(3, 9)])), [], "a row that the map does not know");
         let mut narrow = map.clone();
         narrow.groups[1].slots[..5].iter_mut().for_each(|slot| slot.target = TargetId(5));
         let spread: Vec<_> = (0..5).map(|index| (index, index as u32)).collect();
         let of_narrow = Assignment::new(&narrow, std::iter::once(TargetId(5)));
-        assert_eq!(of_narrow.wanted(&stripe(1, &spread)), [], "it would be on fewer nodes");
+        assert_eq!(of_narrow.needed(&stripe(1, &spread)), [], "it would be on fewer nodes");
         let five = ShardIndex::new(5).unwrap();
-        let away = |group, index| StripeSelector::AwayFrom(GroupId(group), index);
+        let override_target = |group, index| StripeSelector::OverrideFrom(GroupId(group), index);
         assert_eq!(
             assignment.selectors(),
-            [StripeSelector::Group(GroupId(0)), away(0, five), away(1, three), away(1, five)]
+            [
+                StripeSelector::Group(GroupId(0)),
+                override_target(0, five),
+                override_target(1, three),
+                override_target(1, five)
+            ]
         );
     }
 
     #[test]
-    fn what_failed_is_left_out_and_what_went_elsewhere_since_is_not() {
+    fn failed_shards_are_skipped_but_new_overrides_are_not() {
         let mut map = map();
         map.groups[0].slots[3].sources = vec![TargetId(14)];
-        let (three, mut failed) = (ShardIndex::new(3).unwrap(), Failed::default());
+        let (three, mut failed) = (ShardIndex::new(3).unwrap(), FailedShards::default());
         let (lost, mut later) = (stripe(0, &[(3, 9)]), stripe(0, &[(3, 9)]));
         later.id.counter += 1;
         failed.add(&lost, three);
-        let assignment = Assignment::new(&map, std::iter::once(TargetId(3))).without(&failed);
-        assert_eq!([&lost, &later].map(|row| assignment.wanted(row).len()), [0, 1]);
+        let assignment = Assignment::new(&map, std::iter::once(TargetId(3))).skipping(&failed);
+        assert_eq!([&lost, &later].map(|row| assignment.needed(row).len()), [0, 1]);
         assert!(assignment.moving().is_empty(), "it is not called whole");
-        let away = |group| StripeSelector::AwayFrom(GroupId(group), three);
-        assert_eq!(assignment.selectors(), [away(0), away(1)], "its other copies are not looked at");
+        let override_target = |group| StripeSelector::OverrideFrom(GroupId(group), three);
+        assert_eq!(
+            assignment.selectors(),
+            [override_target(0), override_target(1)],
+            "its other copies are not looked at"
+        );
         let mut newer = map.clone();
         newer.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
-        assert!(!assignment.lacks_losses_of(&newer), "it is known");
+        assert!(!assignment.misses_losses_in(&newer), "it is known");
     }
 
     #[test]
-    fn only_a_loss_that_a_round_does_not_know_of_cuts_it_short() {
+    fn only_new_losses_interrupt_a_round() {
         let mut map = map();
         map.groups[0].slots[3].sources = vec![TargetId(14)];
         let old = map.clone();
         let assignment = Assignment::new(&old, std::iter::once(TargetId(3)));
         map.targets.get_mut(&TargetId(14)).unwrap().state = TargetState::Poisoned;
         map.groups[1].slots[4].sources = vec![TargetId(14)];
-        assert!(!assignment.lacks_losses_of(&map), "it is at it already, and the other one is not its own");
+        assert!(!assignment.misses_losses_in(&map), "it is at it already, and the other one is not its own");
         map.groups[1].slots[3].sources = vec![TargetId(13)];
-        assert!(!assignment.lacks_losses_of(&map), "it merely moves");
+        assert!(!assignment.misses_losses_in(&map), "it merely moves");
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Out;
-        assert!(assignment.lacks_losses_of(&map));
+        assert!(assignment.misses_losses_in(&map));
         map.nodes.get_mut(&NodeId(13)).unwrap().state = NodeState::Up;
         map.groups[1].slots[3].sources = vec![TargetId(14)];
-        assert!(assignment.lacks_losses_of(&map));
+        assert!(assignment.misses_losses_in(&map));
     }
 
     #[test]
-    fn the_stripe_that_survives_the_least_comes_first() {
+    fn least_redundant_stripe_ranks_first() {
         let mut map = map();
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
         let assignment = Assignment::new(&map, std::iter::once(TargetId(3)));

@@ -5,8 +5,8 @@
 //!
 //! Invariant: who computes for others keeps and stores nothing; the home takes only what matches the digest in the stripe's row.
 
-use super::sources::{Check, Piece, Sources, is_the_shard, reconstruct, ten_shards_bytes};
-use super::workshop::Workshop;
+use super::resources::RepairResources;
+use super::sources::{FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes};
 use crate::Targets;
 use crate::peer::FetchError;
 use crate::store::Fetched;
@@ -18,7 +18,7 @@ use tenfour_erasure::{Codec, block_sums};
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::Buffer;
-use tenfour_types::level::COMPUTE_FOR_OTHERS;
+use tenfour_types::level::REMOTE_RECONSTRUCTION;
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::shard_service::{ShardError, ShardTable};
 use tenfour_types::{Level, NodeId, Scaled, ShardIndex, StripeRow, TargetId};
@@ -26,15 +26,15 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// Longer than this nobody is helped. The home gives up the connection, and all else that it asks for over it, when no answer comes within
-/// `COMPUTE_DEADLINE`.
-const HELP_WITHIN: Duration = Duration::from_secs(20);
+/// `COMPUTE_TIMEOUT`.
+const COMPUTE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Whoever refuses is asked after all others for so long.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const REJECTION_BACKOFF: Duration = Duration::from_secs(1);
 
 /// What the shard service hands such requests to.
 pub(crate) struct Helper {
-    pub(super) workshop: Arc<Workshop>,
+    pub(super) resources: Arc<RepairResources>,
     pub(super) opened: watch::Receiver<Targets>,
     pub(super) metadata: Metadata,
 }
@@ -47,38 +47,38 @@ impl Helper {
         index: ShardIndex,
         memory: Buffer,
     ) -> Result<Fetched<Buffer>, ShardError> {
-        let stock = self.workshop.enter_to_help().map_err(|error| {
+        let pool = self.resources.acquire_for_helping().map_err(|error| {
             tracing::warn!(%error, "no memory to compute for others");
             ShardError::Overloaded
         })?;
-        let _reserved = stock.try_reserve(ten_shards_bytes(&row)).ok_or(ShardError::Overloaded)?;
-        let within = HELP_WITHIN.scaled();
-        if !self.workshop.limiter.has_time_for(DATA_SHARDS * row.shard_bytes(), within / 2) {
+        let _reserved = pool.try_reserve(ten_shards_bytes(&row)).ok_or(ShardError::Overloaded)?;
+        let within = COMPUTE_TIMEOUT.scaled();
+        if !self.resources.limiter.can_finish_within(DATA_SHARDS * row.shard_bytes(), within / 2) {
             return Err(ShardError::Overloaded);
         }
-        let sources = Sources {
+        let sources = ShardSources {
             map: self.metadata.map(),
             targets: self.opened.borrow().clone(),
-            workshop: Arc::clone(&self.workshop),
-            stock,
+            resources: Arc::clone(&self.resources),
+            pool,
             level: self.metadata.level(),
         };
         let computed = timeout(within, async {
-            let others = sources.others(&row, &[index], None).await?;
+            let others = sources.candidates(&row, &[index], None).await?;
             let mut memory = memory;
-            for check in [Check::Result, Check::Each] {
-                let pieces = sources.gather(&row, &others, check).await?;
-                let (codec, row) = (Arc::clone(&self.workshop.codec), row.clone());
-                let computed = move || self::compute(&*codec, &row, index, &pieces, memory);
-                match tokio::task::spawn_blocking(computed).await.map_err(|_| FetchError::Memory)?? {
+            for check in [VerifyMode::ResultOnly, VerifyMode::EachShard] {
+                let inputs = sources.gather(&row, &others, check).await?;
+                let (codec, row) = (Arc::clone(&self.resources.codec), row.clone());
+                let computed = move || self::compute(&*codec, &row, index, &inputs, memory);
+                match tokio::task::spawn_blocking(computed).await.map_err(|_| FetchError::MemoryTimeout)?? {
                     Ok(fetched) => return Ok(fetched),
-                    Err(back) => memory = back,
+                    Err(returned) => memory = returned,
                 }
             }
             // One of the ten was wrong when it was stored: the home looks for others.
-            Err(FetchError::Wrong)
+            Err(FetchError::WrongShard)
         });
-        computed.await.map_err(|_| ShardError::Overloaded)?.map_err(told)
+        computed.await.map_err(|_| ShardError::Overloaded)?.map_err(to_shard_error)
     }
 }
 
@@ -87,61 +87,63 @@ fn compute(
     codec: &dyn Codec,
     row: &StripeRow,
     index: ShardIndex,
-    pieces: &[Piece],
+    inputs: &[FetchedShard],
     mut memory: Buffer,
 ) -> Result<Result<Fetched<Buffer>, Buffer>, FetchError> {
     let bytes = row.shard_bytes();
-    let place = memory.get_mut(..bytes).ok_or(FetchError::Refused(ShardError::Malformed))?;
-    reconstruct(codec, row, pieces, &mut [(index.get(), &mut *place)])?;
+    let place = memory.get_mut(..bytes).ok_or(FetchError::Rejected(ShardError::Malformed))?;
+    reconstruct(codec, row, inputs, &mut [(index.get(), &mut *place)])?;
     let table = ShardTable { payload_bytes: bytes as u32, block_sums: block_sums(place).to_vec() };
-    let is_right = is_the_shard(row, index, &table);
+    let is_right = matches_digest(row, index, &table);
     Ok(if is_right { Ok(Fetched { memory, range: 0..bytes, table }) } else { Err(memory) })
 }
 
 /// The nodes that were asked before.
 #[derive(Default)]
-pub(super) struct Asked(Mutex<BTreeMap<NodeId, Asking>>);
+pub(super) struct HelperLoads(Mutex<BTreeMap<NodeId, HelperLoad>>);
 
 #[derive(Default)]
-struct Asking {
+struct HelperLoad {
     /// How many shards it computes for this node now.
     shards: usize,
     /// When it did not do it last.
-    refused: Option<Instant>,
+    rejected_at: Option<Instant>,
 }
 
 /// A shard that a node computes: counted until it is dropped.
-pub(super) struct Turn<'a> {
-    asked: &'a Asked,
+pub(super) struct HelperGuard<'a> {
+    loads: &'a HelperLoads,
     pub(super) node: NodeId,
 }
 
-impl Asked {
+impl HelperLoads {
     /// Takes out of the nodes the one that computes the fewest now; of several one that was asked before, or else the first. Who computes needs memory
     /// for ten shards and connections to all others: that is taken of as many nodes as have something to do, and of each as little as possible.
-    pub(super) fn least_busy(&self, nodes: &mut Vec<NodeId>, now: Instant) -> Option<Turn<'_>> {
-        let mut asked = self.0.lock();
+    pub(super) fn least_busy(&self, nodes: &mut Vec<NodeId>, now: Instant) -> Option<HelperGuard<'_>> {
+        let mut loads = self.0.lock();
         let busy = |node: &NodeId| {
-            let Some(Asking { shards, refused }) = asked.get(node) else { return (false, 0, true) };
-            (refused.is_some_and(|at| now.duration_since(at) < REFUSED_FOR), *shards, false)
+            let Some(HelperLoad { shards, rejected_at: rejected }) = loads.get(node) else {
+                return (false, 0, true);
+            };
+            (rejected.is_some_and(|at| now.duration_since(at) < REJECTION_BACKOFF), *shards, false)
         };
         let (position, _) = nodes.iter().enumerate().min_by_key(|(_, node)| busy(node))?;
         let node = nodes.remove(position);
-        asked.entry(node).or_default().shards += 1;
-        Some(Turn { asked: self, node })
+        loads.entry(node).or_default().shards += 1;
+        Some(HelperGuard { loads: self, node })
     }
 }
 
-impl Turn<'_> {
+impl HelperGuard<'_> {
     /// The node did not do it: for a moment others are asked first.
-    pub(super) fn refused(self, now: Instant) {
-        self.asked.0.lock().entry(self.node).or_default().refused = Some(now);
+    pub(super) fn mark_rejected(self, now: Instant) {
+        self.loads.0.lock().entry(self.node).or_default().rejected_at = Some(now);
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for HelperGuard<'_> {
     fn drop(&mut self) {
-        if let Some(asking) = self.asked.0.lock().get_mut(&self.node) {
+        if let Some(asking) = self.loads.0.lock().get_mut(&self.node) {
             asking.shards -= 1;
         }
     }
@@ -154,15 +156,15 @@ pub(super) fn helpers(
     map: &ClusterMap,
     row: &StripeRow,
     lost: ShardIndex,
-    is_here: impl Fn(&TargetId) -> bool,
+    is_local: impl Fn(&TargetId) -> bool,
 ) -> Vec<NodeId> {
-    if level < COMPUTE_FOR_OTHERS {
+    if level < REMOTE_RECONSTRUCTION {
         return Vec::new();
     }
     let others = ShardIndex::all().filter(|index| *index != lost);
     let holders = others.filter_map(|index| map.holders(row, index).next());
-    let away = holders.filter(|holder| map.is_usable(*holder) && !is_here(holder));
-    let mut nodes: Vec<NodeId> = away.filter_map(|holder| map.node_of(holder)).collect();
+    let remote = holders.filter(|holder| map.is_usable(*holder) && !is_local(holder));
+    let mut nodes: Vec<NodeId> = remote.filter_map(|holder| map.node_of(holder)).collect();
     nodes.sort_unstable();
     nodes.dedup();
     let first = row.id.counter as usize % nodes.len().max(1);
@@ -170,12 +172,12 @@ pub(super) fn helpers(
     nodes
 }
 
-fn told(error: FetchError) -> ShardError {
+fn to_shard_error(error: FetchError) -> ShardError {
     match error {
-        FetchError::Refused(error) => error,
-        FetchError::Lost => ShardError::NotFound,
-        FetchError::Wrong => ShardError::ChecksumMismatch,
-        FetchError::Memory => ShardError::Overloaded,
+        FetchError::Rejected(error) => error,
+        FetchError::ConnectionLost => ShardError::NotFound,
+        FetchError::WrongShard => ShardError::ChecksumMismatch,
+        FetchError::MemoryTimeout => ShardError::Overloaded,
     }
 }
 
@@ -212,36 +214,36 @@ mod tests {
     }
 
     #[test]
-    fn nodes_are_asked_in_turn_and_none_of_an_earlier_level() {
+    fn helpers_rotate_and_require_level() {
         let (mut map, lost) = (map(), ShardIndex::new(4).unwrap());
         map.nodes.get_mut(&NodeId(9)).unwrap().state = NodeState::Down;
-        let asked = |level, counter| {
+        let loads = |level, counter| {
             let nodes = helpers(level, &map, &stripe(counter), lost, |target| *target == TargetId(4));
             nodes.into_iter().map(|node| node.0).collect::<Vec<_>>()
         };
-        assert_eq!(asked(Level(3), 0), [0, 1, 2, 3, 5, 6, 7, 8, 10, 11, 12, 13]);
-        assert_eq!(asked(Level(3), 2)[..3], [2, 3, 5]);
-        assert!((0..3).all(|level| asked(Level(level), 0).is_empty()), "they would break the connection");
+        assert_eq!(loads(Level(3), 0), [0, 1, 2, 3, 5, 6, 7, 8, 10, 11, 12, 13]);
+        assert_eq!(loads(Level(3), 2)[..3], [2, 3, 5]);
+        assert!((0..3).all(|level| loads(Level(level), 0).is_empty()), "they would break the connection");
     }
 
     #[test]
-    fn whoever_computes_the_fewest_is_asked_and_nobody_new_without_need() {
-        let (asked, began) = (Asked::default(), Instant::now());
-        let turn_at = |nodes: &[u32], now| {
+    fn least_busy_helper_is_chosen_preferring_known_ones() {
+        let (loads, started) = (HelperLoads::default(), Instant::now());
+        let pick_at = |nodes: &[u32], now| {
             let mut nodes: Vec<NodeId> = nodes.iter().copied().map(NodeId).collect();
-            let turn = asked.least_busy(&mut nodes, now).unwrap();
-            assert!(!nodes.contains(&turn.node), "it is not asked twice");
-            turn
+            let guard = loads.least_busy(&mut nodes, now).unwrap();
+            assert!(!nodes.contains(&guard.node), "it is not asked twice");
+            guard
         };
-        let turn = |nodes: &[u32]| turn_at(nodes, began);
-        let (first, second) = (turn(&[4, 5, 6]), turn(&[4, 5, 6]));
+        let guard = |nodes: &[u32]| pick_at(nodes, started);
+        let (first, second) = (guard(&[4, 5, 6]), guard(&[4, 5, 6]));
         assert_eq!((first.node, second.node), (NodeId(4), NodeId(5)));
-        assert_eq!(turn(&[5, 4]).node, NodeId(5), "both have one");
+        assert_eq!(guard(&[5, 4]).node, NodeId(5), "both have one");
         drop(first);
-        assert_eq!(turn(&[5, 6, 4]).node, NodeId(4), "it has what it takes already");
-        turn(&[4]).refused(began);
-        assert_eq!(turn(&[4, 5]).node, NodeId(5), "rather one that is busy");
-        assert_eq!(turn_at(&[5, 4], began + REFUSED_FOR).node, NodeId(4));
-        assert!(asked.least_busy(&mut Vec::new(), began).is_none());
+        assert_eq!(guard(&[5, 6, 4]).node, NodeId(4), "it has what it takes already");
+        guard(&[4]).mark_rejected(started);
+        assert_eq!(guard(&[4, 5]).node, NodeId(5), "rather one that is busy");
+        assert_eq!(pick_at(&[5, 4], started + REJECTION_BACKOFF).node, NodeId(4));
+        assert!(loads.least_busy(&mut Vec::new(), started).is_none());
     }
 }

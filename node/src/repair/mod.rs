@@ -15,31 +15,32 @@
 //! Who computes a lost shard is another matter: nodes that have others of its stripe do it for its home ([`help`]).
 //!
 //! It keeps no state: after a restart it looks again, and finds what it has stored already. It takes what clients leave of disks and links
-//! ([`pace`]), and holds no more than its share of memory. It deletes nothing, and looks for no damage: readers meet it, and `scrub` does.
+//! ([`concurrency`]), and holds no more than its share of memory. It deletes nothing, and looks for no damage: readers meet it, and `scrub` does.
 
 mod assignment;
+mod concurrency;
 mod help;
-mod pace;
+mod latency;
 mod peers;
 mod postponed;
 mod progress;
 mod rebuild;
+mod resources;
 mod round;
 mod sources;
-mod speeds;
 mod spread;
 mod work;
-mod workshop;
 
 pub(crate) use help::Helper;
 
 use crate::Targets;
-use crate::background::Background;
+use crate::background::BackgroundTask;
 use crate::config::NodeConfig;
 use crate::stripe_table::RowsError;
 use postponed::Postponed;
 use progress::Counters;
-use round::{Outcome, Round, Waiting};
+use resources::RepairResources;
+use round::{DeferredSlots, Outcome, Round};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -48,38 +49,37 @@ use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_types::Scaled;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
-use workshop::Workshop;
 
 /// Stripes that have shards elsewhere are looked for so often; a new map is looked at when it comes.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Shards that cannot go home are looked for so often: after a look that found some, and after one that found none.
-const SPREAD_EVERY: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
+const SPREAD_INTERVALS: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(300));
 /// While the metadata groups are told of a new map, it is tried again after this.
-const TRY_AGAIN: Duration = Duration::from_millis(100);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Repair of a running node. Dropping it ends it; what it stored stays.
 pub struct Repair {
     counters: Arc<Counters>,
     helper: Arc<Helper>,
-    _task: Background,
+    _task: BackgroundTask,
 }
 
 impl Repair {
     pub(crate) fn start(config: &NodeConfig, opened: watch::Receiver<Targets>, metadata: Metadata) -> Self {
         let counters = Arc::<Counters>::default();
-        let workshop = Arc::new(Workshop::new(config, &counters));
+        let resources = Arc::new(RepairResources::new(config, &counters));
         let helper =
-            Helper { workshop: Arc::clone(&workshop), opened: opened.clone(), metadata: metadata.clone() };
+            Helper { resources: Arc::clone(&resources), opened: opened.clone(), metadata: metadata.clone() };
         let worker = Worker {
             config: config.clone(),
             targets: Targets::default(),
             metadata,
-            workshop,
+            resources,
             counters: Arc::clone(&counters),
-            waiting: Waiting::default(),
+            deferred_slots: DeferredSlots::default(),
             postponed: Postponed::default(),
         };
-        Self { counters, helper: Arc::new(helper), _task: Background::start(worker.run(opened)) }
+        Self { counters, helper: Arc::new(helper), _task: BackgroundTask::spawn(worker.run(opened)) }
     }
 
     /// Who computes shards for other nodes.
@@ -104,9 +104,9 @@ struct Worker {
     /// The targets that were open when the round began.
     targets: Targets,
     metadata: Metadata,
-    workshop: Arc<Workshop>,
+    resources: Arc<RepairResources>,
     counters: Arc<Counters>,
-    waiting: Waiting,
+    deferred_slots: DeferredSlots,
     postponed: Postponed,
 }
 
@@ -118,11 +118,11 @@ enum RoundError {
     #[error("the stripe table: {0}")]
     Rows(#[from] RowsError),
     #[error("metadata answered something else than was asked")]
-    Answer,
+    UnexpectedResponse,
     #[error("the fabric's memory for repair: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     #[error("the repair of a stripe panicked")]
-    Job,
+    JobPanicked,
 }
 
 impl Worker {
@@ -132,14 +132,14 @@ impl Worker {
             self.targets.clone_from(&opened.borrow());
             let in_service = self.targets.values().filter(|target| target.is_in_service()).count();
             let epoch = self.metadata.map().epoch;
-            let outcome = Round::of(&self).run().await;
-            self.counters.rest();
+            let outcome = Round::new(&self).run().await;
+            self.counters.end_round();
             match outcome {
-                Ok(Outcome::Later) => {
-                    sleep(TRY_AGAIN.scaled()).await;
+                Ok(Outcome::Retry) => {
+                    sleep(RETRY_INTERVAL.scaled()).await;
                     continue;
                 }
-                Ok(Outcome::Done | Outcome::NotAll) => {
+                Ok(Outcome::Done | Outcome::Incomplete) => {
                     self.counters.targets_checked.store(in_service, Ordering::Relaxed);
                 }
                 Err(error) => tracing::warn!(%error, "repair goes on later"),
@@ -149,12 +149,12 @@ impl Worker {
                     tracing::warn!(%error, "shards whose homes are full are spread later");
                     0
                 });
-                let pause = if spread > 0 { SPREAD_EVERY.0 } else { SPREAD_EVERY.1 };
+                let pause = if spread > 0 { SPREAD_INTERVALS.0 } else { SPREAD_INTERVALS.1 };
                 next_spread = Instant::now() + pause.scaled();
             }
-            self.workshop.leave().await;
+            self.resources.release_if_idle().await;
             // Until there is a new map, and not for ever.
-            let _ = timeout(LOOK_EVERY.scaled(), self.metadata.map_after(epoch)).await;
+            let _ = timeout(POLL_INTERVAL.scaled(), self.metadata.map_after(epoch)).await;
         }
     }
 }

@@ -12,12 +12,12 @@ use tenfour_types::{NodeId, Scaled};
 use tokio::time::Instant;
 
 /// A node whose connection failed is connected to again after so long.
-const CONNECT_AGAIN: Duration = Duration::from_secs(10);
+const RECONNECT_DELAY: Duration = Duration::from_secs(10);
 
 pub(super) struct Peers {
     domain: Domain,
     hello: Hello,
-    /// Each since when it is there. One that failed is replaced after [`CONNECT_AGAIN`]: a round may take hours.
+    /// Each since when it is there. One that failed is replaced after [`RECONNECT_DELAY`]: a round may take hours.
     links: tokio::sync::Mutex<HashMap<NodeId, (Instant, Link)>>,
 }
 
@@ -25,7 +25,7 @@ type Link = Arc<tokio::sync::OnceCell<Option<Peer>>>;
 
 impl Peers {
     pub(super) fn new(config: &NodeConfig, domain: Domain) -> Self {
-        let hello = Hello { cluster: config.cluster, node: config.node, stores: false };
+        let hello = Hello { cluster: config.cluster, node: config.node, will_store: false };
         Self { domain, hello, links: tokio::sync::Mutex::default() }
     }
 
@@ -35,8 +35,8 @@ impl Peers {
             let mut links = self.links.lock().await;
             let (since, link) = links.entry(node).or_insert_with(|| (Instant::now(), Link::default()));
             let has_failed = link.get().is_some_and(|peer| !peer.as_ref().is_some_and(Peer::is_alive));
-            let is_to_be_replaced = has_failed && since.elapsed() >= CONNECT_AGAIN.scaled();
-            let failed = is_to_be_replaced.then(|| {
+            let should_reconnect = has_failed && since.elapsed() >= RECONNECT_DELAY.scaled();
+            let failed = should_reconnect.then(|| {
                 *since = Instant::now();
                 std::mem::take(link)
             });
@@ -53,11 +53,13 @@ impl Peers {
         let hello = Hello { node, ..self.hello.clone() };
         let advertised = &map.nodes.get(&node)?.endpoints;
         // Whom one node reaches by its first link, the next one reaches by its second.
-        let turn = self.hello.node.0.wrapping_add(node.0) as usize;
-        for endpoint in self.domain.ways_to(advertised, turn) {
+        let rotation = self.hello.node.0.wrapping_add(node.0) as usize;
+        for endpoint in self.domain.candidate_endpoints(advertised, rotation) {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),
-                Err(why) => tracing::info!(%node, %endpoint, why = why.to_string(), "repair cannot connect"),
+                Err(reason) => {
+                    tracing::info!(%node, %endpoint, why = reason.to_string(), "repair cannot connect")
+                }
             }
         }
         None

@@ -12,20 +12,20 @@ use tenfour_types::{Epoch, GroupId, Scaled, ShardIndex, StripeId, StripeRow, Tar
 use tokio::time::Instant;
 
 /// The first pause, and the longest.
-const PAUSES: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(300));
 /// Shards that are remembered; what is elsewhere of more is tried in each round.
 const SHARDS_MAX: usize = 1 << 18;
 
 /// Shards that could not be brought to where they belong.
 #[derive(Default)]
-pub(super) struct Failed {
+pub(super) struct FailedShards {
     pub(super) count: u64,
     /// Those of them that move are not whole.
     pub(super) slots: HashSet<(GroupId, ShardIndex)>,
     shards: HashSet<(StripeId, ShardIndex)>,
 }
 
-impl Failed {
+impl FailedShards {
     pub(super) fn add(&mut self, row: &StripeRow, index: ShardIndex) {
         self.count += 1;
         self.slots.insert((row.group, index));
@@ -34,17 +34,17 @@ impl Failed {
         }
     }
 
-    pub(super) fn has(&self, stripe: StripeId, index: ShardIndex) -> bool {
+    pub(super) fn contains(&self, stripe: StripeId, index: ShardIndex) -> bool {
         self.shards.contains(&(stripe, index))
     }
 }
 
 /// What it depends on whether a round fails, as far as this node knows.
 #[derive(Clone, Default)]
-pub(super) struct Basis {
+pub(super) struct RetryConditions {
     pub(super) epoch: Epoch,
     /// The targets here that take shards.
-    pub(super) with_room: BTreeSet<TargetId>,
+    pub(super) writable_targets: BTreeSet<TargetId>,
 }
 
 /// From round to round.
@@ -53,34 +53,34 @@ pub(super) struct Postponed(Mutex<State>);
 
 #[derive(Default)]
 struct State {
-    failed: Arc<Failed>,
-    basis: Basis,
-    pause: Duration,
+    failed: Arc<FailedShards>,
+    conditions: RetryConditions,
+    backoff: Duration,
     until: Option<Instant>,
 }
 
 impl Postponed {
     /// What a round that begins now leaves out.
-    pub(super) fn left_out(&self, basis: &Basis, now: Instant) -> Arc<Failed> {
+    pub(super) fn skipped(&self, conditions: &RetryConditions, now: Instant) -> Arc<FailedShards> {
         let state = self.0.lock();
-        let is_as_it_was =
-            basis.epoch == state.basis.epoch && basis.with_room.is_subset(&state.basis.with_room);
+        let is_unchanged = conditions.epoch == state.conditions.epoch
+            && conditions.writable_targets.is_subset(&state.conditions.writable_targets);
         match state.until {
-            Some(until) if is_as_it_was && now < until => Arc::clone(&state.failed),
+            Some(until) if is_unchanged && now < until => Arc::clone(&state.failed),
             _ => Arc::default(),
         }
     }
 
     /// A round has ended that left nothing out, and this is what it could not do. What fails in the others is tried again in the next one.
-    pub(super) fn note(&self, basis: Basis, failed: Failed, now: Instant) {
+    pub(super) fn record(&self, conditions: RetryConditions, failed: FailedShards, now: Instant) {
         let mut state = self.0.lock();
         if failed.count == 0 {
             *state = State::default();
             return;
         }
-        let before = if basis.epoch == state.basis.epoch { state.pause } else { Duration::ZERO };
-        let pause = (2 * before).clamp(PAUSES.0, PAUSES.1);
-        *state = State { failed: Arc::new(failed), basis, pause, until: Some(now + pause.scaled()) };
+        let before = if conditions.epoch == state.conditions.epoch { state.backoff } else { Duration::ZERO };
+        let backoff = (2 * before).clamp(BACKOFF_RANGE.0, BACKOFF_RANGE.1);
+        *state = State { failed: Arc::new(failed), conditions, backoff, until: Some(now + backoff.scaled()) };
     }
 }
 
@@ -89,34 +89,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_fails_again_and_again_is_tried_ever_more_rarely_until_something_changes() {
-        let (postponed, began) = (Postponed::default(), Instant::now());
-        let after = |seconds| began + Duration::from_secs(seconds).scaled();
-        let basis = |epoch, with_room: &[u32]| Basis {
+    fn repeated_failures_back_off_until_conditions_change() {
+        let (postponed, started) = (Postponed::default(), Instant::now());
+        let after = |seconds| started + Duration::from_secs(seconds).scaled();
+        let conditions = |epoch, writable_targets: &[u32]| RetryConditions {
             epoch: Epoch(epoch),
-            with_room: with_room.iter().copied().map(TargetId).collect(),
+            writable_targets: writable_targets.iter().copied().map(TargetId).collect(),
         };
-        let fails = |basis: Basis, seconds| {
-            let failed = Failed { count: 1, ..Failed::default() };
-            postponed.note(basis, failed, after(seconds));
+        let fails = |conditions: RetryConditions, seconds| {
+            let failed = FailedShards { count: 1, ..FailedShards::default() };
+            postponed.record(conditions, failed, after(seconds));
         };
-        let left_out = |basis: &Basis, seconds| postponed.left_out(basis, after(seconds)).count;
-        let (same, mut now) = (basis(1, &[7]), 0);
-        for pause in [5, 10, 20, 40, 80, 160, 300, 300] {
-            assert_eq!(left_out(&same, now), 0);
+        let skipped =
+            |conditions: &RetryConditions, seconds| postponed.skipped(conditions, after(seconds)).count;
+        let (same, mut now) = (conditions(1, &[7]), 0);
+        for backoff in [5, 10, 20, 40, 80, 160, 300, 300] {
+            assert_eq!(skipped(&same, now), 0);
             fails(same.clone(), now);
-            assert_eq!((left_out(&same, now + pause - 1), left_out(&same, now + pause)), (1, 0));
-            now += pause;
+            assert_eq!((skipped(&same, now + backoff - 1), skipped(&same, now + backoff)), (1, 0));
+            now += backoff;
         }
         fails(same.clone(), now);
-        assert_eq!(left_out(&basis(1, &[]), now), 1, "another disk that is full changes nothing");
-        assert_eq!(left_out(&basis(1, &[7, 8]), now), 0, "one has room again");
-        let newer = basis(2, &[7]);
-        assert_eq!(left_out(&newer, now), 0);
+        assert_eq!(skipped(&conditions(1, &[]), now), 1, "another disk that is full changes nothing");
+        assert_eq!(skipped(&conditions(1, &[7, 8]), now), 0, "one has room again");
+        let newer = conditions(2, &[7]);
+        assert_eq!(skipped(&newer, now), 0);
         fails(newer.clone(), now);
-        assert_eq!((left_out(&newer, now + 4), left_out(&newer, now + 5)), (1, 0), "it begins anew");
+        assert_eq!((skipped(&newer, now + 4), skipped(&newer, now + 5)), (1, 0), "it begins anew");
         fails(newer.clone(), now);
-        postponed.note(newer.clone(), Failed::default(), after(now));
-        assert_eq!(left_out(&newer, now), 0);
+        postponed.record(newer.clone(), FailedShards::default(), after(now));
+        assert_eq!(skipped(&newer, now), 0);
     }
 }

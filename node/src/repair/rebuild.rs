@@ -3,11 +3,11 @@
 //! Invariant: a shard is called done when the target has read a whole good copy of it, or its group commit has made one durable.
 //! A good copy is never written over, and what does not match the digest in the stripe's row is never stored.
 
-use super::assignment::Wanted;
-use super::help::{Asked, helpers};
-use super::pace::How;
-use super::sources::{Check, Piece, Sources, is_the_shard, reconstruct, ten_shards_bytes};
-use crate::peer::{ANSWER_DEADLINE, FetchError};
+use super::assignment::NeededShard;
+use super::concurrency::RepairMethod;
+use super::help::{HelperLoads, helpers};
+use super::sources::{FetchedShard, ShardSources, VerifyMode, matches_digest, reconstruct, ten_shards_bytes};
+use crate::peer::{FetchError, RESPONSE_TIMEOUT};
 use crate::rate_limiter::RateLimiter;
 use crate::store::{ShardKey, Verified};
 use parking_lot::Mutex;
@@ -24,22 +24,22 @@ use tenfour_types::shard_service::{ShardError, ShardTable};
 use tenfour_types::{Scaled, ShardIndex, StripeRow, TargetId};
 
 /// So many nodes are asked to compute a shard before this one does it.
-const HELPERS_ASKED: usize = 2;
+const HELPER_ATTEMPTS: usize = 2;
 
 /// What all stripes of a round share.
-pub(super) struct Tools {
-    pub(super) sources: Sources,
+pub(super) struct RepairContext {
+    pub(super) sources: ShardSources,
     /// For shards that are not lost and move.
-    pub(super) moving: RateLimiter,
+    pub(super) move_limiter: RateLimiter,
     /// What other nodes compute for it now.
-    pub(super) asked: Asked,
+    pub(super) helper_loads: HelperLoads,
     /// Targets of this node that have refused a shard: nothing more is made for them in this round.
-    pub(super) closed: Mutex<BTreeSet<TargetId>>,
+    pub(super) rejecting_targets: Mutex<BTreeSet<TargetId>>,
 }
 
 /// Whether a target has a shard already.
-enum Holding {
-    Whole,
+enum LocalCopy {
+    Intact,
     No,
     /// It cannot say now.
     Unknown,
@@ -47,73 +47,75 @@ enum Holding {
 
 /// Which of a shard's holders are asked for a copy. Poisoned ones, which may hang, only when it cannot be computed.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Disks {
-    Sound,
+enum SourceDisks {
+    Healthy,
     Poisoned,
 }
 
 /// A stripe and what is wanted of it.
 pub(super) struct Job {
     pub(super) row: StripeRow,
-    pub(super) wanted: Vec<Wanted>,
+    pub(super) needed: Vec<NeededShard>,
 }
 
 /// What became of it.
-pub(super) struct Done {
+pub(super) struct JobResult {
     pub(super) row: StripeRow,
     /// Shards that are where they belong now.
-    pub(super) there: Vec<Wanted>,
-    pub(super) failed: Vec<Wanted>,
+    pub(super) repaired: Vec<NeededShard>,
+    pub(super) failed: Vec<NeededShard>,
     /// How long it took, where that tells how busy the cluster is.
-    pub(super) took: Option<(How, Duration)>,
+    pub(super) latency: Option<(RepairMethod, Duration)>,
 }
 
 impl Job {
-    pub(super) async fn run(self, tools: &Tools) -> Done {
-        let Self { row, wanted } = self;
-        let (mut there, mut missing, mut failed) = (Vec::new(), Vec::new(), Vec::new());
-        for each in wanted {
-            match tools.holds(&row, each).await {
-                Holding::Whole => there.push(each),
-                Holding::No if !tools.closed.lock().contains(&each.target) => missing.push(each),
-                Holding::No | Holding::Unknown => failed.push(each),
+    pub(super) async fn run(self, context: &RepairContext) -> JobResult {
+        let Self { row, needed } = self;
+        let (mut repaired, mut missing, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+        for each in needed {
+            match context.local_copy(&row, each).await {
+                LocalCopy::Intact => repaired.push(each),
+                LocalCopy::No if !context.rejecting_targets.lock().contains(&each.target) => {
+                    missing.push(each)
+                }
+                LocalCopy::No | LocalCopy::Unknown => failed.push(each),
             }
         }
-        let (mut lost, mut took) = (Vec::new(), None);
+        let (mut lost, mut latency) = (Vec::new(), None);
         let record = record_bytes(row.shard_bytes()).next_multiple_of(4096);
         if !missing.is_empty() {
             // One after the other.
-            let _reserved = tools.sources.stock.reserve(record).await;
+            let _reserved = context.sources.pool.reserve(record).await;
             for each in missing {
-                let began = Instant::now();
-                match tools.copy(&row, each, Disks::Sound).await {
+                let started = Instant::now();
+                match context.copy(&row, each, SourceDisks::Healthy).await {
                     Some(record) => {
-                        tools.store(each, record, &mut there, &mut failed).await;
+                        context.store(each, record, &mut repaired, &mut failed).await;
                         // What is not lost and merely moves has a pace of its own.
-                        took = each.away.map(|_| (How::Copied, began.elapsed()));
+                        latency = each.override_target.map(|_| (RepairMethod::Copied, started.elapsed()));
                     }
                     None => lost.push(each),
                 }
             }
             // Several are computed here, from one reading.
             if let [only] = lost[..] {
-                let began = Instant::now();
-                if let Some(record) = tools.computed_elsewhere(&row, only).await {
-                    tools.store(only, record, &mut there, &mut failed).await;
-                    took = Some((How::Computed, began.elapsed()));
+                let started = Instant::now();
+                if let Some(record) = context.compute_on_helper(&row, only).await {
+                    context.store(only, record, &mut repaired, &mut failed).await;
+                    latency = Some((RepairMethod::Computed, started.elapsed()));
                     lost.clear();
                 }
             }
         }
         if !lost.is_empty() {
-            let _reserved = tools.sources.stock.reserve(ten_shards_bytes(&row) + lost.len() * record).await;
-            let began = Instant::now();
-            match tools.compute(&row, &mut lost, &mut there, &mut failed).await {
-                Ok(()) => took = Some((How::Computed, began.elapsed())),
+            let _reserved = context.sources.pool.reserve(ten_shards_bytes(&row) + lost.len() * record).await;
+            let started = Instant::now();
+            match context.compute(&row, &mut lost, &mut repaired, &mut failed).await {
+                Ok(()) => latency = Some((RepairMethod::Computed, started.elapsed())),
                 Err(error) => {
                     for each in lost {
-                        match tools.copy(&row, each, Disks::Poisoned).await {
-                            Some(record) => tools.store(each, record, &mut there, &mut failed).await,
+                        match context.copy(&row, each, SourceDisks::Poisoned).await {
+                            Some(record) => context.store(each, record, &mut repaired, &mut failed).await,
                             None => {
                                 tracing::warn!(stripe = %row.id, %error, shard = ?each, "a stripe cannot be repaired yet");
                                 failed.push(each);
@@ -123,57 +125,64 @@ impl Job {
                 }
             }
         }
-        tools.sources.workshop.counters.found(there.len());
-        Done { row, there, failed, took }
+        context.sources.resources.counters.record_in_place(repaired.len());
+        JobResult { row, repaired, failed, latency }
     }
 }
 
-impl Tools {
+impl RepairContext {
     /// Whether the target has a good copy already; one that is found is not buried afterwards, as long as a row needs it there (ADR 6).
-    async fn holds(&self, row: &StripeRow, wanted: Wanted) -> Holding {
-        let Some(target) = self.sources.targets.get(&wanted.target) else { return Holding::Unknown };
-        let key = ShardKey { stripe: row.id, index: wanted.index, digest: row.digests[wanted.index.get()] };
+    async fn local_copy(&self, row: &StripeRow, needed: NeededShard) -> LocalCopy {
+        let Some(target) = self.sources.targets.get(&needed.target) else { return LocalCopy::Unknown };
+        let key = ShardKey { stripe: row.id, index: needed.index, digest: row.digests[needed.index.get()] };
         let verified = async {
             let _pin = target.pin().await;
-            target.verified(key).await
+            target.verify_async(key).await
         };
-        match target.unless_busy_for(ANSWER_DEADLINE.scaled(), verified).await {
-            Ok(()) => Holding::Whole,
-            Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => Holding::No,
-            Err(_) => Holding::Unknown,
+        match target.with_stall_timeout(RESPONSE_TIMEOUT.scaled(), verified).await {
+            Ok(()) => LocalCopy::Intact,
+            Err(ShardError::NotFound | ShardError::Damaged | ShardError::Disk) => LocalCopy::No,
+            Err(_) => LocalCopy::Unknown,
         }
     }
 
     /// The shard's record, copied from where an override or the slot's earlier targets have it.
-    async fn copy(&self, row: &StripeRow, wanted: Wanted, from: Disks) -> Option<Verified<Buffer>> {
+    async fn copy(
+        &self,
+        row: &StripeRow,
+        needed: NeededShard,
+        from: SourceDisks,
+    ) -> Option<Verified<Buffer>> {
         let (map, start) = (&self.sources.map, header_bytes(row.shard_bytes()));
-        let is_asked =
-            |holder: &TargetId| *holder != wanted.target && map.is_lost(*holder) == (from == Disks::Poisoned);
-        for holder in map.holders(row, wanted.index).filter(is_asked).collect::<Vec<_>>() {
-            let memory = self.sources.stock.lease(record_bytes(row.shard_bytes())).await.ok()?;
-            let is_urgent = wanted.away.is_some() || from == Disks::Poisoned;
-            let limiter = if is_urgent { &self.sources.workshop.limiter } else { &self.moving };
-            let shard = (row, wanted.index);
-            let fetched = self.sources.fetch(shard, holder, memory, start, limiter, Check::Each).await;
-            if let Ok(Piece { memory, table, .. }) = fetched {
-                return address(map, row, wanted, memory, &table);
+        let is_eligible = |holder: &TargetId| {
+            *holder != needed.target && map.is_lost(*holder) == (from == SourceDisks::Poisoned)
+        };
+        for holder in map.holders(row, needed.index).filter(is_eligible).collect::<Vec<_>>() {
+            let memory = self.sources.pool.lease(record_bytes(row.shard_bytes())).await.ok()?;
+            let is_urgent = needed.override_target.is_some() || from == SourceDisks::Poisoned;
+            let limiter = if is_urgent { &self.sources.resources.limiter } else { &self.move_limiter };
+            let shard = (row, needed.index);
+            let fetched =
+                self.sources.fetch(shard, holder, memory, start, limiter, VerifyMode::EachShard).await;
+            if let Ok(FetchedShard { memory, table, .. }) = fetched {
+                return build_record(map, row, needed, memory, &table);
             }
         }
         None
     }
 
     /// The lost shard's record, computed by one of the nodes that have the stripe's others.
-    async fn computed_elsewhere(&self, row: &StripeRow, wanted: Wanted) -> Option<Verified<Buffer>> {
+    async fn compute_on_helper(&self, row: &StripeRow, needed: NeededShard) -> Option<Verified<Buffer>> {
         let (start, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
-        let Sources { map, targets, level, .. } = &self.sources;
-        let mut helpers = helpers(*level, map, row, wanted.index, |target| targets.contains_key(target));
-        for _ in 0..HELPERS_ASKED {
-            let turn = self.asked.least_busy(&mut helpers, Instant::now())?;
-            let memory = self.sources.stock.lease(record_bytes(bytes)).await.ok()?;
+        let ShardSources { map, targets, level, .. } = &self.sources;
+        let mut helpers = helpers(*level, map, row, needed.index, |target| targets.contains_key(target));
+        for _ in 0..HELPER_ATTEMPTS {
+            let guard = self.helper_loads.least_busy(&mut helpers, Instant::now())?;
+            let memory = self.sources.pool.lease(record_bytes(bytes)).await.ok()?;
             let range = start..start + bytes;
-            match self.sources.computed_by(turn.node, row, wanted.index, memory, range).await {
-                Ok(memory) => return check_and_address(map, row, wanted, memory),
-                Err(_) => turn.refused(Instant::now()),
+            match self.sources.compute_on(guard.node, row, needed.index, memory, range).await {
+                Ok(memory) => return verify_and_build_record(map, row, needed, memory),
+                Err(_) => guard.mark_rejected(Instant::now()),
             }
         }
         None
@@ -185,131 +194,132 @@ impl Tools {
     async fn compute(
         &self,
         row: &StripeRow,
-        lost: &mut Vec<Wanted>,
-        there: &mut Vec<Wanted>,
-        failed: &mut Vec<Wanted>,
+        lost: &mut Vec<NeededShard>,
+        repaired: &mut Vec<NeededShard>,
+        failed: &mut Vec<NeededShard>,
     ) -> Result<(), FetchError> {
         let (mut tried, mut unverified) = (BTreeSet::new(), None);
-        let verified =
-            iter::once(None).chain((0..PARITY_SHARDS).map(Some)).map(|parity| (parity, Check::Each));
-        for (first_parity, check) in iter::once((None, Check::Result)).chain(verified) {
+        let verified = iter::once(None)
+            .chain((0..PARITY_SHARDS).map(Some))
+            .map(|parity| (parity, VerifyMode::EachShard));
+        for (first_parity, check) in iter::once((None, VerifyMode::ResultOnly)).chain(verified) {
             if lost.is_empty() {
                 return Ok(());
             }
-            let absent: Vec<ShardIndex> = lost.iter().map(|wanted| wanted.index).collect();
+            let absent: Vec<ShardIndex> = lost.iter().map(|needed| needed.index).collect();
             // The same ten are read again: the node with a damaged copy is to learn of it.
             let others = match unverified.take() {
                 Some(others) => others,
-                None => self.sources.others(row, &absent, first_parity).await?,
+                None => self.sources.candidates(row, &absent, first_parity).await?,
             };
             let ten: BTreeSet<ShardIndex> = others.iter().take(DATA_SHARDS).copied().collect();
-            if check == Check::Each && !tried.insert(ten) {
+            if check == VerifyMode::EachShard && !tried.insert(ten) {
                 continue;
             }
-            let pieces = self.sources.gather(row, &others, check).await?;
-            unverified = (check == Check::Result).then_some(others);
-            let is_all_data = pieces.iter().all(|piece| piece.index.get() < DATA_SHARDS);
-            let records = self.computed(row, lost, pieces).await?;
+            let inputs = self.sources.gather(row, &others, check).await?;
+            unverified = (check == VerifyMode::ResultOnly).then_some(others);
+            let is_all_data = inputs.iter().all(|chunk| chunk.index.get() < DATA_SHARDS);
+            let records = self.reconstruct(row, lost, inputs).await?;
             for (each, record) in std::mem::take(lost).into_iter().zip(records) {
                 match record {
-                    Some(record) => self.store(each, record, there, failed).await,
+                    Some(record) => self.store(each, record, repaired, failed).await,
                     None => lost.push(each),
                 }
             }
-            if check == Check::Each && is_all_data && !lost.is_empty() {
+            if check == VerifyMode::EachShard && is_all_data && !lost.is_empty() {
                 tracing::error!(stripe = %row.id, shards = ?lost, "parity was wrong when it was stored: it cannot be computed again");
                 break;
             }
         }
-        if lost.is_empty() { Ok(()) } else { Err(FetchError::Wrong) }
+        if lost.is_empty() { Ok(()) } else { Err(FetchError::WrongShard) }
     }
 
     /// The shards' records, computed from these ten; `None` for one that does not match its digest.
-    async fn computed(
+    async fn reconstruct(
         &self,
         row: &StripeRow,
-        lost: &[Wanted],
-        pieces: Vec<Piece>,
+        lost: &[NeededShard],
+        inputs: Vec<FetchedShard>,
     ) -> Result<Vec<Option<Verified<Buffer>>>, FetchError> {
         let mut records = Vec::with_capacity(lost.len());
         for _ in lost {
-            records.push(self.sources.stock.lease(record_bytes(row.shard_bytes())).await?);
+            records.push(self.sources.pool.lease(record_bytes(row.shard_bytes())).await?);
         }
-        let (map, codec) = (Arc::clone(&self.sources.map), Arc::clone(&self.sources.workshop.codec));
+        let (map, codec) = (Arc::clone(&self.sources.map), Arc::clone(&self.sources.resources.codec));
         let (row, lost) = (row.clone(), lost.to_vec());
         let computed = tokio::task::spawn_blocking(move || {
             let range = header_bytes(row.shard_bytes())..header_bytes(row.shard_bytes()) + row.shard_bytes();
-            let places = lost.iter().zip(&mut records);
-            let mut places: Vec<(usize, &mut [u8])> = places
-                .filter_map(|(wanted, record)| Some((wanted.index.get(), record.get_mut(range.clone())?)))
+            let outputs = lost.iter().zip(&mut records);
+            let mut outputs: Vec<(usize, &mut [u8])> = outputs
+                .filter_map(|(needed, record)| Some((needed.index.get(), record.get_mut(range.clone())?)))
                 .collect();
-            reconstruct(&*codec, &row, &pieces, &mut places)?;
+            reconstruct(&*codec, &row, &inputs, &mut outputs)?;
             let addressed = lost
                 .iter()
                 .zip(records)
-                .map(|(wanted, record)| check_and_address(&map, &row, *wanted, record));
+                .map(|(needed, record)| verify_and_build_record(&map, &row, *needed, record));
             Ok(addressed.collect())
         });
-        computed.await.map_err(|_| FetchError::Wrong)?
+        computed.await.map_err(|_| FetchError::WrongShard)?
     }
 
     async fn store(
         &self,
-        wanted: Wanted,
+        needed: NeededShard,
         record: Verified<Buffer>,
-        there: &mut Vec<Wanted>,
-        failed: &mut Vec<Wanted>,
+        repaired: &mut Vec<NeededShard>,
+        failed: &mut Vec<NeededShard>,
     ) {
         let bytes = record.header().payload_bytes as usize;
-        let Some(target) = self.sources.targets.get(&wanted.target) else { return failed.push(wanted) };
-        match target.unless_busy_for(ANSWER_DEADLINE.scaled(), target.stored(record)).await {
+        let Some(target) = self.sources.targets.get(&needed.target) else { return failed.push(needed) };
+        match target.with_stall_timeout(RESPONSE_TIMEOUT.scaled(), target.store_async(record)).await {
             Ok(_durable) => {
-                self.sources.workshop.counters.rebuilt(bytes);
-                there.push(wanted);
+                self.sources.resources.counters.record_rebuilt(bytes);
+                repaired.push(needed);
             }
             Err(error) => {
-                tracing::warn!(target_id = %wanted.target, %error, "a repaired shard is not stored");
+                tracing::warn!(target_id = %needed.target, %error, "a repaired shard is not stored");
                 if matches!(error, ShardError::TargetFull | ShardError::TargetOut) {
-                    self.closed.lock().insert(wanted.target);
+                    self.rejecting_targets.lock().insert(needed.target);
                 }
-                failed.push(wanted);
+                failed.push(needed);
             }
         }
     }
 }
 
-/// What [`address`] makes of a computed payload; `None` when it is not the shard of the row.
-fn check_and_address(
+/// What [`build_record`] makes of a computed payload; `None` when it is not the shard of the row.
+fn verify_and_build_record(
     map: &ClusterMap,
     row: &StripeRow,
-    wanted: Wanted,
+    needed: NeededShard,
     memory: Buffer,
 ) -> Option<Verified<Buffer>> {
     let (start, bytes) = (header_bytes(row.shard_bytes()), row.shard_bytes());
     let sums = block_sums(memory.get(start..start + bytes)?);
     let table = ShardTable { payload_bytes: bytes as u32, block_sums: sums.to_vec() };
-    if !is_the_shard(row, wanted.index, &table) {
-        tracing::warn!(stripe = %row.id, index = %wanted.index, "what was computed is not the shard: it is not stored");
+    if !matches_digest(row, needed.index, &table) {
+        tracing::warn!(stripe = %row.id, index = %needed.index, "what was computed is not the shard: it is not stored");
         return None;
     }
-    address(map, row, wanted, memory, &table)
+    build_record(map, row, needed, memory, &table)
 }
 
 /// Makes the payload that lies behind the room for a header, and was held against this table, a record for its home.
-fn address(
+fn build_record(
     map: &ClusterMap,
     row: &StripeRow,
-    wanted: Wanted,
+    needed: NeededShard,
     memory: Buffer,
     table: &ShardTable,
 ) -> Option<Verified<Buffer>> {
     let header = ShardHeader {
         stripe: row.id,
-        index: wanted.index,
+        index: needed.index,
         payload_bytes: table.payload_bytes,
         epoch: map.epoch,
-        target: wanted.target,
-        digest: row.digests[wanted.index.get()],
+        target: needed.target,
+        digest: row.digests[needed.index.get()],
     };
-    Verified::of_verified(memory, header, &table.block_sums)
+    Verified::from_verified_payload(memory, header, &table.block_sums)
 }

@@ -3,22 +3,22 @@
 //! Invariant: a slot is called whole only when every row that the last walk met, which began after every index group had committed
 //! the map's fences, has its shard on the slot's target. Rows that come meanwhile were written by this map, to that target.
 
-mod whole;
+mod complete;
 
-pub(super) use whole::Waiting;
+pub(super) use complete::DeferredSlots;
 
-use super::assignment::{Assignment, Wanted};
-use super::postponed::{Basis, Failed};
+use super::assignment::{Assignment, NeededShard};
+use super::postponed::{FailedShards, RetryConditions};
 use super::rebuild::Job;
-use super::spread::{full, has_room};
-use super::work::Work;
+use super::spread::{full_targets, has_space};
+use super::work::RoundScheduler;
 use super::{RoundError, Worker};
 use crate::store::ShardKey;
 use crate::stripe_table::row_of;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::ClusterStatus;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_placement::ClusterMap;
 use tenfour_types::{Epoch, StripeId, StripeRow, TargetId};
 use tokio::time::Instant;
@@ -29,20 +29,20 @@ pub(super) enum Outcome {
     /// Nothing is left to do.
     Done,
     /// The map's fences are still on their way, or a newer one has more urgent work.
-    Later,
+    Retry,
     /// Some shards cannot be had now.
-    NotAll,
+    Incomplete,
 }
 
 pub(super) struct Round<'a> {
     worker: &'a Worker,
-    left_out: Arc<Failed>,
+    skipped: Arc<FailedShards>,
 }
 
 impl<'a> Round<'a> {
-    pub(super) fn of(worker: &'a Worker) -> Self {
-        let basis = basis(worker, worker.metadata.map().epoch);
-        Self { worker, left_out: worker.postponed.left_out(&basis, Instant::now()) }
+    pub(super) fn new(worker: &'a Worker) -> Self {
+        let basis = retry_conditions(worker, worker.metadata.map().epoch);
+        Self { worker, skipped: worker.postponed.skipped(&basis, Instant::now()) }
     }
 
     pub(super) async fn run(self) -> Result<Outcome, RoundError> {
@@ -50,58 +50,59 @@ impl<'a> Round<'a> {
         let mut damaged = self.damaged().await?;
         let has_moving = self.has_moving(&worker.metadata.map());
         if !has_moving {
-            worker.waiting.clear();
+            worker.deferred_slots.clear();
         }
         let is_quiet = damaged.is_empty() && !has_moving;
-        if is_quiet && self.is_nothing_away().await? {
-            return Ok(self.end(worker.metadata.map().epoch, Failed::default()));
+        if is_quiet && self.has_no_overrides().await? {
+            return Ok(self.finish(worker.metadata.map().epoch, FailedShards::default()));
         }
-        let ClusterAnswer::Status(status) = worker.metadata.cluster_query(ClusterQuery::Status).await? else {
-            return Err(RoundError::Answer);
+        let ClusterResponse::Status(status) = worker.metadata.cluster_query(ClusterQuery::Status).await?
+        else {
+            return Err(RoundError::UnexpectedResponse);
         };
-        let full = full(&status);
+        let full = full_targets(&status);
         let ClusterStatus { map, fences_pending, .. } = status;
         if !fences_pending.is_empty() || worker.metadata.index_groups().is_empty() {
-            return Ok(Outcome::Later);
+            return Ok(Outcome::Retry);
         }
         let assignment = self.assignment(&map);
         let (mut shards, ranks) = self.survey(&assignment).await?;
-        shards += damaged.iter().map(|job| job.wanted.len() as u64).sum::<u64>();
+        shards += damaged.iter().map(|job| job.needed.len() as u64).sum::<u64>();
         if shards == 0 {
             // That was a walk too, and it met no row whose shard could be missing.
-            self.say_whole(&assignment, &HashSet::new(), map.epoch, &full).await?;
-            return Ok(self.end(map.epoch, Failed::default()));
+            self.complete_slots(&assignment, &HashSet::new(), map.epoch, &full).await?;
+            return Ok(self.finish(map.epoch, FailedShards::default()));
         }
-        worker.counters.begin(shards + self.left_out.count);
+        worker.counters.start_round(shards + self.skipped.count);
         tracing::info!(shards, slots = assignment.moving().len(), epoch = %map.epoch, "repair begins");
-        let mut work = Work::new(worker, &map)?;
+        let mut work = RoundScheduler::new(worker, &map)?;
         let done = match work.walk_all(&assignment, &ranks).await {
-            Ok(()) => work.mend(std::mem::take(&mut damaged)).await,
+            Ok(()) => work.repair_damaged(std::mem::take(&mut damaged)).await,
             walked => walked,
         };
         work.close().await;
         done?;
-        if work.is_overtaken {
+        if work.is_superseded {
             tracing::info!("repair starts over: more was lost");
-            return Ok(Outcome::Later);
+            return Ok(Outcome::Retry);
         }
-        self.say_whole(&assignment, &work.failed.slots, map.epoch, &full).await?;
+        self.complete_slots(&assignment, &work.failed.slots, map.epoch, &full).await?;
         tracing::info!(left = work.failed.count, "repair has come through");
-        Ok(self.end(map.epoch, std::mem::take(&mut work.failed)))
+        Ok(self.finish(map.epoch, std::mem::take(&mut work.failed)))
     }
 
     /// Notes what is left: for who asks, and for the next rounds.
-    fn end(&self, epoch: Epoch, failed: Failed) -> Outcome {
-        let left = self.left_out.count + failed.count;
-        self.worker.counters.set_left(left);
-        if self.left_out.count == 0 {
-            self.worker.postponed.note(basis(self.worker, epoch), failed, Instant::now());
+    fn finish(&self, epoch: Epoch, failed: FailedShards) -> Outcome {
+        let left = self.skipped.count + failed.count;
+        self.worker.counters.set_remaining(left);
+        if self.skipped.count == 0 {
+            self.worker.postponed.record(retry_conditions(self.worker, epoch), failed, Instant::now());
         }
-        if left == 0 { Outcome::Done } else { Outcome::NotAll }
+        if left == 0 { Outcome::Done } else { Outcome::Incomplete }
     }
 
     fn assignment<'m>(&'m self, map: &'m ClusterMap) -> Assignment<'m> {
-        Assignment::new(map, self.healthy()).without(&self.left_out)
+        Assignment::new(map, self.healthy()).skipping(&self.skipped)
     }
 
     fn healthy(&self) -> impl Iterator<Item = TargetId> + '_ {
@@ -113,7 +114,7 @@ impl<'a> Round<'a> {
         let mut found: BTreeMap<StripeId, Vec<(TargetId, ShardKey)>> = BTreeMap::new();
         for target in self.healthy() {
             let keys = self.worker.targets.get(&target).map(|open| open.damaged()).unwrap_or_default();
-            let keys = keys.into_iter().filter(|key| !self.left_out.has(key.stripe, key.index));
+            let keys = keys.into_iter().filter(|key| !self.skipped.contains(key.stripe, key.index));
             keys.for_each(|key| found.entry(key.stripe).or_default().push((target, key)));
         }
         if found.is_empty() {
@@ -125,22 +126,22 @@ impl<'a> Round<'a> {
             // Shards of a metadata backup are in no table: the next backup has new ones.
             let has_row = self.worker.metadata.index_groups().contains(&stripe.meta_group);
             let row = if has_row { row_of(&self.worker.metadata, stripe).await? } else { None };
-            let is_named = |(target, key): &(TargetId, ShardKey)| {
-                row.as_ref().is_some_and(|row| names(&map, row, *target, key))
+            let is_referenced = |(target, key): &(TargetId, ShardKey)| {
+                row.as_ref().is_some_and(|row| references(&map, row, *target, key))
             };
-            let (named, garbage): (Vec<_>, Vec<_>) = copies.into_iter().partition(is_named);
+            let (referenced, garbage): (Vec<_>, Vec<_>) = copies.into_iter().partition(is_referenced);
             for (target, key) in garbage {
                 if let Some(open) = self.worker.targets.get(&target) {
                     // One that cannot look says so itself.
-                    let _ = open.look(move |open| open.set_aside(&key)).await;
+                    let _ = open.run_blocking(move |open| open.mark_unreferenced(&key)).await;
                 }
             }
-            let wanted: Vec<Wanted> = named
+            let requested: Vec<NeededShard> = referenced
                 .into_iter()
-                .map(|(target, key)| Wanted { index: key.index, target, away: None })
+                .map(|(target, key)| NeededShard { index: key.index, target, override_target: None })
                 .collect();
-            if let Some(row) = row.filter(|_| !wanted.is_empty()) {
-                jobs.push(Job { row, wanted });
+            if let Some(row) = row.filter(|_| !requested.is_empty()) {
+                jobs.push(Job { row, needed: requested });
             }
         }
         Ok(jobs)
@@ -151,12 +152,12 @@ impl<'a> Round<'a> {
     }
 
     /// Whether no stripe has a shard elsewhere that belongs here, by the map that is known.
-    async fn is_nothing_away(&self) -> Result<bool, RoundError> {
+    async fn has_no_overrides(&self) -> Result<bool, RoundError> {
         let map = self.worker.metadata.map();
         let assignment = self.assignment(&map);
         let mut rows = assignment.rows(&self.worker.metadata);
         while let Some(page) = rows.next().await? {
-            if page.iter().any(|row| !assignment.wanted(row).is_empty()) {
+            if page.iter().any(|row| !assignment.needed(row).is_empty()) {
                 return Ok(false);
             }
         }
@@ -169,9 +170,9 @@ impl<'a> Round<'a> {
         let mut rows = assignment.rows(&self.worker.metadata);
         while let Some(page) = rows.next().await? {
             for row in &page {
-                let wanted = assignment.wanted(row).len();
-                if wanted > 0 {
-                    shards += wanted as u64;
+                let requested = assignment.needed(row).len();
+                if requested > 0 {
+                    shards += requested as u64;
                     ranks.insert(assignment.rank(row));
                 }
             }
@@ -180,13 +181,13 @@ impl<'a> Round<'a> {
     }
 }
 
-fn basis(worker: &Worker, epoch: Epoch) -> Basis {
-    let with_room = worker.targets.iter().filter(|(_, target)| has_room(&target.status()));
-    Basis { epoch, with_room: with_room.map(|(id, _)| *id).collect() }
+fn retry_conditions(worker: &Worker, epoch: Epoch) -> RetryConditions {
+    let writable_targets = worker.targets.iter().filter(|(_, target)| has_space(&target.status()));
+    RetryConditions { epoch, writable_targets: writable_targets.map(|(id, _)| *id).collect() }
 }
 
 /// Whether a stripe's row says that the shard may be found on the target.
-fn names(map: &ClusterMap, row: &StripeRow, target: TargetId, key: &ShardKey) -> bool {
+fn references(map: &ClusterMap, row: &StripeRow, target: TargetId, key: &ShardKey) -> bool {
     row.digests[key.index.get()] == key.digest
         && !map.is_lost(target)
         && map.holders(row, key.index).any(|holder| holder == target)

@@ -1,11 +1,11 @@
 //! The stripes of a round, rebuilt side by side, as many at once as the pace allows.
 
-use super::assignment::{Assignment, Wanted};
-use super::help::Asked;
-use super::pace::Pace;
-use super::postponed::Failed;
-use super::rebuild::{Done, Job, Tools};
-use super::sources::Sources;
+use super::assignment::{Assignment, NeededShard};
+use super::concurrency::ConcurrencyLimit;
+use super::help::HelperLoads;
+use super::postponed::FailedShards;
+use super::rebuild::{Job, JobResult, RepairContext};
+use super::sources::ShardSources;
 use super::{RoundError, Worker};
 use crate::rate_limiter::RateLimiter;
 use crate::stripe_table::row_of;
@@ -13,66 +13,71 @@ use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::index::ShardAway;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery, Envelope, IndexCommand};
+use tenfour_metadata_client::api::index::DisplacedShard;
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse, Envelope, IndexCommand};
 use tenfour_placement::ClusterMap;
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId, MetaGroupId, Scaled, StripeId};
 use tokio::task::JoinSet;
 
 /// Shards that are said to be at home in one command.
-const HOME_AT_ONCE: usize = 128;
+const CLEAR_OVERRIDES_BATCH: usize = 128;
 /// Urgent stripes that are remembered as done; of more, the last walk finds that their shards are there.
 const SEEN_MAX: usize = 1 << 20;
 /// An operator's change of the pace is noticed within this, as long as there are stripes to look at.
-const ASK_PACE_EVERY: Duration = Duration::from_secs(5);
+const PACE_REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The work of one round.
-pub(super) struct Work<'a> {
+pub(super) struct RoundScheduler<'a> {
     worker: &'a Worker,
-    tools: Arc<Tools>,
-    pace: Pace,
-    jobs: JoinSet<Done>,
+    context: Arc<RepairContext>,
+    concurrency: ConcurrencyLimit,
+    jobs: JoinSet<JobResult>,
     /// The bytes of a shard of each stripe that is being rebuilt.
-    bytes: usize,
+    bytes_in_flight: usize,
     /// Of each index group: shards that are at home, and whose overrides are still there.
-    home: BTreeMap<MetaGroupId, Vec<ShardAway>>,
-    pub(super) failed: Failed,
+    overrides_to_clear: BTreeMap<MetaGroupId, Vec<DisplacedShard>>,
+    pub(super) failed: FailedShards,
     /// When the pace was asked for.
-    paced: Option<Instant>,
+    pace_refreshed_at: Option<Instant>,
     /// The newest map that was looked at for losses.
-    looked_at: Epoch,
+    checked_epoch: Epoch,
     /// More was lost since the round began: it ends early, and calls nothing whole.
-    pub(super) is_overtaken: bool,
+    pub(super) is_superseded: bool,
 }
 
-impl<'a> Work<'a> {
+impl<'a> RoundScheduler<'a> {
     pub(super) fn new(worker: &'a Worker, map: &Arc<ClusterMap>) -> Result<Self, RoundError> {
         let config = &worker.config;
-        let sources = Sources {
+        let sources = ShardSources {
             map: Arc::clone(map),
             targets: worker.targets.clone(),
-            workshop: Arc::clone(&worker.workshop),
-            stock: worker.workshop.enter()?,
+            resources: Arc::clone(&worker.resources),
+            pool: worker.resources.acquire()?,
             level: worker.metadata.level(),
         };
         let moving = RateLimiter::new(config.repair.moving_bytes_per_second);
-        let tools = Tools { sources, moving, asked: Asked::default(), closed: Mutex::default() };
+        let context = RepairContext {
+            sources,
+            move_limiter: moving,
+            helper_loads: HelperLoads::default(),
+            rejecting_targets: Mutex::default(),
+        };
         Ok(Self {
             worker,
-            tools: Arc::new(tools),
-            pace: Pace::new(config.targets.len(), config.repair.bytes_per_second > 0),
+            context: Arc::new(context),
+            concurrency: ConcurrencyLimit::new(config.targets.len(), config.repair.bytes_per_second > 0),
             jobs: JoinSet::new(),
-            bytes: 0,
-            home: BTreeMap::new(),
-            failed: Failed::default(),
-            paced: None,
-            looked_at: map.epoch,
-            is_overtaken: false,
+            bytes_in_flight: 0,
+            overrides_to_clear: BTreeMap::new(),
+            failed: FailedShards::default(),
+            pace_refreshed_at: None,
+            checked_epoch: map.epoch,
+            is_superseded: false,
         })
     }
 
-    pub(super) fn tools(&self) -> &Tools {
-        &self.tools
+    pub(super) fn context(&self) -> &RepairContext {
+        &self.context
     }
 
     /// A walk for each rank but the last, the most urgent first, and then one that leaves nothing out: a row's rank may have changed
@@ -96,114 +101,123 @@ impl<'a> Work<'a> {
         seen: &mut HashSet<StripeId>,
     ) -> Result<(), RoundError> {
         let mut rows = assignment.rows(&self.worker.metadata);
-        while !self.look_for_losses(assignment)
+        while !self.has_new_losses(assignment)
             && let Some(page) = rows.next().await?
         {
-            self.follow_pace().await;
+            self.refresh_pace().await;
             for row in page {
-                let wanted = assignment.wanted(&row);
+                let needed = assignment.needed(&row);
                 let is_due = rank.is_none_or(|rank| assignment.rank(&row) == rank) && !seen.contains(&row.id);
-                if wanted.is_empty() || !is_due {
+                if needed.is_empty() || !is_due {
                     continue;
                 }
                 if rank.is_some() && seen.len() < SEEN_MAX {
                     seen.insert(row.id);
                 }
                 let rank = rank.unwrap_or_else(|| assignment.rank(&row));
-                self.begin(Job { row, wanted }, rank).await?;
+                self.start_job(Job { row, needed }, rank).await?;
             }
         }
-        self.settle().await
+        self.drain().await
     }
 
     /// Whether the newest map has lost shards for this node that the round does not know of: they do not wait for its end, which may be hours away.
-    fn look_for_losses(&mut self, assignment: &Assignment<'_>) -> bool {
+    fn has_new_losses(&mut self, assignment: &Assignment<'_>) -> bool {
         let map = self.worker.metadata.map();
-        if map.epoch > self.looked_at {
-            self.looked_at = map.epoch;
-            self.is_overtaken |= assignment.lacks_losses_of(&map);
+        if map.epoch > self.checked_epoch {
+            self.checked_epoch = map.epoch;
+            self.is_superseded |= assignment.misses_losses_in(&map);
         }
-        self.is_overtaken
+        self.is_superseded
     }
 
     /// Asks now and then how fast shards may move that are not lost.
-    async fn follow_pace(&mut self) {
-        if self.paced.is_some_and(|at| at.elapsed() < ASK_PACE_EVERY.scaled()) {
+    async fn refresh_pace(&mut self) {
+        if self.pace_refreshed_at.is_some_and(|at| at.elapsed() < PACE_REFRESH_INTERVAL.scaled()) {
             return;
         }
-        self.paced = Some(Instant::now());
-        if let Ok(ClusterAnswer::Rebalancing(told)) =
+        self.pace_refreshed_at = Some(Instant::now());
+        if let Ok(ClusterResponse::Rebalancing(reported)) =
             self.worker.metadata.cluster_query(ClusterQuery::Rebalancing).await
         {
             let configured = self.worker.config.repair.moving_bytes_per_second;
-            self.tools.moving.set(told.pace.bytes_per_second.unwrap_or(configured));
+            self.context.move_limiter.set_rate(reported.pace.bytes_per_second.unwrap_or(configured));
         }
     }
 
     /// Rebuilds damaged copies where they are.
-    pub(super) async fn mend(&mut self, damaged: Vec<Job>) -> Result<(), RoundError> {
+    pub(super) async fn repair_damaged(&mut self, damaged: Vec<Job>) -> Result<(), RoundError> {
         for job in damaged {
-            self.begin(job, 0).await?;
+            self.start_job(job, 0).await?;
         }
-        self.settle().await
+        self.drain().await
     }
 
     /// Waits for all jobs.
-    async fn settle(&mut self) -> Result<(), RoundError> {
+    async fn drain(&mut self) -> Result<(), RoundError> {
         while let Some(done) = self.jobs.join_next().await {
             self.finish(done.ok()).await?;
         }
-        self.bring_home(1).await
+        self.clear_overrides(1).await
     }
 
     /// Begins with a stripe when there is room for one of its rank.
-    async fn begin(&mut self, job: Job, rank: usize) -> Result<(), RoundError> {
+    async fn start_job(&mut self, job: Job, rank: usize) -> Result<(), RoundError> {
         let bytes = job.row.shard_bytes();
-        while !self.pace.has_room(rank, self.jobs.len(), self.bytes + bytes) {
+        while !self.concurrency.can_start(rank, self.jobs.len(), self.bytes_in_flight + bytes) {
             let done = self.jobs.join_next().await.and_then(Result::ok);
             self.finish(done).await?;
         }
-        self.bytes += bytes;
-        let tools = Arc::clone(&self.tools);
-        self.jobs.spawn(async move { job.run(&tools).await });
+        self.bytes_in_flight += bytes;
+        let context = Arc::clone(&self.context);
+        self.jobs.spawn(async move { job.run(&context).await });
         Ok(())
     }
 
-    async fn finish(&mut self, done: Option<Done>) -> Result<(), RoundError> {
+    async fn finish(&mut self, done: Option<JobResult>) -> Result<(), RoundError> {
         // A job that panicked leaves its slots unknown: none of the round's is called whole.
-        let Some(Done { row, there, failed, took }) = done else { return Err(RoundError::Job) };
-        self.bytes = self.bytes.saturating_sub(row.shard_bytes());
-        if let Some((how, time)) = took {
-            self.pace.took(how, row.shard_bytes(), time, Instant::now());
+        let Some(JobResult { row, repaired, failed, latency }) = done else {
+            return Err(RoundError::JobPanicked);
+        };
+        self.bytes_in_flight = self.bytes_in_flight.saturating_sub(row.shard_bytes());
+        if let Some((method, time)) = latency {
+            self.concurrency.record_latency(method, row.shard_bytes(), time, Instant::now());
         }
         if !failed.is_empty() && row_of(&self.worker.metadata, row.id).await?.is_none() {
             // Its object went meanwhile, and its shards with it.
             return Ok(());
         }
-        for Wanted { index, .. } in &failed {
+        for NeededShard { index, .. } in &failed {
             self.failed.add(&row, *index);
         }
-        let away = |wanted: Wanted| {
-            wanted.away.map(|target| ShardAway { stripe: row.id, index: wanted.index, target })
+        let stale_override = |needed: NeededShard| {
+            needed.override_target.map(|target| DisplacedShard {
+                stripe: row.id,
+                index: needed.index,
+                target,
+            })
         };
-        self.home.entry(row.id.meta_group).or_default().extend(there.into_iter().filter_map(away));
-        self.bring_home(HOME_AT_ONCE).await
+        self.overrides_to_clear
+            .entry(row.id.meta_group)
+            .or_default()
+            .extend(repaired.into_iter().filter_map(stale_override));
+        self.clear_overrides(CLEAR_OVERRIDES_BATCH).await
     }
 
     /// Clears the overrides of shards that are at home, where there are so many of a group.
-    async fn bring_home(&mut self, at_least: usize) -> Result<(), RoundError> {
-        for (&group, shards) in &mut self.home {
+    async fn clear_overrides(&mut self, at_least: usize) -> Result<(), RoundError> {
+        for (&group, shards) in &mut self.overrides_to_clear {
             if shards.len() < at_least {
                 continue;
             }
             let command = IndexCommand::BringHome {
-                epoch: self.tools.sources.map.epoch,
+                epoch: self.context.sources.map.epoch,
                 shards: std::mem::take(shards),
             };
             let id = CommandId { lease: LeaseId(0), sequence: 0 };
             let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
-            if let Err(refusal) = self.worker.metadata.commit(group, envelope).await? {
-                tracing::warn!(%group, %refusal, "overrides stay for now");
+            if let Err(error) = self.worker.metadata.commit(group, envelope).await? {
+                tracing::warn!(%group, refusal = %error, "overrides stay for now");
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ mod scrubber;
 mod state;
 
 use crate::Targets;
-use crate::background::Background;
+use crate::background::BackgroundTask;
 use crate::config::{NodeConfig, ScrubConfig};
 use crate::store::Target;
 use progress::Counters;
@@ -31,61 +31,62 @@ use tokio::sync::watch;
 /// The scrubbers of a running node. Dropping it ends them.
 pub struct Scrub {
     /// Dropped first: they wait for wishes.
-    _scrubbers: Background,
+    _scrubbers: BackgroundTask,
     opened: watch::Receiver<Targets>,
     counters: Arc<Counters>,
-    wished: watch::Sender<u64>,
+    requested: watch::Sender<u64>,
 }
 
 impl Scrub {
     pub(crate) fn start(config: &NodeConfig, opened: watch::Receiver<Targets>, metadata: &Metadata) -> Self {
-        let (counters, wished) = (Arc::<Counters>::default(), watch::Sender::new(0));
-        let all = All {
+        let (counters, requested) = (Arc::<Counters>::default(), watch::Sender::new(0));
+        let all = ScrubberSpawner {
             config: config.scrub,
             metadata: metadata.clone(),
             counters: Arc::clone(&counters),
-            wished: wished.subscribe(),
+            requested: requested.subscribe(),
         };
         // From the beginning they are ones that have fulfilled no wish.
         opened.borrow().keys().for_each(|target| counters.set_state(*target, ScrubState::default(), 0));
-        Self { _scrubbers: Background::start(all.run(opened.clone())), opened, counters, wished }
+        Self { _scrubbers: BackgroundTask::spawn(all.run(opened.clone())), opened, counters, requested }
     }
 
     /// The number of the last wish that everything be read: a newer one than a target's last begins a cycle on it at once.
-    pub fn wish(&self, number: u64) {
-        self.wished.send_if_modified(|known| std::mem::replace(known, number.max(*known)) < number);
+    pub fn request_cycle(&self, number: u64) {
+        self.requested.send_if_modified(|known| std::mem::replace(known, number.max(*known)) < number);
     }
 
     /// How far it is, and what it has found.
     pub fn progress(&self) -> ScrubProgress {
         let targets = self.opened.borrow().clone();
-        let serves = |id| targets.get(&id).is_some_and(|target: &Arc<Target<Buffer>>| !target.is_poisoned());
+        let is_serving =
+            |id| targets.get(&id).is_some_and(|target: &Arc<Target<Buffer>>| !target.is_poisoned());
         let in_service = targets.values().filter(|target| !target.is_poisoned());
         let left = in_service.map(|target| target.damaged().len() as u64).sum();
-        ScrubProgress { left, ..self.counters.progress(*self.wished.borrow(), serves) }
+        ScrubProgress { left, ..self.counters.progress(*self.requested.borrow(), is_serving) }
     }
 }
 
 /// What all scrubbers begin with.
-struct All {
+struct ScrubberSpawner {
     config: ScrubConfig,
     metadata: Metadata,
     counters: Arc<Counters>,
-    wished: watch::Receiver<u64>,
+    requested: watch::Receiver<u64>,
 }
 
-impl All {
+impl ScrubberSpawner {
     /// A scrubber for each target, as soon as that is open.
     async fn run(self, mut opened: watch::Receiver<Targets>) {
-        let mut scrubbers: BTreeMap<TargetId, Background> = BTreeMap::new();
+        let mut scrubbers: BTreeMap<TargetId, BackgroundTask> = BTreeMap::new();
         loop {
             let targets = opened.borrow_and_update().clone();
             for (id, target) in targets {
                 scrubbers.entry(id).or_insert_with(|| {
                     let (metadata, counters) = (self.metadata.clone(), Arc::clone(&self.counters));
                     let scrubber =
-                        Scrubber::new(target, metadata, self.config, counters, self.wished.clone());
-                    Background::start(scrubber.run())
+                        Scrubber::new(target, metadata, self.config, counters, self.requested.clone());
+                    BackgroundTask::spawn(scrubber.run())
                 });
             }
             if opened.changed().await.is_err() {

@@ -19,13 +19,13 @@ pub(super) enum Finding {
 
 /// By target.
 #[derive(Default)]
-pub(super) struct Counters(Mutex<BTreeMap<TargetId, Counted>>);
+pub(super) struct Counters(Mutex<BTreeMap<TargetId, TargetCounters>>);
 
 #[derive(Clone, Copy, Default)]
-struct Counted {
+struct TargetCounters {
     state: ScrubState,
     to_read: u64,
-    whole: u64,
+    intact: u64,
     damaged: u64,
     unreadable: u64,
     missing: u64,
@@ -40,12 +40,12 @@ impl Counters {
     }
 
     /// A copy was read and is whole.
-    pub(super) fn whole(&self, target: TargetId) {
-        self.0.lock().entry(target).or_default().whole += 1;
+    pub(super) fn record_intact(&self, target: TargetId) {
+        self.0.lock().entry(target).or_default().intact += 1;
     }
 
     /// A shard is not as it should be.
-    pub(super) fn found(&self, target: TargetId, finding: Finding) {
+    pub(super) fn record_finding(&self, target: TargetId, finding: Finding) {
         let mut all = self.0.lock();
         let counted = all.entry(target).or_default();
         match finding {
@@ -56,23 +56,23 @@ impl Counters {
     }
 
     /// All together; only targets in service can fulfil a wish. `left` is added by whoever knows it.
-    pub(super) fn progress(&self, wished: u64, serves: impl Fn(TargetId) -> bool) -> ScrubProgress {
+    pub(super) fn progress(&self, requested: u64, is_serving: impl Fn(TargetId) -> bool) -> ScrubProgress {
         let all = self.0.lock();
         let mut sum =
-            ScrubProgress { fulfilled: wished, ended_seconds_ago: Some(0), ..ScrubProgress::default() };
+            ScrubProgress { fulfilled: requested, ended_seconds_ago: Some(0), ..ScrubProgress::default() };
         for (target, counted) in all.iter() {
-            sum.whole += counted.whole;
+            sum.whole += counted.intact;
             sum.damaged += counted.damaged;
             sum.unreadable += counted.unreadable;
             sum.missing += counted.missing;
-            if !serves(*target) {
+            if !is_serving(*target) {
                 continue;
             }
             let state = &counted.state;
-            sum.fulfilled = sum.fulfilled.min(state.fulfilled);
-            let ago = state.ended.map(|ended| state.served.saturating_sub(ended));
+            sum.fulfilled = sum.fulfilled.min(state.completed_request);
+            let ago = state.ended.map(|ended| state.uptime_s.saturating_sub(ended));
             sum.ended_seconds_ago = sum.ended_seconds_ago.zip(ago).map(|(longest, ago)| longest.max(ago));
-            if state.phase != Phase::Ended {
+            if state.phase != Phase::Idle {
                 sum.running += 1;
                 sum.bytes_to_read += counted.to_read.max(state.read);
                 sum.bytes_read += state.read;
@@ -87,17 +87,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wish_is_fulfilled_when_the_last_target_in_service_has_been_read() {
+    fn request_completes_when_last_serving_target_finishes() {
         let counters = Counters::default();
-        let mut first = ScrubState { served: 100, ..ScrubState::default() };
+        let mut first = ScrubState { uptime_s: 100, ..ScrubState::default() };
         first.begin(3, 1);
         first.end();
-        let mut second = ScrubState { served: 50, ..ScrubState::default() };
+        let mut second = ScrubState { uptime_s: 50, ..ScrubState::default() };
         second.begin(3, 1);
         second.read = 10;
         counters.set_state(TargetId(1), first, 70);
         counters.set_state(TargetId(2), second, 40);
-        counters.found(TargetId(2), Finding::Missing);
+        counters.record_finding(TargetId(2), Finding::Missing);
         let progress = counters.progress(3, |_| true);
         assert_eq!((progress.fulfilled, progress.running, progress.ended_seconds_ago), (0, 1, None));
         assert_eq!((progress.bytes_read, progress.bytes_to_read, progress.missing), (10, 40, 1));

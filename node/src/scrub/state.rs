@@ -8,7 +8,7 @@ use std::time::Duration;
 use tenfour_types::TargetId;
 
 /// The name that it is kept under.
-pub(super) const NAME: &str = "scrub";
+pub(super) const STATE_KEY: &str = "scrub";
 const VERSION: u8 = 2;
 
 /// How far a cycle is.
@@ -20,7 +20,7 @@ pub(super) enum Phase {
     Copies(Option<ShardKey>),
     /// It has ended, or none has begun yet.
     #[default]
-    Ended,
+    Idle,
 }
 
 /// A target's scrubbing. Times are seconds for which the target has been served.
@@ -28,59 +28,67 @@ pub(super) enum Phase {
 pub(super) struct ScrubState {
     pub(super) phase: Phase,
     /// Now.
-    pub(super) served: u64,
+    pub(super) uptime_s: u64,
     /// When the cycle began.
-    pub(super) began: u64,
+    pub(super) started: u64,
     /// When the last one ended.
     pub(super) ended: Option<u64>,
     /// The last wish that the cycle answers.
-    pub(super) wish: u64,
+    pub(super) request: u64,
     /// The last wish that was fulfilled.
-    pub(super) fulfilled: u64,
+    pub(super) completed_request: u64,
     /// Bytes that the cycle has read.
     pub(super) read: u64,
     /// Copies that were written when the cycle began have a lower sequence. It reads no others: it would never end where more is written than it
     /// may read.
-    pub(super) before: u64,
+    pub(super) sequence_limit: u64,
 }
 
 /// A target's first cycle begins after so long: whoever just started has better things to do.
-const FIRST_AFTER: Duration = Duration::from_secs(600);
+const FIRST_CYCLE_DELAY: Duration = Duration::from_secs(600);
 /// And up to this part of a cycle later. Targets that are begun together would ask metadata for their rows together, at every cycle.
-const FIRST_SPREAD: u32 = 5;
+const FIRST_CYCLE_SPREAD: u32 = 5;
 
 impl ScrubState {
     /// Whether a cycle is to begin: somebody wishes it, or it is time.
-    pub(super) fn is_due(&self, target: TargetId, wished: u64, cycle: Option<Duration>) -> bool {
+    pub(super) fn is_due(&self, target: TargetId, requested: u64, cycle: Option<Duration>) -> bool {
         let is_time = |cycle: Duration| match self.ended {
-            Some(_) => self.served >= self.began + cycle.as_secs(),
-            None => self.served >= first_after(target, cycle).as_secs(),
+            Some(_) => self.uptime_s >= self.started + cycle.as_secs(),
+            None => self.uptime_s >= first_cycle_delay(target, cycle).as_secs(),
         };
-        wished > self.wish || (self.phase == Phase::Ended && cycle.is_some_and(is_time))
+        requested > self.request || (self.phase == Phase::Idle && cycle.is_some_and(is_time))
     }
 
-    pub(super) fn begin(&mut self, wished: u64, next_sequence: u64) {
-        (self.phase, self.began, self.wish) = (Phase::Table, self.served, wished);
-        (self.read, self.before) = (0, next_sequence);
+    pub(super) fn begin(&mut self, requested: u64, next_sequence: u64) {
+        (self.phase, self.started, self.request) = (Phase::Table, self.uptime_s, requested);
+        (self.read, self.sequence_limit) = (0, next_sequence);
     }
 
     pub(super) fn end(&mut self) {
-        (self.phase, self.ended, self.fulfilled) = (Phase::Ended, Some(self.served), self.wish);
+        (self.phase, self.ended, self.completed_request) = (Phase::Idle, Some(self.uptime_s), self.request);
     }
 
     /// Whether the cycle that runs was wished for.
-    pub(super) fn is_wished(&self) -> bool {
-        self.phase != Phase::Ended && self.wish > self.fulfilled
+    pub(super) fn is_requested(&self) -> bool {
+        self.phase != Phase::Idle && self.request > self.completed_request
     }
 
     pub(super) fn to_bytes(self) -> Vec<u8> {
         let ended = self.ended.unwrap_or(u64::MAX);
         let mut out = vec![VERSION];
-        for number in [self.served, self.began, ended, self.wish, self.fulfilled, self.read, self.before] {
+        for number in [
+            self.uptime_s,
+            self.started,
+            ended,
+            self.request,
+            self.completed_request,
+            self.read,
+            self.sequence_limit,
+        ] {
             out.extend_from_slice(&number.to_le_bytes());
         }
         match self.phase {
-            Phase::Ended => out.push(0),
+            Phase::Idle => out.push(0),
             Phase::Table => out.push(1),
             Phase::Copies(after) => {
                 out.push(2);
@@ -98,24 +106,25 @@ impl ScrubState {
             rest = tail;
             Some(u64::from_le_bytes(*number))
         };
-        let (served, began, ended) = (number()?, number()?, number()?);
-        let (wish, fulfilled, read, before) = (number()?, number()?, number()?, number()?);
+        let (uptime_s, started, ended) = (number()?, number()?, number()?);
+        let (request, completed_request, read, sequence_limit) = (number()?, number()?, number()?, number()?);
         let phase = match rest.split_first()? {
-            (0, []) => Phase::Ended,
+            (0, []) => Phase::Idle,
             (1, []) => Phase::Table,
             (2, []) => Phase::Copies(None),
             (2, key) => Phase::Copies(Some(ShardKey::from_bytes(key)?)),
             _ => return None,
         };
         let ended = Some(ended).filter(|ended| *ended != u64::MAX);
-        Some(Self { phase, served, began, ended, wish, fulfilled, read, before })
+        Some(Self { phase, uptime_s, started, ended, request, completed_request, read, sequence_limit })
     }
 }
 
 /// Multiples of the golden ratio lie evenly between whole numbers, however many there are.
-fn first_after(target: TargetId, cycle: Duration) -> Duration {
+fn first_cycle_delay(target: TargetId, cycle: Duration) -> Duration {
     let share = target.0.wrapping_mul(0x9e37_79b9);
-    FIRST_AFTER.min(cycle) + (cycle / FIRST_SPREAD).mul_f64(f64::from(share) / f64::from(u32::MAX))
+    FIRST_CYCLE_DELAY.min(cycle)
+        + (cycle / FIRST_CYCLE_SPREAD).mul_f64(f64::from(share) / f64::from(u32::MAX))
 }
 
 #[cfg(test)]
@@ -126,12 +135,18 @@ mod tests {
     const FIRST: TargetId = TargetId(0);
 
     #[test]
-    fn a_note_survives_and_no_part_of_one_is_taken_for_it() {
+    fn state_round_trips_and_truncation_is_rejected() {
         let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
         let key = ShardKey { stripe, index: ShardIndex::new(13).unwrap(), digest: Digest([4; 16]) };
-        for phase in [Phase::Ended, Phase::Table, Phase::Copies(None), Phase::Copies(Some(key))] {
-            let state =
-                ScrubState { phase, served: 9, began: 5, wish: 2, before: 1 << 40, ..ScrubState::default() };
+        for phase in [Phase::Idle, Phase::Table, Phase::Copies(None), Phase::Copies(Some(key))] {
+            let state = ScrubState {
+                phase,
+                uptime_s: 9,
+                started: 5,
+                request: 2,
+                sequence_limit: 1 << 40,
+                ..ScrubState::default()
+            };
             let bytes = state.to_bytes();
             assert_eq!(ScrubState::from_bytes(&bytes), Some(state));
             let cut = ScrubState::from_bytes(&bytes[..bytes.len() - 1]);
@@ -140,33 +155,34 @@ mod tests {
     }
 
     #[test]
-    fn a_cycle_is_due_when_it_is_time_and_at_once_when_it_is_wished() {
+    fn cycle_is_due_on_schedule_or_on_request() {
         let day = Some(Duration::from_secs(86_400));
-        let mut state = ScrubState { served: 10, ..ScrubState::default() };
+        let mut state = ScrubState { uptime_s: 10, ..ScrubState::default() };
         assert!(!state.is_due(FIRST, 0, day), "it has just started");
-        state.served = 600;
+        state.uptime_s = 600;
         assert!(state.is_due(FIRST, 0, day) && !state.is_due(FIRST, 0, None));
         state.begin(0, 1);
-        state.served = 90_000;
+        state.uptime_s = 90_000;
         assert!(!state.is_due(FIRST, 0, day), "it is still running");
         assert!(state.is_due(FIRST, 1, None), "a wish is for all that is there now: the cycle starts over");
         state.begin(1, 1);
-        assert!(state.is_wished() && !state.is_due(FIRST, 1, day));
+        assert!(state.is_requested() && !state.is_due(FIRST, 1, day));
         state.end();
-        assert_eq!((state.fulfilled, state.is_wished()), (1, false));
-        state.served += 86_399;
+        assert_eq!((state.completed_request, state.is_requested()), (1, false));
+        state.uptime_s += 86_399;
         assert!(!state.is_due(FIRST, 1, day));
-        state.served += 1;
+        state.uptime_s += 1;
         assert!(state.is_due(FIRST, 1, day));
     }
 
     #[test]
-    fn the_first_cycles_of_a_cluster_begin_apart_and_end_in_time() {
+    fn first_cycles_are_staggered_and_finish_in_time() {
         let cycle = Duration::from_secs(14 * 86_400);
-        let mut begin: Vec<_> = (0..2400).map(|id| first_after(TargetId(id), cycle).as_secs()).collect();
+        let mut begin: Vec<_> =
+            (0..2400).map(|id| first_cycle_delay(TargetId(id), cycle).as_secs()).collect();
         begin.sort_unstable();
         assert!(begin[0] >= 600 && begin[2399] <= 600 + cycle.as_secs() / 5);
-        let together = begin.windows(50).map(|some| some[49] - some[0]).min();
-        assert!(together > Some(3600), "50 of them within {together:?} s");
+        let min_spread = begin.windows(50).map(|window| window[49] - window[0]).min();
+        assert!(min_spread > Some(3600), "50 of them within {min_spread:?} s");
     }
 }

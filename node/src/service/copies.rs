@@ -1,31 +1,32 @@
 //! Telling which copies a target holds, page by page: for who restores the metadata, without which nobody else knows.
 
-use super::answers::{Answer, PendingAnswer};
-use crate::store::{Held, Page, ShardKey, Target};
+use super::responses::{PendingResponse, StorageResponse};
+use crate::store::{Page, ShardKey, StoredCopy, Target};
 use std::sync::Arc;
 use tenfour_rdma::Buffer;
-use tenfour_types::shard_service::{COPIES_MAX, Copies, CopyName};
+use tenfour_types::shard_service::{COPIES_MAX, Copies, CopyKey};
 
 /// Pages for one peer that wait for a disk; more are refused.
 pub(super) const PAGES_MAX: usize = 64;
 
 /// Has a page of a target's copies looked up, which may take as long as the disk does.
-pub(super) fn look_up(
+pub(super) fn list_page(
     target: Arc<Target<Buffer>>,
-    after: Option<CopyName>,
-    most: u16,
+    after: Option<CopyKey>,
+    limit: u16,
     request: u32,
-    pending: PendingAnswer,
+    pending: PendingResponse,
 ) {
-    let (after, most) = (after.map(ShardKey::from), usize::from(most.clamp(1, COPIES_MAX)));
+    let (after, limit) = (after.map(ShardKey::from), usize::from(limit.clamp(1, COPIES_MAX)));
     tokio::spawn(async move {
-        let page = target.look(move |target| target.copies(after, most)).await;
-        let result = page.and_then(|page| page).map(told);
-        pending.send(Answer::Copies { request, result });
+        let page = target.run_blocking(move |target| target.copies(after, limit)).await;
+        let result = page.and_then(|page| page).map(to_response);
+        pending.send(StorageResponse::Copies { request, result });
     });
 }
 
-fn told(Page { copies, next }: Page) -> Copies {
-    let held = copies.iter().map(|Held { key, payload_bytes, .. }| (CopyName::from(key), *payload_bytes));
-    Copies { held: held.collect(), next: next.as_ref().map(CopyName::from) }
+fn to_response(Page { copies, next }: Page) -> Copies {
+    let held =
+        copies.iter().map(|StoredCopy { key, payload_bytes, .. }| (CopyKey::from(key), *payload_bytes));
+    Copies { entries: held.collect(), next: next.as_ref().map(CopyKey::from) }
 }

@@ -23,27 +23,27 @@ use tenfour_types::{Epoch, NodeId, TargetId};
 /// What the newest map that this node knows says of its targets.
 pub(crate) struct EpochCheck {
     node: NodeId,
-    newest: RwLock<Newest>,
+    latest: RwLock<LatestMap>,
 }
 
 #[derive(Default)]
-struct Newest {
+struct LatestMap {
     map: Arc<ClusterMap>,
     /// The epoch by which a target had last lost a slot, or was told to take nothing new.
-    left: HashMap<TargetId, Epoch>,
+    slot_lost_at: HashMap<TargetId, Epoch>,
 }
 
 impl EpochCheck {
     pub(super) fn new(node: NodeId) -> Self {
-        Self { node, newest: RwLock::default() }
+        Self { node, latest: RwLock::default() }
     }
 
     /// Whether a record may be stored on a target by a sender of this epoch.
     pub(super) fn admit(&self, target: TargetId, sender: Epoch) -> Result<(), ShardError> {
-        let newest = self.newest.read();
-        match newest.has_left(target, sender) {
+        let latest = self.latest.read();
+        match latest.is_stale_sender(target, sender) {
             true => Err(ShardError::StaleEpoch),
-            false if newest.is_out(self.node, target) || newest.map.is_lost(target) => {
+            false if latest.is_out(self.node, target) || latest.map.is_lost(target) => {
                 Err(ShardError::TargetOut)
             }
             false => Ok(()),
@@ -52,61 +52,62 @@ impl EpochCheck {
 
     /// Whether a target may be asked for what it has.
     pub(super) fn serves(&self, target: TargetId) -> bool {
-        !self.newest.read().is_out(self.node, target)
+        !self.latest.read().is_out(self.node, target)
     }
 
     /// What a sender of this epoch is told instead of an error: that its map is old, if that may be the reason.
     pub(super) fn explain(&self, error: ShardError, target: TargetId, sender: Epoch) -> ShardError {
-        let newest = self.newest.read();
+        let latest = self.latest.read();
         let is_stale = match error {
-            ShardError::UnknownTarget => sender < newest.map.epoch,
-            ShardError::NotFound => newest.has_left(target, sender),
+            ShardError::UnknownTarget => sender < latest.map.epoch,
+            ShardError::NotFound => latest.is_stale_sender(target, sender),
             _ => false,
         };
         if is_stale { ShardError::StaleEpoch } else { error }
     }
 
     pub(super) fn epoch(&self) -> Epoch {
-        self.newest.read().map.epoch
+        self.latest.read().map.epoch
     }
 
     /// Takes a newer map.
-    pub(crate) fn follow(&self, map: &Arc<ClusterMap>) {
+    pub(crate) fn set_map(&self, map: &Arc<ClusterMap>) {
         if map.epoch <= self.epoch() {
             return;
         }
-        let mut newest = self.newest.write();
-        if map.epoch <= newest.map.epoch {
+        let mut latest = self.latest.write();
+        if map.epoch <= latest.map.epoch {
             return;
         }
-        for target in self.leaving(&newest.map, map) {
-            newest.left.insert(target, map.epoch);
+        for target in self.targets_losing_slots(&latest.map, map) {
+            latest.slot_lost_at.insert(target, map.epoch);
         }
-        newest.map = Arc::clone(map);
+        latest.map = Arc::clone(map);
     }
 
     /// This node's targets that lost a slot, or the right to new shards, between two maps. A node that has just started knows of no map
     /// before: slots that are not whole yet tell where they were.
-    fn leaving(&self, old: &ClusterMap, new: &ClusterMap) -> Vec<TargetId> {
+    fn targets_losing_slots(&self, old: &ClusterMap, new: &ClusterMap) -> Vec<TargetId> {
         let is_ours = |target: &TargetId| new.node_of(*target) == Some(self.node);
-        let mut leaving: Vec<TargetId> = match old.epoch {
+        let mut targets_losing_slots: Vec<TargetId> = match old.epoch {
             Epoch(0) => {
                 let slots = new.groups.iter().flat_map(|row| &row.slots);
                 slots.flat_map(|slot| &slot.sources).copied().collect()
             }
             _ => diff(&old.groups, &new.groups).into_iter().map(|moved| moved.from).collect(),
         };
-        let takes_new =
+        let accepts_new =
             |map: &ClusterMap, id| map.targets.get(id).is_some_and(|target| target.state == TargetState::Up);
-        leaving.extend(new.targets.keys().filter(|id| takes_new(old, id) && !takes_new(new, id)));
-        leaving.retain(is_ours);
-        leaving
+        targets_losing_slots
+            .extend(new.targets.keys().filter(|id| accepts_new(old, id) && !accepts_new(new, id)));
+        targets_losing_slots.retain(is_ours);
+        targets_losing_slots
     }
 }
 
-impl Newest {
-    fn has_left(&self, target: TargetId, sender: Epoch) -> bool {
-        self.left.get(&target).is_some_and(|left| sender < *left)
+impl LatestMap {
+    fn is_stale_sender(&self, target: TargetId, sender: Epoch) -> bool {
+        self.slot_lost_at.get(&target).is_some_and(|slot_lost_at| sender < *slot_lost_at)
     }
 
     fn is_out(&self, node: NodeId, target: TargetId) -> bool {
@@ -136,24 +137,26 @@ mod tests {
         map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
     }
 
-    fn next(epoch_check: &EpochCheck, map: &mut ClusterMap, change: impl FnOnce(&mut ClusterMap)) {
+    fn advance_epoch(epoch_check: &EpochCheck, map: &mut ClusterMap, change: impl FnOnce(&mut ClusterMap)) {
         change(map);
         map.epoch.0 += 1;
-        epoch_check.follow(&Arc::new(map.clone()));
+        epoch_check.set_map(&Arc::new(map.clone()));
     }
 
     #[test]
-    fn only_a_slot_that_left_makes_an_older_sender_stale() {
+    fn only_a_moved_slot_makes_older_sender_stale() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
-        epoch_check.follow(&Arc::new(map.clone()));
+        epoch_check.set_map(&Arc::new(map.clone()));
         assert_eq!(epoch_check.admit(OURS, Epoch(1)), Ok(()), "nothing is known to have left");
-        next(&epoch_check, &mut map, |map| map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down);
-        next(&epoch_check, &mut map, |map| {
+        advance_epoch(&epoch_check, &mut map, |map| {
+            map.nodes.get_mut(&NodeId(7)).unwrap().state = NodeState::Down
+        });
+        advance_epoch(&epoch_check, &mut map, |map| {
             map.targets.get_mut(&TargetId(7)).unwrap().state = TargetState::Poisoned;
         });
         assert_eq!(epoch_check.admit(OURS, Epoch(5)), Ok(()), "others' troubles");
         // As many nodes again take slots from everybody; a single one could do with those of the poisoned target.
-        next(&epoch_check, &mut map, |map| {
+        advance_epoch(&epoch_check, &mut map, |map| {
             (15..=28).for_each(|id| join(map, id));
             map.groups = rebalance(&map.groups, map);
         });
@@ -165,26 +168,28 @@ mod tests {
         let explained = |sender| epoch_check.explain(ShardError::UnknownTarget, TargetId(99), Epoch(sender));
         assert_eq!((explained(7), explained(8)), (ShardError::StaleEpoch, ShardError::UnknownTarget));
         assert_eq!(epoch_check.explain(ShardError::Damaged, OURS, Epoch(1)), ShardError::Damaged);
-        epoch_check.follow(&Arc::new(cluster(3)));
+        epoch_check.set_map(&Arc::new(cluster(3)));
         assert_eq!(epoch_check.epoch(), Epoch(8), "an older map is none");
         // Restarted, it finds in the map what is still moving.
         let restarted = EpochCheck::new(NodeId(1));
-        restarted.follow(&Arc::new(map));
+        restarted.set_map(&Arc::new(map));
         assert_eq!(restarted.admit(OURS, Epoch(7)), Err(ShardError::StaleEpoch));
     }
 
     #[test]
-    fn who_was_taken_out_serves_nobody() {
+    fn out_target_serves_no_requests() {
         let (epoch_check, mut map) = (EpochCheck::new(NodeId(1)), cluster(14));
-        epoch_check.follow(&Arc::new(map.clone()));
+        epoch_check.set_map(&Arc::new(map.clone()));
         assert!(epoch_check.serves(OURS));
-        next(&epoch_check, &mut map, |map| map.targets.get_mut(&OURS).unwrap().state = TargetState::Out);
+        advance_epoch(&epoch_check, &mut map, |map| {
+            map.targets.get_mut(&OURS).unwrap().state = TargetState::Out
+        });
         assert_eq!(
             (epoch_check.admit(OURS, Epoch(5)), epoch_check.serves(OURS)),
             (Err(ShardError::StaleEpoch), false)
         );
         assert_eq!(epoch_check.admit(OURS, Epoch(6)), Err(ShardError::TargetOut));
-        next(&epoch_check, &mut map, |map| {
+        advance_epoch(&epoch_check, &mut map, |map| {
             map.targets.get_mut(&OURS).unwrap().state = TargetState::Up;
             map.nodes.get_mut(&NodeId(1)).unwrap().state = NodeState::Out;
         });

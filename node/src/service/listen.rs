@@ -1,7 +1,7 @@
 //! Listening, and who gets in: a peer that proved the cluster key, names this cluster and this node, and for whom there is memory.
 
-use super::Inner;
-use super::session::{Session, told_to_stop};
+use super::NodeState;
+use super::session::{Session, wait_for_stop};
 use super::staging::{STAGING_BYTES_MIN, Staging};
 use crate::StartError;
 use crate::config::{NodeConfig, REPAIR_BYTES_MIN};
@@ -56,23 +56,23 @@ fn slots_message_bytes(slots: u16) -> usize {
 }
 
 /// The listeners and everything that came of them.
-pub(crate) struct Listening {
+pub(crate) struct Listeners {
     pub(crate) endpoints: Vec<Endpoint>,
     tasks: Vec<JoinHandle<()>>,
     stop: watch::Sender<bool>,
 }
 
-impl Listening {
-    pub(crate) async fn start(config: &NodeConfig, inner: &Arc<Inner>) -> Result<Self, StartError> {
+impl Listeners {
+    pub(crate) async fn start(config: &NodeConfig, inner: &Arc<NodeState>) -> Result<Self, StartError> {
         let name = format!("node-{}", config.node.0);
         let key = config.cluster_key.clone();
         let (providers, optional) = providers_of(&config.fabric);
-        let mut settings = DomainConfig::carrying(providers, &name, key, config.staging_bytes);
+        let mut settings = DomainConfig::with_providers(providers, &name, key, config.staging_bytes);
         settings.tunables = config.tunables.clone();
-        let staging = Staging::new(Domain::open_without(settings, &optional)?);
+        let staging = Staging::new(Domain::open_with_fallback(settings, &optional)?);
         let (stop, stopped) = watch::channel(false);
         let mut listening = Self { endpoints: Vec::new(), tasks: Vec::new(), stop };
-        let listeners = staging.domain.listen_at(&config.fabric).await;
+        let listeners = staging.domain.listen_all(&config.fabric).await;
         let listeners = listeners.map_err(|(endpoint, source)| StartError::Listen { endpoint, source })?;
         for listener in listeners {
             listening.endpoints.push(listener.local_endpoint());
@@ -97,7 +97,7 @@ impl Listening {
 }
 
 async fn accept_all(
-    inner: Arc<Inner>,
+    inner: Arc<NodeState>,
     staging: Staging,
     mut listener: Listener,
     mut stopped: watch::Receiver<bool>,
@@ -133,12 +133,17 @@ async fn accept_all(
 }
 
 /// Lets a peer in, or not, and serves it to its end.
-async fn serve(inner: Arc<Inner>, staging: Staging, incoming: Incoming, mut stopped: watch::Receiver<bool>) {
+async fn serve(
+    inner: Arc<NodeState>,
+    staging: Staging,
+    incoming: Incoming,
+    mut stopped: watch::Receiver<bool>,
+) {
     let hello = match Hello::from_bytes(incoming.private_data()) {
-        Ok(hello) if hello.cluster == inner.cluster && hello.is_to_whoever_answers() => {
+        Ok(hello) if hello.cluster == inner.cluster && hello.accepts_any_node() => {
             Hello { node: inner.node, ..hello }
         }
-        Ok(_) if inner.only_backups => return incoming.reject().await,
+        Ok(_) if inner.backups_only => return incoming.reject().await,
         Ok(hello) if (hello.cluster, hello.node) == (inner.cluster, inner.node) => hello,
         Ok(hello) => {
             let ours = (inner.cluster, inner.node);
@@ -150,7 +155,7 @@ async fn serve(inner: Arc<Inner>, staging: Staging, incoming: Incoming, mut stop
             return incoming.reject().await;
         }
     };
-    let Some(reserved) = staging.reserve(if hello.stores { inner.slots_per_peer } else { 0 }) else {
+    let Some(reserved) = staging.reserve(if hello.will_store { inner.slots_per_peer } else { 0 }) else {
         tracing::warn!("no staging memory is left for another peer: refused");
         return incoming.reject().await;
     };
@@ -160,10 +165,10 @@ async fn serve(inner: Arc<Inner>, staging: Staging, incoming: Incoming, mut stop
     };
     let memory = tokio::select! {
         memory = reserved.memory(connection.pool()) => memory,
-        () = told_to_stop(&mut stopped) => return connection.close().await,
+        () = wait_for_stop(&mut stopped) => return connection.close().await,
     };
     match memory {
-        Ok(memory) => Session::new(inner, connection, reserved, !hello.stores).run(memory, stopped).await,
+        Ok(memory) => Session::new(inner, connection, reserved, !hello.will_store).run(memory, stopped).await,
         Err(error) => {
             tracing::warn!(%error, "no memory for the slots of a peer");
             connection.close().await;
@@ -179,7 +184,7 @@ mod tests {
     use tenfour_types::{ClusterId, NodeId};
 
     #[tokio::test]
-    async fn who_comes_while_all_memory_is_in_use_gets_a_slot_when_there_is_some_again() {
+    async fn new_peer_gets_slot_once_memory_is_free() {
         let key = ClusterKey::from_bytes([3; 32]);
         let open =
             |name, bytes| Domain::open(DomainConfig::new(Provider::Tcp, name, key.clone(), bytes)).unwrap();
@@ -187,13 +192,13 @@ mod tests {
         let pool = staging.domain.pool().clone();
         let in_use: Vec<_> = std::iter::from_fn(|| pool.try_lease(RECORD_BYTES_MAX)).collect();
         let config = NodeConfig::new(ClusterId([1; 16]), key.clone(), NodeId(1));
-        let inner = Arc::new(Inner::new(&config));
+        let inner = Arc::new(NodeState::new(&config));
         let mut listener = staging.domain.listen(&"tcp:127.0.0.1:0".parse().unwrap()).await.unwrap();
         let at = listener.local_endpoint();
         let (stop, stopped) = watch::channel(false);
         let serving = async { serve(inner, staging, listener.accept().await.unwrap(), stopped).await };
         let connecting = async {
-            let hello = Hello { cluster: config.cluster, node: config.node, stores: true };
+            let hello = Hello { cluster: config.cluster, node: config.node, will_store: true };
             let options =
                 ConnectOptions { private_data: hello.to_bytes(), deadline: Duration::from_secs(30) };
             let connection = client.connect(&at, options).await.unwrap();
@@ -206,7 +211,7 @@ mod tests {
         };
         let ((), received) = tokio::join!(serving, connecting);
         let Ok(Received::Message(message)) = received else { panic!("{received:?}") };
-        let told = FromNode::from_bytes(&message).unwrap();
-        assert!(matches!(&told, FromNode::Slots { slots, .. } if !slots.is_empty()), "{told:?}");
+        let response = FromNode::from_bytes(&message).unwrap();
+        assert!(matches!(&response, FromNode::Slots { slots, .. } if !slots.is_empty()), "{response:?}");
     }
 }

@@ -3,14 +3,14 @@
 //! One task for each connection; the disks' threads answer into its queue. Staging memory is divided among the peers when they
 //! connect. Invariant: whatever a peer sends, or however it dies, its slots go back to the pool, and nobody else notices.
 
-mod answers;
 mod copies;
 mod epoch_check;
 mod listen;
+mod responses;
 mod session;
 mod staging;
 
-pub(crate) use listen::Listening;
+pub(crate) use listen::Listeners;
 pub(crate) use listen::check;
 pub use staging::STAGING_BYTES_MIN;
 
@@ -28,7 +28,7 @@ use tenfour_types::{ClusterId, NodeId, TargetId};
 use tokio::sync::watch;
 
 /// What all connections share.
-pub(crate) struct Inner {
+pub(crate) struct NodeState {
     /// The open targets.
     targets: watch::Sender<Targets>,
     /// The configured targets, as `status` shows them while they are not open.
@@ -44,10 +44,10 @@ pub(crate) struct Inner {
     node: NodeId,
     slots_per_peer: u16,
     /// Nobody is served but who restores the metadata.
-    only_backups: bool,
+    backups_only: bool,
 }
 
-impl Inner {
+impl NodeState {
     /// With no target yet.
     pub(crate) fn new(config: &NodeConfig) -> Self {
         let configured = config.targets.iter().map(|target| TargetStatus {
@@ -59,7 +59,7 @@ impl Inner {
             flushes: 0,
         });
         let configured = configured.collect();
-        let NodeConfig { cluster, node, slots_per_peer, only_backups, .. } = *config;
+        let NodeConfig { cluster, node, slots_per_peer, backups_only, .. } = *config;
         let opening = config.targets.iter().map(|target| (target.id, DiskState::Opening(Arc::default())));
         let (targets, disk_states) = (watch::Sender::default(), watch::Sender::new(opening.collect()));
         Self {
@@ -72,25 +72,25 @@ impl Inner {
             cluster,
             node,
             slots_per_peer,
-            only_backups,
+            backups_only,
         }
     }
 
     /// From now on the target is served.
-    pub(crate) fn opened(&self, target: Target<Buffer>) {
+    pub(crate) fn add_target(&self, target: Target<Buffer>) {
         let id = target.id();
         self.targets.send_modify(|targets| drop(targets.insert(id, Arc::new(target))));
         self.disk_states.send_modify(|disk_states| drop(disk_states.remove(&id)));
     }
 
     /// Resolves when a target is open.
-    pub(crate) async fn one_opened(&self) {
+    pub(crate) async fn wait_for_any_target(&self) {
         // It is held here, so that the wait ends with a target and nothing else.
         let _ = self.targets.subscribe().wait_for(|targets| !targets.is_empty()).await;
     }
 
     /// The open targets, as they come.
-    pub(crate) fn follow_targets(&self) -> watch::Receiver<Targets> {
+    pub(crate) fn watch_targets(&self) -> watch::Receiver<Targets> {
         self.targets.subscribe()
     }
 
@@ -104,7 +104,7 @@ impl Inner {
     }
 
     /// From now on shards are computed for other nodes, for as long as the helper is there.
-    pub(crate) fn help_with(&self, helper: &Arc<Helper>) {
+    pub(crate) fn set_helper(&self, helper: &Arc<Helper>) {
         *self.helper.write() = Arc::downgrade(helper);
     }
 
@@ -128,7 +128,7 @@ impl Inner {
     }
 
     /// What is said of a target that is not open: of one that may be in a moment, that it be asked again.
-    fn absence_of(&self, id: TargetId) -> ShardError {
+    fn unavailable_error(&self, id: TargetId) -> ShardError {
         match self.disk_states.borrow().get(&id) {
             Some(DiskState::Opening(_)) => ShardError::Overloaded,
             _ => ShardError::UnknownTarget,

@@ -8,11 +8,13 @@
 
 mod compute;
 
-use super::Inner;
-use super::answers::{Answer, Fetch, PendingAnswer};
-use super::copies::{PAGES_MAX, look_up};
-use super::staging::Reserved;
-use crate::store::{Durable, Fetched, Reading, ShardKey, StoreOutcome, Verified, Wanted, fetch_buffer_bytes};
+use super::NodeState;
+use super::copies::{PAGES_MAX, list_page};
+use super::responses::{Fetch, PendingResponse, StorageResponse};
+use super::staging::SlotReservation;
+use crate::store::{
+    Durable, FetchRange, Fetched, ReadOptions, ShardKey, StoreOutcome, Verified, fetch_buffer_bytes,
+};
 use bytes::Bytes;
 use std::collections::{HashMap, VecDeque};
 use std::future::Future;
@@ -34,39 +36,39 @@ const VERIFIES_MAX: usize = 4;
 /// Shards of one verify request (as the protocol says).
 const VERIFY_SHARDS_MAX: usize = 256;
 /// Completions kept instead of awaited: the peer's next message tells the same for less.
-const COMPLETIONS_KEPT: usize = 16;
+const DEFERRED_COMPLETIONS_MAX: usize = 16;
 /// The bytes of a fetch whose completion may be kept: its memory is kept with it.
-const KEPT_BYTES_MAX: usize = 64 << 10;
+const DEFERRED_BYTES_MAX: usize = 64 << 10;
 
-struct Verifying {
+struct PendingVerify {
     results: Vec<Result<(), ShardError>>,
-    left: usize,
+    remaining: usize,
 }
 
-type Lease = Pin<Box<dyn Future<Output = Result<Buffer, LeaseError>> + Send>>;
+type LeaseFuture = Pin<Box<dyn Future<Output = Result<Buffer, LeaseError>> + Send>>;
 
 pub(super) struct Session {
-    inner: Arc<Inner>,
+    inner: Arc<NodeState>,
     connection: Connection,
     pool: Pool,
-    _reserved: Reserved,
+    _reserved: SlotReservation,
     slots: Vec<Option<Grant<Open>>>,
-    answers: mpsc::UnboundedSender<Answer>,
-    answered: mpsc::UnboundedReceiver<Answer>,
+    response_tx: mpsc::UnboundedSender<StorageResponse>,
+    response_rx: mpsc::UnboundedReceiver<StorageResponse>,
     /// Waiting for memory, in order; the first one's lease is under way.
     waiting: VecDeque<Fetch>,
-    lease: Option<Lease>,
+    lease: Option<LeaseFuture>,
     fetching: usize,
     listing: usize,
-    verifying: HashMap<u32, Verifying>,
-    kept: VecDeque<Completion<()>>,
+    verifying: HashMap<u32, PendingVerify>,
+    deferred: VecDeque<Completion<()>>,
     /// A node that repairs: what clients ask for is read first.
-    is_patient: bool,
+    is_background: bool,
 }
 
 /// Why a session ends.
 #[derive(Debug, thiserror::Error)]
-enum End {
+enum SessionError {
     #[error("the peer broke the protocol: {0}")]
     Protocol(&'static str),
     #[error("the connection: {0}")]
@@ -76,34 +78,34 @@ enum End {
     #[error("a grant: {0}")]
     Grant(#[from] tenfour_rdma::GrantError),
     #[error("a storage thread died with a job of this peer")]
-    Lost,
+    JobDropped,
 }
 
 impl Session {
-    /// `is_patient`: the peer is a node that repairs.
+    /// `is_background`: the peer is a node that repairs.
     pub(super) fn new(
-        inner: Arc<Inner>,
+        inner: Arc<NodeState>,
         connection: Connection,
-        reserved: Reserved,
-        is_patient: bool,
+        reserved: SlotReservation,
+        is_background: bool,
     ) -> Self {
         // Unbounded, but each entry answers a slot, a fetch or a verified shard, all of which are bounded.
-        let (answers, answered) = mpsc::unbounded_channel();
+        let (response_tx, response_rx) = mpsc::unbounded_channel();
         Self {
             inner,
             pool: connection.pool().clone(),
             connection,
             _reserved: reserved,
             slots: Vec::new(),
-            answers,
-            answered,
+            response_tx,
+            response_rx,
             waiting: VecDeque::new(),
             lease: None,
             fetching: 0,
             listing: 0,
             verifying: HashMap::new(),
-            kept: VecDeque::new(),
-            is_patient,
+            deferred: VecDeque::new(),
+            is_background,
         }
     }
 
@@ -111,40 +113,42 @@ impl Session {
     pub(super) async fn run(mut self, memory: Vec<Buffer>, mut stopped: watch::Receiver<bool>) {
         let result = match self.grant_slots(memory).await {
             Ok(()) => self.serve(&mut stopped).await,
-            Err(end) => Err(end),
+            Err(error) => Err(error),
         };
         match result {
-            Err(end @ End::Protocol(_)) => {
-                tracing::warn!(connection = self.connection.id(), %end, "closing a connection");
+            Err(error @ SessionError::Protocol(_)) => {
+                tracing::warn!(connection = self.connection.id(), end = %error, "closing a connection");
             }
-            Err(end) => tracing::debug!(connection = self.connection.id(), %end, "a connection ended"),
+            Err(error) => {
+                tracing::debug!(connection = self.connection.id(), end = %error, "a connection ended")
+            }
             Ok(()) => {}
         }
         self.connection.close().await;
     }
 
-    async fn serve(&mut self, stopped: &mut watch::Receiver<bool>) -> Result<(), End> {
+    async fn serve(&mut self, stopped: &mut watch::Receiver<bool>) -> Result<(), SessionError> {
         let connection = self.connection.clone();
         loop {
             tokio::select! {
-                Some(answer) = self.answered.recv() => {
-                    self.answer(answer).await?;
-                    while let Ok(answer) = self.answered.try_recv() {
-                        self.answer(answer).await?;
+                Some(response) = self.response_rx.recv() => {
+                    self.on_response(response).await?;
+                    while let Ok(response) = self.response_rx.try_recv() {
+                        self.on_response(response).await?;
                     }
                 }
                 received = connection.recv() => match received? {
-                    Received::Immediate { value, bytes } => self.arrived(value, bytes).await?,
-                    Received::Message(message) => self.message(&message).await?,
+                    Received::Immediate { value, bytes } => self.on_record(value, bytes).await?,
+                    Received::Message(message) => self.on_message(&message).await?,
                 },
-                memory = next_lease(&mut self.lease) => self.leased(memory).await?,
-                () = told_to_stop(stopped) => return Ok(()),
+                memory = next_lease(&mut self.lease) => self.on_leased(memory).await?,
+                () = wait_for_stop(stopped) => return Ok(()),
             }
         }
     }
 
     /// Grants the peer its slots and tells it where they are.
-    async fn grant_slots(&mut self, memory: Vec<Buffer>) -> Result<(), End> {
+    async fn grant_slots(&mut self, memory: Vec<Buffer>) -> Result<(), SessionError> {
         for buffer in memory {
             let grant = self.grant(buffer)?;
             self.slots.push(Some(grant));
@@ -153,65 +157,70 @@ impl Session {
         self.send(&FromNode::Slots { slots, epoch: self.inner.epoch_check.epoch() }).await
     }
 
-    fn grant(&self, mut buffer: Buffer) -> Result<Grant<Open>, End> {
+    fn grant(&self, mut buffer: Buffer) -> Result<Grant<Open>, SessionError> {
         // What an earlier record left must not pass for one that a peer claims to have written.
         if let Some(head) = buffer.get_mut(..TABLE_OFFSET) {
             head.fill(0);
         }
         let granted = self.connection.grant_write(buffer, 0..RECORD_BYTES_MAX, WHILE_CONNECTED);
-        Ok(granted.map_err(|refused| refused.error)?)
+        Ok(granted.map_err(|rejected| rejected.error)?)
     }
 
     /// A record is in a slot: revoke, verify, hand over.
-    async fn arrived(&mut self, value: u32, bytes: u32) -> Result<(), End> {
-        let slot = u16::try_from(value).map_err(|_| End::Protocol("no such slot"))?;
+    async fn on_record(&mut self, value: u32, bytes: u32) -> Result<(), SessionError> {
+        let slot = u16::try_from(value).map_err(|_| SessionError::Protocol("no such slot"))?;
         let grant = self.slots.get_mut(usize::from(slot)).and_then(Option::take);
-        let grant = grant.ok_or(End::Protocol("a slot that is not granted"))?;
+        let grant = grant.ok_or(SessionError::Protocol("a slot that is not granted"))?;
         let memory = grant.seal().await.into_buffer();
         let record = match Verified::verify(memory, bytes as usize) {
             Ok(record) => record,
-            Err((memory, error)) => return self.stored(slot, memory, Err(error)).await,
+            Err((memory, error)) => return self.on_stored(slot, memory, Err(error)).await,
         };
         let (id, sender) = (record.header().target, record.header().epoch);
         let Some(target) = self.inner.target(id) else {
-            let error = self.inner.epoch_check.explain(self.inner.absence_of(id), id, sender);
-            return self.stored(slot, record.into_memory(), Err(error)).await;
+            let error = self.inner.epoch_check.explain(self.inner.unavailable_error(id), id, sender);
+            return self.on_stored(slot, record.into_memory(), Err(error)).await;
         };
         if let Err(error) = self.inner.epoch_check.admit(id, sender) {
-            return self.stored(slot, record.into_memory(), Err(error)).await;
+            return self.on_stored(slot, record.into_memory(), Err(error)).await;
         }
         let pending = self.pending();
-        target.store(record, Box::new(move |outcome| pending.send(Answer::Stored { slot, outcome })));
+        target
+            .store(record, Box::new(move |outcome| pending.send(StorageResponse::Stored { slot, outcome })));
         Ok(())
     }
 
-    async fn answer(&mut self, answer: Answer) -> Result<(), End> {
-        match answer {
-            Answer::Stored { slot, outcome: StoreOutcome { memory, result } } => {
-                self.stored(slot, memory, result).await
+    async fn on_response(&mut self, response: StorageResponse) -> Result<(), SessionError> {
+        match response {
+            StorageResponse::Stored { slot, outcome: StoreOutcome { memory, result } } => {
+                self.on_stored(slot, memory, result).await
             }
-            Answer::Fetched { fetch, result } => self.fetched(fetch, result).await,
-            Answer::Computed { request, into, result } => self.computed(request, into, result).await,
-            Answer::Verified { request, position, result } => self.verified(request, position, result).await,
-            Answer::Copies { request, result } => {
+            StorageResponse::Fetched { fetch, result } => self.on_fetched(fetch, result).await,
+            StorageResponse::Computed { request, into, result } => {
+                self.on_computed(request, into, result).await
+            }
+            StorageResponse::Verified { request, position, result } => {
+                self.on_verified(request, position, result).await
+            }
+            StorageResponse::Copies { request, result } => {
                 self.listing = self.listing.saturating_sub(1);
                 self.send(&FromNode::Copies { request, result }).await
             }
-            Answer::Lost => Err(End::Lost),
+            StorageResponse::JobDropped => Err(SessionError::JobDropped),
         }
     }
 
-    fn pending(&self) -> PendingAnswer {
-        PendingAnswer::new(&self.answers)
+    fn pending(&self) -> PendingResponse {
+        PendingResponse::new(&self.response_tx)
     }
 
     /// Answers a store, with the slot's next grant.
-    async fn stored(
+    async fn on_stored(
         &mut self,
         slot: u16,
         memory: Buffer,
         result: Result<Durable, ShardError>,
-    ) -> Result<(), End> {
+    ) -> Result<(), SessionError> {
         let grant = self.grant(memory)?;
         let next = grant.remote();
         if let Some(place) = self.slots.get_mut(usize::from(slot)) {
@@ -220,13 +229,13 @@ impl Session {
         self.send(&FromNode::Stored { slot, result: result.map(|_durable: Durable| ()), next }).await
     }
 
-    async fn message(&mut self, message: &[u8]) -> Result<(), End> {
-        match ToNode::from_bytes(message).map_err(|_| End::Protocol("a malformed message"))? {
+    async fn on_message(&mut self, message: &[u8]) -> Result<(), SessionError> {
+        match ToNode::from_bytes(message).map_err(|_| SessionError::Protocol("a malformed message"))? {
             ToNode::Fetch { request, shard, offset, bytes, into } => {
                 let (epoch, unverified) = (None, false);
                 self.fetch(Fetch { request, shard, offset, bytes, into, epoch, unverified }).await
             }
-            ToNode::FetchBy { epoch, request, shard, offset, bytes, into } => {
+            ToNode::FetchAtEpoch { epoch, request, shard, offset, bytes, into } => {
                 let (epoch, unverified) = (Some(epoch), false);
                 self.fetch(Fetch { request, shard, offset, bytes, into, epoch, unverified }).await
             }
@@ -234,7 +243,9 @@ impl Session {
                 let (epoch, unverified) = (Some(epoch), true);
                 self.fetch(Fetch { request, shard, offset, bytes, into, epoch, unverified }).await
             }
-            ToNode::Compute { request, row, index, into } => self.compute(request, *row, index, into).await,
+            ToNode::Reconstruct { request, row, index, into } => {
+                self.compute(request, *row, index, into).await
+            }
             ToNode::Verify { request, shards } => self.verify(request, &shards).await,
             ToNode::Status { request } => {
                 let targets = self.inner.statuses();
@@ -245,28 +256,28 @@ impl Session {
                 let chunk = encoded.into_iter().skip(offset as usize).take(TOPOLOGY_CHUNK_BYTES).collect();
                 self.send(&FromNode::Topology { request, chunk }).await
             }
-            ToNode::Copies { request, target, after, most } => {
+            ToNode::ListCopies { request, target, after, limit } => {
                 let error = match self.inner.target(target) {
                     Some(target) if self.listing < PAGES_MAX => {
                         self.listing += 1;
-                        look_up(target, after, most, request, self.pending());
+                        list_page(target, after, limit, request, self.pending());
                         return Ok(());
                     }
                     Some(_) => ShardError::Overloaded,
-                    None => self.inner.absence_of(target),
+                    None => self.inner.unavailable_error(target),
                 };
                 self.send(&FromNode::Copies { request, result: Err(error) }).await
             }
         }
     }
 
-    async fn fetch(&mut self, fetch: Fetch) -> Result<(), End> {
-        let refusal = if fetch.into.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
+    async fn fetch(&mut self, fetch: Fetch) -> Result<(), SessionError> {
+        let rejection = if fetch.into.bytes != fetch.bytes || fetch.bytes as usize > SHARD_BYTES_MAX {
             Some(ShardError::Malformed)
         } else if self.inner.target(fetch.shard.target).is_none() {
-            Some(self.inner.absence_of(fetch.shard.target))
+            Some(self.inner.unavailable_error(fetch.shard.target))
         } else if !self.inner.epoch_check.serves(fetch.shard.target)
-            || self.inner.only_backups && !fetch.shard.stripe.is_backup()
+            || self.inner.backups_only && !fetch.shard.stripe.is_backup()
         {
             Some(ShardError::TargetOut)
         } else if self.fetching + self.waiting.len() >= FETCHES_MAX {
@@ -274,8 +285,8 @@ impl Session {
         } else {
             None
         };
-        if let Some(error) = refusal {
-            return self.refuse(&fetch, error).await;
+        if let Some(error) = rejection {
+            return self.reject(&fetch, error).await;
         }
         let memory = if self.waiting.is_empty() { self.pool.try_lease(buffer_bytes(&fetch)) } else { None };
         match memory {
@@ -291,13 +302,13 @@ impl Session {
     /// Queues up for the memory of the first fetch that waits.
     fn wait_for_memory(&mut self) {
         if let (None, Some(first)) = (&self.lease, self.waiting.front()) {
-            self.kept.clear();
+            self.deferred.clear();
             let (pool, bytes) = (self.pool.clone(), buffer_bytes(first));
             self.lease = Some(Box::pin(async move { pool.lease(bytes).await }));
         }
     }
 
-    async fn leased(&mut self, memory: Result<Buffer, LeaseError>) -> Result<(), End> {
+    async fn on_leased(&mut self, memory: Result<Buffer, LeaseError>) -> Result<(), SessionError> {
         self.lease = None;
         let Some(fetch) = self.waiting.pop_front() else { return Ok(()) };
         self.wait_for_memory();
@@ -306,37 +317,43 @@ impl Session {
                 self.read(fetch, memory);
                 Ok(())
             }
-            Err(_) => self.refuse(&fetch, ShardError::Overloaded).await,
+            Err(_) => self.reject(&fetch, ShardError::Overloaded).await,
         }
     }
 
     fn read(&mut self, fetch: Fetch, memory: Buffer) {
         let Some(target) = self.inner.target(fetch.shard.target) else { return };
         let pending = self.pending();
-        let wanted = Wanted { key: ShardKey::from(&fetch.shard), offset: fetch.offset, bytes: fetch.bytes };
+        let requested =
+            FetchRange { key: ShardKey::from(&fetch.shard), offset: fetch.offset, bytes: fetch.bytes };
         self.fetching += 1;
-        let answer = move |result: Result<Fetched<Buffer>, (Buffer, ShardError)>| {
+        let response = move |result: Result<Fetched<Buffer>, (Buffer, ShardError)>| {
             let result = result.map_err(|(_, error)| error);
-            pending.send(Answer::Fetched { fetch, result });
+            pending.send(StorageResponse::Fetched { fetch, result });
         };
-        let reading = Reading { unverified: fetch.unverified, patient: self.is_patient };
-        target.fetch_as(reading, wanted, memory, Box::new(answer));
+        let reading = ReadOptions { unverified: fetch.unverified, background: self.is_background };
+        target.fetch_with(reading, requested, memory, Box::new(response));
     }
 
-    async fn fetched(
+    async fn on_fetched(
         &mut self,
         fetch: Fetch,
         result: Result<Fetched<Buffer>, ShardError>,
-    ) -> Result<(), End> {
+    ) -> Result<(), SessionError> {
         self.fetching = self.fetching.saturating_sub(1);
         match result {
-            Ok(fetched) => self.pass_on(fetch.request, fetch.into, fetched).await,
-            Err(error) => self.refuse(&fetch, error).await,
+            Ok(fetched) => self.send_shard(fetch.request, fetch.into, fetched).await,
+            Err(error) => self.reject(&fetch, error).await,
         }
     }
 
     /// WRITEs what was asked for to the peer, then tells it.
-    async fn pass_on(&mut self, request: u32, into: Remote, fetched: Fetched<Buffer>) -> Result<(), End> {
+    async fn send_shard(
+        &mut self,
+        request: u32,
+        into: Remote,
+        fetched: Fetched<Buffer>,
+    ) -> Result<(), SessionError> {
         let Fetched { memory, range, table } = fetched;
         let bytes = range.len();
         let Some(source) = memory.freeze().slice(range) else {
@@ -344,73 +361,73 @@ impl Session {
         };
         let message = Bytes::from(FromNode::Fetched { request, result: Ok(table) }.to_bytes());
         let completion = self.connection.post_write_then_send(source, into, message).await?;
-        if bytes <= KEPT_BYTES_MAX {
-            self.keep(completion);
+        if bytes <= DEFERRED_BYTES_MAX {
+            self.defer(completion);
         }
         Ok(())
     }
 
-    async fn refuse(&mut self, fetch: &Fetch, error: ShardError) -> Result<(), End> {
+    async fn reject(&mut self, fetch: &Fetch, error: ShardError) -> Result<(), SessionError> {
         let explained = |epoch| self.inner.epoch_check.explain(error, fetch.shard.target, epoch);
         let result = Err(fetch.epoch.map_or(error, explained));
         self.send(&FromNode::Fetched { request: fetch.request, result }).await
     }
 
-    async fn verify(&mut self, request: u32, shards: &[ShardRef]) -> Result<(), End> {
+    async fn verify(&mut self, request: u32, shards: &[ShardRef]) -> Result<(), SessionError> {
         if shards.len() > VERIFY_SHARDS_MAX || self.verifying.contains_key(&request) {
-            return Err(End::Protocol("a verify request that is too long, or repeated"));
+            return Err(SessionError::Protocol("a verify request that is too long, or repeated"));
         }
         if shards.is_empty() || self.verifying.len() >= VERIFIES_MAX {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
             return self.send(&FromNode::Verified { request, results }).await;
         }
         let results = vec![Err(ShardError::UnknownTarget); shards.len()];
-        self.verifying.insert(request, Verifying { results, left: shards.len() });
+        self.verifying.insert(request, PendingVerify { results, remaining: shards.len() });
         for (position, shard) in shards.iter().enumerate() {
             let pending = self.pending();
             let ShardRef { stripe, index, target: target_id, .. } = *shard;
-            let answer = move |result| {
+            let response = move |result| {
                 if let Err(error @ (ShardError::Damaged | ShardError::Disk)) = result {
                     tracing::warn!(%target_id, %stripe, %index, %error, "a bad copy: repair rebuilds it");
                 }
-                pending.send(Answer::Verified { request, position, result });
+                pending.send(StorageResponse::Verified { request, position, result });
             };
             match self.inner.target(shard.target) {
-                Some(target) => target.verify(ShardKey::from(shard), Box::new(answer)),
-                None => answer(Err(self.inner.absence_of(shard.target))),
+                Some(target) => target.verify(ShardKey::from(shard), Box::new(response)),
+                None => response(Err(self.inner.unavailable_error(shard.target))),
             }
         }
         Ok(())
     }
 
-    async fn verified(
+    async fn on_verified(
         &mut self,
         request: u32,
         position: usize,
         result: Result<(), ShardError>,
-    ) -> Result<(), End> {
+    ) -> Result<(), SessionError> {
         let Some(verifying) = self.verifying.get_mut(&request) else { return Ok(()) };
         if let Some(place) = verifying.results.get_mut(position) {
             *place = result;
         }
-        verifying.left -= 1;
-        if verifying.left > 0 {
+        verifying.remaining -= 1;
+        if verifying.remaining > 0 {
             return Ok(());
         }
         let results = self.verifying.remove(&request).map(|verifying| verifying.results).unwrap_or_default();
         self.send(&FromNode::Verified { request, results }).await
     }
 
-    async fn send(&mut self, message: &FromNode) -> Result<(), End> {
+    async fn send(&mut self, message: &FromNode) -> Result<(), SessionError> {
         let completion = self.connection.post_send(Bytes::from(message.to_bytes())).await?;
-        self.keep(completion);
+        self.defer(completion);
         Ok(())
     }
 
-    fn keep(&mut self, completion: Completion<()>) {
-        self.kept.push_back(completion);
-        if self.kept.len() > COMPLETIONS_KEPT {
-            self.kept.pop_front();
+    fn defer(&mut self, completion: Completion<()>) {
+        self.deferred.push_back(completion);
+        if self.deferred.len() > DEFERRED_COMPLETIONS_MAX {
+            self.deferred.pop_front();
         }
     }
 }
@@ -419,14 +436,14 @@ fn buffer_bytes(fetch: &Fetch) -> usize {
     fetch_buffer_bytes(fetch.bytes as usize)
 }
 
-async fn next_lease(lease: &mut Option<Lease>) -> Result<Buffer, LeaseError> {
+async fn next_lease(lease: &mut Option<LeaseFuture>) -> Result<Buffer, LeaseError> {
     match lease {
         Some(lease) => lease.await,
         None => std::future::pending().await,
     }
 }
 
-pub(super) async fn told_to_stop(stopped: &mut watch::Receiver<bool>) {
+pub(super) async fn wait_for_stop(stopped: &mut watch::Receiver<bool>) {
     // An error: the node is gone, which is as good as being told.
     drop(stopped.wait_for(|stopped| *stopped).await);
 }

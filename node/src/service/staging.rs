@@ -15,34 +15,34 @@ pub const STAGING_BYTES_MIN: usize = 4 * (RECORD_BYTES_MAX + fetch_buffer_bytes(
 #[derive(Clone)]
 pub(super) struct Staging {
     pub(super) domain: Domain,
-    left: Arc<AtomicUsize>,
-    single: usize,
+    free_slots: Arc<AtomicUsize>,
+    single_slot_threshold: usize,
 }
 
 impl Staging {
     pub(super) fn new(domain: Domain) -> Self {
         let slots = domain.pool().capacity_bytes() / 4 * 3 / RECORD_BYTES_MAX;
-        Self { domain, left: Arc::new(AtomicUsize::new(slots)), single: slots / 4 }
+        Self { domain, free_slots: Arc::new(AtomicUsize::new(slots)), single_slot_threshold: slots / 4 }
     }
 
     /// Reserves memory for at most `most` slots; for none only who wants none.
-    pub(super) fn reserve(&self, most: u16) -> Option<Reserved> {
+    pub(super) fn reserve(&self, max_slots: u16) -> Option<SlotReservation> {
         let mut slots = 0;
-        let taken = self.left.fetch_update(Ordering::AcqRel, Ordering::Acquire, |left| {
-            slots = usize::from(most).min(left.saturating_sub(self.single).max(1));
-            left.checked_sub(slots)
+        let taken = self.free_slots.fetch_update(Ordering::AcqRel, Ordering::Acquire, |free_slots| {
+            slots = usize::from(max_slots).min(free_slots.saturating_sub(self.single_slot_threshold).max(1));
+            free_slots.checked_sub(slots)
         });
-        taken.ok().map(|_| Reserved { staging: self.clone(), slots })
+        taken.ok().map(|_| SlotReservation { staging: self.clone(), slots })
     }
 }
 
 /// A peer's share of the staging memory; given back when dropped.
-pub(super) struct Reserved {
+pub(super) struct SlotReservation {
     staging: Staging,
     slots: usize,
 }
 
-impl Reserved {
+impl SlotReservation {
     /// The memory of the slots, as far as there is some now. That of the first one is waited for: a peer gets no more as long as its connection
     /// lasts, and without any it could store nothing.
     pub(super) async fn memory(&self, pool: &Pool) -> Result<Vec<Buffer>, LeaseError> {
@@ -59,8 +59,8 @@ impl Reserved {
     }
 }
 
-impl Drop for Reserved {
+impl Drop for SlotReservation {
     fn drop(&mut self) {
-        self.staging.left.fetch_add(self.slots, Ordering::AcqRel);
+        self.staging.free_slots.fetch_add(self.slots, Ordering::AcqRel);
     }
 }

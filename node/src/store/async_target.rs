@@ -3,9 +3,9 @@
 //! Invariant: a job that nobody answers, since its thread is gone, was not done.
 
 use super::appender::commit::{Durable, StoreOutcome};
-use super::reader::{Fetched, Wanted};
+use super::reader::{FetchRange, Fetched};
 use super::record::{RecordMemory, ShardKey, Verified};
-use super::{Reading, Target};
+use super::{ReadOptions, Target};
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,73 +14,73 @@ use tokio::sync::oneshot;
 use tokio::time::timeout;
 
 /// Who waits for a disk looks so often, in the time that it may take for one thing, whether it hangs.
-const LOOKS: u32 = 8;
+const POLLS_PER_TIMEOUT: u32 = 8;
 
 impl<M: RecordMemory> Target<M> {
     /// The answer to what is asked, unless the disk has been at one thing for so long: then [`ShardError::Overloaded`], and what it was told before that
     /// may yet be done.
-    pub async fn unless_busy_for<T>(
+    pub async fn with_stall_timeout<T>(
         &self,
         most: Duration,
-        asked: impl Future<Output = Result<T, ShardError>>,
+        operation: impl Future<Output = Result<T, ShardError>>,
     ) -> Result<T, ShardError> {
-        let mut asked = pin!(asked);
+        let mut operation = pin!(operation);
         while u128::from(self.view.health().timing.busy_ms()) < most.as_millis() {
-            if let Ok(answer) = timeout(most / LOOKS, asked.as_mut()).await {
-                return answer;
+            if let Ok(response) = timeout(most / POLLS_PER_TIMEOUT, operation.as_mut()).await {
+                return response;
             }
         }
         Err(ShardError::Overloaded)
     }
 
     /// [`Target::store`], until the record is durable.
-    pub async fn stored(&self, record: Verified<M>) -> Result<Durable, ShardError> {
-        let (answer, answered) = oneshot::channel();
+    pub async fn store_async(&self, record: Verified<M>) -> Result<Durable, ShardError> {
+        let (response, responded) = oneshot::channel();
         // An error in sending: whoever asked has gone.
-        self.store(record, Box::new(|StoreOutcome { result, .. }| drop(answer.send(result))));
-        answered.await.unwrap_or(Err(ShardError::TargetOut))
+        self.store(record, Box::new(|StoreOutcome { result, .. }| drop(response.send(result))));
+        responded.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
-    /// [`Target::fetch_as`], until the blocks are there.
-    pub async fn fetched(
+    /// [`Target::fetch_with`], until the blocks are there.
+    pub async fn fetch_async(
         &self,
-        reading: Reading,
-        wanted: Wanted,
+        reading: ReadOptions,
+        requested: FetchRange,
         memory: M,
     ) -> Result<Fetched<M>, ShardError> {
-        let (answer, answered) = oneshot::channel();
+        let (response, responded) = oneshot::channel();
         let pass_on =
-            |result: Result<_, (M, ShardError)>| drop(answer.send(result.map_err(|(_, error)| error)));
-        self.fetch_as(reading, wanted, memory, Box::new(pass_on));
-        answered.await.unwrap_or(Err(ShardError::TargetOut))
+            |result: Result<_, (M, ShardError)>| drop(response.send(result.map_err(|(_, error)| error)));
+        self.fetch_with(reading, requested, memory, Box::new(pass_on));
+        responded.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
     /// [`Target::verify`], until the copy was read.
-    pub async fn verified(&self, key: ShardKey) -> Result<(), ShardError> {
-        let (answer, answered) = oneshot::channel();
+    pub async fn verify_async(&self, key: ShardKey) -> Result<(), ShardError> {
+        let (response, responded) = oneshot::channel();
         self.verify(
             key,
             Box::new(|result| {
-                let _ = answer.send(result);
+                let _ = response.send(result);
             }),
         );
-        answered.await.unwrap_or(Err(ShardError::TargetOut))
+        responded.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
     /// [`Target::delete`], until the copies are buried.
-    pub async fn deleted(&self, keys: Vec<ShardKey>) -> Result<Durable, ShardError> {
-        let (answer, answered) = oneshot::channel();
-        self.delete(keys, Box::new(|result| drop(answer.send(result))));
-        answered.await.unwrap_or(Err(ShardError::TargetOut))
+    pub async fn delete_async(&self, keys: Vec<ShardKey>) -> Result<Durable, ShardError> {
+        let (response, responded) = oneshot::channel();
+        self.delete(keys, Box::new(|result| drop(response.send(result))));
+        responded.await.unwrap_or(Err(ShardError::TargetOut))
     }
 
     /// Asks what may wait for the disk, on a thread that is there for that.
-    pub async fn look<T: Send + 'static>(
+    pub async fn run_blocking<T: Send + 'static>(
         self: &Arc<Self>,
-        ask: impl FnOnce(&Self) -> T + Send + 'static,
+        operation: impl FnOnce(&Self) -> T + Send + 'static,
     ) -> Result<T, ShardError> {
         let target = Arc::clone(self);
-        tokio::task::spawn_blocking(move || ask(&target)).await.map_err(|error| {
+        tokio::task::spawn_blocking(move || operation(&target)).await.map_err(|error| {
             tracing::error!(target_id = %self.id(), %error, "looking into a target panicked");
             ShardError::TargetOut
         })

@@ -11,11 +11,11 @@
 
 mod backfill;
 
-use super::appender::{Append, Moves, Moving};
+use super::appender::{AppendJob, MoveBatch, MovedRecord};
 use super::index::IndexRow;
 use super::queue::Queue;
 use super::record::{RecordMemory, ShardKey, TOMBSTONES_MAX, Tombstone, Verified};
-use super::scan::{Entry, Scan};
+use super::scan::{Entry, SegmentScanner};
 use super::segment::{FIRST_RECORD, SegmentHeader};
 use super::shared::Shared;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
@@ -28,52 +28,58 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 /// How often it looks for work.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Compactor<D: Disk, M> {
     shared: Arc<Shared<D>>,
     engine: D::Engine,
-    queue: Arc<Queue<Append<M>>>,
+    queue: Arc<Queue<AppendJob<M>>>,
     /// Lives of segments that were tried.
-    tried: HashMap<u64, Tried>,
+    attempts: HashMap<u64, Attempt>,
     /// Copies that are yet to be buried, of what was moved before something went wrong: a rebuilt index would list them again once their successors
     /// are gone. Those that the segment itself buries are none of them: they are found there again.
-    owed: Vec<Tombstone>,
+    pending_tombstones: Vec<Tombstone>,
 }
 
-struct Tried {
+struct Attempt {
     /// Records that were left.
     records: u64,
     /// The order of the life with whose beginning it is tried again in any case.
-    again_from: u64,
+    retry_at_order: u64,
 }
 
 /// What of a segment has to be appended again.
 #[derive(Default)]
-struct Rest {
+struct LiveContents {
     records: Vec<(ShardKey, IndexRow)>,
     tombstones: Vec<Tombstone>,
 }
 
 /// What tells a buried copy from all others.
-fn copy(buried: &Tombstone) -> (u64, u64) {
-    (buried.life, buried.sequence)
+fn tombstone_id(tombstone: &Tombstone) -> (u64, u64) {
+    (tombstone.generation, tombstone.sequence)
 }
 
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
-    pub(super) fn new(shared: Arc<Shared<D>>, queue: Arc<Queue<Append<M>>>) -> std::io::Result<Self> {
-        Ok(Self { engine: shared.disk.engine()?, shared, queue, tried: HashMap::new(), owed: Vec::new() })
+    pub(super) fn new(shared: Arc<Shared<D>>, queue: Arc<Queue<AppendJob<M>>>) -> std::io::Result<Self> {
+        Ok(Self {
+            engine: shared.disk.engine()?,
+            shared,
+            queue,
+            attempts: HashMap::new(),
+            pending_tombstones: Vec::new(),
+        })
     }
 
     pub(super) fn run(mut self) {
-        while self.rest() {
+        while self.wait() {
             if self.shared.index.is_partial() {
                 self.backfill();
                 continue;
             }
             let victims = self.victims();
             for header in victims {
-                if let Err(error) = self.empty(&header) {
+                if let Err(error) = self.compact_segment(&header) {
                     tracing::debug!(segment = header.number, %error, "a segment is emptied later");
                     break;
                 }
@@ -82,47 +88,55 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     /// Waits a moment; false when the target ends.
-    fn rest(&self) -> bool {
+    fn wait(&self) -> bool {
         let mut state = self.shared.space.lock();
         if !state.stopping && state.gap.is_none() {
-            self.shared.space.idle.wait_for(&mut state, LOOK_EVERY);
+            self.shared.space.idle.wait_for(&mut state, POLL_INTERVAL);
         }
         !state.stopping && !self.shared.health.is_poisoned()
     }
 
     fn victims(&mut self) -> Vec<SegmentHeader> {
         let state = self.shared.space.lock();
-        self.shared.space.note_dead(&state);
-        self.tried.retain(|life, _| state.lives.contains(life));
-        let is_worth_it = |life, records| {
-            let has_changed = |tried: &Tried| records < tried.records || state.next_order > tried.again_from;
-            self.tried.get(&life).is_none_or(has_changed)
+        self.shared.space.publish_dead_bytes(&state);
+        self.attempts.retain(|generation, _| state.generations.contains(generation));
+        let should_retry = |generation, records| {
+            let has_changed =
+                |attempts: &Attempt| records < attempts.records || state.next_order > attempts.retry_at_order;
+            self.attempts.get(&generation).is_none_or(has_changed)
         };
-        state.victims(&self.shared.space, is_worth_it)
+        state.victims(&self.shared.space, should_retry)
     }
 
-    fn empty(&mut self, header: &SegmentHeader) -> Result<(), ShardError> {
-        let Rest { records, mut tombstones } = self.look(header)?;
+    fn compact_segment(&mut self, header: &SegmentHeader) -> Result<(), ShardError> {
+        let LiveContents { records, mut tombstones } = self.scan_segment(header)?;
         let usable = self.shared.space.segment_bytes - FIRST_RECORD;
         // Where they would fill half a segment again, they wait until some of them are needed no more.
         if tombstones.len().div_ceil(TOMBSTONES_MAX) * BLOCK_BYTES <= usable as usize / 2 {
-            let found: HashSet<(u64, u64)> = tombstones.iter().map(copy).collect();
+            let found: HashSet<(u64, u64)> = tombstones.iter().map(tombstone_id).collect();
             {
                 let state = self.shared.space.lock();
-                tombstones.extend(self.owed.drain(..).filter(|owed| state.lives.contains(&owed.life)));
+                tombstones.extend(
+                    self.pending_tombstones.drain(..).filter(|pending_tombstones| {
+                        state.generations.contains(&pending_tombstones.generation)
+                    }),
+                );
             }
             let moved = self.move_out(header, records, &mut tombstones);
-            tombstones.retain(|owed| !found.contains(&copy(owed)));
-            self.owed = tombstones;
+            tombstones.retain(|pending_tombstones| !found.contains(&tombstone_id(pending_tombstones)));
+            self.pending_tombstones = tombstones;
             moved?;
             self.forget_tombstones(header);
         }
         let state = self.shared.space.lock();
-        self.shared.space.note_dead(&state);
-        let left = state.segments.get(&header.number).filter(|segment| segment.header.life == header.life);
+        self.shared.space.publish_dead_bytes(&state);
+        let left = state
+            .segments
+            .get(&header.number)
+            .filter(|segment| segment.header.generation == header.generation);
         if let Some(left) = left {
-            let again_from = state.next_order + state.segments.len() as u64 / 2;
-            self.tried.insert(header.life, Tried { records: left.live.records, again_from });
+            let retry_at_order = state.next_order + state.segments.len() as u64 / 2;
+            self.attempts.insert(header.generation, Attempt { records: left.live.records, retry_at_order });
         }
         Ok(())
     }
@@ -132,64 +146,67 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         &mut self,
         header: &SegmentHeader,
         records: Vec<(ShardKey, IndexRow)>,
-        buried: &mut Vec<Tombstone>,
+        tombstones: &mut Vec<Tombstone>,
     ) -> Result<(), ShardError> {
         let mut records = records.into_iter().peekable();
         while records.peek().is_some() {
-            let mut moves = Moves::default();
+            let mut moves = MoveBatch::default();
             let mut bytes = 0;
             while let Some((key, row)) = records.next_if(|(_, row)| {
                 let next = record_bytes(row.payload_bytes as usize) as u32;
-                bytes == 0 || bytes + next <= self.shared.space.moved_at_once()
+                bytes == 0 || bytes + next <= self.shared.space.move_batch_bytes()
             }) {
                 bytes += record_bytes(row.payload_bytes as usize) as u32;
-                moves.records.extend(self.read(header, key, row));
+                moves.records.extend(self.read_record(header, key, row));
             }
-            if buried.len() >= TOMBSTONES_MAX {
-                moves.buried.clone_from(buried);
+            if tombstones.len() >= TOMBSTONES_MAX {
+                moves.tombstones.clone_from(tombstones);
             }
-            let are_buried = !moves.buried.is_empty();
+            let has_tombstones = !moves.tombstones.is_empty();
             let left = self.send(moves)?;
-            if are_buried {
-                buried.clear();
+            if has_tombstones {
+                tombstones.clear();
             }
-            buried.extend(left);
-            self.pause(u64::from(bytes));
+            tombstones.extend(left);
+            self.throttle(u64::from(bytes));
         }
-        self.send(Moves { records: Vec::new(), buried: buried.clone() })?;
-        buried.clear();
+        self.send(MoveBatch { records: Vec::new(), tombstones: tombstones.clone() })?;
+        tombstones.clear();
         Ok(())
     }
 
     /// What its segment buried is buried by others now.
     fn forget_tombstones(&self, header: &SegmentHeader) {
         let mut state = self.shared.space.lock();
-        state.forget_burials(header);
-        state.find_free(&self.shared.space);
+        state.clear_tombstone_refs(header);
+        state.update_free(&self.shared.space);
         self.shared.space.work.notify_one();
     }
 
     /// Reads the heads of a segment's records.
-    fn look(&mut self, header: &SegmentHeader) -> Result<Rest, ShardError> {
-        let lives = self.shared.space.lock().lives.clone();
-        let (file, life) = self.shared.open_segment(header.number).map_err(|_| ShardError::Disk)?;
+    fn scan_segment(&mut self, header: &SegmentHeader) -> Result<LiveContents, ShardError> {
+        let lives = self.shared.space.lock().generations.clone();
+        let (file, generation) = self.shared.open_segment(header.number).map_err(|_| ShardError::Disk)?;
         let length = self.shared.disk.length(&file).map_err(|_| ShardError::Disk)?;
-        if life != header.life {
+        if generation != header.generation {
             return Err(ShardError::NotFound);
         }
-        let mut rest = Rest::default();
-        let mut scan = Scan::new(&mut self.engine, file.as_ref(), length, *header, FIRST_RECORD, false);
+        let mut rest = LiveContents::default();
+        let mut scan =
+            SegmentScanner::new(&mut self.engine, file.as_ref(), length, *header, FIRST_RECORD, false);
         while let Some(found) = scan.next_record() {
             match found.entry {
                 Entry::Shard(shard) => {
                     let key = ShardKey::from(&shard);
                     let row = self.shared.find(&key)?;
-                    let is_here = |row: &IndexRow| (row.segment, row.offset) == (header.number, found.offset);
-                    rest.records.extend(row.filter(is_here).map(|row| (key, row)));
+                    let is_current =
+                        |row: &IndexRow| (row.segment, row.offset) == (header.number, found.offset);
+                    rest.records.extend(row.filter(is_current).map(|row| (key, row)));
                 }
                 Entry::Tombstones(entries) => {
-                    let is_needed =
-                        |entry: &Tombstone| entry.life != header.life && lives.contains(&entry.life);
+                    let is_needed = |entry: &Tombstone| {
+                        entry.generation != header.generation && lives.contains(&entry.generation)
+                    };
                     rest.tombstones.extend(entries.into_iter().filter(is_needed));
                 }
                 Entry::Torn(_) => {}
@@ -199,16 +216,16 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     }
 
     /// A whole good record; one that is damaged or cannot be read stays, for repair to rebuild it.
-    fn read(&mut self, header: &SegmentHeader, key: ShardKey, row: IndexRow) -> Option<Moving> {
+    fn read_record(&mut self, header: &SegmentHeader, key: ShardKey, row: IndexRow) -> Option<MovedRecord> {
         let bytes = record_bytes(row.payload_bytes as usize);
         let (file, _) = self.shared.open_segment(header.number).ok()?;
         let mut memory = AlignedBuffer::zeroed(bytes);
-        let read = read_one(&mut self.engine, &file, u64::from(row.offset), &mut memory);
-        if let Err(error) = &read {
+        let result = read_one(&mut self.engine, &file, u64::from(row.offset), &mut memory);
+        if let Err(error) = &result {
             tracing::warn!(segment = header.number, %error, "a record cannot be moved");
         }
-        match read.map(|()| Verified::verify(memory, bytes)) {
-            Ok(Ok(record)) if record.key() == key => Some(Moving { row, record }),
+        match result.map(|()| Verified::verify(memory, bytes)) {
+            Ok(Ok(record)) if record.key() == key => Some(MovedRecord { row, record }),
             _ if self.shared.locate(&key) == Ok(row) => {
                 self.shared.index.mark_damaged(key);
                 None
@@ -217,21 +234,21 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         }
     }
 
-    fn send(&self, moves: Moves) -> Result<Vec<Tombstone>, ShardError> {
-        if moves.records.is_empty() && moves.buried.is_empty() {
+    fn send(&self, moves: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
+        if moves.records.is_empty() && moves.tombstones.is_empty() {
             return Ok(Vec::new());
         }
-        let (answer, answered) = sync_channel(1);
-        self.queue.push(Append::Move(moves, answer)).map_err(|_| ShardError::Overloaded)?;
-        answered.recv().map_err(|_| ShardError::TargetOut)?
+        let (response, responded) = sync_channel(1);
+        self.queue.push(AppendJob::Move(moves, response)).map_err(|_| ShardError::Overloaded)?;
+        responded.recv().map_err(|_| ShardError::TargetOut)?
     }
 
-    fn pause(&self, bytes: u64) {
+    fn throttle(&self, bytes: u64) {
         let (per_second, mut state) =
             (self.shared.space.moved_per_second.load(Ordering::Relaxed), self.shared.space.lock());
         let milliseconds = (bytes * 1000).checked_div(per_second).unwrap_or(0);
         let until = Instant::now() + Duration::from_millis(milliseconds);
-        while Instant::now() < until && !state.is_pressed(&self.shared.space) && !state.stopping {
+        while Instant::now() < until && !state.is_nearly_full(&self.shared.space) && !state.stopping {
             self.shared.space.idle.wait_until(&mut state, until);
         }
     }

@@ -29,20 +29,20 @@ pub enum OpenError {
     )]
     SuperblockDamaged,
     /// The folder of another cluster.
-    #[error("the folder belongs to cluster {found}, this node to {wanted}")]
+    #[error("the folder belongs to cluster {found}, this node to {expected}")]
     WrongCluster {
         /// The folder's.
         found: ClusterId,
         /// The node's.
-        wanted: ClusterId,
+        expected: ClusterId,
     },
     /// The folder of another target or node.
-    #[error("the folder holds target {} of node {}, wanted was {} of {}", found.1, found.0, wanted.1, wanted.0)]
+    #[error("the folder holds target {} of node {}, wanted was {} of {}", found.1, found.0, expected.1, expected.0)]
     WrongTarget {
         /// The folder's.
         found: (NodeId, TargetId),
         /// The node's.
-        wanted: (NodeId, TargetId),
+        expected: (NodeId, TargetId),
     },
     /// Another process has it open.
     #[error("another process has this target open")]
@@ -69,7 +69,7 @@ pub enum OpenError {
 impl OpenError {
     /// Whether the same call can succeed later without anyone's help.
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::InUse) || lacks_descriptors(self)
+        matches!(self, Self::InUse) || is_out_of_descriptors(self)
     }
 
     /// Whether the disk is there, and nothing can be written to it.
@@ -98,7 +98,7 @@ impl OpenError {
 }
 
 /// Whether it came of too many open files, of this process or of the machine. That passes, and says nothing about the disk.
-pub(super) fn lacks_descriptors(error: &(dyn Error + 'static)) -> bool {
+pub(super) fn is_out_of_descriptors(error: &(dyn Error + 'static)) -> bool {
     let code = error.downcast_ref().and_then(io::Error::raw_os_error);
-    matches!(code, Some(libc::EMFILE | libc::ENFILE)) || error.source().is_some_and(lacks_descriptors)
+    matches!(code, Some(libc::EMFILE | libc::ENFILE)) || error.source().is_some_and(is_out_of_descriptors)
 }

@@ -7,7 +7,7 @@
 
 use super::index::{Checkpoint, IndexRow, SegmentSummary};
 use super::record::{TOMBSTONES_MAX, Verified, read_tombstones, write_tombstones};
-use super::scan::{Entry, Found, Scan};
+use super::scan::{Entry, ScannedRecord, SegmentScanner};
 use super::segment::{FIRST_RECORD, SegmentHeader, file_name, number_of};
 use super::superblock::Superblock;
 use crate::disk::{BLOCK_BYTES, Disk, FaultyDisk};
@@ -17,9 +17,9 @@ use tenfour_types::limits::CRC_BLOCK_BYTES;
 use tenfour_types::record::{STAMP_BYTES, ShardHeader, TABLE_OFFSET, header_bytes, shard_digest};
 
 /// The life of the segment that is scanned: what a stamp must name.
-const LIFE: u64 = 0x1122_3344_5566_7788;
+const GENERATION: u64 = 0x1122_3344_5566_7788;
 /// Bytes of each block of a scanned segment that the input gives; the others are zero, so that an input holds many blocks.
-const GIVEN_BYTES: usize = 192;
+const INPUT_BYTES_PER_BLOCK: usize = 192;
 const BLOCKS_MAX: usize = 64;
 
 /// One copy of a superblock, as it is and with a good checksum.
@@ -30,7 +30,7 @@ pub fn superblock(bytes: &[u8]) -> bool {
             true
         })
     };
-    read(&sealed(bytes, &[0])) | read(bytes)
+    read(&with_block_crcs(bytes, &[0])) | read(bytes)
 }
 
 /// One copy of a segment's header, and the name of its file.
@@ -43,7 +43,7 @@ pub fn segment(bytes: &[u8]) -> bool {
     };
     let name = std::str::from_utf8(bytes).ok().and_then(number_of);
     assert!(name.is_none_or(|number| file_name(number).as_bytes() == bytes), "a segment has one name");
-    read(&sealed(bytes, &[0])) | read(bytes) | name.is_some()
+    read(&with_block_crcs(bytes, &[0])) | read(bytes) | name.is_some()
 }
 
 /// Rows of the index.
@@ -52,13 +52,13 @@ pub fn index(bytes: &[u8]) -> bool {
     assert!(row.is_none_or(|row| IndexRow::from_bytes(&row.to_bytes()) == Some(row)));
     let checkpoint = Checkpoint::from_bytes(bytes);
     assert!(checkpoint.is_none_or(|read| Checkpoint::from_bytes(&read.to_bytes()) == Some(read)));
-    let noted = SegmentSummary::from_bytes(5, bytes);
+    let summary = SegmentSummary::from_bytes(5, bytes);
     assert!(
-        noted
-            .as_ref()
-            .is_none_or(|noted| SegmentSummary::from_bytes(5, &noted.to_bytes()).as_ref() == Some(noted))
+        summary.as_ref().is_none_or(
+            |summary| SegmentSummary::from_bytes(5, &summary.to_bytes()).as_ref() == Some(summary)
+        )
     );
-    row.is_some() | checkpoint.is_some() | noted.is_some()
+    row.is_some() | checkpoint.is_some() | summary.is_some()
 }
 
 /// What arrives in a staging slot: a record, verified before anything else is done with it.
@@ -66,7 +66,7 @@ pub fn record(bytes: &[u8]) -> bool {
     let verified = |bytes: &[u8]| {
         let known = ShardHeader::read(bytes, crc64).ok();
         if let Some(header) = known {
-            header_survives(&header, bytes);
+            assert_header_round_trips(&header, bytes);
         }
         match Verified::verify(bytes.to_vec(), bytes.len()) {
             Ok(record) => {
@@ -85,7 +85,7 @@ pub fn record(bytes: &[u8]) -> bool {
     verified(&with_good_checksums(bytes, Trust::Payload)) | verified(bytes)
 }
 
-fn header_survives(header: &ShardHeader, bytes: &[u8]) {
+fn assert_header_round_trips(header: &ShardHeader, bytes: &[u8]) {
     let Ok(sums) = header.read_table(bytes) else { return };
     let mut again = vec![0; header_bytes(header.payload_bytes as usize)];
     assert!(header.write(&sums, crc64, &mut again));
@@ -97,8 +97,8 @@ fn header_survives(header: &ShardHeader, bytes: &[u8]) {
 pub fn scan(bytes: &[u8]) -> bool {
     let blocks = |trust: Option<Trust>| {
         let mut file = vec![0; FIRST_RECORD as usize];
-        for given in bytes.chunks(GIVEN_BYTES).take(BLOCKS_MAX) {
-            let mut block = given.to_vec();
+        for input in bytes.chunks(INPUT_BYTES_PER_BLOCK).take(BLOCKS_MAX) {
+            let mut block = input.to_vec();
             block.resize(BLOCK_BYTES, 0);
             file.extend(trust.map_or(block.clone(), |trust| with_good_checksums(&block, trust)));
         }
@@ -106,24 +106,31 @@ pub fn scan(bytes: &[u8]) -> bool {
     };
     let found = [None, Some(Trust::Table), Some(Trust::Payload)].map(|trust| {
         let file = blocks(trust);
-        let whole = scanned(&file, true);
+        let whole = scan_and_check(&file, true);
         // Without looking at payloads, what is torn counts as a record.
-        assert!(scanned(&file, false).iter().all(|found| !matches!(found.entry, Entry::Torn(_))));
+        assert!(scan_and_check(&file, false).iter().all(|found| !matches!(found.entry, Entry::Torn(_))));
         whole.len()
     });
     found != [0; 3]
 }
 
 /// What a scan finds in a segment that holds these bytes; checks that it makes sense.
-fn scanned(file: &[u8], verify_payloads: bool) -> Vec<Found> {
+fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
     let disk = FaultyDisk::new(Path::new("/nowhere"));
     let Ok(handle) = disk.create("segment") else { return Vec::new() };
     disk.damage("segment", |bytes| bytes.extend_from_slice(file));
     let (segment_bytes, file_bytes) = (file.len() as u32 - 1, file.len() as u64);
-    let header = SegmentHeader { life: LIFE, order: 1, floor: 3, target_life: 9, segment_bytes, number: 5 };
+    let header = SegmentHeader {
+        generation: GENERATION,
+        order: 1,
+        min_sequence: 3,
+        target_generation: 9,
+        segment_bytes,
+        number: 5,
+    };
     let Ok(mut engine) = disk.engine() else { return Vec::new() };
-    let mut scan = Scan::new(&mut engine, &handle, file_bytes, header, 0, verify_payloads);
-    let mut all: Vec<Found> = Vec::new();
+    let mut scan = SegmentScanner::new(&mut engine, &handle, file_bytes, header, 0, verify_payloads);
+    let mut all: Vec<ScannedRecord> = Vec::new();
     let (mut end, mut above) = (FIRST_RECORD, None);
     while let Some(found) = scan.next_record() {
         assert!(found.offset >= end && found.offset % BLOCK_BYTES as u32 == 0, "records overlap");
@@ -138,7 +145,7 @@ fn scanned(file: &[u8], verify_payloads: bool) -> Vec<Found> {
     all
 }
 
-fn check_entry(found: &Found, file: &[u8], verify_payloads: bool) {
+fn check_entry(found: &ScannedRecord, file: &[u8], verify_payloads: bool) {
     let start = found.offset as usize;
     let record = file.get(start..start + found.record_bytes as usize).unwrap_or_default();
     match &found.entry {
@@ -148,15 +155,15 @@ fn check_entry(found: &Found, file: &[u8], verify_payloads: bool) {
         }
         Entry::Shard(shard) => {
             assert_eq!(shard.record_bytes(), record.len());
-            let is_whole = Verified::verify(record.to_vec(), record.len()).is_ok();
-            assert!(is_whole || !verify_payloads, "a torn record was taken for a whole one");
+            let is_intact = Verified::verify(record.to_vec(), record.len()).is_ok();
+            assert!(is_intact || !verify_payloads, "a torn record was taken for a whole one");
         }
         Entry::Torn(_) => assert!(Verified::verify(record.to_vec(), record.len()).is_err()),
     }
 }
 
 /// The CRC-64s at the end of the 64-byte blocks that begin there.
-fn sealed(bytes: &[u8], blocks: &[usize]) -> Vec<u8> {
+fn with_block_crcs(bytes: &[u8], blocks: &[usize]) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for start in blocks {
         let Some(block) = bytes.get_mut(*start..start + 64) else { continue };
@@ -175,7 +182,7 @@ enum Trust {
 
 /// A record whose stamp, header, digest and tombstones, and table if that is not trusted, carry the checksums of what is there.
 fn with_good_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
-    let mut record = sealed(bytes, &[0, STAMP_BYTES]);
+    let mut record = with_block_crcs(bytes, &[0, STAMP_BYTES]);
     if record.get(64..72) == Some(b"10-4gone") {
         let count = record.get(74..76).map_or(0, |count| usize::from(count[0]) | usize::from(count[1]) << 8);
         let crc = record.get(TABLE_OFFSET..TABLE_OFFSET + count * 56).map(crc64);
@@ -195,7 +202,7 @@ fn with_good_checksums(bytes: &[u8], trust: Trust) -> Vec<u8> {
         let digest = shard_digest(header.stripe, header.index, header.payload_bytes, &sums);
         record.iter_mut().skip(STAMP_BYTES + 40).zip(digest.0).for_each(|(place, byte)| *place = byte);
     }
-    sealed(&record, &[STAMP_BYTES])
+    with_block_crcs(&record, &[STAMP_BYTES])
 }
 
 #[cfg(test)]
@@ -204,7 +211,7 @@ mod replay;
 
 #[cfg(test)]
 mod tests {
-    use super::super::index::{Gap, Live, Position};
+    use super::super::index::{Gap, LiveStats, Position};
     use super::super::record::{ShardKey, Tombstone};
     use super::replay::replay;
     use super::*;
@@ -239,7 +246,7 @@ mod tests {
     }
 
     fn stamped(mut record: Vec<u8>, sequence: u64) -> Vec<u8> {
-        let stamp = Stamp { segment: LIFE, sequence, record_bytes: record.len() as u32, offset: 0 };
+        let stamp = Stamp { segment: GENERATION, sequence, record_bytes: record.len() as u32, offset: 0 };
         assert!(stamp.write(crc64, &mut record));
         record
     }
@@ -248,17 +255,17 @@ mod tests {
         let index = ShardIndex::new(13).unwrap();
         let key = ShardKey { stripe: stripe(), index, digest: Digest([5; 16]) };
         let entries: Vec<_> =
-            (0..count).map(|number| Tombstone { key, life: number, sequence: number }).collect();
+            (0..count).map(|number| Tombstone { key, generation: number, sequence: number }).collect();
         stamped(write_tombstones(&entries).to_vec(), sequence)
     }
 
     #[test]
-    fn superblocks_survive() {
+    fn superblock_corpus_passes() {
         let superblock_of = |target| Superblock {
             cluster: ClusterId([9; 16]),
             target: TargetId(target),
             node: NodeId(3),
-            life: 0xfeed,
+            generation: 0xfeed,
             segment_bytes: 64 << 20,
         };
         let seeds = [
@@ -270,42 +277,46 @@ mod tests {
 
     fn header() -> SegmentHeader {
         SegmentHeader {
-            life: LIFE,
+            generation: GENERATION,
             order: 4,
-            floor: 1 << 20,
-            target_life: 9,
+            min_sequence: 1 << 20,
+            target_generation: 9,
             segment_bytes: 64 << 20,
             number: 5,
         }
     }
 
     #[test]
-    fn segments_survive() {
+    fn segment_corpus_passes() {
         let seeds = [("header", header().to_bytes().to_vec()), ("name", file_name(42).into_bytes())];
         replay("node_segment", segment, &seeds);
     }
 
     #[test]
-    fn index_rows_survive() {
+    fn index_row_corpus_passes() {
         let row = IndexRow { segment: 5, offset: 8192, payload_bytes: 3904, sequence: 77 };
         let position = Position { order: 4, offset: 8192, next_sequence: 78 };
-        let checkpoint =
-            |lives_below, gap| Checkpoint { target_life: 9, position, lives_below, gap }.to_bytes();
-        let live = Live { order: 4, records: 5, bytes: 6 };
-        let noted = |header| SegmentSummary { segment: 5, live, header, buries_in: vec![LIFE, 3] }.to_bytes();
+        let checkpoint = |lives_below, gap| {
+            Checkpoint { target_generation: 9, position, generations_below: lives_below, gap }.to_bytes()
+        };
+        let live = LiveStats { order: 4, records: 5, bytes: 6 };
+        let summary = |header| {
+            SegmentSummary { segment: 5, live, header, tombstoned_generations: vec![GENERATION, 3] }
+                .to_bytes()
+        };
         let seeds = [
             ("row", row.to_bytes()),
             ("position", checkpoint(None, None)),
             ("position-with-headers", checkpoint(Some(7), None)),
             ("position-with-gap", checkpoint(Some(7), Some(Gap { from: 1, to: 3, end: 8192 }))),
-            ("noted", noted(None)),
-            ("noted-with-header", noted(Some(header()))),
+            ("noted", summary(None)),
+            ("noted-with-header", summary(Some(header()))),
         ];
         replay("node_index", index, &seeds);
     }
 
     #[test]
-    fn only_whole_records_are_verified() {
+    fn only_intact_records_verify() {
         let seeds = [("first", shard(0, 0, 3)), ("last", shard(13, 7, u64::MAX))];
         replay("node_record", record, &seeds);
         assert!(!record(&tombstones(2, 3)), "a tombstone is no shard");
@@ -313,18 +324,25 @@ mod tests {
 
     #[test]
     fn segments_are_scanned_without_overlap() {
-        let given = |blocks: &[Vec<u8>]| -> Vec<u8> {
-            blocks.iter().flat_map(|block| block.get(..GIVEN_BYTES).unwrap()).copied().collect()
+        let input = |blocks: &[Vec<u8>]| -> Vec<u8> {
+            blocks.iter().flat_map(|block| block.get(..INPUT_BYTES_PER_BLOCK).unwrap()).copied().collect()
         };
         // One block more than what is to be found: the last one lies beyond the segment's end.
-        let (nothing, last) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));
+        let (empty_block, last) = (vec![0; BLOCK_BYTES], shard(1, 0, 90));
         let two = [shard(0, 0, 3), shard(13, 0, 4), last.clone()];
-        let mixed =
-            [shard(0, 0, 3), nothing, tombstones(1, 5), shard(2, 9, 6), shard(3, 0, 5), shard(4, 0, 7), last];
+        let mixed = [
+            shard(0, 0, 3),
+            empty_block,
+            tombstones(1, 5),
+            shard(2, 9, 6),
+            shard(3, 0, 5),
+            shard(4, 0, 7),
+            last,
+        ];
         let seeds = [
-            ("two", given(&two)),
-            ("mixed", given(&mixed)),
-            ("tombstones", given(&[tombstones(0, 9), two[0].clone()])),
+            ("two", input(&two)),
+            ("mixed", input(&mixed)),
+            ("tombstones", input(&[tombstones(0, 9), two[0].clone()])),
         ];
         replay("node_scan", scan, &seeds);
     }

@@ -2,15 +2,15 @@
 //! at the folder when there is nothing else to do.
 //!
 //! Invariants: what it hands to the appender was written and flushed, file and folder, before; and no life of a segment begins that a checkpoint
-//! could miss (`life_journal`).
+//! could miss (`generation_journal`).
 
-use super::errors::lacks_descriptors;
-use super::index::Frozen;
-use super::life_journal::{self, LifeJournal};
-use super::rebuild::Rebuilds;
+use super::errors::is_out_of_descriptors;
+use super::generation_journal::{self, GenerationJournal};
+use super::index::FrozenRows;
+use super::rebuild::RebuildLimiter;
 use super::segment::{FIRST_RECORD, SegmentHeader, file_name};
 use super::shared::Shared;
-use super::space::{Head, State};
+use super::space::{State, WriteHead};
 use crate::disk::{AlignedBuffer, Disk, Engine, write_zeroes};
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -21,9 +21,9 @@ const ZEROES_BYTES: usize = 256 << 10;
 /// Zeroed and flushed at once at least, bytes.
 const ZERO_STEP_BYTES_MIN: u32 = 1 << 20;
 /// How often the folder is looked at, and a full target looks for space.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// So long the index may refuse to write, however often it is opened again, without saying why.
-const INDEX_MENDED_WITHIN: Duration = Duration::from_secs(60);
+const INDEX_RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub(super) struct Maintenance<D: Disk> {
     pub(super) shared: Arc<Shared<D>>,
@@ -33,50 +33,60 @@ pub(super) struct Maintenance<D: Disk> {
     /// must not take the report that the appender's flush waits for.
     files: Vec<(u32, D::File)>,
     /// When the folder was looked at last, and whether there is space.
-    looked: Instant,
+    last_check: Instant,
     /// Since when checkpoints cannot be written although there is room for them.
-    index_failing: Option<Instant>,
-    rebuilds: Rebuilds,
+    index_failing_since: Option<Instant>,
+    rebuilds: RebuildLimiter,
     /// `None` as long as no checkpoint relies on it, or the disk has no room for it.
-    lives: Option<LifeJournal<D::File>>,
+    journal: Option<GenerationJournal<D::File>>,
     /// The segment whose header is looked at next.
-    unchecked: u32,
+    next_header_check: u32,
 }
 
-enum Work {
+enum Task {
     Stop,
-    Look,
+    Check,
     Rebuild,
     Zero { number: u32, from: u32, to: u32 },
     Prepare,
-    Checkpoint(Frozen),
+    Checkpoint(FrozenRows),
 }
 
 impl<D: Disk> Maintenance<D> {
     pub(super) fn new(shared: Arc<Shared<D>>) -> io::Result<Self> {
         let engine = shared.disk.engine()?;
-        let (zeroes, files, looked) = (AlignedBuffer::zeroed(ZEROES_BYTES), Vec::new(), Instant::now());
-        let rebuilds = Rebuilds::default();
-        let (index_failing, lives, unchecked) = (None, None, 0);
-        Ok(Self { shared, engine, zeroes, files, looked, index_failing, rebuilds, lives, unchecked })
+        let (zeroes, files, last_check) = (AlignedBuffer::zeroed(ZEROES_BYTES), Vec::new(), Instant::now());
+        let rebuilds = RebuildLimiter::default();
+        let (index_failing_since, journal, next_header_check) = (None, None, 0);
+        Ok(Self {
+            shared,
+            engine,
+            zeroes,
+            files,
+            last_check,
+            index_failing_since,
+            rebuilds,
+            journal,
+            next_header_check,
+        })
     }
 
     pub(super) fn run(mut self) {
         loop {
             let done = match self.next_work() {
-                Work::Stop => return self.end(),
-                Work::Look => self.look(),
-                Work::Rebuild => self.rebuild(),
-                Work::Zero { number, from, to } => self.zero(number, from, to),
-                Work::Prepare => self.prepare(),
-                Work::Checkpoint(frozen) => self.checkpoint(frozen),
+                Task::Stop => return self.shut_down(),
+                Task::Check => self.periodic_check(),
+                Task::Rebuild => self.rebuild(),
+                Task::Zero { number, from, to } => self.zero(number, from, to),
+                Task::Prepare => self.prepare(),
+                Task::Checkpoint(frozen) => self.checkpoint(frozen),
             };
             match done {
                 Ok(()) => {}
                 // Nothing was begun that could not be opened: the same work is next.
-                Err(error) if lacks_descriptors(&error) => {
+                Err(error) if is_out_of_descriptors(&error) => {
                     tracing::warn!(target_id = %self.shared.health.target, %error, "the target waits for file descriptors");
-                    std::thread::sleep(LOOK_EVERY);
+                    std::thread::sleep(CHECK_INTERVAL);
                 }
                 Err(error) => self.shared.health.poison("in the background", &error),
             }
@@ -90,53 +100,54 @@ impl<D: Disk> Maintenance<D> {
     }
 
     /// Waits for something to do. Zeroes that the appender is about to need go first.
-    fn next_work(&mut self) -> Work {
+    fn next_work(&mut self) -> Task {
         let space = &self.shared.space;
         let mut state = space.lock();
         loop {
-            let ahead = state.ahead();
+            let ahead = state.zero_ahead_bytes();
             let urgent = zero_step(&state.active, ahead / 2);
             let is_broken = self.shared.index.is_broken();
-            let waiting = state.checkpoint.is_some() && !state.checkpoint_waits && !is_broken;
+            let waiting = state.checkpoint.is_some() && !state.is_checkpoint_blocked && !is_broken;
             if state.stopping && !waiting {
-                return Work::Stop;
+                return Task::Stop;
             }
             if !state.stopping {
                 if let Some(work) = urgent {
                     return work;
                 }
-                let runs_out = state.active.as_ref().is_none_or(|head| head.runs_out(0));
-                let is_full = if state.wants_spare { state.quite_full } else { state.full };
+                let runs_out = state.active.as_ref().is_none_or(|head| head.needs_next_segment(0));
+                let is_full = if state.needs_spare { state.completely_full } else { state.full };
                 if state.next.is_none() && runs_out && !is_full {
-                    return Work::Prepare;
+                    return Task::Prepare;
                 }
-                if is_broken && !state.is_appending && self.rebuilds.may_begin(Instant::now()) {
+                if is_broken && !state.is_appending && self.rebuilds.can_start(Instant::now()) {
                     state.is_rebuilding = true;
-                    return Work::Rebuild;
+                    return Task::Rebuild;
                 }
             }
             if waiting && let Some(frozen) = state.checkpoint.take() {
-                return Work::Checkpoint(frozen);
+                return Task::Checkpoint(frozen);
             }
-            let later = zero_step(&state.active, ahead).or_else(|| zero_step(&state.next, ahead / 2));
-            if let Some(work) = later {
+            let background_step =
+                zero_step(&state.active, ahead).or_else(|| zero_step(&state.next, ahead / 2));
+            if let Some(work) = background_step {
                 return work;
             }
             // However often it is woken meanwhile.
-            if self.looked.elapsed() >= LOOK_EVERY {
-                self.looked = Instant::now();
-                state.look_again();
-                state.checkpoint_waits = false;
-                return Work::Look;
+            if self.last_check.elapsed() >= CHECK_INTERVAL {
+                self.last_check = Instant::now();
+                state.clear_full();
+                state.is_checkpoint_blocked = false;
+                return Task::Check;
             }
-            space.work.wait_until(&mut state, self.looked + LOOK_EVERY);
+            space.work.wait_until(&mut state, self.last_check + CHECK_INTERVAL);
         }
     }
 
-    fn look(&mut self) -> io::Result<()> {
-        self.shared.check_folder().map_err(io::Error::other)?;
+    fn periodic_check(&mut self) -> io::Result<()> {
+        self.shared.check_dir().map_err(io::Error::other)?;
         self.check_header()?;
-        self.shared.count_free()
+        self.shared.update_free_segments()
     }
 
     /// Reads the header of one segment after the other, where starts no longer do, and writes one again of which neither copy is good: a rebuild of
@@ -144,13 +155,13 @@ impl<D: Disk> Maintenance<D> {
     fn check_header(&mut self) -> io::Result<()> {
         let header = {
             let state = self.shared.space.lock();
-            let mut next = state.segments.range(self.unchecked..).chain(&state.segments);
-            next.next().filter(|_| state.notes_headers).map(|(_, segment)| segment.header)
+            let mut next = state.segments.range(self.next_header_check..).chain(&state.segments);
+            next.next().filter(|_| state.checkpoints_headers).map(|(_, segment)| segment.header)
         };
         let Some(header) = header else { return Ok(()) };
-        self.unchecked = header.number.saturating_add(1);
+        self.next_header_check = header.number.saturating_add(1);
         let files = match self.shared.disk.open(&file_name(header.number)) {
-            Err(error) if lacks_descriptors(&error) => return Err(error),
+            Err(error) if is_out_of_descriptors(&error) => return Err(error),
             // Who asks for its shards finds out.
             Err(_) => return Ok(()),
             Ok(file) => [file],
@@ -165,7 +176,7 @@ impl<D: Disk> Maintenance<D> {
         Ok(())
     }
 
-    fn end(&self) {
+    fn shut_down(&self) {
         if let Err(error) = self.shared.index.discard_if_broken() {
             tracing::warn!(target_id = %self.shared.health.target, %error, "a damaged index cannot be removed");
         }
@@ -174,16 +185,18 @@ impl<D: Disk> Maintenance<D> {
     fn rebuild(&mut self) -> io::Result<()> {
         let rebuilt = self.rebuilds.run(&self.shared);
         self.shared.space.lock().is_rebuilding = false;
-        (self.index_failing, self.looked) = (None, Instant::now());
+        (self.index_failing_since, self.last_check) = (None, Instant::now());
         rebuilt.map_err(|error| io::Error::other(format!("rebuilding the index: {error}")))
     }
 
     fn zero(&mut self, number: u32, from: u32, to: u32) -> io::Result<()> {
-        if self.files.iter().all(|(kept, _)| *kept != number) {
+        if self.files.iter().all(|(open_number, _)| *open_number != number) {
             self.files.truncate(1);
             self.files.insert(0, (number, self.shared.disk.open(&file_name(number))?));
         }
-        let Some((_, file)) = self.files.iter().find(|(kept, _)| *kept == number) else { return Ok(()) };
+        let Some((_, file)) = self.files.iter().find(|(open_number, _)| *open_number == number) else {
+            return Ok(());
+        };
         let written = write_zeroes(&mut self.engine, file, &self.zeroes, from.into(), to.into())
             .and_then(|()| self.engine.flush(file));
         let zeroed = match written {
@@ -207,18 +220,18 @@ impl<D: Disk> Maintenance<D> {
     /// a whole header and without records, which the next start removes.
     fn prepare(&mut self) -> io::Result<()> {
         let shared = Arc::clone(&self.shared);
-        shared.count_files()?;
-        self.open_lives()?;
+        shared.update_file_capacity()?;
+        self.open_journal()?;
         let (recycled, number, order, floor, free, wants_spare) = {
             let mut state = shared.space.lock();
-            let wants_spare = std::mem::take(&mut state.wants_spare);
+            let wants_spare = std::mem::take(&mut state.needs_spare);
             let spare = if wants_spare { 0 } else { shared.space.spare_segments() };
             let recyclable = state.recyclable();
-            let free = state.free_beside(&shared.space, &recyclable);
+            let free = state.free_segments_given(&shared.space, &recyclable);
             state.free = state.free.max(free);
             if free <= spare {
                 drop(state);
-                self.declare_full(wants_spare);
+                self.mark_full(wants_spare);
                 return Ok(());
             }
             let recycled = recyclable.first().copied();
@@ -226,15 +239,16 @@ impl<D: Disk> Maintenance<D> {
             (recycled, recycled.unwrap_or(unused), state.next_order, state.next_sequence, free, wants_spare)
         };
         let header = SegmentHeader {
-            life: rand::random(),
+            generation: rand::random(),
             order,
-            floor,
-            target_life: shared.held.superblock.life,
+            min_sequence: floor,
+            target_generation: shared.superblock_file.superblock.generation,
             segment_bytes: shared.space.segment_bytes,
             number,
         };
-        let noted = self.lives.as_mut().map_or(Ok(()), |lives| lives.begin(&mut self.engine, &header));
-        let made = noted.and_then(|()| match recycled {
+        let recorded =
+            self.journal.as_mut().map_or(Ok(()), |journal| journal.record(&mut self.engine, &header));
+        let made = recorded.and_then(|()| match recycled {
             Some(_) => self.recycle(&header),
             None => self.create(&header),
         });
@@ -249,10 +263,10 @@ impl<D: Disk> Maintenance<D> {
                 if recycled.is_none() && shared.disk.list()?.contains(&name) {
                     shared.disk.remove(&name)?;
                 }
-                self.declare_full(wants_spare);
+                self.mark_full(wants_spare);
             }
             Err(error) => {
-                shared.space.lock().wants_spare |= wants_spare;
+                shared.space.lock().needs_spare |= wants_spare;
                 return Err(error);
             }
         }
@@ -260,86 +274,92 @@ impl<D: Disk> Maintenance<D> {
     }
 
     /// Opens the journal of lives if checkpoints rely on it, or did. Where there is no room for it there is none, and the next start reads all headers.
-    fn open_lives(&mut self) -> io::Result<()> {
-        if self.lives.is_some() {
+    fn open_journal(&mut self) -> io::Result<()> {
+        if self.journal.is_some() {
             return Ok(());
         }
         let disk = &self.shared.disk;
-        let (is_wanted, newest) = {
+        let (is_needed, newest) = {
             let state = self.shared.space.lock();
-            (state.notes_headers, state.newest())
+            (state.checkpoints_headers, state.newest())
         };
         let Some(newest) = newest else { return Ok(()) };
-        let may_begin = is_wanted && self.shared.has_room_for_index();
-        if !may_begin && !life_journal::is_there(disk) {
+        let can_create = is_needed && self.shared.has_space_for_index();
+        if !can_create && !generation_journal::exists(disk) {
             return Ok(());
         }
-        match LifeJournal::open(disk, &mut self.engine, &newest) {
-            Err(error) if is_no_space(&error) && !life_journal::is_there(disk) => Ok(()),
-            opened => opened.map(|lives| self.lives = Some(lives)),
+        match GenerationJournal::open(disk, &mut self.engine, &newest) {
+            Err(error) if is_no_space(&error) && !generation_journal::exists(disk) => Ok(()),
+            opened => opened.map(|journal| self.journal = Some(journal)),
         }
     }
 
-    fn create(&mut self, header: &SegmentHeader) -> io::Result<Head<D::File>> {
+    fn create(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
         let shared = &self.shared;
         let name = file_name(header.number);
         let file = shared.disk.create(&name)?;
         header.write(&mut self.engine, &file)?;
-        if !is_planted(Bug::FolderNotFsynced)
-            && let Err(error) = shared.disk.flush_folder()
+        if !is_planted(Bug::DirectoryNotFsynced)
+            && let Err(error) = shared.disk.flush_dir()
         {
             // It would be in the way when this is tried again.
-            if lacks_descriptors(&error) {
+            if is_out_of_descriptors(&error) {
                 shared.disk.remove(&name)?;
             }
             return Err(error);
         }
-        let (end, limit) = (FIRST_RECORD, header.segment_bytes);
-        Ok(Head { number: header.number, file: Arc::new(file), end, zeroed: end, limit })
+        let (shut_down, limit) = (FIRST_RECORD, header.segment_bytes);
+        Ok(WriteHead {
+            number: header.number,
+            file: Arc::new(file),
+            end: shut_down,
+            zeroed: shut_down,
+            limit,
+        })
     }
 
-    fn recycle(&mut self, header: &SegmentHeader) -> io::Result<Head<D::File>> {
+    fn recycle(&mut self, header: &SegmentHeader) -> io::Result<WriteHead<D::File>> {
         let (file, _) = self.shared.open_segment(header.number)?;
         let length = u32::try_from(self.shared.disk.length(&file)?).unwrap_or(u32::MAX);
         header.write(&mut self.engine, &file)?;
         let zeroed = length.min(header.segment_bytes).max(FIRST_RECORD);
-        Ok(Head { number: header.number, file, end: FIRST_RECORD, zeroed, limit: header.segment_bytes })
+        Ok(WriteHead { number: header.number, file, end: FIRST_RECORD, zeroed, limit: header.segment_bytes })
     }
 
     /// `free` segments are left beside it.
-    fn publish(&self, header: SegmentHeader, head: Head<D::File>, free: u64) {
+    fn publish(&self, header: SegmentHeader, head: WriteHead<D::File>, free: u64) {
         let mut state = self.shared.space.lock();
-        let is_new = !state.begin(header);
+        let is_new = !state.start_generation(header);
         state.files_left -= u64::from(is_new).min(state.files_left);
-        state.keep_file(header.number, Arc::clone(&head.file));
+        state.cache_file(header.number, Arc::clone(&head.file));
         state.next = Some(head);
         state.free = free;
         self.shared.space.ready.notify_all();
     }
 
-    fn declare_full(&self, for_all: bool) {
+    fn mark_full(&self, for_all: bool) {
         let mut state = self.shared.space.lock();
         if !state.full {
             tracing::warn!(target_id = %self.shared.health.target, "no space for another segment");
         }
         state.full = true;
-        state.quite_full |= for_all;
+        state.completely_full |= for_all;
         self.shared.space.ready.notify_all();
     }
 
     /// Writes rows to the index. On a full disk they wait in memory: nothing is lost without them, since the segments hold the same.
-    fn checkpoint(&mut self, frozen: Frozen) -> io::Result<()> {
-        let has_room = self.shared.has_room_for_index();
-        if has_room && let Err(error) = self.open_lives() {
+    fn checkpoint(&mut self, frozen: FrozenRows) -> io::Result<()> {
+        let has_space = self.shared.has_space_for_index();
+        if has_space && let Err(error) = self.open_journal() {
             tracing::warn!(target_id = %self.shared.health.target, %error, "the next start reads the headers of all segments");
         }
-        let is_written = has_room && self.write_index(&frozen);
+        let is_written = has_space && self.write_index(&frozen);
         let mut state = self.shared.space.lock();
         if is_written {
-            (state.checkpointed_order, state.checkpointed_gap) = (frozen.position.order, frozen.notes.gap);
-            state.find_free(&self.shared.space);
+            (state.checkpointed_order, state.checkpointed_gap) = (frozen.position.order, frozen.meta.gap);
+            state.update_free(&self.shared.space);
         } else {
-            (state.checkpoint, state.checkpoint_waits) = (Some(frozen), true);
+            (state.checkpoint, state.is_checkpoint_blocked) = (Some(frozen), true);
         }
         self.shared.space.ready.notify_all();
         Ok(())
@@ -347,20 +367,20 @@ impl<D: Disk> Maintenance<D> {
 
     /// Whether the rows are in the index now. It may have run out of space meanwhile, which it does not get over by itself: it is opened again
     /// for the next attempt.
-    fn write_index(&mut self, frozen: &Frozen) -> bool {
+    fn write_index(&mut self, frozen: &FrozenRows) -> bool {
         let index = &self.shared.index;
-        let opened = if self.index_failing.is_some() { index.reopen() } else { Ok(()) };
+        let opened = if self.index_failing_since.is_some() { index.reopen() } else { Ok(()) };
         let Err(error) = opened.and_then(|()| index.write(frozen)) else {
-            self.index_failing = None;
+            self.index_failing_since = None;
             return true;
         };
-        if self.index_failing.is_some_and(|since| !can_pass(&error, since.elapsed())) {
-            self.shared.give_up_index(&error);
+        if self.index_failing_since.is_some_and(|since| !is_transient(&error, since.elapsed())) {
+            self.shared.mark_index_broken(&error);
             return false;
         }
         tracing::warn!(target_id = %self.shared.health.target, %error, "the index cannot be written: it is opened again");
-        if self.index_failing.is_none() || lacks_descriptors(&error) {
-            self.index_failing = Some(Instant::now());
+        if self.index_failing_since.is_none() || is_out_of_descriptors(&error) {
+            self.index_failing_since = Some(Instant::now());
         }
         false
     }
@@ -368,22 +388,22 @@ impl<D: Disk> Maintenance<D> {
 
 /// Whether an index that has failed for so long, and was opened again, may yet be written. It does not say what its own thread met: that may
 /// have been a lack of file descriptors.
-fn can_pass(error: &fjall::Error, failing: Duration) -> bool {
+fn is_transient(error: &fjall::Error, failing: Duration) -> bool {
     let is_unsaid = matches!(error, fjall::Error::Poisoned | fjall::Error::Locked);
-    lacks_descriptors(error) || (is_unsaid && failing < INDEX_MENDED_WITHIN)
+    is_out_of_descriptors(error) || (is_unsaid && failing < INDEX_RECOVERY_TIMEOUT)
 }
 
-/// The next stretch to zero, when less than `ahead` is. Whoever waits for the first one does not wait long.
-fn zero_step<F>(head: &Option<Head<F>>, ahead: u32) -> Option<Work> {
+/// The next stretch to zero, when less than `zero_ahead_bytes` is. Whoever waits for the first one does not wait long.
+fn zero_step<F>(head: &Option<WriteHead<F>>, ahead: u32) -> Option<Task> {
     let head = head.as_ref()?;
-    let wanted = head.end.saturating_add(ahead).min(head.limit);
-    if head.zeroed >= wanted {
+    let requested = head.end.saturating_add(ahead).min(head.limit);
+    if head.zeroed >= requested {
         return None;
     }
     let step_max = ZERO_STEP_BYTES_MIN.max(ahead / 4);
     let step = head.zeroed.saturating_sub(head.end).clamp(ZERO_STEP_BYTES_MIN, step_max);
     let (from, to) = (head.zeroed, head.zeroed.saturating_add(step).min(head.limit));
-    Some(Work::Zero { number: head.number, from, to })
+    Some(Task::Zero { number: head.number, from, to })
 }
 
 fn is_no_space(error: &io::Error) -> bool {
@@ -395,11 +415,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_index_that_does_not_say_why_it_fails_has_a_minute() {
+    fn unexplained_index_failure_is_retried_for_a_minute() {
         let (soon, late) = (Duration::from_secs(2), Duration::from_secs(61));
         let without_descriptors = fjall::Error::Io(io::Error::from_raw_os_error(libc::EMFILE));
-        assert!(can_pass(&without_descriptors, late));
-        assert!(can_pass(&fjall::Error::Poisoned, soon) && !can_pass(&fjall::Error::Poisoned, late));
-        assert!(!can_pass(&fjall::Error::Unrecoverable, soon));
+        assert!(is_transient(&without_descriptors, late));
+        assert!(is_transient(&fjall::Error::Poisoned, soon) && !is_transient(&fjall::Error::Poisoned, late));
+        assert!(!is_transient(&fjall::Error::Unrecoverable, soon));
     }
 }

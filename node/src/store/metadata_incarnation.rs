@@ -17,13 +17,13 @@ use tenfour_erasure::crc64;
 use tenfour_types::MetaGroupId;
 
 const FILE: &str = "metadata";
-const DRAFT: &str = "metadata.new";
+const TEMP_FILE: &str = "metadata.new";
 const MAGIC: [u8; 8] = *b"10-4meta";
 const VERSION: u16 = 1;
-const HEAD_BYTES: usize = 32;
+const HEADER_BYTES: usize = 32;
 const GROUP_BYTES: usize = 16;
 /// Groups that the file has room for; of more, those with the highest numbers are not remembered.
-const GROUPS_MAX: usize = (BLOCK_BYTES - HEAD_BYTES - 8) / GROUP_BYTES;
+const GROUPS_MAX: usize = (BLOCK_BYTES - HEADER_BYTES - 8) / GROUP_BYTES;
 
 /// A state of the metadata service, as a target remembers it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -54,7 +54,7 @@ impl MetadataIncarnation {
         let mut fields = Fields(block);
         let (magic, version): ([u8; 8], _) = (fields.take()?, u16::from_le_bytes(fields.take()?));
         let groups = usize::from(u16::from_le_bytes(fields.take()?));
-        let (body, crc) = block.split_at_checked(HEAD_BYTES + groups * GROUP_BYTES)?;
+        let (body, crc) = block.split_at_checked(HEADER_BYTES + groups * GROUP_BYTES)?;
         if (magic, version) != (MAGIC, VERSION) || !crc.starts_with(&crc64(body).to_le_bytes()) {
             return None;
         }
@@ -81,7 +81,7 @@ impl MetadataIncarnation {
 
     /// Notes it, durably.
     pub(super) fn write<D: Disk>(&self, disk: &D) -> io::Result<()> {
-        super::small_file::replace(disk, FILE, DRAFT, &self.to_bytes())
+        super::small_file::replace(disk, FILE, TEMP_FILE, &self.to_bytes())
     }
 }
 
@@ -91,9 +91,9 @@ mod tests {
     use crate::disk::FaultyDisk;
 
     #[test]
-    fn what_is_known_survives_a_power_cut_and_damage_is_no_knowledge() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(folder.path());
+    fn incarnation_survives_power_cut_and_damage_is_an_error() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(dir.path());
         assert_eq!(MetadataIncarnation::read(&disk).unwrap(), None);
         let first = MetadataIncarnation {
             mark: 7 << 99,
@@ -104,13 +104,13 @@ mod tests {
             mark: 8,
             applied: (1..=1000).map(|group| (MetaGroupId(group), 3)).collect(),
         };
-        let disk = disk.after_power_cut(0, folder.path());
+        let disk = disk.after_power_cut(0, dir.path());
         assert_eq!(MetadataIncarnation::read(&disk).unwrap(), Some(first));
         many.write(&disk).unwrap();
         let found = MetadataIncarnation::read(&disk).unwrap().unwrap();
         assert_eq!((found.mark, found.applied.len()), (8, GROUPS_MAX));
-        for at in [0, 9, 10, 20, 100, HEAD_BYTES + GROUPS_MAX * GROUP_BYTES + 7] {
-            let disk = disk.after_power_cut(0, folder.path());
+        for at in [0, 9, 10, 20, 100, HEADER_BYTES + GROUPS_MAX * GROUP_BYTES + 7] {
+            let disk = disk.after_power_cut(0, dir.path());
             disk.damage(FILE, |bytes| bytes[at] ^= 1);
             assert!(MetadataIncarnation::read(&disk).is_err(), "{at}");
         }

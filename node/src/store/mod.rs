@@ -13,9 +13,9 @@ mod errors;
 mod fields;
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod fuzz;
-mod holdings;
+mod generation_journal;
 mod index;
-mod life_journal;
+mod inventory;
 mod maintenance;
 mod metadata_incarnation;
 mod offline;
@@ -37,13 +37,13 @@ mod timing;
 mod topology;
 mod view;
 
-pub use appender::commit::{DeleteAnswer, Durable, StoreAnswer, StoreOutcome};
+pub use appender::commit::{DeleteCallback, Durable, StoreCallback, StoreOutcome};
 pub use errors::OpenError;
-pub use index::{Held, Page};
+pub use index::{Page, StoredCopy};
 pub use metadata_incarnation::MetadataIncarnation;
 pub use offline::OfflineTarget;
 pub use progress::Progress;
-pub use reader::{FetchAnswer, Fetched, VerifyAnswer, Wanted, fetch_buffer_bytes};
+pub use reader::{FetchCallback, FetchRange, Fetched, VerifyCallback, fetch_buffer_bytes};
 pub use record::{RecordMemory, ShardKey, Verified};
 pub use segment::{FIRST_RECORD, SegmentHeader, file_name};
 pub use shared::OnPoison;
@@ -51,24 +51,24 @@ pub use superblock::{SUPERBLOCK, Superblock, superblock_of};
 pub(crate) use topology::TOPOLOGY_BYTES_MAX;
 pub use topology::topology_of;
 
-use crate::disk::{BLOCK_BYTES, Disk, Kind};
-use appender::{Append, Appender};
+use crate::disk::{BLOCK_BYTES, Disk, IoMode};
+use appender::{AppendJob, Appender};
 use compact::Compactor;
 use maintenance::Maintenance;
 use parking_lot::Mutex;
-use queue::{Queue, Refused};
-use reader::{Job, Lanes, Reader, Unreadable};
+use queue::{PushError, Queue};
+use reader::{Job, Lanes, ReadFailures, Reader};
 use shared::{Health, Shared, spawn};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::thread::JoinHandle;
-use tenfour_types::figures::DiskFigures;
-use tenfour_types::level::NOTED_HEADERS;
+use tenfour_types::level::CHECKPOINTED_HEADERS;
+use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::{ShardError, TargetStatus, Topology};
 use tenfour_types::{ClusterId, Level, NodeId, TargetId};
 use tokio::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
-use view::View;
+use view::TargetView;
 
 /// Jobs that may wait for a target's appender, and for its reader.
 const QUEUE_JOBS_MAX: usize = 4096;
@@ -92,23 +92,23 @@ pub struct TargetSettings {
 
 /// How a shard is read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Reading {
+pub struct ReadOptions {
     /// Whoever asks verifies the blocks by the table that comes with them. They are verified here only where the copy is known to be damaged: whoever
     /// finds that it is tells so with [`Target::verify`].
     pub unverified: bool,
     /// It waits for what clients ask for, as far as there is time for both.
-    pub patient: bool,
+    pub background: bool,
 }
 
 /// An open target. Dropping it is an orderly close.
 pub struct Target<M> {
-    append: Arc<Queue<Append<M>>>,
+    append: Arc<Queue<AppendJob<M>>>,
     read: Arc<Lanes<M>>,
-    view: Arc<dyn View>,
+    view: Arc<dyn TargetView>,
     threads: Mutex<Threads>,
     settings: TargetSettings,
     /// Held shared by who relies on a copy that he found, alone by who buries copies.
-    burial: RwLock<()>,
+    lock_for_tombstoning: RwLock<()>,
     /// The content of its `topology` file.
     topology: Mutex<Option<Arc<Topology>>>,
 }
@@ -133,21 +133,21 @@ impl<M: RecordMemory> Target<M> {
             cluster: settings.cluster,
             target: settings.target,
             node: settings.node,
-            life: rand::random(),
+            generation: rand::random(),
             segment_bytes: settings.segment_bytes,
         };
-        let held = superblock::create(&disk, superblock)?;
-        Self::start(disk, held, settings, on_poison, &Progress::default(), usize::MAX)
+        let superblock_file = superblock::create(&disk, superblock)?;
+        Self::start(disk, superblock_file, settings, on_poison, &Progress::default(), usize::MAX)
     }
 
     /// Opens a target that was there before, and reads all segments that its index does not have.
     pub fn open<D: Disk>(disk: D, settings: TargetSettings, on_poison: OnPoison) -> Result<Self, OpenError> {
-        Self::open_telling(disk, settings, on_poison, &Progress::default(), usize::MAX)
+        Self::open_with_progress(disk, settings, on_poison, &Progress::default(), usize::MAX)
     }
 
     /// The same, and tells how far it is. Where more than so many segments are to be read, that is left for later, and the target is served
-    /// meanwhile ([`Target::rebuilding`]).
-    pub fn open_telling<D: Disk>(
+    /// meanwhile ([`Target::rebuild_progress`]).
+    pub fn open_with_progress<D: Disk>(
         disk: D,
         settings: TargetSettings,
         on_poison: OnPoison,
@@ -155,27 +155,39 @@ impl<M: RecordMemory> Target<M> {
         segments_max: usize,
     ) -> Result<Self, OpenError> {
         check(&settings)?;
-        let held = superblock::open(&disk, (settings.cluster, settings.node, settings.target))?;
-        Self::start(disk, held, settings, on_poison, progress, segments_max)
+        let superblock_file = superblock::open(&disk, (settings.cluster, settings.node, settings.target))?;
+        Self::start(disk, superblock_file, settings, on_poison, progress, segments_max)
     }
 
     fn start<D: Disk>(
         disk: D,
-        held: superblock::Held<D::File>,
+        superblock_file: superblock::OpenSuperblock<D::File>,
         settings: TargetSettings,
         on_poison: OnPoison,
         progress: &Progress,
         segments_max: usize,
     ) -> Result<Self, OpenError> {
-        let open::Recovered { index, space, torn } =
-            open::recover(&disk, &held.superblock, settings.capacity_bytes, progress, segments_max)?;
+        let open::Recovered { index, space, torn } = open::recover(
+            &disk,
+            &superblock_file.superblock,
+            settings.capacity_bytes,
+            progress,
+            segments_max,
+        )?;
         let topology = Mutex::new(topology::read(&disk).map(Arc::new));
-        let health = Arc::new(Health::new(settings.target, disk.folder(), on_poison));
-        let shared = Arc::new(Shared { disk, held, index, space, health, rebuilding: Progress::default() });
-        shared.count_free()?;
+        let health = Arc::new(Health::new(settings.target, disk.dir(), on_poison));
+        let shared = Arc::new(Shared {
+            disk,
+            superblock_file,
+            index,
+            space,
+            health,
+            rebuild_progress: Progress::default(),
+        });
+        shared.update_free_segments()?;
         let append = Arc::new(Queue::new(QUEUE_JOBS_MAX));
         let read = Arc::new(Lanes::new(QUEUE_JOBS_MAX));
-        let view: Arc<dyn View> = Arc::new(Arc::clone(&shared));
+        let view: Arc<dyn TargetView> = Arc::new(Arc::clone(&shared));
         let threads = Mutex::default();
         let target = Self {
             append: Arc::clone(&append),
@@ -183,21 +195,22 @@ impl<M: RecordMemory> Target<M> {
             view,
             threads,
             settings,
-            burial: RwLock::new(()),
+            lock_for_tombstoning: RwLock::new(()),
             topology,
         };
         let maintenance = Maintenance::new(Arc::clone(&shared))?;
         let compactor = Compactor::new(Arc::clone(&shared), Arc::clone(&append))?;
         let appender = Appender::new(Arc::clone(&shared), append, torn)?;
         let reader = |queue: &Arc<Queue<Job<M>>>| {
-            let (shared, queue, unreadable) = (Arc::clone(&shared), Arc::clone(queue), Unreadable::default());
+            let (shared, queue, unreadable) =
+                (Arc::clone(&shared), Arc::clone(queue), ReadFailures::default());
             let engine = shared.disk.engine()?;
             io::Result::Ok(Reader { engine, shared, queue, target: settings.target, unreadable })
         };
         let readers = [("read", reader(&read.long)?), ("read-short", reader(&read.short)?)];
         let health = target.view.health();
         let mut threads = target.threads.lock();
-        let fallen = |name| target.give_up_after(name);
+        let fallen = |name| target.panic_handler(name);
         threads.maintenance = Some(spawn("zero", health, move || maintenance.run(), fallen("zero"))?);
         threads.appender = Some(spawn("append", health, move || appender.run(), fallen("append"))?);
         for (name, reader) in readers {
@@ -209,15 +222,15 @@ impl<M: RecordMemory> Target<M> {
     }
 
     /// What is done when a storage thread panics: nothing that was handed in, or is from now on, waits for a thread that is gone.
-    fn give_up_after(&self, thread: &'static str) -> impl FnOnce(&str) + Send + 'static {
+    fn panic_handler(&self, thread: &'static str) -> impl FnOnce(&str) + Send + 'static {
         let (view, append, read) = (Arc::clone(&self.view), Arc::clone(&self.append), Arc::clone(&self.read));
-        move |why| {
-            view.health().poison("a storage thread panicked", &format_args!("{thread}: {why}"));
+        move |reason| {
+            view.health().poison("a storage thread panicked", &format_args!("{thread}: {reason}"));
             view.stop();
             append.close();
             read.close();
-            append.drain().into_iter().for_each(|job| job.refuse(ShardError::TargetOut));
-            read.drain().for_each(|job| job.refuse(ShardError::TargetOut));
+            append.drain().into_iter().for_each(|job| job.reject(ShardError::TargetOut));
+            read.drain().for_each(|job| job.reject(ShardError::TargetOut));
         }
     }
 
@@ -227,58 +240,58 @@ impl<M: RecordMemory> Target<M> {
     }
 
     /// Appends a record with the next group commit. The same shard again, if it is durable already, is answered without a copy.
-    pub fn store(&self, record: Verified<M>, answer: StoreAnswer<M>) {
+    pub fn store(&self, record: Verified<M>, callback: StoreCallback<M>) {
         self.view.health().requests.fetch_add(1, Ordering::Relaxed);
-        let refusal = self.refusal(record.header().target);
-        if let Some(error) = refusal {
-            return answer(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+        let check_target = self.check_target(record.header().target);
+        if let Some(error) = check_target {
+            return callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
         }
-        let (job, error) = match self.append.push(Append::Store(record, answer)) {
+        let (job, error) = match self.append.push(AppendJob::Store(record, callback)) {
             Ok(()) => return,
-            Err(Refused::Full(job)) => (job, ShardError::Overloaded),
-            Err(Refused::Closed(job)) => (job, ShardError::TargetOut),
+            Err(PushError::Full(job)) => (job, ShardError::Overloaded),
+            Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
         };
-        job.refuse(error);
+        job.reject(error);
     }
 
     /// Buries copies: durable when answered, and gone from the index. Copies that are not there count as buried.
-    pub fn delete(&self, keys: Vec<ShardKey>, answer: DeleteAnswer) {
-        let (job, error) = match self.append.push(Append::Delete(keys, answer)) {
+    pub fn delete(&self, keys: Vec<ShardKey>, callback: DeleteCallback) {
+        let (job, error) = match self.append.push(AppendJob::Delete(keys, callback)) {
             Ok(()) => return,
-            Err(Refused::Full(job)) => (job, ShardError::Overloaded),
-            Err(Refused::Closed(job)) => (job, ShardError::TargetOut),
+            Err(PushError::Full(job)) => (job, ShardError::Overloaded),
+            Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
         };
-        job.refuse(error);
+        job.reject(error);
     }
 
     /// Reads and verifies blocks of a shard into `memory`, which has at least [`fetch_buffer_bytes`] of them.
-    pub fn fetch(&self, wanted: Wanted, memory: M, answer: FetchAnswer<M>) {
-        self.fetch_as(Reading::default(), wanted, memory, answer);
+    pub fn fetch(&self, range: FetchRange, memory: M, callback: FetchCallback<M>) {
+        self.fetch_with(ReadOptions::default(), range, memory, callback);
     }
 
     /// As [`Target::fetch`], in another way.
-    pub fn fetch_as(&self, reading: Reading, wanted: Wanted, memory: M, answer: FetchAnswer<M>) {
+    pub fn fetch_with(&self, options: ReadOptions, range: FetchRange, memory: M, callback: FetchCallback<M>) {
         self.view.health().requests.fetch_add(1, Ordering::Relaxed);
-        let Reading { unverified, patient } = reading;
-        self.read(Job::Fetch { wanted, unverified, memory, answer }, patient);
+        let ReadOptions { unverified, background } = options;
+        self.read(Job::Fetch { request: range, unverified, memory, callback }, background);
     }
 
     /// Reads and verifies a whole record, patiently.
-    pub fn verify(&self, key: ShardKey, answer: VerifyAnswer) {
-        self.read(Job::Verify(key, answer), true);
+    pub fn verify(&self, key: ShardKey, callback: VerifyCallback) {
+        self.read(Job::Verify(key, callback), true);
     }
 
-    fn read(&self, job: Job<M>, patient: bool) {
-        let (job, error) = match self.read.push(job, patient) {
+    fn read(&self, job: Job<M>, background: bool) {
+        let (job, error) = match self.read.push(job, background) {
             Ok(()) => return,
-            Err(Refused::Full(job)) => (job, ShardError::Overloaded),
-            Err(Refused::Closed(job)) => (job, ShardError::TargetOut),
+            Err(PushError::Full(job)) => (job, ShardError::Overloaded),
+            Err(PushError::Closed(job)) => (job, ShardError::TargetOut),
         };
-        job.refuse(error);
+        job.reject(error);
     }
 
-    fn refusal(&self, wanted: TargetId) -> Option<ShardError> {
-        if wanted != self.settings.target {
+    fn check_target(&self, requested: TargetId) -> Option<ShardError> {
+        if requested != self.settings.target {
             return Some(ShardError::UnknownTarget);
         }
         self.is_poisoned().then_some(ShardError::TargetOut)
@@ -297,7 +310,7 @@ impl<M> Target<M> {
     }
 
     /// How its disk does transfers.
-    pub fn disk_kind(&self) -> Kind {
+    pub fn disk_kind(&self) -> IoMode {
         self.view.kind()
     }
 
@@ -309,12 +322,12 @@ impl<M> Target<M> {
     /// While this is held nothing is buried. Repair finds a copy good under it: who buries looks at the map again once he has the
     /// place to himself, and so sees a map that is not older than the one by which repair called the copy needed.
     pub async fn pin(&self) -> RwLockReadGuard<'_, ()> {
-        self.burial.read().await
+        self.lock_for_tombstoning.read().await
     }
 
     /// Held by who buries copies, from before he asks metadata for the last time until they are buried.
-    pub async fn burial(&self) -> RwLockWriteGuard<'_, ()> {
-        self.burial.write().await
+    pub async fn lock_for_tombstoning(&self) -> RwLockWriteGuard<'_, ()> {
+        self.lock_for_tombstoning.write().await
     }
 
     /// What it knows of its metadata service; `None` when it never met one. An error also when what was noted is damaged. Reads the disk.
@@ -323,8 +336,8 @@ impl<M> Target<M> {
     }
 
     /// Notes what it knows of its metadata service, durably. Writes to the disk.
-    pub fn remember(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
-        self.view.remember(metadata)
+    pub fn save_incarnation(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
+        self.view.save_incarnation(metadata)
     }
 
     /// The cluster topology that is stored on this disk.
@@ -341,11 +354,11 @@ impl<M> Target<M> {
 
     /// The copies that it holds, in the order of their stripes: about `most` of those after a name. Reads the disk: not for a thread
     /// that must not wait.
-    pub fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, ShardError> {
+    pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         if self.is_poisoned() {
             return Err(ShardError::TargetOut);
         }
-        self.view.copies(after, most.max(1))
+        self.view.copies(after, limit.max(1))
     }
 
     /// Bytes of buried copies whose space has not become free yet, as far as segments that are done with tell, and when they were last looked
@@ -356,18 +369,18 @@ impl<M> Target<M> {
 
     /// Bytes that were moved to make space, since it was opened.
     pub fn moved_bytes(&self) -> u64 {
-        self.view.moved().1.load(Ordering::Relaxed)
+        self.view.compaction_counters().1.load(Ordering::Relaxed)
     }
 
     /// How many bytes a second are moved to make space at most, while the target is not nearly full; 0 for as many as can be.
-    pub fn move_at_most(&self, bytes_per_second: u64) {
-        self.view.moved().0.store(bytes_per_second, Ordering::Relaxed);
+    pub fn set_compaction_rate(&self, bytes_per_second: u64) {
+        self.view.compaction_counters().0.store(bytes_per_second, Ordering::Relaxed);
     }
 
-    /// The level that the cluster is at: from [`NOTED_HEADERS`] on, checkpoints say more than earlier versions can read.
-    pub fn follow_level(&self, level: Level) {
-        if level >= NOTED_HEADERS {
-            self.view.note_headers();
+    /// The level that the cluster is at: from [`CHECKPOINTED_HEADERS`] on, checkpoints say more than earlier versions can read.
+    pub fn set_level(&self, level: Level) {
+        if level >= CHECKPOINTED_HEADERS {
+            self.view.enable_header_checkpoints();
         }
     }
 
@@ -386,9 +399,9 @@ impl<M> Target<M> {
     }
 
     /// How long its disk takes.
-    pub fn figures(&self) -> DiskFigures {
+    pub fn metrics(&self) -> DiskMetrics {
         let timing = &self.view.health().timing;
-        DiskFigures {
+        DiskMetrics {
             target: self.settings.target,
             writes: timing.writes.times(),
             flushes: timing.flushes.times(),
@@ -396,7 +409,7 @@ impl<M> Target<M> {
             waiting: (self.append.len() + self.read.len()) as u64,
             busy_ms: timing.busy_ms(),
             errors: timing.errors.load(Ordering::Relaxed),
-            unread_segments: self.rebuilding().map_or(0, Progress::left),
+            unread_segments: self.rebuild_progress().map_or(0, Progress::remaining),
         }
     }
 

@@ -4,7 +4,7 @@
 //! Invariant: nothing is handed out that is not what its name says: header, digest and the CRC of every block are checked.
 
 use super::errors::OpenError;
-use super::index::{Index, Page, REBUILT};
+use super::index::{Index, Page, REBUILD_MESSAGE};
 use super::open::{Recovered, recover};
 use super::progress::Progress;
 use super::record::ShardKey;
@@ -21,46 +21,46 @@ use tenfour_types::shard_service::ShardError;
 /// An open target of a node that does not run.
 pub struct OfflineTarget {
     disk: RealDisk,
-    held: superblock::Held<RealFile>,
+    superblock_file: superblock::OpenSuperblock<RealFile>,
     index: Index,
     segments: BTreeMap<u32, SegmentHeader>,
 }
 
 impl OfflineTarget {
     /// Opens whatever target of the cluster the folder holds. Blocks.
-    pub fn open(folder: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
-        let found = superblock_of(folder)?.ok_or(OpenError::Missing)?;
-        let disk = RealDisk::open(folder)?;
-        let held = superblock::open(&disk, (cluster, found.node, found.target))?;
+    pub fn open(dir: &Path, cluster: ClusterId) -> Result<Self, OpenError> {
+        let found = superblock_of(dir)?.ok_or(OpenError::Missing)?;
+        let disk = RealDisk::open(dir)?;
+        let superblock_file = superblock::open(&disk, (cluster, found.node, found.target))?;
         // Nothing is appended, so that its capacity does not matter.
-        let recovered = || recover(&disk, &held.superblock, 0, &Progress::default(), usize::MAX);
+        let recovered = || recover(&disk, &superblock_file.superblock, 0, &Progress::default(), usize::MAX);
         let Recovered { mut index, mut space, .. } = recovered()?;
         // Nobody could rebuild it while it is read.
         if let Err(error) = index.read_all() {
-            tracing::warn!(folder = %folder.display(), %error, "{REBUILT}");
-            drop(index.begun_anew()?);
+            tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
+            drop(index.recreate()?);
             Recovered { index, space, .. } = recovered()?;
         }
         let segments =
             space.lock().segments.iter().map(|(number, segment)| (*number, segment.header)).collect();
-        Ok(Self { disk, held, index, segments })
+        Ok(Self { disk, superblock_file, index, segments })
     }
 
     /// Whose it is.
     pub fn superblock(&self) -> &Superblock {
-        &self.held.superblock
+        &self.superblock_file.superblock
     }
 
     /// The copies after a name, in order, about `most` of them. Blocks.
-    pub fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, fjall::Error> {
-        self.index.page(after, most)
+    pub fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, fjall::Error> {
+        self.index.page(after, limit)
     }
 
     /// A shard's payload. Blocks.
     pub fn read(&self, key: &ShardKey) -> Result<Vec<u8>, ShardError> {
         let row = self.index.get(key).map_err(|_| ShardError::Disk)?.ok_or(ShardError::NotFound)?;
         let segment = self.segments.get(&row.segment).ok_or(ShardError::Damaged)?;
-        if row.sequence < segment.floor {
+        if row.sequence < segment.min_sequence {
             return Err(ShardError::NotFound);
         }
         let mut record = AlignedBuffer::zeroed(record_bytes(row.payload_bytes as usize));
@@ -71,12 +71,12 @@ impl OfflineTarget {
         read.map_err(|_| ShardError::Disk)?;
         let stamp = Stamp::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
         let header = ShardHeader::read(&record, crc64).map_err(|_| ShardError::Damaged)?;
-        let is_it = (stamp.segment, stamp.sequence) == (segment.life, row.sequence)
+        let is_expected = (stamp.segment, stamp.sequence) == (segment.generation, row.sequence)
             && ShardKey::from(&header) == *key
-            && header.target == self.held.superblock.target;
+            && header.target == self.superblock_file.superblock.target;
         let sums = header.read_table(&record).map_err(|_| ShardError::Damaged)?;
         let (start, bytes) = (header_bytes(header.payload_bytes as usize), header.payload_bytes as usize);
-        let payload = record.get(start..start + bytes).filter(|_| is_it).ok_or(ShardError::Damaged)?;
+        let payload = record.get(start..start + bytes).filter(|_| is_expected).ok_or(ShardError::Damaged)?;
         verify_blocks(payload, 0, &sums).map_err(|_| ShardError::Damaged)?;
         Ok(payload.to_vec())
     }

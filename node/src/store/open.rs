@@ -6,14 +6,14 @@
 //! replayed is made durable first: a process that died between a write and its flush, or after a flush that failed, leaves records that can
 //! be read and that a power cut would still take.
 
-use super::errors::{OpenError, lacks_descriptors};
-use super::index::{Index, REBUILT};
-use super::life_journal::LifeJournal;
+use super::errors::{OpenError, is_out_of_descriptors};
+use super::generation_journal::GenerationJournal;
+use super::index::{Index, REBUILD_MESSAGE};
 use super::progress::Progress;
-use super::replay::{End, Replay};
+use super::replay::{LogEnd, Replay};
 use super::segment::{FIRST_RECORD, SegmentHeader, file_name, number_of};
-use super::shared::told_of;
-use super::space::{Head, Segment, Space};
+use super::shared::target_span;
+use super::space::{Segment, Space, WriteHead};
 use super::superblock::Superblock;
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, read_one};
 use std::collections::{BTreeMap, BTreeSet};
@@ -35,12 +35,12 @@ pub(super) struct Recovered<D: Disk> {
 }
 
 /// Segments whose headers are read side by side.
-const HEADERS_AT_ONCE: usize = 32;
+const HEADER_BATCH: usize = 32;
 /// Headers that cannot be read are tried again so often, after this pause each time. Few times: a drive may take seconds to give up a block.
-const HEADER_TRIES: u32 = 2;
-const HEADER_PAUSE: Duration = Duration::from_secs(1);
+const HEADER_ATTEMPTS: u32 = 2;
+const HEADER_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// With more segments whose headers cannot be read, it is the disk that is going: as many as there may be unreadable copies in a day.
-const SEGMENTS_UNREAD_MAX: usize = 8;
+const UNREADABLE_SEGMENTS_MAX: usize = 8;
 
 /// Reads the segments of an opened target; where there are more than so many to read, those that follow the last checkpoint are left to be read later.
 pub(super) fn recover<D: Disk>(
@@ -50,14 +50,14 @@ pub(super) fn recover<D: Disk>(
     progress: &Progress,
     segments_max: usize,
 ) -> Result<Recovered<D>, OpenError> {
-    let _told = told_of(superblock.target, &disk.folder()).entered();
-    let folder = disk.index_folder();
-    let found = Index::open(&folder, superblock.life)?;
+    let _reported = target_span(superblock.target, &disk.dir()).entered();
+    let dir = disk.index_dir();
+    let found = Index::open(&dir, superblock.generation)?;
     // A damaged index is left as it is until the headers of the segments have been read: it may be the disk.
     let segments = segments(disk, superblock, found.as_ref().ok(), progress)?;
-    let index = found.or_else(|why| {
-        tracing::warn!(folder = %folder.display(), why = why.to_string(), "{REBUILT}");
-        Index::open_anew(&folder, superblock.life)
+    let index = found.or_else(|reason| {
+        tracing::warn!(folder = %dir.display(), why = reason.to_string(), "{REBUILD_MESSAGE}");
+        Index::create(&dir, superblock.generation)
     })?;
     let replay = |index| {
         let mut replay = Replay::<D>::new(disk, index, segments.clone(), progress)?;
@@ -65,20 +65,20 @@ pub(super) fn recover<D: Disk>(
     };
     let (replay, end) = match replay(index) {
         // fjall finds damage when it reads it.
-        Err(OpenError::Index(error)) if !lacks_descriptors(&error) => {
-            tracing::warn!(folder = %folder.display(), %error, "{REBUILT}");
-            replay(Index::open_anew(&folder, superblock.life)?)?
+        Err(OpenError::Index(error)) if !is_out_of_descriptors(&error) => {
+            tracing::warn!(folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
+            replay(Index::create(&dir, superblock.generation)?)?
         }
         replayed => replayed?,
     };
     let Replay { index, mut state, torn, .. } = replay;
     state.next_sequence += SEQUENCE_GAP;
-    if let Some(End { number, offset }) = end {
+    if let Some(LogEnd { number, offset }) = end {
         let file = Arc::new(disk.open(&file_name(number))?);
-        state.keep_file(number, Arc::clone(&file));
+        state.cache_file(number, Arc::clone(&file));
         // Zeroed again from here on: what lies behind the end may never have been flushed.
         state.active =
-            Some(Head { number, file, end: offset, zeroed: offset, limit: superblock.segment_bytes });
+            Some(WriteHead { number, file, end: offset, zeroed: offset, limit: superblock.segment_bytes });
     }
     let space = Space::new(superblock.segment_bytes, capacity_bytes, state);
     Ok(Recovered { index, space, torn })
@@ -100,29 +100,32 @@ fn segments<D: Disk>(
     let mut numbers: Vec<u32> = names.iter().filter_map(|name| number_of(name)).collect();
     // As they were made, which is about how they lie on the disk.
     numbers.sort_unstable();
-    let mut noted = match index {
-        Some(index) => noted_headers(disk, superblock, index)?,
+    let mut checkpointed = match index {
+        Some(index) => checkpointed_headers(disk, superblock, index)?,
         None => BTreeMap::new(),
     };
-    noted.retain(|number, _| numbers.binary_search(number).is_ok());
-    let others: Vec<u32> = numbers.iter().copied().filter(|number| !noted.contains_key(number)).collect();
+    checkpointed.retain(|number, _| numbers.binary_search(number).is_ok());
+    let others: Vec<u32> =
+        numbers.iter().copied().filter(|number| !checkpointed.contains_key(number)).collect();
     let mut read = read_headers(disk, &mut engine, &others, progress);
-    if !noted.is_empty() && !read.as_ref().is_ok_and(|(_, unread)| unread.is_empty()) {
+    if !checkpointed.is_empty() && !read.as_ref().is_ok_and(|(_, unreadable)| unreadable.is_empty()) {
         // Of few segments it cannot be told whether it is the disk that is going.
         tracing::warn!("headers that were written lately cannot be read: those of all segments are");
-        noted.clear();
+        checkpointed.clear();
         read = read_headers(disk, &mut engine, &numbers, progress);
     }
-    let (found, unread) = read?;
+    let (found, unreadable) = read?;
     let mut segments: BTreeMap<u32, Segment> =
-        noted.into_iter().map(|(number, header)| (number, Segment::new(header))).collect();
-    for (number, error) in unread {
+        checkpointed.into_iter().map(|(number, header)| (number, Segment::new(header))).collect();
+    for (number, error) in unreadable {
         tracing::error!(segment = number, %error, "the segment's header cannot be read: it is set aside");
-        set_aside(disk, &mut names, number)?;
+        quarantine(disk, &mut names, number)?;
         changed = true;
     }
     for (number, header) in found {
-        match header.filter(|header| header.number == number && header.target_life == superblock.life) {
+        match header
+            .filter(|header| header.number == number && header.target_generation == superblock.generation)
+        {
             Some(header) => {
                 segments.insert(number, Segment::new(header));
             }
@@ -136,48 +139,49 @@ fn segments<D: Disk>(
                         name,
                         "the segment's header is damaged or another target's: it is set aside"
                     );
-                    set_aside(disk, &mut names, number)?;
+                    quarantine(disk, &mut names, number)?;
                 }
             }
         }
     }
     if changed {
-        disk.flush_folder()?;
+        disk.flush_dir()?;
     }
     Ok(segments)
 }
 
 /// The headers that need not be read, since the last checkpoint says what they say, and no other life has begun in these segments since.
-fn noted_headers<D: Disk>(
+fn checkpointed_headers<D: Disk>(
     disk: &D,
     superblock: &Superblock,
     index: &Index,
 ) -> Result<BTreeMap<u32, SegmentHeader>, OpenError> {
-    let noted = index.checkpoint().and_then(|checkpoint| {
-        let below = checkpoint.and_then(|checkpoint| checkpoint.lives_below);
-        below.map(|below| Ok((below, index.notes()?))).transpose()
+    let checkpointed = index.checkpoint().and_then(|checkpoint| {
+        let below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
+        below.map(|below| Ok((below, index.segment_summaries()?))).transpose()
     });
-    let (below, notes) = match noted {
-        Ok(Some(noted)) => noted,
-        Err(error) if lacks_descriptors(&error) => return Err(error.into()),
+    let (below, summaries) = match checkpointed {
+        Ok(Some(checkpointed)) => checkpointed,
+        Err(error) if is_out_of_descriptors(&error) => return Err(error.into()),
         // After an error the index is rebuilt, when it is replayed.
         Ok(None) | Err(_) => return Ok(BTreeMap::new()),
     };
-    let lives = LifeJournal::read(disk, superblock.life)?;
-    let Some(begun) = lives.and_then(|lives| lives.begun_from(below)) else {
+    let journal = GenerationJournal::read(disk, superblock.generation)?;
+    let Some(recent) = journal.and_then(|journal| journal.segments_since(below)) else {
         tracing::warn!(
             "it is not known which segments have begun another life since the last checkpoint: the headers of all are read"
         );
         return Ok(BTreeMap::new());
     };
     let is_ours = |header: &SegmentHeader| {
-        (header.target_life, header.segment_bytes) == (superblock.life, superblock.segment_bytes)
+        (header.target_generation, header.segment_bytes) == (superblock.generation, superblock.segment_bytes)
     };
-    let headers = notes.into_iter().filter_map(|(number, noted)| Some((number, noted.header?)));
+    let read_with_retries =
+        summaries.into_iter().filter_map(|(number, checkpointed)| Some((number, checkpointed.header?)));
     let is_sure = |(number, header): &(u32, SegmentHeader)| {
-        header.number == *number && is_ours(header) && !begun.contains(number)
+        header.number == *number && is_ours(header) && !recent.contains(number)
     };
-    Ok(headers.filter(is_sure).collect())
+    Ok(read_with_retries.filter(is_sure).collect())
 }
 
 /// Reads the headers of these segments; an error where so many cannot be read that it is the disk.
@@ -187,25 +191,25 @@ fn read_headers<D: Disk>(
     numbers: &[u32],
     progress: &Progress,
 ) -> Result<Headers, OpenError> {
-    let (mut found, mut unread) = (Vec::new(), Vec::new());
-    for some in numbers.chunks(HEADERS_AT_ONCE) {
+    let (mut found, mut unreadable) = (Vec::new(), Vec::new());
+    for batch in numbers.chunks(HEADER_BATCH) {
         progress.step()?;
-        for (number, header) in headers(disk, engine, some)? {
+        for (number, header) in read_with_retries(disk, engine, batch)? {
             match header {
                 Ok(header) => found.push((number, header)),
-                Err(error) => unread.push((number, error)),
+                Err(error) => unreadable.push((number, error)),
             }
         }
-        let is_going = unread.len() > SEGMENTS_UNREAD_MAX || unread.len() == numbers.len();
-        if is_going && let Some((_, error)) = unread.pop() {
+        let is_going = unreadable.len() > UNREADABLE_SEGMENTS_MAX || unreadable.len() == numbers.len();
+        if is_going && let Some((_, error)) = unreadable.pop() {
             return Err(error.into());
         }
     }
-    Ok((found, unread))
+    Ok((found, unreadable))
 }
 
 /// The headers of these segments. Where one cannot be read, a fault has the time to pass: a segment that is as good as ever is not to be lost.
-fn headers<D: Disk>(
+fn read_with_retries<D: Disk>(
     disk: &D,
     engine: &mut D::Engine,
     numbers: &[u32],
@@ -216,31 +220,31 @@ fn headers<D: Disk>(
         io::Result::Ok(numbers.iter().copied().zip(SegmentHeader::read(engine, &files)).collect::<Vec<_>>())
     };
     let mut found: BTreeMap<_, _> = read(numbers)?.into_iter().collect();
-    for _ in 0..HEADER_TRIES {
-        let unread: Vec<u32> =
+    for _ in 0..HEADER_ATTEMPTS {
+        let unreadable: Vec<u32> =
             found.iter().filter(|(_, header)| header.is_err()).map(|(number, _)| *number).collect();
-        if unread.is_empty() {
+        if unreadable.is_empty() {
             break;
         }
-        tracing::warn!(segments = ?unread, "headers of segments cannot be read: they are tried again");
-        std::thread::sleep(HEADER_PAUSE.scaled());
-        found.extend(read(&unread)?);
+        tracing::warn!(segments = ?unreadable, "headers of segments cannot be read: they are tried again");
+        std::thread::sleep(HEADER_RETRY_DELAY.scaled());
+        found.extend(read(&unreadable)?);
     }
     Ok(found)
 }
 
 /// Gives the segment a name under which nobody looks for it, and which nothing else has: its number is used again.
-fn set_aside<D: Disk>(disk: &D, names: &mut BTreeSet<String>, number: u32) -> io::Result<()> {
+fn quarantine<D: Disk>(disk: &D, names: &mut BTreeSet<String>, number: u32) -> io::Result<()> {
     let name = file_name(number);
-    let mut aside = format!("damaged-{name}");
+    let mut new_name = format!("damaged-{name}");
     for time in 2.. {
-        if !names.contains(&aside) {
+        if !names.contains(&new_name) {
             break;
         }
-        aside = format!("damaged-{name}-{time}");
+        new_name = format!("damaged-{name}-{time}");
     }
-    disk.rename(&name, &aside)?;
-    names.insert(aside);
+    disk.rename(&name, &new_name)?;
+    names.insert(new_name);
     Ok(())
 }
 

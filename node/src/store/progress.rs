@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 #[derive(Debug, Default)]
 pub struct Progress {
     read: AtomicU64,
-    all: AtomicU64,
+    total: AtomicU64,
     steps: AtomicU64,
     is_stopped: AtomicBool,
 }
@@ -15,13 +15,13 @@ pub struct Progress {
 impl Progress {
     /// Segments that were read, and how many there are to read; nothing to read as long as that is not known.
     pub fn segments(&self) -> (u64, u64) {
-        (self.read.load(Ordering::Relaxed), self.all.load(Ordering::Relaxed))
+        (self.read.load(Ordering::Relaxed), self.total.load(Ordering::Relaxed))
     }
 
     /// Segments that are yet to be read.
-    pub fn left(&self) -> u64 {
-        let (read, all) = self.segments();
-        all.saturating_sub(read)
+    pub fn remaining(&self) -> u64 {
+        let (read, total) = self.segments();
+        total.saturating_sub(read)
     }
 
     /// Changes whenever the disk has answered.
@@ -36,7 +36,7 @@ impl Progress {
 
     pub(super) fn begin(&self, segments: usize) {
         self.read.store(0, Ordering::Relaxed);
-        self.all.store(segments as u64, Ordering::Relaxed);
+        self.total.store(segments as u64, Ordering::Relaxed);
     }
 
     pub(super) fn segment_read(&self) {

@@ -17,7 +17,7 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES};
 use std::ops::DerefMut;
 use tenfour_erasure::{crc64, verify_blocks};
 use tenfour_types::record::{ShardHeader, Stamp, TABLE_OFFSET, header_bytes};
-use tenfour_types::shard_service::{CopyName, ShardError, ShardRef};
+use tenfour_types::shard_service::{CopyKey, ShardError, ShardRef};
 use tenfour_types::{Digest, ShardIndex, StripeId};
 
 /// Memory that a record can be written from as it lies: aligned to blocks. A pool's buffer is one.
@@ -70,12 +70,12 @@ impl From<&ShardRef> for ShardKey {
     }
 }
 
-impl From<CopyName> for ShardKey {
-    fn from(CopyName { stripe, index, digest }: CopyName) -> Self {
+impl From<CopyKey> for ShardKey {
+    fn from(CopyKey { stripe, index, digest }: CopyKey) -> Self {
         Self { stripe, index, digest }
     }
 }
-impl From<&ShardKey> for CopyName {
+impl From<&ShardKey> for CopyKey {
     fn from(&ShardKey { stripe, index, digest }: &ShardKey) -> Self {
         Self { stripe, index, digest }
     }
@@ -101,7 +101,11 @@ impl<M: RecordMemory> Verified<M> {
 
     /// The record of a payload that lies in `memory` behind the room for its header. The caller has just held the payload against these sums, of which
     /// the digest in the header is: it is not summed again. `None` when the lengths do not fit each other.
-    pub(crate) fn of_verified(mut memory: M, header: ShardHeader, block_sums: &[u64]) -> Option<Self> {
+    pub(crate) fn from_verified_payload(
+        mut memory: M,
+        header: ShardHeader,
+        block_sums: &[u64],
+    ) -> Option<Self> {
         if memory.len() < header.record_bytes() {
             return None;
         }
@@ -169,14 +173,14 @@ pub struct Tombstone {
     /// Its name.
     pub key: ShardKey,
     /// The life of the segment it lies in.
-    pub life: u64,
+    pub generation: u64,
     /// Its sequence.
     pub sequence: u64,
 }
 
 const MAGIC: [u8; 8] = *b"10-4gone";
 const VERSION: u16 = 1;
-const HEAD: std::ops::Range<usize> = 64..TABLE_OFFSET;
+const HEADER: std::ops::Range<usize> = 64..TABLE_OFFSET;
 const ENTRY_BYTES: usize = 56;
 /// Most entries of one tombstone record.
 pub const TOMBSTONES_MAX: usize = (BLOCK_BYTES - TABLE_OFFSET) / ENTRY_BYTES;
@@ -187,7 +191,7 @@ impl Tombstone {
         entry.extend_from_slice(&self.key.stripe.to_bytes());
         entry.extend_from_slice(&[u8::from(self.key.index), 0, 0, 0, 0, 0, 0, 0]);
         entry.extend_from_slice(&self.key.digest.0);
-        entry.extend_from_slice(&self.life.to_le_bytes());
+        entry.extend_from_slice(&self.generation.to_le_bytes());
         entry.extend_from_slice(&self.sequence.to_le_bytes());
         entry.try_into().unwrap_or([0; ENTRY_BYTES])
     }
@@ -198,8 +202,8 @@ impl Tombstone {
         let [index, ..] = fields.take::<8>()?;
         let key =
             ShardKey { stripe, index: ShardIndex::new(usize::from(index))?, digest: Digest(fields.take()?) };
-        let (life, sequence) = (u64::from_le_bytes(fields.take()?), u64::from_le_bytes(fields.take()?));
-        Some(Self { key, life, sequence })
+        let (generation, sequence) = (u64::from_le_bytes(fields.take()?), u64::from_le_bytes(fields.take()?));
+        Some(Self { key, generation, sequence })
     }
 }
 
@@ -216,7 +220,7 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
     head.extend_from_slice(&crc64(&body).to_le_bytes());
     head.extend_from_slice(&[0; 24]);
     head.extend_from_slice(&crc64(&head).to_le_bytes());
-    for (place, byte) in block.iter_mut().skip(HEAD.start).zip(head.into_iter().chain(body)) {
+    for (place, byte) in block.iter_mut().skip(HEADER.start).zip(head.into_iter().chain(body)) {
         *place = byte;
     }
     block
@@ -224,7 +228,7 @@ pub fn write_tombstones(entries: &[Tombstone]) -> AlignedBuffer {
 
 /// The entries of a tombstone record; `None` when the record is none.
 pub fn read_tombstones(record: &[u8]) -> Option<Vec<Tombstone>> {
-    let (head, crc) = record.get(HEAD)?.split_at_checked(56)?;
+    let (head, crc) = record.get(HEADER)?.split_at_checked(56)?;
     if crc64(head).to_le_bytes() != crc {
         return None;
     }
@@ -254,7 +258,7 @@ mod tests {
         let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: number };
         let index = ShardIndex::new((number % 14) as usize).unwrap();
         let key = ShardKey { stripe, index, digest: Digest([number as u8; 16]) };
-        Tombstone { key, life: number * 3, sequence: number * 5 }
+        Tombstone { key, generation: number * 3, sequence: number * 5 }
     }
 
     proptest! {
@@ -280,9 +284,9 @@ mod tests {
             let digest = shard_digest(stripe, index, bytes as u32, &sums);
             let (epoch, target) = (Epoch(9), TargetId(5));
             let header = ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch, target, digest };
-            prop_assert!(Verified::of_verified(vec![0; record_bytes(bytes) - 1], header, &sums).is_none());
-            prop_assert!(Verified::of_verified(memory.clone(), header, &sums[1..]).is_none());
-            let made = Verified::of_verified(memory, header, &sums).unwrap();
+            prop_assert!(Verified::from_verified_payload(vec![0; record_bytes(bytes) - 1], header, &sums).is_none());
+            prop_assert!(Verified::from_verified_payload(memory.clone(), header, &sums[1..]).is_none());
+            let made = Verified::from_verified_payload(memory, header, &sums).unwrap();
             let copy = made.bytes().to_vec();
             let Ok(read) = Verified::verify(copy, start + bytes) else { panic!("it does not verify") };
             prop_assert_eq!((read.header(), read.bytes()), (made.header(), made.bytes()));

@@ -5,7 +5,7 @@
 
 use super::index::{Index, IndexRow};
 use super::record::ShardKey;
-use super::scan::{Entry, Found};
+use super::scan::{Entry, ScannedRecord};
 use super::space::State;
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ pub(super) struct Redo {
     /// The later copy that the index has, or this very one.
     pub(super) newest: Option<(ShardKey, IndexRow)>,
     /// Copies that it buries.
-    buried: BTreeMap<ShardKey, IndexRow>,
+    tombstoned: BTreeMap<ShardKey, IndexRow>,
     /// The lives of segments that its tombstones refer to.
-    buries_in: Vec<u64>,
+    tombstoned_generations: Vec<u64>,
 }
 
 impl Redo {
-    pub(super) fn of(index: &Index, segment: u32, found: &Found) -> Result<Self, fjall::Error> {
+    pub(super) fn new(index: &Index, segment: u32, found: &ScannedRecord) -> Result<Self, fjall::Error> {
         let mut redo = Self::default();
         match &found.entry {
             Entry::Shard(shard) => {
@@ -39,9 +39,9 @@ impl Redo {
             Entry::Tombstones(entries) => {
                 for entry in entries {
                     let row = index.get(&entry.key)?.filter(|row| row.sequence == entry.sequence);
-                    redo.buried.extend(row.map(|row| (entry.key, row)));
+                    redo.tombstoned.extend(row.map(|row| (entry.key, row)));
                 }
-                redo.buries_in.extend(entries.iter().map(|entry| entry.life));
+                redo.tombstoned_generations.extend(entries.iter().map(|entry| entry.generation));
             }
             Entry::Torn(_) => {}
         }
@@ -50,13 +50,13 @@ impl Redo {
 
     /// Notes it in the index, and in the counts that belong to it.
     pub(super) fn apply<F>(self, index: &Index, state: &mut State<F>, segment: u32) {
-        let Self { added, replaced, buried, buries_in, .. } = self;
-        replaced.iter().chain(buried.values()).for_each(|row| state.count(row, false));
-        added.iter().for_each(|(_, row)| state.count(row, true));
-        if !buries_in.is_empty() {
-            state.add_burials(segment, buries_in.into_iter());
+        let Self { added, replaced, tombstoned, tombstoned_generations, .. } = self;
+        replaced.iter().chain(tombstoned.values()).for_each(|row| state.account(row, false));
+        added.iter().for_each(|(_, row)| state.account(row, true));
+        if !tombstoned_generations.is_empty() {
+            state.add_tombstone_refs(segment, tombstoned_generations.into_iter());
         }
-        let removed = buried.into_keys().map(|key| (key, None));
+        let removed = tombstoned.into_keys().map(|key| (key, None));
         index.apply(removed.chain(added.map(|(key, row)| (key, Some(row)))));
     }
 }

@@ -5,7 +5,7 @@ use super::errors::OpenError;
 use super::index::{Gap, Index, Position, ROWS_BEFORE_CHECKPOINT, SegmentSummary};
 use super::progress::Progress;
 use super::redo::Redo;
-use super::scan::{Entry, Found, Scan};
+use super::scan::{Entry, ScannedRecord, SegmentScanner};
 use super::segment::{FIRST_RECORD, SegmentHeader, file_name};
 use super::space::{Segment, State};
 use crate::disk::{AlignedBuffer, Disk, Engine, read_one};
@@ -15,20 +15,20 @@ use tenfour_types::record::RECORD_BYTES_MAX;
 
 /// A group commit is no longer: its records, of which the last begins before `BATCH_BYTES_MAX`.
 const LAST_GROUP_BYTES: u32 = (BATCH_BYTES_MAX + RECORD_BYTES_MAX) as u32;
-const REWRITTEN_AT_ONCE: u32 = 1 << 20;
+const REWRITE_CHUNK_BYTES: u32 = 1 << 20;
 
 /// Where the log ends, as far as it was read.
-pub(super) struct End {
+pub(super) struct LogEnd {
     pub(super) number: u32,
     pub(super) offset: u32,
 }
 
 /// Writes what is there once more and flushes it. When a flush fails, the kernel forgets what it should have written: the next one succeeds
 /// and says nothing about it.
-fn write_again<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Result<(), OpenError> {
-    let mut memory = AlignedBuffer::zeroed(REWRITTEN_AT_ONCE as usize);
-    for start in (from..to).step_by(REWRITTEN_AT_ONCE as usize) {
-        let bytes = (to - start).min(REWRITTEN_AT_ONCE) as usize;
+fn rewrite<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Result<(), OpenError> {
+    let mut memory = AlignedBuffer::zeroed(REWRITE_CHUNK_BYTES as usize);
+    for start in (from..to).step_by(REWRITE_CHUNK_BYTES as usize) {
+        let bytes = (to - start).min(REWRITE_CHUNK_BYTES) as usize;
         let part = memory.get_mut(..bytes).unwrap_or_default();
         match read_one(engine, file, start.into(), part) {
             Ok(()) => engine.write(file, start.into(), &[part])?,
@@ -40,15 +40,15 @@ fn write_again<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) ->
 
 /// Whether a checkpoint says nothing of a segment that it covers: that may hold shards which it does not count. One that holds nothing was left
 /// when there was no room to make it.
-fn lacks_notes<D: Disk>(
+fn lacks_summaries<D: Disk>(
     disk: &D,
     segments: &BTreeMap<u32, Segment>,
-    notes: &BTreeMap<u32, SegmentSummary>,
+    summaries: &BTreeMap<u32, SegmentSummary>,
     from: Position,
 ) -> io::Result<bool> {
     for (number, segment) in segments {
         if segment.header.order <= from.order
-            && !notes.contains_key(number)
+            && !summaries.contains_key(number)
             && disk.length(&disk.open(&file_name(*number))?)? > u64::from(FIRST_RECORD)
         {
             return Ok(true);
@@ -59,13 +59,13 @@ fn lacks_notes<D: Disk>(
 
 /// What is read of a segment.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Part {
+enum ReplayRange {
     /// What was written from this offset on, after the checkpoint.
     Log(u32),
     /// All of it: what the index lacks by the checkpoint.
     Gap,
     /// From this offset on, and only to find out where the log ends.
-    End(u32),
+    LogEnd(u32),
 }
 
 /// The segments being read into the index.
@@ -88,31 +88,32 @@ impl<'a, D: Disk> Replay<'a, D> {
         progress: &'a Progress,
     ) -> Result<Self, OpenError> {
         let highest = segments.values().map(|segment| segment.header.order).max().unwrap_or(0);
-        let (mut checkpoint, mut notes) = (index.checkpoint()?, index.notes()?);
+        let (mut checkpoint, mut summaries) = (index.checkpoint()?, index.segment_summaries()?);
         let mut from = checkpoint.map(|checkpoint| checkpoint.position).unwrap_or_default();
-        if from.order > highest || lacks_notes(disk, &segments, &notes, from)? {
+        if from.order > highest || lacks_summaries(disk, &segments, &summaries, from)? {
             tracing::warn!("the index is ahead of the segments, or says nothing of one: it is rebuilt");
-            index = index.begun_anew()?;
-            (checkpoint, notes, from) = (None, BTreeMap::new(), Position::default());
+            index = index.recreate()?;
+            (checkpoint, summaries, from) = (None, BTreeMap::new(), Position::default());
         }
         let mut unnoted = BTreeSet::new();
         for (number, segment) in &mut segments {
             let order = segment.header.order;
             // A count of another life of the segment says nothing about this one.
-            let noted = notes.remove(number).filter(|noted| order <= from.order && noted.live.order == order);
-            match noted {
-                Some(noted) => {
-                    segment.live = noted.live;
-                    segment.buries_in.extend(noted.buries_in);
+            let summary =
+                summaries.remove(number).filter(|summary| order <= from.order && summary.live.order == order);
+            match summary {
+                Some(summary) => {
+                    segment.live = summary.live;
+                    segment.tombstoned_generations.extend(summary.tombstoned_generations);
                 }
                 None => {
                     unnoted.insert(*number);
                 }
             }
         }
-        let lives_below = checkpoint.and_then(|checkpoint| checkpoint.lives_below);
+        let lives_below = checkpoint.and_then(|checkpoint| checkpoint.generations_below);
         let mut state = State::new(segments, from.next_sequence);
-        (state.unnoted, state.notes_headers) = (unnoted, lives_below.is_some());
+        (state.dirty, state.checkpoints_headers) = (unnoted, lives_below.is_some());
         let gap = checkpoint.and_then(|checkpoint| checkpoint.gap);
         (state.gap, state.checkpointed_gap) = (gap, gap);
         // Orders may have been given to lives that never began, on a full disk. The next start would take one that is given again for a life that
@@ -123,7 +124,7 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     /// Replays everything after the checkpoint, and what it says that the index lacks, in the order in which it was written. Where that is more than so many
     /// segments, the index lacks them for now: only the end of the log is looked for, and what was written since a checkpoint that says so is replayed.
-    pub(super) fn run(&mut self, segments_max: usize) -> Result<Option<End>, OpenError> {
+    pub(super) fn run(&mut self, segments_max: usize) -> Result<Option<LogEnd>, OpenError> {
         let mut lives: Vec<SegmentHeader> =
             self.state.segments.values().map(|segment| segment.header).collect();
         lives.sort_unstable_by_key(|header| header.order);
@@ -138,67 +139,72 @@ impl<'a, D: Disk> Replay<'a, D> {
                 break;
             }
         }
-        let floor = lives.iter().map(|header| header.floor).max().unwrap_or(0);
+        let floor = lives.iter().map(|header| header.min_sequence).max().unwrap_or(0);
         self.state.next_sequence = self.state.next_sequence.max(floor);
         let gap = self.state.gap;
-        let is_lacking = |order: u64| gap.is_some_and(|gap| gap.has(order));
+        let is_in_gap = |order: u64| gap.is_some_and(|gap| gap.contains(order));
         lives.truncate(last + 1);
         // The segment that was appended to at the checkpoint is lost, and nothing was written since: the log ends with the one before it. Without an end the
         // next checkpoint would stand before all segments, and the start after it would count nothing in them: they would be written over.
         let before = lives.last().copied().filter(|header| header.order < self.from.order);
-        lives.retain(|header| header.order >= self.from.order || is_lacking(header.order));
-        let is_served_first = lives.len() > segments_max;
+        lives.retain(|header| header.order >= self.from.order || is_in_gap(header.order));
+        let is_deferred = lives.len() > segments_max;
         self.progress.begin(lives.len());
-        if is_served_first && gap.is_none() {
-            return self.lack(lives.last());
+        if is_deferred && gap.is_none() {
+            return self.defer_to_backfill(lives.last());
         }
         let mut end = None;
         for (left, header) in (0..lives.len()).rev().zip(lives) {
-            let part = match is_lacking(header.order) {
-                true if !is_served_first => Part::Gap,
+            let part = match is_in_gap(header.order) {
+                true if !is_deferred => ReplayRange::Gap,
                 true if header.order < self.from.order => continue,
-                _ if header.order == self.from.order => Part::Log(self.from.offset),
-                _ => Part::Log(FIRST_RECORD),
+                _ if header.order == self.from.order => ReplayRange::Log(self.from.offset),
+                _ => ReplayRange::Log(FIRST_RECORD),
             };
-            let offset = self.segment(&header, part, left == 0 && before.is_none())?;
-            if part == Part::Gap {
+            let offset = self.replay_segment(&header, part, left == 0 && before.is_none())?;
+            if part == ReplayRange::Gap {
                 self.state.gap = self.state.gap.and_then(|gap| gap.after(header.order));
             }
-            end = Some(End { number: header.number, offset });
+            end = Some(LogEnd { number: header.number, offset });
         }
         // Nothing goes behind its records: a start after a crash would not look for it there.
-        Ok(before.map(|header| End { number: header.number, offset: header.segment_bytes }).or(end))
+        Ok(before.map(|header| LogEnd { number: header.number, offset: header.segment_bytes }).or(end))
     }
 
     /// From the checkpoint on the index lacks everything, up to the end of the log in this segment.
-    fn lack(&mut self, newest: Option<&SegmentHeader>) -> Result<Option<End>, OpenError> {
+    fn defer_to_backfill(&mut self, newest: Option<&SegmentHeader>) -> Result<Option<LogEnd>, OpenError> {
         let Some(newest) = newest else { return Ok(None) };
         let from = if newest.order == self.from.order { self.from.offset } else { FIRST_RECORD };
-        let offset = self.segment(newest, Part::End(from), true)?;
+        let offset = self.replay_segment(newest, ReplayRange::LogEnd(from), true)?;
         self.state.gap = Some(Gap { from: self.from.order, to: newest.order, end: offset });
         self.index.begin_gap();
-        Ok(Some(End { number: newest.number, offset }))
+        Ok(Some(LogEnd { number: newest.number, offset }))
     }
 
     fn holds_records(&mut self, header: &SegmentHeader) -> Result<bool, OpenError> {
         self.progress.step()?;
         let file = self.disk.open(&file_name(header.number))?;
         let length = self.disk.length(&file)?;
-        let mut scan = Scan::new(&mut self.engine, &file, length, *header, FIRST_RECORD, false);
+        let mut scan = SegmentScanner::new(&mut self.engine, &file, length, *header, FIRST_RECORD, false);
         Ok(scan.next_record().is_some())
     }
 
     /// Flushes and reads one segment; returns where the next record may go.
-    fn segment(&mut self, header: &SegmentHeader, part: Part, may_be_torn: bool) -> Result<u32, OpenError> {
+    fn replay_segment(
+        &mut self,
+        header: &SegmentHeader,
+        part: ReplayRange,
+        may_be_torn: bool,
+    ) -> Result<u32, OpenError> {
         let file = self.disk.open(&file_name(header.number))?;
         let length = self.disk.length(&file)?;
         let mut engine = self.disk.engine()?;
         engine.flush(&file)?;
         let from = match part {
-            Part::Log(from) | Part::End(from) => from.max(FIRST_RECORD),
-            Part::Gap => FIRST_RECORD,
+            ReplayRange::Log(from) | ReplayRange::LogEnd(from) => from.max(FIRST_RECORD),
+            ReplayRange::Gap => FIRST_RECORD,
         };
-        let mut scan = Scan::new(&mut engine, &file, length, *header, from, may_be_torn);
+        let mut scan = SegmentScanner::new(&mut engine, &file, length, *header, from, may_be_torn);
         let mut end = from;
         while let Some(found) = scan.next_record() {
             self.progress.step()?;
@@ -207,24 +213,24 @@ impl<'a, D: Disk> Replay<'a, D> {
                 end = found.offset + found.record_bytes;
             }
             self.state.next_sequence = self.state.next_sequence.max(found.sequence + 1);
-            if is_torn || !matches!(part, Part::End(_)) {
-                self.replay(header, &found)?;
+            if is_torn || !matches!(part, ReplayRange::LogEnd(_)) {
+                self.replay_record(header, &found)?;
             }
             if self.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT && !may_be_torn {
                 let next_sequence = self.state.next_sequence;
                 // What follows a gap is in the index already, up to where it was before.
                 let position = match part {
-                    Part::Gap => self.from,
+                    ReplayRange::Gap => self.from,
                     _ => Position { order: header.order, offset: end, next_sequence },
                 };
                 self.checkpoint(position)?;
             }
         }
         self.progress.segment_read();
-        let ends_unread = scan.ends_unread();
+        let ends_unread = scan.is_tail_unreadable();
         if may_be_torn {
             let last_group = from.max(end.saturating_sub(LAST_GROUP_BYTES));
-            write_again(&mut engine, &file, last_group, end)?;
+            rewrite(&mut engine, &file, last_group, end)?;
             if ends_unread {
                 tracing::warn!(
                     segment = header.number,
@@ -237,7 +243,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         Ok(end)
     }
 
-    fn replay(&mut self, segment: &SegmentHeader, found: &Found) -> Result<(), OpenError> {
+    fn replay_record(&mut self, segment: &SegmentHeader, found: &ScannedRecord) -> Result<(), OpenError> {
         if let Entry::Torn(key) = &found.entry {
             let (segment, offset) = (segment.number, found.offset);
             tracing::warn!(?key, segment, offset, "what is left of a record is erased");
@@ -248,8 +254,8 @@ impl<'a, D: Disk> Replay<'a, D> {
             }
             return Ok(());
         }
-        let redo = Redo::of(&self.index, segment.number, found)?;
-        if let Some((key, _)) = redo.added.filter(|_| found.is_unread) {
+        let redo = Redo::new(&self.index, segment.number, found)?;
+        if let Some((key, _)) = redo.added.filter(|_| found.is_unreadable) {
             self.index.mark_damaged(key);
         }
         redo.apply(&self.index, &mut self.state, segment.number);
@@ -258,9 +264,9 @@ impl<'a, D: Disk> Replay<'a, D> {
 
     fn checkpoint(&mut self, position: Position) -> Result<(), OpenError> {
         let state = &mut self.state;
-        if let Some(frozen) = self.index.freeze(position, || state.note()) {
+        if let Some(frozen) = self.index.freeze(position, || state.checkpoint_meta()) {
             self.index.write(&frozen)?;
-            (self.state.checkpointed_order, self.state.checkpointed_gap) = (position.order, frozen.notes.gap);
+            (self.state.checkpointed_order, self.state.checkpointed_gap) = (position.order, frozen.meta.gap);
         }
         Ok(())
     }
@@ -270,20 +276,26 @@ impl<'a, D: Disk> Replay<'a, D> {
 mod tests {
     use super::*;
     use crate::disk::FaultyDisk;
-    use crate::store::index::Notes;
+    use crate::store::index::CheckpointMeta;
 
     #[test]
-    fn no_life_begins_with_an_order_that_the_checkpoint_takes_for_known() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(folder.path());
-        let index = Index::open(&folder.path().join("index"), 1).unwrap().unwrap();
-        let notes = || Notes { segments: Vec::new(), lives_below: Some(9), gap: None };
-        index.write(&index.freeze(Position::default(), notes).unwrap()).unwrap();
-        let header =
-            SegmentHeader { life: 5, order: 3, floor: 0, target_life: 1, segment_bytes: 8 << 20, number: 0 };
+    fn new_generation_never_reuses_checkpointed_order() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(dir.path());
+        let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
+        let summaries = || CheckpointMeta { segments: Vec::new(), generations_below: Some(9), gap: None };
+        index.write(&index.freeze(Position::default(), summaries).unwrap()).unwrap();
+        let header = SegmentHeader {
+            generation: 5,
+            order: 3,
+            min_sequence: 0,
+            target_generation: 1,
+            segment_bytes: 8 << 20,
+            number: 0,
+        };
         let segments = BTreeMap::from([(0, Segment::new(header))]);
         let progress = Progress::default();
-        let replay = Replay::<FaultyDisk>::new(&disk, index, segments, &progress).unwrap();
-        assert_eq!(replay.state.next_order, 9);
+        let replay_record = Replay::<FaultyDisk>::new(&disk, index, segments, &progress).unwrap();
+        assert_eq!(replay_record.state.next_order, 9);
     }
 }

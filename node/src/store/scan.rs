@@ -20,13 +20,13 @@ const BLOCK: u32 = BLOCK_BYTES as u32;
 
 /// A record that was found.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Found {
+pub(super) struct ScannedRecord {
     pub(super) offset: u32,
     pub(super) record_bytes: u32,
     pub(super) sequence: u64,
     pub(super) entry: Entry,
     /// A shard whose payload was to be verified and cannot be read.
-    pub(super) is_unread: bool,
+    pub(super) is_unreadable: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,25 +37,25 @@ pub(super) enum Entry {
     Torn(ShardKey),
 }
 
-pub(super) struct Scan<'a, E: Engine> {
+pub(super) struct SegmentScanner<'a, E: Engine> {
     engine: &'a mut E,
     file: &'a E::File,
     segment: SegmentHeader,
     /// Where the file ends, or the segment if that is sooner.
     end: u32,
-    at: u32,
+    offset: u32,
     sequence_above: Option<u64>,
     /// What lies behind the last record, and may be another, cannot be read.
-    ends_unread: bool,
+    is_tail_unreadable: bool,
     /// Some block cannot be read where a record may begin.
-    has_unread: bool,
+    has_unreadable: bool,
     verify_payloads: bool,
     window: AlignedBuffer,
     window_start: u32,
     window_bytes: u32,
 }
 
-impl<'a, E: Engine> Scan<'a, E> {
+impl<'a, E: Engine> SegmentScanner<'a, E> {
     pub(super) fn new(
         engine: &'a mut E,
         file: &'a E::File,
@@ -66,17 +66,17 @@ impl<'a, E: Engine> Scan<'a, E> {
     ) -> Self {
         let end = u32::try_from(file_bytes).unwrap_or(u32::MAX).min(segment.segment_bytes);
         let window = AlignedBuffer::zeroed(RECORD_BYTES_MAX.max(WINDOW_BYTES as usize));
-        let at = from.max(FIRST_RECORD);
+        let offset = from.max(FIRST_RECORD);
         let (window_start, window_bytes, sequence_above) = (0, 0, None);
         Self {
             engine,
             file,
             segment,
             end,
-            at,
+            offset,
             sequence_above,
-            ends_unread: false,
-            has_unread: false,
+            is_tail_unreadable: false,
+            has_unreadable: false,
             verify_payloads,
             window,
             window_start,
@@ -85,59 +85,61 @@ impl<'a, E: Engine> Scan<'a, E> {
     }
 
     /// The next record, or what is left of one.
-    pub(super) fn next_record(&mut self) -> Option<Found> {
-        while self.at.checked_add(BLOCK).is_some_and(|end| end <= self.end) {
+    pub(super) fn next_record(&mut self) -> Option<ScannedRecord> {
+        while self.offset.checked_add(BLOCK).is_some_and(|end| end <= self.end) {
             match self.try_record() {
                 Some(found) if matches!(found.entry, Entry::Torn(_)) => {
-                    self.at += BLOCK;
+                    self.offset += BLOCK;
                     return Some(found);
                 }
                 Some(found) => {
-                    self.at = found.offset + found.record_bytes;
+                    self.offset = found.offset + found.record_bytes;
                     self.sequence_above = Some(found.sequence);
-                    self.ends_unread = false;
+                    self.is_tail_unreadable = false;
                     return Some(found);
                 }
-                None => self.at += BLOCK,
+                None => self.offset += BLOCK,
             }
         }
         None
     }
 
     /// Whether there may be records behind the last one that was found.
-    pub(super) fn ends_unread(&self) -> bool {
-        self.ends_unread
+    pub(super) fn is_tail_unreadable(&self) -> bool {
+        self.is_tail_unreadable
     }
 
     /// Whether there may be records that were passed over, since they cannot be read.
-    pub(super) fn has_unread(&self) -> bool {
-        self.has_unread
+    pub(super) fn has_unreadable(&self) -> bool {
+        self.has_unreadable
     }
 
     /// The record that begins here.
-    fn try_record(&mut self) -> Option<Found> {
-        let offset = self.at;
+    fn try_record(&mut self) -> Option<ScannedRecord> {
+        let offset = self.offset;
         let Some(first) = self.bytes(offset, BLOCK) else {
-            (self.ends_unread, self.has_unread) = (true, true);
+            (self.is_tail_unreadable, self.has_unreadable) = (true, true);
             return None;
         };
         let stamp = Stamp::read(first, crc64).ok()?;
         let tombstones = read_tombstones(first);
         let shard = ShardHeader::read(first, crc64).ok().filter(|shard| shard.read_table(first).is_ok());
-        let in_order =
-            self.sequence_above.map_or(stamp.sequence >= self.segment.floor, |above| stamp.sequence > above);
+        let in_order = self
+            .sequence_above
+            .map_or(stamp.sequence >= self.segment.min_sequence, |above| stamp.sequence > above);
         let fits = offset.checked_add(stamp.record_bytes).is_some_and(|end| end <= self.end);
-        if stamp.segment != self.segment.life || !stamp.belongs_at(offset) || !in_order || !fits {
+        if stamp.segment != self.segment.generation || !stamp.belongs_at(offset) || !in_order || !fits {
             return None;
         }
         let record_bytes = stamp.record_bytes;
-        let mut is_unread = false;
+        let mut is_unreadable = false;
         let entry = match (tombstones, shard) {
             (Some(tombstones), _) if record_bytes == BLOCK => Entry::Tombstones(tombstones),
             (_, Some(shard)) if shard.record_bytes() == record_bytes as usize => {
-                let is_whole = if self.verify_payloads { self.is_whole(&shard, offset) } else { Some(true) };
-                is_unread = is_whole.is_none();
-                if is_whole == Some(false) {
+                let is_intact =
+                    if self.verify_payloads { self.is_intact(&shard, offset) } else { Some(true) };
+                is_unreadable = is_intact.is_none();
+                if is_intact == Some(false) {
                     Entry::Torn(ShardKey::from(&shard))
                 } else {
                     Entry::Shard(shard)
@@ -145,11 +147,11 @@ impl<'a, E: Engine> Scan<'a, E> {
             }
             _ => return None,
         };
-        Some(Found { offset, record_bytes, sequence: stamp.sequence, entry, is_unread })
+        Some(ScannedRecord { offset, record_bytes, sequence: stamp.sequence, entry, is_unreadable })
     }
 
     /// `None` when it cannot be read.
-    fn is_whole(&mut self, shard: &ShardHeader, offset: u32) -> Option<bool> {
+    fn is_intact(&mut self, shard: &ShardHeader, offset: u32) -> Option<bool> {
         let record = self.bytes(offset, shard.record_bytes() as u32)?;
         let payload = shard.payload_bytes as usize;
         let start = header_bytes(payload);
@@ -163,10 +165,10 @@ impl<'a, E: Engine> Scan<'a, E> {
     fn bytes(&mut self, offset: u32, bytes: u32) -> Option<&[u8]> {
         let inside = offset >= self.window_start && offset + bytes <= self.window_start + self.window_bytes;
         if !inside {
-            let wanted = if self.verify_payloads { self.window.len() as u32 } else { WINDOW_BYTES };
-            let most = (self.end - offset) / BLOCK * BLOCK;
-            let wanted = wanted.max(bytes).min(most);
-            self.load(offset, wanted).or_else(|| self.load(offset, bytes))?;
+            let requested = if self.verify_payloads { self.window.len() as u32 } else { WINDOW_BYTES };
+            let max_bytes = (self.end - offset) / BLOCK * BLOCK;
+            let requested = requested.max(bytes).min(max_bytes);
+            self.load(offset, requested).or_else(|| self.load(offset, bytes))?;
         }
         let start = (offset - self.window_start) as usize;
         self.window.get(start..start + bytes as usize)

@@ -8,7 +8,7 @@
 //! ```
 //!
 //! A life is a random number that is never told outside: no payload can hold what looks like a record of it. `order` counts the
-//! lives of the target; no record of this life has a sequence below `floor`. Invariant: when a segment is recycled its two headers
+//! lives of the target; no record of this life has a sequence below `min_sequence`. Invariant: when a segment is recycled its two headers
 //! are written and flushed one after the other, so one of them is whole at any time.
 
 use super::fields::Fields;
@@ -20,20 +20,20 @@ use tenfour_erasure::crc64;
 pub const FIRST_RECORD: u32 = 2 * BLOCK_BYTES as u32;
 const MAGIC: [u8; 8] = *b"10-4segm";
 const VERSION: u16 = 1;
-const CRC_AT: usize = 56;
-const NAME: &str = "segment-";
+const CRC_OFFSET: usize = 56;
+const FILE_PREFIX: &str = "segment-";
 
 /// What the head of a segment says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SegmentHeader {
     /// The life: random.
-    pub life: u64,
+    pub generation: u64,
     /// Counts the lives of all segments of the target.
     pub order: u64,
     /// No record of this life has a lower sequence.
-    pub floor: u64,
+    pub min_sequence: u64,
     /// The life of the target, from its superblock.
-    pub target_life: u64,
+    pub target_generation: u64,
     /// Length of the segment.
     pub segment_bytes: u32,
     /// The number in the file's name.
@@ -42,19 +42,19 @@ pub struct SegmentHeader {
 
 /// The file's name.
 pub fn file_name(number: u32) -> String {
-    format!("{NAME}{number:08}")
+    format!("{FILE_PREFIX}{number:08}")
 }
 
 /// The number in a file's name.
 pub fn number_of(name: &str) -> Option<u32> {
-    let digits = name.strip_prefix(NAME).filter(|digits| digits.len() == 8)?;
+    let digits = name.strip_prefix(FILE_PREFIX).filter(|digits| digits.len() == 8)?;
     // The parser of numbers would take a sign.
     digits.bytes().all(|digit| digit.is_ascii_digit()).then(|| digits.parse().ok())?
 }
 
 /// Whether the name looks like a segment's.
 pub fn is_segment(name: &str) -> bool {
-    name.starts_with(NAME)
+    name.starts_with(FILE_PREFIX)
 }
 
 impl SegmentHeader {
@@ -64,7 +64,7 @@ impl SegmentHeader {
         body.extend_from_slice(&MAGIC);
         body.extend_from_slice(&VERSION.to_le_bytes());
         body.extend_from_slice(&[0; 6]);
-        for number in [self.life, self.order, self.floor, self.target_life] {
+        for number in [self.generation, self.order, self.min_sequence, self.target_generation] {
             body.extend_from_slice(&number.to_le_bytes());
         }
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
@@ -75,7 +75,7 @@ impl SegmentHeader {
 
     /// Reads one copy; `None` when it is damaged, none, or of a version that this build does not read.
     pub fn from_bytes(block: &[u8]) -> Option<Self> {
-        let (body, crc) = block.get(..64)?.split_at_checked(CRC_AT)?;
+        let (body, crc) = block.get(..64)?.split_at_checked(CRC_OFFSET)?;
         if crc64(body).to_le_bytes() != crc {
             return None;
         }
@@ -84,10 +84,10 @@ impl SegmentHeader {
         let version = u16::from_le_bytes(fields.take()?);
         fields.take::<6>()?;
         let header = Self {
-            life: u64::from_le_bytes(fields.take()?),
+            generation: u64::from_le_bytes(fields.take()?),
             order: u64::from_le_bytes(fields.take()?),
-            floor: u64::from_le_bytes(fields.take()?),
-            target_life: u64::from_le_bytes(fields.take()?),
+            min_sequence: u64::from_le_bytes(fields.take()?),
+            target_generation: u64::from_le_bytes(fields.take()?),
             segment_bytes: u32::from_le_bytes(fields.take()?),
             number: u32::from_le_bytes(fields.take()?),
         };
@@ -140,9 +140,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_survives_and_any_flipped_bit_is_seen() {
-        let header =
-            SegmentHeader { life: 1, order: 2, floor: 3, target_life: 4, segment_bytes: 5, number: 6 };
+    fn header_round_trips_and_bit_flips_are_detected() {
+        let header = SegmentHeader {
+            generation: 1,
+            order: 2,
+            min_sequence: 3,
+            target_generation: 4,
+            segment_bytes: 5,
+            number: 6,
+        };
         let bytes = header.to_bytes();
         assert_eq!(SegmentHeader::from_bytes(&bytes), Some(header));
         for bit in 0..bytes.len() * 8 {
@@ -153,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn only_whole_names_are_numbers() {
+    fn only_exact_file_names_parse() {
         assert_eq!(number_of(&file_name(42)), Some(42));
         assert_eq!(number_of("segment-42"), None);
         assert_eq!(number_of("segment-0000004x"), None);

@@ -2,14 +2,14 @@
 //!
 //! Invariant: once poisoned, a target acknowledges nothing, writes nothing and calls no copy whole until it is opened again.
 
-use super::errors::{OpenError, lacks_descriptors};
-use super::index::{Index, IndexRow, REBUILT};
+use super::errors::{OpenError, is_out_of_descriptors};
+use super::index::{Index, IndexRow, REBUILD_MESSAGE};
 use super::progress::Progress;
 use super::record::ShardKey;
 use super::space::Space;
-use super::superblock::{Held, SUPERBLOCK};
-use super::timing::Timing;
-use crate::disk::{Disk, Identity};
+use super::superblock::{OpenSuperblock, SUPERBLOCK};
+use super::timing::DiskTimers;
+use crate::disk::{Disk, FileIdentity};
 use std::fmt::Display;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -24,20 +24,20 @@ pub type OnPoison = Arc<dyn Fn(TargetId) + Send + Sync>;
 
 pub(super) struct Shared<D: Disk> {
     pub(super) disk: D,
-    pub(super) held: Held<D::File>,
+    pub(super) superblock_file: OpenSuperblock<D::File>,
     pub(super) index: Index,
     pub(super) space: Space<D::File>,
     pub(super) health: Arc<Health>,
     /// How far the index is rebuilt, while it is.
-    pub(super) rebuilding: Progress,
+    pub(super) rebuild_progress: Progress,
 }
 
 /// Whether the target is in service, and its counters.
 pub(super) struct Health {
     pub(super) target: TargetId,
-    folder: PathBuf,
+    dir: PathBuf,
     pub(super) flushes: AtomicU64,
-    pub(super) timing: Timing,
+    pub(super) timing: DiskTimers,
     /// Set by the first failure, and never unset: who finds the target out of service finds out why.
     reason: OnceLock<String>,
     on_poison: OnPoison,
@@ -46,10 +46,10 @@ pub(super) struct Health {
 }
 
 impl Health {
-    pub(super) fn new(target: TargetId, folder: PathBuf, on_poison: OnPoison) -> Self {
+    pub(super) fn new(target: TargetId, dir: PathBuf, on_poison: OnPoison) -> Self {
         let (flushes, requests) = (AtomicU64::new(0), AtomicU64::new(0));
-        let (timing, reason) = (Timing::default(), OnceLock::new());
-        Self { target, folder, flushes, timing, reason, on_poison, requests }
+        let (timing, reason) = (DiskTimers::default(), OnceLock::new());
+        Self { target, dir, flushes, timing, reason, on_poison, requests }
     }
 
     pub(super) fn is_poisoned(&self) -> bool {
@@ -61,10 +61,10 @@ impl Health {
     }
 
     /// Takes the target out of service for good.
-    pub(super) fn poison(&self, what: &str, why: &dyn Display) {
-        if self.reason.set(format!("{what}: {why}")).is_ok() {
-            let folder = self.folder.display();
-            tracing::error!(target_id = %self.target, %folder, what, %why, "the target is taken out of service");
+    pub(super) fn poison(&self, what: &str, reason: &dyn Display) {
+        if self.reason.set(format!("{what}: {reason}")).is_ok() {
+            let dir = self.dir.display();
+            tracing::error!(target_id = %self.target, folder = %dir, what, why = %reason, "the target is taken out of service");
             (self.on_poison)(self.target);
         }
     }
@@ -74,23 +74,25 @@ impl Health {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SuperblockError {
     #[error("the superblock is now {now:?}, it was {was:?}")]
-    Replaced { now: Identity, was: Identity },
+    Replaced { now: FileIdentity, was: FileIdentity },
     #[error("the superblock is gone: {0}")]
     Missing(io::Error),
 }
 
 impl<D: Disk> Shared<D> {
     /// Whether the folder is still the one that was opened, by its superblock's inode and link count.
-    pub(super) fn check_folder(&self) -> Result<(), SuperblockError> {
+    pub(super) fn check_dir(&self) -> Result<(), SuperblockError> {
         match self.disk.identity(SUPERBLOCK) {
-            Ok(identity) if identity == self.held.identity && identity.links == 1 => Ok(()),
-            Ok(identity) => Err(SuperblockError::Replaced { now: identity, was: self.held.identity }),
+            Ok(identity) if identity == self.superblock_file.identity && identity.links == 1 => Ok(()),
+            Ok(identity) => {
+                Err(SuperblockError::Replaced { now: identity, was: self.superblock_file.identity })
+            }
             Err(error) => Err(SuperblockError::Missing(error)),
         }
     }
 
     /// Looks for how many segment files the disk has room.
-    pub(super) fn count_files(&self) -> io::Result<()> {
+    pub(super) fn update_file_capacity(&self) -> io::Result<()> {
         let free = self.disk.free_bytes()?;
         let segment_bytes = u64::from(self.space.segment_bytes);
         let index_bytes = self.index.disk_bytes();
@@ -98,50 +100,50 @@ impl<D: Disk> Shared<D> {
         let is_rebuilt = index_bytes == 0 || self.index.is_broken() || self.index.is_partial();
         let mut state = self.space.lock();
         if !is_rebuilt {
-            state.whole_index_bytes = Some(index_bytes);
+            state.full_index_bytes = Some(index_bytes);
         }
         // Segments in its place would leave no room for its rows, without which nothing can be deleted.
-        let expected = state.whole_index_bytes;
-        let expected = expected.unwrap_or_else(|| index_bytes + state.lacking_rows_bytes(segment_bytes));
+        let expected = state.full_index_bytes;
+        let expected = expected.unwrap_or_else(|| index_bytes + state.unindexed_rows_bytes(segment_bytes));
         // The index grows with what is stored, and needs as much again while it merges its files.
-        let mut kept = segment_bytes + index_bytes.max(expected);
+        let mut reserved = segment_bytes + index_bytes.max(expected);
         for head in [&state.active, &state.next].into_iter().flatten() {
-            kept += u64::from(head.limit).saturating_sub(self.disk.length(&head.file)?);
+            reserved += u64::from(head.limit).saturating_sub(self.disk.length(&head.file)?);
         }
-        state.files_left = free.saturating_sub(kept) / segment_bytes.max(1);
+        state.files_left = free.saturating_sub(reserved) / segment_bytes.max(1);
         Ok(())
     }
 
     /// Notes how many segments can begin a life, by the room on the disk too.
-    pub(super) fn count_free(&self) -> io::Result<()> {
-        self.count_files()?;
-        self.space.lock().find_free(&self.space);
+    pub(super) fn update_free_segments(&self) -> io::Result<()> {
+        self.update_file_capacity()?;
+        self.space.lock().update_free(&self.space);
         Ok(())
     }
 
     /// Whether something may be written to the index: it would not get over an error.
-    pub(super) fn has_room_for_index(&self) -> bool {
-        let room = u64::from(self.space.segment_bytes) / 4;
-        self.disk.free_bytes().is_ok_and(|free| free >= room)
+    pub(super) fn has_space_for_index(&self) -> bool {
+        let space = u64::from(self.space.segment_bytes) / 4;
+        self.disk.free_bytes().is_ok_and(|free| free >= space)
     }
 
     /// What an index that cannot be read means: whoever asked may come back, when it can be read again or is rebuilt.
     pub(super) fn index_failed(&self, error: &fjall::Error) -> ShardError {
-        if lacks_descriptors(error) {
+        if is_out_of_descriptors(error) {
             tracing::debug!(target_id = %self.health.target, %error, "the index cannot be read now");
         } else if self.health.is_poisoned() {
             return ShardError::TargetOut;
         } else {
-            self.give_up_index(error);
+            self.mark_index_broken(error);
         }
         ShardError::Overloaded
     }
 
     /// The index is damaged: it is left alone from now on, and maintenance begins another one.
-    pub(super) fn give_up_index(&self, error: &fjall::Error) {
-        if self.index.give_up() {
-            let folder = self.disk.index_folder();
-            tracing::error!(target_id = %self.health.target, folder = %folder.display(), %error, "{REBUILT}");
+    pub(super) fn mark_index_broken(&self, error: &fjall::Error) {
+        if self.index.mark_broken() {
+            let dir = self.disk.index_dir();
+            tracing::error!(target_id = %self.health.target, folder = %dir.display(), %error, "{REBUILD_MESSAGE}");
             self.space.work.notify_one();
             self.space.ready.notify_all();
         }
@@ -151,8 +153,8 @@ impl<D: Disk> Shared<D> {
     /// none: whoever asked may come back.
     pub(super) fn locate(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let generation = self.index.generation();
-        match self.locate_listed(key) {
-            Err(ShardError::NotFound) if !self.index.was_whole_since(generation) => {
+        match self.locate_indexed(key) {
+            Err(ShardError::NotFound) if !self.index.was_complete_since(generation) => {
                 Err(ShardError::Overloaded)
             }
             located => located,
@@ -160,11 +162,11 @@ impl<D: Disk> Shared<D> {
     }
 
     /// The same for who does not mind that there may be another copy, which the index does not list yet.
-    pub(super) fn locate_listed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
+    pub(super) fn locate_indexed(&self, key: &ShardKey) -> Result<IndexRow, ShardError> {
         let row = self.health.timing.lookups.run(|| self.index.get(key));
         let row = row.map_err(|error| self.index_failed(&error))?.ok_or(ShardError::NotFound)?;
         match self.space.lock().segments.get(&row.segment) {
-            Some(segment) if row.sequence < segment.header.floor => Err(ShardError::NotFound),
+            Some(segment) if row.sequence < segment.header.min_sequence => Err(ShardError::NotFound),
             Some(_) => Ok(row),
             None => Err(ShardError::Damaged),
         }
@@ -180,26 +182,30 @@ impl<D: Disk> Shared<D> {
     }
 
     /// Whether the segment still lives this life: nothing that it held then was written over.
-    pub(super) fn is_life(&self, segment: u32, life: u64) -> bool {
-        self.space.lock().segments.get(&segment).is_some_and(|segment| segment.header.life == life)
+    pub(super) fn is_current_generation(&self, segment: u32, generation: u64) -> bool {
+        self.space
+            .lock()
+            .segments
+            .get(&segment)
+            .is_some_and(|segment| segment.header.generation == generation)
     }
 
     /// The segment's file and its life.
     pub(super) fn open_segment(&self, number: u32) -> io::Result<(Arc<D::File>, u64)> {
-        let life = self.space.lock().segments.get(&number).map(|segment| segment.header.life);
-        let life = life.ok_or(io::ErrorKind::NotFound)?;
+        let generation = self.space.lock().segments.get(&number).map(|segment| segment.header.generation);
+        let generation = generation.ok_or(io::ErrorKind::NotFound)?;
         if let Some(file) = self.space.file(number) {
-            return Ok((file, life));
+            return Ok((file, generation));
         }
         let file = Arc::new(self.disk.open(&super::segment::file_name(number))?);
-        self.space.lock().keep_file(number, Arc::clone(&file));
-        Ok((file, life))
+        self.space.lock().cache_file(number, Arc::clone(&file));
+        Ok((file, generation))
     }
 }
 
 /// Says in each line of the log which disk it is about, and where that is.
-pub(super) fn told_of(target: TargetId, folder: &Path) -> tracing::Span {
-    tracing::error_span!("disk", %target, folder = %folder.display())
+pub(super) fn target_span(target: TargetId, dir: &Path) -> tracing::Span {
+    tracing::error_span!("disk", %target, folder = %dir.display())
 }
 
 /// Starts a named thread; when it panics, `fallen` is told of what.
@@ -207,15 +213,15 @@ pub(super) fn spawn(
     name: &str,
     health: &Health,
     run: impl FnOnce() + Send + 'static,
-    fallen: impl FnOnce(&str) + Send + 'static,
+    on_panic: impl FnOnce(&str) + Send + 'static,
 ) -> Result<std::thread::JoinHandle<()>, OpenError> {
-    let (target, told) = (health.target, told_of(health.target, &health.folder));
+    let (target, span) = (health.target, target_span(health.target, &health.dir));
     let run = move || {
-        let _told = told.entered();
+        let _reported = span.entered();
         // What the thread shares is behind locks that are free again, and the target is taken out of service.
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             let literal = panic.downcast_ref::<&str>().copied();
-            fallen(
+            on_panic(
                 literal.or_else(|| panic.downcast_ref().map(String::as_str)).unwrap_or("it does not say why"),
             );
         }

@@ -4,11 +4,11 @@ use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use std::io;
 
 /// Writes `bytes`, padded with zeros to whole blocks, to `draft`, and renames that to `name`. A crash leaves the old file or the new one.
-pub(super) fn replace<D: Disk>(disk: &D, name: &str, draft: &str, bytes: &[u8]) -> io::Result<()> {
-    if disk.list()?.iter().any(|found| found == draft) {
-        disk.remove(draft)?;
+pub(super) fn replace<D: Disk>(disk: &D, name: &str, temp_name: &str, bytes: &[u8]) -> io::Result<()> {
+    if disk.list()?.iter().any(|found| found == temp_name) {
+        disk.remove(temp_name)?;
     }
-    let file = disk.create(draft)?;
+    let file = disk.create(temp_name)?;
     let mut blocks = AlignedBuffer::zeroed(bytes.len().next_multiple_of(BLOCK_BYTES));
     for (place, byte) in blocks.iter_mut().zip(bytes) {
         *place = *byte;
@@ -16,6 +16,6 @@ pub(super) fn replace<D: Disk>(disk: &D, name: &str, draft: &str, bytes: &[u8]) 
     let mut engine = disk.engine()?;
     engine.write(&file, 0, &[&*blocks])?;
     engine.flush(&file)?;
-    disk.rename(draft, name)?;
-    disk.flush_folder()
+    disk.rename(temp_name, name)?;
+    disk.flush_dir()
 }

@@ -12,7 +12,7 @@
 use super::errors::OpenError;
 use super::fields::Fields;
 use super::segment::is_segment;
-use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, Identity, RealDisk, read_one};
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, FileIdentity, RealDisk, read_one};
 use std::io::ErrorKind;
 use std::path::Path;
 use tenfour_erasure::crc64;
@@ -23,7 +23,7 @@ pub const SUPERBLOCK: &str = "superblock";
 const MAGIC: [u8; 8] = *b"tenfour!";
 const VERSION: u16 = 1;
 const COPIES: usize = 2;
-const CRC_AT: usize = 56;
+const CRC_OFFSET: usize = 56;
 
 /// What a superblock says.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,15 +35,15 @@ pub struct Superblock {
     /// The node that it was created on.
     pub node: NodeId,
     /// Random, made when the target is created: its segments and its index carry it too.
-    pub life: u64,
+    pub generation: u64,
     /// Length of every segment.
     pub segment_bytes: u32,
 }
 
 /// An open superblock: which file it is, and a lock on it.
-pub(super) struct Held<F> {
+pub(super) struct OpenSuperblock<F> {
     pub(super) superblock: Superblock,
-    pub(super) identity: Identity,
+    pub(super) identity: FileIdentity,
     /// Keeps the inode from being used for another file, and the lock.
     _file: F,
 }
@@ -58,7 +58,7 @@ impl Superblock {
         body.extend_from_slice(&self.cluster.0);
         body.extend_from_slice(&self.target.0.to_le_bytes());
         body.extend_from_slice(&self.node.0.to_le_bytes());
-        body.extend_from_slice(&self.life.to_le_bytes());
+        body.extend_from_slice(&self.generation.to_le_bytes());
         body.extend_from_slice(&self.segment_bytes.to_le_bytes());
         body.extend_from_slice(&[0; 4]);
         body.extend_from_slice(&crc64(&body).to_le_bytes());
@@ -67,7 +67,7 @@ impl Superblock {
 
     /// Reads one copy; `Ok(None)` when it is damaged or none.
     pub fn from_bytes(block: &[u8]) -> Result<Option<Self>, OpenError> {
-        let Some((body, crc)) = block.get(..64).and_then(|copy| copy.split_at_checked(CRC_AT)) else {
+        let Some((body, crc)) = block.get(..64).and_then(|copy| copy.split_at_checked(CRC_OFFSET)) else {
             return Ok(None);
         };
         if crc64(body).to_le_bytes() != crc || !body.starts_with(&MAGIC) {
@@ -82,7 +82,7 @@ impl Superblock {
                 cluster: ClusterId(fields.take()?),
                 target: TargetId(u32::from_le_bytes(fields.take()?)),
                 node: NodeId(u32::from_le_bytes(fields.take()?)),
-                life: u64::from_le_bytes(fields.take()?),
+                generation: u64::from_le_bytes(fields.take()?),
                 segment_bytes: u32::from_le_bytes(fields.take()?),
             };
             Some((version, superblock))
@@ -96,9 +96,9 @@ impl Superblock {
 }
 
 /// What the superblock in a folder says, which need not be there. The target may be open meanwhile.
-pub fn superblock_of(folder: &Path) -> Result<Option<Superblock>, OpenError> {
+pub fn superblock_of(dir: &Path) -> Result<Option<Superblock>, OpenError> {
     let read = || {
-        let disk = RealDisk::open_plain(folder)?;
+        let disk = RealDisk::open_plain(dir)?;
         read(&disk, &disk.open(SUPERBLOCK)?)
     };
     match read() {
@@ -109,16 +109,19 @@ pub fn superblock_of(folder: &Path) -> Result<Option<Superblock>, OpenError> {
 
 /// Makes an empty folder a target. What a crash here leaves behind is a folder without a whole superblock and without segments,
 /// which may be created again.
-pub(super) fn create<D: Disk>(disk: &D, superblock: Superblock) -> Result<Held<D::File>, OpenError> {
+pub(super) fn create<D: Disk>(
+    disk: &D,
+    superblock: Superblock,
+) -> Result<OpenSuperblock<D::File>, OpenError> {
     let names = disk.list()?;
-    let is_there = names.iter().any(|name| name == SUPERBLOCK);
-    if is_there && let Some(found) = read(disk, &disk.open(SUPERBLOCK)?)? {
+    let exists = names.iter().any(|name| name == SUPERBLOCK);
+    if exists && let Some(found) = read(disk, &disk.open(SUPERBLOCK)?)? {
         return Err(OpenError::Exists { target: found.target });
     }
     if names.iter().any(|name| is_segment(name)) {
         return Err(OpenError::NotEmpty);
     }
-    if is_there {
+    if exists {
         disk.remove(SUPERBLOCK)?;
     }
     let file = disk.create(SUPERBLOCK)?;
@@ -130,15 +133,15 @@ pub(super) fn create<D: Disk>(disk: &D, superblock: Superblock) -> Result<Held<D
     let mut engine = disk.engine()?;
     engine.write(&file, 0, &[&*block; COPIES])?;
     engine.flush(&file)?;
-    disk.flush_folder()?;
-    Ok(Held { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
+    disk.flush_dir()?;
+    Ok(OpenSuperblock { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
 }
 
 /// Opens the superblock of a target that was there before, and refuses any other.
 pub(super) fn open<D: Disk>(
     disk: &D,
-    wanted: (ClusterId, NodeId, TargetId),
-) -> Result<Held<D::File>, OpenError> {
+    expected: (ClusterId, NodeId, TargetId),
+) -> Result<OpenSuperblock<D::File>, OpenError> {
     let file = match disk.open(SUPERBLOCK) {
         Ok(file) => file,
         Err(error) if error.kind() == ErrorKind::NotFound => return Err(OpenError::Missing),
@@ -146,15 +149,15 @@ pub(super) fn open<D: Disk>(
     };
     disk.lock(&file).map_err(|_| OpenError::InUse)?;
     let superblock = read(disk, &file)?.ok_or(OpenError::SuperblockDamaged)?;
-    let (cluster, node, target) = wanted;
+    let (cluster, node, target) = expected;
     if superblock.cluster != cluster {
-        return Err(OpenError::WrongCluster { found: superblock.cluster, wanted: cluster });
+        return Err(OpenError::WrongCluster { found: superblock.cluster, expected: cluster });
     }
     if (superblock.node, superblock.target) != (node, target) {
         let found = (superblock.node, superblock.target);
-        return Err(OpenError::WrongTarget { found, wanted: (node, target) });
+        return Err(OpenError::WrongTarget { found, expected: (node, target) });
     }
-    Ok(Held { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
+    Ok(OpenSuperblock { superblock, identity: disk.identity(SUPERBLOCK)?, _file: file })
 }
 
 /// The first good copy. When there is none, but one could not be read, that is the error: it may be as good as ever.

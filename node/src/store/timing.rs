@@ -4,7 +4,7 @@ use std::io;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
-use tenfour_types::figures::{Histogram, Times};
+use tenfour_types::metrics::{Histogram, HistogramSnapshot};
 
 static START: LazyLock<Instant> = LazyLock::new(Instant::now);
 
@@ -13,7 +13,7 @@ const THREADS: usize = 2;
 
 /// One kind of work, which up to [`THREADS`] do at a time.
 #[derive(Default)]
-pub(super) struct Timed {
+pub(super) struct OpTimer {
     times: Histogram,
     /// For each thread: when it began with what it does now, milliseconds after [`START`] and one more; 0 while it rests.
     since: [AtomicU64; THREADS],
@@ -23,53 +23,53 @@ fn now_ms() -> u64 {
     START.elapsed().as_millis() as u64 + 1
 }
 
-impl Timed {
+impl OpTimer {
     pub(super) fn run<T>(&self, work: impl FnOnce() -> T) -> T {
         let now = now_ms();
         let begins =
             |since: &&AtomicU64| since.compare_exchange(0, now, Ordering::Relaxed, Ordering::Relaxed).is_ok();
         let place = self.since.iter().find(begins);
-        let begun = Instant::now();
+        let started = Instant::now();
         let done = work();
-        self.times.record(begun.elapsed());
+        self.times.record(started.elapsed());
         if let Some(since) = place {
             since.store(0, Ordering::Relaxed);
         }
         done
     }
 
-    pub(super) fn times(&self) -> Times {
-        self.times.times()
+    pub(super) fn times(&self) -> HistogramSnapshot {
+        self.times.snapshot()
     }
 
     /// For how long it has been at what it does now.
     fn busy_ms(&self) -> u64 {
-        let begun = self.since.iter().map(|since| since.load(Ordering::Relaxed)).filter(|since| *since > 0);
-        begun.min().map_or(0, |since| now_ms().saturating_sub(since))
+        let started = self.since.iter().map(|since| since.load(Ordering::Relaxed)).filter(|since| *since > 0);
+        started.min().map_or(0, |since| now_ms().saturating_sub(since))
     }
 }
 
 /// All that a target's disk is told.
 #[derive(Default)]
-pub(super) struct Timing {
-    pub(super) writes: Timed,
-    pub(super) flushes: Timed,
-    pub(super) reads: Timed,
+pub(super) struct DiskTimers {
+    pub(super) writes: OpTimer,
+    pub(super) flushes: OpTimer,
+    pub(super) reads: OpTimer,
     /// Looking into the index, which is on the disk too.
-    pub(super) lookups: Timed,
+    pub(super) lookups: OpTimer,
     /// Waiting for space that is written ahead, or for another segment.
-    pub(super) waits: Timed,
+    pub(super) waits: OpTimer,
     pub(super) errors: AtomicU64,
 }
 
-impl Timing {
+impl DiskTimers {
     pub(super) fn busy_ms(&self) -> u64 {
         let all = [&self.writes, &self.flushes, &self.reads, &self.lookups, &self.waits];
-        all.map(Timed::busy_ms).into_iter().max().unwrap_or(0)
+        all.map(OpTimer::busy_ms).into_iter().max().unwrap_or(0)
     }
 
     /// Passes a result on, and counts it when it is the disk's error: a file that ends too early is none.
-    pub(super) fn counted(&self, result: io::Result<()>) -> io::Result<()> {
+    pub(super) fn count_errors(&self, result: io::Result<()>) -> io::Result<()> {
         if result.as_ref().is_err_and(|error| error.kind() != io::ErrorKind::UnexpectedEof) {
             self.errors.fetch_add(1, Ordering::Relaxed);
         }
@@ -83,8 +83,8 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn what_hangs_is_seen_before_it_ends() {
-        let timing = Timing::default();
+    fn hung_operation_is_visible_before_it_finishes() {
+        let timing = DiskTimers::default();
         assert_eq!(timing.busy_ms(), 0);
         let seen = timing.flushes.run(|| {
             std::thread::sleep(Duration::from_millis(20));
@@ -94,8 +94,8 @@ mod tests {
         });
         assert!(seen >= 19, "{seen}");
         assert_eq!((timing.busy_ms(), timing.flushes.times().count()), (0, 2));
-        assert!(timing.counted(Err(io::ErrorKind::UnexpectedEof.into())).is_err());
-        assert!(timing.counted(Err(io::Error::other("no"))).is_err());
+        assert!(timing.count_errors(Err(io::ErrorKind::UnexpectedEof.into())).is_err());
+        assert!(timing.count_errors(Err(io::Error::other("no"))).is_err());
         assert_eq!(timing.errors.into_inner(), 1);
     }
 }

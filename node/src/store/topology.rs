@@ -16,15 +16,15 @@ use tenfour_types::shard_service::Topology;
 use tenfour_types::{ClusterId, Wire};
 
 const FILE: &str = "topology";
-const DRAFT: &str = "topology.new";
+const TEMP_FILE: &str = "topology.new";
 const MAGIC: [u8; 8] = *b"10-4topo";
 /// Far more than the addresses of the largest cluster need.
 pub(crate) const TOPOLOGY_BYTES_MAX: usize = 16 << 20;
 
 /// The topology that is stored in a directory, if that is a target of `cluster`. Blocks.
-pub fn topology_of(folder: &Path, cluster: ClusterId) -> Option<Topology> {
-    superblock_of(folder).ok()?.filter(|superblock| superblock.cluster == cluster)?;
-    read(&RealDisk::open_plain(folder).ok()?)
+pub fn topology_of(dir: &Path, cluster: ClusterId) -> Option<Topology> {
+    superblock_of(dir).ok()?.filter(|superblock| superblock.cluster == cluster)?;
+    read(&RealDisk::open_plain(dir).ok()?)
 }
 
 /// `None` if the file is missing or damaged. Either way the node writes it again, and other disks have copies.
@@ -41,7 +41,7 @@ pub(super) fn read<D: Disk>(disk: &D) -> Option<Topology> {
     };
     let result: io::Result<Topology> = read();
     if let Some(error) = result.as_ref().err().filter(|error| error.kind() != ErrorKind::NotFound) {
-        tracing::warn!(folder = %disk.folder().display(), %error, "ignoring an unreadable topology file");
+        tracing::warn!(folder = %disk.dir().display(), %error, "ignoring an unreadable topology file");
     }
     result.ok()
 }
@@ -57,7 +57,7 @@ fn decode(bytes: &[u8]) -> Option<Topology> {
 pub(super) fn write<D: Disk>(disk: &D, topology: &Topology) -> io::Result<()> {
     let body = topology.to_bytes();
     let bytes = [&MAGIC[..], &(body.len() as u32).to_le_bytes(), &crc64(&body).to_le_bytes(), &body].concat();
-    super::small_file::replace(disk, FILE, DRAFT, &bytes)
+    super::small_file::replace(disk, FILE, TEMP_FILE, &bytes)
 }
 
 #[cfg(test)]
@@ -68,8 +68,8 @@ mod tests {
 
     #[test]
     fn topology_survives_a_power_cut_and_damage_is_detected() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(dir.path());
         assert_eq!(read(&disk), None);
         let topology = Topology {
             changed_ms: 7,
@@ -77,9 +77,9 @@ mod tests {
             replicas: [(4, "meta-4:9101".parse().unwrap())].into(),
         };
         write(&disk, &topology).unwrap();
-        assert_eq!(read(&disk.after_power_cut(0, folder.path())), Some(topology));
+        assert_eq!(read(&disk.after_power_cut(0, dir.path())), Some(topology));
         for offset in [0, 9, 13, 20, 5000] {
-            let disk = disk.after_power_cut(0, folder.path());
+            let disk = disk.after_power_cut(0, dir.path());
             disk.damage(FILE, |bytes| bytes[offset] ^= 1);
             assert_eq!(read(&disk), None, "{offset}");
         }

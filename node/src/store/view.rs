@@ -1,37 +1,37 @@
 //! The shared state of a target as its handle sees it, whatever the type of the disk.
 
-use super::holdings::Holdings;
 use super::index::Page;
+use super::inventory::Inventory;
 use super::metadata_incarnation::MetadataIncarnation;
 use super::progress::Progress;
 use super::record::ShardKey;
 use super::shared::{Health, Shared};
-use crate::disk::{Disk, Kind};
+use crate::disk::{Disk, IoMode};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use tenfour_types::shard_service::{ShardError, Topology};
 
 /// What [`Target`] asks of the shared state, whatever the disk's type.
-pub(super) trait View: Holdings {
+pub(super) trait TargetView: Inventory {
     fn health(&self) -> &Health;
     fn totals(&self) -> (u64, u64);
     fn bytes_for_shards(&self) -> u64;
-    fn kind(&self) -> Kind;
+    fn kind(&self) -> IoMode;
     fn damaged(&self) -> Vec<ShardKey>;
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, ShardError>;
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError>;
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>>;
-    fn remember(&self, metadata: &MetadataIncarnation) -> io::Result<()>;
+    fn save_incarnation(&self, metadata: &MetadataIncarnation) -> io::Result<()>;
     fn write_topology(&self, topology: &Topology) -> io::Result<()>;
-    fn rebuilding(&self) -> Option<&Progress>;
-    fn is_answering(&self) -> bool;
-    fn note_headers(&self);
+    fn rebuild_progress(&self) -> Option<&Progress>;
+    fn is_available(&self) -> bool;
+    fn enable_header_checkpoints(&self);
     fn stop(&self);
     fn dead_bytes(&self) -> u64;
-    fn moved(&self) -> (&AtomicU64, &AtomicU64);
+    fn compaction_counters(&self) -> (&AtomicU64, &AtomicU64);
 }
 
-impl<D: Disk> View for Arc<Shared<D>> {
+impl<D: Disk> TargetView for Arc<Shared<D>> {
     fn health(&self) -> &Health {
         &self.health
     }
@@ -41,22 +41,22 @@ impl<D: Disk> View for Arc<Shared<D>> {
     fn bytes_for_shards(&self) -> u64 {
         self.space.bytes_for_shards()
     }
-    fn kind(&self) -> Kind {
+    fn kind(&self) -> IoMode {
         self.disk.kind()
     }
     fn damaged(&self) -> Vec<ShardKey> {
         self.index.damaged()
     }
-    fn copies(&self, after: Option<ShardKey>, most: usize) -> Result<Page, ShardError> {
+    fn copies(&self, after: Option<ShardKey>, limit: usize) -> Result<Page, ShardError> {
         let generation = self.index.generation();
-        let page = self.index.page(after, most).map_err(|error| self.index_failed(&error))?;
+        let page = self.index.page(after, limit).map_err(|error| self.index_failed(&error))?;
         // Who is told of some copies takes the others for gone.
-        if self.index.was_whole_since(generation) { Ok(page) } else { Err(ShardError::Overloaded) }
+        if self.index.was_complete_since(generation) { Ok(page) } else { Err(ShardError::Overloaded) }
     }
     fn metadata_incarnation(&self) -> io::Result<Option<MetadataIncarnation>> {
         MetadataIncarnation::read(&self.disk)
     }
-    fn remember(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
+    fn save_incarnation(&self, metadata: &MetadataIncarnation) -> io::Result<()> {
         metadata.write(&self.disk)
     }
     fn write_topology(&self, topology: &Topology) -> io::Result<()> {
@@ -64,17 +64,17 @@ impl<D: Disk> View for Arc<Shared<D>> {
         self.disk.identity(super::superblock::SUPERBLOCK)?;
         super::topology::write(&self.disk, topology)
     }
-    fn rebuilding(&self) -> Option<&Progress> {
-        (self.index.is_broken() || self.index.is_partial()).then_some(&self.rebuilding)
+    fn rebuild_progress(&self) -> Option<&Progress> {
+        (self.index.is_broken() || self.index.is_partial()).then_some(&self.rebuild_progress)
     }
-    fn is_answering(&self) -> bool {
+    fn is_available(&self) -> bool {
         !self.index.is_broken()
     }
-    fn note_headers(&self) {
-        self.space.lock().note_headers();
+    fn enable_header_checkpoints(&self) {
+        self.space.lock().enable_header_checkpoints();
     }
     fn stop(&self) {
-        self.rebuilding.stop();
+        self.rebuild_progress.stop();
         self.space.lock().stopping = true;
         self.space.work.notify_all();
         self.space.ready.notify_all();
@@ -83,7 +83,7 @@ impl<D: Disk> View for Arc<Shared<D>> {
     fn dead_bytes(&self) -> u64 {
         self.space.dead_bytes.load(Ordering::Relaxed)
     }
-    fn moved(&self) -> (&AtomicU64, &AtomicU64) {
+    fn compaction_counters(&self) -> (&AtomicU64, &AtomicU64) {
         (&self.space.moved_per_second, &self.space.moved_bytes)
     }
 }

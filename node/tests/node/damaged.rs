@@ -9,29 +9,31 @@ use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
 
 /// A damaged index is rebuilt within this, on any machine.
-const REBUILT_WITHIN: Duration = Duration::from_secs(60);
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Asks until the target no longer says that it is to be asked later.
-pub fn patiently<T>(mut ask: impl FnMut() -> Result<T, ShardError>) -> Result<T, ShardError> {
-    let began = Instant::now();
+pub fn retry_while_busy<T>(mut operation: impl FnMut() -> Result<T, ShardError>) -> Result<T, ShardError> {
+    let started = Instant::now();
     loop {
-        match ask() {
-            Err(ShardError::Overloaded) => assert!(began.elapsed() < REBUILT_WITHIN, "it never comes back"),
-            answer => return answer,
+        match operation() {
+            Err(ShardError::Overloaded) => {
+                assert!(started.elapsed() < REBUILD_TIMEOUT, "it never comes back")
+            }
+            response => return response,
         }
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
 /// The same, of a target that knows all that it holds when it answers: until then it may give what was deleted.
-pub fn once_whole<T>(
+pub fn after_rebuild<T>(
     target: &TestTarget,
-    mut ask: impl FnMut() -> Result<T, ShardError>,
+    mut operation: impl FnMut() -> Result<T, ShardError>,
 ) -> Result<T, ShardError> {
-    patiently(|| {
-        let is_whole = || target.is_poisoned() || target.rebuilding().is_none();
-        let answer = if is_whole() { ask() } else { Err(ShardError::Overloaded) };
-        if is_whole() { answer } else { Err(ShardError::Overloaded) }
+    retry_while_busy(|| {
+        let is_whole = || target.is_poisoned() || target.rebuild_progress().is_none();
+        let response = if is_whole() { operation() } else { Err(ShardError::Overloaded) };
+        if is_whole() { response } else { Err(ShardError::Overloaded) }
     })
 }
 
@@ -46,9 +48,9 @@ pub fn flush(index: &Path, keyspaces: &[&str]) -> Result<(), fjall::Error> {
 }
 
 /// All files in a folder and those in it.
-pub fn files(folder: &Path) -> Vec<PathBuf> {
+pub fn files(dir: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).unwrap() {
+    for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() { found.extend(files(&path)) } else { found.push(path) }
     }

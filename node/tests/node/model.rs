@@ -1,9 +1,9 @@
 //! A target against a model that is a map: random stores, deletions, reopenings, lost indexes and power cuts. What was acknowledged
 //! is there, what was not is whole or absent, and nothing else ever is.
 
-use crate::damaged::{files, flip, flush, once_whole, patiently};
+use crate::damaged::{after_rebuild, files, flip, flush, retry_while_busy};
 use crate::support::{
-    Bench, TestTarget, copy_folder, create, delete, fetch, key, open, open_early, settings, store_later,
+    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, open_early, settings, start_store,
     verify, wait,
 };
 use proptest::prelude::*;
@@ -35,30 +35,30 @@ enum Step {
         open: bool,
     },
     /// Stores under way when the power goes: each unflushed block is there or not.
-    Cut {
-        under_way: Vec<u64>,
+    PowerCut {
+        in_flight: Vec<u64>,
         seed: u64,
         stale_index: bool,
     },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum State {
-    There,
+enum ShardState {
+    Present,
     Absent,
     /// Not acknowledged when the power went.
     Either,
 }
 
 struct Model {
-    bench: Bench,
+    bench: Fixture,
     target: Option<TestTarget>,
-    shards: BTreeMap<u64, State>,
+    shards: BTreeMap<u64, ShardState>,
     old_index: Option<PathBuf>,
     copies: u32,
     level: Level,
     /// Segments that a start reads before it serves the target.
-    read_first: usize,
+    foreground_segments: usize,
 }
 
 fn length(path: &Path) -> u64 {
@@ -70,18 +70,19 @@ fn bytes_of(number: u64) -> usize {
 }
 
 impl Model {
-    fn new(level: Level, read_first: usize) -> Self {
-        let bench = Bench::new();
+    fn new(level: Level, foreground_segments: usize) -> Self {
+        let bench = Fixture::new();
         let target = create(bench.disk.clone(), settings(SEGMENT, SEGMENTS)).unwrap();
-        target.follow_level(level);
-        let shards = (0..NUMBERS).map(|number| (number, State::Absent)).collect();
-        Self { bench, target: Some(target), shards, old_index: None, copies: 0, level, read_first }
+        target.set_level(level);
+        let shards = (0..NUMBERS).map(|number| (number, ShardState::Absent)).collect();
+        Self { bench, target: Some(target), shards, old_index: None, copies: 0, level, foreground_segments }
     }
 
     fn opened(&self) -> Option<TestTarget> {
         let target =
-            open_early(self.bench.disk.clone(), settings(SEGMENT, SEGMENTS), self.read_first).unwrap();
-        target.follow_level(self.level);
+            open_early(self.bench.disk.clone(), settings(SEGMENT, SEGMENTS), self.foreground_segments)
+                .unwrap();
+        target.set_level(self.level);
         Some(target)
     }
 
@@ -92,73 +93,76 @@ impl Model {
     fn start(&self, numbers: &[u64]) -> Vec<(u64, Receiver<Result<(), ShardError>>)> {
         numbers
             .iter()
-            .map(|number| (*number, store_later(self.target(), *number, bytes_of(*number))))
+            .map(|number| (*number, start_store(self.target(), *number, bytes_of(*number))))
             .collect()
     }
 
     fn step(&mut self, step: &Step) {
         match step {
             Step::Store(numbers) => {
-                for (number, answer) in self.start(numbers) {
-                    let answer = wait(&answer);
-                    let again = || wait(&store_later(self.target(), number, bytes_of(number)));
-                    let stored =
-                        if answer == Err(ShardError::Overloaded) { patiently(again) } else { answer };
+                for (number, response) in self.start(numbers) {
+                    let response = wait(&response);
+                    let retry = || wait(&start_store(self.target(), number, bytes_of(number)));
+                    let stored = if response == Err(ShardError::Overloaded) {
+                        retry_while_busy(retry)
+                    } else {
+                        response
+                    };
                     assert_eq!(stored, Ok(()));
-                    self.shards.insert(number, State::There);
+                    self.shards.insert(number, ShardState::Present);
                 }
             }
             Step::Delete(numbers) => {
                 let keys: Vec<_> = numbers.iter().map(|number| key(*number, bytes_of(*number))).collect();
-                assert_eq!(patiently(|| delete(self.target(), keys.clone())), Ok(()));
-                self.shards.extend(numbers.iter().map(|number| (*number, State::Absent)));
+                assert_eq!(retry_while_busy(|| delete(self.target(), keys.clone())), Ok(()));
+                self.shards.extend(numbers.iter().map(|number| (*number, ShardState::Absent)));
             }
             Step::Reopen { index } => {
                 self.target = None;
                 if *index {
-                    self.keep_index();
+                    self.save_index_copy();
                 } else {
-                    std::fs::remove_dir_all(self.bench.index_folder()).unwrap();
+                    std::fs::remove_dir_all(self.bench.index_dir()).unwrap();
                 }
                 self.target = self.opened();
             }
             Step::Flip { file, at, open } => self.flip(*file, *at, *open),
-            Step::Cut { under_way, seed, stale_index } => self.cut(under_way, *seed, *stale_index),
+            Step::PowerCut { in_flight, seed, stale_index } => self.power_cut(in_flight, *seed, *stale_index),
         }
     }
 
     fn flip(&mut self, file: usize, at: u64, is_open: bool) {
         self.target = None;
-        let folder = self.bench.index_folder();
+        let dir = self.bench.index_dir();
         // An error: it was damaged before, and nobody has noticed yet.
-        let _ = flush(&folder, &["rows", "meta"]);
+        let _ = flush(&dir, &["rows", "meta"]);
         let before = if is_open { self.opened() } else { None };
-        let files: Vec<_> = files(&folder).into_iter().filter(|path| length(path) > 0).collect();
+        let files: Vec<_> = files(&dir).into_iter().filter(|path| length(path) > 0).collect();
         let path = &files[file % files.len()];
         flip(path, at % length(path));
         self.target = before.or_else(|| self.opened());
     }
 
-    fn keep_index(&mut self) {
+    fn save_index_copy(&mut self) {
         self.copies += 1;
-        let copy = self.bench.folder.path().join(format!("copy-{}", self.copies));
-        copy_folder(&self.bench.index_folder(), &copy);
+        let copy = self.bench.dir.path().join(format!("copy-{}", self.copies));
+        copy_dir(&self.bench.index_dir(), &copy);
         self.old_index = Some(copy);
     }
 
-    fn cut(&mut self, under_way: &[u64], seed: u64, stale_index: bool) {
+    fn power_cut(&mut self, in_flight: &[u64], seed: u64, stale_index: bool) {
         self.bench
             .disk
             .set_faults(Faults { flush_delay: Duration::from_micros(seed % 3 * 300), ..Faults::default() });
-        let started = self.start(under_way);
+        let started = self.start(in_flight);
         std::thread::sleep(Duration::from_micros(seed % 7 * 100));
-        for (number, answer) in &started {
-            let acknowledged = answer.try_recv() == Ok(Ok(()));
-            let state = self.shards.entry(*number).or_insert(State::Absent);
+        for (number, response) in &started {
+            let acknowledged = response.try_recv() == Ok(Ok(()));
+            let state = self.shards.entry(*number).or_insert(ShardState::Absent);
             *state = match *state {
-                _ if acknowledged => State::There,
-                State::There => State::There,
-                _ => State::Either,
+                _ if acknowledged => ShardState::Present,
+                ShardState::Present => ShardState::Present,
+                _ => ShardState::Either,
             };
         }
         let old_index = self.old_index.clone().filter(|_| stale_index);
@@ -168,21 +172,21 @@ impl Model {
     }
 
     fn check(&mut self) {
-        let mut there = 0;
+        let mut present = 0;
         for (number, state) in &mut self.shards {
             let target = self.target.as_ref().unwrap();
             let bytes = bytes_of(*number);
-            let found = once_whole(target, || fetch(target, *number, bytes));
-            assert_eq!(once_whole(target, || verify(target, *number, bytes)), found);
+            let found = after_rebuild(target, || fetch(target, *number, bytes));
+            assert_eq!(after_rebuild(target, || verify(target, *number, bytes)), found);
             let expected = match (*state, found) {
-                (State::There, _) | (State::Either, Ok(())) => Ok(()),
+                (ShardState::Present, _) | (ShardState::Either, Ok(())) => Ok(()),
                 _ => Err(ShardError::NotFound),
             };
             assert_eq!(found, expected, "shard {number}, which is {state:?}");
-            *state = if found.is_ok() { State::There } else { State::Absent };
-            there += u64::from(found.is_ok());
+            *state = if found.is_ok() { ShardState::Present } else { ShardState::Absent };
+            present += u64::from(found.is_ok());
         }
-        assert_eq!(self.target().status().shards, there);
+        assert_eq!(self.target().status().shards, present);
         self.check_list();
     }
 }
@@ -193,19 +197,20 @@ impl Model {
         let mut listed = Vec::new();
         let mut after = None;
         loop {
-            let page = once_whole(self.target(), || self.target().copies(after, 3)).unwrap();
+            let page = after_rebuild(self.target(), || self.target().copies(after, 3)).unwrap();
             listed.extend(page.copies.iter().map(|held| held.key));
             after = page.next;
             if after.is_none() {
                 break;
             }
         }
-        let is_there = |(_, state): &(&u64, &State)| matches!(state, State::There);
-        let there = self.shards.iter().filter(is_there).map(|(number, _)| key(*number, bytes_of(*number)));
-        let mut there: Vec<_> = there.collect();
-        there.sort_unstable();
-        assert_eq!(listed, there);
-        assert_eq!(once_whole(self.target(), || self.target().lacking(there.clone())), Ok(Vec::new()));
+        let is_present = |(_, state): &(&u64, &ShardState)| matches!(state, ShardState::Present);
+        let present =
+            self.shards.iter().filter(is_present).map(|(number, _)| key(*number, bytes_of(*number)));
+        let mut present: Vec<_> = present.collect();
+        present.sort_unstable();
+        assert_eq!(listed, present);
+        assert_eq!(after_rebuild(self.target(), || self.target().missing(present.clone())), Ok(Vec::new()));
     }
 }
 
@@ -220,7 +225,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => any::<bool>().prop_map(|index| Step::Reopen { index }),
         1 => (any::<usize>(), any::<u64>(), any::<bool>()).prop_map(|(file, at, open)| Step::Flip { file, at, open }),
         2 => (numbers(), any::<u64>(), any::<bool>())
-            .prop_map(|(under_way, seed, stale_index)| Step::Cut { under_way, seed, stale_index }),
+            .prop_map(|(in_flight, seed, stale_index)| Step::PowerCut { in_flight, seed, stale_index }),
     ]
 }
 
@@ -245,11 +250,11 @@ proptest! {
         wounds in prop::collection::vec((0..SEGMENT as usize, 1..9000_usize, any::<u8>()), 1..5),
         rebuild: bool,
     ) {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         let wanted = settings(SEGMENT, SEGMENTS);
         let target = create(bench.disk.clone(), wanted).unwrap();
         for number in 0..NUMBERS {
-            prop_assert_eq!(wait(&store_later(&target, number, bytes_of(number))), Ok(()));
+            prop_assert_eq!(wait(&start_store(&target, number, bytes_of(number))), Ok(()));
         }
         bench.disk.damage(&file_name(0), |contents| {
             for (at, bytes, value) in &wounds {
@@ -269,7 +274,7 @@ proptest! {
             let found = fetch(&target, number, bytes_of(number));
             prop_assert!(matches!(found, Ok(()) | Err(ShardError::NotFound | ShardError::Damaged)), "{:?}", found);
             if found.is_err() {
-                prop_assert_eq!(wait(&store_later(&target, number, bytes_of(number))), Ok(()));
+                prop_assert_eq!(wait(&start_store(&target, number, bytes_of(number))), Ok(()));
                 prop_assert_eq!(fetch(&target, number, bytes_of(number)), Ok(()));
             }
         }

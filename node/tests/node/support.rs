@@ -7,7 +7,7 @@ use std::time::Duration;
 use tenfour_erasure::{block_sums, crc64};
 use tenfour_node::disk::{AlignedBuffer, Disk, FaultyDisk};
 use tenfour_node::store::{
-    Fetched, OpenError, Progress, ShardKey, Target, TargetSettings, Verified, Wanted, fetch_buffer_bytes,
+    FetchRange, Fetched, OpenError, Progress, ShardKey, Target, TargetSettings, Verified, fetch_buffer_bytes,
 };
 use tenfour_types::record::{ShardHeader, header_bytes, record_bytes, shard_digest};
 use tenfour_types::shard_service::ShardError;
@@ -81,29 +81,29 @@ pub fn open<D: Disk>(disk: D, settings: TargetSettings) -> Result<TestTarget, Op
 pub fn open_early<D: Disk>(
     disk: D,
     settings: TargetSettings,
-    read_first: usize,
+    foreground_segments: usize,
 ) -> Result<TestTarget, OpenError> {
-    Target::open_telling(disk, settings, Arc::new(|_| {}), &Progress::default(), read_first)
+    Target::open_with_progress(disk, settings, Arc::new(|_| {}), &Progress::default(), foreground_segments)
 }
 
 pub fn wait<T>(receiver: &Receiver<T>) -> T {
     receiver.recv_timeout(Duration::from_secs(15)).expect("an answer in time")
 }
 
-pub fn store_later(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
-    let (answer, answered) = channel();
+pub fn start_store(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
+    let (response, responded) = channel();
     let (record, _) = record(number, bytes);
     target.store(
         record,
         Box::new(move |outcome| {
-            let _ = answer.send(outcome.result.map(drop));
+            let _ = response.send(outcome.result.map(drop));
         }),
     );
-    answered
+    responded
 }
 
 pub fn store(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
-    wait(&store_later(target, number, bytes))
+    wait(&start_store(target, number, bytes))
 }
 
 pub fn fetch_range(
@@ -112,14 +112,14 @@ pub fn fetch_range(
     offset: u32,
     bytes: u32,
 ) -> Result<Vec<u8>, ShardError> {
-    let (answer, answered) = channel();
+    let (response, responded) = channel();
     let memory = AlignedBuffer::zeroed(fetch_buffer_bytes(bytes as usize));
     let done = move |result: Result<Fetched<AlignedBuffer>, (AlignedBuffer, ShardError)>| {
         let bytes = result.map(|fetched| fetched.memory[fetched.range].to_vec()).map_err(|(_, error)| error);
-        drop(answer.send(bytes));
+        drop(response.send(bytes));
     };
-    target.fetch(Wanted { key, offset, bytes }, memory, Box::new(done));
-    wait(&answered)
+    target.fetch(FetchRange { key, offset, bytes }, memory, Box::new(done));
+    wait(&responded)
 }
 
 /// Fetches a whole shard and compares it.
@@ -130,72 +130,72 @@ pub fn fetch(target: &TestTarget, number: u64, bytes: usize) -> Result<(), Shard
 }
 
 pub fn verify(target: &TestTarget, number: u64, bytes: usize) -> Result<(), ShardError> {
-    wait(&verify_later(target, number, bytes))
+    wait(&start_verify(target, number, bytes))
 }
 
-pub fn verify_later(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
-    let (answer, answered) = channel();
+pub fn start_verify(target: &TestTarget, number: u64, bytes: usize) -> Receiver<Result<(), ShardError>> {
+    let (response, responded) = channel();
     target.verify(
         key(number, bytes),
         Box::new(move |result| {
-            let _ = answer.send(result);
+            let _ = response.send(result);
         }),
     );
-    answered
+    responded
 }
 
 pub fn delete(target: &TestTarget, keys: Vec<ShardKey>) -> Result<(), ShardError> {
-    let (answer, answered) = channel();
+    let (response, responded) = channel();
     target.delete(
         keys,
         Box::new(move |result| {
-            let _ = answer.send(result.map(drop));
+            let _ = response.send(result.map(drop));
         }),
     );
-    wait(&answered)
+    wait(&responded)
 }
 
 /// An empty disk in memory, with a folder of its own for the index.
-pub struct Bench {
+pub struct Fixture {
     pub disk: FaultyDisk,
-    pub folder: tempfile::TempDir,
-    pub index_folders: u32,
+    pub dir: tempfile::TempDir,
+    pub index_dirs: u32,
 }
 
-impl Bench {
+impl Fixture {
     pub fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(&folder.path().join("index-0"));
-        Self { disk, folder, index_folders: 0 }
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(&dir.path().join("index-0"));
+        Self { disk, dir, index_dirs: 0 }
     }
 
     /// Cuts the power: what was not flushed is gone, or not, as the seed says; the index starts from nothing, or from what it was
     /// when it was copied last.
     pub fn cut_power(&mut self, seed: u64, index_from: Option<&Path>) {
-        self.index_folders += 1;
-        let index = self.folder.path().join(format!("index-{}", self.index_folders));
+        self.index_dirs += 1;
+        let index = self.dir.path().join(format!("index-{}", self.index_dirs));
         if let Some(from) = index_from {
-            copy_folder(from, &index);
+            copy_dir(from, &index);
         }
         self.disk = self.disk.after_power_cut(seed, &index);
     }
 
     /// Waits until nothing is zeroed ahead any more: what happens to the disk next is a record's doing.
-    pub fn settle(&self) {
-        settle(&self.disk);
+    pub fn wait_until_idle(&self) {
+        wait_until_idle(&self.disk);
     }
 
-    pub fn index_folder(&self) -> PathBuf {
-        self.disk.index_folder()
+    pub fn index_dir(&self) -> PathBuf {
+        self.disk.index_dir()
     }
 }
 
-pub fn settle(disk: &FaultyDisk) {
-    settle_for(disk, Duration::from_millis(30));
+pub fn wait_until_idle(disk: &FaultyDisk) {
+    wait_until_idle_for(disk, Duration::from_millis(30));
 }
 
 /// The same, where a thread that has not got its turn on a busy machine for so long must not be taken for one that has done its work.
-pub fn settle_for(disk: &FaultyDisk, quiet: Duration) {
+pub fn wait_until_idle_for(disk: &FaultyDisk, quiet: Duration) {
     let mut counts = disk.counts();
     loop {
         std::thread::sleep(quiet);
@@ -206,14 +206,14 @@ pub fn settle_for(disk: &FaultyDisk, quiet: Duration) {
 }
 
 /// Removes the folder of a target that runs, and so may make a file in it meanwhile.
-pub fn remove_folder(folder: &Path) {
-    while let Err(error) = std::fs::remove_dir_all(folder) {
+pub fn remove_dir(dir: &Path) {
+    while let Err(error) = std::fs::remove_dir_all(dir) {
         assert_eq!(error.kind(), std::io::ErrorKind::DirectoryNotEmpty, "{error}");
     }
 }
 
 /// Runs one ignored test where what it does to its process hurts nobody else; what it said.
-pub fn in_a_process_of_its_own(test: &str, variables: &[(&str, &str)]) -> String {
+pub fn run_in_subprocess(test: &str, variables: &[(&str, &str)]) -> String {
     // Writing beyond the length that a file may have is to be an error.
     let mut shell = std::process::Command::new("sh");
     shell.args(["-c", "trap '' XFSZ; exec \"$@\"", "sh"]).arg(std::env::current_exe().unwrap());
@@ -221,13 +221,13 @@ pub fn in_a_process_of_its_own(test: &str, variables: &[(&str, &str)]) -> String
     String::from_utf8(shell.output().unwrap().stdout).unwrap()
 }
 
-pub fn copy_folder(from: &Path, to: &Path) {
+pub fn copy_dir(from: &Path, to: &Path) {
     std::fs::create_dir_all(to).unwrap();
     for entry in std::fs::read_dir(from).unwrap() {
         let entry = entry.unwrap();
         let to = to.join(entry.file_name());
         if entry.file_type().unwrap().is_dir() {
-            copy_folder(&entry.path(), &to);
+            copy_dir(&entry.path(), &to);
         } else {
             std::fs::copy(entry.path(), to).unwrap();
         }

@@ -50,13 +50,13 @@ impl<P: Protocol> Pool<P> {
 
     /// Queueing and sending have separate timeouts: a message sent just before a shared one expires would be stored, and then sent again.
     pub(super) async fn send(&self, message: &P::Message) -> Result<(), SendError> {
-        let turn = async {
+        let acquire = async {
             let permit = self.permits.acquire().await.map_err(SendError::new)?;
             self.protocol.ready().await;
             Ok(permit)
         };
         let busy = |_| SendError::new("the broker is too slow, or throttles this client");
-        let _permit = with_timeout(turn).await.map_err(busy)?;
+        let _permit = with_timeout(acquire).await.map_err(busy)?;
         // If one connection is dead, the idle ones probably are too.
         with_timeout(self.publish(message)).await.inspect_err(|_| self.idle.lock().clear())
     }
@@ -96,8 +96,8 @@ pub(super) async fn first_success<T>(attempts: Vec<impl Future<Output = io::Resu
 
 /// Connects to `HOST:PORT`.
 pub(super) async fn dial(address: &str) -> io::Result<TcpStream> {
-    let named = |error| io::Error::other(format!("cannot connect to {address}: {error}"));
-    let stream = TcpStream::connect(address).await.map_err(named)?;
+    let with_address = |error| io::Error::other(format!("cannot connect to {address}: {error}"));
+    let stream = TcpStream::connect(address).await.map_err(with_address)?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }

@@ -3,7 +3,7 @@
 mod wire;
 
 use super::connections::{Pool, Protocol, dial, first_success};
-use super::{SEND_WITHIN, SendError, with_timeout};
+use super::{SEND_TIMEOUT, SendError, with_timeout};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -63,7 +63,7 @@ impl Kafka {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
         let batch = wire::record_batch(key.as_bytes(), message, i64::try_from(now.as_millis()).unwrap_or(0));
         // The broker gives up before the gateway does, so that its error code is reported.
-        let request = wire::produce_request(&self.topic, partition, &batch, SEND_WITHIN.scaled() * 4 / 5);
+        let request = wire::produce_request(&self.topic, partition, &batch, SEND_TIMEOUT.scaled() * 4 / 5);
         leader.send(&request).await
     }
 

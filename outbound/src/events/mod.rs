@@ -20,7 +20,7 @@ use tokio::time::timeout;
 use webhook::Webhook;
 
 /// A target has so long to take one message.
-const SEND_WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Longest name of a target.
 const NAME_MAX: usize = 64;
 
@@ -90,7 +90,7 @@ pub enum EventsConfigError {
     Name(String),
     /// Two of one name.
     #[error("events: two targets have the name {0:?}")]
-    Twice(String),
+    DuplicateName(String),
     /// Not a URL that can be called.
     #[error("events: {0:?} is no URL that begins with http:// or https://")]
     Url(String),
@@ -101,24 +101,24 @@ pub enum EventsConfigError {
 
 /// Why a message was not delivered.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-#[error("{why}")]
+#[error("{reason}")]
 pub struct SendError {
-    why: String,
-    is_refusal: bool,
+    reason: String,
+    is_rejection: bool,
 }
 
 impl SendError {
     fn new(error: impl fmt::Display) -> Self {
-        Self { why: error.to_string(), is_refusal: false }
+        Self { reason: error.to_string(), is_rejection: false }
     }
 
-    fn refused(error: impl fmt::Display) -> Self {
-        Self { is_refusal: true, ..Self::new(error) }
+    fn rejected(error: impl fmt::Display) -> Self {
+        Self { is_rejection: true, ..Self::new(error) }
     }
 
     /// Whether the target was there and did not want it: then it will not want it later, unless it wants nothing now.
-    pub fn is_refusal(&self) -> bool {
-        self.is_refusal
+    pub fn is_rejection(&self) -> bool {
+        self.is_rejection
     }
 }
 
@@ -152,7 +152,7 @@ impl EventTargets {
                 EventTarget::Kafka { brokers, topic } => Sender::Kafka(Kafka::new(brokers, topic)),
             };
             if targets.insert(name.clone(), (target.kind(), sender)).is_some() {
-                return Err(EventsConfigError::Twice(name.clone()));
+                return Err(EventsConfigError::DuplicateName(name.clone()));
             }
         }
         Ok(Self { region: config.region.clone(), targets })
@@ -187,7 +187,7 @@ impl EventTargets {
 }
 
 async fn with_timeout<T>(step: impl Future<Output = Result<T, SendError>>) -> Result<T, SendError> {
-    let limit = SEND_WITHIN.scaled();
+    let limit = SEND_TIMEOUT.scaled();
     timeout(limit, step)
         .await
         .map_err(|_| SendError::new(format!("no response within {} s", limit.as_secs())))?
@@ -205,14 +205,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn targets_have_names_and_addresses_that_can_be_used() {
+    async fn target_names_and_urls_are_validated() {
         let known = targets(&["a", "b-c_9"], "http://127.0.0.1:1/hook").unwrap();
         assert!(known.has_kind("a", "webhook") && !known.has_kind("a", "nats") && !known.has("c"));
         assert!(
             known.send("c", "k", Bytes::new()).await.unwrap_err().to_string().contains("no target \"c\"")
         );
         let error = |names, url| targets(names, url).err();
-        assert_eq!(error(&["a", "a"], "http://h/"), Some(EventsConfigError::Twice("a".into())));
+        assert_eq!(error(&["a", "a"], "http://h/"), Some(EventsConfigError::DuplicateName("a".into())));
         assert_eq!(error(&["a:b"], "http://h/"), Some(EventsConfigError::Name("a:b".into())));
         for url in ["ftp://h/", "h", "/path"] {
             assert_eq!(error(&["a"], url), Some(EventsConfigError::Url(url.into())));

@@ -9,7 +9,7 @@ use hyper::{Method, Request, StatusCode, Uri};
 use std::sync::OnceLock;
 
 /// Of an answer, so much is read, so that its connection can serve the next event.
-const ANSWER_BYTES_MAX: usize = 64 << 10;
+const RESPONSE_BYTES_MAX: usize = 64 << 10;
 
 /// An HTTP endpoint that receives messages as POST requests.
 pub struct Webhook {
@@ -52,18 +52,18 @@ impl Webhook {
                 self.http.get_or_init(|| http)
             }
         };
-        let answer = http.send(request).await.map_err(|error| SendError::new(error.with_stage()))?;
-        let status = answer.status();
-        drop(Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await);
-        let why = format!("it answers with {status}");
+        let response = http.send(request).await.map_err(|error| SendError::new(error.with_stage()))?;
+        let status = response.status();
+        drop(Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await);
+        let reason = format!("it answers with {status}");
         match status {
             _ if status.is_success() => Ok(()),
             // What it says of the moment, and not of the event.
             StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_EARLY | StatusCode::TOO_MANY_REQUESTS => {
-                Err(SendError::new(why))
+                Err(SendError::new(reason))
             }
-            _ if status.is_client_error() => Err(SendError::refused(why)),
-            _ => Err(SendError::new(why)),
+            _ if status.is_client_error() => Err(SendError::rejected(reason)),
+            _ => Err(SendError::new(reason)),
         }
     }
 }

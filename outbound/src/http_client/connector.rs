@@ -85,7 +85,7 @@ impl Connector {
             return Err(ProxyError::Scheme(proxy.uri().clone()).into());
         }
         let is_forwarded = !self.needs_tunnel(&target);
-        let opened = if is_forwarded {
+        let add_target = if is_forwarded {
             tcp.call(proxy.uri().clone()).await.map_err(BoxError::from)
         } else {
             let mut tunnel = Tunnel::new(proxy.uri().clone(), tcp);
@@ -94,7 +94,7 @@ impl Connector {
             }
             tunnel.call(target).await.map_err(BoxError::from)
         };
-        let io = opened.map_err(|error| ProxyError::Failed { proxy: proxy.uri().clone(), error })?;
+        let io = add_target.map_err(|error| ProxyError::Failed { proxy: proxy.uri().clone(), error })?;
         Ok(Stream { io, is_forwarded })
     }
 }

@@ -2,9 +2,7 @@
 
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tenfour_placement::{
-    ClusterMap, MapDifference, Node, NodeState, PlacementGroup, Slot, Target, TargetState,
-};
+use tenfour_placement::{ClusterMap, MapDelta, Node, NodeState, PlacementGroup, Slot, Target, TargetState};
 use tenfour_types::{Epoch, NodeId, TargetId, Wire};
 
 fn node() -> impl Strategy<Value = Node> {
@@ -70,7 +68,7 @@ fn changed(old: ClusterMap) -> impl Strategy<Value = ClusterMap> {
 proptest! {
     #[test]
     fn any_two_maps_have_a_difference(old in map(), new in map()) {
-        let step = MapDifference::between(&old, &new);
+        let step = MapDelta::between(&old, &new);
         prop_assert_eq!(step.apply(&old).unwrap().to_bytes(), new.to_bytes());
     }
 
@@ -78,10 +76,10 @@ proptest! {
     fn steps_lead_from_each_map_to_the_last((first, second, third) in map().prop_flat_map(|old| {
         (Just(old.clone()), changed(old)).prop_flat_map(|(old, next)| (Just(old), Just(next.clone()), changed(next)))
     })) {
-        let steps = [MapDifference::between(&first, &second), MapDifference::between(&second, &third)];
-        let applied = MapDifference::apply_all(&steps, &first).unwrap();
+        let steps = [MapDelta::between(&first, &second), MapDelta::between(&second, &third)];
+        let applied = MapDelta::apply_all(&steps, &first).unwrap();
         prop_assert_eq!(applied.to_bytes(), third.to_bytes());
-        let at_once = MapDifference::between(&first, &third).apply(&first).unwrap();
+        let at_once = MapDelta::between(&first, &third).apply(&first).unwrap();
         prop_assert_eq!(at_once.to_bytes(), third.to_bytes());
     }
 }

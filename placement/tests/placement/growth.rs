@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
-    ClusterMap, Node, NodeState, Target, TargetState, default_group_count, diff, moves_aside, next_moves,
-    nodes_to_lose, plan, refill,
+    ClusterMap, Node, NodeState, Target, TargetState, default_group_count, diff, extra_moves, next_moves,
+    node_tolerance, plan, refill,
 };
 use tenfour_types::{Epoch, NodeId, TargetId};
 
@@ -23,9 +23,9 @@ fn cluster(nodes: u32, racks: u32) -> ClusterMap {
 }
 
 /// The fewest losses that a row survives, by where its slots are.
-fn weakest(map: &ClusterMap) -> Option<usize> {
+fn min_tolerance(map: &ClusterMap) -> Option<usize> {
     let survives = |row: &tenfour_placement::PlacementGroup| {
-        nodes_to_lose(row.slots.iter().filter_map(|slot| map.node_of(slot.target)))
+        node_tolerance(row.slots.iter().filter_map(|slot| map.node_of(slot.target)))
     };
     map.groups.iter().map(survives).min().flatten()
 }
@@ -39,38 +39,38 @@ fn loads(map: &ClusterMap) -> BTreeMap<TargetId, usize> {
 }
 
 /// Steps until nothing is left; each is whole before the next begins. Returns how many slots moved, and in how many steps.
-fn settle(map: &mut ClusterMap, at_once: usize, may_narrow: bool) -> (usize, usize) {
+fn settle(map: &mut ClusterMap, max_concurrent: usize, may_narrow: bool) -> (usize, usize) {
     let (mut moved, mut steps) = (0, 0);
     loop {
-        let rest = next_moves(map, at_once);
+        let rest = next_moves(map, max_concurrent);
         if rest.next.is_empty() {
-            assert_eq!(rest.left, 0, "what is left never begins");
+            assert_eq!(rest.remaining, 0, "what is left never begins");
             return (moved, steps);
         }
-        assert!(rest.next.len() < at_once + TOTAL, "{} at once", rest.next.len());
-        let before = weakest(map);
+        assert!(rest.next.len() < max_concurrent + TOTAL, "{} at once", rest.next.len());
+        let before = min_tolerance(map);
         for step in &rest.next {
             let slot = &map.groups[step.group.0 as usize].slots[step.index.get()];
-            assert!(slot.target == step.from && slot.sources.is_empty() && map.is_open(step.to));
+            assert!(slot.target == step.from && slot.sources.is_empty() && map.accepts_shards(step.to));
             let slot = slot.moved_to(step.to, map);
             assert_eq!(slot.sources, [step.from]);
             map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
         }
-        assert!(may_narrow || weakest(map) >= before, "narrower on the way");
+        assert!(may_narrow || min_tolerance(map) >= before, "narrower on the way");
         map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
         (moved, steps) = (moved + rest.next.len(), steps + 1);
         assert!(steps < 1000, "it does not come to an end");
     }
 }
 
-fn assert_near(moved: usize, minimum: usize, what: &str) {
-    assert!(moved >= minimum, "{what}: {moved} moves, at least {minimum} were needed");
-    assert!(moved * 10 <= minimum * 13, "{what}: {moved} moves where {minimum} would do");
+fn assert_near(moved: usize, minimum: usize, label: &str) {
+    assert!(moved >= minimum, "{label}: {moved} moves, at least {minimum} were needed");
+    assert!(moved * 10 <= minimum * 13, "{label}: {moved} moves where {minimum} would do");
 }
 
 #[test]
-fn step_by_step_no_more_moves_than_has_to_and_never_is_a_row_narrower() {
-    for (from, to, racks, at_once) in [
+fn incremental_growth_is_minimal_and_keeps_tolerance() {
+    for (from, to, racks, max_concurrent) in [
         (1, 14, 1, 20),
         (3, 15, 1, 40),
         (3, 15, 1, 10_000),
@@ -81,45 +81,45 @@ fn step_by_step_no_more_moves_than_has_to_and_never_is_a_row_narrower() {
         (30, 33, 3, 50),
         (60, 61, 1, 30),
     ] {
-        let what = format!("{from} to {to} nodes in {racks} racks, {at_once} slots at once");
+        let label = format!("{from} to {to} nodes in {racks} racks, {max_concurrent} slots at once");
         let mut map = cluster(from, racks);
         (from..to).for_each(|node| add(&mut map, node, node % racks, TargetState::Up));
-        let (moved, _) = settle(&mut map, at_once, false);
+        let (moved, _) = settle(&mut map, max_concurrent, false);
         let minimum = loads(&map).range(TargetId(from)..).map(|(_, load)| load).sum();
-        assert_near(moved, minimum, &what);
-        assert_eq!(weakest(&map), weakest(&cluster(to, racks)), "{what}");
-        assert_eq!(settle(&mut map, at_once, false), (0, 0), "{what}");
+        assert_near(moved, minimum, &label);
+        assert_eq!(min_tolerance(&map), min_tolerance(&cluster(to, racks)), "{label}");
+        assert_eq!(settle(&mut map, max_concurrent, false), (0, 0), "{label}");
     }
 }
 
 #[test]
-fn a_drain_moves_what_the_node_holds_and_little_else() {
-    for (nodes, racks, at_once) in
+fn drain_moves_little_beyond_the_nodes_slots() {
+    for (nodes, racks, max_concurrent) in
         [(15, 1, 16), (15, 1, 1000), (40, 1, 30), (14, 1, 30), (9, 1, 30), (30, 3, 20)]
     {
-        let what = format!("one of {nodes} nodes in {racks} racks, {at_once} slots at once");
+        let label = format!("one of {nodes} nodes in {racks} racks, {max_concurrent} slots at once");
         let mut map = cluster(nodes, racks);
         let held = loads(&map)[&TargetId(3)];
         map.targets.get_mut(&TargetId(3)).expect("there").state = TargetState::Draining;
-        let (moved, _) = settle(&mut map, at_once, nodes < 15);
-        assert_near(moved, held, &what);
-        assert_eq!(loads(&map)[&TargetId(3)], 0, "{what}");
+        let (moved, _) = settle(&mut map, max_concurrent, nodes < 15);
+        assert_near(moved, held, &label);
+        assert_eq!(loads(&map)[&TargetId(3)], 0, "{label}");
     }
 }
 
 #[test]
-fn nodes_that_wait_get_nothing_and_those_that_are_away_nothing_yet() {
+fn held_and_down_nodes_get_no_slots() {
     let mut map = cluster(14, 1);
     add(&mut map, 14, 0, TargetState::Held);
-    assert_eq!(next_moves(&map, 100).left, 0);
+    assert_eq!(next_moves(&map, 100).remaining, 0);
     map.targets.get_mut(&TargetId(14)).expect("there").state = TargetState::Up;
     map.nodes.get_mut(&NodeId(14)).expect("there").state = NodeState::Down;
     let rest = next_moves(&map, 100);
-    assert!(rest.left > 0 && rest.next.is_empty(), "{rest:?}");
+    assert!(rest.remaining > 0 && rest.next.is_empty(), "{rest:?}");
 }
 
 #[test]
-fn what_is_on_its_way_counts_and_stays_where_it_is() {
+fn moving_slots_count_and_are_not_moved_again() {
     let mut map = cluster(14, 1);
     add(&mut map, 14, 0, TargetState::Up);
     let first = next_moves(&map, 30).next;
@@ -135,27 +135,27 @@ fn what_is_on_its_way_counts_and_stays_where_it_is() {
 }
 
 #[test]
-fn slots_that_cannot_become_whole_do_not_keep_others_from_new_nodes() {
-    let (mut map, at_once) = (cluster(14, 1), 64);
-    for row in map.groups.iter_mut().take(at_once) {
+fn stuck_slots_do_not_block_other_moves() {
+    let (mut map, max_concurrent) = (cluster(14, 1), 64);
+    for row in map.groups.iter_mut().take(max_concurrent) {
         row.slots[0].sources = vec![row.slots[1].target];
     }
     let stuck = map.slots_moving();
     (14..16).for_each(|node| add(&mut map, node, 0, TargetState::Up));
-    assert_eq!(next_moves(&map, at_once).next, []);
+    assert_eq!(next_moves(&map, max_concurrent).next, []);
     for _ in 0..100 {
-        for step in moves_aside(&map, at_once).next {
+        for step in extra_moves(&map, max_concurrent).next {
             assert!(step.to >= TargetId(14), "a target that much is on its way to already: {step:?}");
             let slot = map.groups[step.group.0 as usize].slots[step.index.get()].moved_to(step.to, &map);
             map.groups[step.group.0 as usize].slots[step.index.get()] = slot;
         }
     }
-    let aside = map.slots_moving() - stuck;
-    assert!((2..at_once / 2).contains(&aside), "{aside} slots beside those that are stuck");
+    let extra = map.slots_moving() - stuck;
+    assert!((2..max_concurrent / 2).contains(&extra), "{extra} slots beside those that are stuck");
 }
 
 #[test]
-fn a_change_of_weight_or_rack_moves_its_difference() {
+fn weight_or_rack_change_moves_only_the_difference() {
     let mut map = cluster(20, 1);
     let before = loads(&map)[&TargetId(7)];
     map.targets.get_mut(&TargetId(7)).expect("there").weight = 500;
@@ -170,7 +170,7 @@ fn a_change_of_weight_or_rack_moves_its_difference() {
 }
 
 #[test]
-fn a_loss_moves_what_was_lost_at_once_and_nothing_else_and_leaves_little_to_balance() {
+fn loss_immediately_moves_only_lost_slots() {
     for (nodes, draining) in [(15, None), (40, None), (16, Some(9)), (14, None)] {
         let mut map = cluster(nodes, 1);
         if let Some(node) = draining {
@@ -181,7 +181,7 @@ fn a_loss_moves_what_was_lost_at_once_and_nothing_else_and_leaves_little_to_bala
         let rows = refill(&map.groups, &map);
         let moves = diff(&map.groups, &rows);
         assert_eq!(moves.len(), held, "{nodes} nodes");
-        assert!(moves.iter().all(|step| step.from == TargetId(3) && map.is_open(step.to)));
+        assert!(moves.iter().all(|step| step.from == TargetId(3) && map.accepts_shards(step.to)));
         map.groups = rows;
         map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
         if draining.is_none() {

@@ -6,7 +6,7 @@ use proptest::test_runner::RngSeed;
 use std::collections::{BTreeMap, BTreeSet};
 use tenfour_placement::{
     ClusterMap, Node, NodeState, PlacementGroup, Target, TargetState, default_group_count, diff,
-    group_count_to_ask_for, nodes_to_lose, nodes_to_lose_of, plan, rebalance, refill,
+    even_node_tolerance, node_tolerance, plan, rebalance, recommended_group_count, refill,
 };
 use tenfour_types::{Epoch, GroupId, Level, NodeId, ShardIndex, TargetId};
 
@@ -80,7 +80,7 @@ fn imbalance(map: &ClusterMap, rows: &[PlacementGroup]) -> f64 {
 }
 
 #[test]
-fn a_row_is_as_wide_as_can_be_for_every_number_of_nodes() {
+fn groups_are_maximally_spread_for_any_node_count() {
     for nodes in 1..=30 {
         for targets_per_node in [1, 2, 5] {
             let map = cluster(&vec![targets_per_node; nodes], 3);
@@ -115,7 +115,7 @@ fn racks_share_a_row_evenly_when_their_nodes_allow_it() {
 }
 
 #[test]
-fn a_small_rack_gets_no_more_than_its_nodes_can_hold() {
+fn small_rack_is_limited_by_its_nodes() {
     let mut map = cluster(&[1; 16], 1);
     add_node(&mut map, 100, "small", 4);
     add_node(&mut map, 101, "small", 4);
@@ -141,7 +141,7 @@ fn a_hundred_targets_are_balanced_within_a_tenth() {
 }
 
 #[test]
-fn a_thousand_targets_are_planned_balanced_and_changed_as_well() {
+fn plans_and_rebalances_a_thousand_targets() {
     let mut map = cluster(&[10; 100], 20);
     let rows = plan(&map, default_group_count(map.targets.len()));
     let off = imbalance(&map, &rows);
@@ -182,72 +182,72 @@ fn every_target_shares_rows_with_nearly_every_other() {
 }
 
 /// Moves a table to a map, checks that it is as good as a new plan, and returns the slots moved.
-fn moved(old: &[PlacementGroup], map: &ClusterMap, what: &str) -> (Vec<PlacementGroup>, usize) {
+fn moved(old: &[PlacementGroup], map: &ClusterMap, label: &str) -> (Vec<PlacementGroup>, usize) {
     let new = rebalance(old, map);
     for (row, fresh) in new.iter().zip(plan(map, old.len())) {
         let (nodes, fresh_nodes) =
             (shape(targets(row), |t| map.node_of(t)), shape(targets(&fresh), |t| map.node_of(t)));
-        assert_eq!(nodes, fresh_nodes, "{what}: nodes");
+        assert_eq!(nodes, fresh_nodes, "{label}: nodes");
         let rack = |target| map.nodes[&map.node_of(target).expect("known")].rack.clone();
-        assert_eq!(shape(targets(row), rack), shape(targets(&fresh), rack), "{what}: racks");
+        assert_eq!(shape(targets(row), rack), shape(targets(&fresh), rack), "{label}: racks");
     }
     let off = imbalance(map, &new);
-    assert!(off < 0.1, "{what}: {off} off balance");
+    assert!(off < 0.1, "{label}: {off} off balance");
     let moves = diff(old, &new);
     for step in &moves {
         let slot = new[step.group.0 as usize].slot(step.index);
         let is_known = map.targets.contains_key(&step.from);
-        assert_eq!(slot.sources.contains(&step.from), is_known, "{what}: the chain");
-        assert!(!slot.sources.contains(&slot.target), "{what}: no target is its own source");
+        assert_eq!(slot.sources.contains(&step.from), is_known, "{label}: the chain");
+        assert!(!slot.sources.contains(&slot.target), "{label}: no target is its own source");
     }
     let count = moves.len();
     (new, count)
 }
 
-fn assert_near(moves: usize, minimum: usize, what: &str) {
-    assert!(moves >= minimum, "{what}: {moves} moves, at least {minimum} were needed");
-    assert!(moves * 10 <= minimum * 13, "{what}: {moves} moves where {minimum} would do");
+fn assert_near(moves: usize, minimum: usize, label: &str) {
+    assert!(moves >= minimum, "{label}: {moves} moves, at least {minimum} were needed");
+    assert!(moves * 10 <= minimum * 13, "{label}: {moves} moves where {minimum} would do");
 }
 
 #[test]
-fn a_target_that_leaves_moves_its_own_slots_and_little_else() {
+fn removing_a_target_moves_few_other_slots() {
     for (targets_of_nodes, racks) in
         [(vec![4; 25], 5), (vec![1; 100], 1), (vec![1; 30], 3), (vec![10; 4], 2), (vec![14], 1)]
     {
         let mut map = cluster(&targets_of_nodes, racks);
         let rows = plan(&map, default_group_count(map.targets.len()));
-        let gone = TargetId(map.targets.len() as u32 / 2);
-        let minimum = loads(&map, &rows)[&gone];
-        map.targets.get_mut(&gone).expect("there").state = TargetState::Poisoned;
-        let what = format!("{targets_of_nodes:?} in {racks} racks less one target");
-        let (new, moves) = moved(&rows, &map, &what);
-        assert_near(moves, minimum, &what);
-        assert_eq!(loads(&map, &new)[&gone], 0, "{what}");
+        let removed = TargetId(map.targets.len() as u32 / 2);
+        let minimum = loads(&map, &rows)[&removed];
+        map.targets.get_mut(&removed).expect("there").state = TargetState::Poisoned;
+        let label = format!("{targets_of_nodes:?} in {racks} racks less one target");
+        let (new, moves) = moved(&rows, &map, &label);
+        assert_near(moves, minimum, &label);
+        assert_eq!(loads(&map, &new)[&removed], 0, "{label}");
     }
 }
 
 #[test]
-fn a_node_that_leaves_moves_its_own_slots_and_little_else() {
+fn removing_a_node_moves_few_other_slots() {
     for (targets_of_nodes, racks) in
         [(vec![4; 25], 5), (vec![1; 40], 1), (vec![2; 15], 1), (vec![1; 14], 1), (vec![1; 10], 1)]
     {
         let mut map = cluster(&targets_of_nodes, racks);
         let rows = plan(&map, default_group_count(map.targets.len()));
-        let gone = NodeId(targets_of_nodes.len() as u32 / 2);
+        let removed = NodeId(targets_of_nodes.len() as u32 / 2);
         let minimum: usize = loads(&map, &rows)
             .iter()
-            .filter(|(target, _)| map.node_of(**target) == Some(gone))
+            .filter(|(target, _)| map.node_of(**target) == Some(removed))
             .map(|(_, load)| load)
             .sum();
-        map.nodes.get_mut(&gone).expect("there").state = NodeState::Out;
-        let what = format!("{targets_of_nodes:?} in {racks} racks less one node");
-        let (_, moves) = moved(&rows, &map, &what);
-        assert_near(moves, minimum, &what);
+        map.nodes.get_mut(&removed).expect("there").state = NodeState::Out;
+        let label = format!("{targets_of_nodes:?} in {racks} racks less one node");
+        let (_, moves) = moved(&rows, &map, &label);
+        assert_near(moves, minimum, &label);
     }
 }
 
 #[test]
-fn a_node_that_comes_takes_its_share_and_little_else_moves() {
+fn adding_a_node_moves_little_beyond_its_share() {
     for (targets_of_nodes, racks) in [
         (vec![4; 25], 1),
         (vec![4; 24], 5),
@@ -262,19 +262,19 @@ fn a_node_that_comes_takes_its_share_and_little_else_moves() {
         let rows = plan(&map, group_count);
         let (node, per_node) = (targets_of_nodes.len() as u32, targets_of_nodes[0]);
         add_node(&mut map, node, &format!("rack{}", node % racks), per_node);
-        let what = format!("{targets_of_nodes:?} in {racks} racks and one node more");
-        let (new, moves) = moved(&rows, &map, &what);
+        let label = format!("{targets_of_nodes:?} in {racks} racks and one node more");
+        let (new, moves) = moved(&rows, &map, &label);
         let share: usize = loads(&map, &new)
             .iter()
             .filter(|(target, _)| map.node_of(**target) == Some(NodeId(node)))
             .map(|(_, load)| load)
             .sum();
-        assert_near(moves, share, &what);
+        assert_near(moves, share, &label);
     }
 }
 
 #[test]
-fn a_silent_node_keeps_its_slots_and_nothing_moves_without_a_reason() {
+fn down_node_keeps_its_slots() {
     let mut map = cluster(&[4; 25], 5);
     let rows = plan(&map, 1024);
     assert_eq!(rebalance(&rows, &map), rows);
@@ -283,7 +283,7 @@ fn a_silent_node_keeps_its_slots_and_nothing_moves_without_a_reason() {
 }
 
 #[test]
-fn a_cluster_grows_from_one_machine_to_twenty_without_ever_being_narrow_or_unbalanced() {
+fn growth_to_twenty_nodes_stays_spread_and_balanced() {
     let mut map = cluster(&[14], 1);
     let mut rows = plan(&map, 1024);
     for node in 1..20 {
@@ -298,7 +298,7 @@ fn a_cluster_grows_from_one_machine_to_twenty_without_ever_being_narrow_or_unbal
 }
 
 #[test]
-fn a_slot_that_moves_again_and_back_keeps_every_holder_once() {
+fn repeated_moves_list_each_source_once() {
     let mut map = cluster(&[1; 20], 1);
     let rows = plan(&map, 64);
     let first = rows[0].slots[0].target;
@@ -320,7 +320,7 @@ fn a_slot_that_moves_again_and_back_keeps_every_holder_once() {
 }
 
 #[test]
-fn a_slot_that_moved_often_is_left_alone_until_it_is_whole() {
+fn slot_with_long_source_chain_is_not_moved() {
     let mut map = cluster(&[1; 20], 1);
     let mut rows = plan(&map, 64);
     add_node(&mut map, 20, "rack0", 1);
@@ -342,7 +342,7 @@ fn a_slot_that_moved_often_is_left_alone_until_it_is_whole() {
 }
 
 #[test]
-fn without_any_target_there_is_no_plan_and_no_change() {
+fn no_targets_yield_no_plan() {
     let mut map = cluster(&[1; 14], 1);
     let rows = plan(&map, 64);
     map.nodes.values_mut().for_each(|node| node.state = NodeState::Out);
@@ -355,10 +355,10 @@ fn the_default_number_of_groups_is_a_bounded_power_of_two() {
     for (targets, groups) in [(0, 64), (1, 64), (14, 128), (100, 1024), (1000, 8192), (usize::MAX, 8192)] {
         assert_eq!(default_group_count(targets), groups, "{targets} targets");
     }
-    let asked =
-        |level| [14, 1000, 1200, 2400, usize::MAX].map(|targets| group_count_to_ask_for(targets, level));
-    assert_eq!(asked(Level(2)), [128, 8192, 16_384, 16_384, 16_384]);
-    assert_eq!(asked(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
+    let requested =
+        |level| [14, 1000, 1200, 2400, usize::MAX].map(|targets| recommended_group_count(targets, level));
+    assert_eq!(requested(Level(2)), [128, 8192, 16_384, 16_384, 16_384]);
+    assert_eq!(requested(Level(3)), [128, 8192, 16_384, 17_408, 131_072]);
 }
 
 /// One number for all targets and sources of a table.
@@ -370,7 +370,7 @@ fn digest(rows: &[PlacementGroup]) -> u64 {
 
 /// Replicas of several versions lay, refill and balance the groups of one cluster, and each has to come to the same.
 #[test]
-fn the_same_map_gives_the_groups_that_it_gave_in_the_first_release() {
+fn plan_matches_first_release() {
     let clusters = [
         (cluster(&[1; 3], 1), 64, [0xfce7_a1ed_3bd3_5bac, 0x3548_f8c9_2615_41f2, 0xb08b_1b9e_52eb_c52d]),
         (cluster(&[12; 14], 1), 256, [0x9112_a91c_35c1_1a92, 0x5df8_5e54_d290_d4c4, 0x505e_9454_4d73_23b0]),
@@ -382,26 +382,26 @@ fn the_same_map_gives_the_groups_that_it_gave_in_the_first_release() {
             map.targets.iter_mut().for_each(|(id, target)| target.weight += 17 * id.0);
         }
         map.groups = plan(&map, count);
-        let laid = digest(&map.groups);
+        let planned = digest(&map.groups);
         map.targets.get_mut(&TargetId(1)).expect("there").state = TargetState::Poisoned;
         map.groups = refill(&map.groups, &map);
         let filled = digest(&map.groups);
         map.targets.get_mut(&TargetId(1)).expect("there").state = TargetState::Up;
-        let found = [laid, filled, digest(&rebalance(&map.groups, &map))];
+        let found = [planned, filled, digest(&rebalance(&map.groups, &map))];
         assert_eq!(found, expected, "{} nodes", map.nodes.len());
     }
 }
 
 #[test]
-fn a_lost_target_of_a_large_cluster_has_as_many_to_rebuild_it_as_one_of_a_small_one() {
+fn rebuild_parallelism_holds_in_large_clusters() {
     for targets in (14..18_000).step_by(7) {
-        let slots = group_count_to_ask_for(targets, Level::NEWEST) * TOTAL / targets;
+        let slots = recommended_group_count(targets, Level::NEWEST) * TOTAL / targets;
         assert!(slots >= 100, "{slots} slots on each of {targets} targets");
     }
 }
 
 #[test]
-fn a_group_is_chosen_whole_if_there_is_one_and_uniformly() {
+fn healthy_groups_are_chosen_uniformly() {
     let mut map = cluster(&[1; 40], 1);
     map.groups = plan(&map, 64);
     map.nodes.get_mut(&NodeId(7)).expect("there").state = NodeState::Down;
@@ -417,7 +417,7 @@ fn a_group_is_chosen_whole_if_there_is_one_and_uniformly() {
 }
 
 #[test]
-fn with_no_whole_group_one_is_chosen_all_the_same() {
+fn degraded_group_is_chosen_if_none_is_healthy() {
     let mut map = cluster(&[1; 14], 1);
     assert_eq!(map.choose_group(1), None);
     map.groups = plan(&map, 64);
@@ -442,15 +442,15 @@ fn substitutes(
         ShardIndex::all().filter(|index| !absent.contains(index)).map(|index| row.slot(index).target);
     let others: Vec<TargetId> = staying.chain(avoid.iter().copied()).collect();
     let own: Vec<TargetId> = absent.iter().map(|index| row.slot(*index).target).collect();
-    let but = |refused: &[&[TargetId]]| {
-        let room = |target| u64::from(!refused.iter().any(|refused| refused.contains(&target)));
-        map.substitutes(&others, absent, room, seed)
+    let but = |rejected: &[&[TargetId]]| {
+        let space = |target| u64::from(!rejected.iter().any(|rejected| rejected.contains(&target)));
+        map.substitutes(&others, absent, space, seed)
     };
     but(&[avoid, &own]).or_else(|| but(&[avoid]))
 }
 
 #[test]
-fn with_one_target_a_substitute_is_that_target_unless_it_is_to_be_avoided() {
+fn single_target_is_its_own_substitute_unless_avoided() {
     let mut map = cluster(&[1], 1);
     map.groups = plan(&map, 1);
     let two = indexes(&[2]);
@@ -474,15 +474,15 @@ fn with_fourteen_nodes_and_four_of_them_dead_no_node_gets_three_shards() {
             ShardIndex::all().filter(|&index| !map.is_usable(row.slot(index).target)).collect();
         let substitutes =
             substitutes(&map, GroupId(group), &absent, &[], u64::from(group)).expect("ten are left");
-        let kept =
+        let remaining =
             ShardIndex::all().filter(|index| !absent.contains(index)).map(|index| row.slot(index).target);
-        let all: Vec<TargetId> = kept.chain(substitutes.iter().map(|&(_, target)| target)).collect();
+        let all: Vec<TargetId> = remaining.chain(substitutes.iter().map(|&(_, target)| target)).collect();
         assert_eq!(shape(all, |target| map.node_of(target)), even(TOTAL, 10));
     }
 }
 
 #[test]
-fn the_node_of_a_target_that_just_failed_is_not_the_next_one_tried() {
+fn substitute_avoids_node_of_failed_target() {
     let mut map = cluster(&[1; 14], 1);
     map.groups = plan(&map, 1);
     add_node(&mut map, 14, "rack0", 2);
@@ -495,20 +495,20 @@ fn the_node_of_a_target_that_just_failed_is_not_the_next_one_tried() {
 }
 
 #[test]
-fn while_slots_have_yet_to_move_to_nodes_that_came_a_stripe_is_spread_over_them_all_the_same() {
+fn new_stripes_use_new_nodes_before_slots_move() {
     for (few, many) in [(1, 14), (3, 20), (3, 7), (5, 12), (13, 14)] {
         let mut map = cluster(&vec![2; few], 1);
         map.groups = plan(&map, 16);
         let homes =
             |map: &ClusterMap, group: usize| map.groups[group].slots.each_ref().map(|slot| slot.target);
         assert!(
-            (0..16).all(|group| map.crowded(&homes(&map, group), |_| true).is_empty()),
+            (0..16).all(|group| map.overcrowded_shards(&homes(&map, group), |_| true).is_empty()),
             "as even as can be"
         );
         (few..many).for_each(|node| add_node(&mut map, node as u32, "new", 1));
         for group in 0..16 {
             let mut all = homes(&map, group);
-            let crowded = map.crowded(&all, |_| true);
+            let crowded = map.overcrowded_shards(&all, |_| true);
             let staying = ShardIndex::all().filter(|index| !crowded.contains(index));
             let staying: Vec<TargetId> = staying.map(|index| all[index.get()]).collect();
             let substitutes = map.substitutes(&staying, &crowded, |_| 1, 7).expect("there are some");
@@ -628,7 +628,7 @@ proptest! {
 
     #[test]
     fn a_stripe_survives_what_the_nodes_with_room_allow(map in any_cluster(), group in 0u32..16, full in prop::collection::vec(any::<bool>(), 180), seed: u64) {
-        let has_room = |target: TargetId| map.is_open(target) && !full[target.0 as usize];
+        let has_room = |target: TargetId| map.accepts_shards(target) && !full[target.0 as usize];
         let mut all = map.groups[group as usize].slots.each_ref().map(|slot| slot.target);
         let absent: Vec<ShardIndex> = ShardIndex::all().filter(|index| !has_room(all[index.get()])).collect();
         let others: Vec<TargetId> = all.iter().copied().filter(|target| has_room(*target)).collect();
@@ -638,8 +638,8 @@ proptest! {
             Some(substitutes) => {
                 substitutes.into_iter().for_each(|(index, target)| all[index.get()] = target);
                 prop_assert!(all.iter().all(|target| has_room(*target)));
-                let survives = nodes_to_lose(all.into_iter().filter_map(|target| map.node_of(target)));
-                prop_assert_eq!(survives, Some(nodes_to_lose_of(nodes.len())));
+                let survives = node_tolerance(all.into_iter().filter_map(|target| map.node_of(target)));
+                prop_assert_eq!(survives, Some(even_node_tolerance(nodes.len())));
             }
         }
     }

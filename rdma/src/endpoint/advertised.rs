@@ -28,7 +28,7 @@ pub struct Advertised {
 
 impl HostId {
     /// This host, as long as it is up: made from the kernel's boot id. `None` where the kernel tells none.
-    pub fn of_this_host() -> Option<Self> {
+    pub fn current() -> Option<Self> {
         static THIS_HOST: OnceLock<Option<HostId>> = OnceLock::new();
         *THIS_HOST.get_or_init(|| {
             let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
@@ -40,17 +40,17 @@ impl HostId {
 
 impl Advertised {
     /// What this process tells of an endpoint that it listens at.
-    pub fn by_this_process(endpoint: Endpoint) -> Self {
+    pub fn local(endpoint: Endpoint) -> Self {
         let host = match endpoint {
-            Endpoint::Shm(_) => HostId::of_this_host(),
+            Endpoint::Shm(_) => HostId::current(),
             _ => None,
         };
         Self { endpoint, host }
     }
 
     /// Whether it makes sense to try it from this host.
-    pub fn is_reachable_from_here(&self) -> bool {
-        self.host.is_none() || self.host == HostId::of_this_host()
+    pub fn is_reachable(&self) -> bool {
+        self.host.is_none() || self.host == HostId::current()
     }
 }
 
@@ -90,21 +90,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_socket_is_tried_on_its_own_host_only() {
-        let here = Advertised::by_this_process("shm:/run/a.sock".parse().unwrap());
-        let again: Advertised = here.to_string().parse().unwrap();
-        assert_eq!(again, here);
-        assert!(here.host.is_some() && here.is_reachable_from_here());
-        let elsewhere: Advertised = "shm@0123456789abcdef:/run/a.sock".parse().unwrap();
-        assert!(!elsewhere.is_reachable_from_here());
-        assert_eq!(elsewhere.to_string(), "shm@0123456789abcdef:/run/a.sock");
+    fn socket_is_reachable_only_on_its_host() {
+        let local_endpoint = Advertised::local("shm:/run/a.sock".parse().unwrap());
+        let parsed: Advertised = local_endpoint.to_string().parse().unwrap();
+        assert_eq!(parsed, local_endpoint);
+        assert!(local_endpoint.host.is_some() && local_endpoint.is_reachable());
+        let remote: Advertised = "shm@0123456789abcdef:/run/a.sock".parse().unwrap();
+        assert!(!remote.is_reachable());
+        assert_eq!(remote.to_string(), "shm@0123456789abcdef:/run/a.sock");
     }
 
     #[test]
-    fn other_endpoints_are_as_they_are() {
+    fn other_endpoints_have_no_host_id() {
         for text in ["tcp:127.0.0.1:7001", "verbs:10.77.0.1:7001", "shm:/run/a.sock"] {
             let advertised: Advertised = text.parse().unwrap();
-            assert_eq!((advertised.to_string().as_str(), advertised.is_reachable_from_here()), (text, true));
+            assert_eq!((advertised.to_string().as_str(), advertised.is_reachable()), (text, true));
         }
         for text in [
             "shm@:/run/a",

@@ -15,14 +15,14 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 /// After so long the addresses that were found last are used.
-const LATE_AFTER: Duration = Duration::from_millis(500);
+const CACHE_FALLBACK_AFTER: Duration = Duration::from_millis(500);
 /// Names that are remembered.
-const NAMES_MAX: usize = 4096;
+const CACHE_ENTRIES_MAX: usize = 4096;
 
-static NAMES: Mutex<BTreeMap<String, Known>> = Mutex::new(BTreeMap::new());
+static CACHE: Mutex<BTreeMap<String, CacheEntry>> = Mutex::new(BTreeMap::new());
 
 /// What a lookup found, or why it failed.
-type Found = Result<Vec<IpAddr>, LookupError>;
+type LookupResult = Result<Vec<IpAddr>, LookupError>;
 
 #[derive(Debug, Clone, thiserror::Error)]
 enum LookupError {
@@ -35,40 +35,40 @@ enum LookupError {
 }
 
 /// A name that was looked up before.
-struct Known {
-    running: watch::Receiver<Option<Found>>,
+struct CacheEntry {
+    running: watch::Receiver<Option<LookupResult>>,
     last: Vec<IpAddr>,
 }
 
 /// The addresses of a host, in the order in which they are to be tried; never none.
 pub async fn resolve(name: &HostName) -> io::Result<Vec<SocketAddr>> {
-    resolve_by(name, ask_system).await
+    resolve_with(name, system_lookup).await
 }
 
-async fn resolve_by<F: Future<Output = Found> + Send + 'static>(
+async fn resolve_with<F: Future<Output = LookupResult> + Send + 'static>(
     name: &HostName,
-    ask: impl FnOnce(String) -> F,
+    resolver: impl FnOnce(String) -> F,
 ) -> io::Result<Vec<SocketAddr>> {
-    let (mut lookup, last) = look_up(name.name(), ask);
-    let found = match timeout(LATE_AFTER.scaled(), answer(&mut lookup)).await {
+    let (mut lookup, last) = start_lookup(name.name(), resolver);
+    let found = match timeout(CACHE_FALLBACK_AFTER.scaled(), wait_for_lookup(&mut lookup)).await {
         Ok(Ok(found)) => found,
         Ok(Err(_)) | Err(_) if !last.is_empty() => last,
-        Ok(Err(why)) => return Err(unresolved(name, &why)),
-        Err(_) => answer(&mut lookup).await.map_err(|why| unresolved(name, &why))?,
+        Ok(Err(reason)) => return Err(unresolved(name, &reason)),
+        Err(_) => wait_for_lookup(&mut lookup).await.map_err(|reason| unresolved(name, &reason))?,
     };
     Ok(found.into_iter().map(|address| SocketAddr::new(address, name.port())).collect())
 }
 
 /// A connection to the first of a host's addresses that takes one. Each gets its share of the time: one that takes packets and answers none must not
 /// cost all of it.
-pub async fn connect_stream(to: &HostPort, within: Duration) -> io::Result<TcpStream> {
+pub async fn connect_stream(to: &HostPort, timeout: Duration) -> io::Result<TcpStream> {
     match to {
         HostPort::Ip(address) => TcpStream::connect(address).await,
-        HostPort::Name(name) => first_of(&resolve(name).await?, within, TcpStream::connect).await,
+        HostPort::Name(name) => connect_first(&resolve(name).await?, timeout, TcpStream::connect).await,
     }
 }
 
-async fn first_of<T, F: Future<Output = io::Result<T>>>(
+async fn connect_first<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
     within: Duration,
     connect: impl Fn(SocketAddr) -> F,
@@ -88,14 +88,14 @@ async fn first_of<T, F: Future<Output = io::Result<T>>>(
 /// Where to listen under a name that others look up for themselves. Many systems give their own name a loopback address (Debian's `/etc/hosts`: 127.0.1.1),
 /// which no other machine reaches, and by which this one finds itself. Where the machine's own name has no other address, it is listened at all of the
 /// machine's. Any other name that stands for a loopback address alone may mean just that: it is refused.
-pub fn to_listen_as(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
-    to_listen_on(&rustix::system::uname().nodename().to_string_lossy(), name, found)
+pub fn listen_addresses_for_name(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
+    listen_addresses_on_host(&rustix::system::uname().nodename().to_string_lossy(), name, found)
 }
 
-fn to_listen_on(machine: &str, name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
+fn listen_addresses_on_host(machine: &str, name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     let without_domain = |name: &str| name.split('.').next().unwrap_or_default().to_ascii_lowercase();
     let first = found.first().copied();
-    to_listen_at(name, found).or_else(|error| {
+    reachable_addresses(name, found).or_else(|error| {
         if without_domain(machine) != without_domain(name) {
             return Err(error);
         }
@@ -112,7 +112,7 @@ fn to_listen_on(machine: &str, name: &str, found: Vec<IpAddr>) -> io::Result<Vec
 }
 
 /// Those of a name's addresses at which other machines reach this one. Loopback addresses count for `localhost` alone.
-pub fn to_listen_at(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
+pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     let is_local = name.to_ascii_lowercase().contains("localhost");
     let (loopback, others): (Vec<_>, Vec<_>) =
         found.into_iter().partition(|address| !is_local && address.to_canonical().is_loopback());
@@ -128,48 +128,48 @@ pub fn to_listen_at(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpAddr>> {
     }
 }
 
-fn unresolved(name: &HostName, why: &LookupError) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("the host name {:?} is not known: {why}", name.name()))
+fn unresolved(name: &HostName, reason: &LookupError) -> io::Error {
+    io::Error::new(io::ErrorKind::NotFound, format!("the host name {:?} is not known: {reason}", name.name()))
 }
 
-async fn answer(lookup: &mut watch::Receiver<Option<Found>>) -> Found {
+async fn wait_for_lookup(lookup: &mut watch::Receiver<Option<LookupResult>>) -> LookupResult {
     match lookup.wait_for(Option::is_some).await {
         Ok(found) => found.clone().unwrap_or(Err(LookupError::Cancelled)),
         Err(_) => Err(LookupError::Cancelled),
     }
 }
 
-async fn ask_system(name: String) -> Found {
+async fn system_lookup(name: String) -> LookupResult {
     let found = lookup_host((&*name, 0)).await.map_err(|error| LookupError::Resolver(error.into()))?;
     let found: Vec<_> = found.map(|address| address.ip()).collect();
     if found.is_empty() { Err(LookupError::NoAddress) } else { Ok(found) }
 }
 
 /// Joins the lookup that runs, or begins one; with it come the addresses that were found last.
-fn look_up<F: Future<Output = Found> + Send + 'static>(
+fn start_lookup<F: Future<Output = LookupResult> + Send + 'static>(
     name: &str,
-    ask: impl FnOnce(String) -> F,
-) -> (watch::Receiver<Option<Found>>, Vec<IpAddr>) {
-    let mut names = NAMES.lock();
+    resolver: impl FnOnce(String) -> F,
+) -> (watch::Receiver<Option<LookupResult>>, Vec<IpAddr>) {
+    let mut names = CACHE.lock();
     let known = names.get(name);
     let last = known.map(|known| known.last.clone()).unwrap_or_default();
     // One whose runtime has ended tells nothing any more.
-    let runs = |known: &&Known| known.running.borrow().is_none() && known.running.has_changed().is_ok();
+    let runs = |known: &&CacheEntry| known.running.borrow().is_none() && known.running.has_changed().is_ok();
     if let Some(known) = known.filter(runs) {
         return (known.running.clone(), last);
     }
-    let (tell, running) = watch::channel(None);
-    if names.len() >= NAMES_MAX {
+    let (sender, running) = watch::channel(None);
+    if names.len() >= CACHE_ENTRIES_MAX {
         names.pop_first();
     }
-    names.insert(name.to_owned(), Known { running: running.clone(), last: last.clone() });
-    let (name, asked) = (name.to_owned(), ask(name.to_owned()));
+    names.insert(name.to_owned(), CacheEntry { running: running.clone(), last: last.clone() });
+    let (name, lookup) = (name.to_owned(), resolver(name.to_owned()));
     tokio::spawn(async move {
-        let found = asked.await;
-        if let (Ok(found), Some(known)) = (&found, NAMES.lock().get_mut(&name)) {
+        let found = lookup.await;
+        if let (Ok(found), Some(known)) = (&found, CACHE.lock().get_mut(&name)) {
             known.last.clone_from(found);
         }
-        tell.send_replace(Some(found));
+        sender.send_replace(Some(found));
     });
     (running, last)
 }
@@ -187,7 +187,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_name_is_connected_to_at_any_of_its_addresses() {
+    async fn connects_to_any_address_of_a_name() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let to = format!("localhost:{}", address.port()).parse().unwrap();
@@ -195,54 +195,55 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_address_that_answers_nothing_costs_only_its_share_of_the_time() {
+    async fn unresponsive_address_uses_only_its_share_of_timeout() {
         let addresses = [1, 2, 3].map(|last| SocketAddr::from(([10, 0, 0, last], 9101)));
         let connect = async |address: SocketAddr| match address == addresses[1] {
             true => Ok(address),
             false => std::future::pending().await,
         };
-        let connected = first_of(&addresses, Duration::from_millis(300), connect).await;
+        let connected = connect_first(&addresses, Duration::from_millis(300), connect).await;
         assert_eq!(connected.unwrap(), addresses[1]);
-        let failed = first_of(&addresses[2..], Duration::from_millis(10), connect).await;
+        let failed = connect_first(&addresses[2..], Duration::from_millis(10), connect).await;
         assert_eq!(failed.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[test]
-    fn only_localhost_is_listened_at_where_no_other_machine_connects_to() {
+    fn loopback_is_allowed_only_for_localhost() {
         let [loopback, own]: [IpAddr; 2] = ["127.0.1.1", "10.0.0.5"].map(|text| text.parse().unwrap());
-        assert_eq!(to_listen_at("meta-1", vec![loopback, own]).unwrap(), [own]);
-        assert_eq!(to_listen_at("localhost", vec![loopback]).unwrap(), [loopback]);
-        let why = to_listen_at("meta-1", vec![loopback]).unwrap_err().to_string();
-        assert!(why.contains("127.0.1.1") && why.contains("/etc/hosts"), "{why}");
+        assert_eq!(reachable_addresses("meta-1", vec![loopback, own]).unwrap(), [own]);
+        assert_eq!(reachable_addresses("localhost", vec![loopback]).unwrap(), [loopback]);
+        let reason = reachable_addresses("meta-1", vec![loopback]).unwrap_err().to_string();
+        assert!(reason.contains("127.0.1.1") && reason.contains("/etc/hosts"), "{reason}");
     }
 
     #[test]
-    fn a_machine_whose_own_name_is_a_loopback_address_listens_at_all_its_addresses() {
+    fn loopback_hostname_listens_on_all_addresses() {
         let [loopback, six, own]: [IpAddr; 3] =
             ["127.0.1.1", "::1", "10.0.0.5"].map(|text| text.parse().unwrap());
-        let places = |name: &str, found: &[IpAddr]| to_listen_on("storage-1", name, found.to_vec());
-        assert_eq!(places("Storage-1.lan", &[loopback]).unwrap(), [IpAddr::from([0, 0, 0, 0])]);
-        assert_eq!(places("storage-1", &[six]).unwrap(), ["::".parse::<IpAddr>().unwrap()]);
-        assert_eq!(places("storage-1", &[loopback, own]).unwrap(), [own]);
-        assert_eq!(places("localhost", &[loopback]).unwrap(), [loopback]);
-        assert!(places("internal", &[loopback]).is_err(), "whoever wrote that may want no others");
+        let listen_addresses =
+            |name: &str, found: &[IpAddr]| listen_addresses_on_host("storage-1", name, found.to_vec());
+        assert_eq!(listen_addresses("Storage-1.lan", &[loopback]).unwrap(), [IpAddr::from([0, 0, 0, 0])]);
+        assert_eq!(listen_addresses("storage-1", &[six]).unwrap(), ["::".parse::<IpAddr>().unwrap()]);
+        assert_eq!(listen_addresses("storage-1", &[loopback, own]).unwrap(), [own]);
+        assert_eq!(listen_addresses("localhost", &[loopback]).unwrap(), [loopback]);
+        assert!(listen_addresses("internal", &[loopback]).is_err(), "whoever wrote that may want no others");
     }
 
     #[tokio::test]
-    async fn a_name_is_looked_up_each_time_and_its_last_address_counts_while_that_fails() {
+    async fn failed_lookup_falls_back_to_cached_address() {
         let name = host("host-that-moves:9101");
         let at = |last| IpAddr::from([10, 0, 0, last]);
-        let asked = async |found: Found| resolve_by(&name, |_| async { found }).await;
+        let lookup = async |found: LookupResult| resolve_with(&name, |_| async { found }).await;
         let unknown = || Err(LookupError::Resolver(io::Error::other("no such host").into()));
-        let why = asked(unknown()).await.unwrap_err().to_string();
-        assert_eq!(why, "the host name \"host-that-moves\" is not known: no such host");
+        let reason = lookup(unknown()).await.unwrap_err().to_string();
+        assert_eq!(reason, "the host name \"host-that-moves\" is not known: no such host");
         for last in [1, 2] {
-            assert_eq!(asked(Ok(vec![at(last)])).await.unwrap(), [SocketAddr::new(at(last), 9101)]);
+            assert_eq!(lookup(Ok(vec![at(last)])).await.unwrap(), [SocketAddr::new(at(last), 9101)]);
         }
-        assert_eq!(asked(unknown()).await.unwrap(), [SocketAddr::new(at(2), 9101)]);
+        assert_eq!(lookup(unknown()).await.unwrap(), [SocketAddr::new(at(2), 9101)]);
         // One that hangs costs a moment, and no second one is begun.
-        let hanging = resolve_by(&name, |_| std::future::pending()).await.unwrap();
+        let hanging = resolve_with(&name, |_| std::future::pending()).await.unwrap();
         assert_eq!(hanging, [SocketAddr::new(at(2), 9101)]);
-        assert_eq!(asked(Ok(vec![at(3)])).await.unwrap(), [SocketAddr::new(at(2), 9101)]);
+        assert_eq!(lookup(Ok(vec![at(3)])).await.unwrap(), [SocketAddr::new(at(2), 9101)]);
     }
 }

@@ -17,8 +17,8 @@ pub(crate) use handles::{grant_device, grant_read, grant_write, random_key};
 
 use super::guard::{Guard, Permission};
 use crate::config::GRANTS_MAX;
-use crate::memory::{Buffer, Frozen, Held};
-use crate::wire::payload::{Landed, Landing, Written};
+use crate::memory::{Buffer, Frozen, Keepalive};
+use crate::wire::payload::{EncryptedWrite, WriteKey, WriteNotice};
 use crate::{GrantError, OperationError, Remote};
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -32,7 +32,7 @@ use tokio::sync::{Notify, oneshot};
 pub(crate) const ADDRESS_BASE: u64 = 1 << 32;
 
 /// Encrypted WRITEs that one grant takes.
-const LANDED_MAX: usize = 4096;
+const ENCRYPTED_WRITES_MAX: usize = 4096;
 
 /// The grants of one connection. A key of another connection is not in it.
 #[derive(Default)]
@@ -57,7 +57,7 @@ struct Entry {
     guard: Option<Guard>,
     memory: Memory,
     /// What the peer wrote encrypted.
-    landed: Vec<Landed>,
+    encrypted_writes: Vec<EncryptedWrite>,
 }
 
 impl Entry {
@@ -66,21 +66,21 @@ impl Entry {
     }
 
     /// The memory: at once, or, when a device has to refuse the key before, as a promise. Not to be called with the table locked.
-    fn taken_back(self, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
+    fn reclaim(self, sealing: bool) -> Result<Option<Memory>, oneshot::Receiver<Buffer>> {
         let Self { guard, memory, .. } = self;
         let Some(guard) = guard else { return Ok(Some(memory)) };
-        let (hand_over, promise) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         guard.end(Box::new(move || match memory {
             // A sealer that stopped waiting: the buffer comes back in the error and returns to its pool.
-            Memory::Writable(buffer) if sealing => drop(hand_over.send(buffer)),
+            Memory::Writable(buffer) if sealing => drop(sender.send(buffer)),
             memory => drop(memory),
         }));
-        Err(promise)
+        Err(receiver)
     }
 }
 
 /// What a peer names a grant by.
-pub(crate) enum Key {
+pub(crate) enum GrantKey {
     /// Chosen here: the engine of this process checks it.
     Random,
     /// Given by the device that checks it.
@@ -88,7 +88,7 @@ pub(crate) enum Key {
     Device(u64, Box<dyn Permission>),
     /// As a device gives it, but for the guard.
     #[cfg(test)]
-    Given(u64),
+    Fixed(u64),
 }
 
 /// The one right that a grant gives.
@@ -106,7 +106,7 @@ enum Memory {
     /// A WRITE is incoming in it.
     InUse(Owner),
     /// Of a device: the guard keeps it, and nobody here can touch it.
-    OnDevice { _held: Option<Held> },
+    OnDevice { _keepalive: Option<Keepalive> },
 }
 
 /// Who gets the memory when the engine is done.
@@ -124,30 +124,37 @@ impl GrantTable {
         address: u64,
         bytes: u32,
         expires: Duration,
-        key: Key,
-    ) -> Result<Handle, (GrantError, Memory)> {
+        key: GrantKey,
+    ) -> Result<GrantHandle, (GrantError, Memory)> {
         let expires = Instant::now().checked_add(expires);
-        let (given, permission) = match key {
-            Key::Random => (None, None),
-            Key::Device(key, permission) => (Some(key), Some(permission)),
+        let (device_key, permission) = match key {
+            GrantKey::Random => (None, None),
+            GrantKey::Device(key, permission) => (Some(key), Some(permission)),
             #[cfg(test)]
-            Key::Given(key) => (Some(key), None),
+            GrantKey::Fixed(key) => (Some(key), None),
         };
         let mut state = self.state.lock();
         let error = match (state.closed, state.entries.len()) {
             (true, _) => GrantError::Disconnected,
             (false, GRANTS_MAX..) => GrantError::TooMany,
             _ => loop {
-                let key = given.unwrap_or_else(rand::random::<u64>);
+                let key = device_key.unwrap_or_else(rand::random::<u64>);
                 match state.entries.entry(key) {
                     Slot::Vacant(slot) => {
                         let guard = permission.map(Guard::new);
-                        slot.insert(Entry { address, bytes, expires, guard, memory, landed: Vec::new() });
+                        slot.insert(Entry {
+                            address,
+                            bytes,
+                            expires,
+                            guard,
+                            memory,
+                            encrypted_writes: Vec::new(),
+                        });
                         let remote = Remote { address, bytes, key };
-                        return Ok(Handle { table: self.clone(), remote, is_revoked: false });
+                        return Ok(GrantHandle { table: self.clone(), remote, is_revoked: false });
                     }
                     // A device gives no key twice while it is in use.
-                    Slot::Occupied(_) if given.is_some() => break GrantError::NoResources,
+                    Slot::Occupied(_) if device_key.is_some() => break GrantError::NoResources,
                     Slot::Occupied(_) => {}
                 }
             },
@@ -191,14 +198,18 @@ impl GrantTable {
     }
 
     /// The peer says that it wrote this. Of a grant that has ended it is forgotten.
-    pub(crate) fn landed(&self, written: &Written, landing: Landing) -> Result<(), OperationError> {
+    pub(crate) fn record_encrypted_write(
+        &self,
+        written: &WriteNotice,
+        landing: WriteKey,
+    ) -> Result<(), OperationError> {
         let mut state = self.state.lock();
         let Some(entry) = state.entries.get_mut(&written.key) else { return Ok(()) };
         let offset = written.address.checked_sub(entry.address);
         let offset = offset.filter(|offset| offset + u64::from(written.bytes) <= u64::from(entry.bytes));
-        let offset = offset.filter(|_| entry.landed.len() < LANDED_MAX);
+        let offset = offset.filter(|_| entry.encrypted_writes.len() < ENCRYPTED_WRITES_MAX);
         let offset = offset.ok_or(OperationError::RemoteOperation)? as usize;
-        entry.landed.push(landing.at(offset, written));
+        entry.encrypted_writes.push(landing.locate(offset, written));
         Ok(())
     }
 
@@ -242,25 +253,25 @@ impl GrantTable {
             // The device lets go before the caller has the memory, and after others have the table.
             let entry = slot.remove();
             drop(state);
-            return entry.taken_back(sealing);
+            return entry.reclaim(sealing);
         }
-        let (hand_over, promise) = oneshot::channel();
-        let owner = if sealing { Owner::Sealer(hand_over) } else { Owner::Nobody };
+        let (sender, receiver) = oneshot::channel();
+        let owner = if sealing { Owner::Sealer(sender) } else { Owner::Nobody };
         slot.get_mut().memory = Memory::InUse(owner);
         drop(state);
         self.revoked_in_use.notify_waiters();
-        Err(promise)
+        Err(receiver)
     }
 
     /// Gives a grant's memory back to its pool and does not revoke the key.
     #[cfg(feature = "planted-bugs")]
-    fn give_back_unrevoked(&self, key: u64) {
+    fn release_without_revoking(&self, key: u64) {
         let mut state = self.state.lock();
         let memory = state.entries.get_mut(&key).map(|entry| &mut entry.memory);
         let Some(Memory::Writable(buffer)) = memory else { return };
-        let given_back = buffer.taken_twice().map(|again| std::mem::replace(buffer, again));
+        let released = buffer.duplicate_unsound().map(|alias| std::mem::replace(buffer, alias));
         drop(state);
-        drop(given_back);
+        drop(released);
     }
 
     fn finish_write(&self, key: u64, buffer: Buffer) {
@@ -272,9 +283,9 @@ impl GrantTable {
         }
         let ended = slot.remove();
         drop(state);
-        if let Memory::InUse(Owner::Sealer(hand_over)) = ended.memory {
+        if let Memory::InUse(Owner::Sealer(sender)) = ended.memory {
             // A sealer that stopped waiting: the buffer comes back in the error and returns to its pool.
-            drop(hand_over.send(buffer));
+            drop(sender.send(buffer));
         }
     }
 }
@@ -330,18 +341,18 @@ impl Drop for IncomingWrite {
 }
 
 /// Ends its grant when dropped.
-struct Handle {
+struct GrantHandle {
     table: Arc<GrantTable>,
     remote: Remote,
     is_revoked: bool,
 }
 
-impl Handle {
+impl GrantHandle {
     /// What the peer has written encrypted, to be decrypted once it cannot change it any more.
-    fn landed(&self) -> Vec<Landed> {
+    fn encrypted_writes(&self) -> Vec<EncryptedWrite> {
         let mut state = self.table.state.lock();
         let entry = state.entries.get_mut(&self.remote.key).filter(|_| !self.is_revoked);
-        entry.map(|entry| std::mem::take(&mut entry.landed)).unwrap_or_default()
+        entry.map(|entry| std::mem::take(&mut entry.encrypted_writes)).unwrap_or_default()
     }
 
     /// Ends the grant, and no other: once it has ended, a device may give its key to a newer one.
@@ -353,11 +364,11 @@ impl Handle {
     }
 }
 
-impl Drop for Handle {
+impl Drop for GrantHandle {
     fn drop(&mut self) {
         #[cfg(feature = "planted-bugs")]
         if !self.is_revoked && tenfour_types::bugs::is_planted(tenfour_types::bugs::Bug::BufferReuse) {
-            return self.table.give_back_unrevoked(self.remote.key);
+            return self.table.release_without_revoking(self.remote.key);
         }
         // Memory that is not in use returns to its pool here; else the engine frees it.
         drop(self.revoke(false));

@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 const LONG: Duration = Duration::from_secs(60);
 
-fn granted(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
+fn new_grant(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let grant = grant_write(&table, pool.try_lease(4096).unwrap(), range, LONG, random_key).unwrap();
@@ -15,8 +15,8 @@ fn granted(range: Range<usize>) -> (Pool, Arc<GrantTable>, Grant<Open>) {
 }
 
 #[tokio::test]
-async fn sealing_waits_for_the_write_in_progress_and_stops_the_next() {
-    let (_pool, table, grant) = granted(100..200);
+async fn seal_waits_for_current_write_and_blocks_new_ones() {
+    let (_pool, table, grant) = new_grant(100..200);
     let remote = grant.remote();
     let mut incoming = table.begin_write(remote.key, remote.address, remote.bytes).unwrap();
     incoming.bytes().fill(7);
@@ -31,8 +31,8 @@ async fn sealing_waits_for_the_write_in_progress_and_stops_the_next() {
 }
 
 #[tokio::test]
-async fn dropped_while_in_use_the_memory_stays_in_quarantine() {
-    let (pool, table, grant) = granted(0..4096);
+async fn grant_dropped_in_use_is_quarantined() {
+    let (pool, table, grant) = new_grant(0..4096);
     let remote = grant.remote();
     let incoming = table.begin_write(remote.key, remote.address, remote.bytes).unwrap();
     drop(grant);
@@ -44,8 +44,8 @@ async fn dropped_while_in_use_the_memory_stays_in_quarantine() {
 }
 
 #[tokio::test]
-async fn a_sealer_that_stops_waiting_leaks_nothing() {
-    let (pool, table, grant) = granted(0..4096);
+async fn cancelled_seal_leaks_nothing() {
+    let (pool, table, grant) = new_grant(0..4096);
     let remote = grant.remote();
     let incoming = table.begin_write(remote.key, remote.address, 1).unwrap();
     {
@@ -57,7 +57,7 @@ async fn a_sealer_that_stops_waiting_leaks_nothing() {
 }
 
 #[test]
-fn a_grant_for_as_long_as_its_connection_outlives_every_clock() {
+fn connection_lifetime_grant_never_expires() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
     let much_later = Instant::now() + Duration::from_secs(100 * 365 * 24 * 3600);
@@ -70,11 +70,11 @@ fn a_grant_for_as_long_as_its_connection_outlives_every_clock() {
 }
 
 #[tokio::test]
-async fn sealing_ends_no_newer_grant_of_the_same_key() {
+async fn seal_spares_newer_grant_with_same_key() {
     let pool = Pool::create("test", 1 << 16).unwrap();
     let table = Arc::new(GrantTable::default());
-    let again = |_, _, _| Ok(Key::Given(7));
-    let grant = || grant_write(&table, pool.try_lease(4096).unwrap(), 0..4096, LONG, again).unwrap();
+    let same_key = |_, _, _| Ok(GrantKey::Fixed(7));
+    let grant = || grant_write(&table, pool.try_lease(4096).unwrap(), 0..4096, LONG, same_key).unwrap();
     let older = grant();
     let incoming = table.begin_write(7, older.remote().address, 1).unwrap();
     let mut seal = Box::pin(older.seal());
@@ -88,18 +88,18 @@ async fn sealing_ends_no_newer_grant_of_the_same_key() {
 }
 
 #[tokio::test]
-async fn a_closed_table_refuses_but_gives_the_memory_back() {
-    let (pool, table, grant) = granted(0..10);
+async fn closed_table_rejects_and_returns_memory() {
+    let (pool, table, grant) = new_grant(0..10);
     let remote = grant.remote();
     table.close();
     assert_eq!(table.begin_write(remote.key, remote.address, 1).err(), Some(OperationError::Flushed));
-    let refused = grant_write(&table, pool.try_lease(1).unwrap(), 0..1, LONG, random_key).err().unwrap();
+    let rejected = grant_write(&table, pool.try_lease(1).unwrap(), 0..1, LONG, random_key).err().unwrap();
     assert_eq!(
-        (refused.error, refused.buffer.len()),
+        (rejected.error, rejected.buffer.len()),
         (GrantError::Disconnected, 1),
         "what is not granted comes back"
     );
-    drop(refused);
+    drop(rejected);
     assert_eq!(grant.seal().await.into_buffer().len(), 4096);
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
 }
@@ -118,10 +118,10 @@ fn grants_are_capped_and_ranges_checked() {
     assert_eq!(grant_read(&table, &source, 0..1, LONG, random_key).err(), Some(GrantError::TooMany));
     let mut buffer = pool.try_lease(100).unwrap();
     buffer.fill(7);
-    let refused = grant_write(&table, buffer, 0..100, LONG, random_key).err().unwrap();
-    assert_eq!((refused.error, &refused.buffer[..]), (GrantError::TooMany, &[7; 100][..]));
-    let refused = grant_write(&table, refused.buffer, 0..101, LONG, random_key).err().unwrap();
-    assert_eq!((refused.error, &refused.buffer[..]), (GrantError::OutOfRange, &[7; 100][..]));
+    let rejected = grant_write(&table, buffer, 0..100, LONG, random_key).err().unwrap();
+    assert_eq!((rejected.error, &rejected.buffer[..]), (GrantError::TooMany, &[7; 100][..]));
+    let rejected = grant_write(&table, rejected.buffer, 0..101, LONG, random_key).err().unwrap();
+    assert_eq!((rejected.error, &rejected.buffer[..]), (GrantError::OutOfRange, &[7; 100][..]));
     drop(held);
     assert!(grant_read(&table, &source, 0..1, LONG, random_key).is_ok());
 }
@@ -131,7 +131,7 @@ proptest! {
     #[test]
     fn bounds_are_exact(start in 0usize..4096, length in 0usize..4096, offset in -4200i64..4200, bytes in 0u32..4200) {
         let end = (start + length).min(4096);
-        let (_pool, table, grant) = granted(start..end);
+        let (_pool, table, grant) = new_grant(start..end);
         let remote = grant.remote();
         let address = remote.address.wrapping_add_signed(offset);
         let inside = offset >= 0 && offset + i64::from(bytes) <= (end - start) as i64;

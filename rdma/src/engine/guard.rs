@@ -8,12 +8,12 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 /// What happens when a device refuses a key.
-pub(crate) type Then = Box<dyn FnOnce() + Send>;
+pub(crate) type OnRevoked = Box<dyn FnOnce() + Send>;
 
 /// What a device permits a peer. Dropping it ends the permission before it returns.
 pub(crate) trait Permission: Send {
     /// Ends it, and calls `then` once the device refuses the key: before it returns, or when the device has said so.
-    fn end(self: Box<Self>, then: Then);
+    fn end(self: Box<Self>, on_revoked: OnRevoked);
 }
 
 /// A device's permission, in reach of all who may have to end it.
@@ -22,8 +22,8 @@ pub(super) struct Guard(Arc<Mutex<State>>);
 enum State {
     Open(Box<dyn Permission>),
     /// The device was told to refuse the key; these wait for it.
-    Ending(Vec<Then>),
-    Ended,
+    Revoking(Vec<OnRevoked>),
+    Revoked,
 }
 
 impl Guard {
@@ -32,27 +32,27 @@ impl Guard {
     }
 
     /// Has the device refuse the key, and calls `then` when it does.
-    pub(super) fn end(&self, then: Then) {
+    pub(super) fn end(&self, on_revoked: OnRevoked) {
         let mut state = self.0.lock();
-        match std::mem::replace(&mut *state, State::Ended) {
+        match std::mem::replace(&mut *state, State::Revoked) {
             State::Open(permission) => {
-                *state = State::Ending(vec![then]);
+                *state = State::Revoking(vec![on_revoked]);
                 drop(state);
                 let shared = self.0.clone();
                 permission.end(Box::new(move || {
-                    let ended = std::mem::replace(&mut *shared.lock(), State::Ended);
-                    if let State::Ending(waiting) = ended {
-                        waiting.into_iter().for_each(|then| then());
+                    let ended = std::mem::replace(&mut *shared.lock(), State::Revoked);
+                    if let State::Revoking(waiting) = ended {
+                        waiting.into_iter().for_each(|on_revoked| on_revoked());
                     }
                 }));
             }
-            State::Ending(mut waiting) => {
-                waiting.push(then);
-                *state = State::Ending(waiting);
+            State::Revoking(mut waiting) => {
+                waiting.push(on_revoked);
+                *state = State::Revoking(waiting);
             }
-            State::Ended => {
+            State::Revoked => {
                 drop(state);
-                then();
+                on_revoked();
             }
         }
     }
@@ -75,29 +75,29 @@ mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
     /// A device that refuses a key when it is told that it has.
-    struct Slow(Arc<Mutex<Option<Then>>>);
+    struct SlowDevice(Arc<Mutex<Option<OnRevoked>>>);
 
-    impl Permission for Slow {
-        fn end(self: Box<Self>, then: Then) {
-            *self.0.lock() = Some(then);
+    impl Permission for SlowDevice {
+        fn end(self: Box<Self>, on_revoked: OnRevoked) {
+            *self.0.lock() = Some(on_revoked);
         }
     }
 
     #[test]
-    fn all_who_end_a_permission_are_told_once_when_the_device_refuses_it() {
-        let (device, told) = (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
-        let guard = Guard::new(Box::new(Slow(device.clone())));
-        let end = || {
-            let told = told.clone();
-            guard.end(Box::new(move || _ = told.fetch_add(1, Ordering::Relaxed)));
+    fn each_revoker_is_notified_once() {
+        let (device, calls) = (Arc::new(Mutex::new(None)), Arc::new(AtomicU32::new(0)));
+        let guard = Guard::new(Box::new(SlowDevice(device.clone())));
+        let revoke = || {
+            let calls = calls.clone();
+            guard.end(Box::new(move || _ = calls.fetch_add(1, Ordering::Relaxed)));
             device.lock().is_some()
         };
-        assert!(end() && end());
-        assert_eq!(told.load(Ordering::Relaxed), 0, "the device has not said so yet");
-        let refused: Then = device.lock().take().unwrap();
-        refused();
-        assert_eq!(told.load(Ordering::Relaxed), 2);
-        assert!(!end(), "it is not told again");
-        assert_eq!(told.load(Ordering::Relaxed), 3);
+        assert!(revoke() && revoke());
+        assert_eq!(calls.load(Ordering::Relaxed), 0, "the device has not said so yet");
+        let rejected: OnRevoked = device.lock().take().unwrap();
+        rejected();
+        assert_eq!(calls.load(Ordering::Relaxed), 2);
+        assert!(!revoke(), "it is not told again");
+        assert_eq!(calls.load(Ordering::Relaxed), 3);
     }
 }

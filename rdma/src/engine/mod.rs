@@ -10,7 +10,7 @@ pub(crate) mod send_queue;
 use crate::config::{MESSAGE_BYTES_MAX, Tunables};
 use crate::memory::Pool;
 use crate::wire::Protection;
-use crate::wire::payload::{MORE_BYTES, Payloads};
+use crate::wire::payload::{OVERHEAD_BYTES, PayloadCipher};
 use crate::{ConnectionError, OperationError};
 use grants::GrantTable;
 use parking_lot::Mutex;
@@ -79,13 +79,13 @@ impl QueuePair {
     }
 
     /// What encrypts it, where its peer reaches into memory.
-    pub(crate) fn payloads(&self) -> Option<&Payloads> {
+    pub(crate) fn payload_cipher(&self) -> Option<&PayloadCipher> {
         self.protection.get()?.payloads.as_ref()
     }
 
     /// Longest message that the peer may send.
     pub(crate) fn message_bytes_max(&self) -> usize {
-        MESSAGE_BYTES_MAX + self.payloads().map_or(0, |_| MORE_BYTES)
+        MESSAGE_BYTES_MAX + self.payload_cipher().map_or(0, |_| OVERHEAD_BYTES)
     }
 
     pub(crate) fn error(&self) -> Option<ConnectionError> {
@@ -107,26 +107,26 @@ impl QueuePair {
 
 /// Set once, when a provider's tasks have let go of everything.
 #[derive(Default)]
-pub(crate) struct Ended {
+pub(crate) struct ShutdownSignal {
     ended: std::sync::atomic::AtomicBool,
-    told: Notify,
+    notify: Notify,
 }
 
-impl Ended {
+impl ShutdownSignal {
     pub(crate) fn set(&self) {
         self.ended.store(true, std::sync::atomic::Ordering::Release);
-        self.told.notify_waiters();
+        self.notify.notify_waiters();
     }
 
     pub(crate) async fn wait(&self) {
         loop {
-            let told = self.told.notified();
-            tokio::pin!(told);
-            told.as_mut().enable();
+            let notified = self.notify.notified();
+            tokio::pin!(notified);
+            notified.as_mut().enable();
             if self.ended.load(std::sync::atomic::Ordering::Acquire) {
                 return;
             }
-            told.await;
+            notified.await;
         }
     }
 }

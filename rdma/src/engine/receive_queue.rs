@@ -28,14 +28,14 @@ pub enum Received {
 pub(crate) struct ReceiveQueue {
     state: Mutex<State>,
     arrived: Notify,
-    room: Notify,
+    space: Notify,
 }
 
 #[derive(Default)]
 struct State {
     queue: VecDeque<Received>,
     closed: Option<ConnectionError>,
-    room_wanted: bool,
+    space_wanted: bool,
 }
 
 impl ReceiveQueue {
@@ -46,8 +46,8 @@ impl ReceiveQueue {
             {
                 let mut state = self.state.lock();
                 if let Some(received) = state.queue.pop_front() {
-                    if std::mem::take(&mut state.room_wanted) {
-                        self.room.notify_one();
+                    if std::mem::take(&mut state.space_wanted) {
+                        self.space.notify_one();
                     }
                     return Ok(received);
                 }
@@ -61,7 +61,7 @@ impl ReceiveQueue {
 
     /// Waits for room for one entry, so long and so often as the domain says. Only the engine pushes, one operation at a
     /// time, so that the room is still there when it does.
-    pub(crate) async fn wait_for_room(&self, tunables: &Tunables) -> Result<(), OperationError> {
+    pub(crate) async fn wait_for_space(&self, tunables: &Tunables) -> Result<(), OperationError> {
         for _ in 0..=tunables.receiver_not_ready_retries {
             {
                 let mut state = self.state.lock();
@@ -71,35 +71,35 @@ impl ReceiveQueue {
                 if state.queue.len() < RECEIVE_QUEUE_ENTRIES {
                     return Ok(());
                 }
-                state.room_wanted = true;
+                state.space_wanted = true;
             }
             // Elapsed: the next round counts as a retry.
-            let _ = timeout(tunables.receiver_not_ready_timer, self.room.notified()).await;
+            let _ = timeout(tunables.receiver_not_ready_timer, self.space.notified()).await;
         }
         Err(OperationError::ReceiverNotReady)
     }
 
     /// Waits until there is room, or nothing to have room for any more.
     #[cfg(feature = "verbs")]
-    pub(crate) async fn room(&self) {
+    pub(crate) async fn space(&self) {
         loop {
-            let room = self.room.notified();
+            let space = self.space.notified();
             {
                 let mut state = self.state.lock();
                 if state.closed.is_some() || state.queue.len() < RECEIVE_QUEUE_ENTRIES {
                     return;
                 }
-                state.room_wanted = true;
+                state.space_wanted = true;
             }
-            room.await;
+            space.await;
         }
     }
 
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_space(&self) -> bool {
         self.state.lock().queue.len() < RECEIVE_QUEUE_ENTRIES
     }
 
-    /// Adds an entry that `wait_for_room` made room for.
+    /// Adds an entry that `wait_for_space` made room for.
     pub(crate) fn push(&self, received: Received) {
         self.state.lock().queue.push_back(received);
         self.arrived.notify_one();
@@ -109,7 +109,7 @@ impl ReceiveQueue {
         self.state.lock().closed.get_or_insert(error);
         self.arrived.notify_waiters();
         self.arrived.notify_one();
-        self.room.notify_one();
+        self.space.notify_one();
     }
 }
 
@@ -119,7 +119,7 @@ mod tests {
     use std::time::Duration;
 
     #[tokio::test]
-    async fn a_queue_that_stays_full_is_not_ready() {
+    async fn full_queue_reports_receiver_not_ready() {
         let tunables = Tunables {
             receiver_not_ready_timer: Duration::from_millis(1),
             receiver_not_ready_retries: 3,
@@ -127,17 +127,17 @@ mod tests {
         };
         let queue = ReceiveQueue::default();
         for value in 0..RECEIVE_QUEUE_ENTRIES as u32 {
-            queue.wait_for_room(&tunables).await.unwrap();
+            queue.wait_for_space(&tunables).await.unwrap();
             queue.push(Received::Immediate { value, bytes: 0 });
         }
-        assert_eq!(queue.wait_for_room(&tunables).await, Err(OperationError::ReceiverNotReady));
+        assert_eq!(queue.wait_for_space(&tunables).await, Err(OperationError::ReceiverNotReady));
         assert_eq!(queue.receive().await, Ok(Received::Immediate { value: 0, bytes: 0 }));
-        queue.wait_for_room(&tunables).await.unwrap();
+        queue.wait_for_space(&tunables).await.unwrap();
         queue.close(ConnectionError::PeerGone);
         for _ in 1..RECEIVE_QUEUE_ENTRIES {
             queue.receive().await.unwrap();
         }
         assert_eq!(queue.receive().await, Err(ConnectionError::PeerGone));
-        assert_eq!(queue.wait_for_room(&tunables).await, Err(OperationError::Flushed));
+        assert_eq!(queue.wait_for_space(&tunables).await, Err(OperationError::Flushed));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) enum Operation {
 
 /// Where the result goes.
 #[derive(Debug)]
-pub(crate) enum Done {
+pub(crate) enum Completer {
     /// Reported by the operation posted after it (one chain, one completion).
     ByNext,
     Unit(oneshot::Sender<Result<(), OperationError>>),
@@ -29,46 +29,46 @@ pub(crate) enum Done {
 }
 
 #[derive(Debug)]
-pub(crate) struct Pending {
+pub(crate) struct PendingOperation {
     pub(crate) sequence: u64,
     pub(crate) operation: Operation,
-    pub(crate) done: Done,
+    pub(crate) done: Completer,
     /// Where its descriptor ends in the provider's ring, once it has been placed there.
     pub(crate) ring_end: Option<u64>,
 }
 
-impl Pending {
+impl PendingOperation {
     /// Reports success, handing a READ's buffer back. Whoever learns of it finds that the operation has let go of its memory.
     pub(crate) fn succeed(self) {
         // A receiver that is gone has stopped waiting: a buffer returns to its pool right here.
         match (self.done, self.operation) {
-            (Done::Unit(done), operation) => {
+            (Completer::Unit(done), operation) => {
                 drop(operation);
                 let _ = done.send(Ok(()));
             }
-            (Done::Buffer(done), Operation::Read { into, .. }) => drop(done.send(Ok(into))),
-            (Done::ByNext | Done::Buffer(_), _) => {}
+            (Completer::Buffer(done), Operation::Read { into, .. }) => drop(done.send(Ok(into))),
+            (Completer::ByNext | Completer::Buffer(_), _) => {}
         }
     }
 
     fn fail(self, error: OperationError) -> Operation {
         match self.done {
-            Done::Unit(done) => drop(done.send(Err(error))),
-            Done::Buffer(done) => drop(done.send(Err(error))),
-            Done::ByNext => {}
+            Completer::Unit(done) => drop(done.send(Err(error))),
+            Completer::Buffer(done) => drop(done.send(Err(error))),
+            Completer::ByNext => {}
         }
         self.operation
     }
 }
 
 pub(crate) struct SendQueue {
-    places: Semaphore,
+    permits: Semaphore,
     state: Mutex<SendState>,
 }
 
 pub(crate) struct SendState {
     /// Oldest first.
-    pub(crate) pending: VecDeque<Pending>,
+    pub(crate) pending: VecDeque<PendingOperation>,
     /// The sequence of the newest operation posted; the first is 1.
     pub(crate) posted: u64,
     pub(crate) failed: bool,
@@ -79,21 +79,21 @@ pub(crate) struct SendState {
 impl Default for SendQueue {
     fn default() -> Self {
         let state = SendState { pending: VecDeque::new(), posted: 0, failed: false, oldest: None };
-        Self { places: Semaphore::new(SEND_QUEUE_OPERATIONS), state: Mutex::new(state) }
+        Self { permits: Semaphore::new(SEND_QUEUE_OPERATIONS), state: Mutex::new(state) }
     }
 }
 
 impl SendQueue {
     /// Whether there are so many places now.
-    pub(crate) fn has_places(&self, operations: u32) -> bool {
-        self.places.available_permits() >= operations as usize
+    pub(crate) fn has_capacity(&self, operations: u32) -> bool {
+        self.permits.available_permits() >= operations as usize
     }
 
     /// Takes places if there are any now and nobody waits.
     pub(crate) fn try_reserve(&self, operations: u32) -> Result<bool, OperationError> {
-        match self.places.try_acquire_many(operations) {
-            Ok(places) => {
-                places.forget();
+        match self.permits.try_acquire_many(operations) {
+            Ok(permits) => {
+                permits.forget();
                 Ok(true)
             }
             Err(tokio::sync::TryAcquireError::NoPermits) => Ok(false),
@@ -102,9 +102,9 @@ impl SendQueue {
     }
 
     /// Waits for places, in order of arrival.
-    pub(crate) async fn reserve(&self, operations: u32) -> Result<Reserved<'_>, OperationError> {
-        self.places.acquire_many(operations).await.map_err(|_| OperationError::Flushed)?.forget();
-        Ok(Reserved { queue: self, operations: operations as usize })
+    pub(crate) async fn reserve(&self, operations: u32) -> Result<Reservation<'_>, OperationError> {
+        self.permits.acquire_many(operations).await.map_err(|_| OperationError::Flushed)?.forget();
+        Ok(Reservation { queue: self, operations: operations as usize })
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, SendState> {
@@ -114,7 +114,7 @@ impl SendQueue {
     /// Gives places back: once for each entry that left `pending`.
     pub(crate) fn release(&self, operations: usize) {
         if operations > 0 {
-            self.places.add_permits(operations);
+            self.permits.add_permits(operations);
         }
     }
 
@@ -150,7 +150,7 @@ impl SendQueue {
             state.pending.drain(..count).collect::<Vec<_>>()
         };
         let count = completed.len();
-        completed.into_iter().for_each(Pending::succeed);
+        completed.into_iter().for_each(PendingOperation::succeed);
         self.release(count);
     }
 
@@ -161,11 +161,11 @@ impl SendQueue {
             state.failed = true;
             std::mem::take(&mut state.pending)
         };
-        self.places.close();
+        self.permits.close();
         let mut error = oldest;
         let mut held = Vec::with_capacity(pending.len());
         for entry in pending {
-            let reported = !matches!(entry.done, Done::ByNext);
+            let reported = !matches!(entry.done, Completer::ByNext);
             held.push(entry.fail(error));
             if reported {
                 error = OperationError::Flushed;
@@ -186,19 +186,19 @@ impl SendQueue {
 }
 
 /// Places that were waited for; they go back if the caller is dropped before it posts.
-pub(crate) struct Reserved<'a> {
+pub(crate) struct Reservation<'a> {
     queue: &'a SendQueue,
     operations: usize,
 }
 
-impl Reserved<'_> {
+impl Reservation<'_> {
     /// From here on the posted entries hold the places.
-    pub(crate) fn used(mut self) {
+    pub(crate) fn commit(mut self) {
         self.operations = 0;
     }
 }
 
-impl Drop for Reserved<'_> {
+impl Drop for Reservation<'_> {
     fn drop(&mut self) {
         self.queue.release(self.operations);
     }
@@ -206,13 +206,13 @@ impl Drop for Reserved<'_> {
 
 impl SendState {
     /// Adds an operation whose place was reserved. The provider sees to it that the peer learns of it in this order.
-    pub(crate) fn push(&mut self, operation: Operation, done: Done) -> Result<u64, OperationError> {
+    pub(crate) fn push(&mut self, operation: Operation, done: Completer) -> Result<u64, OperationError> {
         if self.failed {
             return Err(OperationError::Flushed);
         }
         self.posted += 1;
         let sequence = self.posted;
-        self.pending.push_back(Pending { sequence, operation, done, ring_end: None });
+        self.pending.push_back(PendingOperation { sequence, operation, done, ring_end: None });
         Ok(sequence)
     }
 }
@@ -223,18 +223,18 @@ mod tests {
     use std::thread::sleep;
 
     #[test]
-    fn the_time_of_an_operation_begins_when_those_before_it_are_executed() {
-        const MOMENT: Duration = Duration::from_millis(5);
+    fn operation_age_starts_at_queue_head() {
+        const DELAY: Duration = Duration::from_millis(5);
         let queue = SendQueue::default();
         for _ in 0..3 {
             let send = Operation::Send { message: Bytes::new() };
-            queue.lock().push(send, Done::Unit(oneshot::channel().0)).unwrap();
+            queue.lock().push(send, Completer::Unit(oneshot::channel().0)).unwrap();
         }
         for executed in 0..3 {
             queue.complete_through(executed).unwrap();
             assert_eq!(queue.oldest_age(), Some(Duration::ZERO));
-            sleep(MOMENT);
-            assert!(queue.oldest_age() >= Some(MOMENT));
+            sleep(DELAY);
+            assert!(queue.oldest_age() >= Some(DELAY));
         }
         queue.complete_through(3).unwrap();
         assert_eq!(queue.oldest_age(), None);

@@ -86,11 +86,11 @@ impl RemoteAddress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admits {
     /// Nothing: only this end posts.
-    Nothing,
+    None,
     /// Write to what is exposed; the queue pair has a protection domain of its own, in which nothing can be posted but receives.
-    WritesOnly,
+    WriteOnly,
     /// Read and write what is exposed: for an end that trusts the other.
-    Everything,
+    ReadWrite,
 }
 
 /// A WRITE of the other end with immediate data has arrived.

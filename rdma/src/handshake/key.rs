@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hex_is_strict_and_debug_says_nothing() {
+    fn hex_is_strict_and_debug_is_redacted() {
         let key = ClusterKey::from_hex(&format!(" {}\n", "0a".repeat(32))).unwrap();
         assert_eq!(key.expose(), &[10; 32]);
         assert_eq!(format!("{key:?}"), "ClusterKey(hidden)");

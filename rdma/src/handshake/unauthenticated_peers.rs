@@ -9,12 +9,12 @@ use tokio::sync::Notify;
 
 /// The peers of a server that have not proved the key yet.
 pub struct UnauthenticatedPeers {
-    most: usize,
-    inside: Mutex<Inside>,
+    limit: usize,
+    state: Mutex<State>,
 }
 
 #[derive(Default)]
-struct Inside {
+struct State {
     next: u64,
     /// By the time at which they connected, or sent something last.
     peers: BTreeMap<u64, Arc<Notify>>,
@@ -22,32 +22,32 @@ struct Inside {
 
 /// One of them, until it is dropped.
 pub struct UnauthenticatedPeer {
-    all: Arc<UnauthenticatedPeers>,
+    registry: Arc<UnauthenticatedPeers>,
     number: AtomicU64,
     evicted: Arc<Notify>,
 }
 
 impl UnauthenticatedPeers {
     /// So many at once, at least one.
-    pub fn new(most: usize) -> Arc<Self> {
-        Arc::new(Self { most: most.max(1), inside: Mutex::default() })
+    pub fn new(limit: usize) -> Arc<Self> {
+        Arc::new(Self { limit: limit.max(1), state: Mutex::default() })
     }
 
     /// Admits one. When there are too many, the one that connected, or sent something, longest ago is evicted.
-    pub fn enter(self: &Arc<Self>) -> UnauthenticatedPeer {
-        let mut inside = self.inside.lock();
-        if inside.peers.len() >= self.most
-            && let Some((_, longest)) = inside.peers.pop_first()
+    pub fn admit(self: &Arc<Self>) -> UnauthenticatedPeer {
+        let mut state = self.state.lock();
+        if state.peers.len() >= self.limit
+            && let Some((_, longest)) = state.peers.pop_first()
         {
             longest.notify_one();
         }
         let evicted = Arc::<Notify>::default();
-        let number = inside.add(evicted.clone()).into();
-        UnauthenticatedPeer { all: self.clone(), number, evicted }
+        let number = state.add(evicted.clone()).into();
+        UnauthenticatedPeer { registry: self.clone(), number, evicted }
     }
 }
 
-impl Inside {
+impl State {
     /// The number of the newest peer, which this is.
     fn add(&mut self, peer: Arc<Notify>) -> u64 {
         let number = self.next;
@@ -59,18 +59,18 @@ impl Inside {
 
 impl UnauthenticatedPeer {
     /// The peer sent something: others are evicted before it.
-    pub fn is_heard(&self) {
-        let mut inside = self.all.inside.lock();
-        if let Some(peer) = inside.peers.remove(&self.number.load(Ordering::Relaxed)) {
-            self.number.store(inside.add(peer), Ordering::Relaxed);
+    pub fn mark_active(&self) {
+        let mut state = self.registry.state.lock();
+        if let Some(peer) = state.peers.remove(&self.number.load(Ordering::Relaxed)) {
+            self.number.store(state.add(peer), Ordering::Relaxed);
         }
     }
 
     /// The result of a future; `None` when the peer was evicted before.
-    pub async fn stays_for<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
+    pub async fn unless_evicted<T>(&self, future: impl Future<Output = T>) -> Option<T> {
         tokio::select! {
             biased;
-            done = waiting => Some(done),
+            done = future => Some(done),
             () = self.evicted.notified() => None,
         }
     }
@@ -78,7 +78,7 @@ impl UnauthenticatedPeer {
 
 impl Drop for UnauthenticatedPeer {
     fn drop(&mut self) {
-        self.all.inside.lock().peers.remove(self.number.get_mut());
+        self.registry.state.lock().peers.remove(self.number.get_mut());
     }
 }
 
@@ -87,42 +87,42 @@ mod tests {
     use super::*;
     use std::future::{pending, ready};
 
-    async fn stays(peer: &UnauthenticatedPeer) -> bool {
+    async fn is_admitted(peer: &UnauthenticatedPeer) -> bool {
         tokio::select! {
             biased;
-            _ = peer.stays_for(pending::<()>()) => false,
+            _ = peer.unless_evicted(pending::<()>()) => false,
             () = ready(()) => true,
         }
     }
 
     #[tokio::test]
-    async fn who_has_waited_longest_goes_for_those_who_come() {
+    async fn oldest_peer_is_evicted() {
         let peers = UnauthenticatedPeers::new(2);
-        let (first, second) = (peers.enter(), peers.enter());
-        let third = peers.enter();
-        assert_eq!(first.stays_for(pending::<()>()).await, None);
-        assert_eq!(second.stays_for(ready(2)).await, Some(2));
+        let (first, second) = (peers.admit(), peers.admit());
+        let third = peers.admit();
+        assert_eq!(first.unless_evicted(pending::<()>()).await, None);
+        assert_eq!(second.unless_evicted(ready(2)).await, Some(2));
         // A peer that has proved the key keeps nobody out.
         drop(third);
-        let fourth = peers.enter();
-        assert!(stays(&second).await && stays(&fourth).await);
-        let _fifth = peers.enter();
-        assert!(stays(&fourth).await);
-        assert_eq!(second.stays_for(pending::<()>()).await, None);
+        let fourth = peers.admit();
+        assert!(is_admitted(&second).await && is_admitted(&fourth).await);
+        let _fifth = peers.admit();
+        assert!(is_admitted(&fourth).await);
+        assert_eq!(second.unless_evicted(pending::<()>()).await, None);
         drop((first, second));
-        assert_eq!(peers.inside.lock().peers.len(), 2);
+        assert_eq!(peers.state.lock().peers.len(), 2);
     }
 
     #[tokio::test]
-    async fn who_was_heard_stays_before_those_who_are_silent() {
+    async fn silent_peers_are_evicted_before_active_ones() {
         let peers = UnauthenticatedPeers::new(2);
-        let (first, second) = (peers.enter(), peers.enter());
-        first.is_heard();
-        let third = peers.enter();
-        assert!(stays(&first).await && stays(&third).await);
-        assert_eq!(second.stays_for(pending::<()>()).await, None);
-        second.is_heard();
+        let (first, second) = (peers.admit(), peers.admit());
+        first.mark_active();
+        let third = peers.admit();
+        assert!(is_admitted(&first).await && is_admitted(&third).await);
+        assert_eq!(second.unless_evicted(pending::<()>()).await, None);
+        second.mark_active();
         drop((first, second, third));
-        assert!(peers.inside.lock().peers.is_empty());
+        assert!(peers.state.lock().peers.is_empty());
     }
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 /// Runs that are looked at for one in a range.
-const LOOKS_MAX: usize = 64;
+const SCAN_RUNS_MAX: usize = 64;
 
 #[derive(Debug)]
 pub(crate) struct Allocator {
@@ -34,7 +34,7 @@ impl Allocator {
 
     /// The same, of a range; `None` also where many other runs are of the size.
     pub(crate) fn allocate_within(&mut self, pages: u32, range: &Range<u32>) -> Option<u32> {
-        let mut runs = self.by_size.range((pages, 0)..).take(LOOKS_MAX);
+        let mut runs = self.by_size.range((pages, 0)..).take(SCAN_RUNS_MAX);
         let (run, start) = runs.find_map(|&(run, first)| {
             let (start, end) = (first.max(range.start), (first + run).min(range.end));
             (end.saturating_sub(start) >= pages).then_some(((run, first), start))

@@ -1,7 +1,7 @@
 //! Parts of a pool, or of memory that somebody else owns, with their ownership as types.
 #![allow(unsafe_code)] // The slices over registered memory are made here and nowhere else.
 
-use super::host::Host;
+use super::host::AdoptedMemory;
 use super::pages::{PagePool, Pages};
 use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
@@ -17,35 +17,35 @@ pub struct Buffer {
 }
 
 /// What goes with the last part, grant and operation that some memory was lent to.
-pub(crate) type Held = Arc<dyn Send + Sync>;
+pub(crate) type Keepalive = Arc<dyn Send + Sync>;
 
 /// Whose memory it is.
 enum Backing {
     Pool(Pages),
     /// `is_writable`: it may be a `Buffer` outside this module, and not only the inside of a `Frozen`.
     Host {
-        host: Arc<Host>,
+        host: Arc<AdoptedMemory>,
         start: usize,
         is_writable: bool,
-        _held: Option<Held>,
+        _keepalive: Option<Keepalive>,
     },
 }
 
 impl Buffer {
     /// A buffer of `bytes` in pages that it alone has.
-    pub(super) fn of_pool(pages: Pages, bytes: usize) -> Self {
+    pub(super) fn from_pool(pages: Pages, bytes: usize) -> Self {
         Self { backing: Backing::Pool(pages), bytes }
     }
 
     /// The caller vouches that the range is inside, that nobody else touches it, and if it is not writable freezes it at once.
-    pub(super) fn of_host(
-        host: Arc<Host>,
+    pub(super) fn from_host(
+        host: Arc<AdoptedMemory>,
         start: usize,
         bytes: usize,
         is_writable: bool,
-        held: Option<Held>,
+        keepalive: Option<Keepalive>,
     ) -> Self {
-        Self { backing: Backing::Host { host, start, is_writable, _held: held }, bytes }
+        Self { backing: Backing::Host { host, start, is_writable, _keepalive: keepalive }, bytes }
     }
 
     /// Gives up writing, so that the bytes can be shared.
@@ -68,7 +68,7 @@ impl Buffer {
     }
 
     /// Whose memory it is, if not the pool's.
-    pub(crate) fn host(&self) -> Option<&Arc<Host>> {
+    pub(crate) fn host(&self) -> Option<&Arc<AdoptedMemory>> {
         match &self.backing {
             Backing::Pool(_) => None,
             Backing::Host { host, .. } => Some(host),
@@ -90,12 +90,12 @@ impl Buffer {
 
     /// The same memory a second time, as no correct program has it: it goes back to the pool with the first one.
     #[cfg(feature = "planted-bugs")]
-    pub(crate) fn taken_twice(&self) -> Option<Self> {
+    pub(crate) fn duplicate_unsound(&self) -> Option<Self> {
         let Backing::Pool(pages) = &self.backing else { return None };
-        Some(Self::of_pool(pages.taken_twice(), self.bytes))
+        Some(Self::from_pool(pages.duplicate_unsound(), self.bytes))
     }
 
-    fn first_byte(&self) -> *mut u8 {
+    fn base_ptr(&self) -> *mut u8 {
         match &self.backing {
             // SAFETY: the pages lie inside the pool's mapping (the allocator was made for exactly its pages).
             Backing::Pool(pages) => unsafe { pages.pool().mapping.base().as_ptr().add(pages.offset()) },
@@ -111,7 +111,7 @@ impl Deref for Buffer {
     fn deref(&self) -> &[u8] {
         // SAFETY: initialised memory (a new memfd is zeroed, an owner vouches for its own) that stays mapped while `self.backing`
         // lives and that only this buffer owns; a `&self` excludes `&mut self`, and peers can only read it.
-        unsafe { std::slice::from_raw_parts(self.first_byte(), self.bytes) }
+        unsafe { std::slice::from_raw_parts(self.base_ptr(), self.bytes) }
     }
 }
 
@@ -120,7 +120,7 @@ impl DerefMut for Buffer {
         // SAFETY: as in `deref`; `&mut self` makes this the only reference in this process. A peer that reads meanwhile
         // over its own read-only mapping may see any mixture, and expects to. What is not writable is never a `Buffer` outside
         // this module (`try_unfreeze`).
-        unsafe { std::slice::from_raw_parts_mut(self.first_byte(), self.bytes) }
+        unsafe { std::slice::from_raw_parts_mut(self.base_ptr(), self.bytes) }
     }
 }
 
@@ -157,7 +157,7 @@ impl Frozen {
     }
 
     /// Whether [`Frozen::try_unfreeze`] would give exactly these bytes.
-    pub(crate) fn is_alone(&self) -> bool {
+    pub(crate) fn is_unique(&self) -> bool {
         !matches!(self.buffer.backing, Backing::Host { is_writable: false, .. })
             && Arc::strong_count(&self.buffer) == 1
             && self.range == (0..self.buffer.bytes)
@@ -169,7 +169,7 @@ impl Frozen {
     }
 
     /// Whose memory it is, if not the pool's.
-    pub(crate) fn host(&self) -> Option<&Arc<Host>> {
+    pub(crate) fn host(&self) -> Option<&Arc<AdoptedMemory>> {
         self.buffer.host()
     }
 

@@ -17,23 +17,23 @@ pub struct HostCounters {
 
 /// The same, as it is counted.
 #[derive(Default)]
-pub(crate) struct HostCounts {
+pub(crate) struct AtomicHostCounters {
     held_bytes: AtomicU64,
     registrations: AtomicU64,
     device_transfers: AtomicU64,
     device_bytes: AtomicU64,
 }
 
-impl HostCounts {
-    pub(super) fn adopted(&self, bytes: usize) {
+impl AtomicHostCounters {
+    pub(super) fn record_adopted(&self, bytes: usize) {
         self.held_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn given_back(&self, bytes: usize) {
+    pub(super) fn record_released(&self, bytes: usize) {
         self.held_bytes.fetch_sub(bytes as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn read(&self) -> HostCounters {
+    pub(super) fn snapshot(&self) -> HostCounters {
         let get = |count: &AtomicU64| count.load(Ordering::Relaxed);
         HostCounters {
             held_bytes: get(&self.held_bytes),
@@ -45,12 +45,12 @@ impl HostCounts {
 }
 
 #[cfg(feature = "verbs")]
-impl HostCounts {
-    pub(crate) fn registered(&self) {
+impl AtomicHostCounters {
+    pub(crate) fn record_registration(&self) {
         self.registrations.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn transfers(&self, bytes: usize) {
+    pub(crate) fn record_transfer(&self, bytes: usize) {
         self.device_transfers.fetch_add(1, Ordering::Relaxed);
         self.device_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
     }

@@ -5,8 +5,8 @@
 //!
 //! Invariant: as of [`super::host`], the owner is dropped after the last grant and registration.
 
-use super::buffer::Held;
-use super::host::{DmaBuf, Host};
+use super::buffer::Keepalive;
+use super::host::{AdoptedMemory, DmaBuf};
 use super::pool::Pool;
 use std::any::Any;
 use std::fmt;
@@ -32,8 +32,8 @@ pub struct DeviceMemory {
 /// Memory of a device that a domain knows. Clones share it.
 #[derive(Clone)]
 pub struct DeviceRegion {
-    host: Arc<Host>,
-    held: Option<Held>,
+    host: Arc<AdoptedMemory>,
+    keepalive: Option<Keepalive>,
 }
 
 impl Pool {
@@ -41,8 +41,9 @@ impl Pool {
     pub fn adopt_device(&self, memory: DeviceMemory) -> DeviceRegion {
         let DeviceMemory { address, bytes, is_writable, file, offset, owner } = memory;
         let dma_buf = DmaBuf { file, offset };
-        let host = Host::on_device(self.shared().clone(), (address, bytes, is_writable), dma_buf, owner);
-        DeviceRegion { host, held: None }
+        let host =
+            AdoptedMemory::on_device(self.shared().clone(), (address, bytes, is_writable), dma_buf, owner);
+        DeviceRegion { host, keepalive: None }
     }
 
     pub(crate) fn owns_region(&self, region: &DeviceRegion) -> bool {
@@ -62,15 +63,15 @@ impl DeviceRegion {
     }
 
     /// The same memory, whose grants hold something: it is dropped when this and they are gone, whoever is granted other parts.
-    pub fn holding(&self, what: impl Send + Sync + 'static) -> Self {
-        Self { host: self.host.clone(), held: Some(Arc::new(what)) }
+    pub fn with_keepalive(&self, keepalive: impl Send + Sync + 'static) -> Self {
+        Self { host: self.host.clone(), keepalive: Some(Arc::new(keepalive)) }
     }
 
-    pub(crate) fn held(&self) -> Option<Held> {
-        self.held.clone()
+    pub(crate) fn keepalive(&self) -> Option<Keepalive> {
+        self.keepalive.clone()
     }
 
-    pub(crate) fn host(&self) -> &Arc<Host> {
+    pub(crate) fn host(&self) -> &Arc<AdoptedMemory> {
         &self.host
     }
 }

@@ -16,7 +16,7 @@
 #![allow(unsafe_code)] // Memory is described by a pointer and a length here.
 
 #[cfg(feature = "verbs")]
-use super::counters::HostCounts;
+use super::counters::AtomicHostCounters;
 use super::pages::PagePool;
 #[cfg(feature = "verbs")]
 use parking_lot::Mutex;
@@ -55,9 +55,9 @@ pub unsafe trait HostMemory: Send + Sync + 'static {
 #[derive(Default)]
 pub(crate) struct Registrations {
     /// Each as its provider made it, who alone knows the type. It ends when it is dropped.
-    pub(crate) made: Vec<Arc<dyn Any + Send + Sync>>,
+    pub(crate) entries: Vec<Arc<dyn Any + Send + Sync>>,
     /// When a device last refused it.
-    pub(crate) refused: Option<Instant>,
+    pub(crate) last_failure: Option<Instant>,
 }
 
 /// Where RDMA devices find memory that is not the processor's.
@@ -69,7 +69,7 @@ pub(crate) struct DmaBuf {
 }
 
 /// Memory that somebody else owns, as all buffers and grants made of it hold it.
-pub(crate) struct Host {
+pub(crate) struct AdoptedMemory {
     /// Before the memory.
     #[cfg(feature = "verbs")]
     pub(crate) registered: Mutex<Registrations>,
@@ -86,14 +86,14 @@ pub(crate) struct Host {
 }
 
 // SAFETY: the pointer is the owner's, which is `Send` and `Sync`; who may touch which byte is decided by the owners of its parts.
-unsafe impl Send for Host {}
+unsafe impl Send for AdoptedMemory {}
 // SAFETY: as above.
-unsafe impl Sync for Host {}
+unsafe impl Sync for AdoptedMemory {}
 
-impl Host {
+impl AdoptedMemory {
     pub(super) fn new(pool: Arc<PagePool>, memory: impl HostMemory) -> Arc<Self> {
         let place = (memory.start(), memory.bytes(), memory.is_writable());
-        Self::owned(pool, place, None, Box::new(memory))
+        Self::from_parts(pool, place, None, Box::new(memory))
     }
 
     /// The same of memory of a device, for grants alone.
@@ -105,16 +105,16 @@ impl Host {
     ) -> Arc<Self> {
         let start = NonNull::new(std::ptr::without_provenance_mut(address as usize));
         let place = (start.unwrap_or(NonNull::dangling()), bytes, is_writable);
-        Self::owned(pool, place, Some(dma_buf), owner)
+        Self::from_parts(pool, place, Some(dma_buf), owner)
     }
 
-    fn owned(
+    fn from_parts(
         pool: Arc<PagePool>,
         (start, bytes, is_writable): (NonNull<u8>, usize, bool),
         dma_buf: Option<DmaBuf>,
         memory: Box<dyn Any + Send + Sync>,
     ) -> Arc<Self> {
-        pool.host.adopted(bytes);
+        pool.host.record_adopted(bytes);
         Arc::new(Self {
             #[cfg(feature = "verbs")]
             registered: Mutex::default(),
@@ -151,13 +151,13 @@ impl Host {
     }
 
     #[cfg(feature = "verbs")]
-    pub(crate) fn counts(&self) -> &HostCounts {
+    pub(crate) fn counts(&self) -> &AtomicHostCounters {
         &self.pool.host
     }
 }
 
-impl Drop for Host {
+impl Drop for AdoptedMemory {
     fn drop(&mut self) {
-        self.pool.host.given_back(self.bytes);
+        self.pool.host.record_released(self.bytes);
     }
 }

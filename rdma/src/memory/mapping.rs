@@ -4,7 +4,7 @@
 #![allow(unsafe_code)] // mmap and the slices of what it returned: this is where registered memory comes from.
 
 #[cfg(feature = "verbs")]
-use super::parts::Part;
+use super::partitions::NumaPartition;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, ftruncate, memfd_create};
 use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, munmap};
 use std::io;
@@ -37,7 +37,7 @@ impl Mapping {
     /// Zeroed memory of `bytes` (a positive multiple of the page size), named in `/proc/PID/maps`. Pages become resident
     /// when they are first touched.
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
-        Self::of_pages(name, bytes, MemfdFlags::empty())
+        Self::with_flags(name, bytes, MemfdFlags::empty())
     }
 
     /// The same, and the kernel is asked to make huge pages of the ordinary ones, which it does by default for no memory that is shared
@@ -46,15 +46,15 @@ impl Mapping {
         let mapping = Self::create(name, bytes)?;
         mapping.advise_huge_pages();
         if bytes >= HUGE_PAGE_BYTES {
-            static TOLD: Once = Once::new();
-            TOLD.call_once(tell_of_small_pages);
+            static LOGGED: Once = Once::new();
+            LOGGED.call_once(log_huge_page_hint);
         }
         Ok(mapping)
     }
 
     /// The same, each part of its NUMA node if that has enough.
     #[cfg(feature = "verbs")]
-    pub(super) fn create_near(name: &str, bytes: usize, parts: &[Part]) -> io::Result<Self> {
+    pub(super) fn create_near(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
         let mapping = Self::create_large(name, bytes)?;
         parts.iter().for_each(|part| mapping.prefer_node(part));
         Ok(mapping)
@@ -63,19 +63,19 @@ impl Mapping {
     /// The same, of huge pages where the system has set enough of them aside: a device and a processor then look up an address faster. No
     /// peer over `shm` takes such memory. All of it is resident at once.
     #[cfg(feature = "verbs")]
-    pub(super) fn create_for_devices(name: &str, bytes: usize, parts: &[Part]) -> io::Result<Self> {
-        Self::of_huge_pages(name, bytes, parts).or_else(|error| {
+    pub(super) fn create_for_devices(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
+        Self::with_huge_pages(name, bytes, parts).or_else(|error| {
             tracing::debug!(%error, "no huge pages that were set aside");
             Self::create_near(name, bytes, parts)
         })
     }
 
     #[cfg(feature = "verbs")]
-    fn of_huge_pages(name: &str, bytes: usize, parts: &[Part]) -> io::Result<Self> {
+    fn with_huge_pages(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
         if !bytes.is_multiple_of(HUGE_PAGE_BYTES) {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let mapping = Self::of_pages(name, bytes, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB)?;
+        let mapping = Self::with_flags(name, bytes, MemfdFlags::HUGETLB | MemfdFlags::HUGE_2MB)?;
         // Before Linux 5.13 such a file could be written through another mapping in spite of its seal.
         if !mapping.is_sealed() {
             return Err(io::ErrorKind::Unsupported.into());
@@ -110,7 +110,7 @@ impl Mapping {
         false
     }
 
-    fn of_pages(name: &str, bytes: usize, kind: MemfdFlags) -> io::Result<Self> {
+    fn with_flags(name: &str, bytes: usize, kind: MemfdFlags) -> io::Result<Self> {
         let file = memfd_create(name, MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING | kind)?;
         ftruncate(&file, bytes as u64)?;
         // SAFETY: a fresh mapping at an address that the kernel chooses; nothing is overlaid.
@@ -134,7 +134,7 @@ impl Mapping {
 
     /// Prefers the NUMA node of a part for its pages, none of which is resident yet; pages of another are as correct, only slower.
     #[cfg(feature = "verbs")]
-    fn prefer_node(&self, part: &Part) {
+    fn prefer_node(&self, part: &NumaPartition) {
         const PREFERRED: libc::c_long = 1; // MPOL_PREFERRED of linux/mempolicy.h
         let mut nodes = [0u64; 16];
         let (node, within) = (part.node, part.bytes());
@@ -169,9 +169,9 @@ impl Mapping {
 }
 
 /// Says what would help, where the kernel makes no huge pages of shared memory.
-fn tell_of_small_pages() {
-    let wanted = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
-    if wanted.is_ok_and(|wanted| wanted.contains("[never]") || wanted.contains("[deny]")) {
+fn log_huge_page_hint() {
+    let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
+    if setting.is_ok_and(|setting| setting.contains("[never]") || setting.contains("[deny]")) {
         tracing::info!(
             "registered memory has no huge pages: let the kernel make them (echo advise > \
              /sys/kernel/mm/transparent_hugepage/shmem_enabled)"
@@ -203,9 +203,12 @@ mod tests {
         #[cfg(feature = "verbs")]
         for bytes in [HUGE_PAGE_BYTES, HUGE_PAGE_BYTES + 4096] {
             let pages = (bytes / 4096) as u32;
-            let mapping =
-                Mapping::create_for_devices("tenfour-test", bytes, &[Part { node: 0, pages: 0..pages }])
-                    .unwrap();
+            let mapping = Mapping::create_for_devices(
+                "tenfour-test",
+                bytes,
+                &[NumaPartition { node: 0, pages: 0..pages }],
+            )
+            .unwrap();
             assert!(mapping.is_sealed() && mapping.bytes() == bytes);
             // SAFETY: inside the mapping, which nobody writes to.
             assert_eq!(unsafe { mapping.base().add(bytes - 1).read() }, 0);

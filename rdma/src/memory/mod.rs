@@ -13,17 +13,17 @@ mod device;
 mod host;
 mod mapping;
 mod pages;
-mod parts;
+mod partitions;
 mod pool;
 mod region;
 
-pub(crate) use buffer::Held;
+pub(crate) use buffer::Keepalive;
 pub use buffer::{Buffer, Frozen};
 pub use counters::HostCounters;
 pub use device::{DeviceMemory, DeviceRegion};
+pub(crate) use host::AdoptedMemory;
 #[cfg(feature = "verbs")]
 pub(crate) use host::DmaBuf;
-pub(crate) use host::Host;
 pub use host::HostMemory;
 pub(crate) use mapping::{Mapping, SEALS};
 pub use pages::LeaseError;

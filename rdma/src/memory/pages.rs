@@ -6,9 +6,9 @@
 
 use super::PAGE_BYTES;
 use super::allocator::Allocator;
-use super::counters::HostCounts;
+use super::counters::AtomicHostCounters;
 use super::mapping::Mapping;
-use super::parts::{Part, parts};
+use super::partitions::{NumaPartition, partition};
 use crate::numa::Numa;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -47,13 +47,13 @@ impl LeaseError {
 /// What all owners of a pool's memory share.
 pub(super) struct PagePool {
     pub(super) mapping: Mapping,
-    parts: Vec<Part>,
+    parts: Vec<NumaPartition>,
     state: Mutex<State>,
     /// Whether `state.waiters` has anyone, to be read without the lock.
-    short: AtomicBool,
+    has_waiters: AtomicBool,
     reclaim: OnceLock<Box<dyn Fn() + Send + Sync>>,
     /// Of memory that is not in the pool.
-    pub(super) host: HostCounts,
+    pub(super) host: AtomicHostCounters,
 }
 
 struct State {
@@ -85,7 +85,7 @@ impl Pages {
 
     /// The same pages a second time, as no correct program has them: they go back to the pool with the first owner.
     #[cfg(feature = "planted-bugs")]
-    pub(super) fn taken_twice(&self) -> Self {
+    pub(super) fn duplicate_unsound(&self) -> Self {
         Self { pool: Arc::clone(&self.pool), first: self.first, count: 0 }
     }
 }
@@ -101,16 +101,23 @@ impl PagePool {
     pub(super) fn create(
         bytes: usize,
         nodes: &[usize],
-        map: impl FnOnce(usize, &[Part]) -> io::Result<Mapping>,
+        map: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
     ) -> io::Result<Arc<Self>> {
         let pages = bytes.div_ceil(PAGE_BYTES).max(1);
         let count = u32::try_from(pages).map_err(|_| io::ErrorKind::InvalidInput)?;
         let bytes = pages.checked_mul(PAGE_BYTES).ok_or(io::ErrorKind::InvalidInput)?;
-        let parts = parts(count, nodes);
+        let parts = partition(count, nodes);
         let mapping = map(bytes, &parts)?;
         let state = Mutex::new(State { allocator: Allocator::new(count), waiters: VecDeque::new() });
-        let (short, reclaim) = (AtomicBool::new(false), OnceLock::new());
-        Ok(Arc::new(Self { mapping, parts, state, short, reclaim, host: HostCounts::default() }))
+        let (has_waiters, reclaim) = (AtomicBool::new(false), OnceLock::new());
+        Ok(Arc::new(Self {
+            mapping,
+            parts,
+            state,
+            has_waiters,
+            reclaim,
+            host: AtomicHostCounters::default(),
+        }))
     }
 
     /// So many pages, unless there is no room now or someone waits; on the NUMA node `near`, or else the caller's, if it has so many.
@@ -135,11 +142,11 @@ impl PagePool {
         within.or_else(|| state.allocator.allocate(count))
     }
 
-    fn part(&self, near: Option<usize>) -> Option<&Part> {
+    fn part(&self, near: Option<usize>) -> Option<&NumaPartition> {
         if self.parts.len() < 2 {
             return None;
         }
-        let node = near.or_else(|| Numa::of_this_process().current())?;
+        let node = near.or_else(|| Numa::for_process().current())?;
         self.parts.iter().find(|part| part.node == node)
     }
 
@@ -161,12 +168,12 @@ impl PagePool {
             }
             let (grant, granted) = oneshot::channel();
             state.waiters.push_back(Waiter { count, grant });
-            self.short.store(true, Ordering::Release);
+            self.has_waiters.store(true, Ordering::Release);
             granted
         };
-        let mut turn = Turn { pool: self, granted: Some(granted) };
+        let mut guard = WaitGuard { pool: self, granted: Some(granted) };
         self.reclaim();
-        match turn.granted.as_mut() {
+        match guard.granted.as_mut() {
             // The sender lives in the queue of a pool that `self` keeps alive, until it is used.
             Some(granted) => granted.await.map_err(|_| LeaseError::Overloaded),
             None => Err(LeaseError::Overloaded),
@@ -179,8 +186,8 @@ impl PagePool {
     }
 
     /// Whether someone waits.
-    pub(super) fn is_short(&self) -> bool {
-        self.short.load(Ordering::Acquire)
+    pub(super) fn has_waiters(&self) -> bool {
+        self.has_waiters.load(Ordering::Acquire)
     }
 
     /// What to do when there is no room: it may make finished operations let go of their memory. Set once.
@@ -202,7 +209,7 @@ impl PagePool {
             state.allocator.release(first, count);
             self.take_served(&mut state)
         };
-        hand_out(served);
+        wake_waiters(served);
     }
 
     fn take_served(self: &Arc<Self>, state: &mut State) -> Vec<(oneshot::Sender<Pages>, Pages)> {
@@ -221,28 +228,28 @@ impl PagePool {
                 }
             }
         }
-        self.short.store(!state.waiters.is_empty(), Ordering::Release);
+        self.has_waiters.store(!state.waiters.is_empty(), Ordering::Release);
         served
     }
 }
 
 /// Outside the lock: a waiter that has just gone returns its pages by dropping them, which takes the lock again.
-fn hand_out(served: Vec<(oneshot::Sender<Pages>, Pages)>) {
+fn wake_waiters(served: Vec<(oneshot::Sender<Pages>, Pages)>) {
     for (grant, pages) in served {
         drop(grant.send(pages));
     }
 }
 
 /// A turn in the queue; when it is given up, those behind it may be servable.
-struct Turn<'a> {
+struct WaitGuard<'a> {
     pool: &'a Arc<PagePool>,
     granted: Option<oneshot::Receiver<Pages>>,
 }
 
-impl Drop for Turn<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         drop(self.granted.take());
         let served = self.pool.take_served(&mut self.pool.state.lock());
-        hand_out(served);
+        wake_waiters(served);
     }
 }

@@ -4,7 +4,7 @@ use super::PAGE_BYTES;
 use super::buffer::{Buffer, Frozen};
 use super::mapping::Mapping;
 use super::pages::{LeaseError, PagePool};
-use super::parts::Part;
+use super::partitions::NumaPartition;
 use std::fmt;
 use std::io;
 use std::ops::Range;
@@ -20,7 +20,7 @@ pub struct Pool {
 
 impl Pool {
     pub(crate) fn create(name: &str, bytes: usize) -> io::Result<Self> {
-        Self::of_parts(bytes, [], |bytes, _| Mapping::create_large(name, bytes))
+        Self::with_partitions(bytes, [], |bytes, _| Mapping::create_large(name, bytes))
     }
 
     /// In parts on these NUMA nodes, which have devices.
@@ -30,7 +30,7 @@ impl Pool {
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::of_parts(bytes, nodes, |bytes, parts| Mapping::create_near(name, bytes, parts))
+        Self::with_partitions(bytes, nodes, |bytes, parts| Mapping::create_near(name, bytes, parts))
     }
 
     /// The same, of huge pages if there are enough. Peers over `shm` cannot map it.
@@ -40,13 +40,13 @@ impl Pool {
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
     ) -> io::Result<Self> {
-        Self::of_parts(bytes, nodes, |bytes, parts| Mapping::create_for_devices(name, bytes, parts))
+        Self::with_partitions(bytes, nodes, |bytes, parts| Mapping::create_for_devices(name, bytes, parts))
     }
 
-    fn of_parts(
+    fn with_partitions(
         bytes: usize,
         nodes: impl IntoIterator<Item = usize>,
-        map: impl FnOnce(usize, &[Part]) -> io::Result<Mapping>,
+        map: impl FnOnce(usize, &[NumaPartition]) -> io::Result<Mapping>,
     ) -> io::Result<Self> {
         let nodes: Vec<usize> = nodes.into_iter().collect();
         Ok(Self { shared: PagePool::create(bytes, &nodes, map)?, near: None })
@@ -60,19 +60,19 @@ impl Pool {
 
     /// A buffer of `bytes`, unless there is no room now or someone waits.
     pub fn try_lease(&self, bytes: usize) -> Option<Buffer> {
-        let pages = self.pages_of(bytes)?;
-        Some(Buffer::of_pool(self.shared.try_lease(pages, self.near)?, bytes))
+        let pages = self.pages_for(bytes)?;
+        Some(Buffer::from_pool(self.shared.try_lease(pages, self.near)?, bytes))
     }
 
     /// A buffer of `bytes`, when its turn comes. Dropping the future gives up the turn.
     pub async fn lease(&self, bytes: usize) -> Result<Buffer, LeaseError> {
         let too_large = LeaseError::LargerThanPool { bytes, capacity_bytes: self.capacity_bytes() };
-        let pages = self.pages_of(bytes).ok_or(too_large)?;
-        Ok(Buffer::of_pool(self.shared.lease(pages, self.near).await?, bytes))
+        let pages = self.pages_for(bytes).ok_or(too_large)?;
+        Ok(Buffer::from_pool(self.shared.lease(pages, self.near).await?, bytes))
     }
 
     /// The pages of a buffer; `None` when it is larger than the pool.
-    fn pages_of(&self, bytes: usize) -> Option<u32> {
+    fn pages_for(&self, bytes: usize) -> Option<u32> {
         let pages = u32::try_from(bytes.div_ceil(PAGE_BYTES).max(1)).ok();
         pages.filter(|_| bytes <= self.capacity_bytes())
     }
@@ -94,8 +94,8 @@ impl Pool {
     }
 
     /// Whether someone waits.
-    pub(crate) fn is_short(&self) -> bool {
-        self.shared.is_short()
+    pub(crate) fn has_waiters(&self) -> bool {
+        self.shared.has_waiters()
     }
 
     /// What to do when there is no room: it may make finished operations let go of their memory. Set once.
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn giving_up_a_turn_serves_those_behind() {
+    async fn cancelled_lease_unblocks_later_waiters() {
         let pool = Pool::create("test", 2 * PAGE_BYTES).unwrap();
         let held = pool.lease(1).await.unwrap();
         let mut large = Box::pin(pool.lease(2 * PAGE_BYTES));
@@ -168,7 +168,7 @@ mod tests {
 
     #[cfg(feature = "verbs")]
     #[tokio::test]
-    async fn memory_comes_from_the_part_that_is_near_while_that_has_some() {
+    async fn prefers_local_numa_partition() {
         const PART_BYTES: usize = 2 << 20;
         let pool = Pool::create_near("test", 2 * PART_BYTES, [0, 1]).unwrap();
         let (first, second) = (pool.near(Some(0)), pool.near(Some(1)));
@@ -188,15 +188,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn more_than_the_pool_is_refused_at_once() {
+    async fn oversized_lease_fails_immediately() {
         let pool = Pool::create("test", 1).unwrap();
         assert_eq!(pool.capacity_bytes(), PAGE_BYTES);
-        let refused = pool.lease(PAGE_BYTES + 1).await.unwrap_err();
-        assert!(matches!(refused, LeaseError::LargerThanPool { .. }) && !refused.is_retryable());
+        let rejected = pool.lease(PAGE_BYTES + 1).await.unwrap_err();
+        assert!(matches!(rejected, LeaseError::LargerThanPool { .. }) && !rejected.is_retryable());
     }
 
     #[tokio::test]
-    async fn frozen_memory_comes_back_with_its_last_owner() {
+    async fn frozen_memory_is_freed_with_last_owner() {
         let pool = Pool::create("test", PAGE_BYTES).unwrap();
         let mut buffer = pool.lease(100).await.unwrap();
         buffer.fill(7);
@@ -211,7 +211,7 @@ mod tests {
     }
 
     /// Resident bytes of shared memory of this process, from the kernel.
-    fn resident_of(pool: &Pool) -> usize {
+    fn resident_bytes(pool: &Pool) -> usize {
         let maps = std::fs::read_to_string("/proc/self/smaps").unwrap();
         let base = format!("{:x}-", pool.mapping().base().as_ptr() as usize);
         let entry = maps.lines().skip_while(|line| !line.starts_with(&base));
@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn only_what_is_used_is_resident() {
+    async fn only_used_pages_are_resident() {
         let pool = Pool::create("test-resident", 256 << 20).unwrap();
         for _ in 0..64 {
             let mut buffer = pool.lease(8 << 20).await.unwrap();
@@ -228,7 +228,7 @@ mod tests {
             let mut small = pool.lease(4096).await.unwrap();
             small.fill(1);
         }
-        let resident = resident_of(&pool);
+        let resident = resident_bytes(&pool);
         assert!((8 << 20..24 << 20).contains(&resident), "{resident} bytes resident");
     }
 }

@@ -1,9 +1,9 @@
 //! Buffers of memory that somebody else owns ([`super::host`]).
 #![allow(unsafe_code)] // Only callers know who else touches their memory.
 
-use super::buffer::{Buffer, Frozen, Held};
+use super::buffer::{Buffer, Frozen, Keepalive};
 use super::counters::HostCounters;
-use super::host::{Host, HostMemory};
+use super::host::{AdoptedMemory, HostMemory};
 use super::pool::Pool;
 use std::fmt;
 use std::ops::Range;
@@ -13,27 +13,27 @@ use std::sync::Arc;
 /// Memory of a [`HostMemory`] that a domain knows. Clones share it.
 #[derive(Clone)]
 pub struct HostRegion {
-    host: Arc<Host>,
-    held: Option<Held>,
+    host: Arc<AdoptedMemory>,
+    keepalive: Option<Keepalive>,
 }
 
 impl Pool {
     /// Makes memory of somebody else usable for the connections of this pool's domain. Costs nothing yet.
     pub fn adopt(&self, memory: impl HostMemory) -> HostRegion {
-        HostRegion { host: Host::new(self.shared().clone(), memory), held: None }
+        HostRegion { host: AdoptedMemory::new(self.shared().clone(), memory), keepalive: None }
     }
 
     /// A buffer of memory that was allocated elsewhere. It is freed, and not kept by the pool, when its last owner is gone.
     pub fn adopt_bytes(&self, bytes: Box<[u8]>) -> Buffer {
         let count = bytes.len();
-        let region = self.adopt(Boxed(NonNull::from(Box::leak(bytes))));
+        let region = self.adopt(LeakedBox(NonNull::from(Box::leak(bytes))));
         // This is the only buffer of the region, whose memory was the box's alone.
-        Buffer::of_host(region.host, 0, count, true, None)
+        Buffer::from_host(region.host, 0, count, true, None)
     }
 
     /// What was done with memory of others.
     pub fn host_counters(&self) -> HostCounters {
-        self.shared().host.read()
+        self.shared().host.snapshot()
     }
 }
 
@@ -54,8 +54,8 @@ impl HostRegion {
     }
 
     /// The same memory, whose parts hold something: it is dropped when nobody works in any of them any more, whoever works in others.
-    pub fn holding(&self, what: impl Send + Sync + 'static) -> Self {
-        Self { host: self.host.clone(), held: Some(Arc::new(what)) }
+    pub fn holding(&self, keepalive: impl Send + Sync + 'static) -> Self {
+        Self { host: self.host.clone(), keepalive: Some(Arc::new(keepalive)) }
     }
 
     /// Whether a clone, a buffer, an operation or a grant of it exists.
@@ -70,8 +70,8 @@ impl HostRegion {
     /// Until the buffer, and what it was turned into, is dropped nobody else touches these bytes. Where that cannot be kept from
     /// happening, what they then hold is anything; no decision about memory is ever made by them.
     pub unsafe fn buffer(&self, range: Range<usize>) -> Option<Buffer> {
-        let bytes = self.part(&range).filter(|_| self.host.is_writable())?;
-        Some(Buffer::of_host(self.host.clone(), range.start, bytes, true, self.held.clone()))
+        let bytes = self.checked_len(&range).filter(|_| self.host.is_writable())?;
+        Some(Buffer::from_host(self.host.clone(), range.start, bytes, true, self.keepalive.clone()))
     }
 
     /// A part of it for reading; `None` when it is not inside.
@@ -80,11 +80,11 @@ impl HostRegion {
     ///
     /// As of [`HostRegion::buffer`]: until all of it is dropped nobody writes to these bytes.
     pub unsafe fn frozen(&self, range: Range<usize>) -> Option<Frozen> {
-        let bytes = self.part(&range)?;
-        Some(Buffer::of_host(self.host.clone(), range.start, bytes, false, self.held.clone()).freeze())
+        let bytes = self.checked_len(&range)?;
+        Some(Buffer::from_host(self.host.clone(), range.start, bytes, false, self.keepalive.clone()).freeze())
     }
 
-    fn part(&self, range: &Range<usize>) -> Option<usize> {
+    fn checked_len(&self, range: &Range<usize>) -> Option<usize> {
         range.end.checked_sub(range.start).filter(|_| range.end <= self.host.bytes())
     }
 }
@@ -96,15 +96,15 @@ impl fmt::Debug for HostRegion {
 }
 
 /// A box that was leaked, until it is dropped here.
-struct Boxed(NonNull<[u8]>);
+struct LeakedBox(NonNull<[u8]>);
 
 // SAFETY: it owns its bytes as the box did.
-unsafe impl Send for Boxed {}
+unsafe impl Send for LeakedBox {}
 // SAFETY: as above; it gives out nothing but the address.
-unsafe impl Sync for Boxed {}
+unsafe impl Sync for LeakedBox {}
 
 // SAFETY: the bytes of a box, initialised and writable, mapped until it is dropped.
-unsafe impl HostMemory for Boxed {
+unsafe impl HostMemory for LeakedBox {
     fn start(&self) -> NonNull<u8> {
         self.0.cast()
     }
@@ -118,7 +118,7 @@ unsafe impl HostMemory for Boxed {
     }
 }
 
-impl Drop for Boxed {
+impl Drop for LeakedBox {
     fn drop(&mut self) {
         // SAFETY: leaked from a box when this was made, and given back once.
         drop(unsafe { Box::from_raw(self.0.as_ptr()) });
@@ -131,14 +131,14 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     /// Says when it is dropped.
-    struct Told {
-        bytes: Boxed,
+    struct DropTracker {
+        bytes: LeakedBox,
         is_writable: bool,
-        gone: Arc<AtomicBool>,
+        dropped: Arc<AtomicBool>,
     }
 
     // SAFETY: as of the box.
-    unsafe impl HostMemory for Told {
+    unsafe impl HostMemory for DropTracker {
         fn start(&self) -> NonNull<u8> {
             self.bytes.start()
         }
@@ -152,22 +152,22 @@ mod tests {
         }
     }
 
-    impl Drop for Told {
+    impl Drop for DropTracker {
         fn drop(&mut self) {
-            self.gone.store(true, Ordering::Release);
+            self.dropped.store(true, Ordering::Release);
         }
     }
 
-    fn told(is_writable: bool) -> (Told, Arc<AtomicBool>) {
-        let gone = Arc::new(AtomicBool::new(false));
-        let bytes = Boxed(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
-        (Told { bytes, is_writable, gone: gone.clone() }, gone)
+    fn tracked(is_writable: bool) -> (DropTracker, Arc<AtomicBool>) {
+        let dropped = Arc::new(AtomicBool::new(false));
+        let bytes = LeakedBox(NonNull::from(Box::leak(vec![3u8; 100].into_boxed_slice())));
+        (DropTracker { bytes, is_writable, dropped: dropped.clone() }, dropped)
     }
 
     #[test]
-    fn the_owner_goes_with_the_last_part() {
+    fn owner_is_dropped_with_last_part() {
         let pool = Pool::create("test", 4096).unwrap();
-        let (memory, gone) = told(true);
+        let (memory, dropped) = tracked(true);
         let region = pool.adopt(memory);
         // SAFETY: nobody else touches the memory.
         let mut buffer = unsafe { region.buffer(10..30) }.unwrap();
@@ -178,34 +178,34 @@ mod tests {
         let part = frozen.slice(5..20).unwrap();
         drop(frozen);
         assert_eq!(&part[..], &[7; 15]);
-        assert!(!gone.load(Ordering::Acquire));
-        let back = part.try_unfreeze().unwrap();
-        assert_eq!(back.len(), 20);
-        drop(back);
-        assert!(gone.load(Ordering::Acquire) && pool.host_counters().held_bytes == 0);
+        assert!(!dropped.load(Ordering::Acquire));
+        let unfrozen = part.try_unfreeze().unwrap();
+        assert_eq!(unfrozen.len(), 20);
+        drop(unfrozen);
+        assert!(dropped.load(Ordering::Acquire) && pool.host_counters().held_bytes == 0);
         assert_eq!(pool.free_bytes(), pool.capacity_bytes());
     }
 
     #[test]
-    fn what_some_parts_hold_goes_with_the_last_of_them() {
+    fn keepalive_is_dropped_with_its_last_part() {
         let pool = Pool::create("test", 4096).unwrap();
-        let region = pool.adopt(told(true).0);
-        let held = Arc::new(());
-        let lent = region.holding(held.clone());
+        let region = pool.adopt(tracked(true).0);
+        let keepalive = Arc::new(());
+        let borrowed = region.holding(keepalive.clone());
         // SAFETY: nobody else touches the memory.
-        let (part, other) = unsafe { (lent.buffer(0..10).unwrap(), region.buffer(10..20).unwrap()) };
-        drop(lent);
+        let (part, other) = unsafe { (borrowed.buffer(0..10).unwrap(), region.buffer(10..20).unwrap()) };
+        drop(borrowed);
         let slice = part.freeze().slice(2..4).unwrap();
-        assert_eq!(Arc::strong_count(&held), 2);
+        assert_eq!(Arc::strong_count(&keepalive), 2);
         drop(slice);
-        assert_eq!(Arc::strong_count(&held), 1, "whatever becomes of the other part");
+        assert_eq!(Arc::strong_count(&keepalive), 1, "whatever becomes of the other part");
         drop(other);
     }
 
     #[test]
-    fn what_may_only_be_read_cannot_be_written() {
+    fn read_only_memory_cannot_be_written() {
         let pool = Pool::create("test", 4096).unwrap();
-        let (memory, _) = told(false);
+        let (memory, _) = tracked(false);
         let region = pool.adopt(memory);
         // SAFETY: nobody else touches the memory.
         unsafe {
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_of_a_box_are_a_buffer_and_of_the_domain() {
+    fn boxed_bytes_become_a_domain_buffer() {
         let (pool, other) = (Pool::create("test", 4096).unwrap(), Pool::create("other", 4096).unwrap());
         let buffer = pool.adopt_bytes(Box::from(*b"hello"));
         assert_eq!(&buffer[..], b"hello");

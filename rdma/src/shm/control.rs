@@ -33,13 +33,13 @@ const RING_OFFSET: usize = 4096;
 /// A word of the block, by its offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 #[repr(usize)]
-pub(super) enum Word {
+pub(super) enum ControlWord {
     Produced = 0,
     Completed = 64,
     Status = 128,
     ReadsDone = 192,
     Sleeping = 256,
-    Wanted = 320,
+    Awaited = 320,
     Closed = 384,
 }
 
@@ -53,16 +53,16 @@ impl OwnControl {
         Ok(Self { mapping: Mapping::create("tenfour-connection", CONTROL_BYTES)? })
     }
 
-    pub(super) fn load(&self, word: Word) -> u64 {
+    pub(super) fn load(&self, word: ControlWord) -> u64 {
         self.word(word).load(Ordering::Acquire)
     }
 
     /// Everything written before is seen by whoever sees this value.
-    pub(super) fn store(&self, word: Word, value: u64) {
+    pub(super) fn store(&self, word: ControlWord, value: u64) {
         self.word(word).store(value, Ordering::Release);
     }
 
-    pub(super) fn raise(&self, word: Word, value: u64) {
+    pub(super) fn store_max(&self, word: ControlWord, value: u64) {
         self.word(word).fetch_max(value, Ordering::AcqRel);
     }
 
@@ -84,8 +84,8 @@ impl OwnControl {
         self.mapping.file()
     }
 
-    fn word(&self, word: Word) -> &AtomicU64 {
-        // SAFETY: every `Word` is an 8-byte aligned offset inside the mapping, which lives as long as `self`, and these
+    fn word(&self, word: ControlWord) -> &AtomicU64 {
+        // SAFETY: every `ControlWord` is an 8-byte aligned offset inside the mapping, which lives as long as `self`, and these
         // bytes are accessed as atomics only.
         unsafe { AtomicU64::from_ptr(self.mapping.base().as_ptr().add(word as usize).cast()) }
     }
@@ -101,7 +101,7 @@ impl PeerControl {
         Ok(Self { mapping: PeerMapping::map(file, CONTROL_BYTES)? })
     }
 
-    pub(super) fn load(&self, word: Word) -> u64 {
+    pub(super) fn load(&self, word: ControlWord) -> u64 {
         // SAFETY: as in `OwnControl::word`; the memory is mapped read-only, which an atomic load of 8 bytes allows.
         unsafe { AtomicU64::from_ptr(self.mapping.base().as_ptr().add(word as usize).cast()) }
             .load(Ordering::Acquire)
@@ -127,11 +127,11 @@ mod tests {
             let own = OwnControl::create().unwrap();
             let peer = PeerControl::map(own.file()).unwrap();
             own.write_ring(position, &bytes);
-            own.store(Word::Produced, 7);
+            own.store(ControlWord::Produced, 7);
             let mut seen = vec![0; bytes.len()];
             peer.read_ring(position, &mut seen);
             prop_assert_eq!(seen, bytes);
-            prop_assert_eq!((peer.load(Word::Produced), peer.load(Word::Completed)), (7, 0));
+            prop_assert_eq!((peer.load(ControlWord::Produced), peer.load(ControlWord::Completed)), (7, 0));
         }
     }
 }

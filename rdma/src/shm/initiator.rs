@@ -1,10 +1,10 @@
 //! The asking end: descriptors into our ring, completions out of the peer's counters. Runs on whatever thread posts or waits.
 
 use super::ShmLink;
-use super::control::{RING_BYTES, Word};
+use super::control::{ControlWord, RING_BYTES};
 use super::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::engine::grants::ADDRESS_BASE;
-use crate::engine::send_queue::{Done, Operation, Pending, SendState};
+use crate::engine::send_queue::{Completer, Operation, PendingOperation, SendState};
 use crate::{ConnectionError, OperationError};
 use std::sync::atomic::{Ordering, fence};
 
@@ -17,39 +17,42 @@ pub(super) struct Ring {
     /// The newest operation in it.
     newest: u64,
     /// Operations at the end of the send queue that found no room.
-    unplaced: usize,
+    backlog: usize,
     reads_done: u64,
 }
 
 impl ShmLink {
     /// Posts a chain: into the ring, or behind what waits for room in it. Someone waits for completions when there is no room, in
     /// the ring or in the pool.
-    pub(crate) fn post(&self, chain: impl Iterator<Item = (Operation, Done)>) -> Result<u64, OperationError> {
+    pub(crate) fn post(
+        &self,
+        chain: impl Iterator<Item = (Operation, Completer)>,
+    ) -> Result<u64, OperationError> {
         let mut posted = 0;
         let waits = {
-            let mut state = self.pair.sends.lock();
+            let mut state = self.queue_pair.sends.lock();
             let mut ring = self.ring.lock();
             for (operation, done) in chain {
                 posted = state.push(operation, done)?;
-                ring.unplaced += 1;
+                ring.backlog += 1;
             }
             self.place(&mut state, &mut ring);
-            ring.unplaced > 0 || self.pair.pool.is_short()
+            ring.backlog > 0 || self.queue_pair.pool.has_waiters()
         };
         self.doorbell.ring(&self.peer);
         if waits {
-            self.want(posted);
+            self.request_completion(posted);
         }
         Ok(posted)
     }
 
     /// Someone waits for this operation (or, with the largest number, for all): the peer shall wake us when it is done.
-    pub(crate) fn want(&self, sequence: u64) {
-        let sequence = if sequence == u64::MAX { self.pair.sends.lock().posted } else { sequence };
-        self.own.raise(Word::Wanted, sequence);
+    pub(crate) fn request_completion(&self, sequence: u64) {
+        let sequence = if sequence == u64::MAX { self.queue_pair.sends.lock().posted } else { sequence };
+        self.own.store_max(ControlWord::Awaited, sequence);
         // Either the peer sees the wish when it has completed, or we see the completion.
         fence(Ordering::SeqCst);
-        if self.peer.load(Word::Completed) > self.noticed.load(Ordering::Acquire) {
+        if self.peer.load(ControlWord::Completed) > self.reaped.load(Ordering::Acquire) {
             self.drain();
         }
     }
@@ -57,10 +60,10 @@ impl ShmLink {
     /// Takes note of what the peer has completed or refused.
     pub(super) fn drain(&self) {
         // In this order: once the status is there, the count is final.
-        let status = self.peer.load(Word::Status);
-        let completed = self.peer.load(Word::Completed);
+        let status = self.peer.load(ControlWord::Status);
+        let completed = self.peer.load(ControlWord::Completed);
         let (drained, concerns_peer) = {
-            let mut state = self.pair.sends.lock();
+            let mut state = self.queue_pair.sends.lock();
             let mut ring = self.ring.lock();
             if state.failed {
                 return;
@@ -71,7 +74,7 @@ impl ShmLink {
             (drained, before != (ring.produced, ring.reads_done))
         };
         match drained {
-            Ok(count) => self.pair.sends.release(count),
+            Ok(count) => self.queue_pair.sends.release(count),
             Err(error) => self.fail(ConnectionError::Operation(error), error),
         }
         // That we know of its completions is nothing to wake it for.
@@ -103,19 +106,19 @@ impl ShmLink {
                     return Err(OperationError::RemoteOperation);
                 }
                 ring.reads_done += 1;
-                self.own.store(Word::ReadsDone, ring.reads_done);
+                self.own.store(ControlWord::ReadsDone, ring.reads_done);
             }
             ring.freed = front.ring_end.unwrap_or(ring.freed);
             front.succeed();
             count += 1;
         }
-        self.noticed.fetch_max(completed, Ordering::AcqRel);
+        self.reaped.fetch_max(completed, Ordering::AcqRel);
         Ok(count)
     }
 
     /// Puts into the ring what it has room for, in order.
     fn place(&self, state: &mut SendState, ring: &mut Ring) {
-        let first = state.pending.len().saturating_sub(ring.unplaced);
+        let first = state.pending.len().saturating_sub(ring.backlog);
         for entry in state.pending.range_mut(first..) {
             let (descriptor, message) = describe(entry);
             let end = ring.produced + descriptor.ring_bytes();
@@ -126,14 +129,14 @@ impl ShmLink {
             self.own.write_ring(ring.produced + DESCRIPTOR_BYTES as u64, message);
             ring.produced = end;
             ring.newest = entry.sequence;
-            ring.unplaced -= 1;
+            ring.backlog -= 1;
             entry.ring_end = Some(end);
         }
-        self.own.store(Word::Produced, ring.produced);
+        self.own.store(ControlWord::Produced, ring.produced);
     }
 }
 
-fn describe(entry: &Pending) -> (Descriptor, &[u8]) {
+fn describe(entry: &PendingOperation) -> (Descriptor, &[u8]) {
     match &entry.operation {
         Operation::Write { source, to, immediate } => {
             let (bytes, offset) = (source.len() as u32, source.pool_offset() as u64);

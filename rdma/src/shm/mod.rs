@@ -24,9 +24,9 @@
 //! it stopped, or is dead.
 #![allow(unsafe_code)] // Mapping and copying from a peer's memory: `control` and `peer`.
 
-mod bell;
 mod control;
 pub(crate) mod descriptor;
+mod eventfd;
 mod initiator;
 mod peer;
 mod reactor;
@@ -34,10 +34,10 @@ mod setup;
 mod tests;
 
 use crate::engine::send_queue::Operation;
-use crate::engine::{Ended, QueuePair};
+use crate::engine::{QueuePair, ShutdownSignal};
 use crate::{ConnectionError, OperationError};
-use bell::{Bell, Doorbell};
-use control::{OwnControl, PeerControl, Word};
+use control::{ControlWord, OwnControl, PeerControl};
+use eventfd::{Doorbell, WakeEvent};
 use initiator::Ring;
 use parking_lot::Mutex;
 use peer::PeerMapping;
@@ -50,20 +50,20 @@ use tokio::sync::Notify;
 
 /// One end of a connection over shared memory.
 pub(crate) struct ShmLink {
-    pub(crate) pair: QueuePair,
-    pub(crate) ended: Ended,
+    pub(crate) queue_pair: QueuePair,
+    pub(crate) shutdown: ShutdownSignal,
     own: OwnControl,
     peer: PeerControl,
     peer_pool: PeerMapping,
     /// Wakes us.
-    bell: Bell,
+    wake_event: WakeEvent,
     /// Wakes the peer.
     doorbell: Doorbell,
     /// Only its end is of interest.
     socket: UnixStream,
     ring: Mutex<Ring>,
     /// Our operations that the peer has completed and that we have taken note of.
-    noticed: AtomicU64,
+    reaped: AtomicU64,
     /// Memory of failed operations that the peer may still be copying from.
     quarantine: Mutex<Vec<Operation>>,
     failed: Notify,
@@ -71,24 +71,24 @@ pub(crate) struct ShmLink {
 
 impl ShmLink {
     fn start(
-        pair: QueuePair,
+        queue_pair: QueuePair,
         own: OwnControl,
-        bell: Bell,
+        wake_event: WakeEvent,
         peer: setup::Peer,
         socket: UnixStream,
     ) -> Arc<Self> {
         let setup::Peer { control, pool, doorbell } = peer;
         let link = Arc::new(Self {
-            pair,
-            ended: Ended::default(),
+            queue_pair,
+            shutdown: ShutdownSignal::default(),
             own,
             peer: control,
             peer_pool: pool,
-            bell,
+            wake_event,
             doorbell,
             socket,
             ring: Mutex::default(),
-            noticed: AtomicU64::new(0),
+            reaped: AtomicU64::new(0),
             quarantine: Mutex::default(),
             failed: Notify::new(),
         });
@@ -96,17 +96,17 @@ impl ShmLink {
         link
     }
 
-    pub(crate) fn lifeline(&self) -> BorrowedFd<'_> {
+    pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.socket.as_fd()
     }
 
     /// Enters the error state. The memory of outstanding WRITEs goes to quarantine until the reactor knows that the peer
     /// has stopped.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError) {
-        let Some(mut held) = self.pair.fail(reason, oldest) else { return };
-        held.retain(|operation| matches!(operation, Operation::Write { .. }));
-        self.quarantine.lock().extend(held);
-        self.own.store(Word::Closed, control::CLOSING);
+        let Some(mut quarantined) = self.queue_pair.fail(reason, oldest) else { return };
+        quarantined.retain(|operation| matches!(operation, Operation::Write { .. }));
+        self.quarantine.lock().extend(quarantined);
+        self.own.store(ControlWord::Closed, control::CLOSING);
         self.doorbell.ring_always();
         self.failed.notify_one();
     }
@@ -115,10 +115,13 @@ impl ShmLink {
 impl Drop for ShmLink {
     /// The reactor empties the quarantine; if the runtime ended before it could, a living peer may still be copying.
     fn drop(&mut self) {
-        let held = std::mem::take(self.quarantine.get_mut());
-        if !held.is_empty() && self.peer.load(Word::Closed) != control::STOPPED {
-            tracing::warn!(operations = held.len(), "memory stays with a peer that has not let go of it");
-            std::mem::forget(held);
+        let quarantined = std::mem::take(self.quarantine.get_mut());
+        if !quarantined.is_empty() && self.peer.load(ControlWord::Closed) != control::STOPPED {
+            tracing::warn!(
+                operations = quarantined.len(),
+                "memory stays with a peer that has not let go of it"
+            );
+            std::mem::forget(quarantined);
         }
     }
 }

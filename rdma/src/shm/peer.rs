@@ -28,12 +28,12 @@ unsafe impl Sync for PeerMapping {}
 impl PeerMapping {
     /// Maps exactly `bytes` of a memfd, if it can never shrink and never fault.
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
-        let refuse = |why| io::Error::new(io::ErrorKind::InvalidData, why);
+        let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
-            return Err(refuse("shared memory of another size than announced"));
+            return Err(invalid("shared memory of another size than announced"));
         }
         if !fcntl_get_seals(file)?.contains(SEALS) || i128::from(fstatfs(file)?.f_type) != TMPFS_MAGIC {
-            return Err(refuse("shared memory that is not sealed"));
+            return Err(invalid("shared memory that is not sealed"));
         }
         // SAFETY: a fresh read-only mapping at an address that the kernel chooses.
         let base = unsafe { mmap(null_mut(), bytes, ProtFlags::READ, MapFlags::SHARED, file, 0)? };
@@ -61,12 +61,12 @@ impl PeerMapping {
         let copied = self.copied.fetch_add(into.len(), Ordering::Relaxed);
         if copied >= RESIDENT_BYTES_MAX {
             self.copied.store(0, Ordering::Relaxed);
-            self.let_pages_go();
+            self.release_pages();
         }
         true
     }
 
-    fn let_pages_go(&self) {
+    fn release_pages(&self) {
         // SAFETY: the range is this mapping. It is shared and read-only: dropping its pages loses nothing, the next access
         // maps them again.
         let advised = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxDontNeed) };
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn copies_stay_inside() {
+    fn copies_are_bounds_checked() {
         let sealed = Mapping::create("test", 8192).unwrap();
         let peer = PeerMapping::map(sealed.file(), 8192).unwrap();
         assert!(peer.copy_out(8191, &mut [0; 1]) && peer.copy_out(8192, &mut []));

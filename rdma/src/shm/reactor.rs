@@ -3,7 +3,7 @@
 //! Invariant: `closed` says STOPPED only when nothing on this end copies from the peer's memory any more.
 
 use super::ShmLink;
-use super::control::{CLOSING, RING_BYTES, STOPPED, Word};
+use super::control::{CLOSING, ControlWord, RING_BYTES, STOPPED};
 use super::descriptor::{DESCRIPTOR_BYTES, Descriptor};
 use crate::config::SEND_QUEUE_OPERATIONS;
 use crate::engine::receive_queue::Received;
@@ -16,19 +16,19 @@ use std::sync::atomic::{Ordering, fence};
 use std::time::Instant;
 
 /// After copying so much, completions are announced and other tasks get their turn.
-const TURN_BYTES: usize = 512 << 10;
+const YIELD_BYTES: usize = 512 << 10;
 /// What an operation without bytes counts as, so that a stream of them ends a turn too.
 const OPERATION_BYTES: usize = 4 << 10;
 /// While polling, other tasks get their turn after so many looks.
-const LOOKS_A_TURN: u32 = 8;
+const POLLS_PER_YIELD: u32 = 8;
 
 pub(super) async fn run(link: Arc<ShmLink>) {
     let mut reactor = Reactor::new(&link);
-    while !reactor.turn().await {
+    while !reactor.run_once().await {
         reactor.sleep().await;
     }
     reactor.stop().await;
-    link.ended.set();
+    link.shutdown.set();
 }
 
 struct Reactor<'a> {
@@ -37,7 +37,7 @@ struct Reactor<'a> {
     consumed: u64,
     completed: u64,
     /// What was completed when the peer was last considered for a wake-up.
-    announced: u64,
+    notified: u64,
     /// Bytes that the peer may be copying, oldest first, and how many it had copied before them.
     pinned: VecDeque<Frozen>,
     unpinned: u64,
@@ -49,23 +49,23 @@ struct Reactor<'a> {
 impl<'a> Reactor<'a> {
     fn new(link: &'a ShmLink) -> Self {
         let pinned = VecDeque::new();
-        let (consumed, completed, announced, unpinned, sleeps, copied) = (0, 0, 0, 0, 0, 0);
-        Self { link, consumed, completed, announced, pinned, unpinned, sleeps, copied, peer_gone: false }
+        let (consumed, completed, notified, unpinned, sleeps, copied) = (0, 0, 0, 0, 0, 0);
+        Self { link, consumed, completed, notified, pinned, unpinned, sleeps, copied, peer_gone: false }
     }
 
     /// Does all there is to do; `true` when it was the last time.
-    async fn turn(&mut self) -> bool {
+    async fn run_once(&mut self) -> bool {
         let link = self.link;
         // Before the ring is read: all that the peer posted before it closed or died is executed.
-        let closed = link.peer.load(Word::Closed);
+        let closed = link.peer.load(ControlWord::Closed);
         let gone = self.peer_gone;
-        let incoming = self.incoming().await;
-        self.announce();
+        let incoming = self.process_ring().await;
+        self.notify_peer();
         if let Err(error) = incoming
             && error != OperationError::Flushed
         {
-            link.own.store(Word::Status, u64::from(error.code()));
-            link.fail(ConnectionError::Refused(error), OperationError::Flushed);
+            link.own.store(ControlWord::Status, u64::from(error.code()));
+            link.fail(ConnectionError::Rejected(error), OperationError::Flushed);
         }
         link.drain();
         self.unpin();
@@ -75,13 +75,13 @@ impl<'a> Reactor<'a> {
             link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
         // Not before `fail` is through, whoever called it: until then a READ may be copying on another thread.
-        link.own.load(Word::Closed) >= CLOSING
+        link.own.load(ControlWord::Closed) >= CLOSING
     }
 
     /// Executes the peer's ring up to its end.
-    async fn incoming(&mut self) -> Result<(), OperationError> {
+    async fn process_ring(&mut self) -> Result<(), OperationError> {
         loop {
-            let produced = self.link.peer.load(Word::Produced);
+            let produced = self.link.peer.load(ControlWord::Produced);
             if produced == self.consumed {
                 return Ok(());
             }
@@ -89,16 +89,16 @@ impl<'a> Reactor<'a> {
                 return Err(OperationError::RemoteOperation);
             }
             while self.consumed != produced {
-                if self.link.pair.error().is_some() {
+                if self.link.queue_pair.error().is_some() {
                     return Ok(());
                 }
-                self.next(produced - self.consumed).await?;
+                self.execute_next(produced - self.consumed).await?;
                 self.completed += 1;
-                self.link.own.store(Word::Completed, self.completed);
+                self.link.own.store(ControlWord::Completed, self.completed);
                 self.copied += OPERATION_BYTES;
-                if self.copied >= TURN_BYTES {
+                if self.copied >= YIELD_BYTES {
                     self.copied = 0;
-                    self.announce();
+                    self.notify_peer();
                     tokio::task::yield_now().await;
                 }
             }
@@ -106,7 +106,7 @@ impl<'a> Reactor<'a> {
     }
 
     /// Executes one operation, of which `available` bytes are in the ring.
-    async fn next(&mut self, available: u64) -> Result<(), OperationError> {
+    async fn execute_next(&mut self, available: u64) -> Result<(), OperationError> {
         let malformed = OperationError::RemoteOperation;
         let mut encoded = [0; DESCRIPTOR_BYTES];
         if available < DESCRIPTOR_BYTES as u64 {
@@ -120,11 +120,11 @@ impl<'a> Reactor<'a> {
         match descriptor {
             Descriptor::Write { key, address, bytes, offset, immediate } => {
                 if immediate.is_some() {
-                    self.room().await?;
+                    self.wait_for_space().await?;
                 }
                 self.write((key, address, bytes), offset)?;
                 if let Some(value) = immediate {
-                    self.link.pair.receives.push(Received::Immediate { value, bytes });
+                    self.link.queue_pair.receives.push(Received::Immediate { value, bytes });
                 }
             }
             Descriptor::Read { key, address, bytes } => {
@@ -134,9 +134,9 @@ impl<'a> Reactor<'a> {
                 if self.pinned.len() >= SEND_QUEUE_OPERATIONS {
                     return Err(malformed);
                 }
-                self.pinned.push_back(self.link.pair.grants.begin_read(key, address, bytes)?);
+                self.pinned.push_back(self.link.queue_pair.grants.begin_read(key, address, bytes)?);
             }
-            Descriptor::Send { bytes } => self.message(bytes as usize).await?,
+            Descriptor::Send { bytes } => self.receive_message(bytes as usize).await?,
         }
         self.consumed += descriptor.ring_bytes();
         Ok(())
@@ -147,7 +147,7 @@ impl<'a> Reactor<'a> {
         if bytes == 0 {
             return Ok(());
         }
-        let mut incoming = self.link.pair.grants.begin_write(key, address, bytes)?;
+        let mut incoming = self.link.queue_pair.grants.begin_write(key, address, bytes)?;
         if !self.link.peer_pool.copy_out(offset, incoming.bytes()) {
             return Err(OperationError::RemoteOperation);
         }
@@ -155,58 +155,58 @@ impl<'a> Reactor<'a> {
         Ok(())
     }
 
-    async fn message(&mut self, bytes: usize) -> Result<(), OperationError> {
-        if bytes > self.link.pair.message_bytes_max() {
+    async fn receive_message(&mut self, bytes: usize) -> Result<(), OperationError> {
+        if bytes > self.link.queue_pair.message_bytes_max() {
             return Err(OperationError::MessageTooLong);
         }
-        self.room().await?;
+        self.wait_for_space().await?;
         let mut message = vec![0; bytes];
         self.link.peer.read_ring(self.consumed + DESCRIPTOR_BYTES as u64, &mut message);
-        self.link.pair.receives.push(Received::Message(message.into()));
+        self.link.queue_pair.receives.push(Received::Message(message.into()));
         Ok(())
     }
 
     /// Room in the receive queue. Our own completions are noticed while it is waited for: whoever should take from the
     /// queue may be waiting for one.
-    async fn room(&mut self) -> Result<(), OperationError> {
+    async fn wait_for_space(&mut self) -> Result<(), OperationError> {
         let link = self.link;
-        if link.pair.receives.has_room() {
+        if link.queue_pair.receives.has_space() {
             return Ok(());
         }
-        self.announce();
-        let room = link.pair.receives.wait_for_room(&link.pair.tunables);
-        tokio::pin!(room);
+        self.notify_peer();
+        let space = link.queue_pair.receives.wait_for_space(&link.queue_pair.tunables);
+        tokio::pin!(space);
         loop {
             self.sleeps += 2;
-            link.own.store(Word::Sleeping, self.sleeps - 1);
+            link.own.store(ControlWord::Sleeping, self.sleeps - 1);
             fence(Ordering::SeqCst);
             link.drain();
             self.unpin();
             tokio::select! {
-                room = &mut room => {
-                    link.own.store(Word::Sleeping, self.sleeps);
-                    return room;
+                space = &mut space => {
+                    link.own.store(ControlWord::Sleeping, self.sleeps);
+                    return space;
                 }
-                () = link.bell.rung() => {}
+                () = link.wake_event.wait() => {}
             }
         }
     }
 
     /// Wakes the peer if it sleeps and one of the operations completed since last time is awaited.
-    fn announce(&mut self) {
-        if self.completed == self.announced {
+    fn notify_peer(&mut self) {
+        if self.completed == self.notified {
             return;
         }
         fence(Ordering::SeqCst);
-        if self.link.peer.load(Word::Wanted) > self.announced {
+        if self.link.peer.load(ControlWord::Awaited) > self.notified {
             self.link.doorbell.ring(&self.link.peer);
         }
-        self.announced = self.completed;
+        self.notified = self.completed;
     }
 
     /// Lets go of what the peer has copied.
     fn unpin(&mut self) {
-        let done = self.link.peer.load(Word::ReadsDone);
+        let done = self.link.peer.load(ControlWord::ReadsDone);
         while self.unpinned < done && self.pinned.pop_front().is_some() {
             self.unpinned += 1;
         }
@@ -215,11 +215,11 @@ impl<'a> Reactor<'a> {
     /// Only what a turn can act upon counts, or a peer whose counters run backwards would keep us awake for ever.
     fn has_work(&self) -> bool {
         let peer = &self.link.peer;
-        peer.load(Word::Produced) != self.consumed
-            || peer.load(Word::Completed) > self.link.noticed.load(Ordering::Acquire)
-            || (!self.pinned.is_empty() && peer.load(Word::ReadsDone) > self.unpinned)
-            || peer.load(Word::Closed) != 0
-            || peer.load(Word::Status) != 0
+        peer.load(ControlWord::Produced) != self.consumed
+            || peer.load(ControlWord::Completed) > self.link.reaped.load(Ordering::Acquire)
+            || (!self.pinned.is_empty() && peer.load(ControlWord::ReadsDone) > self.unpinned)
+            || peer.load(ControlWord::Closed) != 0
+            || peer.load(ControlWord::Status) != 0
     }
 
     async fn sleep(&mut self) {
@@ -228,27 +228,27 @@ impl<'a> Reactor<'a> {
             return;
         }
         self.sleeps += 2;
-        link.own.store(Word::Sleeping, self.sleeps - 1);
+        link.own.store(ControlWord::Sleeping, self.sleeps - 1);
         fence(Ordering::SeqCst);
         if !self.has_work() {
             tokio::select! {
-                () = link.bell.rung() => {}
+                () = link.wake_event.wait() => {}
                 () = link.failed.notified() => {}
-                () = hung_up(link) => self.peer_gone = true,
+                () = wait_for_hangup(link) => self.peer_gone = true,
             }
         }
-        link.own.store(Word::Sleeping, self.sleeps);
+        link.own.store(ControlWord::Sleeping, self.sleeps);
     }
 
     /// Looks for work for as long as the domain is configured to, without sleeping.
     async fn poll(&self) -> bool {
-        let spin = self.link.pair.tunables.spin;
+        let spin = self.link.queue_pair.tunables.spin;
         if spin.is_zero() {
             return false;
         }
         let started = Instant::now();
         while started.elapsed() < spin {
-            for _ in 0..LOOKS_A_TURN {
+            for _ in 0..POLLS_PER_YIELD {
                 if self.has_work() {
                     return true;
                 }
@@ -262,13 +262,13 @@ impl<'a> Reactor<'a> {
     /// In the error state: says that we have stopped, and keeps the quarantine until the peer has, or is dead.
     async fn stop(&mut self) {
         let link = self.link;
-        link.own.store(Word::Closed, STOPPED);
+        link.own.store(ControlWord::Closed, STOPPED);
         // The rings from here on are few: no sleep is announced, none is saved.
         link.doorbell.ring_always();
-        while !self.peer_gone && link.peer.load(Word::Closed) != STOPPED {
+        while !self.peer_gone && link.peer.load(ControlWord::Closed) != STOPPED {
             tokio::select! {
-                () = link.bell.rung() => {}
-                () = hung_up(link) => self.peer_gone = true,
+                () = link.wake_event.wait() => {}
+                () = wait_for_hangup(link) => self.peer_gone = true,
             }
         }
         link.quarantine.lock().clear();
@@ -278,7 +278,7 @@ impl<'a> Reactor<'a> {
 
 /// The peer's process is dead (or has dropped the connection): the kernel closes its end of the socket only after its memory
 /// is gone. Nothing else is ever said on the socket after the set-up; what is, is ignored.
-async fn hung_up(link: &ShmLink) {
+async fn wait_for_hangup(link: &ShmLink) {
     let mut byte = [0; 64];
     loop {
         if link.socket.readable().await.is_err() {

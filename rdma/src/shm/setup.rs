@@ -1,7 +1,7 @@
 //! Making a connection: a unix socket, the handshake, and three file descriptors each way.
 
-use super::bell::{Bell, Doorbell};
 use super::control::{OwnControl, PeerControl};
+use super::eventfd::{Doorbell, WakeEvent};
 use super::peer::PeerMapping;
 use super::{ShmLink, UnixStream};
 use crate::handshake::Session;
@@ -56,17 +56,17 @@ pub(crate) async fn connect(
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
     let mut socket = UnixStream::connect(path).await?;
-    let session = local.prove(&mut socket).await?;
-    let (own, bell) = (OwnControl::create()?, Bell::new()?);
+    let session = local.authenticate(&mut socket).await?;
+    let (own, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
     let offer = local.offer();
     let request = Setup { encryption: offer, ..local.setup(Kind::Request, Provider::Shm, private_data) };
     let request = request.encode(&session.key, Role::Initiator).ok_or(ConnectError::PrivateDataTooLong)?;
-    send_exports(&socket, &request, &[own.file(), local.pool.mapping().file(), bell.file()]).await?;
-    let (answer, exports) = receive(&socket, &session.key, Role::Acceptor).await?;
-    let protection = session.protection(&mut socket, offer, answer.encrypts(offer)?).await?;
-    let peer = map_exports(&answer, exports)?;
-    let pair = local.queue_pair(answer.private_data, protection);
-    Ok(ShmLink::start(pair, own, bell, peer, socket))
+    send_exports(&socket, &request, &[own.file(), local.pool.mapping().file(), wake_event.file()]).await?;
+    let (response, exports) = receive(&socket, &session.key, Role::Acceptor).await?;
+    let protection = session.protection(&mut socket, offer, response.encrypts(offer)?).await?;
+    let peer = map_exports(&response, exports)?;
+    let pair = local.queue_pair(response.private_data, protection);
+    Ok(ShmLink::start(pair, own, wake_event, peer, socket))
 }
 
 pub(crate) async fn accept(
@@ -78,11 +78,11 @@ pub(crate) async fn accept(
     private_data: Vec<u8>,
 ) -> Result<Arc<ShmLink>, ConnectError> {
     let offer = local.offer();
-    let encrypts = match offer.agrees(request.encryption) {
+    let encrypts = match offer.negotiate(request.encryption) {
         Ok(encrypts) => encrypts,
-        Err(refused) => {
-            write_reject(&socket, &local.refuse_plain_text(Provider::Shm), &session.key).await?;
-            return Err(refused.into());
+        Err(rejected) => {
+            write_reject(&socket, &local.reject_plain_text(Provider::Shm), &session.key).await?;
+            return Err(rejected.into());
         }
     };
     let peer = match map_exports(&request, exports) {
@@ -93,13 +93,13 @@ pub(crate) async fn accept(
             return Err(error);
         }
     };
-    let (own, bell) = (OwnControl::create()?, Bell::new()?);
-    let answer = local.accept(Provider::Shm, encrypts, private_data);
-    let answer = answer.encode(&session.key, Role::Acceptor).ok_or(ConnectError::PrivateDataTooLong)?;
-    send_exports(&socket, &answer, &[own.file(), local.pool.mapping().file(), bell.file()]).await?;
+    let (own, wake_event) = (OwnControl::create()?, WakeEvent::new()?);
+    let response = local.accept(Provider::Shm, encrypts, private_data);
+    let response = response.encode(&session.key, Role::Acceptor).ok_or(ConnectError::PrivateDataTooLong)?;
+    send_exports(&socket, &response, &[own.file(), local.pool.mapping().file(), wake_event.file()]).await?;
     let protection = session.protection(&mut socket, offer, encrypts).await?;
     let pair = local.queue_pair(request.private_data, protection);
-    Ok(ShmLink::start(pair, own, bell, peer, socket))
+    Ok(ShmLink::start(pair, own, wake_event, peer, socket))
 }
 
 pub(crate) async fn read_request(
@@ -119,14 +119,14 @@ pub(crate) async fn write_reject(
 }
 
 fn map_exports(setup: &Setup, exports: Exports) -> Result<Peer, ConnectError> {
-    let Ok([control, pool, bell]) = <[OwnedFd; EXPORTS]>::try_from(exports.0) else {
+    let Ok([control, pool, wake_event]) = <[OwnedFd; EXPORTS]>::try_from(exports.0) else {
         return Err(ConnectError::Setup("not three file descriptors"));
     };
     let pool_bytes = usize::try_from(setup.pool_bytes).map_err(|_| ConnectError::Setup("pool too large"))?;
     Ok(Peer {
         control: PeerControl::map(control.as_fd())?,
         pool: PeerMapping::map(pool.as_fd(), pool_bytes)?,
-        doorbell: Doorbell::new(bell),
+        doorbell: Doorbell::new(wake_event),
     })
 }
 

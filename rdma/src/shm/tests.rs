@@ -1,7 +1,7 @@
 //! A peer that lies: its control block, ring and pool hold anything, and change at any time. The link may fail, and only that.
 #![cfg(test)]
 
-use super::control::{CONTROL_BYTES, OwnControl, RING_BYTES, STOPPED, Word};
+use super::control::{CONTROL_BYTES, ControlWord, OwnControl, RING_BYTES, STOPPED};
 use super::descriptor::Descriptor;
 use super::peer::PeerMapping;
 use super::*;
@@ -15,25 +15,25 @@ use proptest::prelude::*;
 use rustix::event::{EventfdFlags, eventfd};
 use std::time::Duration;
 
-const WORDS: [Word; 7] = [
-    Word::Produced,
-    Word::Completed,
-    Word::Status,
-    Word::ReadsDone,
-    Word::Sleeping,
-    Word::Wanted,
-    Word::Closed,
+const WORDS: [ControlWord; 7] = [
+    ControlWord::Produced,
+    ControlWord::Completed,
+    ControlWord::Status,
+    ControlWord::ReadsDone,
+    ControlWord::Sleeping,
+    ControlWord::Awaited,
+    ControlWord::Closed,
 ];
 
 /// Our link, and the peer's side of it in our hands.
-struct Liar {
+struct MaliciousPeer {
     link: Arc<ShmLink>,
     connection: Connection,
     control: OwnControl,
     socket: UnixStream,
 }
 
-impl Liar {
+impl MaliciousPeer {
     fn new(pool: &Pool) -> Self {
         let (control, theirs) = (OwnControl::create().unwrap(), Mapping::create("liar", 1 << 16).unwrap());
         let peer = setup::Peer {
@@ -43,7 +43,7 @@ impl Liar {
         };
         let (ours, socket) = UnixStream::pair().unwrap();
         let pair = QueuePair::new(1, pool.clone(), Tunables::default());
-        let link = ShmLink::start(pair, OwnControl::create().unwrap(), Bell::new().unwrap(), peer, ours);
+        let link = ShmLink::start(pair, OwnControl::create().unwrap(), WakeEvent::new().unwrap(), peer, ours);
         let config = DomainConfig::new(Provider::Shm, "liar", ClusterKey::generate(), 4096);
         let connection =
             Connection::new(OpenLink::new(Link::Shm(link.clone()), Domain::open(config).unwrap()));
@@ -51,7 +51,7 @@ impl Liar {
     }
 
     fn wake(&self) {
-        rustix::io::write(self.link.bell.file(), &1u64.to_ne_bytes()).unwrap();
+        rustix::io::write(self.link.wake_event.file(), &1u64.to_ne_bytes()).unwrap();
     }
 }
 
@@ -81,10 +81,10 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let pool = Pool::create("test", 1 << 16).unwrap();
-            let liar = Liar::new(&pool);
+            let liar = MaliciousPeer::new(&pool);
             let mut secret = pool.try_lease(4096).unwrap();
             secret.fill(0xee);
-            let grant = grant_write(&liar.link.pair.grants, secret, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key).unwrap();
+            let grant = grant_write(&liar.link.queue_pair.grants, secret, 0..4096, Duration::from_secs(9), crate::engine::grants::random_key).unwrap();
             let mut waiting = Vec::new();
             for _ in 0..outstanding {
                 let into = pool.try_lease(64).unwrap();
@@ -104,7 +104,7 @@ proptest! {
                 for completion in waiting {
                     let _ = completion.await;
                 }
-                liar.link.ended.wait().await;
+                liar.link.shutdown.wait().await;
             }).await.unwrap();
             let sealed = grant.seal().await;
             assert!(sealed.iter().all(|byte| *byte == 0xee), "nobody had the key");
@@ -114,52 +114,55 @@ proptest! {
     }
 }
 
-async fn violation(lie: impl FnOnce(&Liar)) -> ConnectionError {
+async fn violation(tamper: impl FnOnce(&MaliciousPeer)) -> ConnectionError {
     let pool = Pool::create("test", 4096).unwrap();
-    let liar = Liar::new(&pool);
-    lie(&liar);
-    liar.wake();
-    tokio::time::timeout(Duration::from_secs(5), liar.connection.closed()).await.unwrap();
-    let error = liar.connection.error().unwrap();
-    liar.control.store(Word::Closed, STOPPED);
-    liar.wake();
-    tokio::time::timeout(Duration::from_secs(5), liar.link.ended.wait()).await.unwrap();
+    let peer = MaliciousPeer::new(&pool);
+    tamper(&peer);
+    peer.wake();
+    tokio::time::timeout(Duration::from_secs(5), peer.connection.closed()).await.unwrap();
+    let error = peer.connection.error().unwrap();
+    peer.control.store(ControlWord::Closed, STOPPED);
+    peer.wake();
+    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait()).await.unwrap();
     error
 }
 
 #[tokio::test]
-async fn each_lie_is_told_apart() {
-    let malformed = ConnectionError::Refused(OperationError::RemoteOperation);
-    assert_eq!(violation(|liar| liar.control.store(Word::Produced, RING_BYTES + 1)).await, malformed);
-    assert_eq!(violation(|liar| liar.control.store(Word::Produced, 39)).await, malformed);
-    assert_eq!(violation(|liar| liar.control.store(Word::Produced, 40)).await, malformed);
+async fn each_violation_has_its_own_error() {
+    let malformed = ConnectionError::Rejected(OperationError::RemoteOperation);
+    assert_eq!(violation(|peer| peer.control.store(ControlWord::Produced, RING_BYTES + 1)).await, malformed);
+    assert_eq!(violation(|peer| peer.control.store(ControlWord::Produced, 39)).await, malformed);
+    assert_eq!(violation(|peer| peer.control.store(ControlWord::Produced, 40)).await, malformed);
     let message = |bytes, produced| {
-        violation(move |liar| {
-            liar.control.write_ring(0, &Descriptor::Send { bytes }.encode());
-            liar.control.store(Word::Produced, produced);
+        violation(move |peer| {
+            peer.control.write_ring(0, &Descriptor::Send { bytes }.encode());
+            peer.control.store(ControlWord::Produced, produced);
         })
     };
     assert_eq!(message(64, 48).await, malformed);
-    assert_eq!(message(17_000, 60_000).await, ConnectionError::Refused(OperationError::MessageTooLong));
+    assert_eq!(message(17_000, 60_000).await, ConnectionError::Rejected(OperationError::MessageTooLong));
     assert_eq!(
-        violation(|liar| liar.control.store(Word::Completed, 1)).await,
+        violation(|peer| peer.control.store(ControlWord::Completed, 1)).await,
         ConnectionError::Operation(OperationError::RemoteOperation)
     );
     assert_eq!(
-        violation(|liar| liar.control.store(Word::Status, 10)).await,
+        violation(|peer| peer.control.store(ControlWord::Status, 10)).await,
         ConnectionError::Operation(OperationError::RemoteAccess)
     );
-    assert_eq!(violation(|liar| liar.control.store(Word::Closed, 1)).await, ConnectionError::PeerClosed);
+    assert_eq!(
+        violation(|peer| peer.control.store(ControlWord::Closed, 1)).await,
+        ConnectionError::PeerClosed
+    );
     assert_eq!(CONTROL_BYTES, 4096 + RING_BYTES as usize);
 }
 
 /// A source outside the initiator's own pool is its own mistake, even with a good grant.
 #[tokio::test]
-async fn a_source_beyond_the_pool_is_refused() {
+async fn a_source_beyond_the_pool_is_rejected() {
     let pool = Pool::create("test", 8192).unwrap();
     for (offset, good) in [(0, true), ((1 << 16) - 64, true), ((1 << 16) - 63, false), (u64::MAX, false)] {
-        let liar = Liar::new(&pool);
-        let grants = &liar.link.pair.grants;
+        let peer = MaliciousPeer::new(&pool);
+        let grants = &peer.link.queue_pair.grants;
         let grant = grant_write(
             grants,
             pool.try_lease(64).unwrap(),
@@ -170,10 +173,10 @@ async fn a_source_beyond_the_pool_is_refused() {
         .unwrap();
         let Remote { key, address, bytes } = grant.remote();
         let descriptor = Descriptor::Write { key, address, bytes, offset, immediate: Some(3) };
-        liar.control.write_ring(0, &descriptor.encode());
-        liar.control.store(Word::Produced, descriptor.ring_bytes());
-        liar.wake();
-        let received = tokio::time::timeout(Duration::from_secs(5), liar.connection.recv()).await.unwrap();
+        peer.control.write_ring(0, &descriptor.encode());
+        peer.control.store(ControlWord::Produced, descriptor.ring_bytes());
+        peer.wake();
+        let received = tokio::time::timeout(Duration::from_secs(5), peer.connection.recv()).await.unwrap();
         assert_eq!(received.is_ok(), good, "offset {offset}");
     }
 }
@@ -182,31 +185,31 @@ async fn a_source_beyond_the_pool_is_refused() {
 #[tokio::test]
 async fn quarantine_lasts_until_the_peer_has_stopped() {
     let pool = Pool::create("test", 4096).unwrap();
-    let liar = Liar::new(&pool);
-    let nowhere = Remote { address: 0, bytes: 4096, key: 0 };
+    let peer = MaliciousPeer::new(&pool);
+    let invalid = Remote { address: 0, bytes: 4096, key: 0 };
     let source = pool.try_lease(4096).unwrap().freeze();
-    let posted = liar.connection.post_write(source, nowhere, None).await.unwrap();
-    liar.link.fail(ConnectionError::Closed, OperationError::Flushed);
+    let posted = peer.connection.post_write(source, invalid, None).await.unwrap();
+    peer.link.fail(ConnectionError::Closed, OperationError::Flushed);
     assert_eq!(posted.await, Err(OperationError::Flushed));
     tokio::time::sleep(Duration::from_millis(20)).await;
     assert_eq!(pool.free_bytes(), 0);
-    assert_eq!(liar.link.own.load(Word::Closed), STOPPED);
-    liar.control.store(Word::Closed, STOPPED);
-    liar.wake();
-    tokio::time::timeout(Duration::from_secs(5), liar.link.ended.wait()).await.unwrap();
+    assert_eq!(peer.link.own.load(ControlWord::Closed), STOPPED);
+    peer.control.store(ControlWord::Closed, STOPPED);
+    peer.wake();
+    tokio::time::timeout(Duration::from_secs(5), peer.link.shutdown.wait()).await.unwrap();
     assert_eq!(pool.free_bytes(), 4096);
 }
 
 /// Counters that run backwards are no work: the reactor sleeps, and the link serves the rest.
 #[tokio::test]
-async fn counters_that_run_backwards_keep_nobody_awake() {
+async fn decreasing_counters_do_not_cause_busy_loop() {
     let pool = Pool::create("test", 8192).unwrap();
-    let liar = Liar::new(&pool);
+    let peer = MaliciousPeer::new(&pool);
     let from = Remote { address: crate::engine::grants::ADDRESS_BASE, bytes: 64, key: 0 };
-    let read = liar.connection.post_read(pool.try_lease(64).unwrap(), from).await.unwrap();
+    let read = peer.connection.post_read(pool.try_lease(64).unwrap(), from).await.unwrap();
     let source = pool.try_lease(64).unwrap().freeze();
     let grant = grant_read(
-        &liar.link.pair.grants,
+        &peer.link.queue_pair.grants,
         &source,
         0..64,
         Duration::from_secs(9),
@@ -215,23 +218,23 @@ async fn counters_that_run_backwards_keep_nobody_awake() {
     .unwrap();
     let Remote { key, address, bytes } = grant.remote();
     let descriptor = Descriptor::Read { key, address, bytes };
-    liar.control.write_ring(0, &descriptor.encode());
-    liar.control.write_ring(descriptor.ring_bytes(), &descriptor.encode());
-    liar.control.store(Word::Completed, 1);
-    liar.control.store(Word::Produced, descriptor.ring_bytes());
-    liar.wake();
+    peer.control.write_ring(0, &descriptor.encode());
+    peer.control.write_ring(descriptor.ring_bytes(), &descriptor.encode());
+    peer.control.store(ControlWord::Completed, 1);
+    peer.control.store(ControlWord::Produced, descriptor.ring_bytes());
+    peer.wake();
     assert!(read.await.is_ok());
-    liar.control.store(Word::ReadsDone, 1);
-    liar.control.store(Word::Produced, 2 * descriptor.ring_bytes());
-    liar.wake();
-    while liar.link.own.load(Word::Completed) < 2 {
+    peer.control.store(ControlWord::ReadsDone, 1);
+    peer.control.store(ControlWord::Produced, 2 * descriptor.ring_bytes());
+    peer.wake();
+    while peer.link.own.load(ControlWord::Completed) < 2 {
         tokio::time::sleep(Duration::from_millis(1)).await;
     }
-    liar.control.store(Word::Completed, 0);
-    liar.control.store(Word::ReadsDone, 0);
-    liar.wake();
+    peer.control.store(ControlWord::Completed, 0);
+    peer.control.store(ControlWord::ReadsDone, 0);
+    peer.wake();
     // On this one thread, a reactor that does not sleep would never let the timer fire.
     tokio::time::sleep(Duration::from_millis(20)).await;
-    assert!(liar.connection.is_connected());
-    assert_eq!(liar.link.own.load(Word::Sleeping) & 1, 1);
+    assert!(peer.connection.is_connected());
+    assert_eq!(peer.link.own.load(ControlWord::Sleeping) & 1, 1);
 }

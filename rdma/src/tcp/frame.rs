@@ -8,7 +8,7 @@
 //! Requests are numbered from 1 in each direction; answers carry the number of the request.
 
 /// Bytes of a head.
-pub(crate) const HEAD_BYTES: usize = 40;
+pub(crate) const HEADER_BYTES: usize = 40;
 
 /// A decoded head.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -24,13 +24,13 @@ pub(crate) enum Frame {
     /// Answer to a READ: its bytes follow. Every request before it was executed.
     ReadData { sequence: u64, bytes: u32 },
     /// Answer: every request before this one was executed, this one failed. The last frame.
-    Refuse { sequence: u64, code: u32 },
+    Reject { sequence: u64, code: u32 },
     /// The end, in order. The last frame.
     Bye,
 }
 
 impl Frame {
-    pub(crate) fn encode(self) -> [u8; HEAD_BYTES] {
+    pub(crate) fn encode(self) -> [u8; HEADER_BYTES] {
         let (kind, flags, bytes, sequence, key, address, word) = match self {
             Self::Write { sequence, key, address, bytes, immediate } => {
                 (1, u8::from(immediate.is_some()), bytes, sequence, key, address, immediate.unwrap_or(0))
@@ -39,57 +39,57 @@ impl Frame {
             Self::Send { sequence, bytes } => (3, 0, bytes, sequence, 0, 0, 0),
             Self::Ack { sequence } => (4, 0, 0, sequence, 0, 0, 0),
             Self::ReadData { sequence, bytes } => (5, 0, bytes, sequence, 0, 0, 0),
-            Self::Refuse { sequence, code } => (6, 0, 0, sequence, 0, 0, code),
+            Self::Reject { sequence, code } => (6, 0, 0, sequence, 0, 0, code),
             Self::Bye => (7, 0, 0, 0, 0, 0, 0),
         };
-        let mut head = [0; HEAD_BYTES];
-        head[0] = kind;
-        head[1] = flags;
-        head[4..8].copy_from_slice(&bytes.to_le_bytes());
-        head[8..16].copy_from_slice(&sequence.to_le_bytes());
-        head[16..24].copy_from_slice(&key.to_le_bytes());
-        head[24..32].copy_from_slice(&address.to_le_bytes());
-        head[32..36].copy_from_slice(&word.to_le_bytes());
-        head
+        let mut header = [0; HEADER_BYTES];
+        header[0] = kind;
+        header[1] = flags;
+        header[4..8].copy_from_slice(&bytes.to_le_bytes());
+        header[8..16].copy_from_slice(&sequence.to_le_bytes());
+        header[16..24].copy_from_slice(&key.to_le_bytes());
+        header[24..32].copy_from_slice(&address.to_le_bytes());
+        header[32..36].copy_from_slice(&word.to_le_bytes());
+        header
     }
 
     /// `None` for anything that `encode` does not make.
-    pub(crate) fn decode(head: &[u8; HEAD_BYTES]) -> Option<Self> {
-        let [kind, flags, ..] = *head;
-        let bytes = u32::from_le_bytes(*head.get(4..)?.first_chunk()?);
-        let sequence = u64::from_le_bytes(*head.get(8..)?.first_chunk()?);
-        let key = u64::from_le_bytes(*head.get(16..)?.first_chunk()?);
-        let address = u64::from_le_bytes(*head.get(24..)?.first_chunk()?);
-        let word = u32::from_le_bytes(*head.get(32..)?.first_chunk()?);
+    pub(crate) fn decode(header: &[u8; HEADER_BYTES]) -> Option<Self> {
+        let [kind, flags, ..] = *header;
+        let bytes = u32::from_le_bytes(*header.get(4..)?.first_chunk()?);
+        let sequence = u64::from_le_bytes(*header.get(8..)?.first_chunk()?);
+        let key = u64::from_le_bytes(*header.get(16..)?.first_chunk()?);
+        let address = u64::from_le_bytes(*header.get(24..)?.first_chunk()?);
+        let word = u32::from_le_bytes(*header.get(32..)?.first_chunk()?);
         let frame = match kind {
             1 => Self::Write { sequence, key, address, bytes, immediate: (flags == 1).then_some(word) },
             2 => Self::Read { sequence, key, address, bytes },
             3 => Self::Send { sequence, bytes },
             4 => Self::Ack { sequence },
             5 => Self::ReadData { sequence, bytes },
-            6 => Self::Refuse { sequence, code: word },
+            6 => Self::Reject { sequence, code: word },
             7 => Self::Bye,
             _ => return None,
         };
         // One form for each frame: fields that a kind does not have are zero, flags are known.
-        (frame.encode() == *head).then_some(frame)
+        (frame.encode() == *header).then_some(frame)
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::{is_documented, vector};
+    use crate::document::{assert_documented, vector};
     use proptest::prelude::*;
 
     #[test]
-    fn heads_are_the_documented_ones() {
+    fn headers_match_documented_vectors() {
         let bytes = |name| vector(name).len() as u32 / 2;
         let login = Frame::Send { sequence: 1, bytes: bytes("Login") };
         let (key, address) = (0x0123_4567_89ab_cdef, (1 << 32) + 65_536);
         let put =
             Frame::Write { sequence: 2, key, address, bytes: bytes("bytes of the slot"), immediate: Some(1) };
-        is_documented(&[("head before Login", &login.encode()), ("head before the slot", &put.encode())]);
+        assert_documented(&[("head before Login", &login.encode()), ("head before the slot", &put.encode())]);
     }
 
     fn frames() -> impl Strategy<Value = Frame> {
@@ -109,7 +109,7 @@ mod tests {
             (sequence(), word()).prop_map(|(sequence, bytes)| Frame::Send { sequence, bytes }),
             sequence().prop_map(|sequence| Frame::Ack { sequence }),
             (sequence(), word()).prop_map(|(sequence, bytes)| Frame::ReadData { sequence, bytes }),
-            (sequence(), word()).prop_map(|(sequence, code)| Frame::Refuse { sequence, code }),
+            (sequence(), word()).prop_map(|(sequence, code)| Frame::Reject { sequence, code }),
             Just(Frame::Bye),
         ]
     }
@@ -122,7 +122,7 @@ mod tests {
 
         #[test]
         fn any_bytes_are_a_frame_or_refused(kind in 0u8..9, flags in 0u8..3, rest in prop::array::uniform32(any::<u8>())) {
-            let mut head = [0; HEAD_BYTES];
+            let mut head = [0; HEADER_BYTES];
             head[0] = kind;
             head[1] = flags;
             head[4..36].copy_from_slice(&rest);

@@ -18,10 +18,10 @@ mod setup;
 mod tests;
 mod writer;
 
-pub(crate) use setup::{PendingConnection, connect, greet};
+pub(crate) use setup::{PendingConnection, connect, handshake};
 
-use crate::engine::send_queue::{Done, Operation};
-use crate::engine::{Ended, QueuePair};
+use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::{QueuePair, ShutdownSignal};
 use crate::wire::stream::Channel;
 use crate::{ConnectionError, OperationError};
 use frame::Frame;
@@ -43,34 +43,37 @@ const USER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// One end of a connection over TCP.
 pub(crate) struct TcpLink {
-    pub(crate) pair: QueuePair,
-    pub(crate) ended: Ended,
+    pub(crate) queue_pair: QueuePair,
+    pub(crate) shutdown: ShutdownSignal,
     stream: TcpStream,
     outbox: Outbox,
 }
 
 impl TcpLink {
     /// `channel` is that of an encrypted connection.
-    fn start(pair: QueuePair, stream: TcpStream, channel: Option<Channel>) -> Arc<Self> {
+    fn start(queue_pair: QueuePair, stream: TcpStream, channel: Option<Channel>) -> Arc<Self> {
         let (sealer, opener) = channel.map(|channel| (channel.sealer, channel.opener)).unzip();
-        let (ended, outbox) = (Ended::default(), Outbox::new(sealer));
-        let link = Arc::new(Self { pair, ended, stream, outbox });
+        let (shutdown, outbox) = (ShutdownSignal::default(), Outbox::new(sealer));
+        let link = Arc::new(Self { queue_pair, shutdown, stream, outbox });
         let running = link.clone();
         tokio::spawn(async move {
             tokio::join!(reader::run(&running, opener), writer::run(&running));
-            running.ended.set();
+            running.shutdown.set();
         });
         link
     }
 
     /// Queues a chain of frames in the order of posting, and writes what the socket takes at once.
-    pub(crate) fn post(&self, chain: impl Iterator<Item = (Operation, Done)>) -> Result<u64, OperationError> {
+    pub(crate) fn post(
+        &self,
+        chain: impl Iterator<Item = (Operation, Completer)>,
+    ) -> Result<u64, OperationError> {
         let mut posted = 0;
         {
-            let mut state = self.pair.sends.lock();
+            let mut state = self.queue_pair.sends.lock();
             for (operation, done) in chain {
                 let sequence = state.posted + 1;
-                let (frame, payload) = request(sequence, &operation);
+                let (frame, payload) = request_frame(sequence, &operation);
                 posted = state.push(operation, done)?;
                 self.outbox.push(frame, payload);
             }
@@ -79,14 +82,14 @@ impl TcpLink {
         Ok(posted)
     }
 
-    pub(crate) fn lifeline(&self) -> BorrowedFd<'_> {
+    pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
 
     /// Enters the error state, tells the peer with `last` (or a good-bye), and lets the tasks end.
     pub(crate) fn fail(&self, reason: ConnectionError, oldest: OperationError, last: Option<Frame>) {
         // No peer reads our memory over TCP: what the operations held is free at once, but for a frame half written.
-        if let Some(held) = self.pair.fail(reason, oldest) {
+        if let Some(held) = self.queue_pair.fail(reason, oldest) {
             drop(held);
             self.outbox.finish(last.unwrap_or(Frame::Bye));
             self.flush();
@@ -99,7 +102,7 @@ impl TcpLink {
     }
 }
 
-fn request(sequence: u64, operation: &Operation) -> (Frame, Payload) {
+fn request_frame(sequence: u64, operation: &Operation) -> (Frame, Payload) {
     match operation {
         Operation::Write { source, to, immediate } => {
             let (key, address, bytes) = (to.key, to.address, source.len() as u32);
@@ -118,7 +121,7 @@ fn request(sequence: u64, operation: &Operation) -> (Frame, Payload) {
 }
 
 /// Socket options of every stream inside the cluster: no delay, and a peer that vanished without a word ends it.
-pub fn prepare(stream: &TcpStream) -> io::Result<()> {
+pub fn configure_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
     sockopt::set_tcp_keepidle(stream, KEEP_ALIVE.scaled())?;

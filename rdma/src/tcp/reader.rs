@@ -3,7 +3,7 @@
 //! Invariant: a payload byte lands only in memory that was checked before, and that is still granted when it lands.
 
 use super::TcpLink;
-use super::frame::{Frame, HEAD_BYTES};
+use super::frame::{Frame, HEADER_BYTES};
 use super::writer::Payload;
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::engine::grants::IncomingWrite;
@@ -30,17 +30,17 @@ const DRAIN_BYTES_MAX: usize = 64 << 20;
 const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 /// Why reading ended.
-enum End {
+enum StopReason {
     /// The stream ended or broke without a word.
-    Gone,
+    Disconnected,
     /// The peer said good-bye.
     Bye,
     /// This end has failed meanwhile.
-    Local,
+    LocalFailure,
     /// Our operation was refused.
-    Refused(OperationError),
+    RejectedByPeer(OperationError),
     /// The peer's request with this number is refused.
-    Refuse(u64, OperationError),
+    RejectRequest(u64, OperationError),
 }
 
 /// `opener` is that of an encrypted stream.
@@ -52,13 +52,13 @@ pub(super) async fn run(link: &TcpLink, opener: Option<Opener>) {
         }
     };
     match end {
-        End::Gone => link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded, None),
-        End::Bye => link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None),
-        End::Local => {}
-        End::Refused(error) => link.fail(ConnectionError::Operation(error), error, None),
-        End::Refuse(sequence, error) => {
-            let last = Frame::Refuse { sequence, code: error.code() };
-            link.fail(ConnectionError::Refused(error), OperationError::Flushed, Some(last));
+        StopReason::Disconnected => link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded, None),
+        StopReason::Bye => link.fail(ConnectionError::PeerClosed, OperationError::Flushed, None),
+        StopReason::LocalFailure => {}
+        StopReason::RejectedByPeer(error) => link.fail(ConnectionError::Operation(error), error, None),
+        StopReason::RejectRequest(sequence, error) => {
+            let last = Frame::Reject { sequence, code: error.code() };
+            link.fail(ConnectionError::Rejected(error), OperationError::Flushed, Some(last));
         }
     }
     // Elapsed: the peer keeps the stream open; it is broken instead.
@@ -84,52 +84,54 @@ impl<'a> Reader<'a> {
     }
 
     /// Takes one frame.
-    async fn step(&mut self) -> Result<(), End> {
-        let head = self.head().await?;
-        self.fair(FRAME_BYTES).await;
-        let violation = End::Refuse(self.executed + 1, OperationError::RemoteOperation);
+    async fn step(&mut self) -> Result<(), StopReason> {
+        let head = self.read_header().await?;
+        self.maybe_yield(FRAME_BYTES).await;
+        let violation = StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation);
         match Frame::decode(&head).ok_or(violation)? {
             Frame::Write { sequence, key, address, bytes, immediate } => {
-                self.begin(sequence)?;
+                self.check_sequence(sequence)?;
                 self.write(sequence, (key, address, bytes), immediate).await?;
                 self.executed(sequence);
             }
             Frame::Send { sequence, bytes } => {
-                self.begin(sequence)?;
-                self.message(sequence, bytes as usize).await?;
+                self.check_sequence(sequence)?;
+                self.receive_message(sequence, bytes as usize).await?;
                 self.executed(sequence);
             }
             Frame::Read { sequence, key, address, bytes } => {
-                self.begin(sequence)?;
-                let source = self.link.pair.grants.begin_read(key, address, bytes);
-                let source = source.map_err(|error| End::Refuse(sequence, error))?;
+                self.check_sequence(sequence)?;
+                let source = self.link.queue_pair.grants.begin_read(key, address, bytes);
+                let source = source.map_err(|error| StopReason::RejectRequest(sequence, error))?;
                 // The answer acknowledges itself and those before.
                 (self.executed, self.acknowledged) = (sequence, sequence);
                 self.link.outbox.push(Frame::ReadData { sequence, bytes }, Payload::Frozen(source));
                 self.link.flush();
             }
             Frame::Ack { sequence } => {
-                self.link.outbox.settle();
-                self.link.pair.sends.complete_through(sequence).map_err(End::Refused)?;
+                self.link.outbox.wait_for_write();
+                self.link.queue_pair.sends.complete_through(sequence).map_err(StopReason::RejectedByPeer)?;
             }
             Frame::ReadData { sequence, bytes } => self.read_data(sequence, bytes).await?,
-            Frame::Refuse { sequence, code } => {
-                let before = sequence.checked_sub(1).ok_or(End::Refused(OperationError::RemoteOperation))?;
-                self.link.outbox.settle();
-                self.link.pair.sends.complete_through(before).map_err(End::Refused)?;
-                return Err(End::Refused(OperationError::from_code(code)));
+            Frame::Reject { sequence, code } => {
+                let before = sequence
+                    .checked_sub(1)
+                    .ok_or(StopReason::RejectedByPeer(OperationError::RemoteOperation))?;
+                self.link.outbox.wait_for_write();
+                self.link.queue_pair.sends.complete_through(before).map_err(StopReason::RejectedByPeer)?;
+                return Err(StopReason::RejectedByPeer(OperationError::from_code(code)));
             }
-            Frame::Bye => return Err(End::Bye),
+            Frame::Bye => return Err(StopReason::Bye),
         }
         if self.link.outbox.overflowed() {
-            return Err(End::Refuse(self.executed + 1, OperationError::RemoteOperation));
+            return Err(StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation));
         }
         Ok(())
     }
 
-    fn begin(&self, sequence: u64) -> Result<(), End> {
+    fn check_sequence(&self, sequence: u64) -> Result<(), StopReason> {
         if sequence != self.executed + 1 {
-            return Err(End::Refuse(self.executed + 1, OperationError::RemoteOperation));
+            return Err(StopReason::RejectRequest(self.executed + 1, OperationError::RemoteOperation));
         }
         Ok(())
     }
@@ -154,49 +156,54 @@ impl<'a> Reader<'a> {
         sequence: u64,
         (key, address, bytes): (u64, u64, u32),
         immediate: Option<u32>,
-    ) -> Result<(), End> {
-        let refuse = |error| End::Refuse(sequence, error);
+    ) -> Result<(), StopReason> {
+        let reject = |error| StopReason::RejectRequest(sequence, error);
         if immediate.is_some() {
-            self.room().await.map_err(refuse)?;
+            self.wait_for_space().await.map_err(reject)?;
         }
         if bytes > 0 {
-            let mut incoming = self.link.pair.grants.begin_write(key, address, bytes).map_err(refuse)?;
-            self.land(sequence, &mut incoming).await?;
+            let mut incoming =
+                self.link.queue_pair.grants.begin_write(key, address, bytes).map_err(reject)?;
+            self.receive_into_grant(sequence, &mut incoming).await?;
         }
         if let Some(value) = immediate {
-            self.link.pair.receives.push(Received::Immediate { value, bytes });
+            self.link.queue_pair.receives.push(Received::Immediate { value, bytes });
         }
         Ok(())
     }
 
     /// Receives into granted memory, for as long as it is granted.
-    async fn land(&mut self, sequence: u64, incoming: &mut IncomingWrite) -> Result<(), End> {
+    async fn receive_into_grant(
+        &mut self,
+        sequence: u64,
+        incoming: &mut IncomingWrite,
+    ) -> Result<(), StopReason> {
         let mut filled = self.take_buffered(incoming.bytes());
         while filled < incoming.bytes().len() {
             if !incoming.is_open() {
-                return Err(End::Refuse(sequence, OperationError::RemoteAccess));
+                return Err(StopReason::RejectRequest(sequence, OperationError::RemoteAccess));
             }
             let rest = incoming.bytes().get_mut(filled..).unwrap_or_default();
             match try_read(self.link, &mut self.opener, rest) {
-                Ok(0) => return Err(End::Gone),
+                Ok(0) => return Err(StopReason::Disconnected),
                 Ok(bytes) => {
                     filled += bytes;
-                    self.fair(bytes).await;
+                    self.maybe_yield(bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.wait(Some((sequence, incoming))).await?;
                 }
-                Err(_) => return Err(End::Gone),
+                Err(_) => return Err(StopReason::Disconnected),
             }
         }
         Ok(())
     }
 
-    async fn message(&mut self, sequence: u64, bytes: usize) -> Result<(), End> {
+    async fn receive_message(&mut self, sequence: u64, bytes: usize) -> Result<(), StopReason> {
         if bytes > MESSAGE_BYTES_MAX {
-            return Err(End::Refuse(sequence, OperationError::MessageTooLong));
+            return Err(StopReason::RejectRequest(sequence, OperationError::MessageTooLong));
         }
-        self.room().await.map_err(|error| End::Refuse(sequence, error))?;
+        self.wait_for_space().await.map_err(|error| StopReason::RejectRequest(sequence, error))?;
         let message = match self.input.get(self.start..self.end).and_then(|ready| ready.get(..bytes)) {
             Some(whole) => {
                 let message = Bytes::copy_from_slice(whole);
@@ -205,84 +212,84 @@ impl<'a> Reader<'a> {
             }
             None => {
                 let mut message = vec![0; bytes];
-                self.exactly(&mut message).await?;
+                self.read_exact(&mut message).await?;
                 message.into()
             }
         };
-        self.link.pair.receives.push(Received::Message(message));
+        self.link.queue_pair.receives.push(Received::Message(message));
         Ok(())
     }
 
     /// Room in the receive queue; what was executed is acknowledged before a wait.
-    async fn room(&mut self) -> Result<(), OperationError> {
-        if !self.link.pair.receives.has_room() {
+    async fn wait_for_space(&mut self) -> Result<(), OperationError> {
+        if !self.link.queue_pair.receives.has_space() {
             self.acknowledge();
         }
-        self.link.pair.receives.wait_for_room(&self.link.pair.tunables).await
+        self.link.queue_pair.receives.wait_for_space(&self.link.queue_pair.tunables).await
     }
 
     /// The answer to our oldest outstanding operation, which must be a READ of that length.
-    async fn read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), End> {
-        let violation = || End::Refused(OperationError::RemoteOperation);
+    async fn read_data(&mut self, sequence: u64, bytes: u32) -> Result<(), StopReason> {
+        let violation = || StopReason::RejectedByPeer(OperationError::RemoteOperation);
         let before = sequence.checked_sub(1).ok_or_else(violation)?;
-        self.link.outbox.settle();
-        let sends = &self.link.pair.sends;
-        sends.complete_through(before).map_err(End::Refused)?;
+        self.link.outbox.wait_for_write();
+        let sends = &self.link.queue_pair.sends;
+        sends.complete_through(before).map_err(StopReason::RejectedByPeer)?;
         let front = {
             let mut state = sends.lock();
-            let answered = state.pending.pop_front_if(|front| {
+            let responded = state.pending.pop_front_if(|front| {
                 let Operation::Read { from, .. } = &front.operation else { return false };
                 front.sequence == sequence && from.bytes == bytes
             });
-            if answered.is_none() && state.failed {
-                return Err(End::Local);
+            if responded.is_none() && state.failed {
+                return Err(StopReason::LocalFailure);
             }
-            answered
+            responded
         };
         let mut front = front.ok_or_else(violation)?;
         if let Operation::Read { into, .. } = &mut front.operation {
             let into = into.get_mut(..bytes as usize).ok_or_else(violation)?;
             // If the stream ends here, the operation is dropped with this future, and reads as flushed.
-            self.exactly(into).await?;
+            self.read_exact(into).await?;
         }
         front.succeed();
         sends.release(1);
         Ok(())
     }
 
-    async fn head(&mut self) -> Result<[u8; HEAD_BYTES], End> {
+    async fn read_header(&mut self) -> Result<[u8; HEADER_BYTES], StopReason> {
         loop {
             let ready = self.input.get(self.start..self.end).unwrap_or_default();
-            if let Some(head) = ready.first_chunk::<HEAD_BYTES>() {
-                self.start += HEAD_BYTES;
+            if let Some(head) = ready.first_chunk::<HEADER_BYTES>() {
+                self.start += HEADER_BYTES;
                 return Ok(*head);
             }
             self.input.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
             let free = self.input.get_mut(self.end..).unwrap_or_default();
             match try_read(self.link, &mut self.opener, free) {
-                Ok(0) => return Err(End::Gone),
+                Ok(0) => return Err(StopReason::Disconnected),
                 Ok(bytes) => {
                     self.end += bytes;
-                    self.fair(bytes).await;
+                    self.maybe_yield(bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait(None).await?,
-                Err(_) => return Err(End::Gone),
+                Err(_) => return Err(StopReason::Disconnected),
             }
         }
     }
 
-    async fn exactly(&mut self, into: &mut [u8]) -> Result<(), End> {
+    async fn read_exact(&mut self, into: &mut [u8]) -> Result<(), StopReason> {
         let mut filled = self.take_buffered(into);
         while let Some(rest) = into.get_mut(filled..).filter(|rest| !rest.is_empty()) {
             match try_read(self.link, &mut self.opener, rest) {
-                Ok(0) => return Err(End::Gone),
+                Ok(0) => return Err(StopReason::Disconnected),
                 Ok(bytes) => {
                     filled += bytes;
-                    self.fair(bytes).await;
+                    self.maybe_yield(bytes).await;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.wait(None).await?,
-                Err(_) => return Err(End::Gone),
+                Err(_) => return Err(StopReason::Disconnected),
             }
         }
         Ok(())
@@ -299,26 +306,26 @@ impl<'a> Reader<'a> {
     }
 
     /// Until there may be more to read, this end fails, or the memory that is being written is revoked.
-    async fn wait(&mut self, incoming: Option<(u64, &IncomingWrite)>) -> Result<(), End> {
+    async fn wait(&mut self, incoming: Option<(u64, &IncomingWrite)>) -> Result<(), StopReason> {
         self.acknowledge();
-        let interrupted = self.link.pair.grants.revoked_in_use.notified();
+        let interrupted = self.link.queue_pair.grants.revoked_in_use.notified();
         tokio::pin!(interrupted);
         interrupted.as_mut().enable();
-        if self.link.pair.error().is_some() {
-            return Err(End::Local);
+        if self.link.queue_pair.error().is_some() {
+            return Err(StopReason::LocalFailure);
         }
         if let Some((sequence, incoming)) = incoming
             && !incoming.is_open()
         {
-            return Err(End::Refuse(sequence, OperationError::RemoteAccess));
+            return Err(StopReason::RejectRequest(sequence, OperationError::RemoteAccess));
         }
         tokio::select! {
-            readable = self.link.stream.readable() => readable.map_err(|_| End::Gone),
+            readable = self.link.stream.readable() => readable.map_err(|_| StopReason::Disconnected),
             () = interrupted => Ok(()),
         }
     }
 
-    async fn fair(&mut self, bytes: usize) {
+    async fn maybe_yield(&mut self, bytes: usize) {
         self.since_yield += bytes;
         if self.since_yield >= YIELD_BYTES {
             self.since_yield = 0;
@@ -346,11 +353,11 @@ impl<'a> Reader<'a> {
 /// What the peer said, as far as it is there.
 fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io::Result<usize> {
     let Some(opener) = opener else { return link.stream.try_read(into) };
-    let read = opener.read(into, |records| link.stream.try_read(records));
+    let read = opener.fetch_keys(into, |records| link.stream.try_read(records));
     if let Err(error) = &read
         && error.kind() == io::ErrorKind::InvalidData
     {
-        tracing::warn!(connection = link.pair.id, %error, "a connection of the fabric was changed on its way, and ends");
+        tracing::warn!(connection = link.queue_pair.id, %error, "a connection of the fabric was changed on its way, and ends");
     }
     read
 }

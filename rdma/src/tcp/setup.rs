@@ -1,12 +1,12 @@
 //! Making a connection over a stream: the proof of the cluster key, what both ends want, and whether they encrypt what follows.
 
-use super::{TcpLink, prepare};
+use super::{TcpLink, configure_socket};
 use crate::config::PRIVATE_DATA_BYTES_MAX;
 use crate::handshake::{Session, accept_session};
 use crate::local::LocalEnd;
 use crate::setup::{Kind, Role, SETUP_BYTES, Setup};
 use crate::wire::stream::Channel;
-use crate::wire::{Offer, Protection};
+use crate::wire::{EncryptionOffer, Protection};
 use crate::{ClusterKey, ConnectError, Provider};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -19,40 +19,40 @@ pub(crate) async fn connect(
     private_data: Vec<u8>,
 ) -> Result<Arc<TcpLink>, ConnectError> {
     let mut stream = TcpStream::connect(address).await?;
-    prepare(&stream)?;
-    let session = local.prove(&mut stream).await?;
-    let offer = Offer::over(&stream, local.config.encryption)?;
+    configure_socket(&stream)?;
+    let session = local.authenticate(&mut stream).await?;
+    let offer = EncryptionOffer::for_stream(&stream, local.config.encryption)?;
     let request = Setup { encryption: offer, ..local.setup(Kind::Request, Provider::Tcp, private_data) };
     let request = request.encode(&session.key, Role::Initiator).ok_or(ConnectError::PrivateDataTooLong)?;
     stream.write_all(&request).await?;
-    let answer = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
-    let encrypts = answer.encrypts(offer)?;
+    let response = read_setup(&mut stream, &session.key, Role::Acceptor).await?;
+    let encrypts = response.encrypts(offer)?;
     let channel = if encrypts { Some(session.channel(&mut stream).await?) } else { None };
-    Ok(start(local, stream, answer.private_data, offer, channel))
+    Ok(start(local, stream, response.private_data, offer, channel))
 }
 
 /// A peer that has proved the key and waits for an answer.
 pub(crate) struct PendingConnection {
     stream: TcpStream,
-    offer: Offer,
+    offer: EncryptionOffer,
     encrypts: bool,
 }
 
 /// Lets a peer prove the key and say what it wants. One that speaks plain text where that is refused is told so.
-pub(crate) async fn greet(
+pub(crate) async fn handshake(
     local: &LocalEnd,
     mut stream: TcpStream,
     key: &ClusterKey,
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
-    prepare(&stream)?;
+    configure_socket(&stream)?;
     let session = accept_session(&mut stream, key, b"fabric").await?;
     let request = read_setup(&mut stream, &session.key, Role::Initiator).await?;
-    let offer = Offer::over(&stream, local.config.encryption)?;
-    match offer.agrees(request.encryption) {
+    let offer = EncryptionOffer::for_stream(&stream, local.config.encryption)?;
+    match offer.negotiate(request.encryption) {
         Ok(encrypts) => Ok((session, request, PendingConnection { stream, offer, encrypts })),
-        Err(refused) => {
-            write_setup(&mut stream, &local.refuse_plain_text(Provider::Tcp), &session.key).await?;
-            Err(refused.into())
+        Err(rejected) => {
+            write_setup(&mut stream, &local.reject_plain_text(Provider::Tcp), &session.key).await?;
+            Err(rejected.into())
         }
     }
 }
@@ -81,11 +81,12 @@ fn start(
     local: &LocalEnd,
     stream: TcpStream,
     peer_private_data: Vec<u8>,
-    offer: Offer,
+    offer: EncryptionOffer,
     channel: Option<Channel>,
 ) -> Arc<TcpLink> {
     let binding = channel.as_ref().map(|channel| channel.binding);
-    let protection = Protection { binding, is_wanted: offer >= Offer::Wanted, payloads: None };
+    let protection =
+        Protection { binding, is_preferred: offer >= EncryptionOffer::Preferred, payloads: None };
     TcpLink::start(local.queue_pair(peer_private_data, protection), stream, channel)
 }
 

@@ -1,7 +1,7 @@
 //! A peer that lies on a stream: any bytes after a genuine set-up. The link may fail, and only that.
 #![cfg(test)]
 
-use super::frame::{Frame, HEAD_BYTES};
+use super::frame::{Frame, HEADER_BYTES};
 use super::*;
 use crate::config::Tunables;
 use crate::domain::OpenLink;
@@ -16,15 +16,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 
-const SOON: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
-struct Liar {
+struct MaliciousPeer {
     link: Arc<TcpLink>,
     connection: Connection,
     stream: TcpStream,
 }
 
-impl Liar {
+impl MaliciousPeer {
     async fn new(pool: &Pool) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
@@ -42,18 +42,18 @@ impl Liar {
         let mut page = pool.try_lease(4096).unwrap();
         page.fill(byte);
         let key = crate::engine::grants::random_key;
-        grant_write(&self.link.pair.grants, page, 0..4096, expires, key).unwrap()
+        grant_write(&self.link.queue_pair.grants, page, 0..4096, expires, key).unwrap()
     }
 
-    async fn say(&mut self, frames: &[Frame]) {
+    async fn send(&mut self, frames: &[Frame]) {
         for frame in frames {
             self.stream.write_all(&frame.encode()).await.unwrap();
         }
     }
 
-    async fn hear(&mut self) -> Frame {
-        let mut head = [0; HEAD_BYTES];
-        timeout(SOON, self.stream.read_exact(&mut head)).await.unwrap().unwrap();
+    async fn receive(&mut self) -> Frame {
+        let mut head = [0; HEADER_BYTES];
+        timeout(TIMEOUT, self.stream.read_exact(&mut head)).await.unwrap().unwrap();
         Frame::decode(&head).unwrap()
     }
 }
@@ -73,7 +73,7 @@ fn parts() -> impl Strategy<Value = Vec<u8>> {
                 3 => Frame::Send { sequence, bytes },
                 4 => Frame::Ack { sequence },
                 5 => Frame::ReadData { sequence, bytes },
-                6 => Frame::Refuse { sequence, code: u32::from(flags) },
+                6 => Frame::Reject { sequence, code: u32::from(flags) },
                 _ => Frame::Bye,
             };
             frame.encode().to_vec()
@@ -90,8 +90,8 @@ proptest! {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             let pool = Pool::create("test", 1 << 16).unwrap();
-            let mut liar = Liar::new(&pool).await;
-            let grant = liar.grant_page(&pool, 0xee, SOON);
+            let mut liar = MaliciousPeer::new(&pool).await;
+            let grant = liar.grant_page(&pool, 0xee, TIMEOUT);
             let mut waiting = Vec::new();
             for _ in 0..outstanding {
                 let from = Remote { address: 0, bytes: 64, key: 0 };
@@ -103,12 +103,12 @@ proptest! {
                 let _ = liar.stream.write_all(&part).await;
             }
             drop(liar.stream);
-            timeout(SOON, async {
+            timeout(TIMEOUT, async {
                 liar.connection.closed().await;
                 for completion in waiting {
                     let _ = completion.await;
                 }
-                liar.link.ended.wait().await;
+                liar.link.shutdown.wait().await;
             }).await.unwrap();
             let sealed = grant.seal().await;
             assert!(sealed.iter().all(|byte| *byte == 0xee), "nobody had the key");
@@ -119,60 +119,63 @@ proptest! {
 }
 
 #[tokio::test]
-async fn out_of_turn_is_refused_and_said() {
+async fn out_of_sequence_frame_is_rejected() {
     let pool = Pool::create("test", 1 << 16).unwrap();
-    let refused = |sequence| Frame::Refuse { sequence, code: OperationError::RemoteOperation.code() };
-    let mut liar = Liar::new(&pool).await;
-    liar.say(&[Frame::Send { sequence: 2, bytes: 0 }]).await;
-    assert_eq!(liar.hear().await, refused(1));
-    let mut liar = Liar::new(&pool).await;
-    liar.say(&[Frame::Send { sequence: 1, bytes: 0 }, Frame::Send { sequence: 1, bytes: 0 }]).await;
+    let rejected = |sequence| Frame::Reject { sequence, code: OperationError::RemoteOperation.code() };
+    let mut peer = MaliciousPeer::new(&pool).await;
+    peer.send(&[Frame::Send { sequence: 2, bytes: 0 }]).await;
+    assert_eq!(peer.receive().await, rejected(1));
+    let mut peer = MaliciousPeer::new(&pool).await;
+    peer.send(&[Frame::Send { sequence: 1, bytes: 0 }, Frame::Send { sequence: 1, bytes: 0 }]).await;
     assert_eq!(
-        timeout(SOON, liar.connection.recv()).await.unwrap(),
+        timeout(TIMEOUT, peer.connection.recv()).await.unwrap(),
         Ok(Received::Message(Default::default()))
     );
-    assert_eq!(liar.hear().await, refused(2));
-    let mut liar = Liar::new(&pool).await;
-    liar.say(&[Frame::Send { sequence: 1, bytes: u32::MAX }]).await;
-    let too_long = Frame::Refuse { sequence: 1, code: OperationError::MessageTooLong.code() };
-    assert_eq!(liar.hear().await, too_long);
-    let mut liar = Liar::new(&pool).await;
-    liar.say(&[Frame::Ack { sequence: 1 }]).await;
-    assert_eq!(liar.hear().await, Frame::Bye);
-    assert_eq!(liar.connection.error(), Some(ConnectionError::Operation(OperationError::RemoteOperation)));
+    assert_eq!(peer.receive().await, rejected(2));
+    let mut peer = MaliciousPeer::new(&pool).await;
+    peer.send(&[Frame::Send { sequence: 1, bytes: u32::MAX }]).await;
+    let too_long = Frame::Reject { sequence: 1, code: OperationError::MessageTooLong.code() };
+    assert_eq!(peer.receive().await, too_long);
+    let mut peer = MaliciousPeer::new(&pool).await;
+    peer.send(&[Frame::Ack { sequence: 1 }]).await;
+    assert_eq!(peer.receive().await, Frame::Bye);
+    assert_eq!(peer.connection.error(), Some(ConnectionError::Operation(OperationError::RemoteOperation)));
 }
 
 /// Half a WRITE has landed when its grant is sealed: the rest never does, and the sealer does not wait for the peer.
 #[tokio::test]
-async fn sealing_cuts_a_slow_write_off() {
+async fn seal_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
-    let mut liar = Liar::new(&pool).await;
-    let grant = liar.grant_page(&pool, 0, Duration::from_secs(60));
+    let mut peer = MaliciousPeer::new(&pool).await;
+    let grant = peer.grant_page(&pool, 0, Duration::from_secs(60));
     let Remote { key, address, bytes } = grant.remote();
-    liar.say(&[Frame::Write { sequence: 1, key, address, bytes, immediate: Some(1) }]).await;
-    liar.stream.write_all(&[7; 2048]).await.unwrap();
+    peer.send(&[Frame::Write { sequence: 1, key, address, bytes, immediate: Some(1) }]).await;
+    peer.stream.write_all(&[7; 2048]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(30)).await;
-    let sealed = timeout(SOON, grant.seal()).await.unwrap();
+    let sealed = timeout(TIMEOUT, grant.seal()).await.unwrap();
     assert_eq!((&sealed[..2048], &sealed[2048..]), (&[7; 2048][..], &[0; 2048][..]));
-    liar.stream.write_all(&[7; 2048]).await.unwrap();
-    let refused = Frame::Refuse { sequence: 1, code: OperationError::RemoteAccess.code() };
-    assert_eq!(liar.hear().await, refused);
-    assert!(liar.connection.recv().await.is_err(), "no immediate");
+    peer.stream.write_all(&[7; 2048]).await.unwrap();
+    let rejected = Frame::Reject { sequence: 1, code: OperationError::RemoteAccess.code() };
+    assert_eq!(peer.receive().await, rejected);
+    assert!(peer.connection.recv().await.is_err(), "no immediate");
     assert_eq!(&sealed[2048..], &[0; 2048]);
 }
 
 /// A grant that expires under a slow WRITE takes no byte more.
 #[tokio::test]
-async fn expiry_cuts_a_slow_write_off() {
+async fn expiry_aborts_slow_write() {
     let pool = Pool::create("test", 1 << 16).unwrap();
-    let mut liar = Liar::new(&pool).await;
-    let grant = liar.grant_page(&pool, 0, Duration::from_millis(50));
+    let mut peer = MaliciousPeer::new(&pool).await;
+    let grant = peer.grant_page(&pool, 0, Duration::from_millis(50));
     let Remote { key, address, bytes } = grant.remote();
-    liar.say(&[Frame::Write { sequence: 1, key, address, bytes, immediate: None }]).await;
-    liar.stream.write_all(&[7; 100]).await.unwrap();
+    peer.send(&[Frame::Write { sequence: 1, key, address, bytes, immediate: None }]).await;
+    peer.stream.write_all(&[7; 100]).await.unwrap();
     tokio::time::sleep(Duration::from_millis(100)).await;
-    liar.stream.write_all(&[7; 3996]).await.unwrap();
-    assert_eq!(liar.hear().await, Frame::Refuse { sequence: 1, code: OperationError::RemoteAccess.code() });
+    peer.stream.write_all(&[7; 3996]).await.unwrap();
+    assert_eq!(
+        peer.receive().await,
+        Frame::Reject { sequence: 1, code: OperationError::RemoteAccess.code() }
+    );
     let sealed = grant.seal().await;
     assert_eq!((&sealed[..100], &sealed[100..]), (&[7; 100][..], &[0; 3996][..]));
 }
@@ -181,9 +184,9 @@ async fn expiry_cuts_a_slow_write_off() {
 #[tokio::test]
 async fn a_peer_that_does_not_read_is_dropped() {
     let pool = Pool::create("test", 1 << 20).unwrap();
-    let mut liar = Liar::new(&pool).await;
+    let mut peer = MaliciousPeer::new(&pool).await;
     let source = pool.try_lease(1 << 20).unwrap().freeze();
-    let grants = &liar.link.pair.grants;
+    let grants = &peer.link.queue_pair.grants;
     let grant = crate::engine::grants::grant_read(
         grants,
         &source,
@@ -194,17 +197,17 @@ async fn a_peer_that_does_not_read_is_dropped() {
     .unwrap();
     let Remote { key, address, bytes } = grant.remote();
     for sequence in 1..5000 {
-        let asked = Frame::Read { sequence, key, address, bytes }.encode();
-        if timeout(Duration::from_secs(1), liar.stream.write_all(&asked)).await.is_err() {
+        let request = Frame::Read { sequence, key, address, bytes }.encode();
+        if timeout(Duration::from_secs(1), peer.stream.write_all(&request)).await.is_err() {
             break;
         }
-        if !liar.connection.is_connected() {
+        if !peer.connection.is_connected() {
             break;
         }
         tokio::task::yield_now().await;
     }
-    timeout(SOON, liar.connection.closed()).await.unwrap();
+    timeout(TIMEOUT, peer.connection.closed()).await.unwrap();
     drop((grant, source));
-    timeout(SOON, liar.link.ended.wait()).await.unwrap();
+    timeout(TIMEOUT, peer.link.shutdown.wait()).await.unwrap();
     assert_eq!(pool.free_bytes(), pool.capacity_bytes());
 }

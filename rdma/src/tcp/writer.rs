@@ -4,7 +4,7 @@
 //! Invariant: frames leave in the order of `push`, whole, or the stream ends.
 
 use super::TcpLink;
-use super::frame::{Frame, HEAD_BYTES};
+use super::frame::{Frame, HEADER_BYTES};
 use crate::memory::Frozen;
 use crate::wire::stream::Sealer;
 use bytes::Bytes;
@@ -37,7 +37,7 @@ struct State {
     /// Bytes of the first frame that have left, or are encrypted and about to.
     written: usize,
     /// Of an encrypted stream.
-    sealed: Option<Sealed>,
+    sealed: Option<EncryptedOutput>,
     /// The socket is full: the task goes on when it is not.
     blocked: bool,
     /// The last frame is queued, or nothing can be written any more.
@@ -46,14 +46,14 @@ struct State {
 }
 
 /// Records on their way out.
-struct Sealed {
+struct EncryptedOutput {
     sealer: Sealer,
     records: Vec<u8>,
     sent: usize,
 }
 
 struct Outgoing {
-    head: [u8; HEAD_BYTES],
+    header: [u8; HEADER_BYTES],
     frame: Frame,
     payload: Payload,
 }
@@ -78,7 +78,7 @@ impl Payload {
 impl Outbox {
     /// `sealer` is that of an encrypted stream.
     pub(super) fn new(sealer: Option<Sealer>) -> Self {
-        let sealed = sealer.map(|sealer| Sealed { sealer, records: Vec::new(), sent: 0 });
+        let sealed = sealer.map(|sealer| EncryptedOutput { sealer, records: Vec::new(), sent: 0 });
         Self { state: Mutex::new(State { sealed, ..State::default() }), work: Notify::new() }
     }
 
@@ -98,10 +98,10 @@ impl Outbox {
             && let Some(last) = state.frames.back_mut()
             && let Frame::Ack { .. } = last.frame
         {
-            (last.head, last.frame) = (frame.encode(), frame);
+            (last.header, last.frame) = (frame.encode(), frame);
             return;
         }
-        state.frames.push_back(Outgoing { head: frame.encode(), frame, payload });
+        state.frames.push_back(Outgoing { header: frame.encode(), frame, payload });
     }
 
     /// Drops what was not begun and queues the last frame.
@@ -110,15 +110,15 @@ impl Outbox {
         if state.finished {
             return;
         }
-        let begun = usize::from(state.written > 0);
-        state.frames.truncate(begun);
-        state.frames.push_back(Outgoing { head: last.encode(), frame: last, payload: Payload::None });
+        let started = usize::from(state.written > 0);
+        state.frames.truncate(started);
+        state.frames.push_back(Outgoing { header: last.encode(), frame: last, payload: Payload::None });
         state.finished = true;
     }
 
     /// Waits for a write in progress on another thread, so that what it has sent is let go of. The peer can answer before
     /// `writev(2)` has returned here.
-    pub(super) fn settle(&self) {
+    pub(super) fn wait_for_write(&self) {
         drop(self.state.lock());
     }
 
@@ -167,7 +167,7 @@ impl State {
         }
         while !self.frames.is_empty() {
             let mut slices = [IoSlice::new(&[]); SLICES_MAX];
-            let parts = self.frames.iter().flat_map(|frame| [&frame.head[..], frame.payload.as_slice()]);
+            let parts = self.frames.iter().flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
             let mut skip = self.written;
             let mut used = 0;
             for part in parts {
@@ -182,7 +182,7 @@ impl State {
             match stream.try_write_vectored(slices.get(..used).unwrap_or_default()) {
                 Ok(written) => self.advance(written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Progress::Blocked,
-                Err(_) => self.give_up(),
+                Err(_) => self.abort(),
             }
         }
         Progress::Done
@@ -190,12 +190,12 @@ impl State {
 
     /// The same of an encrypted stream.
     fn write_sealed(&mut self, stream: &TcpStream) -> Progress {
-        while let Some(Sealed { sealer, records, sent }) = &mut self.sealed {
+        while let Some(EncryptedOutput { sealer, records, sent }) = &mut self.sealed {
             if *sent < records.len() {
                 match stream.try_write(&records[*sent..]) {
                     Ok(written) => *sent += written,
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Progress::Blocked,
-                    Err(_) => self.give_up(),
+                    Err(_) => self.abort(),
                 }
                 continue;
             }
@@ -204,20 +204,20 @@ impl State {
             }
             records.clear();
             *sent = 0;
-            let parts = self.frames.iter().flat_map(|frame| [&frame.head[..], frame.payload.as_slice()]);
+            let parts = self.frames.iter().flat_map(|frame| [&frame.header[..], frame.payload.as_slice()]);
             let rest = parts.scan(self.written, |skip, part| {
                 let skipped = part.len().min(*skip);
                 *skip -= skipped;
                 part.get(skipped..)
             });
-            let taken = sealer.seal(rest, SEALED_BYTES, records);
-            self.advance(taken);
+            let consumed = sealer.seal(rest, SEALED_BYTES, records);
+            self.advance(consumed);
         }
         Progress::Done
     }
 
     /// Nothing can be written any more.
-    fn give_up(&mut self) {
+    fn abort(&mut self) {
         self.frames.clear();
         if let Some(sealed) = &mut self.sealed {
             sealed.records.clear();
@@ -228,7 +228,7 @@ impl State {
     fn advance(&mut self, written: usize) {
         self.written += written;
         while let Some(front) = self.frames.front() {
-            let bytes = HEAD_BYTES + front.payload.as_slice().len();
+            let bytes = HEADER_BYTES + front.payload.as_slice().len();
             if self.written < bytes {
                 break;
             }
@@ -253,7 +253,7 @@ pub(super) async fn run(link: &TcpLink) {
     }
     // Elapsed: the peer does not read; the stream breaks instead of ending.
     let _ = timeout(LINGER.scaled(), drain(link)).await;
-    outbox.state.lock().give_up();
+    outbox.state.lock().abort();
     // Fails only when the stream is broken already.
     let _ = rustix::net::shutdown(&link.stream, rustix::net::Shutdown::Write);
 }

@@ -13,12 +13,12 @@ pub(super) struct WindowBinding {
     pub(super) key: u32,
     pub(super) address: u64,
     pub(super) bytes: u32,
-    right: Right,
+    access: Right,
     /// Until it is closed.
     window: Mutex<Option<MemoryWindow>>,
     region: RegionPointer,
     /// Executed, or flushed with its queue pair.
-    settled: AtomicBool,
+    completed: AtomicBool,
 }
 
 struct RegionPointer(*mut ibv_mr);
@@ -33,16 +33,16 @@ impl WindowBinding {
         window: MemoryWindow,
         region: &Region,
         (address, bytes): (u64, u32),
-        right: Right,
+        access: Right,
     ) -> Arc<Self> {
         Arc::new(Self {
             key: next_key(window.key()),
             address,
             bytes,
-            right,
+            access,
             window: Mutex::new(Some(window)),
             region: RegionPointer(region.as_ptr()),
-            settled: AtomicBool::new(false),
+            completed: AtomicBool::new(false),
         })
     }
 
@@ -66,19 +66,19 @@ impl WindowBinding {
         self.region.0
     }
 
-    pub(super) fn access(&self) -> u32 {
-        match self.right {
+    pub(super) fn access_flags(&self) -> u32 {
+        match self.access {
             Right::Read => ibv_access_flags::IBV_ACCESS_REMOTE_READ.0,
             Right::Write => ibv_access_flags::IBV_ACCESS_REMOTE_WRITE.0,
         }
     }
 
-    pub(super) fn settle(&self) {
-        self.settled.store(true, Ordering::Release);
+    pub(super) fn mark_completed(&self) {
+        self.completed.store(true, Ordering::Release);
     }
 
-    pub(super) fn is_settled(&self) -> bool {
-        self.settled.load(Ordering::Acquire)
+    pub(super) fn is_completed(&self) -> bool {
+        self.completed.load(Ordering::Acquire)
     }
 }
 
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_comes_again_after_all_others() {
+    fn key_repeats_only_after_all_others() {
         let keys: Vec<u32> =
             std::iter::successors(Some(0x1234_56fe), |key| Some(next_key(*key))).take(257).collect();
         assert_eq!(keys[1..3], [0x1234_56ff, 0x1234_5600]);

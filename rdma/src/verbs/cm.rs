@@ -34,13 +34,13 @@ const ACK_TIMEOUT_MAX: u8 = 20;
 /// Tries after the first. Never 7, which Soft-RoCE takes for infinity.
 pub(super) const RETRIES: u8 = 6;
 /// Receiver-not-ready tries. Credits keep a receiver ready; a receive that is posted a moment late is waited for.
-pub(super) const NOT_READY_RETRIES: u8 = 6;
+pub(super) const RNR_RETRIES: u8 = 6;
 /// `RDMA_OPTION_ID`, its `TOS` and its `ACK_TIMEOUT`.
 const OPTION_LEVEL_ID: c_int = 0;
 const OPTION_TOS: c_int = 0;
 const OPTION_ACK_TIMEOUT: c_int = 3;
 /// Address and route resolution, each.
-const RESOLVE: Duration = Duration::from_secs(10);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 struct Channel(NonNull<rdma_event_channel>);
 
@@ -86,11 +86,11 @@ pub(super) enum Event {
     AddressResolved,
     RouteResolved,
     /// A peer wants a connection; its id lives on the listener's channel until it is moved.
-    Request(Id, Option<Greeting>),
+    Request(CmId, Option<Greeting>),
     /// The other end's greeting, where this end connected.
     Established(Option<Greeting>),
     /// No connection: what the peer, or the way to it, said.
-    Refused(io::Error),
+    Rejected(io::Error),
     Disconnected,
     /// The device is being taken away.
     DeviceRemoved,
@@ -99,14 +99,14 @@ pub(super) enum Event {
 
 /// One end of a connection, or a listener. Not yet on a channel of its own if it came with a request.
 #[derive(Debug)]
-pub(super) struct Id(NonNull<rdma_cm_id>);
+pub(super) struct CmId(NonNull<rdma_cm_id>);
 
 // SAFETY: librdmacm may be called from every thread.
-unsafe impl Send for Id {}
+unsafe impl Send for CmId {}
 // SAFETY: as above; fields that change are written by the library before the event that tells of them.
-unsafe impl Sync for Id {}
+unsafe impl Sync for CmId {}
 
-impl Id {
+impl CmId {
     pub(super) fn as_ptr(&self) -> *mut rdma_cm_id {
         self.0.as_ptr()
     }
@@ -126,7 +126,7 @@ impl Id {
     }
 }
 
-impl Drop for Id {
+impl Drop for CmId {
     fn drop(&mut self) {
         // SAFETY: ours, without a queue pair, and all of its events were acknowledged when they were taken.
         if let Err(error) = check(unsafe { rdma_destroy_id(self.as_ptr()) }) {
@@ -137,7 +137,7 @@ impl Drop for Id {
 
 /// An id on a channel of its own.
 pub(super) struct Cm {
-    pub(super) id: Id,
+    pub(super) id: CmId,
     /// After `id`, which is destroyed first.
     channel: AsyncFd<Channel>,
 }
@@ -157,17 +157,17 @@ impl Cm {
                 rdma_port_space::RDMA_PS_TCP,
             )
         })?;
-        let id = Id(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
+        let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
         Ok(Self { id, channel })
     }
 
     /// The kernel disconnects what was made with it when it is closed everywhere.
-    pub(super) fn lifeline(&self) -> BorrowedFd<'_> {
+    pub(super) fn liveness_fd(&self) -> BorrowedFd<'_> {
         self.channel.as_fd()
     }
 
     /// Moves a requesting id to a channel of its own.
-    pub(super) fn of_request(id: Id) -> io::Result<Self> {
+    pub(super) fn from_request(id: CmId) -> io::Result<Self> {
         let channel = Channel::create()?;
         // SAFETY: both live; the request's event was acknowledged, so that this does not wait.
         check(unsafe { rdma_migrate_id(id.as_ptr(), channel.get_ref().0.as_ptr()) })?;
@@ -202,14 +202,16 @@ impl Cm {
                     self.id.as_ptr(),
                     null_mut(),
                     (&raw mut address).cast(),
-                    RESOLVE.scaled().as_millis() as c_int,
+                    RESOLVE_TIMEOUT.scaled().as_millis() as c_int,
                 )
             })?;
         }
         self.expect(|event| matches!(event, Event::AddressResolved)).await?;
         self.set_ack_timeout();
         // SAFETY: a live id with a resolved address.
-        check(unsafe { rdma_resolve_route(self.id.as_ptr(), RESOLVE.scaled().as_millis() as c_int) })?;
+        check(unsafe {
+            rdma_resolve_route(self.id.as_ptr(), RESOLVE_TIMEOUT.scaled().as_millis() as c_int)
+        })?;
         self.expect(|event| matches!(event, Event::RouteResolved)).await
     }
 
@@ -228,15 +230,15 @@ impl Cm {
         }
     }
 
-    async fn expect(&self, is_it: impl Fn(&Event) -> bool) -> io::Result<()> {
-        match self.next().await? {
-            Event::Refused(error) => Err(error),
-            event if is_it(&event) => Ok(()),
+    async fn expect(&self, predicate: impl Fn(&Event) -> bool) -> io::Result<()> {
+        match self.next_event().await? {
+            Event::Rejected(error) => Err(error),
+            event if predicate(&event) => Ok(()),
             event => Err(io::Error::other(format!("connection management said {event:?}"))),
         }
     }
 
-    /// Asks for the connection of the id's queue pair; `reads` outstanding READs each way. `Established` or `Refused` answers.
+    /// Asks for the connection of the id's queue pair; `reads` outstanding READs each way. `Established` or `Rejected` answers.
     pub(super) fn connect(&self, greeting: Greeting, reads: u8) -> io::Result<()> {
         let greeting = greeting.encode();
         let mut parameters = parameters(&greeting, reads);
@@ -261,10 +263,10 @@ impl Cm {
     }
 
     /// The next event.
-    pub(super) async fn next(&self) -> io::Result<Event> {
+    pub(super) async fn next_event(&self) -> io::Result<Event> {
         loop {
             let mut ready = self.channel.readable().await?;
-            match ready.try_io(|channel| take(channel.get_ref())) {
+            match ready.try_io(|channel| take_event(channel.get_ref())) {
                 Ok(event) => return event,
                 Err(_would_block) => {}
             }
@@ -279,7 +281,7 @@ pub(super) fn port_of(address: IpAddr) -> io::Result<(Context, u8)> {
     let mut id = null_mut();
     // SAFETY: a place for the id. Without a channel the library waits itself, and nothing here has to be waited for.
     check(unsafe { rdma_create_id(null_mut(), &raw mut id, null_mut(), rdma_port_space::RDMA_PS_TCP) })?;
-    let id = Id(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
+    let id = CmId(NonNull::new(id).ok_or(io::ErrorKind::OutOfMemory)?);
     let mut at = socket_address(SocketAddr::new(address, 0));
     // SAFETY: a live id; the address is copied.
     check(unsafe { rdma_bind_addr(id.as_ptr(), (&raw mut at).cast()) })?;
@@ -294,12 +296,12 @@ pub(super) fn ack_timeout() -> u8 {
     ACK_TIMEOUT.saturating_add(slowness).min(ACK_TIMEOUT_MAX)
 }
 
-fn take(channel: &Channel) -> io::Result<Event> {
+fn take_event(channel: &Channel) -> io::Result<Event> {
     let mut event: *mut rdma_cm_event = null_mut();
     // SAFETY: a live channel; the event is valid until it is acknowledged, which happens once, after it was copied.
     unsafe {
         check(rdma_get_cm_event(channel.0.as_ptr(), &raw mut event))?;
-        let copied = copy(&*event);
+        let copied = copy_event(&*event);
         check(rdma_ack_cm_event(event))?;
         Ok(copied)
     }
@@ -307,7 +309,7 @@ fn take(channel: &Channel) -> io::Result<Event> {
 
 /// # Safety
 /// The event has just come from the library.
-unsafe fn copy(event: &rdma_cm_event) -> Event {
+unsafe fn copy_event(event: &rdma_cm_event) -> Event {
     // SAFETY: for the events of this port space, `conn` is the member that is set, its private data as long as it says.
     let greeting = || unsafe {
         let conn = &event.param.conn;
@@ -315,23 +317,23 @@ unsafe fn copy(event: &rdma_cm_event) -> Event {
         let data = NonNull::new(conn.private_data.cast_mut().cast::<u8>())?;
         Greeting::decode(std::slice::from_raw_parts(data.as_ptr(), length))
     };
-    let refused = |otherwise: io::ErrorKind| match event.status {
-        status if status < 0 => Event::Refused(io::Error::from_raw_os_error(-status)),
-        _ => Event::Refused(otherwise.into()),
+    let rejected = |otherwise: io::ErrorKind| match event.status {
+        status if status < 0 => Event::Rejected(io::Error::from_raw_os_error(-status)),
+        _ => Event::Rejected(otherwise.into()),
     };
     match event.event {
         event_type::RDMA_CM_EVENT_ADDR_RESOLVED => Event::AddressResolved,
         event_type::RDMA_CM_EVENT_ROUTE_RESOLVED => Event::RouteResolved,
         event_type::RDMA_CM_EVENT_CONNECT_REQUEST => match NonNull::new(event.id) {
-            Some(id) => Event::Request(Id(id), greeting()),
+            Some(id) => Event::Request(CmId(id), greeting()),
             None => Event::Other,
         },
         event_type::RDMA_CM_EVENT_ESTABLISHED => Event::Established(greeting()),
-        event_type::RDMA_CM_EVENT_REJECTED => refused(io::ErrorKind::ConnectionRefused),
+        event_type::RDMA_CM_EVENT_REJECTED => rejected(io::ErrorKind::ConnectionRefused),
         event_type::RDMA_CM_EVENT_ADDR_ERROR
         | event_type::RDMA_CM_EVENT_ROUTE_ERROR
         | event_type::RDMA_CM_EVENT_UNREACHABLE
-        | event_type::RDMA_CM_EVENT_CONNECT_ERROR => refused(io::ErrorKind::HostUnreachable),
+        | event_type::RDMA_CM_EVENT_CONNECT_ERROR => rejected(io::ErrorKind::HostUnreachable),
         event_type::RDMA_CM_EVENT_DISCONNECTED => Event::Disconnected,
         event_type::RDMA_CM_EVENT_DEVICE_REMOVAL => Event::DeviceRemoved,
         _ => Event::Other,
@@ -346,7 +348,7 @@ fn parameters(greeting: &[u8; GREETING_BYTES], reads: u8) -> rdma_conn_param {
     parameters.initiator_depth = reads;
     parameters.responder_resources = reads;
     parameters.retry_count = RETRIES;
-    parameters.rnr_retry_count = NOT_READY_RETRIES;
+    parameters.rnr_retry_count = RNR_RETRIES;
     parameters
 }
 

@@ -6,7 +6,7 @@
 //!
 //! Invariant: completions of one queue are handled one after another, in its order.
 
-use super::context::{Context, Opened};
+use super::context::{Context, OpenDevice};
 use super::ffi::{CompletionChannel, CompletionQueue};
 use super::threads::runtime_near;
 use parking_lot::{Mutex, RwLock};
@@ -34,14 +34,14 @@ pub(super) trait HandleCompletion: Send + Sync {
 
 /// Connections of a device by the number in their work requests' ids.
 #[derive(Default)]
-pub(super) struct Links {
+pub(super) struct LinkTable {
     by_number: RwLock<HashMap<u32, Weak<dyn HandleCompletion>>>,
     next: AtomicU32,
 }
 
-impl Links {
+impl LinkTable {
     /// A number that no other connection has.
-    pub(super) fn number(&self) -> u32 {
+    pub(super) fn allocate_number(&self) -> u32 {
         self.next.fetch_add(1, Ordering::Relaxed)
     }
 
@@ -59,48 +59,48 @@ impl Links {
 }
 
 /// The queues of one core.
-pub(super) struct Core {
+pub(super) struct Poller {
     context: Context,
     /// The NUMA node of the device.
     node: Option<usize>,
     vector: u32,
     entries: u32,
-    links: Arc<Links>,
+    links: Arc<LinkTable>,
     spin: Duration,
-    queues: Mutex<Vec<Arc<Queue>>>,
+    queues: Mutex<Vec<Arc<SharedQueue>>>,
     task: Mutex<Option<JoinHandle<()>>>,
     channel: Arc<CompletionChannel>,
 }
 
 /// One completion queue, and how much of it connections have reserved.
-pub(super) struct Queue {
+pub(super) struct SharedQueue {
     pub(super) queue: CompletionQueue,
     /// Held while completions are taken and handled.
     order: Mutex<()>,
     reserved: Mutex<u32>,
     entries: u32,
-    links: Arc<Links>,
+    links: Arc<LinkTable>,
 }
 
 /// Room for all that one connection can have outstanding.
-pub(super) struct Room {
-    pub(super) queue: Arc<Queue>,
+pub(super) struct CqReservation {
+    pub(super) queue: Arc<SharedQueue>,
     entries: u32,
 }
 
-impl Drop for Room {
+impl Drop for CqReservation {
     fn drop(&mut self) {
         *self.queue.reserved.lock() -= self.entries;
     }
 }
 
-impl Core {
+impl Poller {
     pub(super) fn create(
-        device: &Opened,
+        device: &OpenDevice,
         node: Option<usize>,
         vector: u32,
         entries_max: u32,
-        links: Arc<Links>,
+        links: Arc<LinkTable>,
         spin: Duration,
     ) -> io::Result<Arc<Self>> {
         let channel = Arc::new(CompletionChannel::create(device)?);
@@ -116,23 +116,23 @@ impl Core {
     }
 
     /// Room in one of the queues, or in a new one.
-    pub(super) fn reserve(self: &Arc<Self>, entries: u32) -> io::Result<Room> {
+    pub(super) fn reserve(self: &Arc<Self>, entries: u32) -> io::Result<CqReservation> {
         self.ensure_task()?;
         let mut queues = self.queues.lock();
         for queue in queues.iter() {
             let mut reserved = queue.reserved.lock();
             if *reserved + entries <= queue.entries {
                 *reserved += entries;
-                return Ok(Room { queue: queue.clone(), entries });
+                return Ok(CqReservation { queue: queue.clone(), entries });
             }
         }
         let number = queues.len();
         let queue = CompletionQueue::create(self.context, self.entries, &self.channel, number, self.vector)?;
         queue.arm()?;
         let (order, reserved, links) = (Mutex::new(()), Mutex::new(entries), self.links.clone());
-        let queue = Arc::new(Queue { queue, order, reserved, entries: self.entries, links });
+        let queue = Arc::new(SharedQueue { queue, order, reserved, entries: self.entries, links });
         queues.push(queue.clone());
-        Ok(Room { queue, entries })
+        Ok(CqReservation { queue, entries })
     }
 
     /// Starts the task, again if the runtime that ran it has ended.
@@ -166,7 +166,7 @@ impl Core {
     }
 }
 
-impl Drop for Core {
+impl Drop for Poller {
     fn drop(&mut self) {
         if let Some(task) = self.task.lock().take() {
             task.abort();
@@ -189,30 +189,30 @@ impl AsFd for ReadableChannel {
     }
 }
 
-async fn run(core: Weak<Core>, channel: AsyncFd<ReadableChannel>) {
+async fn run(poller: Weak<Poller>, channel: AsyncFd<ReadableChannel>) {
     loop {
         let Ok(mut ready) = channel.readable().await else { return };
-        let Some(core) = core.upgrade() else { return };
-        match channel.get_ref().0.take() {
-            Some(number) => core.handle(number).await,
+        let Some(poller) = poller.upgrade() else { return };
+        match channel.get_ref().0.take_event() {
+            Some(number) => poller.handle(number).await,
             None => ready.clear_ready(),
         }
     }
 }
 
-impl Queue {
+impl SharedQueue {
     /// Takes and handles completions that are there, up to a batch; how many.
     pub(super) fn poll_once(&self) -> usize {
         let _order = self.order.lock();
         // SAFETY: plain structures of numbers, for the library to fill in.
         let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
-        let taken = self.queue.poll(&mut completions);
-        for completion in completions.iter().take(taken) {
+        let count = self.queue.poll(&mut completions);
+        for completion in completions.iter().take(count) {
             if let Some(link) = self.links.get((completion.wr_id >> 32) as u32) {
                 link.complete(completion);
             }
         }
-        taken
+        count
     }
 
     /// All that are there.

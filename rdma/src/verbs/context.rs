@@ -17,19 +17,19 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 /// The process that uses connection management, whose list of opened devices a fork copies: what a child does with them, it does to those of
 /// its parent.
-static USER: AtomicU32 = AtomicU32::new(0);
-const FORKED: &str = "its devices were opened before a fork: start processes by spawn or forkserver";
+static OWNER_PID: AtomicU32 = AtomicU32::new(0);
+const FORKED_MESSAGE: &str = "its devices were opened before a fork: start processes by spawn or forkserver";
 
 /// Makes this process the user; fails in a child of the one that is.
 pub(super) fn claim() -> io::Result<()> {
-    let _ = USER.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
-    not_forked().map_err(io::Error::other)
+    let _ = OWNER_PID.compare_exchange(0, std::process::id(), Ordering::Relaxed, Ordering::Relaxed);
+    check_not_forked().map_err(io::Error::other)
 }
 
 /// Whether this process is, or may become, the user; else the reason, in one line.
-pub(super) fn not_forked() -> Result<(), &'static str> {
-    let user = USER.load(Ordering::Relaxed);
-    if user == 0 || user == std::process::id() { Ok(()) } else { Err(FORKED) }
+pub(super) fn check_not_forked() -> Result<(), &'static str> {
+    let user = OWNER_PID.load(Ordering::Relaxed);
+    if user == 0 || user == std::process::id() { Ok(()) } else { Err(FORKED_MESSAGE) }
 }
 
 /// An opened device. Whoever has it sees to it that the device stays open.
@@ -66,19 +66,19 @@ impl Context {
 
 /// A device that stays open as long as a clone of this lives.
 #[derive(Clone)]
-pub(super) struct Opened {
+pub(super) struct OpenDevice {
     context: Context,
-    _list: Arc<List>,
+    _list: Arc<DeviceList>,
 }
 
-impl Opened {
+impl OpenDevice {
     /// All devices that connection management can use.
     pub(super) fn all() -> io::Result<Vec<Self>> {
         claim()?;
         let mut count = 0;
         // SAFETY: a plain call.
         let list = unsafe { rdma_get_devices(&raw mut count) };
-        let list = Arc::new(List(NonNull::new(list).ok_or_else(io::Error::last_os_error)?));
+        let list = Arc::new(DeviceList(NonNull::new(list).ok_or_else(io::Error::last_os_error)?));
         // SAFETY: the list has so many entries.
         let listed = (0..count as usize).map(|i| unsafe { *list.0.as_ptr().add(i) });
         Ok(listed
@@ -88,7 +88,7 @@ impl Opened {
     }
 }
 
-impl Deref for Opened {
+impl Deref for OpenDevice {
     type Target = Context;
 
     fn deref(&self) -> &Context {
@@ -97,14 +97,14 @@ impl Deref for Opened {
 }
 
 /// The library's list: what is on it stays open.
-struct List(NonNull<*mut ibv_context>);
+struct DeviceList(NonNull<*mut ibv_context>);
 
 // SAFETY: it is only read, and given back once, which every thread may do.
-unsafe impl Send for List {}
+unsafe impl Send for DeviceList {}
 // SAFETY: as above.
-unsafe impl Sync for List {}
+unsafe impl Sync for DeviceList {}
 
-impl Drop for List {
+impl Drop for DeviceList {
     fn drop(&mut self) {
         // SAFETY: a list of the library's, given back once.
         unsafe { rdma_free_devices(self.0.as_ptr()) }

@@ -6,8 +6,8 @@
 //!
 //! Invariant: the pool's registration on its own lets no peer in; only grants do (`link::window`).
 
-use super::completion::{Core, Links, Room};
-use super::context::{Context, Opened, not_forked};
+use super::completion::{CqReservation, LinkTable, Poller};
+use super::context::{Context, OpenDevice, check_not_forked};
 use super::ffi::{Access, MemoryWindow, ProtectionDomain, Region, device_names};
 use super::message::SLOT_BYTES;
 use crate::Unavailable;
@@ -25,14 +25,14 @@ pub(super) const RECEIVE_SLOTS: usize = 72;
 pub(super) const SEND_SLOTS: usize = 24;
 const CONNECTION_BYTES: usize = ((RECEIVE_SLOTS + SEND_SLOTS) * SLOT_BYTES).next_multiple_of(PAGE_BYTES);
 /// Message memory is registered for so many connections at a time.
-const CONNECTIONS_A_CHUNK: usize = 8;
+const CONNECTIONS_PER_CHUNK: usize = 8;
 /// Outstanding READs of one connection, each way, at most.
 const READS_MAX: i32 = 16;
 pub(super) const SYSFS: &str = "/sys/class/infiniband";
 
 /// Whether this machine has a device at all, and this process may use it; else the reason, in one line.
 pub(crate) fn available() -> Result<(), Unavailable> {
-    not_forked().map_err(Unavailable::new)?;
+    check_not_forked().map_err(Unavailable::new)?;
     match device_names() {
         Ok(names) if !names.is_empty() => Ok(()),
         Ok(_) => Err(Unavailable::new("this machine has no RDMA device")),
@@ -63,7 +63,7 @@ impl Devices {
     /// Registers the pool at once when there is exactly one device.
     pub(crate) fn open(pool: &Pool, spin: Duration) -> io::Result<Arc<Self>> {
         let this = Arc::new(Self { pool: pool.clone(), spin, opened: Mutex::default() });
-        if let [only] = &Opened::all()?[..] {
+        if let [only] = &OpenDevice::all()?[..] {
             this.device(**only)?;
         }
         Ok(this)
@@ -75,7 +75,7 @@ impl Devices {
         if let Some(device) = opened.iter().find(|device| *device.context == context) {
             return Ok(device.clone());
         }
-        let context = Opened::all()?.into_iter().find(|opened| **opened == context);
+        let context = OpenDevice::all()?.into_iter().find(|opened| **opened == context);
         let context = context.ok_or(io::ErrorKind::NotConnected)?;
         let device = Device::open(context, self.pool.clone(), self.spin)?;
         opened.push(device.clone());
@@ -83,7 +83,7 @@ impl Devices {
     }
 
     /// The device was taken away. It ends with its last connection.
-    pub(super) fn forget(&self, context: Context) {
+    pub(super) fn remove(&self, context: Context) {
         self.opened.lock().retain(|device| *device.context != context);
     }
 }
@@ -97,45 +97,45 @@ pub(super) fn numa_node(device: &str) -> Option<usize> {
 
 /// The pool's registration, if windows can be bound to it. That is tried, because a capability alone says little: the kernel's driver for
 /// Broadcom's devices has it (`bnxt_re_query_device`), and their library no function for it (rdma-core, `providers/bnxt_re/main.c`).
-fn windows_on(
+fn probe_memory_windows(
     domain: &Arc<ProtectionDomain>,
     register: impl Fn(Access) -> io::Result<Region>,
 ) -> Option<Region> {
     let tried = MemoryWindow::allocate(domain).and_then(|_| register(Access::LocalAndWindows));
-    let untold = |error: &io::Error| {
+    let log_unsupported = |error: &io::Error| {
         tracing::info!(%error, "the RDMA device gives no memory windows: each grant is a registration of its own");
     };
-    tried.inspect_err(untold).ok()
+    tried.inspect_err(log_unsupported).ok()
 }
 
 /// Tests let a device of software do what cards do.
 #[cfg(test)]
-pub(super) static TAKEN_FOR_A_CARD: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
+pub(super) static EMULATE_HARDWARE: std::sync::atomic::AtomicBool = std::sync::atomic::AtomicBool::new(false);
 
 /// One device as one domain uses it. Fields that hold what was made of others come first.
 pub(super) struct Device {
-    context: Opened,
+    context: OpenDevice,
     /// Each was made when all others had connections.
-    cores: Mutex<Vec<Arc<Core>>>,
-    cores_max: usize,
+    pollers: Mutex<Vec<Arc<Poller>>>,
+    pollers_max: usize,
     completions_max: u32,
     spin: Duration,
     /// Where there are several.
     numa_node: Option<usize>,
     pub(super) region: Region,
-    messages: Mutex<Messages>,
+    messages: Mutex<MessagePool>,
     pub(super) domain: Arc<ProtectionDomain>,
     pub(super) grant_method: GrantMethod,
     /// Sends are executed by the thread that posts them.
     pub(super) is_software: bool,
     /// READs of one connection that may be outstanding, each way.
     pub(super) reads: u8,
-    pub(super) links: Arc<Links>,
+    pub(super) links: Arc<LinkTable>,
     pub(super) pool: Pool,
 }
 
 impl Device {
-    fn open(context: Opened, pool: Pool, spin: Duration) -> io::Result<Arc<Self>> {
+    fn open(context: OpenDevice, pool: Pool, spin: Duration) -> io::Result<Arc<Self>> {
         let attributes = context.attributes()?;
         let is_software = !Path::new(SYSFS).join(context.name()).join("device").exists();
         let windows = ibv_device_cap_flags::IBV_DEVICE_MEM_WINDOW_TYPE_2A
@@ -149,21 +149,21 @@ impl Device {
         };
         let is_card = !is_software;
         #[cfg(test)]
-        let is_card = is_card || TAKEN_FOR_A_CARD.load(std::sync::atomic::Ordering::Relaxed);
-        let with_windows = if has_windows { windows_on(&domain, register) } else { None };
+        let is_card = is_card || EMULATE_HARDWARE.load(std::sync::atomic::Ordering::Relaxed);
+        let with_windows = if has_windows { probe_memory_windows(&domain, register) } else { None };
         let (grant_method, region) = match with_windows {
             None => (GrantMethod::Region, register(Access::Local)?),
             Some(region) if is_card => (GrantMethod::Window, region),
             Some(region) => (GrantMethod::WindowOnRegion, region),
         };
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let cores_max = cores.min(context.vectors().max(2) as usize);
+        let pollers_max = cores.min(context.vectors().max(2) as usize);
         tracing::info!(device = context.name(), narrowing = ?grant_method, is_software, "RDMA device in use");
         Ok(Arc::new(Self {
             numa_node: numa_node(&context.name()),
             context,
-            cores: Mutex::default(),
-            cores_max,
+            pollers: Mutex::default(),
+            pollers_max,
             completions_max: attributes.max_cqe.max(1) as u32,
             spin,
             region,
@@ -178,15 +178,16 @@ impl Device {
     }
 
     /// Room for the completions of one more connection, at the core that has the least to do.
-    pub(super) fn reserve(&self, completions: u32) -> io::Result<Room> {
-        let mut cores = self.cores.lock();
+    pub(super) fn reserve(&self, completions: u32) -> io::Result<CqReservation> {
+        let mut cores = self.pollers.lock();
         let idlest = cores.iter().map(|core| (core.reserved(), core)).min_by_key(|(reserved, _)| *reserved);
         let core = match idlest {
-            Some((reserved, core)) if reserved == 0 || cores.len() >= self.cores_max => core.clone(),
+            Some((reserved, core)) if reserved == 0 || cores.len() >= self.pollers_max => core.clone(),
             _ => {
                 let vector = cores.len() as u32 % self.context.vectors();
                 let (links, node) = (self.links.clone(), self.numa_node);
-                let core = Core::create(&self.context, node, vector, self.completions_max, links, self.spin)?;
+                let core =
+                    Poller::create(&self.context, node, vector, self.completions_max, links, self.spin)?;
                 cores.push(core.clone());
                 core
             }
@@ -195,37 +196,37 @@ impl Device {
     }
 
     /// The pool, for a connection over this device.
-    pub(super) fn near_memory(&self) -> Pool {
+    pub(super) fn local_pool(&self) -> Pool {
         self.pool.near(self.numa_node)
     }
 
     /// Message memory for one connection.
-    pub(super) fn slots(self: &Arc<Self>) -> io::Result<Slots> {
+    pub(super) fn slots(self: &Arc<Self>) -> io::Result<MessageSlots> {
         let mut messages = self.messages.lock();
         if messages.free.is_empty() {
-            let chunk = Arc::new(Chunk::register(&self.domain)?);
-            messages.free.extend((0..CONNECTIONS_A_CHUNK).map(|place| (chunk.clone(), place)));
+            let chunk = Arc::new(MessageChunk::register(&self.domain)?);
+            messages.free.extend((0..CONNECTIONS_PER_CHUNK).map(|index| (chunk.clone(), index)));
         }
-        let (chunk, place) = messages.free.pop().ok_or(io::ErrorKind::OutOfMemory)?;
-        Ok(Slots { device: self.clone(), chunk, place })
+        let (chunk, index) = messages.free.pop().ok_or(io::ErrorKind::OutOfMemory)?;
+        Ok(MessageSlots { device: self.clone(), chunk, place: index })
     }
 }
 
 #[derive(Default)]
-struct Messages {
-    free: Vec<(Arc<Chunk>, usize)>,
+struct MessagePool {
+    free: Vec<(Arc<MessageChunk>, usize)>,
 }
 
 /// Registered memory for the messages of several connections.
-struct Chunk {
+struct MessageChunk {
     region: Region,
     /// After `region`, which is deregistered first.
     memory: Mapping,
 }
 
-impl Chunk {
+impl MessageChunk {
     fn register(domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
-        let memory = Mapping::create("tenfour-messages", CONNECTIONS_A_CHUNK * CONNECTION_BYTES)?;
+        let memory = Mapping::create("tenfour-messages", CONNECTIONS_PER_CHUNK * CONNECTION_BYTES)?;
         let base = memory.base().as_ptr();
         // SAFETY: the mapping outlives the region by the order of the fields.
         let region = unsafe { Region::register(domain, base, memory.bytes(), base as u64, Access::Local)? };
@@ -234,13 +235,13 @@ impl Chunk {
 }
 
 /// The message memory of one connection; returns to its device.
-pub(super) struct Slots {
+pub(super) struct MessageSlots {
     device: Arc<Device>,
-    chunk: Arc<Chunk>,
+    chunk: Arc<MessageChunk>,
     place: usize,
 }
 
-impl Slots {
+impl MessageSlots {
     pub(super) fn local_key(&self) -> u32 {
         self.chunk.region.local_key()
     }
@@ -280,7 +281,7 @@ impl Slots {
     }
 }
 
-impl Drop for Slots {
+impl Drop for MessageSlots {
     fn drop(&mut self) {
         self.device.messages.lock().free.push((self.chunk.clone(), self.place));
     }

@@ -9,15 +9,15 @@ use std::os::fd::AsRawFd as _;
 use std::sync::{Arc, OnceLock};
 
 /// `ibv_reg_dmabuf_mr`: domain, offset, length, address for peers, descriptor, access.
-type Register = unsafe extern "C" fn(*mut ibv_pd, u64, usize, u64, c_int, c_int) -> *mut ibv_mr;
+type RegisterFn = unsafe extern "C" fn(*mut ibv_pd, u64, usize, u64, c_int, c_int) -> *mut ibv_mr;
 
-fn library_call() -> Option<Register> {
-    static FOUND: OnceLock<Option<Register>> = OnceLock::new();
-    *FOUND.get_or_init(|| {
+fn resolve_register_fn() -> Option<RegisterFn> {
+    static SYMBOL: OnceLock<Option<RegisterFn>> = OnceLock::new();
+    *SYMBOL.get_or_init(|| {
         // SAFETY: it only looks up a name, among the libraries that this one was linked with too.
         let found = unsafe { libc::dlsym(libc::RTLD_DEFAULT, c"ibv_reg_dmabuf_mr".as_ptr()) };
         // SAFETY: the function of that name has this type wherever there is one (libibverbs/verbs.h).
-        (!found.is_null()).then(|| unsafe { std::mem::transmute::<*mut libc::c_void, Register>(found) })
+        (!found.is_null()).then(|| unsafe { std::mem::transmute::<*mut libc::c_void, RegisterFn>(found) })
     })
 }
 
@@ -30,11 +30,12 @@ pub(super) fn register(
     address: u64,
     access: Access,
 ) -> io::Result<Region> {
-    let call = library_call().ok_or_else(|| io::Error::other("libibverbs is older than rdma-core 34"))?;
+    let call =
+        resolve_register_fn().ok_or_else(|| io::Error::other("libibverbs is older than rdma-core 34"))?;
     let (offset, file) = (memory.offset + from as u64, memory.file.as_raw_fd());
     // SAFETY: a live domain and descriptor. The kernel checks the range, and keeps the memory as long as the region.
     unsafe {
         let region = call(domain.as_ptr(), offset, bytes, address, file, access.flags());
-        Region::registered(region, domain)
+        Region::from_raw(region, domain)
     }
 }

@@ -5,7 +5,7 @@
 //! Invariant: an object outlives everything that was made of it (a CQ its queue pairs, a domain its regions and windows), by
 //! `Arc` or by the order of fields.
 
-use super::context::{Context, Opened};
+use super::context::{Context, OpenDevice};
 use super::return_code::check;
 use rdma_sys::{
     ibv_access_flags, ibv_ack_cq_events, ibv_alloc_mw, ibv_alloc_pd, ibv_comp_channel, ibv_cq,
@@ -50,7 +50,7 @@ pub(super) fn device_names() -> io::Result<Vec<String>> {
 /// What memory and queue pairs must have in common.
 pub(super) struct ProtectionDomain {
     domain: NonNull<ibv_pd>,
-    _device: Opened,
+    _device: OpenDevice,
 }
 
 // SAFETY: libibverbs may be called from every thread.
@@ -59,7 +59,7 @@ unsafe impl Send for ProtectionDomain {}
 unsafe impl Sync for ProtectionDomain {}
 
 impl ProtectionDomain {
-    pub(super) fn allocate(device: &Opened) -> io::Result<Self> {
+    pub(super) fn allocate(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
         let domain = not_null(unsafe { ibv_alloc_pd(device.0.as_ptr()) })?;
         Ok(Self { domain, _device: device.clone() })
@@ -73,22 +73,22 @@ impl ProtectionDomain {
 impl Drop for ProtectionDomain {
     fn drop(&mut self) {
         // SAFETY: allocated by us, and whatever was made of it holds it by `Arc`.
-        report("deallocate a protection domain", check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }));
+        log_failure("deallocate a protection domain", check(unsafe { ibv_dealloc_pd(self.domain.as_ptr()) }));
     }
 }
 
 /// Calls that a card's firmware answers, in this process: tests see to it that there are none on the way of a request.
 #[cfg(test)]
-pub(super) static COMMANDS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+pub(super) static FIRMWARE_COMMANDS: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
 
-fn command() {
+fn count_firmware_command() {
     #[cfg(test)]
-    COMMANDS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+    FIRMWARE_COMMANDS.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
 }
 
-fn report(what: &str, result: io::Result<()>) {
+fn log_failure(action: &str, result: io::Result<()>) {
     if let Err(error) = result {
-        tracing::error!(%error, "cannot {what}");
+        tracing::error!(%error, "cannot {action}");
     }
 }
 
@@ -187,19 +187,19 @@ impl Region {
         address: u64,
         flags: i32,
     ) -> io::Result<Self> {
-        command();
+        count_firmware_command();
         // SAFETY: a live domain, and memory that the caller vouches for.
         let region =
             unsafe { ibv_reg_mr_iova(domain.as_ptr(), memory.cast::<c_void>(), bytes, address, flags) };
         // SAFETY: a region of this domain, or nothing.
-        unsafe { Self::registered(region, domain) }
+        unsafe { Self::from_raw(region, domain) }
     }
 
     /// What a call of the library has registered.
     ///
     /// # Safety
     /// A region of this domain that nobody else has, or nothing.
-    pub(super) unsafe fn registered(region: *mut ibv_mr, domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
+    pub(super) unsafe fn from_raw(region: *mut ibv_mr, domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
         Ok(Self { region: not_null(region)?, domain: domain.clone() })
     }
 
@@ -217,7 +217,7 @@ impl Region {
         self.region.as_ptr()
     }
 
-    pub(super) fn is_of(&self, domain: &Arc<ProtectionDomain>) -> bool {
+    pub(super) fn belongs_to(&self, domain: &Arc<ProtectionDomain>) -> bool {
         Arc::ptr_eq(&self.domain, domain)
     }
 
@@ -238,9 +238,9 @@ impl Region {
 
 impl Drop for Region {
     fn drop(&mut self) {
-        command();
+        count_firmware_command();
         // SAFETY: registered by us; windows bound to it are dropped before (the order of fields of those who hold both).
-        report("deregister memory", check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }));
+        log_failure("deregister memory", check(unsafe { ibv_dereg_mr(self.region.as_ptr()) }));
     }
 }
 
@@ -257,7 +257,7 @@ unsafe impl Sync for MemoryWindow {}
 
 impl MemoryWindow {
     pub(super) fn allocate(domain: &Arc<ProtectionDomain>) -> io::Result<Self> {
-        command();
+        count_firmware_command();
         // SAFETY: a live domain.
         let window = unsafe { ibv_alloc_mw(domain.as_ptr(), ibv_mw_type::IBV_MW_TYPE_2) };
         let window = window.ok_or(io::ErrorKind::Unsupported)?;
@@ -283,16 +283,16 @@ impl MemoryWindow {
 
 impl Drop for MemoryWindow {
     fn drop(&mut self) {
-        command();
+        count_firmware_command();
         // SAFETY: allocated by us. If it was open, no access through it succeeds or is in progress when this returns.
-        report("deallocate a memory window", check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }));
+        log_failure("deallocate a memory window", check(unsafe { ibv_dealloc_mw(self.window.as_ptr()) }));
     }
 }
 
 /// Where completion queues ring.
 pub(super) struct CompletionChannel {
     channel: NonNull<ibv_comp_channel>,
-    _device: Opened,
+    _device: OpenDevice,
 }
 
 // SAFETY: libibverbs may be called from every thread.
@@ -301,7 +301,7 @@ unsafe impl Send for CompletionChannel {}
 unsafe impl Sync for CompletionChannel {}
 
 impl CompletionChannel {
-    pub(super) fn create(device: &Opened) -> io::Result<Self> {
+    pub(super) fn create(device: &OpenDevice) -> io::Result<Self> {
         // SAFETY: an open context.
         let channel = not_null(unsafe { ibv_create_comp_channel(device.0.as_ptr()) })?;
         let channel = Self { channel, _device: device.clone() };
@@ -310,7 +310,7 @@ impl CompletionChannel {
     }
 
     /// Takes one event, and tells the number that its queue was created with; `None` when there is no event.
-    pub(super) fn take(&self) -> Option<usize> {
+    pub(super) fn take_event(&self) -> Option<usize> {
         let (mut queue, mut number) = (null_mut(), null_mut());
         // SAFETY: a live channel; the queue of an event lives until its events are acknowledged, which is done at once.
         unsafe {
@@ -333,7 +333,7 @@ impl AsFd for CompletionChannel {
 impl Drop for CompletionChannel {
     fn drop(&mut self) {
         // SAFETY: created by us; its queues hold it by `Arc`.
-        report(
+        log_failure(
             "destroy a completion channel",
             check(unsafe { ibv_destroy_comp_channel(self.channel.as_ptr()) }),
         );
@@ -386,14 +386,14 @@ impl CompletionQueue {
     /// Takes completions that are there; how many.
     pub(super) fn poll(&self, into: &mut [ibv_wc]) -> usize {
         // SAFETY: a live queue, and room for as many as are asked for.
-        let taken = unsafe { ibv_poll_cq(self.queue.as_ptr(), into.len() as i32, into.as_mut_ptr()) };
-        usize::try_from(taken).unwrap_or(0)
+        let count = unsafe { ibv_poll_cq(self.queue.as_ptr(), into.len() as i32, into.as_mut_ptr()) };
+        usize::try_from(count).unwrap_or(0)
     }
 }
 
 impl Drop for CompletionQueue {
     fn drop(&mut self) {
         // SAFETY: created by us; its queue pairs hold it by `Arc`, and every event was acknowledged when it was taken.
-        report("destroy a completion queue", check(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }));
+        log_failure("destroy a completion queue", check(unsafe { ibv_destroy_cq(self.queue.as_ptr()) }));
     }
 }

@@ -4,18 +4,18 @@
 //! no peer gets in by that. Where a window needs a registration of exactly its range ([`super::link::window`]), that one alone is made. A
 //! device that refused it is not asked again at once: a transfer in many pieces would ask as often.
 //!
-//! Invariant: a registration ends before its memory does: [`Host`] drops it first, and whoever uses it holds the `Host`.
+//! Invariant: a registration ends before its memory does: [`AdoptedMemory`] drops it first, and whoever uses it holds the `AdoptedMemory`.
 
 use super::device::{Device, GrantMethod};
 use super::ffi::{Access, Region};
 use crate::engine::grants::ADDRESS_BASE;
-use crate::memory::Host;
+use crate::memory::AdoptedMemory;
 use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// A device that refused memory is not asked for it again for so long.
-const REFUSED_FOR: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// All memory of one owner, with one device.
 pub(super) struct HostRegistration(Region);
@@ -28,14 +28,14 @@ impl HostRegistration {
 
 impl Device {
     /// The registration of such memory here, made when there is none yet.
-    pub(super) fn host_registration(&self, host: &Host) -> io::Result<Arc<HostRegistration>> {
+    pub(super) fn host_registration(&self, host: &AdoptedMemory) -> io::Result<Arc<HostRegistration>> {
         let mut registered = host.registered.lock();
         let mut made =
-            registered.made.iter().filter_map(|each| each.clone().downcast::<HostRegistration>().ok());
-        if let Some(found) = made.find(|each| each.0.is_of(&self.domain)) {
+            registered.entries.iter().filter_map(|each| each.clone().downcast::<HostRegistration>().ok());
+        if let Some(found) = made.find(|each| each.0.belongs_to(&self.domain)) {
             return Ok(found);
         }
-        if registered.refused.is_some_and(|at| at.elapsed() < REFUSED_FOR) {
+        if registered.last_failure.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
             return Err(io::Error::other("the device refused it a moment ago"));
         }
         let access = match (self.grant_method, host.is_writable()) {
@@ -50,18 +50,18 @@ impl Device {
             unsafe { Region::register(&self.domain, host.start().as_ptr(), host.bytes(), address, access) };
         let region = region.inspect_err(|error| {
             tracing::warn!(%error, bytes = host.bytes(), "the device does not take memory of the caller");
-            registered.refused = Some(Instant::now());
+            registered.last_failure = Some(Instant::now());
         })?;
         let registration = Arc::new(HostRegistration(region));
-        host.counts().registered();
-        registered.made.push(registration.clone());
+        host.counts().record_registration();
+        registered.entries.push(registration.clone());
         Ok(registration)
     }
 
     /// The local key of memory that was prepared.
-    pub(super) fn host_key(&self, host: &Host) -> Option<u32> {
+    pub(super) fn host_key(&self, host: &AdoptedMemory) -> Option<u32> {
         let registered = host.registered.lock();
-        let mut made = registered.made.iter().filter_map(|each| each.downcast_ref::<HostRegistration>());
-        made.find(|each| each.0.is_of(&self.domain)).map(|each| each.0.local_key())
+        let mut made = registered.entries.iter().filter_map(|each| each.downcast_ref::<HostRegistration>());
+        made.find(|each| each.0.belongs_to(&self.domain)).map(|each| each.0.local_key())
     }
 }

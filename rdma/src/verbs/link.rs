@@ -19,16 +19,16 @@ pub(super) use inbound::DATA_RECEIVES;
 
 use super::binding::WindowBinding;
 use super::cm::Cm;
-use super::completion::{HandleCompletion, Room};
-use super::device::{Device, Slots};
+use super::completion::{CqReservation, HandleCompletion};
+use super::device::{Device, MessageSlots};
 use super::ffi::MemoryWindow;
 use super::message::{Bye, FRAGMENT_BYTES};
-use super::queue_pair::{DeviceQueuePair, Local};
+use super::queue_pair::{DeviceQueuePair, LocalBuffer};
 use crate::OperationError;
 use crate::engine::grants::ADDRESS_BASE;
-use crate::engine::send_queue::{Done, Operation};
-use crate::engine::{Ended, QueuePair};
-use crate::memory::Host;
+use crate::engine::send_queue::{Completer, Operation};
+use crate::engine::{QueuePair, ShutdownSignal};
+use crate::memory::AdoptedMemory;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rdma_sys::{ibv_wc, ibv_wc_status as status};
@@ -40,22 +40,22 @@ use std::time::Instant;
 use tokio::sync::Notify;
 
 /// In the low half of an id: a receive, with its slot; else the low bits of a send's number.
-const RECEIVE: u32 = 1 << 31;
+const RECEIVE_FLAG: u32 = 1 << 31;
 
 /// One end of a connection over a device.
 pub(crate) struct VerbsLink {
     pub(crate) pair: QueuePair,
-    pub(crate) ended: Ended,
+    pub(crate) shutdown: ShutdownSignal,
     pub(super) number: u32,
     state: Mutex<State>,
     /// Something for the connection's task to look at.
     pub(super) work: Notify,
     /// When the connection's task looks again by itself.
-    pub(super) alarm: Mutex<Instant>,
+    pub(super) next_wakeup: Mutex<Instant>,
     this: Weak<Self>,
     pub(super) queue_pair: DeviceQueuePair,
-    pub(super) slots: Slots,
-    pub(super) room: Room,
+    pub(super) slots: MessageSlots,
+    pub(super) cq_reservation: CqReservation,
     /// Windows that are free for the next grants, the one that was closed longest ago first.
     windows: Mutex<VecDeque<MemoryWindow>>,
     /// After the queue pair, which needs its id.
@@ -69,23 +69,23 @@ impl VerbsLink {
         pair: QueuePair,
         device: &Arc<Device>,
         cm: Cm,
-        room: Room,
+        cq_reservation: CqReservation,
         queue_pair: DeviceQueuePair,
-        slots: Slots,
+        slots: MessageSlots,
         credits: u32,
     ) -> Arc<Self> {
-        let number = device.links.number();
+        let number = device.links.allocate_number();
         let link = Arc::new_cyclic(|this| Self {
             pair,
-            ended: Ended::default(),
+            shutdown: ShutdownSignal::default(),
             number,
             state: Mutex::new(State::new(credits)),
             work: Notify::new(),
-            alarm: Mutex::new(Instant::now()),
+            next_wakeup: Mutex::new(Instant::now()),
             this: this.clone(),
             queue_pair,
             slots,
-            room,
+            cq_reservation,
             windows: Mutex::default(),
             cm,
             device: device.clone(),
@@ -94,8 +94,8 @@ impl VerbsLink {
         link
     }
 
-    pub(crate) fn lifeline(&self) -> BorrowedFd<'_> {
-        self.cm.lifeline()
+    pub(crate) fn liveness_fd(&self) -> BorrowedFd<'_> {
+        self.cm.liveness_fd()
     }
 
     /// The peer has so many more receives ready.
@@ -108,20 +108,23 @@ impl VerbsLink {
     }
 
     /// Enters a chain of operations in the order of posting, and posts what there is room for.
-    pub(crate) fn post(&self, chain: impl Iterator<Item = (Operation, Done)>) -> Result<u64, OperationError> {
+    pub(crate) fn post(
+        &self,
+        chain: impl Iterator<Item = (Operation, Completer)>,
+    ) -> Result<u64, OperationError> {
         let mut posted = 0;
         {
             let mut state = self.state.lock();
             let mut sends = self.pair.sends.lock();
             for (operation, done) in chain {
-                let signalled = !matches!(done, Done::ByNext);
-                let pieces = self.pieces(&operation);
+                let signalled = !matches!(done, Completer::ByNext);
+                let work_requests = self.work_requests(&operation);
                 posted = sends.push(operation, done)?;
-                let count = pieces.len();
-                let outgoing = pieces.into_iter().enumerate().map(|(i, what)| Outgoing {
+                let count = work_requests.len();
+                let outgoing = work_requests.into_iter().enumerate().map(|(i, data)| Outgoing {
                     sequence: posted,
                     signalled: signalled && i + 1 == count,
-                    what,
+                    data,
                 });
                 state.outbox.extend(outgoing);
             }
@@ -131,8 +134,8 @@ impl VerbsLink {
     }
 
     /// The work requests of an operation. Their memory is the operation's.
-    fn pieces(&self, operation: &Operation) -> Vec<Data> {
-        let local = |offset: usize, bytes: usize, host: Option<&Arc<Host>>| Local {
+    fn work_requests(&self, operation: &Operation) -> Vec<Data> {
+        let local = |offset: usize, bytes: usize, host: Option<&Arc<AdoptedMemory>>| LocalBuffer {
             address: ADDRESS_BASE + offset as u64,
             bytes: bytes as u32,
             key: match host {
@@ -145,7 +148,7 @@ impl VerbsLink {
             Operation::Write { source, to, immediate } => {
                 let local = local(source.pool_offset(), source.len(), source.host());
                 if let Some(host) = source.host() {
-                    host.counts().transfers(source.len());
+                    host.counts().record_transfer(source.len());
                 }
                 vec![Data::Write { local, to: *to, immediate: *immediate }]
             }
@@ -167,7 +170,7 @@ impl VerbsLink {
     }
 
     /// Makes such memory known to the device, for an operation that is about to be posted.
-    pub(crate) fn prepare(&self, host: &Arc<Host>) -> Result<(), OperationError> {
+    pub(crate) fn prepare(&self, host: &Arc<AdoptedMemory>) -> Result<(), OperationError> {
         self.device.host_registration(host).map(drop).map_err(|_| OperationError::LocalProtection)
     }
 
@@ -177,11 +180,11 @@ impl VerbsLink {
     }
 
     /// Takes back a binding that was not posted.
-    pub(super) fn take_back(&self, binding: &Arc<WindowBinding>) -> bool {
+    pub(super) fn cancel_binding(&self, binding: &Arc<WindowBinding>) -> bool {
         let mut state = self.state.lock();
-        let is_it =
+        let is_match =
             |control: &Control| matches!(control, Control::Bind(other) if Arc::ptr_eq(other, binding));
-        let found = state.control.iter().position(is_it);
+        let found = state.control.iter().position(is_match);
         found.is_some_and(|at| state.control.remove(at).is_some())
     }
 
@@ -215,7 +218,7 @@ impl VerbsLink {
         let State { control, closing, .. } = &mut *state;
         for control in control.drain(..) {
             match control {
-                Control::Bind(binding) => binding.settle(),
+                Control::Bind(binding) => binding.mark_completed(),
                 Control::Unbind(window) => closing.push(window),
                 Control::Credits | Control::Probe | Control::Bye(_) => {}
             }
@@ -228,12 +231,12 @@ impl VerbsLink {
         }
     }
 
-    fn sent(&self, number: u32, outcome: status::Type) {
+    fn on_send_completion(&self, number: u32, outcome: status::Type) {
         let failed = outcome != status::IBV_WC_SUCCESS;
         let (mut through, mut failing, mut closed) = (0, false, Vec::new());
         {
             let mut state = self.state.lock();
-            let at = (number.wrapping_sub(state.oldest as u32) & !RECEIVE) as usize;
+            let at = (number.wrapping_sub(state.oldest as u32) & !RECEIVE_FLAG) as usize;
             if at >= state.posted.len() {
                 return;
             }
@@ -241,10 +244,10 @@ impl VerbsLink {
                 let Some(entry) = state.posted.pop_front() else { break };
                 state.oldest += 1;
                 let has_failed = failed && i == at;
-                let is_failing = has_failed && matches!(entry.what, PostedKind::Data);
+                let is_failing = has_failed && matches!(entry.kind, PostedKind::Data);
                 failing |= is_failing;
                 through = through.max(if is_failing { entry.sequence - 1 } else { entry.through });
-                closed.extend(state.leave(entry, !has_failed));
+                closed.extend(state.retire(entry, !has_failed));
             }
         }
         closed.into_iter().for_each(|closing| closing.finish(self));
@@ -261,10 +264,10 @@ impl VerbsLink {
 impl HandleCompletion for VerbsLink {
     fn complete(&self, completion: &ibv_wc) {
         let low = completion.wr_id as u32;
-        if low & RECEIVE != 0 {
-            self.received((low & !RECEIVE) as usize, completion);
+        if low & RECEIVE_FLAG != 0 {
+            self.on_receive_completion((low & !RECEIVE_FLAG) as usize, completion);
         } else {
-            self.sent(low, completion.status);
+            self.on_send_completion(low, completion.status);
         }
     }
 }

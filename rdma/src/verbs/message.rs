@@ -12,22 +12,22 @@
 use crate::OperationError;
 
 /// Bytes of a head.
-pub(super) const HEAD_BYTES: usize = 8;
+pub(super) const HEADER_BYTES: usize = 8;
 /// Payload of one fragment, bytes.
 pub(super) const FRAGMENT_BYTES: usize = 4096;
 /// Memory of one receive or staged send, bytes.
-pub(super) const SLOT_BYTES: usize = HEAD_BYTES + FRAGMENT_BYTES;
+pub(super) const SLOT_BYTES: usize = HEADER_BYTES + FRAGMENT_BYTES;
 /// Bytes of a greeting.
 pub(super) const GREETING_BYTES: usize = 12;
 
 const MAGIC: [u8; 4] = *b"10-4";
 const VERSION: u8 = 1;
 /// A code with this bit speaks of the hearer's operation, without it of the speaker's own.
-const YOURS: u32 = 0x100;
+const RECEIVER_ERROR_FLAG: u32 = 0x100;
 
 /// The head of a SEND.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Head {
+pub(super) struct Header {
     pub(super) kind: Kind,
     /// Receives that the speaker has made ready again since it last said so.
     pub(super) credits: u16,
@@ -49,21 +49,21 @@ pub(super) enum Bye {
     /// In order.
     Closed,
     /// The speaker's own operation failed without the device knowing.
-    Mine(OperationError),
+    SenderError(OperationError),
     /// The speaker refuses what the hearer did.
-    Yours(OperationError),
+    ReceiverError(OperationError),
 }
 
-impl Head {
-    pub(super) fn encode(self) -> [u8; HEAD_BYTES] {
+impl Header {
+    pub(super) fn encode(self) -> [u8; HEADER_BYTES] {
         let (kind, flags, code) = match self.kind {
             Kind::Fragment { last } => (1, u8::from(last), 0),
             Kind::Credits => (2, 0, 0),
             Kind::Bye(Bye::Closed) => (3, 0, 0),
-            Kind::Bye(Bye::Mine(error)) => (3, 0, error.code()),
-            Kind::Bye(Bye::Yours(error)) => (3, 0, YOURS | error.code()),
+            Kind::Bye(Bye::SenderError(error)) => (3, 0, error.code()),
+            Kind::Bye(Bye::ReceiverError(error)) => (3, 0, RECEIVER_ERROR_FLAG | error.code()),
         };
-        let mut bytes = [0; HEAD_BYTES];
+        let mut bytes = [0; HEADER_BYTES];
         bytes[..2].copy_from_slice(&[kind, flags]);
         bytes[2..4].copy_from_slice(&self.credits.to_le_bytes());
         bytes[4..].copy_from_slice(&code.to_le_bytes());
@@ -72,15 +72,19 @@ impl Head {
 
     /// The head and what follows it; `None` for anything that `encode` does not make.
     pub(super) fn decode(bytes: &[u8]) -> Option<(Self, &[u8])> {
-        let (head, payload) = bytes.split_first_chunk::<HEAD_BYTES>()?;
+        let (head, payload) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let [kind, flags, low, high, ..] = *head;
         let code = u32::from_le_bytes(*head.last_chunk()?);
         let kind = match (kind, code) {
             (1, _) => Kind::Fragment { last: flags == 1 },
             (2, _) => Kind::Credits,
             (3, 0) => Kind::Bye(Bye::Closed),
-            (3, code) if code & YOURS == 0 => Kind::Bye(Bye::Mine(OperationError::from_code(code))),
-            (3, code) => Kind::Bye(Bye::Yours(OperationError::from_code(code & !YOURS))),
+            (3, code) if code & RECEIVER_ERROR_FLAG == 0 => {
+                Kind::Bye(Bye::SenderError(OperationError::from_code(code)))
+            }
+            (3, code) => {
+                Kind::Bye(Bye::ReceiverError(OperationError::from_code(code & !RECEIVER_ERROR_FLAG)))
+            }
             _ => return None,
         };
         let decoded = Self { kind, credits: u16::from_le_bytes([low, high]) };
@@ -133,17 +137,17 @@ mod tests {
             any::<bool>().prop_map(|last| Kind::Fragment { last }),
             Just(Kind::Credits),
             Just(Kind::Bye(Bye::Closed)),
-            errors().prop_map(|error| Kind::Bye(Bye::Mine(error))),
-            errors().prop_map(|error| Kind::Bye(Bye::Yours(error))),
+            errors().prop_map(|error| Kind::Bye(Bye::SenderError(error))),
+            errors().prop_map(|error| Kind::Bye(Bye::ReceiverError(error))),
         ]
     }
 
     proptest! {
         #[test]
         fn a_head_survives_its_bytes(kind in kinds(), credits in any::<u16>()) {
-            let head = Head { kind, credits };
+            let head = Header { kind, credits };
             let bytes = head.encode();
-            prop_assert_eq!(Head::decode(&bytes), Some((head, &[][..])));
+            prop_assert_eq!(Header::decode(&bytes), Some((head, &[][..])));
         }
 
         #[test]
@@ -152,7 +156,7 @@ mod tests {
             if let Some(first) = bytes.first_mut() {
                 *first = kind;
             }
-            if let Some((head, payload)) = Head::decode(&bytes) {
+            if let Some((head, payload)) = Header::decode(&bytes) {
                 prop_assert_eq!([&head.encode()[..], payload].concat(), bytes);
             }
         }

@@ -31,4 +31,6 @@ mod threads;
 
 pub(crate) use device::{Devices, available};
 pub(crate) use link::VerbsLink;
-pub(crate) use setup::{PendingConnection, Request, VerbsListener, accept, connect, greet, write_setup};
+pub(crate) use setup::{
+    ConnectRequest, PendingConnection, VerbsListener, accept, connect, handshake, write_setup,
+};

@@ -3,8 +3,8 @@
 //! Invariant: the queue pair is destroyed once, when nobody posts to it (`RwLock`), and before its id and its queues.
 
 use super::binding::WindowBinding;
-use super::cm::Id;
-use super::completion::Room;
+use super::cm::CmId;
+use super::completion::CqReservation;
 use super::device::{Device, RECEIVE_SLOTS};
 use super::return_code::check;
 use parking_lot::RwLock;
@@ -28,26 +28,26 @@ pub(super) const COMPLETIONS: u32 = (DATA_REQUESTS + CONTROL_REQUESTS + RECEIVE_
 pub(super) const INLINE_BYTES: usize = 64;
 
 /// A work request.
-pub(super) struct Request {
+pub(super) struct WorkRequest {
     pub(super) id: u64,
     pub(super) signalled: bool,
-    pub(super) work: Posting,
+    pub(super) work: WorkKind,
 }
 
-pub(super) enum Posting {
+pub(super) enum WorkKind {
     Write {
-        local: Local,
+        local: LocalBuffer,
         address: u64,
         key: u32,
         immediate: Option<u32>,
     },
     Read {
-        local: Local,
+        local: LocalBuffer,
         address: u64,
         key: u32,
     },
     Send {
-        local: Local,
+        local: LocalBuffer,
     },
     SendInline {
         bytes: [u8; INLINE_BYTES],
@@ -62,21 +62,21 @@ pub(super) enum Posting {
 
 /// Registered memory of this end.
 #[derive(Clone, Copy)]
-pub(super) struct Local {
+pub(super) struct LocalBuffer {
     pub(super) address: u64,
     pub(super) bytes: u32,
     pub(super) key: u32,
 }
 
-impl Request {
+impl WorkRequest {
     /// Bytes that the posting thread moves itself where the device is software.
     pub(super) fn bytes(&self) -> usize {
         match &self.work {
-            Posting::Write { local, .. } | Posting::Send { local } => local.bytes as usize,
-            Posting::Read { .. }
-            | Posting::SendInline { .. }
-            | Posting::Bind(_)
-            | Posting::Invalidate { .. } => 0,
+            WorkKind::Write { local, .. } | WorkKind::Send { local } => local.bytes as usize,
+            WorkKind::Read { .. }
+            | WorkKind::SendInline { .. }
+            | WorkKind::Bind(_)
+            | WorkKind::Invalidate { .. } => 0,
         }
     }
 }
@@ -96,19 +96,19 @@ pub(super) struct DeviceQueuePair(RwLock<Option<Handle>>);
 
 impl DeviceQueuePair {
     /// Made for a connection of this id. The id must be destroyed later than it.
-    pub(super) fn create(device: &Device, id: &Id, room: &Room) -> io::Result<Self> {
+    pub(super) fn create(device: &Device, id: &CmId, reservation: &CqReservation) -> io::Result<Self> {
         // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
-        let mut wanted = unsafe { zeroed::<ibv_qp_init_attr>() };
-        wanted.send_cq = room.queue.queue.as_ptr();
-        wanted.recv_cq = wanted.send_cq;
-        wanted.cap.max_send_wr = (DATA_REQUESTS + CONTROL_REQUESTS) as u32;
-        wanted.cap.max_recv_wr = RECEIVE_SLOTS as u32;
-        wanted.cap.max_send_sge = 1;
-        wanted.cap.max_recv_sge = 1;
-        wanted.cap.max_inline_data = INLINE_BYTES as u32;
-        wanted.qp_type = ibv_qp_type::IBV_QPT_RC;
+        let mut requested = unsafe { zeroed::<ibv_qp_init_attr>() };
+        requested.send_cq = reservation.queue.queue.as_ptr();
+        requested.recv_cq = requested.send_cq;
+        requested.cap.max_send_wr = (DATA_REQUESTS + CONTROL_REQUESTS) as u32;
+        requested.cap.max_recv_wr = RECEIVE_SLOTS as u32;
+        requested.cap.max_send_sge = 1;
+        requested.cap.max_recv_sge = 1;
+        requested.cap.max_inline_data = INLINE_BYTES as u32;
+        requested.qp_type = ibv_qp_type::IBV_QPT_RC;
         // SAFETY: a live id, a domain and queues of its device.
-        check(unsafe { rdma_create_qp(id.as_ptr(), device.domain.as_ptr(), &raw mut wanted) })?;
+        check(unsafe { rdma_create_qp(id.as_ptr(), device.domain.as_ptr(), &raw mut requested) })?;
         // SAFETY: the call has set the id's queue pair.
         let pair = NonNull::new(unsafe { (*id.as_ptr()).qp }).ok_or(io::ErrorKind::OutOfMemory)?;
         let id = NonNull::new(id.as_ptr()).ok_or(io::ErrorKind::InvalidInput)?;
@@ -116,7 +116,7 @@ impl DeviceQueuePair {
     }
 
     /// Posts requests in order. The error tells how many were posted.
-    pub(super) fn post(&self, requests: &[Request]) -> Result<(), usize> {
+    pub(super) fn post(&self, requests: &[WorkRequest]) -> Result<(), usize> {
         let handle = self.0.read();
         let Some(handle) = handle.as_ref() else { return Err(0) };
         // SAFETY: a live queue pair; the memory is owned by the pending operations and the connection's slots until their completions.
@@ -124,11 +124,11 @@ impl DeviceQueuePair {
     }
 
     /// Posts a receive into a slot.
-    pub(super) fn post_receive(&self, id: u64, slot: Local) -> io::Result<()> {
+    pub(super) fn post_receive(&self, id: u64, slot: LocalBuffer) -> io::Result<()> {
         let handle = self.0.read();
         let handle = handle.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-        let mut piece = ibv_sge { addr: slot.address, length: slot.bytes, lkey: slot.key };
-        let mut request = ibv_recv_wr { wr_id: id, next: null_mut(), sg_list: &raw mut piece, num_sge: 1 };
+        let mut sge = ibv_sge { addr: slot.address, length: slot.bytes, lkey: slot.key };
+        let mut request = ibv_recv_wr { wr_id: id, next: null_mut(), sg_list: &raw mut sge, num_sge: 1 };
         let mut bad = null_mut();
         // SAFETY: a live queue pair; the slot is the device's until the receive completes.
         check(unsafe { ibv_post_recv(handle.pair.as_ptr(), &raw mut request, &raw mut bad) })
@@ -139,11 +139,13 @@ impl DeviceQueuePair {
         let handle = self.0.read();
         let Some(handle) = handle.as_ref() else { return true };
         // SAFETY: plain structures of numbers, for the library to fill in.
-        let (mut state, mut made) = unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
+        let (mut state, mut init_attributes) =
+            unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
-        let asked = unsafe { ibv_query_qp(handle.pair.as_ptr(), &raw mut state, mask, &raw mut made) };
-        asked != 0 || state.qp_state == ibv_qp_state::IBV_QPS_ERR
+        let result =
+            unsafe { ibv_query_qp(handle.pair.as_ptr(), &raw mut state, mask, &raw mut init_attributes) };
+        result != 0 || state.qp_state == ibv_qp_state::IBV_QPS_ERR
     }
 
     /// From here on nothing begins; what is outstanding is flushed.
@@ -160,10 +162,12 @@ impl DeviceQueuePair {
         let handle = self.0.read();
         let pair = handle.as_ref().unwrap().pair;
         // SAFETY: plain structures of numbers, for the library to fill in.
-        let (mut state, mut made) = unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
+        let (mut state, mut init_attributes) =
+            unsafe { (zeroed::<ibv_qp_attr>(), zeroed::<ibv_qp_init_attr>()) };
         let mask = ibv_qp_attr_mask::IBV_QP_AV.0 as i32;
         // SAFETY: a live queue pair and structures of the right types.
-        check(unsafe { ibv_query_qp(pair.as_ptr(), &raw mut state, mask, &raw mut made) }).unwrap();
+        check(unsafe { ibv_query_qp(pair.as_ptr(), &raw mut state, mask, &raw mut init_attributes) })
+            .unwrap();
         state.ah_attr.grh.traffic_class
     }
 
@@ -180,12 +184,12 @@ impl DeviceQueuePair {
 ///
 /// # Safety
 /// The queue pair lives, and so does the memory that the requests name, until they have completed or it is destroyed.
-pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[Request]) -> Result<(), usize> {
-    let mut pieces: Vec<ibv_sge> = requests.iter().map(piece).collect();
+pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Result<(), usize> {
+    let mut chunks: Vec<ibv_sge> = requests.iter().map(sge).collect();
     let mut chain: Vec<ibv_send_wr> = Vec::with_capacity(requests.len());
-    for (request, piece) in requests.iter().zip(&mut pieces) {
+    for (request, chunk) in requests.iter().zip(&mut chunks) {
         // SAFETY: the binding's window and region live until the request is settled (`window`).
-        chain.push(unsafe { encode(request, piece) });
+        chain.push(unsafe { encode(request, chunk) });
     }
     let first = chain.as_mut_ptr();
     for i in 1..chain.len() {
@@ -218,21 +222,21 @@ pub(super) unsafe fn enter_error(pair: NonNull<ibv_qp>) {
     }
 }
 
-fn piece(request: &Request) -> ibv_sge {
+fn sge(request: &WorkRequest) -> ibv_sge {
     match &request.work {
-        Posting::Write { local, .. } | Posting::Read { local, .. } | Posting::Send { local } => {
+        WorkKind::Write { local, .. } | WorkKind::Read { local, .. } | WorkKind::Send { local } => {
             ibv_sge { addr: local.address, length: local.bytes, lkey: local.key }
         }
-        Posting::SendInline { bytes, length } => {
+        WorkKind::SendInline { bytes, length } => {
             ibv_sge { addr: bytes.as_ptr() as u64, length: *length as u32, lkey: 0 }
         }
-        Posting::Bind(_) | Posting::Invalidate { .. } => ibv_sge { addr: 0, length: 0, lkey: 0 },
+        WorkKind::Bind(_) | WorkKind::Invalidate { .. } => ibv_sge { addr: 0, length: 0, lkey: 0 },
     }
 }
 
 /// # Safety
 /// What a binding names is alive.
-unsafe fn encode(request: &Request, piece: &mut ibv_sge) -> ibv_send_wr {
+unsafe fn encode(request: &WorkRequest, sge: &mut ibv_sge) -> ibv_send_wr {
     // SAFETY: a plain structure of numbers, pointers and unions of them; zero is a valid value of each.
     let mut encoded = unsafe { zeroed::<ibv_send_wr>() };
     encoded.wr_id = request.id;
@@ -240,12 +244,12 @@ unsafe fn encode(request: &Request, piece: &mut ibv_sge) -> ibv_send_wr {
     if request.signalled {
         flags |= ibv_send_flags::IBV_SEND_SIGNALED;
     }
-    if piece.length > 0 {
-        encoded.sg_list = piece;
+    if sge.length > 0 {
+        encoded.sg_list = sge;
         encoded.num_sge = 1;
     }
     match &request.work {
-        Posting::Write { address, key, immediate, .. } => {
+        WorkKind::Write { address, key, immediate, .. } => {
             encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE;
             if let Some(value) = immediate {
                 encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_WRITE_WITH_IMM;
@@ -253,20 +257,20 @@ unsafe fn encode(request: &Request, piece: &mut ibv_sge) -> ibv_send_wr {
             }
             encoded.wr.rdma = rdma_t { remote_addr: *address, rkey: *key };
         }
-        Posting::Read { address, key, .. } => {
+        WorkKind::Read { address, key, .. } => {
             encoded.opcode = ibv_wr_opcode::IBV_WR_RDMA_READ;
             encoded.wr.rdma = rdma_t { remote_addr: *address, rkey: *key };
         }
-        Posting::Send { .. } => encoded.opcode = ibv_wr_opcode::IBV_WR_SEND,
-        Posting::SendInline { .. } => {
+        WorkKind::Send { .. } => encoded.opcode = ibv_wr_opcode::IBV_WR_SEND,
+        WorkKind::SendInline { .. } => {
             encoded.opcode = ibv_wr_opcode::IBV_WR_SEND;
             flags |= ibv_send_flags::IBV_SEND_INLINE;
         }
-        Posting::Invalidate { key } => {
+        WorkKind::Invalidate { key } => {
             encoded.opcode = ibv_wr_opcode::IBV_WR_LOCAL_INV;
             encoded.imm_data_invalidated_rkey_union.invalidated_rkey = *key;
         }
-        Posting::Bind(binding) => {
+        WorkKind::Bind(binding) => {
             encoded.opcode = ibv_wr_opcode::IBV_WR_BIND_MW;
             encoded.bind_mw_tso_union.bind_mw = bind_mw_t {
                 mw: binding.window_pointer(),
@@ -275,7 +279,7 @@ unsafe fn encode(request: &Request, piece: &mut ibv_sge) -> ibv_send_wr {
                     mr: binding.region_pointer(),
                     addr: binding.address,
                     length: u64::from(binding.bytes),
-                    mw_access_flags: binding.access(),
+                    mw_access_flags: binding.access_flags(),
                 },
             };
         }

@@ -1,7 +1,7 @@
 //! Making a connection: by connection management, then the proof of the cluster key over the new queue pair, and what both ends want.
 
 use super::cm::{Cm, Event};
-use super::context::Opened;
+use super::context::OpenDevice;
 use super::device::Devices;
 use super::link::{DATA_RECEIVES, VerbsLink};
 use super::message::Greeting;
@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::sleep;
 
 /// How often a listener without a device looks for one.
-const LISTEN_AGAIN: Duration = Duration::from_secs(1);
+const RELISTEN_INTERVAL: Duration = Duration::from_secs(1);
 const GREETING: Greeting = Greeting { receives: DATA_RECEIVES as u16 };
 
 /// A connection that is not handed out yet; dropping it hangs up.
@@ -56,17 +56,22 @@ impl Drop for PendingConnection {
 }
 
 /// The queue pair of an id, with receives and nothing else.
-fn make(local: &LocalEnd, devices: &Devices, cm: Cm, credits: u16) -> Result<Arc<VerbsLink>, ConnectError> {
+fn create_link(
+    local: &LocalEnd,
+    devices: &Devices,
+    cm: Cm,
+    credits: u16,
+) -> Result<Arc<VerbsLink>, ConnectError> {
     let context = cm.id.context().ok_or(io::Error::from(io::ErrorKind::HostUnreachable))?;
     let device = devices.device(context)?;
-    let room = device.reserve(COMPLETIONS)?;
+    let reservation = device.reserve(COMPLETIONS)?;
     let slots = device.slots()?;
-    let queue_pair = DeviceQueuePair::create(&device, &cm.id, &room)?;
-    let mut pair = local.blank_queue_pair();
-    pair.pool = device.near_memory();
-    let link = VerbsLink::new(pair, &device, cm, room, queue_pair, slots, u32::from(credits));
+    let queue_pair = DeviceQueuePair::create(&device, &cm.id, &reservation)?;
+    let mut pair = local.unconnected_queue_pair();
+    pair.pool = device.local_pool();
+    let link = VerbsLink::new(pair, &device, cm, reservation, queue_pair, slots, u32::from(credits));
     link.post_receives()?;
-    link.stock_windows();
+    link.preallocate_windows();
     Ok(link)
 }
 
@@ -78,24 +83,24 @@ pub(crate) async fn connect(
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let cm = Cm::create()?;
     cm.resolve(address, local.config.tunables.traffic_class).await?;
-    let link = make(local, devices, cm, 0)?;
+    let link = create_link(local, devices, cm, 0)?;
     link.cm.connect(GREETING, link.device.reads)?;
-    let greeting = match link.cm.next().await? {
+    let greeting = match link.cm.next_event().await? {
         Event::Established(greeting) => greeting.ok_or(ConnectError::Setup("no greeting"))?,
-        Event::Refused(error) => return Err(error.into()),
+        Event::Rejected(error) => return Err(error.into()),
         _ => return Err(ConnectError::Setup("an event out of order")),
     };
     link.add_credits(greeting.receives);
     link.start();
     let mut pending = PendingConnection::new(link);
-    let session = local.prove(&mut pending.stream).await?;
+    let session = local.authenticate(&mut pending.stream).await?;
     let offer = local.offer();
     let request = Setup { encryption: offer, ..local.setup(Kind::Request, Provider::Verbs, private_data) };
     let request = request.encode(&session.key, Role::Initiator).ok_or(ConnectError::PrivateDataTooLong)?;
     pending.stream.write_all(&request).await?;
-    let answer = read_setup(&mut pending, &session.key, Role::Acceptor).await?;
-    let protection = session.protection(&mut pending.stream, offer, answer.encrypts(offer)?).await?;
-    pending.finish(answer.private_data, protection)
+    let response = read_setup(&mut pending, &session.key, Role::Acceptor).await?;
+    let protection = session.protection(&mut pending.stream, offer, response.encrypts(offer)?).await?;
+    pending.finish(response.private_data, protection)
 }
 
 /// Listens until it is dropped.
@@ -126,23 +131,23 @@ impl VerbsListener {
     }
 
     /// The next request for a connection.
-    pub(crate) async fn accept(&mut self) -> io::Result<Request> {
+    pub(crate) async fn accept(&mut self) -> io::Result<ConnectRequest> {
         loop {
             let Some(cm) = &self.cm else {
-                self.listen_again().await;
+                self.relisten().await;
                 continue;
             };
-            match cm.next().await? {
+            match cm.next_event().await? {
                 // Moved to a channel of its own here, where the listener's still exists.
-                Event::Request(id, Some(greeting)) => match Cm::of_request(id) {
-                    Ok(cm) => return Ok(Request { cm, greeting }),
+                Event::Request(id, Some(greeting)) => match Cm::from_request(id) {
+                    Ok(cm) => return Ok(ConnectRequest { cm, greeting }),
                     Err(error) => tracing::warn!(%error, "a connection request cannot be taken"),
                 },
                 Event::Request(id, None) => id.reject(),
                 Event::DeviceRemoved => {
                     tracing::warn!(address = %self.address, "the RDMA device was taken away");
                     if let Some(context) = cm.id.context() {
-                        self.devices.forget(context);
+                        self.devices.remove(context);
                     }
                     self.cm = None;
                 }
@@ -152,14 +157,14 @@ impl VerbsListener {
     }
 
     /// A card that recovers from an error, or is reconfigured, takes its device away and brings another.
-    async fn listen_again(&mut self) {
-        sleep(LISTEN_AGAIN).await;
+    async fn relisten(&mut self) {
+        sleep(RELISTEN_INTERVAL).await;
         // The library looks for devices, and closes what is gone: Soft-RoCE brings no other before.
-        drop(Opened::all());
+        drop(OpenDevice::all());
         match Self::bind(self.devices.clone(), self.address, self.backlog) {
-            Ok(again) => {
+            Ok(listener) => {
                 tracing::info!(address = %self.address, "listening on the RDMA device again");
-                *self = again;
+                *self = listener;
             }
             Err(error) => tracing::debug!(%error, address = %self.address, "no RDMA device yet"),
         }
@@ -167,25 +172,25 @@ impl VerbsListener {
 }
 
 /// A peer that asked for a connection. Dropping it says no.
-pub(crate) struct Request {
+pub(crate) struct ConnectRequest {
     cm: Cm,
     greeting: Greeting,
 }
 
 /// Takes the connection, and lets its peer prove the key and say what it wants.
-pub(crate) async fn greet(
+pub(crate) async fn handshake(
     local: &LocalEnd,
     devices: &Devices,
-    request: Request,
+    request: ConnectRequest,
     key: &ClusterKey,
 ) -> Result<(Session, Setup, PendingConnection), ConnectError> {
-    let Request { cm, greeting } = request;
+    let ConnectRequest { cm, greeting } = request;
     cm.set_ack_timeout();
-    let link = make(local, devices, cm, greeting.receives)?;
+    let link = create_link(local, devices, cm, greeting.receives)?;
     link.cm.accept(GREETING, link.device.reads)?;
-    match link.cm.next().await? {
+    match link.cm.next_event().await? {
         Event::Established(_) => {}
-        Event::Refused(error) => return Err(error.into()),
+        Event::Rejected(error) => return Err(error.into()),
         _ => return Err(ConnectError::Setup("an event out of order")),
     }
     link.start();
@@ -203,15 +208,15 @@ pub(crate) async fn accept(
     private_data: Vec<u8>,
 ) -> Result<Arc<VerbsLink>, ConnectError> {
     let offer = local.offer();
-    let encrypts = match offer.agrees(request.encryption) {
+    let encrypts = match offer.negotiate(request.encryption) {
         Ok(encrypts) => encrypts,
-        Err(refused) => {
-            write_setup(&mut pending, &local.refuse_plain_text(Provider::Verbs), &session.key).await?;
-            return Err(refused.into());
+        Err(rejected) => {
+            write_setup(&mut pending, &local.reject_plain_text(Provider::Verbs), &session.key).await?;
+            return Err(rejected.into());
         }
     };
-    let answer = local.accept(Provider::Verbs, encrypts, private_data);
-    write_setup(&mut pending, &answer, &session.key).await?;
+    let response = local.accept(Provider::Verbs, encrypts, private_data);
+    write_setup(&mut pending, &response, &session.key).await?;
     let protection = session.protection(&mut pending.stream, offer, encrypts).await?;
     pending.finish(request.private_data, protection)
 }

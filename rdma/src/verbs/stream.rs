@@ -4,7 +4,7 @@ use super::link::VerbsLink;
 use crate::ConnectionError;
 use crate::config::MESSAGE_BYTES_MAX;
 use crate::engine::receive_queue::Received;
-use crate::engine::send_queue::{Done, Operation};
+use crate::engine::send_queue::{Completer, Operation};
 use bytes::{Buf, Bytes};
 use std::future::Future;
 use std::io;
@@ -14,13 +14,13 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::oneshot;
 
-type Receiving = Pin<Box<dyn Future<Output = Result<Received, ConnectionError>> + Send>>;
+type ReceiveFuture = Pin<Box<dyn Future<Output = Result<Received, ConnectionError>> + Send>>;
 
 pub(super) struct MessageStream {
     link: Arc<VerbsLink>,
     /// What of the last message was not read yet.
     rest: Bytes,
-    receiving: Option<Receiving>,
+    receiving: Option<ReceiveFuture>,
 }
 
 impl MessageStream {
@@ -66,7 +66,7 @@ impl AsyncWrite for MessageStream {
         }
         let (done, _) = oneshot::channel();
         let message = Bytes::copy_from_slice(bytes);
-        self.link.post([(Operation::Send { message }, Done::Unit(done))].into_iter()).map_err(broken)?;
+        self.link.post([(Operation::Send { message }, Completer::Unit(done))].into_iter()).map_err(broken)?;
         Poll::Ready(Ok(bytes.len()))
     }
 

@@ -16,14 +16,14 @@ static RUNTIMES: Mutex<BTreeMap<usize, Runtime>> = Mutex::new(BTreeMap::new());
 
 /// What runs the tasks that serve a card in this node: the caller's runtime, where there is nothing to choose.
 pub(super) fn runtime_near(node: Option<usize>) -> io::Result<Handle> {
-    let here = || Handle::try_current().map_err(io::Error::other);
-    let processors = node.and_then(|node| Some((node, Numa::of_this_process().processors_of(node)?)));
-    let Some((node, processors)) = processors else { return here() };
+    let current = || Handle::try_current().map_err(io::Error::other);
+    let processors = node.and_then(|node| Some((node, Numa::for_process().processors_of(node)?)));
+    let Some((node, processors)) = processors else { return current() };
     let mut runtimes = RUNTIMES.lock();
     if let Some(runtime) = runtimes.get(&node) {
         return Ok(runtime.handle().clone());
     }
-    let runtime = pinned_to(node, processors)?;
+    let runtime = pinned_runtime(node, processors)?;
     let handle = runtime.handle().clone();
     runtimes.insert(node, runtime);
     tracing::info!(
@@ -34,14 +34,14 @@ pub(super) fn runtime_near(node: Option<usize>) -> io::Result<Handle> {
     Ok(handle)
 }
 
-fn pinned_to(node: usize, processors: &[usize]) -> io::Result<Runtime> {
-    let mut only = CpuSet::new();
+fn pinned_runtime(node: usize, processors: &[usize]) -> io::Result<Runtime> {
+    let mut cpu_set = CpuSet::new();
     processors
         .iter()
         .filter(|processor| **processor < CpuSet::MAX_CPU)
-        .for_each(|processor| only.set(*processor));
+        .for_each(|processor| cpu_set.set(*processor));
     let pin = move || {
-        if let Err(error) = sched_setaffinity(None, &only) {
+        if let Err(error) = sched_setaffinity(None, &cpu_set) {
             tracing::warn!(node, %error, "a thread cannot be kept on its NUMA node");
         }
     };
@@ -59,10 +59,10 @@ mod tests {
     use rustix::thread::sched_getaffinity;
 
     #[test]
-    fn threads_stay_on_the_processors_of_their_node() {
+    fn threads_are_pinned_to_their_node() {
         let allowed = sched_getaffinity(None).unwrap();
         let last = (0..CpuSet::MAX_CPU).rfind(|processor| allowed.is_set(*processor)).unwrap();
-        let runtime = pinned_to(1, &[last]).unwrap();
+        let runtime = pinned_runtime(1, &[last]).unwrap();
         let found = runtime
             .block_on(async { tokio::spawn(async { sched_getaffinity(None) }).await })
             .unwrap()
@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_card_of_no_known_node_is_served_where_the_caller_runs() {
+    async fn unknown_numa_node_uses_callers_runtime() {
         assert_eq!(runtime_near(None).unwrap().id(), Handle::current().id());
     }
 }

@@ -52,8 +52,8 @@ impl RecordKeys {
     /// Of the next record. Each number is given once, and 2^64 of them do not end.
     pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
         if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
-            let next = self.secret.expand(&[b"next"], HKDF_SHA256);
-            self.secret = Prk::from(next.expect("a secret is shorter than what HKDF gives"));
+            let advance_epoch = self.secret.expand(&[b"next"], HKDF_SHA256);
+            self.secret = Prk::from(advance_epoch.expect("a secret is shorter than what HKDF gives"));
             self.key = Self::key(&self.secret);
         }
         let mut nonce = [0; NONCE_LEN];

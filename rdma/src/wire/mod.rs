@@ -1,6 +1,6 @@
 //! What is encrypted on its way, and how two ends agree on that.
 //!
-//! Each end says under its proof of the cluster key what it can and wants ([`Offer`]), and both come to the same decision: who is
+//! Each end says under its proof of the cluster key what it can and wants ([`EncryptionOffer`]), and both come to the same decision: who is
 //! between them can make two ends that want to encrypt neither speak plain text nor read what they say, unless he has the cluster key.
 //! The keys then come from [`tls`], or from [`legacy`] if the peer does not speak TLS. They encrypt a
 //! TCP [`stream`], or the [`payload`] of one-sided writes.
@@ -11,7 +11,7 @@ pub(crate) mod payload;
 pub(crate) mod stream;
 pub(crate) mod tls;
 
-use payload::Payloads;
+use payload::PayloadCipher;
 use std::io;
 use std::net::IpAddr;
 use tenfour_types::WireEncryption;
@@ -24,62 +24,62 @@ pub(crate) struct Protection {
     /// That of an encrypted one.
     pub(crate) binding: Option<[u8; 32]>,
     /// This end wanted to encrypt.
-    pub(crate) is_wanted: bool,
+    pub(crate) is_preferred: bool,
     /// Where the peer reaches into memory, and not a stream is encrypted.
-    pub(crate) payloads: Option<Payloads>,
+    pub(crate) payloads: Option<PayloadCipher>,
 }
 
 /// What one end of a connection can and wants.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
-pub enum Offer {
+pub enum EncryptionOffer {
     /// Plain text only: it was told to, or knows nothing else.
     #[default]
     PlainText,
     /// It encrypts if the other end wants that.
-    Possible,
+    Supported,
     /// It wants to encrypt.
-    Wanted,
+    Preferred,
     /// It speaks with nobody in plain text.
-    Demanded,
+    Required,
 }
 
 /// One end demands what the other does not offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error("{}", Self::TEXT)]
-pub struct PlainTextRefused;
+pub struct PlainTextRejected;
 
-impl PlainTextRefused {
+impl PlainTextRejected {
     pub(crate) const TEXT: &str = "one end always encrypts, and the other speaks plain text only: that one is of an older version, or has \
                                    encryption set to never";
 }
 
-impl Offer {
+impl EncryptionOffer {
     /// That of this end. A stream between two processes of one host is not wanted to be encrypted, unless always.
-    pub fn over(stream: &TcpStream, encryption: WireEncryption) -> io::Result<Self> {
+    pub fn for_stream(stream: &TcpStream, encryption: WireEncryption) -> io::Result<Self> {
         Ok(match encryption {
             WireEncryption::Never => Self::PlainText,
-            WireEncryption::Always => Self::Demanded,
-            WireEncryption::Auto if stays_here(stream.local_addr()?.ip(), stream.peer_addr()?.ip()) => {
-                Self::Possible
+            WireEncryption::Always => Self::Required,
+            WireEncryption::Auto if is_same_host(stream.local_addr()?.ip(), stream.peer_addr()?.ip()) => {
+                Self::Supported
             }
-            WireEncryption::Auto => Self::Wanted,
+            WireEncryption::Auto => Self::Preferred,
         })
     }
 
     /// That of this end where the peer reaches into memory: it costs what such connections are for.
-    pub(crate) fn of_payloads(encryption: WireEncryption) -> Self {
+    pub(crate) fn for_payloads(encryption: WireEncryption) -> Self {
         match encryption {
             WireEncryption::Never => Self::PlainText,
-            WireEncryption::Auto => Self::Possible,
-            WireEncryption::Always => Self::Demanded,
+            WireEncryption::Auto => Self::Supported,
+            WireEncryption::Always => Self::Required,
         }
     }
 
     /// Whether both ends encrypt: the same at both.
-    pub fn agrees(self, theirs: Self) -> Result<bool, PlainTextRefused> {
+    pub fn negotiate(self, theirs: Self) -> Result<bool, PlainTextRejected> {
         match (self.min(theirs), self.max(theirs)) {
-            (Self::PlainText, Self::Demanded) => Err(PlainTextRefused),
-            (least, most) => Ok(least > Self::PlainText && most > Self::Possible),
+            (Self::PlainText, Self::Required) => Err(PlainTextRejected),
+            (min, max) => Ok(min > Self::PlainText && max > Self::Supported),
         }
     }
 
@@ -92,17 +92,17 @@ impl Offer {
     pub fn from_code(code: u8) -> Self {
         match code {
             0 => Self::PlainText,
-            1 => Self::Possible,
-            2 => Self::Wanted,
-            _ => Self::Demanded,
+            1 => Self::Supported,
+            2 => Self::Preferred,
+            _ => Self::Required,
         }
     }
 }
 
 /// Over the loopback device, or from one of a host's addresses to the same.
-fn stays_here(here: IpAddr, there: IpAddr) -> bool {
-    let (here, there) = (here.to_canonical(), there.to_canonical());
-    here == there || there.is_loopback()
+fn is_same_host(local: IpAddr, peer: IpAddr) -> bool {
+    let (local, peer) = (local.to_canonical(), peer.to_canonical());
+    local == peer || peer.is_loopback()
 }
 
 #[cfg(test)]
@@ -112,39 +112,45 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn both_ends_come_to_one_decision() {
+    async fn both_ends_negotiate_the_same_result() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let stream = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-        let offers = [Never, Auto, Always].map(|each| Offer::over(&stream, each).unwrap());
-        assert_eq!(offers, [Offer::PlainText, Offer::Possible, Offer::Demanded]);
-        let (plain, possible, wanted, demanded) = (offers[0], offers[1], Offer::Wanted, offers[2]);
+        let offers = [Never, Auto, Always].map(|each| EncryptionOffer::for_stream(&stream, each).unwrap());
+        assert_eq!(
+            offers,
+            [EncryptionOffer::PlainText, EncryptionOffer::Supported, EncryptionOffer::Required]
+        );
+        let (plain, possible, requested, demanded) =
+            (offers[0], offers[1], EncryptionOffer::Preferred, offers[2]);
         for (one, other, encrypts) in [
             (plain, plain, Ok(false)),
             (plain, possible, Ok(false)),
-            (plain, wanted, Ok(false)),
-            (plain, demanded, Err(PlainTextRefused)),
+            (plain, requested, Ok(false)),
+            (plain, demanded, Err(PlainTextRejected)),
             (possible, possible, Ok(false)),
-            (possible, wanted, Ok(true)),
+            (possible, requested, Ok(true)),
             (possible, demanded, Ok(true)),
-            (wanted, wanted, Ok(true)),
+            (requested, requested, Ok(true)),
             (demanded, demanded, Ok(true)),
         ] {
-            assert_eq!(one.agrees(other), encrypts, "{one:?}, {other:?}");
-            assert_eq!(other.agrees(one), encrypts, "{other:?}, {one:?}");
+            assert_eq!(one.negotiate(other), encrypts, "{one:?}, {other:?}");
+            assert_eq!(other.negotiate(one), encrypts, "{other:?}, {one:?}");
         }
-        for offer in [plain, possible, wanted, demanded] {
-            assert_eq!(Offer::from_code(offer.code()), offer);
+        for offer in [plain, possible, requested, demanded] {
+            assert_eq!(EncryptionOffer::from_code(offer.code()), offer);
         }
     }
 
     /// An address of another host, as a stream between namespaces has it, cannot be had here: what decides is compared alone.
     #[test]
-    fn hosts_differ_where_addresses_do() {
-        let stays = |here: &str, there: &str| stays_here(here.parse().unwrap(), there.parse().unwrap());
+    fn same_host_is_detected_by_address() {
+        let same_host = |local: &str, peer: &str| is_same_host(local.parse().unwrap(), peer.parse().unwrap());
         assert!(
-            stays("127.0.0.1", "127.0.0.2") && stays("::1", "::1") && stays("::ffff:127.0.0.1", "127.0.0.1")
+            same_host("127.0.0.1", "127.0.0.2")
+                && same_host("::1", "::1")
+                && same_host("::ffff:127.0.0.1", "127.0.0.1")
         );
-        assert!(stays("10.0.0.4", "10.0.0.4") && stays("::ffff:10.0.0.4", "10.0.0.4"));
-        assert!(!stays("10.0.0.4", "10.0.0.5") && !stays("fd00::4", "fd00::5"));
+        assert!(same_host("10.0.0.4", "10.0.0.4") && same_host("::ffff:10.0.0.4", "10.0.0.4"));
+        assert!(!same_host("10.0.0.4", "10.0.0.5") && !same_host("fd00::4", "fd00::5"));
     }
 }

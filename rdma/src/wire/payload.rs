@@ -18,22 +18,22 @@ use parking_lot::Mutex;
 use std::sync::Arc;
 
 const TAG_BYTES: usize = 16;
-const WRITTEN_BYTES: usize = 36;
+const WRITE_NOTICE_BYTES: usize = 36;
 /// What a message grows by at most.
-pub(crate) const MORE_BYTES: usize = 1 + WRITTEN_BYTES + 4 + TAG_BYTES;
+pub(crate) const OVERHEAD_BYTES: usize = 1 + WRITE_NOTICE_BYTES + 4 + TAG_BYTES;
 
 /// A WRITE, as its sender tells of it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Written {
+pub(crate) struct WriteNotice {
     pub(crate) key: u64,
     pub(crate) address: u64,
     pub(crate) bytes: u32,
     tag: [u8; TAG_BYTES],
 }
 
-impl Written {
-    fn encode(&self) -> [u8; WRITTEN_BYTES] {
-        let mut bytes = [0; WRITTEN_BYTES];
+impl WriteNotice {
+    fn encode(&self) -> [u8; WRITE_NOTICE_BYTES] {
+        let mut bytes = [0; WRITE_NOTICE_BYTES];
         bytes[..8].copy_from_slice(&self.key.to_le_bytes());
         bytes[8..16].copy_from_slice(&self.address.to_le_bytes());
         bytes[16..20].copy_from_slice(&self.bytes.to_le_bytes());
@@ -41,7 +41,7 @@ impl Written {
         bytes
     }
 
-    fn decode(bytes: &[u8; WRITTEN_BYTES]) -> Option<Self> {
+    fn decode(bytes: &[u8; WRITE_NOTICE_BYTES]) -> Option<Self> {
         let key = u64::from_le_bytes(*bytes.first_chunk()?);
         let address = u64::from_le_bytes(*bytes.get(8..)?.first_chunk()?);
         let length = u32::from_le_bytes(*bytes.get(16..)?.first_chunk()?);
@@ -51,14 +51,14 @@ impl Written {
 
 /// What a message says.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Said {
+pub(crate) enum MessageBody {
     Message(Vec<u8>),
     Immediate(u32),
-    Nothing,
+    Empty,
 }
 
 /// What was written, and waits to be decrypted.
-pub(crate) struct Landed {
+pub(crate) struct EncryptedWrite {
     /// Of the grant's range.
     pub(crate) offset: usize,
     bytes: usize,
@@ -67,7 +67,7 @@ pub(crate) struct Landed {
     nonce: Nonce,
 }
 
-impl Landed {
+impl EncryptedWrite {
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -95,15 +95,15 @@ struct Direction {
 }
 
 /// Both directions of a connection.
-pub(crate) struct Payloads {
+pub(crate) struct PayloadCipher {
     outgoing: Mutex<Direction>,
     incoming: Mutex<Direction>,
 }
 
 /// Encrypts what one chain of operations says. While it is there, nobody else does: so numbers are given in the order of posting.
-pub(crate) struct Sealing<'a>(parking_lot::MutexGuard<'a, Direction>);
+pub(crate) struct SealGuard<'a>(parking_lot::MutexGuard<'a, Direction>);
 
-impl Payloads {
+impl PayloadCipher {
     /// For a connection whose peer reaches into memory.
     pub(crate) fn derive(secret: &Agreed, is_initiator: bool) -> Result<Self, Unspecified> {
         let initiators = (secret.keys("initiator to acceptor")?, secret.keys("written by the initiator")?);
@@ -118,12 +118,12 @@ impl Payloads {
         Self { outgoing: direction(ours), incoming: direction(theirs) }
     }
 
-    pub(crate) fn seal(&self) -> Sealing<'_> {
-        Sealing(self.outgoing.lock())
+    pub(crate) fn seal(&self) -> SealGuard<'_> {
+        SealGuard(self.outgoing.lock())
     }
 
     /// What the next message of the peer says, and the WRITE before it; `None` when it is not the next one.
-    pub(crate) fn open(&self, message: &[u8]) -> Option<(Option<(Written, Landing)>, Said)> {
+    pub(crate) fn open(&self, message: &[u8]) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
         let mut incoming = self.incoming.lock();
         if incoming.is_broken {
             return None;
@@ -135,64 +135,64 @@ impl Payloads {
 }
 
 /// Of a WRITE that the grant's table has yet to find.
-pub(crate) struct Landing {
+pub(crate) struct WriteKey {
     key: Arc<LessSafeKey>,
     nonce: Nonce,
 }
 
-impl Landing {
-    pub(crate) fn at(self, offset: usize, written: &Written) -> Landed {
+impl WriteKey {
+    pub(crate) fn locate(self, offset: usize, written: &WriteNotice) -> EncryptedWrite {
         let Self { key, nonce } = self;
-        Landed { offset, bytes: written.bytes as usize, tag: written.tag, key, nonce }
+        EncryptedWrite { offset, bytes: written.bytes as usize, tag: written.tag, key, nonce }
     }
 }
 
 impl Direction {
-    fn open(&mut self, message: &[u8]) -> Option<(Option<(Written, Landing)>, Said)> {
+    fn open(&mut self, message: &[u8]) -> Option<(Option<(WriteNotice, WriteKey)>, MessageBody)> {
         let mut message = message.to_vec();
         let (key, nonce) = self.messages.next();
         let plain = key.open_in_place(nonce, Aad::empty(), &mut message).ok()?;
-        let (what, rest) = plain.split_first()?;
-        let (written, rest) = match what {
+        let (kind, rest) = plain.split_first()?;
+        let (written, rest) = match kind {
             0 => (None, rest),
             _ => {
                 let (written, rest) = rest.split_first_chunk()?;
-                let written = Written::decode(written)?;
+                let written = WriteNotice::decode(written)?;
                 let (key, nonce) = self.written.next();
-                (Some((written, Landing { key: key.clone(), nonce })), rest)
+                (Some((written, WriteKey { key: key.clone(), nonce })), rest)
             }
         };
-        let said = match what {
-            0 | 1 => Said::Message(rest.to_vec()),
-            2 => Said::Immediate(u32::from_le_bytes(rest.try_into().ok()?)),
-            3 if rest.is_empty() => Said::Nothing,
+        let body = match kind {
+            0 | 1 => MessageBody::Message(rest.to_vec()),
+            2 => MessageBody::Immediate(u32::from_le_bytes(rest.try_into().ok()?)),
+            3 if rest.is_empty() => MessageBody::Empty,
             _ => return None,
         };
-        Some((written, said))
+        Some((written, body))
     }
 }
 
 #[allow(clippy::expect_used)] // AES-GCM refuses only what is longer than any memory that can be granted.
-impl Sealing<'_> {
+impl SealGuard<'_> {
     /// Encrypts what is about to be written there.
-    pub(crate) fn write(&mut self, plain: &mut [u8], key: u64, address: u64) -> Written {
+    pub(crate) fn seal_write(&mut self, plain: &mut [u8], key: u64, address: u64) -> WriteNotice {
         let (cipher, nonce) = self.0.written.next();
         let sealed = cipher.seal_in_place_separate_tag(nonce, Aad::empty(), plain).expect("it is short");
         let mut tag = [0; TAG_BYTES];
         tag.copy_from_slice(sealed.as_ref());
-        Written { key, address, bytes: plain.len() as u32, tag }
+        WriteNotice { key, address, bytes: plain.len() as u32, tag }
     }
 
     /// The message that tells of a WRITE, or says something, or both.
-    pub(crate) fn say(&mut self, written: Option<&Written>, said: &Said) -> Vec<u8> {
-        let (what, rest) = match (written, said) {
-            (None, Said::Message(message)) => (0, &message[..]),
-            (_, Said::Message(message)) => (1, &message[..]),
-            (_, Said::Immediate(value)) => (2, &value.to_le_bytes()[..]),
-            (_, Said::Nothing) => (3, &[][..]),
+    pub(crate) fn seal_message(&mut self, written: Option<&WriteNotice>, body: &MessageBody) -> Vec<u8> {
+        let (kind, rest) = match (written, body) {
+            (None, MessageBody::Message(message)) => (0, &message[..]),
+            (_, MessageBody::Message(message)) => (1, &message[..]),
+            (_, MessageBody::Immediate(value)) => (2, &value.to_le_bytes()[..]),
+            (_, MessageBody::Empty) => (3, &[][..]),
         };
-        let mut bytes = Vec::with_capacity(rest.len() + MORE_BYTES);
-        bytes.push(what);
+        let mut bytes = Vec::with_capacity(rest.len() + OVERHEAD_BYTES);
+        bytes.push(kind);
         written.iter().for_each(|written| bytes.extend_from_slice(&written.encode()));
         bytes.extend_from_slice(rest);
         let (cipher, nonce) = self.0.messages.next();
@@ -207,40 +207,40 @@ mod tests {
     use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
     use proptest::prelude::*;
 
-    fn ends() -> (Payloads, Payloads) {
+    fn cipher_pair() -> (PayloadCipher, PayloadCipher) {
         let keys = |seed: u8| RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[seed; 32]));
-        let both = |seed| (keys(seed), keys(seed + 1));
-        (Payloads::new(both(1), both(3)), Payloads::new(both(3), both(1)))
+        let key_pair = |seed| (keys(seed), keys(seed + 1));
+        (PayloadCipher::new(key_pair(1), key_pair(3)), PayloadCipher::new(key_pair(3), key_pair(1)))
     }
 
     #[test]
-    fn what_was_written_is_read_once_its_tag_has_come() {
-        let (near, far) = ends();
+    fn write_is_decrypted_after_its_tag_arrives() {
+        let (sender, receiver) = cipher_pair();
         let mut memory = *b"....a secret....";
-        let mut sealing = near.seal();
-        let written = sealing.write(&mut memory[4..12], 7, 1004);
-        let told = [
-            sealing.say(Some(&written), &Said::Message(b"and".to_vec())),
-            sealing.say(None, &Said::Message(Vec::new())),
-            sealing.say(Some(&written), &Said::Immediate(9)),
+        let mut sealing = sender.seal();
+        let written = sealing.seal_write(&mut memory[4..12], 7, 1004);
+        let messages = [
+            sealing.seal_message(Some(&written), &MessageBody::Message(b"and".to_vec())),
+            sealing.seal_message(None, &MessageBody::Message(Vec::new())),
+            sealing.seal_message(Some(&written), &MessageBody::Immediate(9)),
         ];
         drop(sealing);
-        assert!(!memory.windows(3).any(|piece| b"a secret".windows(3).any(|secret| secret == piece)));
-        let (landed, said) = far.open(&told[0]).unwrap();
-        let (heard, landing) = landed.unwrap();
-        assert_eq!((heard, said), (written, Said::Message(b"and".to_vec())));
-        assert!(landing.at(4, &heard).open(&mut memory));
+        assert!(!memory.windows(3).any(|chunk| b"a secret".windows(3).any(|secret| secret == chunk)));
+        let (write, body) = receiver.open(&messages[0]).unwrap();
+        let (notice, write_key) = write.unwrap();
+        assert_eq!((notice, body), (written, MessageBody::Message(b"and".to_vec())));
+        assert!(write_key.locate(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....a secret....");
-        assert_eq!(far.open(&told[1]).unwrap().1, Said::Message(Vec::new()));
+        assert_eq!(receiver.open(&messages[1]).unwrap().1, MessageBody::Message(Vec::new()));
         // The second WRITE was never made: what lies there is not what its tag is of.
-        let (landed, said) = far.open(&told[2]).unwrap();
-        assert_eq!(said, Said::Immediate(9));
-        let (heard, landing) = landed.unwrap();
-        assert!(!landing.at(4, &heard).open(&mut memory));
+        let (write, body) = receiver.open(&messages[2]).unwrap();
+        assert_eq!(body, MessageBody::Immediate(9));
+        let (notice, write_key) = write.unwrap();
+        assert!(!write_key.locate(4, &notice).open(&mut memory));
         assert_eq!(&memory, b"....\0\0\0\0\0\0\0\0....");
-        assert!(far.open(&told[1]).is_none(), "a replay");
-        let next = near.seal().say(None, &Said::Message(Vec::new()));
-        assert!(far.open(&next).is_none(), "nothing is believed after it");
+        assert!(receiver.open(&messages[1]).is_none(), "a replay");
+        let next = sender.seal().seal_message(None, &MessageBody::Message(Vec::new()));
+        assert!(receiver.open(&next).is_none(), "nothing is believed after it");
     }
 
     proptest! {
@@ -248,13 +248,13 @@ mod tests {
         #[test]
         fn sealed_nonsense_is_refused_or_harmless(mut said in prop::collection::vec(any::<u8>(), 0..80), what in 0u8..6) {
             said.iter_mut().take(1).for_each(|first| *first = what);
-            let (near, far) = ends();
+            let (near, far) = cipher_pair();
             let plain = said.clone();
             let mut outgoing = near.outgoing.lock();
             let (cipher, nonce) = outgoing.messages.next();
             cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut said).unwrap();
             match far.open(&said) {
-                Some((None, Said::Message(message))) => prop_assert_eq!(&message[..], &plain[1..]),
+                Some((None, MessageBody::Message(message))) => prop_assert_eq!(&message[..], &plain[1..]),
                 Some((written, _)) => prop_assert!(written.is_some() && (1..4).contains(&what)),
                 None => prop_assert!(plain.is_empty() || what > 0),
             }
@@ -262,13 +262,13 @@ mod tests {
     }
 
     #[test]
-    fn a_message_grows_by_no_more_than_there_is_room_for() {
-        let near = ends().0;
-        let mut sealing = near.seal();
-        let written = sealing.write(&mut [1; 10], 1, 1);
-        for said in [Said::Message(vec![7; 100]), Said::Immediate(1), Said::Nothing] {
-            let said_bytes = if let Said::Message(message) = &said { message.len() } else { 0 };
-            assert!(sealing.say(Some(&written), &said).len() <= said_bytes + MORE_BYTES);
+    fn message_overhead_is_bounded() {
+        let sender = cipher_pair().0;
+        let mut sealing = sender.seal();
+        let written = sealing.seal_write(&mut [1; 10], 1, 1);
+        for body in [MessageBody::Message(vec![7; 100]), MessageBody::Immediate(1), MessageBody::Empty] {
+            let body_bytes = if let MessageBody::Message(message) = &body { message.len() } else { 0 };
+            assert!(sealing.seal_message(Some(&written), &body).len() <= body_bytes + OVERHEAD_BYTES);
         }
     }
 }

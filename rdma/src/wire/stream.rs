@@ -62,8 +62,8 @@ impl Sealer {
         out: &mut Vec<u8>,
     ) -> usize {
         match &mut self.0 {
-            Protocol::Tls(sealer) => sealer.seal(parts, limit, out),
-            Protocol::Legacy(sealer) => sealer.seal(parts, limit, out),
+            Protocol::Tls(sealing_key) => sealing_key.seal(parts, limit, out),
+            Protocol::Legacy(sealing_key) => sealing_key.seal(parts, limit, out),
         }
     }
 }
@@ -93,12 +93,12 @@ impl Opener {
     }
 
     /// Like [`Opener::read_with`], but copies the plaintext to `into`.
-    pub fn read(
+    pub fn fetch_keys(
         &mut self,
         into: &mut [u8],
-        receive: impl FnMut(&mut [u8]) -> io::Result<usize>,
+        create_snapshot_file: impl FnMut(&mut [u8]) -> io::Result<usize>,
     ) -> io::Result<usize> {
-        self.read_with(receive, |plaintext| {
+        self.read_with(create_snapshot_file, |plaintext| {
             let bytes = plaintext.len().min(into.len());
             into[..bytes].copy_from_slice(&plaintext[..bytes]);
             bytes

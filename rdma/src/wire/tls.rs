@@ -130,9 +130,9 @@ impl Sealer {
         limit: usize,
         out: &mut Vec<u8>,
     ) -> usize {
-        let (mut parts, mut part, mut taken) = (parts.into_iter(), &[][..], 0);
+        let (mut parts, mut part, mut consumed) = (parts.into_iter(), &[][..], 0);
         let mut slices = Vec::new();
-        while taken < limit {
+        while consumed < limit {
             slices.clear();
             let mut free = PLAINTEXT_BYTES;
             while free > 0 {
@@ -140,9 +140,9 @@ impl Sealer {
                     let Some(next) = parts.next() else { break };
                     part = next;
                 }
-                let (head, tail) = part.split_at(part.len().min(free));
-                slices.push(IoSlice::new(head));
-                (part, free) = (tail, free - head.len());
+                let (header, tail) = part.split_at(part.len().min(free));
+                slices.push(IoSlice::new(header));
+                (part, free) = (tail, free - header.len());
             }
             if free == PLAINTEXT_BYTES {
                 break;
@@ -152,9 +152,9 @@ impl Sealer {
             // as on a broken socket, and the alert goes out instead.
             let _ = connection.writer().write_vectored(&slices);
             take_pending(&mut connection, out);
-            taken += PLAINTEXT_BYTES - free;
+            consumed += PLAINTEXT_BYTES - free;
         }
-        taken
+        consumed
     }
 }
 
@@ -311,16 +311,19 @@ mod tests {
     }
 
     fn ends() -> [(Sealer, Opener); 2] {
-        let (near, far) = establish(1, 1);
-        [near, far].map(|end| end.unwrap().split())
+        let (sender, receiver) = establish(1, 1);
+        [sender, receiver].map(|end| end.unwrap().split())
     }
 
     /// Decrypts `records`, which arrive in reads of at most `chunk` bytes.
     fn open(opener: &mut Opener, mut records: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
-            let receive = |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
-            if opener.read_with(receive, |plaintext| Write::write(&mut all, plaintext).unwrap())? == 0 {
+            let create_snapshot_file = |into: &mut [u8]| Read::take(&mut records, chunk as u64).read(into);
+            if opener
+                .read_with(create_snapshot_file, |plaintext| Write::write(&mut all, plaintext).unwrap())?
+                == 0
+            {
                 return Ok(all);
             }
         }

@@ -58,13 +58,13 @@ pub fn slowness() -> u32 {
 }
 
 /// A time, longer where the machine is slow.
-pub fn slow(time: Duration) -> Duration {
+pub fn scaled(time: Duration) -> Duration {
     time * slowness()
 }
 
 /// As many rounds of something that is repeated for good measure, or some where the machine is slow.
-pub fn rounds(many: u32) -> u32 {
-    (many / slowness()).clamp(2, many)
+pub fn rounds(count: u32) -> u32 {
+    (count / slowness()).clamp(2, count)
 }
 
 tokio::task_local! {
@@ -82,7 +82,7 @@ pub struct Fabric {
     pub server: Domain,
     pub client: Domain,
     pub listener: Listener,
-    pub folder: TempDir,
+    pub dir: TempDir,
 }
 
 pub fn tunables() -> Tunables {
@@ -101,9 +101,9 @@ pub fn open(provider: Provider, key: &ClusterKey, name: &str, tunables: Tunables
     Domain::open(config).unwrap()
 }
 
-pub fn endpoint(provider: Provider, folder: &TempDir) -> Endpoint {
+pub fn endpoint(provider: Provider, dir: &TempDir) -> Endpoint {
     match provider {
-        Provider::Shm => Endpoint::Shm(folder.path().join("made/when/needed/fabric.sock")),
+        Provider::Shm => Endpoint::Shm(dir.path().join("made/when/needed/fabric.sock")),
         Provider::Tcp => "tcp:127.0.0.1:0".parse().unwrap(),
         Provider::Verbs => "verbs:10.77.0.1:0".parse().unwrap(),
     }
@@ -111,16 +111,16 @@ pub fn endpoint(provider: Provider, folder: &TempDir) -> Endpoint {
 
 impl Fabric {
     pub async fn new(provider: Provider) -> Self {
-        Self::with(provider, tunables()).await
+        Self::with_tunables(provider, tunables()).await
     }
 
-    pub async fn with(provider: Provider, tunables: Tunables) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+    pub async fn with_tunables(provider: Provider, tunables: Tunables) -> Self {
+        let dir = tempfile::tempdir().unwrap();
         let key = ClusterKey::generate();
         let server = open(provider, &key, "server", tunables.clone());
         let client = open(provider, &key, "client", tunables);
-        let listener = server.listen(&endpoint(provider, &folder)).await.unwrap();
-        Self { server, client, listener, folder }
+        let listener = server.listen(&endpoint(provider, &dir)).await.unwrap();
+        Self { server, client, listener, dir }
     }
 
     /// (client's end, server's end)
@@ -158,16 +158,16 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
 
 /// Bounded in time.
 pub async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(slow(DEADLINE), future).await.expect("no step takes so long")
+    timeout(scaled(DEADLINE), future).await.expect("no step takes so long")
 }
 
 /// Until a condition holds.
-pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
+pub async fn eventually(description: &str, mut condition: impl FnMut() -> bool) {
     for _ in 0..1500 * slowness() {
-        if holds() {
+        if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
-    panic!("never: {what}");
+    panic!("never: {description}");
 }

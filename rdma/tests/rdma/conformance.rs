@@ -8,7 +8,7 @@ use tenfour_rdma::{Connection, Grant, GrantError, Open, OperationError, Provider
 
 on_every_provider!(
     connecting_exchanges_private_data,
-    a_write_lands_exactly_where_it_was_granted,
+    write_lands_exactly_in_granted_range,
     a_read_fetches_exactly_what_was_granted,
     an_immediate_comes_after_its_bytes,
     messages_arrive_whole_and_in_order,
@@ -20,15 +20,15 @@ on_every_provider!(
     many_connections_share_a_domain,
     one_frozen_buffer_fans_out_to_fourteen,
     a_cancelled_wait_cancels_nothing,
-    a_completion_nobody_awaits_returns_its_memory,
-    memory_is_let_go_when_someone_waits_for_it,
-    a_sealed_grant_hands_its_buffer_over,
-    memory_of_the_caller_is_written_and_read_where_it_lies,
-    memory_of_the_caller_is_the_source_and_target_of_operations,
-    memory_of_the_caller_is_held_until_its_grants_have_ended,
+    dropped_completion_returns_its_memory,
+    pool_pressure_reclaims_completed_operations,
+    sealed_grant_returns_its_buffer,
+    caller_memory_is_accessed_in_place,
+    caller_memory_works_as_source_and_target,
+    caller_memory_is_held_until_grants_end,
 );
 
-async fn granted(connection: &Connection, domain: &tenfour_rdma::Domain, bytes: usize) -> Grant<Open> {
+async fn new_grant(connection: &Connection, domain: &tenfour_rdma::Domain, bytes: usize) -> Grant<Open> {
     let mut buffer = domain.pool().lease(bytes).await.unwrap();
     buffer.fill(0);
     connection.grant_write(buffer, 0..bytes, LONG).unwrap()
@@ -44,7 +44,7 @@ async fn connecting_exchanges_private_data(provider: Provider) {
     assert!(client.is_connected() && server.is_connected());
 }
 
-async fn a_write_lands_exactly_where_it_was_granted(provider: Provider) {
+async fn write_lands_exactly_in_granted_range(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let mut buffer = fabric.server.pool().lease(8192).await.unwrap();
@@ -86,7 +86,7 @@ async fn an_immediate_comes_after_its_bytes(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..rounds(200) {
-        let grant = granted(&server, &fabric.server, 6000).await;
+        let grant = new_grant(&server, &fabric.server, 6000).await;
         let data = pattern(u64::from(round), 6000);
         let posted =
             client.post_write(frozen(&fabric.client, &data), grant.remote(), Some(round)).await.unwrap();
@@ -123,7 +123,7 @@ async fn a_write_is_placed_before_the_message_after_it(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     for round in 0..u64::from(rounds(100)) {
-        let grant = granted(&server, &fabric.server, 100_000).await;
+        let grant = new_grant(&server, &fabric.server, 100_000).await;
         let data = pattern(round, 100_000);
         let source = frozen(&fabric.client, &data);
         let posted =
@@ -139,18 +139,18 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let one_way = |from: Connection,
-                   here: tenfour_rdma::Domain,
+                   local: tenfour_rdma::Domain,
                    to: Connection,
-                   there: tenfour_rdma::Domain| async move {
+                   remote: tenfour_rdma::Domain| async move {
         let mut writes = Vec::new();
         let mut reads = Vec::new();
         let mut grants = Vec::new();
         for i in 0..32u64 {
-            let grant = granted(&to, &there, 5000).await;
-            let source = frozen(&here, &pattern(i, 5000));
+            let grant = new_grant(&to, &remote, 5000).await;
+            let source = frozen(&local, &pattern(i, 5000));
             writes.push(from.post_write(source, grant.remote(), Some(i as u32)).await.unwrap());
-            let readable = to.grant_read(frozen(&there, &pattern(i + 100, 3000)), 0..3000, LONG).unwrap();
-            let into = here.pool().lease(3000).await.unwrap();
+            let readable = to.grant_read(frozen(&remote, &pattern(i + 100, 3000)), 0..3000, LONG).unwrap();
+            let into = local.pool().lease(3000).await.unwrap();
             reads.push(from.post_read(into, readable.remote()).await.unwrap());
             grants.push((grant, readable));
         }
@@ -174,7 +174,7 @@ async fn sixty_four_operations_are_outstanding_in_both_directions(provider: Prov
 async fn far_more_than_the_send_queue_is_posted_in_order(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = granted(&server, &fabric.server, 64).await;
+    let grant = new_grant(&server, &fabric.server, 64).await;
     let source = frozen(&fabric.client, &[1; 64]);
     let send = async {
         let mut last = None;
@@ -197,7 +197,7 @@ async fn a_mebibyte_travels_both_ways(provider: Provider) {
     let data = pattern(9, 1 << 20);
     let source = frozen(&fabric.client, &data);
     for _ in 0..rounds(20) {
-        let grant = granted(&server, &fabric.server, 1 << 20).await;
+        let grant = new_grant(&server, &fabric.server, 1 << 20).await;
         client.write(source.clone(), grant.remote(), None).await.unwrap();
         let written = grant.seal().await.into_buffer().freeze();
         assert!(written[..] == data[..]);
@@ -211,9 +211,9 @@ async fn a_mebibyte_travels_both_ways(provider: Provider) {
 async fn empty_operations_need_no_grant(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let nowhere = Remote { address: 0, bytes: 0, key: 0 };
-    let nothing = frozen(&fabric.client, &[]);
-    client.write(nothing, nowhere, Some(77)).await.unwrap();
+    let empty_remote = Remote { address: 0, bytes: 0, key: 0 };
+    let empty = frozen(&fabric.client, &[]);
+    client.write(empty, empty_remote, Some(77)).await.unwrap();
     assert_eq!(server.recv().await, Ok(Received::Immediate { value: 77, bytes: 0 }));
     client.send(Bytes::new()).await.unwrap();
     assert_eq!(server.recv().await, Ok(Received::Message(Bytes::new())));
@@ -229,7 +229,7 @@ async fn many_connections_share_a_domain(provider: Provider) {
         let fabric = &fabric;
         async move {
             for round in 0..u64::from(rounds(20)) {
-                let grant = granted(server, &fabric.server, 4096).await;
+                let grant = new_grant(server, &fabric.server, 4096).await;
                 let data = pattern(i as u64 * 1000 + round, 4096);
                 client.write(frozen(&fabric.client, &data), grant.remote(), Some(i as u32)).await.unwrap();
                 assert_eq!(server.recv().await, Ok(Received::Immediate { value: i as u32, bytes: 4096 }));
@@ -256,7 +256,7 @@ async fn one_frozen_buffer_fans_out_to_fourteen(provider: Provider) {
     let whole = frozen(&fabric.client, &data);
     let (mut grants, mut posted) = (Vec::new(), Vec::new());
     for (i, (client, server)) in ends.iter().enumerate() {
-        let grant = granted(server, &fabric.server, 4096).await;
+        let grant = new_grant(server, &fabric.server, 4096).await;
         let shard = whole.slice(i * 4096..(i + 1) * 4096).unwrap();
         posted.push(client.post_write(shard, grant.remote(), Some(i as u32)).await.unwrap());
         grants.push(grant);
@@ -273,7 +273,7 @@ async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
     let (client, server) = fabric.connect().await;
     let data = pattern(4, 1 << 20);
     for round in 0..rounds(20) {
-        let grant = granted(&server, &fabric.server, 1 << 20).await;
+        let grant = new_grant(&server, &fabric.server, 1 << 20).await;
         let posted =
             client.post_write(frozen(&fabric.client, &data), grant.remote(), Some(round)).await.unwrap();
         drop(posted);
@@ -295,10 +295,10 @@ async fn a_cancelled_wait_cancels_nothing(provider: Provider) {
     assert!(client.is_connected());
 }
 
-async fn a_completion_nobody_awaits_returns_its_memory(provider: Provider) {
+async fn dropped_completion_returns_its_memory(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = granted(&server, &fabric.server, 4096).await;
+    let grant = new_grant(&server, &fabric.server, 4096).await;
     let held = client.post_write(frozen(&fabric.client, &[1; 4096]), grant.remote(), None).await.unwrap();
     let dropped = client.post_write(frozen(&fabric.client, &[2; 4096]), grant.remote(), None).await.unwrap();
     drop(dropped);
@@ -308,10 +308,10 @@ async fn a_completion_nobody_awaits_returns_its_memory(provider: Provider) {
     assert_eq!(&grant.seal().await[..], &[2; 4096]);
 }
 
-async fn a_sealed_grant_hands_its_buffer_over(provider: Provider) {
+async fn sealed_grant_returns_its_buffer(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let mut grant = granted(&server, &fabric.server, 4096).await;
+    let mut grant = new_grant(&server, &fabric.server, 4096).await;
     for round in 0..rounds(50) as u8 {
         client.write(frozen(&fabric.client, &[round; 4096]), grant.remote(), None).await.unwrap();
         let stale = grant.remote();
@@ -323,15 +323,15 @@ async fn a_sealed_grant_hands_its_buffer_over(provider: Provider) {
     }
     let stale = grant.remote();
     drop(grant.seal().await);
-    let refused = client.write(frozen(&fabric.client, &[0; 1]), stale, None).await;
-    assert_eq!(refused, Err(OperationError::RemoteAccess));
+    let rejected = client.write(frozen(&fabric.client, &[0; 1]), stale, None).await;
+    assert_eq!(rejected, Err(OperationError::RemoteAccess));
 }
 
 /// Twenty times the pool (less on a slow machine) goes through it, with nobody awaiting a completion and no message coming back.
-async fn memory_is_let_go_when_someone_waits_for_it(provider: Provider) {
+async fn pool_pressure_reclaims_completed_operations(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let grant = granted(&server, &fabric.server, 1 << 20).await;
+    let grant = new_grant(&server, &fabric.server, 1 << 20).await;
     let started = std::time::Instant::now();
     let last = rounds(320);
     for round in 1..=last {
@@ -346,77 +346,77 @@ async fn memory_is_let_go_when_someone_waits_for_it(provider: Provider) {
 }
 
 /// Not as long as pages, and nowhere near the beginning of one.
-const ODD: usize = 100_003;
+const ODD_BYTES: usize = 100_003;
 
-async fn memory_of_the_caller_is_written_and_read_where_it_lies(provider: Provider) {
+async fn caller_memory_is_accessed_in_place(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
     let (pool, free) = (fabric.server.pool().clone(), fabric.server.pool().free_bytes());
-    let mut buffer = pool.adopt_bytes(vec![0xee; ODD].into_boxed_slice());
+    let mut buffer = pool.adopt_bytes(vec![0xee; ODD_BYTES].into_boxed_slice());
     let at = buffer.as_ptr();
     for round in 0..3 {
-        let grant = server.grant_write(buffer, 1000..ODD - 1000, LONG).unwrap();
-        let data = pattern(round, ODD - 2000);
+        let grant = server.grant_write(buffer, 1000..ODD_BYTES - 1000, LONG).unwrap();
+        let data = pattern(round, ODD_BYTES - 2000);
         client.write(frozen(&fabric.client, &data), grant.remote(), None).await.unwrap();
         buffer = grant.seal().await.into_buffer();
-        assert!(buffer.as_ptr() == at && buffer[1000..ODD - 1000] == data[..]);
-        assert!(buffer[..1000].iter().chain(&buffer[ODD - 1000..]).all(|byte| *byte == 0xee));
+        assert!(buffer.as_ptr() == at && buffer[1000..ODD_BYTES - 1000] == data[..]);
+        assert!(buffer[..1000].iter().chain(&buffer[ODD_BYTES - 1000..]).all(|byte| *byte == 0xee));
     }
     assert_eq!(pool.free_bytes(), free, "nothing of the pool was used");
-    let data = pattern(2, ODD - 2000);
+    let data = pattern(2, ODD_BYTES - 2000);
     let source = buffer.freeze();
     assert_eq!(server.can_send(&source), provider != Provider::Shm);
-    match server.grant_read(source.clone(), 1000..ODD - 1000, LONG) {
+    match server.grant_read(source.clone(), 1000..ODD_BYTES - 1000, LONG) {
         Ok(grant) => {
             let into = fabric.client.pool().lease(data.len()).await.unwrap();
             assert_eq!(&client.read(into, grant.remote()).await.unwrap()[..], &data[..]);
         }
-        Err(refused) => assert_eq!((refused, provider), (GrantError::NotShared, Provider::Shm)),
+        Err(rejected) => assert_eq!((rejected, provider), (GrantError::NotShared, Provider::Shm)),
     }
     let counters = pool.host_counters();
     let transfers = if provider == Provider::Verbs { 4 } else { 0 };
-    assert_eq!((counters.held_bytes, counters.device_transfers), (ODD as u64, transfers));
+    assert_eq!((counters.held_bytes, counters.device_transfers), (ODD_BYTES as u64, transfers));
     drop(source);
     common::eventually("the memory is let go", || pool.host_counters().held_bytes == 0).await;
 }
 
-async fn memory_of_the_caller_is_the_source_and_target_of_operations(provider: Provider) {
+async fn caller_memory_works_as_source_and_target(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let (client, server) = fabric.connect().await;
-    let (data, pool) = (pattern(5, ODD), fabric.client.pool().clone());
+    let (data, pool) = (pattern(5, ODD_BYTES), fabric.client.pool().clone());
     let source = pool.adopt_bytes(data.clone().into_boxed_slice()).freeze();
-    let part = source.slice(1..ODD - 1).unwrap();
-    let grant = granted(&server, &fabric.server, ODD).await;
+    let part = source.slice(1..ODD_BYTES - 1).unwrap();
+    let grant = new_grant(&server, &fabric.server, ODD_BYTES).await;
     let written = client.write(part, grant.remote(), None).await;
     if provider == Provider::Shm {
         assert_eq!(written, Err(OperationError::LocalProtection), "nothing is posted");
     } else {
         written.unwrap();
-        assert_eq!(&grant.seal().await[..ODD - 2], &data[1..ODD - 1]);
+        assert_eq!(&grant.seal().await[..ODD_BYTES - 2], &data[1..ODD_BYTES - 1]);
     }
-    let grant = server.grant_read(frozen(&fabric.server, &data), 0..ODD, LONG).unwrap();
-    let into = pool.adopt_bytes(vec![0; ODD + 5].into_boxed_slice());
+    let grant = server.grant_read(frozen(&fabric.server, &data), 0..ODD_BYTES, LONG).unwrap();
+    let into = pool.adopt_bytes(vec![0; ODD_BYTES + 5].into_boxed_slice());
     let at = into.as_ptr();
     let into = client.read(into, grant.remote()).await.unwrap();
-    assert!(into.as_ptr() == at && into[..ODD] == data[..] && into[ODD..] == [0; 5]);
+    assert!(into.as_ptr() == at && into[..ODD_BYTES] == data[..] && into[ODD_BYTES..] == [0; 5]);
     drop((source, into));
     common::eventually("the memory is let go", || pool.host_counters().held_bytes == 0).await;
 }
 
-async fn memory_of_the_caller_is_held_until_its_grants_have_ended(provider: Provider) {
+async fn caller_memory_is_held_until_grants_end(provider: Provider) {
     let mut fabric = Fabric::new(provider).await;
     let pool = fabric.server.pool().clone();
     let held = |bytes: usize| pool.host_counters().held_bytes == bytes as u64;
     for round in 0..rounds(40) {
         let (client, server) = fabric.connect().await;
-        let buffer = pool.adopt_bytes(vec![0; ODD].into_boxed_slice());
-        let grant = server.grant_write(buffer, 0..ODD, LONG).unwrap();
-        assert!(held(ODD));
-        let source = frozen(&fabric.client, &pattern(7, ODD));
+        let buffer = pool.adopt_bytes(vec![0; ODD_BYTES].into_boxed_slice());
+        let grant = server.grant_write(buffer, 0..ODD_BYTES, LONG).unwrap();
+        assert!(held(ODD_BYTES));
+        let source = frozen(&fabric.client, &pattern(7, ODD_BYTES));
         let posted = client.post_write(source, grant.remote(), None).await.unwrap();
         if round % 2 == 0 {
             posted.await.unwrap();
-            assert!(held(ODD));
+            assert!(held(ODD_BYTES));
         }
         // Whether the WRITE was through before or is cut off, the memory goes when nothing can touch it any more.
         drop(grant);
@@ -425,6 +425,6 @@ async fn memory_of_the_caller_is_held_until_its_grants_have_ended(provider: Prov
     // One that is refused comes back at once.
     let (_client, server) = fabric.connect().await;
     let buffer = pool.adopt_bytes(vec![4; 10].into_boxed_slice());
-    let refused = server.grant_write(buffer, 5..11, LONG).unwrap_err();
-    assert_eq!((refused.error, &refused.buffer[..]), (GrantError::OutOfRange, &[4; 10][..]));
+    let rejected = server.grant_write(buffer, 5..11, LONG).unwrap_err();
+    assert_eq!((rejected.error, &rejected.buffer[..]), (GrantError::OutOfRange, &[4; 10][..]));
 }

@@ -4,7 +4,7 @@ mod verbs {
     use crate::common::{Fabric, LONG, frozen, open, pattern, soon, tunables};
     use std::process::Command;
     use std::time::Duration;
-    use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenAt, Provider};
+    use tenfour_rdma::{ClusterKey, ConnectOptions, Endpoint, ListenEndpoint, Provider};
 
     /// Descriptors of completion channels, and of the one device that is open anyway.
     fn channels() -> usize {
@@ -15,7 +15,7 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn a_domain_has_as_many_completion_channels_as_it_needs() {
+    async fn completion_channels_are_created_on_demand() {
         soon(async {
             let first = open(Provider::Verbs, &ClusterKey::generate(), "first", tunables());
             let before = channels();
@@ -42,23 +42,23 @@ mod verbs {
         sh("ip link set rxe-net98 up; rdma link add rxe98 type rxe netdev rxe-net98");
         let key = ClusterKey::generate();
         let [server, client] = ["server", "client"].map(|name| open(Provider::Verbs, &key, name, tunables()));
-        let places = ["verbs:10.77.0.1:0", "verbs:10.98.0.1:0"];
-        let places = places.map(|place| ListenAt::from(place.parse::<Endpoint>().unwrap()));
-        let mut listeners = server.listen_at(&places).await.unwrap();
+        let addresses = ["verbs:10.77.0.1:0", "verbs:10.98.0.1:0"];
+        let addresses = addresses.map(|place| ListenEndpoint::from(place.parse::<Endpoint>().unwrap()));
+        let mut listeners = server.listen_all(&addresses).await.unwrap();
         let source = frozen(&client, &pattern(1, 100_000));
         for listener in &mut listeners {
             let at = listener.local_endpoint();
             let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
-            let (near, far) =
+            let (local, remote) =
                 soon(async { tokio::join!(client.connect(&at, ConnectOptions::default()), accepted) }).await;
-            let buffer = far.pool().lease(source.len()).await.unwrap();
-            let grant = far.grant_write(buffer, 0..source.len(), LONG).unwrap();
-            soon(near.unwrap().write(source.clone(), grant.remote(), None)).await.unwrap();
+            let buffer = remote.pool().lease(source.len()).await.unwrap();
+            let grant = remote.grant_write(buffer, 0..source.len(), LONG).unwrap();
+            soon(local.unwrap().write(source.clone(), grant.remote(), None)).await.unwrap();
             assert_eq!(&grant.seal().await[..], &source[..]);
         }
         let at: Vec<String> =
             listeners.iter().map(|listener| listener.local_endpoint().to_string()).collect();
-        let first = |turn| client.ways_to(&at, turn)[0].to_string();
+        let first = |rotation| client.candidate_endpoints(&at, rotation)[0].to_string();
         assert_eq!([first(0), first(1)], [at[0].clone(), at[1].clone()]);
         sh("ip link set rxe-net98 down");
         // Ports are looked at once a second.
@@ -100,9 +100,9 @@ mod verbs {
                 }
             }
         };
-        let (near, far) = soon(async { tokio::join!(connecting, accepted) }).await;
-        soon(near.send(b"hello".as_slice().into())).await.unwrap();
-        soon(far.recv()).await.unwrap();
+        let (local, remote) = soon(async { tokio::join!(connecting, accepted) }).await;
+        soon(local.send(b"hello".as_slice().into())).await.unwrap();
+        soon(remote.recv()).await.unwrap();
         // Done when this process has ended.
         sh("ip link del rxe-net99 &");
     }

@@ -13,11 +13,11 @@ use tenfour_types::WireEncryption::{self, Always, Auto, Never};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-const SHORTLY: Duration = Duration::from_millis(5);
+const SHORT_DELAY: Duration = Duration::from_millis(5);
 /// What the initiator says before its first record: an opening with the hello `fabric`, a proof and a set-up.
-const BEFORE_RECORDS: usize = 48 + 32 + 128;
+const PREAMBLE_BYTES: usize = 48 + 32 + 128;
 /// Where its set-up says what it offers.
-const OFFER_AT: usize = 48 + 32 + 59;
+const OFFER_OFFSET: usize = 48 + 32 + 59;
 
 fn open(key: &ClusterKey, encryption: WireEncryption) -> Domain {
     let mut config = DomainConfig::new(Provider::Tcp, "encryption", key.clone(), POOL_BYTES);
@@ -26,13 +26,13 @@ fn open(key: &ClusterKey, encryption: WireEncryption) -> Domain {
 }
 
 /// Two domains, one of which listens.
-struct Ends {
+struct DomainPair {
     client: Domain,
     server: Domain,
     listener: Listener,
 }
 
-impl Ends {
+impl DomainPair {
     async fn new(client: WireEncryption, server: WireEncryption) -> Self {
         let key = ClusterKey::generate();
         let (client, server) = (open(&key, client), open(&key, server));
@@ -46,16 +46,16 @@ impl Ends {
     }
 
     /// The client's end and the server's, over somebody who listens there.
-    async fn connect(&mut self, over: SocketAddr) -> Result<(Connection, Connection), ConnectError> {
-        let (client, over) = (self.client.clone(), Endpoint::Tcp(over));
-        let connecting = tokio::spawn(async move { client.connect(&over, ConnectOptions::default()).await });
+    async fn connect(&mut self, via: SocketAddr) -> Result<(Connection, Connection), ConnectError> {
+        let (client, via) = (self.client.clone(), Endpoint::Tcp(via));
+        let connecting = tokio::spawn(async move { client.connect(&via, ConnectOptions::default()).await });
         tokio::select! {
             // Who is refused never comes to be accepted.
             incoming = self.listener.accept() => {
                 let server = incoming.unwrap().accept(Vec::new()).await;
                 Ok((connecting.await.unwrap()?, server?))
             }
-            () = async { while !connecting.is_finished() { tokio::time::sleep(SHORTLY).await } } => {
+            () = async { while !connecting.is_finished() { tokio::time::sleep(SHORT_DELAY).await } } => {
                 connecting.await.unwrap().map(|_| panic!("nobody accepted it"))
             }
         }
@@ -63,14 +63,19 @@ impl Ends {
 }
 
 /// Moves the text both ways, by every operation.
-async fn move_about(ends: &Ends, client: &Connection, server: &Connection, text: &[u8]) {
-    let buffer = ends.server.pool().lease(text.len()).await.unwrap();
+async fn exercise_all_operations(
+    domains: &DomainPair,
+    client: &Connection,
+    server: &Connection,
+    text: &[u8],
+) {
+    let buffer = domains.server.pool().lease(text.len()).await.unwrap();
     let grant = server.grant_write(buffer, 0..text.len(), LONG).unwrap();
-    client.write(frozen(&ends.client, text), grant.remote(), Some(1)).await.unwrap();
+    client.write(frozen(&domains.client, text), grant.remote(), Some(1)).await.unwrap();
     assert!(matches!(server.recv().await, Ok(Received::Immediate { value: 1, .. })));
     assert_eq!(&grant.seal().await[..], text);
-    let grant = client.grant_read(frozen(&ends.client, text), 0..text.len(), LONG).unwrap();
-    let into = ends.server.pool().lease(text.len()).await.unwrap();
+    let grant = client.grant_read(frozen(&domains.client, text), 0..text.len(), LONG).unwrap();
+    let into = domains.server.pool().lease(text.len()).await.unwrap();
     assert_eq!(&server.read(into, grant.remote()).await.unwrap()[..], text);
     for (from, to) in [(client, server), (server, client)] {
         from.send(Bytes::copy_from_slice(&text[..10_000])).await.unwrap();
@@ -79,7 +84,7 @@ async fn move_about(ends: &Ends, client: &Connection, server: &Connection, text:
 }
 
 #[tokio::test]
-async fn a_recorder_reads_no_piece_of_what_is_encrypted() {
+async fn encrypted_traffic_leaks_no_plaintext() {
     let text = pattern(77, 300_000);
     // One end that wants it is enough; and `never`, on the wire, is a version that knows nothing of encryption.
     for (client, server, is_encrypted) in [
@@ -90,38 +95,38 @@ async fn a_recorder_reads_no_piece_of_what_is_encrypted() {
         (Never, Auto, false),
         (Auto, Never, false),
     ] {
-        let mut ends = Ends::new(client, server).await;
-        let recorder = Recorder::before(ends.address()).await;
-        let (near, far) = soon(ends.connect(recorder.at)).await.unwrap();
-        soon(move_about(&ends, &near, &far, &text)).await;
-        assert_eq!(near.channel_binding(), far.channel_binding());
-        assert_eq!(near.channel_binding().is_some(), is_encrypted);
-        let read = recorder.pieces_of(&text);
+        let mut domains = DomainPair::new(client, server).await;
+        let recorder = Recorder::in_front_of(domains.address()).await;
+        let (client_end, server_end) = soon(domains.connect(recorder.address)).await.unwrap();
+        soon(exercise_all_operations(&domains, &client_end, &server_end, &text)).await;
+        assert_eq!(client_end.channel_binding(), server_end.channel_binding());
+        assert_eq!(client_end.channel_binding().is_some(), is_encrypted);
+        let read = recorder.count_leaked_chunks(&text);
         assert_eq!(read, if is_encrypted { 0 } else { text.len() / 8 }, "{client} to {server}");
     }
 }
 
 #[tokio::test]
-async fn who_always_encrypts_speaks_with_nobody_in_plain_text_and_says_why() {
+async fn always_mode_rejects_plaintext_peers_with_reason() {
     for (client, server) in [(Always, Never), (Never, Always)] {
-        let mut ends = Ends::new(client, server).await;
-        let at = ends.address();
-        let refused = soon(ends.connect(at)).await.unwrap_err();
-        let told = refused.to_string();
-        assert!(told.contains("speaks plain text only") && !refused.is_retryable(), "{told}");
+        let mut domains = DomainPair::new(client, server).await;
+        let at = domains.address();
+        let rejected = soon(domains.connect(at)).await.unwrap_err();
+        let message = rejected.to_string();
+        assert!(message.contains("speaks plain text only") && !rejected.is_retryable(), "{message}");
     }
 }
 
 /// What is done to the records of the client.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Attack {
-    Nothing,
-    Change,
-    Repeat,
-    LeaveOut,
-    Exchange,
+    None,
+    Modify,
+    Replay,
+    Drop,
+    Reorder,
     /// None of the records: the offer to encrypt is taken out before.
-    TalkDown,
+    Downgrade,
 }
 
 /// Passes everything on but what the client says, of which it does something to the third record.
@@ -129,43 +134,44 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        let (near, _) = listener.accept().await.unwrap();
-        let far = TcpStream::connect(to).await.unwrap();
-        let ((mut near_in, mut near_out), (mut far_in, mut far_out)) = (near.into_split(), far.into_split());
-        tokio::spawn(async move { tokio::io::copy(&mut far_in, &mut near_out).await });
-        let mut begin = [0; BEFORE_RECORDS];
+        let (client_end, _) = listener.accept().await.unwrap();
+        let server_end = TcpStream::connect(to).await.unwrap();
+        let ((mut client_in, mut client_out), (mut server_in, mut server_out)) =
+            (client_end.into_split(), server_end.into_split());
+        tokio::spawn(async move { tokio::io::copy(&mut server_in, &mut client_out).await });
+        let mut begin = [0; PREAMBLE_BYTES];
         // Piece by piece: the client waits for answers in between.
-        for piece in [0..48, 48..BEFORE_RECORDS] {
-            near_in.read_exact(&mut begin[piece.clone()]).await.unwrap();
-            if attack == Attack::TalkDown && piece.start > 0 {
-                assert_eq!(std::mem::take(&mut begin[OFFER_AT]), 3, "it demands to encrypt");
+        for chunk in [0..48, 48..PREAMBLE_BYTES] {
+            client_in.read_exact(&mut begin[chunk.clone()]).await.unwrap();
+            if attack == Attack::Downgrade && chunk.start > 0 {
+                assert_eq!(std::mem::take(&mut begin[OFFER_OFFSET]), 3, "it demands to encrypt");
             }
-            far_out.write_all(&begin[piece]).await.unwrap();
+            server_out.write_all(&begin[chunk]).await.unwrap();
         }
         let mut held = Vec::new();
         // The first four records are ClientHello, ChangeCipherSpec, Finished and the confirmation.
         for number in -4.. {
             let mut record = vec![0; 5];
-            if near_in.read_exact(&mut record).await.is_err() {
+            if client_in.read_exact(&mut record).await.is_err() {
                 return;
             }
             let bytes = usize::from(u16::from_be_bytes([record[3], record[4]]));
             record.resize(5 + bytes, 0);
-            near_in.read_exact(&mut record[5..]).await.unwrap();
-            let said = match (number, attack) {
-                (2, Attack::Change) => {
+            client_in.read_exact(&mut record[5..]).await.unwrap();
+            let output = match (number, attack) {
+                (2, Attack::Modify) => {
                     record[5 + bytes / 2] ^= 1;
                     record
                 }
-                (2, Attack::Repeat) => record.repeat(2),
-                (2, Attack::LeaveOut) => Vec::new(),
-                (2, Attack::Exchange) => {
+                (2, Attack::Replay) => record.repeat(2),
+                (2, Attack::Drop) => Vec::new(),
+                (2, Attack::Reorder) => {
                     held = record;
                     Vec::new()
                 }
                 _ => [record, std::mem::take(&mut held)].concat(),
             };
-            if far_out.write_all(&said).await.is_err() {
+            if server_out.write_all(&output).await.is_err() {
                 return;
             }
         }
@@ -174,18 +180,18 @@ async fn attacker(to: SocketAddr, attack: Attack) -> SocketAddr {
 }
 
 #[tokio::test]
-async fn a_record_that_is_not_the_next_one_ends_the_connection_and_lands_nowhere() {
+async fn tampered_record_closes_connection_without_writing() {
     let text = pattern(78, 100_000);
-    for attack in [Attack::Nothing, Attack::Change, Attack::Repeat, Attack::LeaveOut, Attack::Exchange] {
-        let mut ends = Ends::new(Always, Auto).await;
-        let at = attacker(ends.address(), attack).await;
-        let (client, server) = soon(ends.connect(at)).await.unwrap();
-        let mut buffer = ends.server.pool().lease(text.len()).await.unwrap();
+    for attack in [Attack::None, Attack::Modify, Attack::Replay, Attack::Drop, Attack::Reorder] {
+        let mut domains = DomainPair::new(Always, Auto).await;
+        let at = attacker(domains.address(), attack).await;
+        let (client, server) = soon(domains.connect(at)).await.unwrap();
+        let mut buffer = domains.server.pool().lease(text.len()).await.unwrap();
         buffer.fill(0);
         let grant = server.grant_write(buffer, 0..text.len(), LONG).unwrap();
-        let written = soon(client.write(frozen(&ends.client, &text), grant.remote(), Some(1))).await;
-        assert_eq!(written.is_ok(), attack == Attack::Nothing, "{attack:?}: {written:?}");
-        if attack != Attack::Nothing {
+        let written = soon(client.write(frozen(&domains.client, &text), grant.remote(), Some(1))).await;
+        assert_eq!(written.is_ok(), attack == Attack::None, "{attack:?}: {written:?}");
+        if attack != Attack::None {
             soon(server.closed()).await;
             assert!(server.recv().await.is_err(), "{attack:?}: nobody is told of bytes that did not come");
         }
@@ -196,71 +202,74 @@ async fn a_record_that_is_not_the_next_one_ends_the_connection_and_lands_nowhere
 }
 
 #[tokio::test]
-async fn nobody_without_the_key_talks_two_ends_down() {
-    let mut ends = Ends::new(Always, Auto).await;
-    let at = attacker(ends.address(), Attack::TalkDown).await;
+async fn downgrade_without_the_key_fails() {
+    let mut domains = DomainPair::new(Always, Auto).await;
+    let at = attacker(domains.address(), Attack::Downgrade).await;
     let at = Endpoint::Tcp(at);
-    let connecting = ends.client.connect(&at, ConnectOptions::default());
-    let refused = tokio::select! {
+    let connecting = domains.client.connect(&at, ConnectOptions::default());
+    let rejected = tokio::select! {
         connected = soon(connecting) => connected.unwrap_err(),
-        incoming = ends.listener.accept() => panic!("{incoming:?} was believed"),
+        incoming = domains.listener.accept() => panic!("{incoming:?} was believed"),
     };
-    assert!(!matches!(refused, ConnectError::Rejected), "{refused}");
+    assert!(!matches!(rejected, ConnectError::Rejected), "{rejected}");
 }
 
 /// Where a peer reaches into memory, its user decrypts what was written there.
-async fn payloads_are_decrypted_by_who_seals_them(provider: Provider) {
-    let (key, folder) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
+async fn sealing_a_grant_decrypts_its_payload(provider: Provider) {
+    let (key, dir) = (ClusterKey::generate(), tempfile::tempdir().unwrap());
     let open = |encryption| {
         let mut config = DomainConfig::new(provider, "payloads", key.clone(), POOL_BYTES);
         (config.encryption, config.encrypts_payloads) = (encryption, true);
         Domain::open(config).unwrap()
     };
     let (client, server) = (open(Always), open(Auto));
-    let mut listener = server.listen(&common::endpoint(provider, &folder)).await.unwrap();
+    let mut listener = server.listen(&common::endpoint(provider, &dir)).await.unwrap();
     let at = listener.local_endpoint();
     let accepting = async { listener.accept().await.unwrap().accept(Vec::new()).await };
-    let (near, far) = tokio::join!(client.connect(&at, ConnectOptions::default()), accepting);
-    let (near, far) = (near.unwrap(), far.unwrap());
-    assert!(near.channel_binding().is_some() && near.channel_binding() == far.channel_binding());
+    let (client_end, server_end) = tokio::join!(client.connect(&at, ConnectOptions::default()), accepting);
+    let (client_end, server_end) = (client_end.unwrap(), server_end.unwrap());
+    assert!(
+        client_end.channel_binding().is_some()
+            && client_end.channel_binding() == server_end.channel_binding()
+    );
 
     let text = pattern(79, 3 << 20);
     let mut buffer = server.pool().lease(text.len() + 100).await.unwrap();
     buffer.fill(7);
-    let grant = far.grant_write(buffer, 100..text.len() + 100, LONG).unwrap();
+    let grant = server_end.grant_write(buffer, 100..text.len() + 100, LONG).unwrap();
     let (first, rest) = text.split_at(1 << 20);
     let place = |begin: usize, bytes: &[u8]| grant.remote().sub(begin as u32, bytes.len() as u32).unwrap();
-    near.write(frozen(&client, first), place(0, first), None).await.unwrap();
+    client_end.write(frozen(&client, first), place(0, first), None).await.unwrap();
     let written =
-        near.post_write_then_send(frozen(&client, rest), place(first.len(), rest), "all".into()).await;
-    assert_eq!(far.recv().await, Ok(Received::Message("all".into())));
+        client_end.post_write_then_send(frozen(&client, rest), place(first.len(), rest), "all".into()).await;
+    assert_eq!(server_end.recv().await, Ok(Received::Message("all".into())));
     written.unwrap().await.unwrap();
     let sealed = grant.seal().await;
     assert!(sealed[..] == text);
     assert!(sealed.into_buffer()[..100] == [7; 100]);
 
-    let slot = near.grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG).unwrap();
-    far.write(frozen(&server, b"slot"), slot.remote(), Some(5)).await.unwrap();
-    assert_eq!(near.recv().await, Ok(Received::Immediate { value: 5, bytes: 4 }));
+    let slot = client_end.grant_write(client.pool().lease(10).await.unwrap(), 0..10, LONG).unwrap();
+    server_end.write(frozen(&server, b"slot"), slot.remote(), Some(5)).await.unwrap();
+    assert_eq!(client_end.recv().await, Ok(Received::Immediate { value: 5, bytes: 4 }));
     assert_eq!(slot.seal().await[..4], *b"slot");
     let longest = Bytes::from(pattern(80, tenfour_rdma::MESSAGE_BYTES_MAX));
-    near.send(longest.clone()).await.unwrap();
-    assert_eq!(far.recv().await, Ok(Received::Message(longest)));
+    client_end.send(longest.clone()).await.unwrap();
+    assert_eq!(server_end.recv().await, Ok(Received::Message(longest)));
 
     // What others still hold is not encrypted under them, and nobody reads plain text.
     let shared = frozen(&client, b"shared");
-    assert!(!near.can_send(&shared.clone()) && near.can_send(&frozen(&client, b"alone")));
-    assert!(matches!(near.grant_read(shared, 0..6, LONG), Err(GrantError::NotShared)));
+    assert!(!client_end.can_send(&shared.clone()) && client_end.can_send(&frozen(&client, b"alone")));
+    assert!(matches!(client_end.grant_read(shared, 0..6, LONG), Err(GrantError::NotShared)));
 }
 
 #[tokio::test]
 async fn payloads_over_shared_memory() {
-    soon(payloads_are_decrypted_by_who_seals_them(Provider::Shm)).await;
+    soon(sealing_a_grant_decrypts_its_payload(Provider::Shm)).await;
 }
 
 #[cfg(feature = "verbs")]
 #[tokio::test]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
 async fn payloads_over_a_device() {
-    soon(payloads_are_decrypted_by_who_seals_them(Provider::Verbs)).await;
+    soon(sealing_a_grant_decrypts_its_payload(Provider::Verbs)).await;
 }

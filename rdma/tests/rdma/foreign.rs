@@ -21,7 +21,7 @@ fn open(name: &str) -> ForeignDomain {
 }
 
 #[test]
-fn a_machine_without_a_device_says_so() {
+fn missing_device_is_reported() {
     let Err(reason) = Provider::Verbs.available() else { return };
     let tunables = Tunables::default();
     let config = ForeignConfig { name: "none".to_owned(), pool_bytes: 4096, address: None, tunables };
@@ -33,11 +33,11 @@ fn a_machine_without_a_device_says_so() {
 
 /// Both ends of a connection.
 async fn connect(
-    (ours, admits): (&ForeignDomain, Admits),
-    (theirs, they_admit): (&ForeignDomain, Admits),
+    (ours, our_access): (&ForeignDomain, Admits),
+    (theirs, their_access): (&ForeignDomain, Admits),
 ) -> (ForeignPair, ForeignPair) {
-    let a = ours.queue_pair(admits, None).unwrap();
-    let b = theirs.queue_pair(they_admit, Some(&a.local().gid)).unwrap();
+    let a = ours.queue_pair(our_access, None).unwrap();
+    let b = theirs.queue_pair(their_access, Some(&a.local().gid)).unwrap();
     let (to_b, to_a) = tokio::join!(a.connect(b.local()), b.connect(a.local()));
     to_b.unwrap();
     to_a.unwrap();
@@ -70,7 +70,7 @@ async fn write(
     pair.post_write(bytes, to, immediate).await?.done().await
 }
 
-async fn nothing_is_held(domains: [&ForeignDomain; 2]) {
+async fn assert_no_memory_held(domains: [&ForeignDomain; 2]) {
     eventually("all memory is back", || {
         domains.iter().all(|domain| domain.pool().free_bytes() == POOL_BYTES)
     })
@@ -82,24 +82,24 @@ mod verbs {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn a_device_is_found_by_an_address_that_leads_to_it() {
+    async fn device_is_found_by_address() {
         let at = |address: &str| {
             let tunables = Tunables::default();
             let address = Some(address.parse().unwrap());
             ForeignDomain::open(ForeignConfig { name: "at".to_owned(), pool_bytes: 4096, address, tunables })
         };
-        let pair = at("10.77.0.3").unwrap().queue_pair(Admits::Nothing, None).unwrap();
+        let pair = at("10.77.0.3").unwrap().queue_pair(Admits::None, None).unwrap();
         assert_eq!(pair.local().gid[10..], [0xff, 0xff, 10, 77, 0, 3], "it speaks from there");
-        let nowhere = at("192.0.2.1").unwrap_err().to_string();
-        assert!(nowhere.contains("no active RDMA device has the address 192.0.2.1"), "{nowhere}");
+        let error = at("192.0.2.1").unwrap_err().to_string();
+        assert!(error.contains("no active RDMA device has the address 192.0.2.1"), "{error}");
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn bytes_are_read_and_written_and_arrivals_told() {
+    async fn reads_writes_and_immediates_work() {
         soon(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, theirs) = connect((&server, Admits::Nothing), (&client, Admits::Everything)).await;
+            let (ours, theirs) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             for size in [1, 4096, 300_000] {
                 let bytes = pattern(size as u64, size);
                 let exposed = theirs.expose_to_read(frozen(&client, &bytes)).unwrap();
@@ -110,7 +110,7 @@ mod verbs {
                 assert!(exposed.end().unwrap()[..] == bytes, "{size}");
             }
             // A transfer that the other end writes, and says that it has.
-            let (alone, theirs) = connect((&server, Admits::WritesOnly), (&client, Admits::Everything)).await;
+            let (alone, theirs) = connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
             let exposed = alone.expose_to_write(server.pool().try_lease(5000).unwrap()).unwrap();
             alone.post_receive().unwrap();
             let bytes = pattern(7, 5000);
@@ -124,22 +124,22 @@ mod verbs {
             let late = write(&theirs, frozen(&client, &bytes), place, None).await;
             assert_eq!(late, Err(OperationError::RemoteAccess));
             drop((ours, alone, theirs));
-            nothing_is_held([&server, &client]).await;
+            assert_no_memory_held([&server, &client]).await;
         })
         .await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn nothing_is_reached_that_was_not_opened_to_this_end() {
+    async fn unexposed_memory_is_inaccessible() {
         soon(async {
             let (server, client) = (open("server"), open("client"));
             let bytes = pattern(3, 4096);
             for wrong in 0..50 {
                 let (alone, theirs) =
-                    connect((&server, Admits::WritesOnly), (&client, Admits::Everything)).await;
+                    connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
                 let (other, _others) =
-                    connect((&server, Admits::WritesOnly), (&client, Admits::Everything)).await;
+                    connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
                 let exposed = alone.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
                 let others = other.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
                 let RemoteAddress { address, key } = exposed.place();
@@ -152,35 +152,35 @@ mod verbs {
                 if to == exposed.place() {
                     continue;
                 }
-                let refused = write(&theirs, frozen(&client, &bytes), to, None).await;
-                assert_eq!(refused, Err(OperationError::RemoteAccess), "{wrong}: {to:?}");
+                let rejected = write(&theirs, frozen(&client, &bytes), to, None).await;
+                assert_eq!(rejected, Err(OperationError::RemoteAccess), "{wrong}: {to:?}");
                 assert!(exposed.end().unwrap().iter().all(|byte| *byte == 0) || wrong > 2, "{wrong}");
                 assert!(others.end().is_some());
             }
             // The right to write is not the right to read, and a connection without rights has neither.
-            let (alone, theirs) = connect((&server, Admits::WritesOnly), (&client, Admits::Everything)).await;
+            let (alone, theirs) = connect((&server, Admits::WriteOnly), (&client, Admits::ReadWrite)).await;
             let exposed = alone.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
-            let refused = read(&theirs, &client, 4096, exposed.place()).await;
+            let rejected = read(&theirs, &client, 4096, exposed.place()).await;
             // The queue pair refuses it before a key is looked at.
-            let is_refused =
-                matches!(refused, Err(OperationError::RemoteOperation | OperationError::RemoteAccess));
-            assert!(is_refused, "{refused:?}");
+            let is_rejected =
+                matches!(rejected, Err(OperationError::RemoteOperation | OperationError::RemoteAccess));
+            assert!(is_rejected, "{rejected:?}");
             drop(exposed);
-            let (ours, theirs) = connect((&server, Admits::Nothing), (&client, Admits::Everything)).await;
+            let (ours, theirs) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             let exposed = ours.expose_to_write(server.pool().try_lease(4096).unwrap()).unwrap();
             assert!(write(&theirs, frozen(&client, &bytes), exposed.place(), None).await.is_err());
             drop(exposed);
-            nothing_is_held([&server, &client]).await;
+            assert_no_memory_held([&server, &client]).await;
         })
         .await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn memory_stays_with_the_device_until_it_is_done_and_comes_back_from_the_dead() {
+    async fn memory_is_held_until_completion_or_failure() {
         soon(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, theirs) = connect((&server, Admits::Nothing), (&client, Admits::Everything)).await;
+            let (ours, theirs) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             let exposed = theirs.expose_to_read(frozen(&client, &pattern(1, 1 << 20))).unwrap();
             // Nobody waits for it.
             let into = server.pool().try_lease(1 << 20).unwrap();
@@ -197,17 +197,17 @@ mod verbs {
             assert_eq!(read(&ours, &server, 1, place).await, Err(OperationError::Flushed));
             assert!(ours.arrival().await.is_err() && ours.post_receive().is_err());
             // What is refused before it begins.
-            let (ours, theirs) = connect((&server, Admits::Nothing), (&client, Admits::Everything)).await;
+            let (ours, theirs) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             assert!(matches!(ours.connect(theirs.local()).await, Err(ForeignError::State)));
             let foreign = client.pool().try_lease(10).unwrap();
             assert!(matches!(ours.expose_to_write(foreign), Err(ForeignError::OtherDomain)));
             let short = server.pool().try_lease(10).unwrap();
-            let refused = ours.post_read(short, 11, place).await.map(drop);
-            assert_eq!(refused, Err(OperationError::LocalProtection));
-            let fresh = server.queue_pair(Admits::Nothing, None).unwrap();
+            let rejected = ours.post_read(short, 11, place).await.map(drop);
+            assert_eq!(rejected, Err(OperationError::LocalProtection));
+            let fresh = server.queue_pair(Admits::None, None).unwrap();
             assert_eq!(read(&fresh, &server, 1, place).await, Err(OperationError::Flushed));
             drop((ours, theirs, fresh));
-            nothing_is_held([&server, &client]).await;
+            assert_no_memory_held([&server, &client]).await;
         })
         .await;
     }
@@ -215,19 +215,20 @@ mod verbs {
     /// A software device posts what is long from a thread of its own.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs an RDMA device: tools/with-rxe"]
-    async fn a_write_that_is_given_up_while_it_is_posted_does_not_land_later() {
+    async fn write_cancelled_while_posting_never_lands() {
         soon(async {
             let (server, client) = (open("server"), open("client"));
-            let (ours, theirs) = connect((&server, Admits::Nothing), (&client, Admits::Everything)).await;
+            let (ours, theirs) = connect((&server, Admits::None), (&client, Admits::ReadWrite)).await;
             let exposed = theirs.expose_to_write(client.pool().try_lease(1 << 20).unwrap()).unwrap();
             let bytes = frozen(&server, &pattern(1, 1 << 20));
             let mut posting = Box::pin(ours.post_write(bytes, exposed.place(), None));
-            let is_begun = poll_fn(|context| Poll::Ready(posting.as_mut().poll(context).is_pending())).await;
-            assert!(is_begun && !ours.is_broken());
+            let is_started =
+                poll_fn(|context| Poll::Ready(posting.as_mut().poll(context).is_pending())).await;
+            assert!(is_started && !ours.is_broken());
             drop(posting);
             assert!(ours.is_broken());
             drop((exposed, ours, theirs));
-            nothing_is_held([&server, &client]).await;
+            assert_no_memory_held([&server, &client]).await;
         })
         .await;
     }

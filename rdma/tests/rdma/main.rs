@@ -5,7 +5,7 @@
 mod common;
 
 mod conformance;
-mod conformance_refusals;
+mod conformance_rejections;
 #[cfg(feature = "verbs")]
 mod devices;
 mod encryption;

@@ -2,7 +2,7 @@
 //!
 //! The peer is this very test binary, started again with `TENFOUR_FABRIC_PEER` set.
 
-use crate::common::{self, LONG, endpoint, eventually, frozen, open, pattern, rounds, slow, soon};
+use crate::common::{self, LONG, endpoint, eventually, frozen, open, pattern, rounds, scaled, soon};
 use bytes::Bytes;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -19,15 +19,15 @@ struct Parent {
     domain: Domain,
     listener: Listener,
     child: Child,
-    _folder: TempDir,
+    _dir: TempDir,
 }
 
 impl Parent {
     /// Starts a peer in a role, and takes its connection.
     async fn new(provider: Provider, role: &str, tunables: Tunables) -> (Self, Connection) {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let domain = open(provider, &ClusterKey::from_bytes(KEY), "parent", tunables);
-        let mut listener = domain.listen(&endpoint(provider, &folder)).await.unwrap();
+        let mut listener = domain.listen(&endpoint(provider, &dir)).await.unwrap();
         let child = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "processes::peer", "--nocapture", "--test-threads=1"])
             .env(PEER, format!("{role} {}", listener.local_endpoint()))
@@ -36,7 +36,7 @@ impl Parent {
             .unwrap();
         let incoming = soon(listener.accept()).await.unwrap();
         let connection = incoming.accept(Vec::new()).await.unwrap();
-        (Self { domain, listener, child, _folder: folder }, connection)
+        (Self { domain, listener, child, _dir: dir }, connection)
     }
 
     fn signal(&self, signal: rustix::process::Signal) {
@@ -68,8 +68,8 @@ fn peer() {
         let domain = open(at.provider(), &ClusterKey::from_bytes(KEY), "peer", common::tunables());
         let connection = domain.connect(&at, ConnectOptions::default()).await.unwrap();
         match role {
-            "grants" => grants(&domain, &connection).await,
-            "writes" => writes(&domain, &connection).await,
+            "grants" => run_granting_peer(&domain, &connection).await,
+            "writes" => run_writing_peer(&domain, &connection).await,
             "receives" => while connection.recv().await.is_ok() {},
             other => panic!("no such role: {other}"),
         }
@@ -92,7 +92,7 @@ fn decode(bytes: &[u8]) -> Remote {
 }
 
 /// Grants a mebibyte, and a page to READ, tells the peer, and waits to be killed.
-async fn grants(domain: &Domain, connection: &Connection) {
+async fn run_granting_peer(domain: &Domain, connection: &Connection) {
     let writable = domain.pool().lease(1 << 20).await.unwrap();
     let writable = connection.grant_write(writable, 0..1 << 20, LONG).unwrap();
     let readable = connection.grant_read(frozen(domain, &pattern(8, 4096)), 0..4096, LONG).unwrap();
@@ -102,7 +102,7 @@ async fn grants(domain: &Domain, connection: &Connection) {
 }
 
 /// Writes to what the peer grants, for ever.
-async fn writes(domain: &Domain, connection: &Connection) {
+async fn run_writing_peer(domain: &Domain, connection: &Connection) {
     let Ok(Received::Message(message)) = connection.recv().await else { return };
     let source = frozen(domain, &[0xbb; 1 << 20]);
     while connection.write(source.clone(), decode(&message), Some(1)).await.is_ok() {}
@@ -115,7 +115,7 @@ async fn message(connection: &Connection) -> Bytes {
     }
 }
 
-async fn data_crosses_and_death_is_noticed(provider: Provider) {
+async fn data_transfers_and_peer_death_is_detected(provider: Provider) {
     let (mut parent, connection) = Parent::new(provider, "grants", common::tunables()).await;
     let to = decode(&message(&connection).await);
     let from = decode(&message(&connection).await);
@@ -144,31 +144,31 @@ async fn data_crosses_and_death_is_noticed(provider: Provider) {
             last
         }
     });
-    tokio::time::sleep(slow(Duration::from_millis(30))).await;
+    tokio::time::sleep(scaled(Duration::from_millis(30))).await;
     parent.signal(rustix::process::Signal::KILL);
     let shot = Instant::now();
     let last = soon(storm).await.unwrap();
     // The kernel may take the memory of who was killed away before the queue pair, which then refuses what comes for it.
-    let refusal = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
+    let rejection = (provider == Provider::Verbs).then_some(OperationError::RemoteAccess);
     let error = last.unwrap_err();
     assert!(
-        matches!(error, OperationError::Flushed | OperationError::RetryExceeded) || Some(error) == refusal,
+        matches!(error, OperationError::Flushed | OperationError::RetryExceeded) || Some(error) == rejection,
         "{error:?}"
     );
     soon(connection.closed()).await;
-    assert!(shot.elapsed() < slow(Duration::from_secs(2)), "noticed after {:?}", shot.elapsed());
-    let why = connection.error().unwrap();
+    assert!(shot.elapsed() < scaled(Duration::from_secs(2)), "noticed after {:?}", shot.elapsed());
+    let reason = connection.error().unwrap();
     assert!(
-        why == ConnectionError::PeerGone || Some(why) == refusal.map(ConnectionError::Operation),
-        "{why:?}"
+        reason == ConnectionError::PeerGone || Some(reason) == rejection.map(ConnectionError::Operation),
+        "{reason:?}"
     );
-    assert_eq!(connection.recv().await, Err(why));
+    assert_eq!(connection.recv().await, Err(reason));
     parent.child.wait().unwrap();
     parent.all_memory_returns().await;
     assert!(parent.listener.local_endpoint().to_string().starts_with(&provider.to_string()));
 }
 
-async fn memory_granted_to_a_killed_peer_comes_back(provider: Provider) {
+async fn memory_granted_to_killed_peer_is_reclaimed(provider: Provider) {
     let (parent, connection) = Parent::new(provider, "writes", common::tunables()).await;
     let buffer = parent.domain.pool().lease(1 << 20).await.unwrap();
     let grant = connection.grant_write(buffer, 0..1 << 20, LONG).unwrap();
@@ -190,7 +190,7 @@ async fn memory_granted_to_a_killed_peer_comes_back(provider: Provider) {
     parent.all_memory_returns().await;
 }
 
-fn impatient() -> Tunables {
+fn short_timeouts() -> Tunables {
     Tunables { operation_timeout: Duration::from_millis(300), ..common::tunables() }
 }
 
@@ -198,7 +198,7 @@ async fn a_paused_peer_times_out(provider: Provider) {
     if provider == Provider::Verbs {
         return a_paused_peer_is_served_by_its_device().await;
     }
-    let (parent, connection) = Parent::new(provider, "grants", impatient()).await;
+    let (parent, connection) = Parent::new(provider, "grants", short_timeouts()).await;
     let to = decode(&message(&connection).await);
     parent.signal(rustix::process::Signal::STOP);
     tokio::time::sleep(Duration::from_millis(20)).await;
@@ -240,7 +240,7 @@ async fn a_paused_peer_is_served_by_its_device() {
 }
 
 /// Files and mappings go with their connections; this process runs nothing else meanwhile.
-async fn a_thousand_dead_peers_leave_nothing_behind(provider: Provider) {
+async fn dead_peers_leak_nothing(provider: Provider) {
     let files = || std::fs::read_dir("/proc/self/fd").unwrap().count();
     let maps = || std::fs::read_to_string("/proc/self/maps").unwrap().matches("tenfour-connection").count();
     let mut fabric = common::Fabric::new(provider).await;
@@ -257,8 +257,8 @@ async fn a_thousand_dead_peers_leave_nothing_behind(provider: Provider) {
 }
 
 on_every_provider!(
-    data_crosses_and_death_is_noticed,
-    memory_granted_to_a_killed_peer_comes_back,
+    data_transfers_and_peer_death_is_detected,
+    memory_granted_to_killed_peer_is_reclaimed,
     a_paused_peer_times_out,
-    a_thousand_dead_peers_leave_nothing_behind,
+    dead_peers_leak_nothing,
 );

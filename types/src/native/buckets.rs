@@ -4,16 +4,16 @@
 //!
 //! No bucket has such a name. So a gateway that serves no such requests refuses them with `InvalidBucketName`, and the connection goes on.
 
-const ITSELF: &str = "?bucket";
+const BUCKET_SUFFIX: &str = "?bucket";
 
 /// The bucket of a request of this bucket itself; of all, when the name is empty.
-pub fn itself(bucket: &str) -> String {
-    format!("{bucket}{ITSELF}")
+pub fn resource(bucket: &str) -> String {
+    format!("{bucket}{BUCKET_SUFFIX}")
 }
 
 /// Which bucket a request is of, if it is of a bucket itself.
-pub fn named(asked: &str) -> Option<&str> {
-    asked.strip_suffix(ITSELF)
+pub fn parse_resource(resource: &str) -> Option<&str> {
+    resource.strip_suffix(BUCKET_SUFFIX)
 }
 
 #[cfg(test)]
@@ -22,11 +22,11 @@ mod tests {
     use crate::BucketName;
 
     #[test]
-    fn no_bucket_has_the_name_of_one_itself() {
-        assert_eq!(itself("photos"), "photos?bucket");
+    fn bucket_resource_is_not_a_valid_bucket_name() {
+        assert_eq!(resource("photos"), "photos?bucket");
         for name in ["photos", ""] {
-            assert_eq!(named(&itself(name)), Some(name));
-            assert!(BucketName::new(&itself(name)).is_err() && named(name).is_none());
+            assert_eq!(parse_resource(&resource(name)), Some(name));
+            assert!(BucketName::new(&resource(name)).is_err() && parse_resource(name).is_none());
         }
     }
 }

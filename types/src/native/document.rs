@@ -29,7 +29,7 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 }
 
 /// Every one of these vectors is in the document, as it is.
-pub(crate) fn is_documented(vectors: &[(&str, &[u8])]) {
+pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
     let is_wrong = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
     let wrong: Vec<String> =
         vectors.iter().filter(is_wrong).map(|(name, bytes)| format!("{name}  {}", hex(bytes))).collect();

@@ -11,11 +11,11 @@
 //! In a SEND the message is all that follows the head. In a slot, object bytes may follow; what the MAC covers of them is the digest
 //! in the message.
 
-use crate::codec::Fields;
+use crate::codec::FieldReader;
 use thiserror::Error;
 
 /// Length of the head.
-pub const HEAD_BYTES: usize = 48;
+pub const HEADER_BYTES: usize = 48;
 const MAGIC: [u8; 4] = *b"S3R1";
 const SIGNED_BYTES: usize = 16;
 
@@ -40,7 +40,7 @@ pub enum FrameError {
 
 /// A head as it stands there; nothing of it is proved.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Head {
+pub struct FrameHeader {
     /// Length of the message.
     pub message_bytes: u32,
     /// Its number in its direction.
@@ -49,29 +49,29 @@ pub struct Head {
     pub mac: [u8; 32],
 }
 
-impl Head {
+impl FrameHeader {
     /// Reads a head off the beginning of some bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, FrameError> {
-        Self::read(Fields(bytes)).ok_or(FrameError::Malformed)
+        Self::read(FieldReader(bytes)).ok_or(FrameError::Malformed)
     }
 
-    fn read(mut fields: Fields<'_>) -> Option<Self> {
+    fn read(mut fields: FieldReader<'_>) -> Option<Self> {
         let magic = fields.take::<4>()?;
-        let head = Self { message_bytes: fields.u32()?, sequence: fields.u64()?, mac: fields.take()? };
-        (magic == MAGIC).then_some(head)
+        let header = Self { message_bytes: fields.u32()?, sequence: fields.u64()?, mac: fields.take()? };
+        (magic == MAGIC).then_some(header)
     }
 
-    fn signed(message_bytes: u32, sequence: u64) -> [u8; SIGNED_BYTES] {
-        let mut signed = [0; SIGNED_BYTES];
-        signed[..4].copy_from_slice(&MAGIC);
-        signed[4..8].copy_from_slice(&message_bytes.to_le_bytes());
-        signed[8..].copy_from_slice(&sequence.to_le_bytes());
-        signed
+    fn signed_bytes(message_bytes: u32, sequence: u64) -> [u8; SIGNED_BYTES] {
+        let mut signed_bytes = [0; SIGNED_BYTES];
+        signed_bytes[..4].copy_from_slice(&MAGIC);
+        signed_bytes[4..8].copy_from_slice(&message_bytes.to_le_bytes());
+        signed_bytes[8..].copy_from_slice(&sequence.to_le_bytes());
+        signed_bytes
     }
 }
 
-fn mac(key: &[u8; 32], signed: &[u8; SIGNED_BYTES], message: &[u8]) -> blake3::Hash {
-    blake3::Hasher::new_keyed(key).update(signed).update(message).finalize()
+fn mac(key: &[u8; 32], signed_bytes: &[u8; SIGNED_BYTES], message: &[u8]) -> blake3::Hash {
+    blake3::Hasher::new_keyed(key).update(signed_bytes).update(message).finalize()
 }
 
 /// Numbers and seals the messages of one direction.
@@ -86,18 +86,18 @@ impl Sealer {
         Self { key, sequence: 0 }
     }
 
-    /// The head of the next message. It stays the next one until [`Sealer::sent`]: a message that was not sent has no number.
-    pub fn head(&self, message: &[u8]) -> Result<[u8; HEAD_BYTES], FrameError> {
+    /// The head of the next message. It stays the next one until [`Sealer::advance`]: a message that was not sent has no number.
+    pub fn header(&self, message: &[u8]) -> Result<[u8; HEADER_BYTES], FrameError> {
         let bytes = u32::try_from(message.len()).map_err(|_| FrameError::Malformed)?;
-        let signed = Head::signed(bytes, self.sequence);
-        let mut head = [0; HEAD_BYTES];
-        head[..SIGNED_BYTES].copy_from_slice(&signed);
-        head[SIGNED_BYTES..].copy_from_slice(mac(&self.key, &signed, message).as_bytes());
-        Ok(head)
+        let signed_bytes = FrameHeader::signed_bytes(bytes, self.sequence);
+        let mut header = [0; HEADER_BYTES];
+        header[..SIGNED_BYTES].copy_from_slice(&signed_bytes);
+        header[SIGNED_BYTES..].copy_from_slice(mac(&self.key, &signed_bytes, message).as_bytes());
+        Ok(header)
     }
 
     /// The message that the last head was made for was posted.
-    pub fn sent(&mut self) {
+    pub fn advance(&mut self) {
         self.sequence += 1;
     }
 }
@@ -125,15 +125,16 @@ impl Opener {
 
 /// The message that a key and a sequence number admit, and what follows it.
 pub fn open<'a>(key: &[u8; 32], expected: u64, bytes: &'a [u8]) -> Result<(&'a [u8], &'a [u8]), FrameError> {
-    let head = Head::decode(bytes)?;
-    let rest = bytes.get(HEAD_BYTES..).ok_or(FrameError::Malformed)?;
-    let (message, after) = rest.split_at_checked(head.message_bytes as usize).ok_or(FrameError::Malformed)?;
-    let expected_mac = mac(key, &Head::signed(head.message_bytes, head.sequence), message);
-    if expected_mac != blake3::Hash::from_bytes(head.mac) {
+    let header = FrameHeader::decode(bytes)?;
+    let rest = bytes.get(HEADER_BYTES..).ok_or(FrameError::Malformed)?;
+    let (message, after) =
+        rest.split_at_checked(header.message_bytes as usize).ok_or(FrameError::Malformed)?;
+    let expected_mac = mac(key, &FrameHeader::signed_bytes(header.message_bytes, header.sequence), message);
+    if expected_mac != blake3::Hash::from_bytes(header.mac) {
         return Err(FrameError::Mac);
     }
-    if head.sequence != expected {
-        return Err(FrameError::Sequence { found: head.sequence, expected });
+    if header.sequence != expected {
+        return Err(FrameError::Sequence { found: header.sequence, expected });
     }
     Ok((message, after))
 }

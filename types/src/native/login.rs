@@ -16,14 +16,14 @@
 //! fresh nonce, one that is reflected the wrong label, one that is relayed over another kind of fabric the wrong carrier. Whoever
 //! records a login can try secrets against it, as with any SigV4 signature: secrets are random and long.
 //!
-//! A greeting's nonce ends in [`ENCRYPTS`] where its sender can encrypt the connection, as TLS 1.3 marks its random numbers: so each side knows
+//! A greeting's nonce ends in [`ENCRYPTION_MARKER`] where its sender can encrypt the connection, as TLS 1.3 marks its random numbers: so each side knows
 //! that the other could, and that whoever is between them made them speak plain text. Who encrypts with somebody in between has another binding
 //! than the other side has.
 //!
 //! Temporary credentials have a session token. It stands behind the access key ([`with_token`]), so that the transcript covers it. No user has
 //! such an access key: a gateway that knows no tokens refuses the login as that of somebody unknown.
 
-use crate::codec::Fields;
+use crate::codec::FieldReader;
 use crate::{DecodeError, Wire};
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -38,7 +38,7 @@ const MAGIC: [u8; 3] = *b"S3R";
 const CONTEXT: &str = "tenfour S3 over RDMA login v1";
 const TOKEN: &str = "?token=";
 /// The end of the nonce of one who can encrypt the connection.
-const ENCRYPTS: [u8; 8] = *b"ENCRYPTS";
+const ENCRYPTION_MARKER: [u8; 8] = *b"ENCRYPTS";
 
 /// What each side says first: 3 bytes of magic, the version, a nonce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -56,16 +56,16 @@ impl Greeting {
     }
 
     /// The same, of one who can encrypt the connection, or not.
-    pub fn encrypting(mut self, can: bool) -> Self {
-        if can && let Some(end) = self.nonce.last_chunk_mut() {
-            *end = ENCRYPTS;
+    pub fn with_encryption(mut self, can_encrypt: bool) -> Self {
+        if can_encrypt && let Some(end) = self.nonce.last_chunk_mut() {
+            *end = ENCRYPTION_MARKER;
         }
         self
     }
 
     /// Whether its sender can encrypt the connection.
     pub fn can_encrypt(&self) -> bool {
-        self.nonce.ends_with(&ENCRYPTS)
+        self.nonce.ends_with(&ENCRYPTION_MARKER)
     }
 
     /// Its bytes.
@@ -80,7 +80,7 @@ impl Greeting {
     /// The greeting of exactly these bytes.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         const NAME: &str = "greeting";
-        let mut fields = Fields(bytes);
+        let mut fields = FieldReader(bytes);
         let mut read =
             || Some((fields.take::<3>()?, fields.u8()?, fields.take::<32>()?, fields.0.is_empty()));
         match read() {
@@ -110,14 +110,14 @@ impl Wire for Login {
 
 /// The gateway's answer to a login. It is the last message without a head.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum LoginAnswer {
+pub enum LoginResponse {
     /// Believed; here is `gateway proof`.
-    Proved([u8; 32]),
+    Accepted([u8; 32]),
     /// Not believed, or no room. Nothing proves that the gateway said so.
-    Refused(super::Refusal),
+    Rejected(super::Refusal),
 }
 
-impl Wire for LoginAnswer {
+impl Wire for LoginResponse {
     const NAME: &'static str = "answer to a login";
 }
 
@@ -139,7 +139,7 @@ impl Login {
     }
 
     /// Whether every field can be what it should be.
-    pub fn is_plausible(&self) -> bool {
+    pub fn is_well_formed(&self) -> bool {
         let name = |text: &str| (1..=NAME_BYTES_MAX).contains(&text.len());
         let (access_key, token) = self.credentials();
         name(access_key)
@@ -168,7 +168,7 @@ pub fn day_number(date: &str) -> Option<i64> {
 }
 
 /// The day with a number, `YYYYMMDD` (`civil_from_days`).
-pub fn date_of(day_number: i64) -> String {
+pub fn format_date(day_number: i64) -> String {
     let shifted = day_number + 719_468;
     let era = shifted.div_euclid(146_097);
     let day_of_era = shifted.rem_euclid(146_097);
@@ -204,44 +204,49 @@ impl fmt::Debug for SessionKeys {
 
 /// What carries a connection.
 #[derive(Clone, Copy, Debug)]
-pub struct Carrier {
+pub struct TransportBinding {
     code: u8,
     binding: Option<[u8; 32]>,
 }
 
-impl Carrier {
+impl TransportBinding {
     /// The one of this name; `binding` is what only the two ends of an encrypted connection have. None when `theirs` says that the other end
     /// can encrypt, this one wanted to, and the connection is in plain text: somebody between them changed what they said.
-    pub fn new(name: &str, binding: Option<[u8; 32]>, wanted: bool, theirs: &Greeting) -> Option<Self> {
-        let is_talked_down = binding.is_none() && wanted && theirs.can_encrypt();
-        (!is_talked_down).then(|| Self { code: carrier_code(name), binding })
+    pub fn new(
+        name: &str,
+        binding: Option<[u8; 32]>,
+        wants_encryption: bool,
+        peer_greeting: &Greeting,
+    ) -> Option<Self> {
+        let is_talked_down = binding.is_none() && wants_encryption && peer_greeting.can_encrypt();
+        (!is_talked_down).then(|| Self { code: transport_code(name), binding })
     }
 }
 
 /// In plain text.
-impl From<u8> for Carrier {
+impl From<u8> for TransportBinding {
     fn from(code: u8) -> Self {
         Self { code, binding: None }
     }
 }
 
 impl Secrets {
-    /// Of the greetings, the carrier ([`carrier_code`] of one in plain text) and the names in the login.
+    /// Of the greetings, the carrier ([`transport_code`] of one in plain text) and the names in the login.
     pub fn new(
         key: SigningKey,
         client: &Greeting,
         gateway: &Greeting,
-        carrier: impl Into<Carrier>,
+        transport: impl Into<TransportBinding>,
         names: (&str, &str, &str),
     ) -> Self {
-        let carrier = carrier.into();
+        let transport = transport.into();
         let mut hasher = blake3::Hasher::new_derive_key(CONTEXT);
-        hasher.update(&client.encode()).update(&gateway.encode()).update(&[carrier.code]);
+        hasher.update(&client.encode()).update(&gateway.encode()).update(&[transport.code]);
         for name in [names.0, names.1, names.2] {
             let length = u16::try_from(name.len()).unwrap_or(u16::MAX);
             hasher.update(&length.to_le_bytes()).update(name.as_bytes());
         }
-        if let Some(binding) = &carrier.binding {
+        if let Some(binding) = &transport.binding {
             hasher.update(binding);
         }
         Self { key, transcript: *hasher.finalize().as_bytes() }
@@ -252,41 +257,41 @@ impl Secrets {
         self.transcript
     }
 
-    fn of(&self, label: &str) -> blake3::Hash {
+    fn derive(&self, label: &str) -> blake3::Hash {
         blake3::Hasher::new_keyed(&self.key.0).update(&self.transcript).update(label.as_bytes()).finalize()
     }
 
     /// What the client sends.
     pub fn client_proof(&self) -> [u8; 32] {
-        *self.of("client proof").as_bytes()
+        *self.derive("client proof").as_bytes()
     }
 
     /// Compares in constant time.
-    pub fn is_client_proof(&self, proof: [u8; 32]) -> bool {
-        self.of("client proof") == blake3::Hash::from_bytes(proof)
+    pub fn verify_client_proof(&self, proof: [u8; 32]) -> bool {
+        self.derive("client proof") == blake3::Hash::from_bytes(proof)
     }
 
     /// What the gateway answers.
     pub fn gateway_proof(&self) -> [u8; 32] {
-        *self.of("gateway proof").as_bytes()
+        *self.derive("gateway proof").as_bytes()
     }
 
     /// Compares in constant time.
-    pub fn is_gateway_proof(&self, proof: [u8; 32]) -> bool {
-        self.of("gateway proof") == blake3::Hash::from_bytes(proof)
+    pub fn verify_gateway_proof(&self, proof: [u8; 32]) -> bool {
+        self.derive("gateway proof") == blake3::Hash::from_bytes(proof)
     }
 
     /// The keys of what follows.
     pub fn session_keys(&self) -> SessionKeys {
         SessionKeys {
-            to_gateway: *self.of("client to gateway").as_bytes(),
-            to_client: *self.of("gateway to client").as_bytes(),
+            to_gateway: *self.derive("client to gateway").as_bytes(),
+            to_client: *self.derive("gateway to client").as_bytes(),
         }
     }
 }
 
 /// What carries a connection, as the transcript names it; 0 is none that this version knows.
-pub fn carrier_code(name: &str) -> u8 {
+pub fn transport_code(name: &str) -> u8 {
     match name {
         "shm" => 1,
         "tcp" => 2,

@@ -4,45 +4,45 @@
 //! 2. **Login** ([`login`]): the client proves with its SigV4 signing key who it is, the gateway proves that it knows the same key;
 //!    the secret never travels. Both derive a key for each direction from it.
 //! 3. **Frames** ([`frame`]): from then on every message has a head with a sequence number and a keyed-BLAKE3 MAC.
-//! 4. **Requests** ([`request`]) and **answers** ([`answer`]). The bytes of objects move by one-sided operations; the messages
+//! 4. **Requests** ([`request`]) and **answers** ([`response`]). The bytes of objects move by one-sided operations; the messages
 //!    that steer them carry a digest of the bytes, so that the MAC covers them too.
 //!
 //! `docs/PROTOCOL.md`, section "S3 over RDMA", tells the order in which all that happens. Nothing in here does I/O, and every decoder
 //! is a pure function of the bytes that a peer sent.
 
-pub mod answer;
 pub mod buckets;
 pub mod frame;
 pub mod login;
 pub mod request;
+pub mod response;
 pub mod versions;
 
 mod document;
 mod tests;
 mod vectors;
 
-pub use answer::{Answer, Entry, ObjectInfo, Refusal, Retry, Slot, ToClient, VersionEntry, Welcome};
-pub use frame::{FrameError, HEAD_BYTES, Opener, Sealer};
-pub use login::{Greeting, Login, LoginAnswer, SessionKeys};
+pub use frame::{FrameError, HEADER_BYTES, Opener, Sealer};
+pub use login::{Greeting, Login, LoginResponse, SessionKeys};
 pub use request::{
-    Conditions, Content, CustomerKey, From, How, IfRange, NamedPart, Operation, Precondition, Range, Read,
-    Request, Tag, ToGateway,
+    Conditions, Content, CustomerKey, From, IfRange, NamedPart, Operation, Precondition, Range, Read,
+    Request, Tag, ToGateway, TransferMode,
 };
-pub use versions::Versions;
+pub use response::{Entry, ObjectInfo, Refusal, Response, Retry, Slot, ToClient, VersionEntry, Welcome};
+pub use versions::VersionSelector;
 
 /// The fabric's handshake asks for a key. At the door for clients from outside it is this one, which everybody knows: it grants
 /// nothing and proves nothing. The login that follows does.
-pub const OPEN_DOOR_KEY_IS_PUBLIC: [u8; 32] = *b"tenfour S3 door: not a secret!!!";
+pub const PUBLIC_HANDSHAKE_KEY: [u8; 32] = *b"tenfour S3 door: not a secret!!!";
 /// With `ServiceUnavailable`, what a gateway that stops says to new requests: whoever hears it goes to another one. With other words the
 /// same code is of one request, or of a gateway in trouble.
-pub const GATEWAY_STOPS: &str = "The gateway stops. Nothing was changed; ask another one.";
+pub const SHUTTING_DOWN_MESSAGE: &str = "The gateway stops. Nothing was changed; ask another one.";
 /// The protocol's version, in both greetings.
 pub const VERSION: u8 = 1;
 
 /// Longest message with its head, bytes: what one SEND of the fabric carries.
 pub const FRAME_BYTES_MAX: usize = 16 << 10;
 /// Longest message without its head, bytes.
-pub const BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - HEAD_BYTES;
+pub const BODY_BYTES_MAX: usize = FRAME_BYTES_MAX - HEADER_BYTES;
 /// Length of a slot, bytes: head, message and object bytes of a small PUT together.
 pub const SLOT_BYTES: usize = 64 << 10;
 /// Where the object bytes of a PUT in a slot begin: after head and message, at the next multiple of this.
@@ -72,5 +72,5 @@ pub const TOKEN_BYTES_MAX: usize = 12 << 10;
 
 /// Length of head and message with the padding that makes object bytes begin aligned.
 pub const fn slot_body_offset(message_bytes: usize) -> usize {
-    (HEAD_BYTES + message_bytes).next_multiple_of(SLOT_ALIGN_BYTES)
+    (HEADER_BYTES + message_bytes).next_multiple_of(SLOT_ALIGN_BYTES)
 }

@@ -95,7 +95,7 @@ impl Request {
             | Operation::Get { .. }
             | Operation::Put { .. }
             | Operation::CreateUpload { .. }
-            | Operation::UploadPart { .. } => super::buckets::named(&self.bucket).is_none(),
+            | Operation::UploadPart { .. } => super::buckets::parse_resource(&self.bucket).is_none(),
             Operation::Delete { .. }
             | Operation::List { .. }
             | Operation::CompleteUpload { .. }
@@ -139,7 +139,7 @@ pub enum Operation {
         /// Where to begin.
         from: From,
         /// At most so many keys and common prefixes.
-        most: u64,
+        limit: u64,
         /// The gateway may send so many messages with entries before it is told to go on.
         window: u32,
     },
@@ -265,16 +265,16 @@ pub struct Content {
     /// A checksum, verified and kept.
     pub checksum: Option<Checksum>,
     /// The kind of checksum to compute and keep when none is given; `None` leaves it to the gateway (CRC-64/NVME).
-    pub keep: Option<ChecksumKind>,
+    pub checksum_kind: Option<ChecksumKind>,
     /// How they come.
-    pub how: How,
+    pub mode: TransferMode,
 }
 
 /// How the bytes of a PUT come.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum How {
+pub enum TransferMode {
     /// In the slot that this request lies in, after it.
-    Here,
+    Inline,
     /// Push: the gateway grants memory chunk by chunk ([`super::ToClient::WriteHere`]), the client writes there.
     Push,
     /// Pull: the gateway reads them from these ranges, in order, all bytes of each.

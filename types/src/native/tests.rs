@@ -1,7 +1,7 @@
 //! The native protocol's codecs: what goes in comes out, and nothing else gets through.
 #![cfg(test)]
 
-use super::login::{Carrier, Secrets, SigningKey, carrier_code, date_of, day_number};
+use super::login::{Secrets, SigningKey, TransportBinding, day_number, format_date, transport_code};
 use super::*;
 use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 use proptest::collection::vec;
@@ -53,15 +53,19 @@ fn reads() -> impl Strategy<Value = Read> {
 }
 
 fn contents() -> impl Strategy<Value = Content> {
-    let how = prop_oneof![Just(How::Here), Just(How::Push), vec(remotes(), 0..4).prop_map(How::Pull)];
-    (any::<u64>(), any::<[u8; 32]>(), any::<Option<[u8; 16]>>(), proptest::option::of(checksums()), how)
-        .prop_map(|(size, digest, md5, checksum, how)| Content {
+    let mode = prop_oneof![
+        Just(TransferMode::Inline),
+        Just(TransferMode::Push),
+        vec(remotes(), 0..4).prop_map(TransferMode::Pull)
+    ];
+    (any::<u64>(), any::<[u8; 32]>(), any::<Option<[u8; 16]>>(), proptest::option::of(checksums()), mode)
+        .prop_map(|(size, digest, md5, checksum, mode)| Content {
             size,
             digest,
             md5,
             checksum,
-            keep: Some(ChecksumKind::Sha1),
-            how,
+            checksum_kind: Some(ChecksumKind::Sha1),
+            mode,
         })
 }
 
@@ -95,7 +99,7 @@ fn operations() -> impl Strategy<Value = Operation> {
                 prefix,
                 delimiter,
                 from,
-                most,
+                limit: most,
                 window
             }
         ),
@@ -146,12 +150,12 @@ fn to_gateway() -> impl Strategy<Value = ToGateway> {
 }
 
 fn to_client() -> impl Strategy<Value = ToClient> {
-    let refusal = (".{0,20}", ".{0,40}").prop_map(|(code, message)| Refusal {
+    let error = (".{0,20}", ".{0,40}").prop_map(|(code, message)| Refusal {
         code,
         message,
         retry: Retry::OutcomeUnknown,
     });
-    let refusal = refusal.boxed();
+    let error = error.boxed();
     let object = (any::<u64>(), etags(), any::<u64>(), headers(), vec(checksums(), 0..3)).prop_map(
         |(size, etag, modified_ms, headers, checksums)| ObjectInfo {
             size,
@@ -163,22 +167,22 @@ fn to_client() -> impl Strategy<Value = ToClient> {
         },
     );
     let object = object.boxed();
-    let answer = prop_oneof![
-        (object.clone(), any::<(u64, u64)>()).prop_map(|(object, range)| Answer::Object { object, range }),
+    let response = prop_oneof![
+        (object.clone(), any::<(u64, u64)>()).prop_map(|(object, range)| Response::Object { object, range }),
         (object.clone(), any::<(u64, u64)>(), any::<[u8; 32]>())
-            .prop_map(|(object, range, digest)| { Answer::Read { object, range, digest } }),
-        object.prop_map(|object| Answer::NotModified { object }),
-        (etags(), vec(checksums(), 0..3)).prop_map(|(etag, checksums)| Answer::Stored { etag, checksums }),
-        Just(Answer::Deleted),
+            .prop_map(|(object, range, digest)| { Response::Read { object, range, digest } }),
+        object.prop_map(|object| Response::NotModified { object }),
+        (etags(), vec(checksums(), 0..3)).prop_map(|(etag, checksums)| Response::Stored { etag, checksums }),
+        Just(Response::Deleted),
         (any::<u64>(), proptest::option::of(".{0,20}"))
-            .prop_map(|(entries, next)| Answer::Listed { entries, next }),
-        ".{0,30}".prop_map(|upload| Answer::UploadCreated { upload }),
+            .prop_map(|(entries, next)| Response::Listed { entries, next }),
+        ".{0,30}".prop_map(|upload| Response::UploadCreated { upload }),
         (etags(), proptest::option::of(checksums()))
-            .prop_map(|(etag, checksum)| Answer::Completed { etag, checksum }),
+            .prop_map(|(etag, checksum)| Response::Completed { etag, checksum }),
         (proptest::option::of(".{0,32}"), any::<bool>())
-            .prop_map(|(version, is_marker)| Answer::VersionDeleted { version, is_marker }),
+            .prop_map(|(version, is_marker)| Response::VersionDeleted { version, is_marker }),
     ];
-    let result = prop_oneof![answer.prop_map(Ok), refusal.clone().prop_map(Err)];
+    let result = prop_oneof![response.prop_map(Ok), error.clone().prop_map(Err)];
     let slot = (any::<u16>(), remotes()).prop_map(|(index, remote)| Slot { index, remote }).boxed();
     prop_oneof![
         (vec(slot.clone(), 0..5), any::<u32>(), ".{0,5}").prop_map(|(slots, requests_max, carrier)| {
@@ -197,21 +201,21 @@ fn to_client() -> impl Strategy<Value = ToClient> {
         }),
         (any::<u32>(), proptest::option::of(slot), ".{0,5}", result)
             .prop_map(|(id, slot, fabric, result)| ToClient::Reply { id, slot, fabric, result }),
-        refusal.prop_map(ToClient::Closing),
+        error.prop_map(ToClient::Closing),
     ]
 }
 
 fn framed(key: [u8; 32], number: u64, message: &[u8]) -> Vec<u8> {
     let mut sealer = Sealer::new(key);
-    (0..number).for_each(|_| sealer.sent());
-    [&sealer.head(message).unwrap()[..], message].concat()
+    (0..number).for_each(|_| sealer.advance());
+    [&sealer.header(message).unwrap()[..], message].concat()
 }
 
 proptest! {
     #[test]
     fn messages_survive(there in to_gateway(), back in to_client()) {
         prop_assert_eq!(request::decode(&there.to_bytes()).unwrap(), there);
-        prop_assert_eq!(answer::decode(&back.to_bytes()).unwrap(), back);
+        prop_assert_eq!(response::decode(&back.to_bytes()).unwrap(), back);
     }
 
     #[test]
@@ -219,15 +223,15 @@ proptest! {
         let bytes = there.to_bytes();
         prop_assert!(request::decode(&bytes[..at.index(bytes.len())]).is_err());
         let bytes = back.to_bytes();
-        prop_assert!(answer::decode(&bytes[..at.index(bytes.len())]).is_err());
+        prop_assert!(response::decode(&bytes[..at.index(bytes.len())]).is_err());
     }
 
     #[test]
     fn nonsense_never_panics(bytes in vec(any::<u8>(), 0..300)) {
         let _ = request::decode(&bytes);
-        let _ = answer::decode(&bytes);
+        let _ = response::decode(&bytes);
         let _ = Login::from_bytes(&bytes);
-        let _ = LoginAnswer::from_bytes(&bytes);
+        let _ = LoginResponse::from_bytes(&bytes);
         let _ = Greeting::decode(&bytes);
         prop_assert!(frame::open(&[1; 32], 0, &bytes).is_err());
         let _ = day_number(&String::from_utf8_lossy(&bytes));
@@ -247,7 +251,7 @@ proptest! {
         );
         let other = [key[0] ^ 1; 32];
         prop_assert!(frame::open(&other, number, &bytes).is_err());
-        let covered = HEAD_BYTES + message.len();
+        let covered = HEADER_BYTES + message.len();
         prop_assert!(frame::open(&key, number, &bytes[..covered - 1]).is_err());
         bytes[flip.index(covered)] ^= 1 << bit;
         prop_assert!(frame::open(&key, number, &bytes).is_err());
@@ -255,12 +259,12 @@ proptest! {
 
     #[test]
     fn days_and_dates_are_one_another(day in -700_000i64..2_000_000) {
-        prop_assert_eq!(day_number(&date_of(day)), Some(day));
+        prop_assert_eq!(day_number(&format_date(day)), Some(day));
     }
 }
 
 #[test]
-fn an_opener_takes_each_frame_once() {
+fn opener_accepts_each_frame_once() {
     let mut opener = Opener::new([7; 32]);
     let frames: Vec<Vec<u8>> = (0..3).map(|number| framed([7; 32], number, b"hello")).collect();
     assert!(opener.open(&frames[0]).is_ok());
@@ -274,9 +278,9 @@ fn an_opener_takes_each_frame_once() {
 }
 
 #[test]
-fn dates_are_those_of_the_calendar() {
+fn dates_match_the_calendar() {
     for (date, day) in [("19700101", 0), ("20000229", 11_016), ("20261128", 20_785), ("20240301", 19_783)] {
-        assert_eq!((day_number(date), date_of(day)), (Some(day), date.to_owned()));
+        assert_eq!((day_number(date), format_date(day)), (Some(day), date.to_owned()));
     }
     for bad in ["", "2026112", "20261301", "20260132", "2026-1-1", "202611281"] {
         assert_eq!(day_number(bad), None, "{bad}");
@@ -284,7 +288,7 @@ fn dates_are_those_of_the_calendar() {
 }
 
 #[test]
-fn the_signing_key_is_that_of_amazon() {
+fn signing_key_matches_aws_example() {
     // The secret and the date of the example in the AWS General Reference, for the service s3; computed with Python's hmac.
     let key = SigningKey::derive("wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY", "20150830", "us-east-1");
     let expected = [
@@ -295,43 +299,52 @@ fn the_signing_key_is_that_of_amazon() {
 }
 
 #[test]
-fn both_ends_agree_and_nobody_else_does() {
+fn proofs_match_only_for_identical_inputs() {
     let names = ("alice", "20261128", "us-east-1");
     let (client, gateway) = (Greeting::new([1; 32]), Greeting::new([2; 32]));
-    let of = |secret: &str, client: &Greeting, gateway: &Greeting, carrier: u8, names: (&str, &str, &str)| {
-        Secrets::new(SigningKey::derive(secret, names.1, names.2), client, gateway, carrier, names)
-    };
-    let there = of("secret", &client, &gateway, 1, names);
-    let back = of("secret", &client, &gateway, 1, names);
-    assert!(back.is_client_proof(there.client_proof()) && there.is_gateway_proof(back.gateway_proof()));
-    assert_eq!(there.session_keys().to_client, back.session_keys().to_client);
-    assert_ne!(there.session_keys().to_client, there.session_keys().to_gateway);
-    assert!(!back.is_client_proof(back.gateway_proof()), "a reflection");
+    let derive =
+        |secret: &str, client: &Greeting, gateway: &Greeting, carrier: u8, names: (&str, &str, &str)| {
+            Secrets::new(SigningKey::derive(secret, names.1, names.2), client, gateway, carrier, names)
+        };
+    let client_side = derive("secret", &client, &gateway, 1, names);
+    let gateway_side = derive("secret", &client, &gateway, 1, names);
+    assert!(
+        gateway_side.verify_client_proof(client_side.client_proof())
+            && client_side.verify_gateway_proof(gateway_side.gateway_proof())
+    );
+    assert_eq!(client_side.session_keys().to_client, gateway_side.session_keys().to_client);
+    assert_ne!(client_side.session_keys().to_client, client_side.session_keys().to_gateway);
+    assert!(!gateway_side.verify_client_proof(gateway_side.gateway_proof()), "a reflection");
     for other in [
-        of("Secret", &client, &gateway, 1, names),
-        of("secret", &gateway, &client, 1, names),
-        of("secret", &client, &gateway, 2, names),
-        of("secret", &client, &gateway, 1, ("alic", "e20261128", "us-east-1")),
-        of("secret", &client, &gateway, 1, ("alice", "20261129", "us-east-1")),
-        of("secret", &client, &Greeting::new([3; 32]), 1, names),
+        derive("Secret", &client, &gateway, 1, names),
+        derive("secret", &gateway, &client, 1, names),
+        derive("secret", &client, &gateway, 2, names),
+        derive("secret", &client, &gateway, 1, ("alic", "e20261128", "us-east-1")),
+        derive("secret", &client, &gateway, 1, ("alice", "20261129", "us-east-1")),
+        derive("secret", &client, &Greeting::new([3; 32]), 1, names),
     ] {
-        assert!(!back.is_client_proof(other.client_proof()));
+        assert!(!gateway_side.verify_client_proof(other.client_proof()));
     }
     assert_eq!(Greeting::decode(&client.encode()), Ok(client));
-    assert_eq!(["shm", "tcp", "verbs", "x"].map(carrier_code), [1, 2, 3, 0]);
+    assert_eq!(["shm", "tcp", "verbs", "x"].map(transport_code), [1, 2, 3, 0]);
 }
 
 #[test]
-fn a_login_belongs_to_one_encrypted_connection() {
-    let greeting = |can| Greeting::new([1; 32]).encrypting(can);
+fn login_is_bound_to_its_encrypted_connection() {
+    let greeting = |can_encrypt| Greeting::new([1; 32]).with_encryption(can_encrypt);
     assert!(greeting(true).can_encrypt() && !greeting(false).can_encrypt());
-    let proof = |can, binding| {
+    let proof = |can_encrypt, binding| {
         let (key, names) = (SigningKey::derive("secret", "20261224", "here"), ("user", "20261224", "here"));
-        let carrier = Carrier::new("tcp", binding, false, &greeting(can)).unwrap();
-        Secrets::new(key, &greeting(can), &Greeting::new([2; 32]), carrier, names).client_proof()
+        let carrier = TransportBinding::new("tcp", binding, false, &greeting(can_encrypt)).unwrap();
+        Secrets::new(key, &greeting(can_encrypt), &Greeting::new([2; 32]), carrier, names).client_proof()
     };
     let all = [proof(true, None), proof(false, None), proof(true, Some([1; 32])), proof(true, Some([2; 32]))];
     assert!((1..4).all(|at| !all[..at].contains(&all[at])), "each has a proof of its own");
-    let is_taken = |wanted, can| Carrier::new("tcp", None, wanted, &greeting(can)).is_some();
-    assert_eq!([is_taken(true, true), is_taken(true, false), is_taken(false, true)], [false, true, true]);
+    let is_accepted = |requested, can_encrypt| {
+        TransportBinding::new("tcp", None, requested, &greeting(can_encrypt)).is_some()
+    };
+    assert_eq!(
+        [is_accepted(true, true), is_accepted(true, false), is_accepted(false, true)],
+        [false, true, true]
+    );
 }

@@ -1,8 +1,8 @@
 //! The test vectors of the native protocol in docs/PROTOCOL.md, made by the code from the inputs that the document names.
 #![cfg(test)]
 
-use super::document::{is_documented, vector};
-use super::login::{Carrier, Secrets, SigningKey};
+use super::document::{assert_documented, vector};
+use super::login::{Secrets, SigningKey, TransportBinding};
 use super::*;
 use crate::{Checksum, ChecksumKind, ETag, Headers, Remote, Wire};
 
@@ -31,8 +31,8 @@ fn put() -> ToGateway {
         digest: *blake3::hash(OBJECT).as_bytes(),
         md5: None,
         checksum: None,
-        keep: Some(ChecksumKind::Crc64Nvme),
-        how: How::Here,
+        checksum_kind: Some(ChecksumKind::Crc64Nvme),
+        mode: TransferMode::Inline,
     };
     let operation = Operation::Put {
         headers: Headers(vec![("content-type".to_owned(), "text/csv".to_owned())]),
@@ -61,34 +61,34 @@ fn request(id: u32, operation: Operation) -> ToGateway {
 
 fn stored() -> ToClient {
     let checksum = Checksum { kind: ChecksumKind::Crc64Nvme, value: CRC64.to_vec(), parts: None };
-    let answer = Answer::Stored { etag: ETag { md5: MD5, parts: None }, checksums: vec![checksum] };
-    ToClient::Reply { id: 1, slot: Some(slot(1)), fabric: "shm".to_owned(), result: Ok(answer) }
+    let response = Response::Stored { etag: ETag { md5: MD5, parts: None }, checksums: vec![checksum] };
+    ToClient::Reply { id: 1, slot: Some(slot(1)), fabric: "shm".to_owned(), result: Ok(response) }
 }
 
-fn refused() -> ToClient {
-    let refusal = Refusal { code: "SlowDown".to_owned(), message: "Later.".to_owned(), retry: Retry::Later };
-    ToClient::Reply { id: 2, slot: None, fabric: String::new(), result: Err(refusal) }
+fn rejected() -> ToClient {
+    let error = Refusal { code: "SlowDown".to_owned(), message: "Later.".to_owned(), retry: Retry::Later };
+    ToClient::Reply { id: 2, slot: None, fabric: String::new(), result: Err(error) }
 }
 
 /// Frames of one direction, in order.
 fn frames(key: [u8; 32], messages: &[Vec<u8>]) -> Vec<Vec<u8>> {
     let mut sealer = Sealer::new(key);
     let seal = |message: &Vec<u8>| {
-        let head = sealer.head(message).unwrap();
-        sealer.sent();
+        let head = sealer.header(message).unwrap();
+        sealer.advance();
         [&head[..], message].concat()
     };
     messages.iter().map(seal).collect()
 }
 
 #[test]
-fn the_login_is_the_documented_one() {
+fn login_matches_documented_vectors() {
     let (client, gateway, secrets) = secrets();
     let (access_key, date, region) = NAMES;
     let (access_key, date, region) = (access_key.to_owned(), date.to_owned(), region.to_owned());
     let login = Login { access_key, date, region, proof: secrets.client_proof() };
     let keys = secrets.session_keys();
-    is_documented(&[
+    assert_documented(&[
         ("client's greeting", &client.encode()),
         ("gateway's greeting", &gateway.encode()),
         ("signing key", &SigningKey::derive(SECRET, NAMES.1, NAMES.2).expose()),
@@ -98,24 +98,27 @@ fn the_login_is_the_documented_one() {
         ("client to gateway", &keys.to_gateway),
         ("gateway to client", &keys.to_client),
         ("Login", &login.to_bytes()),
-        ("LoginAnswer", &LoginAnswer::Proved(secrets.gateway_proof()).to_bytes()),
+        ("LoginAnswer", &LoginResponse::Accepted(secrets.gateway_proof()).to_bytes()),
     ]);
 }
 
 #[test]
-fn the_login_over_an_encrypted_stream_is_the_documented_one() {
-    let greeting = |nonce| Greeting::new([nonce; 32]).encrypting(true);
+fn encrypted_login_matches_documented_vectors() {
+    let greeting = |nonce| Greeting::new([nonce; 32]).with_encryption(true);
     let (client, gateway) = (greeting(3), greeting(4));
     let digits = vector("binding");
     let binding = std::array::from_fn(|at| u8::from_str_radix(&digits[2 * at..2 * at + 2], 16).unwrap());
-    let carrier = Carrier::new("tcp", Some(binding), true, &gateway).unwrap();
+    let carrier = TransportBinding::new("tcp", Some(binding), true, &gateway).unwrap();
     let key = SigningKey::derive(SECRET, NAMES.1, NAMES.2);
     let secrets = Secrets::new(key, &client, &gateway, carrier, NAMES);
-    is_documented(&[("encrypted greeting", &client.encode()), ("encrypted proof", &secrets.client_proof())]);
+    assert_documented(&[
+        ("encrypted greeting", &client.encode()),
+        ("encrypted proof", &secrets.client_proof()),
+    ]);
 }
 
 #[test]
-fn messages_and_frames_are_the_documented_ones() {
+fn messages_and_frames_match_documented_vectors() {
     let keys = secrets().2.session_keys();
     let (put, get) = (put().to_bytes(), get().to_bytes());
     let to_gateway = frames(keys.to_gateway, &[put.clone(), get.clone()]);
@@ -127,8 +130,8 @@ fn messages_and_frames_are_the_documented_ones() {
         requests_max: REQUESTS_MAX as u32,
         carrier: "tcp".to_owned(),
     });
-    let to_client = frames(keys.to_client, &[welcome.to_bytes(), stored().to_bytes(), refused().to_bytes()]);
-    is_documented(&[
+    let to_client = frames(keys.to_client, &[welcome.to_bytes(), stored().to_bytes(), rejected().to_bytes()]);
+    assert_documented(&[
         ("Put", &put),
         ("bytes of the slot", &in_slot),
         ("Get", &get),

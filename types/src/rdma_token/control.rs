@@ -11,14 +11,14 @@
 use super::headers::{
     COOKIE, MR_ADDR, MR_RKEY, OFFSET, OP, PROTOCOL, PSN, QPN, REPLY, SESSION, SIZE, TARGET, TOKEN,
 };
-use super::{HIPOBJ_RC_V2, Psn, QueuePairToken, SessionId, Token, TokenError, Transport, hexadecimal};
+use super::{HIPOBJ_RC_V2, Psn, QueuePairToken, SessionId, Token, TokenError, Transport, parse_hex};
 use thiserror::Error;
 
 /// Longest transfer of `hipobj-rc-v2`, bytes.
 pub const HIPOBJ_BYTES_MAX: u64 = (1 << 31) - 1;
 
 /// Headers to send.
-pub type Words = Vec<(&'static str, String)>;
+pub type HeaderList = Vec<(&'static str, String)>;
 
 /// Why the words of a control request, or of its answer, mean nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -41,17 +41,17 @@ pub enum ControlError {
 }
 
 /// Looks up a header.
-pub trait Lookup {
+pub trait HeaderLookup {
     /// Its value; `None` also when that is no text.
     fn header(&self, name: &str) -> Option<&str>;
 
     /// Its value, or that it is missing.
-    fn needed(&self, name: &'static str) -> Result<&str, ControlError> {
+    fn required(&self, name: &'static str) -> Result<&str, ControlError> {
         self.header(name).ok_or(ControlError::Missing(name))
     }
 }
 
-impl Lookup for [(&str, String)] {
+impl HeaderLookup for [(&str, String)] {
     fn header(&self, name: &str) -> Option<&str> {
         self.iter().find(|(known, _)| *known == name).map(|(_, value)| value.as_str())
     }
@@ -61,20 +61,20 @@ impl Lookup for [(&str, String)] {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Connect {
     /// The queue pair.
-    pub pair: QueuePairToken,
+    pub queue_pair: QueuePairToken,
     /// Where its sequence begins.
     pub psn: Psn,
 }
 
 impl Connect {
     /// Reads it.
-    pub fn read(headers: &(impl Lookup + ?Sized)) -> Result<Self, ControlError> {
-        Ok(Self { pair: reliable_pair(headers)?, psn: headers.needed(PSN)?.parse()? })
+    pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
+        Ok(Self { queue_pair: rc_queue_pair(headers)?, psn: headers.required(PSN)?.parse()? })
     }
 
     /// Writes it.
-    pub fn words(&self) -> Words {
-        vec![(TOKEN, self.pair.to_string()), (PSN, self.psn.to_string())]
+    pub fn to_headers(&self) -> HeaderList {
+        vec![(TOKEN, self.queue_pair.to_string()), (PSN, self.psn.to_string())]
     }
 }
 
@@ -84,39 +84,39 @@ pub struct Connected {
     /// What it is called from now on.
     pub session: SessionId,
     /// The gateway's queue pair; of a PUT by `hipobj-rc-v2`, with the memory to write to.
-    pub pair: QueuePairToken,
+    pub queue_pair: QueuePairToken,
     /// Where its sequence begins.
     pub psn: Psn,
 }
 
 impl Connected {
     /// Reads it.
-    pub fn read(headers: &(impl Lookup + ?Sized)) -> Result<Self, ControlError> {
-        let reply = headers.needed(REPLY)?.strip_prefix("200:");
-        let pair = reply.ok_or(ControlError::Malformed(REPLY, "200: and a queue pair"))?.parse()?;
-        let (session, psn) = (headers.needed(SESSION)?.parse()?, headers.needed(PSN)?.parse()?);
-        Ok(Self { session, pair, psn })
+    pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
+        let reply = headers.required(REPLY)?.strip_prefix("200:");
+        let queue_pair = reply.ok_or(ControlError::Malformed(REPLY, "200: and a queue pair"))?.parse()?;
+        let (session, psn) = (headers.required(SESSION)?.parse()?, headers.required(PSN)?.parse()?);
+        Ok(Self { session, queue_pair, psn })
     }
 
     /// Writes it.
-    pub fn words(&self) -> Words {
+    pub fn to_headers(&self) -> HeaderList {
         vec![
             (SESSION, self.session.to_string()),
-            (REPLY, format!("200:{}", self.pair)),
+            (REPLY, format!("200:{}", self.queue_pair)),
             (PSN, self.psn.to_string()),
         ]
     }
 
     /// Writes it as the answer to [`Prepare`].
-    pub fn prepared_words(&self) -> Words {
-        let mut words = self.words();
-        words.push((PROTOCOL, HIPOBJ_RC_V2.to_owned()));
-        words.push((QPN, format!("{:x}", self.pair.number)));
-        if self.pair.bytes > 0 {
-            words.push((MR_ADDR, format!("{:x}", self.pair.address)));
-            words.push((MR_RKEY, format!("{:x}", self.pair.key)));
+    pub fn to_prepare_headers(&self) -> HeaderList {
+        let mut to_headers = self.to_headers();
+        to_headers.push((PROTOCOL, HIPOBJ_RC_V2.to_owned()));
+        to_headers.push((QPN, format!("{:x}", self.queue_pair.number)));
+        if self.queue_pair.bytes > 0 {
+            to_headers.push((MR_ADDR, format!("{:x}", self.queue_pair.address)));
+            to_headers.push((MR_RKEY, format!("{:x}", self.queue_pair.key)));
         }
-        words
+        to_headers
     }
 }
 
@@ -133,7 +133,7 @@ pub enum Op {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Prepare {
     /// The client's queue pair.
-    pub pair: QueuePairToken,
+    pub queue_pair: QueuePairToken,
     /// Where its sequence begins.
     pub psn: Psn,
     /// What the immediate data that ends the transfer will be.
@@ -150,24 +150,24 @@ pub struct Prepare {
 
 impl Prepare {
     /// Reads it.
-    pub fn read(headers: &(impl Lookup + ?Sized)) -> Result<Self, ControlError> {
-        speaks_hipobj(headers)?;
-        let op = match headers.needed(OP)? {
+    pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
+        check_hipobj_protocol(headers)?;
+        let op = match headers.required(OP)? {
             "GET" => Op::Get,
             "PUT" => Op::Put,
             _ => return Err(ControlError::Malformed(OP, "GET or PUT")),
         };
-        let target = headers.needed(TARGET)?;
+        let target = headers.required(TARGET)?;
         if !target.starts_with('/') {
             return Err(ControlError::Malformed(TARGET, "/BUCKET/KEY"));
         }
-        let bytes = decimal(headers.needed(SIZE)?).filter(|bytes| (1..=HIPOBJ_BYTES_MAX).contains(bytes));
+        let bytes = decimal(headers.required(SIZE)?).filter(|bytes| (1..=HIPOBJ_BYTES_MAX).contains(bytes));
         let bytes = bytes.ok_or(ControlError::Malformed(SIZE, "a number from 1 to 2147483647"))?;
         let offset = headers.header(OFFSET).map_or(Some(0), decimal);
         let offset = offset.filter(|offset| offset.checked_add(bytes).is_some());
         Ok(Self {
-            pair: reliable_pair(headers)?,
-            psn: headers.needed(PSN)?.parse()?,
+            queue_pair: rc_queue_pair(headers)?,
+            psn: headers.required(PSN)?.parse()?,
             cookie: cookie(headers)?,
             op,
             target: target.to_owned(),
@@ -177,11 +177,11 @@ impl Prepare {
     }
 
     /// Writes it.
-    pub fn words(&self) -> Words {
+    pub fn to_headers(&self) -> HeaderList {
         let op = if self.op == Op::Get { "GET" } else { "PUT" };
         vec![
             (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
-            (TOKEN, self.pair.to_string()),
+            (TOKEN, self.queue_pair.to_string()),
             (PSN, self.psn.to_string()),
             (COOKIE, format!("{:08x}", self.cookie)),
             (OP, op.to_owned()),
@@ -200,7 +200,7 @@ pub struct Ready {
     /// As announced.
     pub cookie: u32,
     /// The client's queue pair, if it was not named before.
-    pub pair: Option<u32>,
+    pub queue_pair: Option<u32>,
     /// Where the client's memory begins; of a GET only.
     pub address: u64,
     /// Its key.
@@ -209,56 +209,62 @@ pub struct Ready {
 
 impl Ready {
     /// Reads it.
-    pub fn read(headers: &(impl Lookup + ?Sized)) -> Result<Self, ControlError> {
-        speaks_hipobj(headers)?;
-        let number = |name, digits: usize, what| match headers.header(name) {
+    pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
+        check_hipobj_protocol(headers)?;
+        let number = |name, digits: usize, expected| match headers.header(name) {
             None => Ok(None),
-            Some(text) => hexadecimal(text, 1..=digits).map(Some).ok_or(ControlError::Malformed(name, what)),
+            Some(text) => {
+                parse_hex(text, 1..=digits).map(Some).ok_or(ControlError::Malformed(name, expected))
+            }
         };
         let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         Ok(Self {
-            session: headers.needed(SESSION)?.parse()?,
+            session: headers.required(SESSION)?.parse()?,
             cookie: cookie(headers)?,
-            pair: number(QPN, 8, "1 to 8 hexadecimal digits")?.map(narrow).filter(|pair| *pair != 0),
+            queue_pair: number(QPN, 8, "1 to 8 hexadecimal digits")?
+                .map(narrow)
+                .filter(|queue_pair| *queue_pair != 0),
             address: number(MR_ADDR, 16, "1 to 16 hexadecimal digits")?.unwrap_or(0),
             key: narrow(number(MR_RKEY, 8, "1 to 8 hexadecimal digits")?.unwrap_or(0)),
         })
     }
 
     /// Writes it.
-    pub fn words(&self) -> Words {
-        let mut words = vec![
+    pub fn to_headers(&self) -> HeaderList {
+        let mut to_headers = vec![
             (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
             (SESSION, self.session.to_string()),
             (COOKIE, format!("{:08x}", self.cookie)),
             (MR_ADDR, format!("{:x}", self.address)),
             (MR_RKEY, format!("{:x}", self.key)),
         ];
-        words.extend(self.pair.map(|pair| (QPN, format!("{pair:x}"))));
-        words
+        to_headers.extend(self.queue_pair.map(|queue_pair| (QPN, format!("{queue_pair:x}"))));
+        to_headers
     }
 }
 
 /// Which session is to end.
-pub fn session(headers: &(impl Lookup + ?Sized)) -> Result<SessionId, ControlError> {
-    Ok(headers.needed(SESSION)?.parse()?)
+pub fn session(headers: &(impl HeaderLookup + ?Sized)) -> Result<SessionId, ControlError> {
+    Ok(headers.required(SESSION)?.parse()?)
 }
 
 /// Whether the client means this protocol.
-pub fn speaks_hipobj(headers: &(impl Lookup + ?Sized)) -> Result<(), ControlError> {
+pub fn check_hipobj_protocol(headers: &(impl HeaderLookup + ?Sized)) -> Result<(), ControlError> {
     if headers.header(PROTOCOL) == Some(HIPOBJ_RC_V2) { Ok(()) } else { Err(ControlError::Protocol) }
 }
 
-fn reliable_pair(headers: &(impl Lookup + ?Sized)) -> Result<QueuePairToken, ControlError> {
-    match headers.needed(TOKEN)?.parse::<Token>()? {
-        Token::QueuePair(pair, _) if pair.transport == Transport::Rc || pair.is_blank() => Ok(pair),
+fn rc_queue_pair(headers: &(impl HeaderLookup + ?Sized)) -> Result<QueuePairToken, ControlError> {
+    match headers.required(TOKEN)?.parse::<Token>()? {
+        Token::QueuePair(queue_pair, _) if queue_pair.transport == Transport::Rc || queue_pair.is_blank() => {
+            Ok(queue_pair)
+        }
         Token::QueuePair(..) | Token::Dc(_) | Token::Fabric(_) => Err(ControlError::NotReliable),
         Token::Rc(_) => Err(ControlError::Malformed(TOKEN, "a queue pair of 88 hexadecimal digits")),
     }
 }
 
-fn cookie(headers: &(impl Lookup + ?Sized)) -> Result<u32, ControlError> {
-    let number = hexadecimal(headers.needed(COOKIE)?, 8..=8).and_then(|number| u32::try_from(number).ok());
+fn cookie(headers: &(impl HeaderLookup + ?Sized)) -> Result<u32, ControlError> {
+    let number = parse_hex(headers.required(COOKIE)?, 8..=8).and_then(|number| u32::try_from(number).ok());
     number.ok_or(ControlError::Malformed(COOKIE, "8 hexadecimal digits"))
 }
 

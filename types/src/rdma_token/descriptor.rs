@@ -8,7 +8,7 @@
 //!            little-endian, as 88 digits; a client may append :ADDRESS:SIZE
 //! ```
 
-use super::{Hexadecimal, SessionId, TokenError, bytes_of, hexadecimal};
+use super::{Hexadecimal, SessionId, TokenError, parse_hex, parse_hex_bytes};
 use std::fmt;
 use std::str::FromStr;
 
@@ -50,11 +50,11 @@ impl FromStr for DcDescriptor {
     fn from_str(text: &str) -> Result<Self, TokenError> {
         let text = text.strip_suffix(';').unwrap_or(text);
         let mut fields = text.split(':');
-        let mut number = |name, digits: usize, what| {
+        let mut number = |name, digits: usize, expected| {
             fields
                 .next()
-                .and_then(|field| hexadecimal(field, digits..=digits))
-                .ok_or(TokenError::Field(name, what))
+                .and_then(|field| parse_hex(field, digits..=digits))
+                .ok_or(TokenError::Field(name, expected))
         };
         let address = number("address", 16, "16 hexadecimal digits")?;
         let bytes = number("size", 8, "8 hexadecimal digits")?;
@@ -66,12 +66,14 @@ impl FromStr for DcDescriptor {
             1 => true,
             _ => return Err(TokenError::Field("GID flag", "0 or 1")),
         };
-        let gid =
-            fields.next().and_then(bytes_of).ok_or(TokenError::Field("GID", "32 hexadecimal digits"))?;
+        let gid = fields
+            .next()
+            .and_then(parse_hex_bytes)
+            .ok_or(TokenError::Field("GID", "32 hexadecimal digits"))?;
         let appended = match (fields.next(), fields.next(), fields.next()) {
             (None, ..) => None,
             (Some(address), Some(bytes), None) => {
-                let number = |text| hexadecimal(text, 16..=16);
+                let number = |text| parse_hex(text, 16..=16);
                 let pair = number(address).zip(number(bytes));
                 Some(pair.ok_or(TokenError::Field("appended buffer", "twice 16 hexadecimal digits"))?)
             }
@@ -115,11 +117,11 @@ impl FromStr for RcToken {
         let text = text.strip_prefix("rc:").unwrap_or(text);
         let mut fields = text.split(':');
         let session = fields.next().unwrap_or_default().parse()?;
-        let mut number = |name, digits: usize, what| {
+        let mut number = |name, digits: usize, expected| {
             fields
                 .next()
-                .and_then(|field| hexadecimal(field, 1..=digits))
-                .ok_or(TokenError::Field(name, what))
+                .and_then(|field| parse_hex(field, 1..=digits))
+                .ok_or(TokenError::Field(name, expected))
         };
         let address = number("address", 16, "1 to 16 hexadecimal digits")?;
         let bytes = number("size", 16, "1 to 16 hexadecimal digits")?;
@@ -176,7 +178,7 @@ impl QueuePairToken {
     pub const DIGITS: usize = 88;
 
     /// A queue pair that is connected reliably, without memory.
-    pub fn of(number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
+    pub fn new(number: u32, gid: [u8; 16], port: u8, lid: u16) -> Self {
         Self { transport: Transport::Rc, number, gid, key: 0, address: 0, bytes: 0, port, lid }
     }
 
@@ -233,7 +235,7 @@ impl FromStr for QueuePairToken {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let bytes = bytes_of(text).ok_or(TokenError::Field("queue pair", "88 hexadecimal digits"))?;
+        let bytes = parse_hex_bytes(text).ok_or(TokenError::Field("queue pair", "88 hexadecimal digits"))?;
         Self::decode(&bytes).ok_or(TokenError::Field("transport", "0 (DC) or 1 (RC)"))
     }
 }

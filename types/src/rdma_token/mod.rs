@@ -70,7 +70,7 @@ impl FromStr for Token {
         match (text.split(':').next().map(str::len), fields) {
             (Some(QueuePairToken::DIGITS), 1 | 3) => {
                 let (digits, buffer) = text.split_once(':').map_or((text, None), |(a, b)| (a, Some(b)));
-                let buffer = buffer.map(buffer_of).transpose()?;
+                let buffer = buffer.map(parse_buffer).transpose()?;
                 Ok(Self::QueuePair(digits.parse()?, buffer))
             }
             (_, 7 | 9) => text.parse().map(Self::Dc),
@@ -92,27 +92,27 @@ impl fmt::Display for Token {
 }
 
 /// `ADDRESS:SIZE`.
-fn buffer_of(text: &str) -> Result<(u64, u64), TokenError> {
+fn parse_buffer(text: &str) -> Result<(u64, u64), TokenError> {
     let (address, bytes) = text.split_once(':').ok_or(TokenError::Field("buffer", "ADDRESS:SIZE"))?;
     let number =
-        |name, text| hexadecimal(text, 1..=16).ok_or(TokenError::Field(name, "1 to 16 hexadecimal digits"));
+        |name, text| parse_hex(text, 1..=16).ok_or(TokenError::Field(name, "1 to 16 hexadecimal digits"));
     Ok((number("address", address)?, number("size", bytes)?))
 }
 
 /// A number of so many hexadecimal digits.
-pub(crate) fn hexadecimal(text: &str, digits: std::ops::RangeInclusive<usize>) -> Option<u64> {
+pub(crate) fn parse_hex(text: &str, digits: std::ops::RangeInclusive<usize>) -> Option<u64> {
     let is_number = digits.contains(&text.len()) && text.bytes().all(|digit| digit.is_ascii_hexdigit());
     is_number.then(|| u64::from_str_radix(text, 16).ok()).flatten()
 }
 
 /// Exactly so many bytes in hexadecimal.
-pub(crate) fn bytes_of<const N: usize>(text: &str) -> Option<[u8; N]> {
+pub(crate) fn parse_hex_bytes<const N: usize>(text: &str) -> Option<[u8; N]> {
     if text.len() != 2 * N {
         return None;
     }
     let mut bytes = [0; N];
     for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks_exact(2)) {
-        *byte = hexadecimal(std::str::from_utf8(digits).ok()?, 2..=2)?.try_into().ok()?;
+        *byte = parse_hex(std::str::from_utf8(digits).ok()?, 2..=2)?.try_into().ok()?;
     }
     Some(bytes)
 }
@@ -134,7 +134,7 @@ impl FromStr for SessionId {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        bytes_of(text).map(Self).ok_or(TokenError::Field("session", "32 hexadecimal digits"))
+        parse_hex_bytes(text).map(Self).ok_or(TokenError::Field("session", "32 hexadecimal digits"))
     }
 }
 
@@ -158,7 +158,7 @@ pub struct Psn(u32);
 
 impl Psn {
     /// Of any number: its low 24 bits, or 1 where these are zero.
-    pub fn of(number: u32) -> Self {
+    pub fn new(number: u32) -> Self {
         Self((number & 0xff_ffff).max(1))
     }
 
@@ -172,7 +172,7 @@ impl FromStr for Psn {
     type Err = TokenError;
 
     fn from_str(text: &str) -> Result<Self, TokenError> {
-        let number = hexadecimal(text, 1..=6).and_then(|number| u32::try_from(number).ok());
+        let number = parse_hex(text, 1..=6).and_then(|number| u32::try_from(number).ok());
         let number = number.filter(|number| *number != 0);
         number
             .map(Self)

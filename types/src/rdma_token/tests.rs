@@ -1,7 +1,7 @@
 //! Descriptors and control words: what goes in comes out, what clients send is understood, and nothing else gets through.
 #![cfg(test)]
 
-use super::control::{Connect, Connected, ControlError, Op, Prepare, Ready, Words};
+use super::control::{Connect, Connected, ControlError, HeaderList, Op, Prepare, Ready};
 use super::headers::{COOKIE, MR_ADDR, OFFSET, OP, PROTOCOL, PSN, QPN, REPLY, SIZE, TARGET, TOKEN};
 use super::*;
 use proptest::prelude::*;
@@ -45,13 +45,13 @@ fn pairs() -> impl Strategy<Value = QueuePairToken> {
             key,
             address,
             bytes,
-            ..QueuePairToken::of(number, gid, port, lid)
+            ..QueuePairToken::new(number, gid, port, lid)
         },
     )
 }
 
 fn psns() -> impl Strategy<Value = Psn> {
-    any::<u32>().prop_map(Psn::of)
+    any::<u32>().prop_map(Psn::new)
 }
 
 proptest! {
@@ -83,22 +83,22 @@ proptest! {
         (bytes, offset) in (1..=control::HIPOBJ_BYTES_MAX, 0..u64::MAX >> 1),
         is_put in any::<bool>(),
     ) {
-        let connect = Connect { pair, psn };
-        prop_assert_eq!(Connect::read(&connect.words()[..]), Ok(connect));
+        let connect = Connect { queue_pair: pair, psn };
+        prop_assert_eq!(Connect::from_headers(&connect.to_headers()[..]), Ok(connect));
         let session = SessionId(session);
-        let connected = Connected { session, pair, psn };
-        prop_assert_eq!(Connected::read(&connected.words()[..]), Ok(connected));
-        prop_assert_eq!(Connected::read(&connected.prepared_words()[..]), Ok(connected));
+        let connected = Connected { session, queue_pair: pair, psn };
+        prop_assert_eq!(Connected::from_headers(&connected.to_headers()[..]), Ok(connected));
+        prop_assert_eq!(Connected::from_headers(&connected.to_prepare_headers()[..]), Ok(connected));
         let op = if is_put { Op::Put } else { Op::Get };
-        let prepare = Prepare { pair, psn, cookie, op, target: "/b/k%20".to_owned(), bytes, offset };
-        prop_assert_eq!(Prepare::read(&prepare.words()[..]), Ok(prepare));
-        let ready = Ready { session, cookie, pair: Some(number).filter(|number| *number != 0), address, key };
-        prop_assert_eq!(Ready::read(&ready.words()[..]), Ok(ready));
+        let prepare = Prepare { queue_pair: pair, psn, cookie, op, target: "/b/k%20".to_owned(), bytes, offset };
+        prop_assert_eq!(Prepare::from_headers(&prepare.to_headers()[..]), Ok(prepare));
+        let ready = Ready { session, cookie, queue_pair: Some(number).filter(|number| *number != 0), address, key };
+        prop_assert_eq!(Ready::from_headers(&ready.to_headers()[..]), Ok(ready));
     }
 }
 
 #[test]
-fn descriptors_of_the_public_clients_are_understood() {
+fn parses_descriptors_of_public_clients() {
     let Ok(Token::Dc(descriptor)) = DC.parse() else { panic!("{:?}", DC.parse::<Token>()) };
     assert_eq!((descriptor.address, descriptor.bytes, descriptor.key), (0x7f12_a400_0000, 1 << 20, 0x1a2b3));
     assert_eq!((descriptor.lid, descriptor.target, descriptor.appended), (0, 0x12ab, None));
@@ -135,7 +135,7 @@ fn descriptors_of_the_public_clients_are_understood() {
 }
 
 #[test]
-fn a_dynamic_descriptor_names_the_memory_of_its_request() {
+fn dc_descriptor_yields_request_buffer() {
     let buffer = |appended: &str| {
         let Ok(Token::Dc(descriptor)) = format!("{DC}{appended}").parse() else { panic!("{appended}") };
         descriptor.buffer()
@@ -145,20 +145,20 @@ fn a_dynamic_descriptor_names_the_memory_of_its_request() {
     assert_eq!(buffer(":00007f12a4000000:0000000000100000"), all);
     assert_eq!(buffer(":00007f12a4001000:0000000000002000"), Some((0x7f12_a400_1000, 0x2000)));
     // An address that the device knows under another one.
-    for elsewhere in [":0000000000001000:0000000000002000", ":00007f12a4001000:0000000000100000"] {
-        assert_eq!(buffer(elsewhere), all, "{elsewhere}");
+    for out_of_range in [":0000000000001000:0000000000002000", ":00007f12a4001000:0000000000100000"] {
+        assert_eq!(buffer(out_of_range), all, "{out_of_range}");
     }
     assert_eq!(buffer(":00007f12a4001000:0000000000000000"), all);
     // No bytes, and an end beyond the address space.
-    for nothing in [DC.replace(":00100000:", ":00000000:"), DC.replace("00007f12a4", "ffffffffff")] {
-        let nothing = nothing.replace("ffffffffff000000", "ffffffffffff0000");
-        let Ok(Token::Dc(descriptor)) = nothing.parse() else { panic!("{nothing}") };
-        assert_eq!(descriptor.buffer(), None, "{nothing}");
+    for invalid in [DC.replace(":00100000:", ":00000000:"), DC.replace("00007f12a4", "ffffffffff")] {
+        let invalid = invalid.replace("ffffffffff000000", "ffffffffffff0000");
+        let Ok(Token::Dc(descriptor)) = invalid.parse() else { panic!("{invalid}") };
+        assert_eq!(descriptor.buffer(), None, "{invalid}");
     }
 }
 
 #[test]
-fn descriptors_of_libfabric_are_told_from_nonsense() {
+fn recognizes_libfabric_descriptors() {
     for text in ["7f0012345000:c00000:ofi1:rxm.1:020012340a00000100ff:1f", "0:10:ofi10:xnet.1:0200:1:00"] {
         assert_eq!(text.parse(), Ok(Token::Fabric(text.to_owned())));
         assert_eq!(text.parse::<Token>().unwrap().to_string(), text);
@@ -167,7 +167,7 @@ fn descriptors_of_libfabric_are_told_from_nonsense() {
 }
 
 #[test]
-fn what_is_no_descriptor_is_refused_and_says_why() {
+fn invalid_descriptors_are_rejected_with_a_reason() {
     let session = "00".repeat(16);
     for (text, expected) in [
         (String::new(), "0 characters"),
@@ -198,10 +198,10 @@ fn what_is_no_descriptor_is_refused_and_says_why() {
 }
 
 #[test]
-fn control_requests_say_what_is_wrong() {
+fn invalid_control_requests_report_the_error() {
     let prepare = Prepare {
-        pair: QueuePairToken::of(7, [1; 16], 1, 0),
-        psn: Psn::of(9),
+        queue_pair: QueuePairToken::new(7, [1; 16], 1, 0),
+        psn: Psn::new(9),
         cookie: 0xdead_beef,
         op: Op::Put,
         target: "/bucket/key".to_owned(),
@@ -209,10 +209,10 @@ fn control_requests_say_what_is_wrong() {
         offset: 0,
     };
     let with = |name: &'static str, value: Option<&str>| {
-        let mut words: Words = prepare.words();
+        let mut words: HeaderList = prepare.to_headers();
         words.retain(|(known, _)| *known != name);
         words.extend(value.map(|value| (name, value.to_owned())));
-        Prepare::read(&words[..])
+        Prepare::from_headers(&words[..])
     };
     assert_eq!(with(PROTOCOL, Some("hipobj-rc-v1")), Err(ControlError::Protocol));
     assert_eq!(with(PROTOCOL, None), Err(ControlError::Protocol));
@@ -234,12 +234,12 @@ fn control_requests_say_what_is_wrong() {
         assert!(matches!(with(PSN, Some(psn)), Err(ControlError::Token(_))), "{psn}");
     }
     assert_eq!(with(TOKEN, Some(DC)), Err(ControlError::NotReliable));
-    let dc_pair = format!("00{}", &prepare.pair.to_string()[2..]);
+    let dc_pair = format!("00{}", &prepare.queue_pair.to_string()[2..]);
     assert_eq!(with(TOKEN, Some(&dc_pair)), Err(ControlError::NotReliable));
     // All zeros: the gateway's own device.
-    assert!(with(TOKEN, Some(&"0".repeat(88))).is_ok_and(|prepare| prepare.pair.is_blank()));
+    assert!(with(TOKEN, Some(&"0".repeat(88))).is_ok_and(|prepare| prepare.queue_pair.is_blank()));
     let reply = [(REPLY, "501".to_owned())];
-    assert!(matches!(Connected::read(&reply[..]), Err(ControlError::Malformed(REPLY, _))));
+    assert!(matches!(Connected::from_headers(&reply[..]), Err(ControlError::Malformed(REPLY, _))));
     let ready = [
         (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
         (COOKIE, "00000001".to_owned()),
@@ -247,6 +247,6 @@ fn control_requests_say_what_is_wrong() {
         (QPN, "0".to_owned()),
         (MR_ADDR, "xyz".to_owned()),
     ];
-    assert!(matches!(Ready::read(&ready[..]), Err(ControlError::Malformed(MR_ADDR, _))));
-    assert!(Ready::read(&ready[..4]).is_ok_and(|ready| ready.pair.is_none()));
+    assert!(matches!(Ready::from_headers(&ready[..]), Err(ControlError::Malformed(MR_ADDR, _))));
+    assert!(Ready::from_headers(&ready[..4]).is_ok_and(|ready| ready.queue_pair.is_none()));
 }

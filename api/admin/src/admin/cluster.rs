@@ -1,7 +1,7 @@
 //! How the cluster fares, and what its buckets hold.
 
-use super::super::answer::ApiError;
 use super::super::call::Parameters;
+use super::super::response::ApiError;
 use super::{invalid, limit};
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -10,8 +10,8 @@ use tenfour_kms::keyring::Keyring;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::Config;
 use tenfour_report::ReportError;
-use tenfour_report::overview::{Look, Overview};
-use tenfour_report::usage::{self, Held};
+use tenfour_report::overview::{Overview, ScanDepth};
+use tenfour_report::usage::{self, BucketUsageReport};
 use tenfour_types::BucketName;
 use tokio::runtime::Handle;
 use tokio::sync::Mutex;
@@ -19,55 +19,61 @@ use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
 /// An overview is told to all who ask within this time.
-const SHARED_FOR: Duration = Duration::from_secs(1);
+const OVERVIEW_TTL: Duration = Duration::from_secs(1);
 /// And within so many times as long as it took to get it: those of large clusters cost something. An error is told to those alone who waited.
-const SHARED_TIMES: u32 = 3;
+const OVERVIEW_TTL_FACTOR: u32 = 3;
 /// Buckets in an answer, unless said otherwise.
-const BUCKETS_USUAL: usize = 1000;
+const BUCKETS_DEFAULT: usize = 1000;
 /// And at most.
 const BUCKETS_MAX: usize = 10_000;
 
-type Told = Result<Arc<Value>, ApiError>;
+type OverviewResult = Result<Arc<Value>, ApiError>;
 
 /// The newest overview, got once for all who ask at the same time.
 #[derive(Default)]
-pub struct Overviews(Mutex<Option<Known>>);
+pub struct OverviewCache(Mutex<Option<CachedOverview>>);
 
-struct Known {
-    told: Told,
-    at: Instant,
-    until: Instant,
+struct CachedOverview {
+    result: OverviewResult,
+    fetched_at: Instant,
+    expires_at: Instant,
 }
 
-impl Overviews {
+impl OverviewCache {
     /// How the cluster fares, as of a moment ago.
-    pub async fn newest(&self, metadata: &Metadata, config: &Arc<Config>) -> Told {
+    pub async fn newest(&self, metadata: &Metadata, config: &Arc<Config>) -> OverviewResult {
         let called = Instant::now();
         let mut known = self.0.lock().await;
         // Who waited while it was got has that one, also when it is an error: each may take long.
-        if let Some(known) = known.as_ref().filter(|known| known.until > called || known.at > called) {
-            return known.told.clone();
+        if let Some(known) =
+            known.as_ref().filter(|known| known.expires_at > called || known.fetched_at > called)
+        {
+            return known.result.clone();
         }
-        let (asked, config, begun) = (metadata.clone(), config.clone(), Instant::now());
+        let (client, config, started) = (metadata.clone(), config.clone(), Instant::now());
         // What would move is computed for it, which takes long in large clusters: other requests go on.
-        let got = spawn_blocking(move || {
-            let overview = Handle::current().block_on(Overview::of(&asked, Look::Quick))?;
-            let mut told = overview.as_json();
-            told["encryption_keys"] = Keyring::of(&config).as_json();
-            Ok::<_, ReportError>(Arc::new(told))
+        let task = spawn_blocking(move || {
+            let overview = Handle::current().block_on(Overview::collect(&client, ScanDepth::Quick))?;
+            let mut overview_json = overview.as_json();
+            overview_json["encryption_keys"] = Keyring::from_config(&config).as_json();
+            Ok::<_, ReportError>(Arc::new(overview_json))
         });
-        let told = match got.await {
-            Ok(told) => told.map_err(ApiError::from),
+        let overview_json = match task.await {
+            Ok(overview_json) => overview_json.map_err(ApiError::from),
             Err(error) => Err(ApiError::new("InternalError", 500, error.to_string())),
         };
         let at = Instant::now();
-        let until = if told.is_ok() { at + SHARED_FOR.max((at - begun) * SHARED_TIMES) } else { at };
-        *known = Some(Known { told: told.clone(), at, until });
-        told
+        let until = if overview_json.is_ok() {
+            at + OVERVIEW_TTL.max((at - started) * OVERVIEW_TTL_FACTOR)
+        } else {
+            at
+        };
+        *known = Some(CachedOverview { result: overview_json.clone(), fetched_at: at, expires_at: until });
+        overview_json
     }
 
     /// Something was changed: the next one is got anew.
-    pub async fn forget(&self) {
+    pub async fn invalidate(&self) {
         *self.0.lock().await = None;
     }
 }
@@ -79,20 +85,23 @@ impl From<ReportError> for ApiError {
 }
 
 /// What buckets hold, and what they may, by their names.
-pub async fn usage(metadata: &Metadata, config: &Config, asked: &Parameters) -> Result<Value, ApiError> {
-    let most = limit(asked, BUCKETS_USUAL, BUCKETS_MAX)?;
-    let after = asked.get("after").map(BucketName::new).transpose();
+pub async fn usage(metadata: &Metadata, config: &Config, parameters: &Parameters) -> Result<Value, ApiError> {
+    let max_buckets = limit(parameters, BUCKETS_DEFAULT, BUCKETS_MAX)?;
+    let after = parameters.get("after").map(BucketName::new).transpose();
     let after = after.map_err(|error| invalid(format!("after: {error}")))?;
-    let held = usage::page(metadata, config, after.as_ref(), most).await?.ok_or_else(|| {
+    let usage_page = usage::page(metadata, config, after.as_ref(), max_buckets).await?.ok_or_else(|| {
         let text = "The cluster still counts what its buckets hold, as it does once after an upgrade: try again in a few minutes.";
         ApiError::new("ServiceUnavailable", 503, text)
     })?;
-    let next = held.last().filter(|_| held.len() == most).map(|last| last.bucket.name.to_string());
-    let bucket = |Held { bucket, used, quota }: &Held| {
+    let next = usage_page
+        .last()
+        .filter(|_| usage_page.len() == max_buckets)
+        .map(|last| last.bucket.name.to_string());
+    let bucket = |BucketUsageReport { bucket, used, quota }: &BucketUsageReport| {
         json!({
             "name": bucket.name.to_string(), "owner": bucket.owner, "objects": used.objects, "bytes": used.bytes,
             "quota_objects": quota.objects, "quota_bytes": quota.bytes,
         })
     };
-    Ok(json!({ "buckets": held.iter().map(bucket).collect::<Vec<_>>(), "next": next }))
+    Ok(json!({ "buckets": usage_page.iter().map(bucket).collect::<Vec<_>>(), "next": next }))
 }

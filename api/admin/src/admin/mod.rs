@@ -3,14 +3,14 @@
 //! Requests are signed as those of IAM are, for the service `tenfour`. Policies alone say who may: owning buckets gives nobody a right here.
 
 mod cluster;
-mod orders;
+mod node_actions;
 mod process;
 mod route;
 
-use crate::answer::ApiError;
 use crate::call::Call;
-use crate::{Api, caller, form, signed};
-use cluster::Overviews;
+use crate::response::ApiError;
+use crate::{Api, caller, form, signature};
+use cluster::OverviewCache;
 use hyper::StatusCode;
 use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue};
@@ -26,15 +26,15 @@ use std::time::Instant;
 use tenfour_access::{Identity, PrincipalKind};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::audit::AuditLog;
-use tenfour_ops::explain::{Asked, explain};
-use tenfour_ops::requester::{Arrival, Verdict, directory};
+use tenfour_ops::explain::{ExplainQuery, explain};
+use tenfour_ops::requester::{RequestContext, Verdict, directory};
 
 /// What the paths of all versions begin with.
 pub const PREFIX: &str = "/-/admin/";
 /// What signatures are for.
 const SERVICE: &str = "tenfour";
 /// What policies call the cluster.
-const CLUSTER: &str = "arn:aws:tenfour:::cluster";
+const CLUSTER_ARN: &str = "arn:aws:tenfour:::cluster";
 
 /// Lets somebody see how the cluster fares.
 const GET_CLUSTER: &str = "tenfour:GetCluster";
@@ -45,7 +45,7 @@ const GET_AUDIT_LOG: &str = "tenfour:GetAuditLog";
 
 /// What is kept between requests.
 pub struct Admin {
-    overviews: Overviews,
+    overviews: OverviewCache,
     audit: AuditLog,
     started: Instant,
 }
@@ -53,48 +53,48 @@ pub struct Admin {
 impl Admin {
     /// Of a gateway that starts now, with this log.
     pub fn new(audit: &AuditLog) -> Self {
-        Self { overviews: Overviews::default(), audit: audit.clone(), started: Instant::now() }
+        Self { overviews: OverviewCache::default(), audit: audit.clone(), started: Instant::now() }
     }
 }
 
 /// Why a request was refused or failed.
-struct Failure {
+struct AdminError {
     error: ApiError,
     /// The field by which it is done all the same.
-    overridden_by: Option<&'static str>,
+    override_field: Option<&'static str>,
 }
 
-impl<E: Into<ApiError>> From<E> for Failure {
+impl<E: Into<ApiError>> From<E> for AdminError {
     fn from(error: E) -> Self {
-        Self { error: error.into(), overridden_by: None }
+        Self { error: error.into(), override_field: None }
     }
 }
 
 /// Answers a request.
-pub async fn answer(api: &Api, parts: &mut Parts, body: Incoming, arrival: Arrival) -> HttpResponse {
-    let answered = async {
+pub async fn handle(api: &Api, parts: &mut Parts, body: Incoming, arrival: RequestContext) -> HttpResponse {
+    let responded = async {
         let form = form::read_json(parts, body, &api.memory).await?;
         let sent = form.bytes.clone();
         let call = api.call(parts, form, SERVICE, arrival).await?;
         call.signer()?;
-        let route = Route::of(&parts.method, parts.uri.path())?;
-        respond(api, &call, route, &sent).await
+        let route = Route::from_request(&parts.method, parts.uri.path())?;
+        dispatch(api, &call, route, &sent).await
     };
-    match answered.await {
-        Ok(told) => response(StatusCode::OK, &told),
-        Err(Failure { error, overridden_by }) => {
-            let (code, status, message) = error.told();
-            let mut told = json!({ "code": code, "message": message });
-            if let Some(field) = overridden_by {
-                told["overridden_by"] = json!(field);
+    match responded.await {
+        Ok(json) => response(StatusCode::OK, &json),
+        Err(AdminError { error, override_field }) => {
+            let (code, status, message) = error.parts();
+            let mut json = json!({ "code": code, "message": message });
+            if let Some(field) = override_field {
+                json["overridden_by"] = json!(field);
             }
-            response(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST), &told)
+            response(StatusCode::from_u16(status).unwrap_or(StatusCode::BAD_REQUEST), &json)
         }
     }
 }
 
-fn response(status: StatusCode, told: &Value) -> HttpResponse {
-    let mut response = HttpResponse::new(Body::from(told.to_string()));
+fn response(status: StatusCode, json: &Value) -> HttpResponse {
+    let mut response = HttpResponse::new(Body::from(json.to_string()));
     *response.status_mut() = status;
     let headers = response.headers_mut();
     headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
@@ -102,28 +102,28 @@ fn response(status: StatusCode, told: &Value) -> HttpResponse {
     response
 }
 
-async fn respond(api: &Api, call: &Call, route: Route, sent: &[u8]) -> Result<Value, Failure> {
+async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<Value, AdminError> {
     // What a policy allowed a moment ago counts no more.
     let config = api.backend.refresh_config().await?;
     let (requester, _) = call.signer()?;
-    let identity = requester.identity(&config).map_err(|_| signed::unknown_key())?;
+    let identity = requester.identity(&config).map_err(|_| signature::unknown_key())?;
     if let Some(action) = route.action() {
         let context = caller::context(call, &directory(&config), &identity.principal);
-        caller::authorise(call, &identity, action, CLUSTER, &context)?;
+        caller::authorise(call, &identity, action, CLUSTER_ARN, &context)?;
     }
-    let operated = || api.backend.operated().ok_or_else(no_cluster);
+    let operated = || api.backend.admin_handles().ok_or_else(no_cluster);
     Ok(match route {
         Route::WhoAmI => who_am_i(call, &identity, &config),
         Route::Cluster => Value::clone(&*api.admin.overviews.newest(operated()?.metadata, &config).await?),
         Route::Usage => cluster::usage(operated()?.metadata, &config, &call.parameters).await?,
-        Route::Order(node, order) => {
-            let told = orders::give(operated()?.metadata, node, order, &read(sent)?).await?;
-            api.admin.overviews.forget().await;
-            json!({ "told": told })
+        Route::NodeAction(node, order) => {
+            let json = node_actions::run(operated()?.metadata, node, order, &parse_body(body)?).await?;
+            api.admin.overviews.invalidate().await;
+            json!({ "told": json })
         }
         Route::Traffic => process::traffic(api, &operated()?),
         Route::Audit => process::recent(&api.admin.audit, &call.parameters)?,
-        Route::Explain => explained(&config, read(sent)?)?,
+        Route::Explain => explain_access(&config, parse_body(body)?)?,
     })
 }
 
@@ -133,9 +133,9 @@ fn no_cluster() -> ApiError {
 }
 
 /// What a body says; nothing at all is an empty object.
-fn read<T: DeserializeOwned>(sent: &[u8]) -> Result<T, ApiError> {
-    let sent = if sent.is_empty() { b"{}" } else { sent };
-    serde_json::from_slice(sent)
+fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
+    let body = if body.is_empty() { b"{}" } else { body };
+    serde_json::from_slice(body)
         .map_err(|error| invalid(format!("The body is not what this request takes: {error}.")))
 }
 
@@ -144,32 +144,33 @@ fn invalid(text: impl Into<String>) -> ApiError {
 }
 
 /// A number of the query, which is from 1 to `most`.
-fn limit(call: &super::call::Parameters, usual: usize, most: usize) -> Result<usize, ApiError> {
-    let Some(text) = call.get("limit") else { return Ok(usual) };
-    let number = text.parse().ok().filter(|number| (1..=most).contains(number));
-    number.ok_or_else(|| invalid(format!("limit={text}: it is a number from 1 to {most}.")))
+fn limit(call: &super::call::Parameters, default: usize, max: usize) -> Result<usize, ApiError> {
+    let Some(text) = call.get("limit") else { return Ok(default) };
+    let number = text.parse().ok().filter(|number| (1..=max).contains(number));
+    number.ok_or_else(|| invalid(format!("limit={text}: it is a number from 1 to {max}.")))
 }
 
 fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {
     let principal = &identity.principal;
     let context = caller::context(call, &directory(config), principal);
     let actions = [GET_CLUSTER, UPDATE_CLUSTER, GET_AUDIT_LOG];
-    let may =
-        actions.into_iter().filter(|action| caller::decided(identity, action, CLUSTER, &context).is_allowed);
+    let is_allowed = actions
+        .into_iter()
+        .filter(|action| caller::evaluate_identity(identity, action, CLUSTER_ARN, &context).is_allowed);
     let last = principal.arn.rsplit(':').next().unwrap_or_default();
     json!({
         "user": principal.name.as_deref().unwrap_or(last),
         "arn": principal.arn,
         "root": principal.kind == PrincipalKind::Root,
         "temporary": call.session.is_some(),
-        "may": may.collect::<Vec<_>>(),
+        "may": is_allowed.collect::<Vec<_>>(),
     })
 }
 
 /// What `explain` is asked.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Question {
+struct ExplainRequest {
     user: String,
     action: String,
     resource: String,
@@ -177,10 +178,10 @@ struct Question {
     context: BTreeMap<String, String>,
 }
 
-fn explained(config: &Config, question: Question) -> Result<Value, ApiError> {
-    let Question { user, action, resource, context } = question;
-    let asked = Asked { user, action, resource, context: context.into_iter().collect() };
-    let verdict = explain(config, &asked).map_err(|error| invalid(error.to_string()))?;
+fn explain_access(config: &Config, request: ExplainRequest) -> Result<Value, ApiError> {
+    let ExplainRequest { user, action, resource, context } = request;
+    let query = ExplainQuery { user, action, resource, context: context.into_iter().collect() };
+    let verdict = explain(config, &query).map_err(|error| invalid(error.to_string()))?;
     let Verdict { principal, action, resource, decision } = verdict;
     Ok(json!({
         "allowed": decision.is_allowed, "reason": decision.reason, "principal": principal, "action": action, "resource": resource,

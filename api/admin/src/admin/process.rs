@@ -1,33 +1,33 @@
 //! What this gateway did: its counters, and the requests that it remembers.
 
 use super::super::Api;
-use super::super::answer::ApiError;
 use super::super::call::Parameters;
+use super::super::response::ApiError;
 use super::limit;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use tenfour_ops::Operated;
-use tenfour_ops::audit::{AuditLog, REMEMBERED_MAX};
-use tenfour_ops::counters::EndedRequests;
+use tenfour_ops::AdminHandles;
+use tenfour_ops::audit::{AuditLog, RECENT_REQUESTS_MAX};
+use tenfour_ops::counters::RequestLatency;
 
 /// Requests in an answer, unless said otherwise.
-const REQUESTS_USUAL: usize = 200;
+const REQUESTS_DEFAULT: usize = 200;
 
 /// What it counted since its start.
-pub fn traffic(api: &Api, operated: &Operated<'_>) -> Value {
-    let counted = operated.counters.all().into_iter().chain(api.backend.keys().counted());
-    let counted: BTreeMap<String, u64> = counted.chain(api.admin.audit.counted()).collect();
-    let figures = operated.counters.requests.figures();
-    let received: u64 = figures.flows.iter().map(|flow| flow.received).sum();
-    let sent: u64 = figures.flows.iter().map(|flow| flow.sent).sum();
+pub fn traffic(api: &Api, operated: &AdminHandles<'_>) -> Value {
+    let counted = operated.counters.all().into_iter().chain(api.backend.keys().master_key_metrics());
+    let counted: BTreeMap<String, u64> = counted.chain(api.admin.audit.counters()).collect();
+    let metrics = operated.counters.requests.metrics();
+    let received: u64 = metrics.flows.iter().map(|flow| flow.received).sum();
+    let sent: u64 = metrics.flows.iter().map(|flow| flow.sent).sum();
     json!({
         "gateway": operated.gateway, "uptime_seconds": api.admin.started.elapsed().as_secs_f64(), "counters": counted,
-        "requests": figures.requests.iter().map(ended).collect::<Vec<_>>(), "bytes_in": received, "bytes_out": sent,
+        "requests": metrics.requests.iter().map(latency_json).collect::<Vec<_>>(), "bytes_in": received, "bytes_out": sent,
     })
 }
 
 /// Requests that did the same and ended alike.
-fn ended(EndedRequests { operation, status, transport, times }: &EndedRequests) -> Value {
+fn latency_json(RequestLatency { operation, status, transport, times }: &RequestLatency) -> Value {
     json!({
         "operation": operation, "status": status, "transport": transport, "count": times.count(), "seconds": {
             "total": times.seconds(), "mean": times.mean(), "p50": times.quantile(0.5), "p99": times.quantile(0.99),
@@ -36,9 +36,9 @@ fn ended(EndedRequests { operation, status, transport, times }: &EndedRequests) 
 }
 
 /// The last requests, the newest first.
-pub fn recent(audit: &AuditLog, asked: &Parameters) -> Result<Value, ApiError> {
-    let most = limit(asked, REQUESTS_USUAL, REMEMBERED_MAX)?;
-    let lines = audit.recent(most).ok_or_else(|| {
+pub fn recent(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
+    let max_requests = limit(parameters, REQUESTS_DEFAULT, RECENT_REQUESTS_MAX)?;
+    let lines = audit.recent(max_requests).ok_or_else(|| {
         let text = "This gateway remembers no requests: it does where its console is on (`console` in gateway.toml).";
         ApiError::new("NotRemembered", 404, text)
     })?;

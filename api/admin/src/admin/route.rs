@@ -1,6 +1,6 @@
 //! Which request is which, and the right that it takes.
 
-use super::super::answer::ApiError;
+use super::super::response::ApiError;
 use super::{GET_AUDIT_LOG, GET_CLUSTER, PREFIX, UPDATE_CLUSTER};
 use hyper::Method;
 use tenfour_types::NodeId;
@@ -21,12 +21,12 @@ pub enum Route {
     /// Whether a user may do something.
     Explain,
     /// Something is to be done with a node.
-    Order(NodeId, Order),
+    NodeAction(NodeId, NodeAction),
 }
 
 /// What is to be done with a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Order {
+pub enum NodeAction {
     /// Let it in, or end its drain.
     Add,
     /// Empty it.
@@ -39,8 +39,8 @@ pub enum Order {
     Return,
 }
 
-impl Order {
-    fn named(name: &str) -> Option<Self> {
+impl NodeAction {
+    fn from_name(name: &str) -> Option<Self> {
         Some(match name {
             "add" => Self::Add,
             "drain" => Self::Drain,
@@ -54,23 +54,23 @@ impl Order {
 
 impl Route {
     /// By method and path.
-    pub fn of(method: &Method, path: &str) -> Result<Self, ApiError> {
-        let (wanted, route) = Self::at(path).ok_or_else(|| {
+    pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
+        let (expected, route) = Self::for_path(path).ok_or_else(|| {
             let text =
                 format!("There is nothing at {path}: docs/operations/console.md lists what this API has.");
             ApiError::new("NotFound", 404, text)
         })?;
-        if *method == wanted {
+        if *method == expected {
             return Ok(route);
         }
         Err(ApiError::new(
             "MethodNotAllowed",
             405,
-            format!("{path} is asked with {wanted}, not with {method}."),
+            format!("{path} is asked with {expected}, not with {method}."),
         ))
     }
 
-    fn at(path: &str) -> Option<(Method, Self)> {
+    fn for_path(path: &str) -> Option<(Method, Self)> {
         let rest = path.strip_prefix(PREFIX)?.strip_prefix("v1/")?;
         let parts: Vec<&str> = rest.split('/').collect();
         Some(match parts[..] {
@@ -81,7 +81,7 @@ impl Route {
             ["audit"] => (Method::GET, Self::Audit),
             ["explain"] => (Method::POST, Self::Explain),
             ["nodes", node, order] => {
-                (Method::POST, Self::Order(NodeId(node.parse().ok()?), Order::named(order)?))
+                (Method::POST, Self::NodeAction(NodeId(node.parse().ok()?), NodeAction::from_name(order)?))
             }
             _ => return None,
         })
@@ -93,7 +93,7 @@ impl Route {
             Self::WhoAmI => None,
             Self::Cluster | Self::Traffic | Self::Usage | Self::Explain => Some(GET_CLUSTER),
             Self::Audit => Some(GET_AUDIT_LOG),
-            Self::Order(..) => Some(UPDATE_CLUSTER),
+            Self::NodeAction(..) => Some(UPDATE_CLUSTER),
         }
     }
 }
@@ -103,13 +103,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_request_takes_the_right_that_it_needs() {
-        let route = |method, path: &str| Route::of(&method, &format!("/-/admin/v1/{path}"));
+    fn each_route_requires_its_permission() {
+        let route = |method, path: &str| Route::from_request(&method, &format!("/-/admin/v1/{path}"));
         assert_eq!(route(Method::GET, "whoami").unwrap().action(), None);
         assert_eq!(route(Method::GET, "audit").unwrap().action(), Some("tenfour:GetAuditLog"));
         for order in ["add", "drain", "replace", "remove", "return"] {
             let found = route(Method::POST, &format!("nodes/3/{order}")).unwrap();
-            assert!(matches!(found, Route::Order(NodeId(3), _)));
+            assert!(matches!(found, Route::NodeAction(NodeId(3), _)));
             assert_eq!(found.action(), Some("tenfour:UpdateCluster"));
         }
         for (method, path, code) in [
@@ -121,6 +121,6 @@ mod tests {
         ] {
             assert_eq!(route(method, path).unwrap_err().code(), code, "{path}");
         }
-        assert_eq!(Route::of(&Method::GET, "/-/admin/v2/cluster").unwrap_err().code(), "NotFound");
+        assert_eq!(Route::from_request(&Method::GET, "/-/admin/v2/cluster").unwrap_err().code(), "NotFound");
     }
 }

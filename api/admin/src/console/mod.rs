@@ -23,7 +23,7 @@ use tenfour_s3::HttpConfig;
 use tenfour_s3::query::Query;
 
 /// Where the pages are.
-const PAGES: &str = "/-/console/";
+const PAGES_PREFIX: &str = "/-/console/";
 /// What the pages may load, and from where: nothing that is not of this gateway, and no script or style in a document.
 const PAGE_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; media-src 'self' blob:; \
                            connect-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
@@ -33,7 +33,8 @@ const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-p
 /// Browsers say by it what they want a file for. No page can change that.
 const DESTINATION: HeaderName = HeaderName::from_static("sec-fetch-dest");
 /// What runs in the origin of the page that asks for it.
-const CODE: [&str; 6] = ["script", "worker", "sharedworker", "serviceworker", "audioworklet", "paintworklet"];
+const SCRIPT_DESTINATIONS: [&str; 6] =
+    ["script", "worker", "sharedworker", "serviceworker", "audioworklet", "paintworklet"];
 
 /// What the console's listener has beside S3.
 #[derive(Clone, Debug, Default)]
@@ -47,7 +48,7 @@ pub struct ConsoleConfig {
 /// Answers browsers.
 pub(crate) struct Console {
     /// What the page has to know before anybody signs in.
-    facts: String,
+    bootstrap_json: String,
     sign_in: SignIn,
 }
 
@@ -55,22 +56,22 @@ impl Console {
     /// At a listener that is configured so.
     pub fn new(config: &ConsoleConfig, http: &HttpConfig, issuers: Issuers) -> Self {
         let provider = |provider: &SignInConfig| json!({ "name": provider.name, "url": provider.url, "role_arn": provider.role_arn });
-        let facts = json!({
+        let bootstrap_json = json!({
             "region": http.region, "s3": { "port": config.s3_port, "tls": http.tls.is_some() },
             "providers": config.sign_in.iter().map(provider).collect::<Vec<_>>(),
         });
-        Self { facts: facts.to_string(), sign_in: SignIn::new(&config.sign_in, issuers) }
+        Self { bootstrap_json: bootstrap_json.to_string(), sign_in: SignIn::new(&config.sign_in, issuers) }
     }
 
     /// The answer to a browser that wants a page; `None` for what is S3's, or the API's. `is_tls`: the browser spoke TLS.
     pub async fn page(&self, parts: &Parts, is_tls: bool) -> Option<HttpResponse> {
         let path = parts.uri.path();
-        if wants_start(parts) || path == PAGES.trim_end_matches('/') {
-            return Some(redirect(PAGES));
+        if is_browser_at_root(parts) || path == PAGES_PREFIX.trim_end_matches('/') {
+            return Some(redirect(PAGES_PREFIX));
         }
-        let Some(rest) = path.strip_prefix(PAGES) else {
+        let Some(rest) = path.strip_prefix(PAGES_PREFIX) else {
             let text = "The console's port gives no scripts out of buckets: load them from the S3 port.\n";
-            return is_to_run(&parts.headers).then(|| plain(StatusCode::FORBIDDEN, text));
+            return is_script_request(&parts.headers).then(|| plain(StatusCode::FORBIDDEN, text));
         };
         if !matches!(parts.method, Method::GET | Method::HEAD) {
             let mut response =
@@ -80,12 +81,12 @@ impl Console {
         }
         let mut response = match rest {
             "sign-in" => {
-                let mut response = HttpResponse::new(Body::from(self.facts.clone()));
+                let mut response = HttpResponse::new(Body::from(self.bootstrap_json.clone()));
                 response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
                 response
             }
-            "sign-in/begin" => self.sign_in.begin(parts, is_tls).await,
-            "sign-in/done" => self.sign_in.done(parts, is_tls).await,
+            "sign-in/begin" => self.sign_in.start(parts, is_tls).await,
+            "sign-in/done" => self.sign_in.callback(parts, is_tls).await,
             _ => match tenfour_console::asset(rest) {
                 Some(asset) => asset_response(asset, &parts.headers),
                 None => {
@@ -105,7 +106,7 @@ impl Console {
 }
 
 /// Whether a person typed the address of this server: programs that list buckets sign that, and want no HTML.
-fn wants_start(parts: &Parts) -> bool {
+fn is_browser_at_root(parts: &Parts) -> bool {
     let accepts = |value: &HeaderValue| value.to_str().is_ok_and(|kinds| kinds.contains("text/html"));
     parts.uri.path() == "/"
         && parts.method == Method::GET
@@ -115,8 +116,8 @@ fn wants_start(parts: &Parts) -> bool {
 }
 
 /// Whether a browser would run the answer: to the policy of the pages, what is stored here is as good as their own script.
-fn is_to_run(headers: &HeaderMap) -> bool {
-    headers.get(DESTINATION).is_some_and(|kind| CODE.iter().any(|code| kind == code))
+fn is_script_request(headers: &HeaderMap) -> bool {
+    headers.get(DESTINATION).is_some_and(|kind| SCRIPT_DESTINATIONS.iter().any(|code| kind == code))
 }
 
 /// Browsers ask for the page each time, and for what it loads whether that is still the same.
@@ -151,13 +152,13 @@ fn plain(status: StatusCode, text: &'static str) -> HttpResponse {
 fn redirect(to: &str) -> HttpResponse {
     let mut response = HttpResponse::new(Body::empty());
     *response.status_mut() = StatusCode::SEE_OTHER;
-    let to = HeaderValue::from_str(to).unwrap_or(HeaderValue::from_static(PAGES));
+    let to = HeaderValue::from_str(to).unwrap_or(HeaderValue::from_static(PAGES_PREFIX));
     response.headers_mut().insert(LOCATION, to);
     response
 }
 
 /// Shuts in what is stored: opened in the console's origin, it can do nothing with a session there.
-pub(crate) fn confine(headers: &mut HeaderMap) {
+pub(crate) fn add_sandbox_headers(headers: &mut HeaderMap) {
     headers.insert(CONTENT_SECURITY_POLICY, HeaderValue::from_static(FILE_POLICY));
     headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
 }
@@ -168,17 +169,21 @@ mod tests {
     use hyper::Request;
 
     #[test]
-    fn people_are_shown_the_page_and_programs_their_buckets() {
-        let wants = |uri: &str, headers: &[(&str, &str)]| {
+    fn browsers_get_console_and_clients_get_bucket_list() {
+        let redirects = |uri: &str, headers: &[(&str, &str)]| {
             let request = headers
                 .iter()
                 .fold(Request::get(uri), |request, (name, value)| request.header(*name, *value));
-            wants_start(&request.body(()).unwrap().into_parts().0)
+            is_browser_at_root(&request.body(()).unwrap().into_parts().0)
         };
         let browser = ("accept", "text/html,application/xhtml+xml,*/*;q=0.8");
-        assert!(wants("/", &[browser]));
-        assert!(!wants("/", &[("accept", "*/*")]) && !wants("/", &[]) && !wants("/photos", &[browser]));
-        assert!(!wants("/", &[browser, ("authorization", "AWS4-HMAC-SHA256 …")]));
-        assert!(!wants("/?X-Amz-Signature=ab", &[browser]));
+        assert!(redirects("/", &[browser]));
+        assert!(
+            !redirects("/", &[("accept", "*/*")])
+                && !redirects("/", &[])
+                && !redirects("/photos", &[browser])
+        );
+        assert!(!redirects("/", &[browser, ("authorization", "AWS4-HMAC-SHA256 …")]));
+        assert!(!redirects("/?X-Amz-Signature=ab", &[browser]));
     }
 }

@@ -3,9 +3,9 @@
 //! The gateway decides nothing here, and keeps nothing: what it has to know when the browser comes back follows from a secret that the browser
 //! has in a cookie. So any gateway with the same configuration can finish what another one began.
 
-use super::{Client, PAGES, redirect};
+use super::{Client, PAGES_PREFIX, redirect};
 use crate::sts::oidc::Issuers;
-use crate::sts::oidc::code_flow::{Attempt, SignInError};
+use crate::sts::oidc::code_flow::{SignInAttempt, SignInError};
 use hyper::header::{COOKIE, HOST, HeaderValue, SET_COOKIE};
 use hyper::http::request::Parts;
 use s3s::HttpResponse;
@@ -13,13 +13,13 @@ use tenfour_s3::query::{Query, percent_decode, percent_encode};
 use tokio::sync::Semaphore;
 
 /// The cookie with the secret of an attempt.
-const SECRET: &str = "tenfour-sign-in";
+const COOKIE_NAME: &str = "tenfour-sign-in";
 /// Where it is sent.
 const COOKIE_PATH: &str = "/-/console/sign-in";
 /// An attempt takes no longer, seconds.
 const ATTEMPT_SECONDS: u64 = 600;
 /// Providers are asked for so many browsers at once: anybody can send them.
-const ASKING_MAX: usize = 8;
+const CONCURRENT_REQUESTS_MAX: usize = 8;
 
 /// An identity provider that people sign in with.
 #[derive(Clone, Debug)]
@@ -38,66 +38,66 @@ pub struct SignInConfig {
 pub struct SignIn {
     providers: Vec<SignInConfig>,
     issuers: Issuers,
-    asking: Semaphore,
+    permits: Semaphore,
 }
 
 impl SignIn {
     /// With these providers.
     pub fn new(providers: &[SignInConfig], issuers: Issuers) -> Self {
-        Self { providers: providers.to_vec(), issuers, asking: Semaphore::new(ASKING_MAX) }
+        Self { providers: providers.to_vec(), issuers, permits: Semaphore::new(CONCURRENT_REQUESTS_MAX) }
     }
 
     /// Sends a browser to the provider that the query names.
-    pub async fn begin(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
-        let begun = async {
+    pub async fn start(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
+        let started = async {
             let query = query(parts);
             let name = query.get("provider").unwrap_or_default();
             let provider = self.providers.iter().find(|provider| provider.name == name);
             let provider = provider.ok_or_else(|| SignInError::unknown(name))?;
-            let _asking = self.asking.try_acquire().map_err(|_| SignInError::busy())?;
-            let attempt = Attempt::begin();
+            let _asking = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
+            let attempt = SignInAttempt::new();
             let to = provider
                 .client
-                .begin(self.issuers.get(&provider.url), &attempt, &back(parts, is_tls))
+                .authorization_url(self.issuers.get(&provider.url), &attempt, &redirect_uri(parts, is_tls))
                 .await?;
             let cookie = format!("{}.{}", attempt.secret(), percent_encode(&provider.name));
             Ok((to, cookie))
         };
-        match begun.await {
+        match started.await {
             Ok((to, cookie)) => with_cookie(redirect(&to), &cookie, ATTEMPT_SECONDS, is_tls),
-            Err(error) => refused(&error),
+            Err(error) => error_redirect(&error),
         }
     }
 
     /// Takes a browser back, and gives the page its token.
-    pub async fn done(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
+    pub async fn callback(&self, parts: &Parts, is_tls: bool) -> HttpResponse {
         let done = async {
             let query = query(parts);
-            let (attempt, name) = attempt(parts).ok_or_else(SignInError::too_late)?;
+            let (attempt, name) = attempt(parts).ok_or_else(SignInError::expired)?;
             let provider = self.providers.iter().find(|provider| provider.name == name);
             let provider = provider.ok_or_else(|| SignInError::unknown(&name))?;
-            if !attempt.is_answered_by(query.get("state").unwrap_or_default()) {
-                return Err(SignInError::too_late());
+            if !attempt.matches_state(query.get("state").unwrap_or_default()) {
+                return Err(SignInError::expired());
             }
             // All providers send browsers to the same address: a code is for none but the one that gave it (RFC 9207).
             if query.get("iss").is_some_and(|issuer| issuer != provider.url) {
-                return Err(SignInError::refused("the answer is of another provider"));
+                return Err(SignInError::rejected("the answer is of another provider"));
             }
-            if let Some(why) = query.get("error") {
-                return Err(SignInError::refused(query.get("error_description").unwrap_or(why)));
+            if let Some(reason) = query.get("error") {
+                return Err(SignInError::rejected(query.get("error_description").unwrap_or(reason)));
             }
-            let code = query.get("code").filter(|code| !code.is_empty()).ok_or_else(SignInError::too_late)?;
-            let _asking = self.asking.try_acquire().map_err(|_| SignInError::busy())?;
-            let back = back(parts, is_tls);
+            let code = query.get("code").filter(|code| !code.is_empty()).ok_or_else(SignInError::expired)?;
+            let _asking = self.permits.try_acquire().map_err(|_| SignInError::busy())?;
+            let back = redirect_uri(parts, is_tls);
             let token =
-                provider.client.finish(self.issuers.get(&provider.url), &attempt, code, &back).await?;
+                provider.client.exchange_code(self.issuers.get(&provider.url), &attempt, code, &back).await?;
             // Which role that is for is said by the configuration, not by an address that anybody can write.
             let (token, name) = (percent_encode(&token), percent_encode(&provider.name));
-            Ok(format!("{PAGES}#id_token={token}&provider={name}"))
+            Ok(format!("{PAGES_PREFIX}#id_token={token}&provider={name}"))
         };
         let response = match done.await {
             Ok(to) => redirect(&to),
-            Err(error) => refused(&error),
+            Err(error) => error_redirect(&error),
         };
         with_cookie(response, "", 0, is_tls)
     }
@@ -108,33 +108,34 @@ fn query(parts: &Parts) -> Query {
 }
 
 /// The page says what went wrong.
-fn refused(error: &SignInError) -> HttpResponse {
+fn error_redirect(error: &SignInError) -> HttpResponse {
     let error = error.to_string();
     // As a text, whose line feeds are escaped: a part of it may be anybody's.
     tracing::info!(error, "somebody could not sign in to the console");
-    redirect(&format!("{PAGES}#error={}", percent_encode(&error)))
+    redirect(&format!("{PAGES_PREFIX}#error={}", percent_encode(&error)))
 }
 
 /// Where the provider sends the browser afterwards: to this server, as the browser calls it.
-fn back(parts: &Parts, is_tls: bool) -> String {
+fn redirect_uri(parts: &Parts, is_tls: bool) -> String {
     let host = parts.headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
-    format!("{}://{host}{PAGES}sign-in/done", if is_tls { "https" } else { "http" })
+    format!("{}://{host}{PAGES_PREFIX}sign-in/done", if is_tls { "https" } else { "http" })
 }
 
 /// The attempt that a browser comes back from, and the name of its provider.
-fn attempt(parts: &Parts) -> Option<(Attempt, String)> {
+fn attempt(parts: &Parts) -> Option<(SignInAttempt, String)> {
     let cookies = parts.headers.get_all(COOKIE).into_iter().filter_map(|cookies| cookies.to_str().ok());
     let mut cookies =
         cookies.flat_map(|cookies| cookies.split(';')).filter_map(|cookie| cookie.trim().split_once('='));
-    let (_, value) = cookies.find(|(name, _)| *name == SECRET)?;
+    let (_, value) = cookies.find(|(name, _)| *name == COOKIE_NAME)?;
     let (secret, name) = value.split_once('.')?;
-    Some((Attempt::of(secret)?, percent_decode(name, false)?))
+    Some((SignInAttempt::from_secret(secret)?, percent_decode(name, false)?))
 }
 
 fn with_cookie(mut response: HttpResponse, value: &str, seconds: u64, is_tls: bool) -> HttpResponse {
     let secure = if is_tls { "; Secure" } else { "" };
-    let cookie =
-        format!("{SECRET}={value}; Path={COOKIE_PATH}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}");
+    let cookie = format!(
+        "{COOKIE_NAME}={value}; Path={COOKIE_PATH}; Max-Age={seconds}; HttpOnly; SameSite=Lax{secure}"
+    );
     if let Ok(cookie) = HeaderValue::from_str(&cookie) {
         response.headers_mut().insert(SET_COOKIE, cookie);
     }

@@ -1,17 +1,17 @@
 //! Operations on the account.
 
-use super::Changed;
-use super::view::View;
-use crate::answer::{ApiError, Xml};
+use super::ChangeResult;
+use super::view::CallContext;
+use crate::response::{ApiError, Xml};
 
-pub(super) fn summary(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn summary(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let directory = view.directory;
-    let versions = directory.own_policies().map(|policy| policy.versions.len()).sum();
+    let versions = directory.customer_policies().map(|policy| policy.versions.len()).sum();
     let counts = [
         ("Users", directory.users().count()),
         ("Groups", directory.groups().count()),
         ("Roles", directory.roles().count()),
-        ("Policies", directory.own_policies().count()),
+        ("Policies", directory.customer_policies().count()),
         ("PolicyVersionsInUse", versions),
         ("Providers", directory.providers().count()),
         ("AccountAccessKeysPresent", directory.root_keys().count()),
@@ -38,15 +38,15 @@ pub(super) fn summary(view: &View<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().element("SummaryMap", entries))
 }
 
-pub(super) fn aliases(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn aliases(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().texts("AccountAliases", view.directory.alias()).text("IsTruncated", "false"))
 }
 
-pub(super) fn create_alias(view: &View<'_>) -> Changed {
+pub(super) fn create_alias(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.set_alias(Some(view.required("AccountAlias")?))?, Xml::default()))
 }
 
-pub(super) fn delete_alias(view: &View<'_>) -> Changed {
+pub(super) fn delete_alias(view: &CallContext<'_>) -> ChangeResult {
     let alias = view.required("AccountAlias")?;
     if view.directory.alias() != Some(alias) {
         let text = format!("The account alias {alias} cannot be found.");
@@ -56,15 +56,15 @@ pub(super) fn delete_alias(view: &View<'_>) -> Changed {
 }
 
 /// Nobody has a password here.
-pub(super) fn password_policy(_: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn password_policy(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     let text = "The Password Policy with domain name 000000000000 cannot be found.";
     Err(ApiError::new("NoSuchEntity", 404, text))
 }
 
-pub(super) fn saml_providers(_: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn saml_providers(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().members("SAMLProviderList", []))
 }
 
-pub(super) fn server_certificates(_: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn server_certificates(_: &CallContext<'_>) -> Result<Xml, ApiError> {
     Ok(Xml::default().members("ServerCertificateMetadataList", []).text("IsTruncated", "false"))
 }

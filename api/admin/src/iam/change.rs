@@ -1,52 +1,53 @@
 //! Changes of users, groups, roles and policies: decided over the newest version, and done if it still is the newest.
 
-use super::view::{Fresh, View};
+use super::view::{CallContext, GeneratedValues};
 use crate::Api;
-use crate::answer::{ApiError, Xml};
 use crate::call::Call;
+use crate::response::{ApiError, Xml};
 use std::time::Duration;
 use tenfour_access::directory::{Changes, KeyChange};
 use tenfour_metadata_client::api::cluster::IdentityChange;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, User};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
 use tenfour_ops::requester::{Requester, directory};
 use tenfour_ops::{Backend, OpError};
 use tenfour_types::Scaled as _;
 use tokio::time::timeout;
 
 /// So often a change is decided anew when other gateways were faster.
-const ATTEMPTS: usize = 10;
+const ATTEMPTS_MAX: usize = 10;
 /// So long a change waits for those that came to this gateway before.
-const WAIT: Duration = Duration::from_secs(20);
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Runs an operation, and does what it says is to be changed. Returns when that is in force everywhere.
 pub async fn run(
     service: &Api,
     call: &Call,
     requester: &Requester,
-    fresh: &Fresh,
+    generated: &GeneratedValues,
     is_change: bool,
-    operation: impl Fn(&View<'_>) -> Result<(Option<Changes>, Xml), ApiError> + Sync,
+    operation: impl Fn(&CallContext<'_>) -> Result<(Option<Changes>, Xml), ApiError> + Sync,
 ) -> Result<Xml, ApiError> {
     let backend = service.backend();
     // One after the other, since each change makes the others look again.
     let _turn = match is_change {
-        true => Some(timeout(WAIT.scaled(), service.changes.lock()).await.map_err(|_| busy())?),
+        true => Some(timeout(QUEUE_TIMEOUT.scaled(), service.change_lock.lock()).await.map_err(|_| busy())?),
         false => None,
     };
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         let config = backend.refresh_config().await?;
         let identity = requester.identity(&config).map_err(OpError::from)?;
-        let (change, answer) = {
+        let (change, response) = {
             let directory = directory(&config);
-            let view = View { call, identity: &identity, directory: &directory, config: &config, fresh };
-            let (changes, answer) = operation(&view)?;
+            let view =
+                CallContext { call, identity: &identity, directory: &directory, config: &config, generated };
+            let (changes, response) = operation(&view)?;
             match changes {
-                Some(changes) => (said(changes, &config, fresh), answer),
-                None => return Ok(answer),
+                Some(changes) => (to_identity_change(changes, &config, generated), response),
+                None => return Ok(response),
             }
         };
         if submit(backend, change).await? {
-            return Ok(answer);
+            return Ok(response);
         }
     }
     Err(busy())
@@ -60,23 +61,23 @@ fn busy() -> ApiError {
 
 /// Whether it was done; not when something else was changed before.
 async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<bool, ApiError> {
-    for _ in 0..ATTEMPTS {
+    for _ in 0..ATTEMPTS_MAX {
         match backend.cluster(ClusterCommand::ChangeIdentities { change: change.clone() }).await {
             Ok(_) => return Ok(true),
-            Err(OpError::Cluster(ClusterRefusal::IdentitiesChanged)) => {}
-            Err(OpError::Cluster(ClusterRefusal::SettingTooLong | ClusterRefusal::TooManyBuckets)) => {
+            Err(OpError::Cluster(ClusterRejection::IdentitiesChanged)) => {}
+            Err(OpError::Cluster(ClusterRejection::SettingTooLong | ClusterRejection::TooManyBuckets)) => {
                 let text = "There is no room for more users, groups, roles and policies: remove some that nobody needs.";
                 return Err(ApiError::new("LimitExceeded", 409, text));
             }
-            Err(OpError::Cluster(refusal @ ClusterRefusal::IdentityTooLarge)) => {
-                return Err(ApiError::new("LimitExceeded", 409, refusal.to_string()));
+            Err(OpError::Cluster(rejection @ ClusterRejection::IdentityTooLarge)) => {
+                return Err(ApiError::new("LimitExceeded", 409, rejection.to_string()));
             }
             Err(error) => return Err(error.into()),
         }
         // It may have been this very change, whose answer was lost on its way. Sent again, it changes nothing, and its answer says that it is in
         // force everywhere.
         let config = backend.refresh_config().await?;
-        if !is_done(&change, &config) {
+        if !is_applied(&change, &config) {
             return Ok(false);
         }
         change.revision = config.identities.revision;
@@ -84,7 +85,7 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
     Err(busy())
 }
 
-fn is_done(change: &IdentityChange, config: &Config) -> bool {
+fn is_applied(change: &IdentityChange, config: &Config) -> bool {
     let documents = &config.identities.documents;
     change.documents.iter().all(|(name, text)| documents.get(name) == text.as_ref())
         && change.put_users.iter().all(|user| config.users.get(&user.access_key) == Some(user))
@@ -92,7 +93,7 @@ fn is_done(change: &IdentityChange, config: &Config) -> bool {
 }
 
 /// A change as group 0 takes it.
-fn said(changes: Changes, config: &Config, fresh: &Fresh) -> IdentityChange {
+fn to_identity_change(changes: Changes, config: &Config, generated: &GeneratedValues) -> IdentityChange {
     let mut said = IdentityChange {
         revision: config.identities.revision,
         documents: changes.documents,
@@ -103,16 +104,16 @@ fn said(changes: Changes, config: &Config, fresh: &Fresh) -> IdentityChange {
         let user = match change {
             KeyChange::Create(name) => Some(User {
                 access_key: access_key.clone(),
-                secret_key: fresh.secret_key.clone(),
+                secret_key: generated.secret_key.clone(),
                 display_name: name,
                 enabled: true,
                 root: false,
             }),
-            KeyChange::Enable(enabled) => known().map(|user| User { enabled, ..user }),
-            KeyChange::Name(display_name) => known().map(|user| User { display_name, ..user }),
+            KeyChange::SetEnabled(enabled) => known().map(|user| User { enabled, ..user }),
+            KeyChange::Rename(display_name) => known().map(|user| User { display_name, ..user }),
             KeyChange::Remove => None,
             KeyChange::Retire => {
-                known().map(|user| User { enabled: false, secret_key: fresh.secret_key.clone(), ..user })
+                known().map(|user| User { enabled: false, secret_key: generated.secret_key.clone(), ..user })
             }
         };
         match user {

@@ -1,10 +1,10 @@
 //! `GetAccountAuthorizationDetails`: everybody with all policies, in one list that goes on from page to page.
 
-use super::page::cut;
-use super::show;
-use super::view::View;
-use crate::answer::{ApiError, Xml};
-use tenfour_access::directory::{Document as _, Group, ManagedPolicy, Rights, Role, User};
+use super::page::paginate;
+use super::render;
+use super::view::CallContext;
+use crate::response::{ApiError, Xml};
+use tenfour_access::directory::{Document as _, Group, ManagedPolicy, PolicySet, Role, User};
 
 /// Kinds as the call's filter names them, and the lists that they are in.
 const KINDS: [(&str, &str); 5] = [
@@ -23,9 +23,9 @@ enum Item<'a> {
     Policy(&'a ManagedPolicy),
 }
 
-pub(super) fn all(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let filter = view.call.parameters.list("Filter");
-    if let Some(unknown) = filter.iter().find(|wanted| !KINDS.iter().any(|(kind, _)| kind == *wanted)) {
+    if let Some(unknown) = filter.iter().find(|requested| !KINDS.iter().any(|(kind, _)| kind == *requested)) {
         let known = KINDS.map(|(kind, _)| kind).join(", ");
         let text =
             format!("Value '{unknown}' at 'filter' failed to satisfy constraint: it is one of {known}");
@@ -38,52 +38,54 @@ pub(super) fn all(view: &View<'_>) -> Result<Xml, ApiError> {
     let roles = directory.roles().map(|role| (2, role.arn(), Item::Role(role)));
     let policies = directory.all_managed().map(|known| (policy(known), known.arn(), Item::Policy(known)));
     let items = users.chain(groups).chain(roles).chain(policies);
-    let is_wanted = |kind: usize| filter.is_empty() || filter.contains(&KINDS[kind].0);
-    let items = items.filter(|(kind, ..)| is_wanted(*kind));
+    let is_requested = |kind: usize| filter.is_empty() || filter.contains(&KINDS[kind].0);
+    let items = items.filter(|(kind, ..)| is_requested(*kind));
     let items = items.map(|(kind, arn, item)| (format!("{kind}{arn}"), item));
-    let (page, end) = cut(view, items)?;
+    let (page, end) = paginate(view, items)?;
     let mut lists = [Vec::new(), Vec::new(), Vec::new(), Vec::new()];
     for item in page {
-        let (list, shown) = match item {
+        let (list, xml) = match item {
             Item::User(known) => (0, user(view, known)),
             Item::Group(known) => (1, group(known)),
             Item::Role(known) => (2, role(known)),
             Item::Policy(known) => (3, managed(view, known)),
         };
-        lists[list].push(shown);
+        lists[list].push(xml);
     }
     let lists =
         KINDS.iter().zip(lists).fold(Xml::default(), |all, ((_, name), list)| all.members(name, list));
     Ok(lists.append(end))
 }
 
-fn rights(rights: &Rights, inline: &str) -> Xml {
-    let own = rights.inline.iter().map(|(name, text)| {
-        Xml::default().text("PolicyName", name).text("PolicyDocument", show::document(text))
+fn rights(rights: &PolicySet, inline: &str) -> Xml {
+    let inline_policies = rights.inline.iter().map(|(name, text)| {
+        Xml::default().text("PolicyName", name).text("PolicyDocument", render::document(text))
     });
     Xml::default()
-        .members(inline, own)
-        .members("AttachedManagedPolicies", rights.attached.iter().map(|arn| show::attached(arn)))
+        .members(inline, inline_policies)
+        .members("AttachedManagedPolicies", rights.attached.iter().map(|arn| render::attached(arn)))
 }
 
-fn user(view: &View<'_>, user: &User) -> Xml {
+fn user(view: &CallContext<'_>, user: &User) -> Xml {
     let groups = view.directory.groups_of(user).map(|group| group.entity.name.as_str());
-    show::user_in_full(user).append(rights(&user.rights, "UserPolicyList")).texts("GroupList", groups)
+    render::user_details(user).append(rights(&user.rights, "UserPolicyList")).texts("GroupList", groups)
 }
 
 fn group(group: &Group) -> Xml {
-    show::group(group).append(rights(&group.rights, "GroupPolicyList"))
+    render::group(group).append(rights(&group.rights, "GroupPolicyList"))
 }
 
 fn role(role: &Role) -> Xml {
-    show::role_in_full(role).append(rights(&role.rights, "RolePolicyList")).members("InstanceProfileList", [])
+    render::role_details(role)
+        .append(rights(&role.rights, "RolePolicyList"))
+        .members("InstanceProfileList", [])
 }
 
-fn managed(view: &View<'_>, policy: &ManagedPolicy) -> Xml {
+fn managed(view: &CallContext<'_>, policy: &ManagedPolicy) -> Xml {
     let versions = policy.versions.iter().rev().map(|(number, version)| {
         Xml::default()
-            .text("Document", show::document(&version.text))
-            .append(show::policy_version(policy, *number, version))
+            .text("Document", render::document(&version.text))
+            .append(render::policy_version(policy, *number, version))
     });
-    show::policy_in_full(view.directory, policy).members("PolicyVersionList", versions)
+    render::policy_details(view.directory, policy).members("PolicyVersionList", versions)
 }

@@ -1,32 +1,32 @@
 //! Operations on access keys.
 
-use super::Changed;
+use super::ChangeResult;
 use super::page::page;
-use super::show;
+use super::render;
 use super::users;
-use super::view::View;
-use crate::answer::{ApiError, Xml};
+use super::view::CallContext;
 use crate::call::Call;
+use crate::response::{ApiError, Xml};
 use tenfour_access::directory::KeyView;
-use tenfour_ops::{Backend, key_uses};
+use tenfour_ops::{Backend, key_usage};
 
-pub(super) fn create(view: &View<'_>) -> Changed {
+pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     if view.is_about_root() {
         let text = "Root has one access key; `tenfour admin user rotate-secret` gives it another secret.";
         return Err(ApiError::new("LimitExceeded", 409, text));
     }
     let user = users::user(view)?;
-    let fresh = view.fresh;
+    let fresh = view.generated;
     let changes = view.directory.create_key(&user.entity.name, &fresh.access_key, &fresh.birth)?;
     let key = KeyView { access_key: &fresh.access_key, is_enabled: true, created_s: fresh.birth.now_s };
-    let shown = show::key(Some(&user.entity.name), key).text("SecretAccessKey", &fresh.secret_key);
-    Ok((changes, Xml::default().element("AccessKey", shown)))
+    let xml = render::key(Some(&user.entity.name), key).text("SecretAccessKey", &fresh.secret_key);
+    Ok((changes, Xml::default().element("AccessKey", xml)))
 }
 
-pub(super) fn list(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let of = |user, keys: Vec<KeyView<'_>>| {
         let keys = keys.into_iter().map(|key| (key.access_key, key));
-        page(view, "AccessKeyMetadata", keys, |key| show::key(user, key))
+        page(view, "AccessKeyMetadata", keys, |key| render::key(user, key))
     };
     if view.is_about_root() {
         return of(None, view.directory.root_keys().collect());
@@ -35,24 +35,24 @@ pub(super) fn list(view: &View<'_>) -> Result<Xml, ApiError> {
     of(Some(&user.entity.name), view.directory.keys_of(user).collect())
 }
 
-pub(super) fn update(view: &View<'_>) -> Changed {
+pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
     let is_enabled = match view.required("Status")? {
         "Active" => true,
         "Inactive" => false,
         _ => return Err(ApiError::new("ValidationError", 400, "Status is Active or Inactive.")),
     };
-    let changes = view.directory.enable_key(own(view)?, view.required("AccessKeyId")?, is_enabled)?;
+    let changes = view.directory.enable_key(key_owner(view)?, view.required("AccessKeyId")?, is_enabled)?;
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn delete(view: &View<'_>) -> Changed {
+pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
     let key = view.required("AccessKeyId")?;
     let owns_buckets = !view.config.buckets_of(key).is_empty();
-    Ok((view.directory.remove_key(own(view)?, key, owns_buckets)?, Xml::default()))
+    Ok((view.directory.remove_key(key_owner(view)?, key, owns_buckets)?, Xml::default()))
 }
 
 /// Whose key it is. Root's can neither be refused nor removed: nobody could undo it.
-fn own<'a>(view: &View<'a>) -> Result<&'a str, ApiError> {
+fn key_owner<'a>(view: &CallContext<'a>) -> Result<&'a str, ApiError> {
     if view.is_about_root() {
         let text = "The access key of root cannot be made inactive or deleted; `tenfour admin user rotate-secret` revokes its secret.";
         return Err(ApiError::new("AccessDenied", 403, text));
@@ -61,7 +61,7 @@ fn own<'a>(view: &View<'a>) -> Result<&'a str, ApiError> {
 }
 
 /// Whose key it is; [`with_last_use`] says the rest.
-pub(super) fn last_used(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn last_used(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let key = view.required("AccessKeyId")?;
     let user = view
         .directory
@@ -72,19 +72,23 @@ pub(super) fn last_used(view: &View<'_>) -> Result<Xml, ApiError> {
         let text = format!("The Access Key with id {key} cannot be found.");
         return Err(ApiError::new("NoSuchEntity", 404, text));
     }
-    Ok(Xml::default().maybe("UserName", user))
+    Ok(Xml::default().optional_text("UserName", user))
 }
 
 /// Adds when the key that a call names was last used.
-pub(super) async fn with_last_use(backend: &dyn Backend, call: &Call, answer: Xml) -> Result<Xml, ApiError> {
-    let used = key_uses::last_use(backend, call.parameters.required("AccessKeyId")?).await?;
-    let told = match used {
+pub(super) async fn with_last_use(
+    backend: &dyn Backend,
+    call: &Call,
+    response: Xml,
+) -> Result<Xml, ApiError> {
+    let used = key_usage::last_use(backend, call.parameters.required("AccessKeyId")?).await?;
+    let last_use = match used {
         Some(used) => Xml::default()
-            .text("LastUsedDate", show::date(used.at_ms / 1000))
+            .text("LastUsedDate", render::date(used.at_ms / 1000))
             .text("ServiceName", used.service)
             .text("Region", used.region),
         // As Amazon says it of a key that was never used.
         None => Xml::default().text("ServiceName", "N/A").text("Region", "N/A"),
     };
-    Ok(answer.element("AccessKeyLastUsed", told))
+    Ok(response.element("AccessKeyLastUsed", last_use))
 }

@@ -9,71 +9,71 @@ mod details;
 mod groups;
 mod keys;
 mod page;
+mod permissions;
 mod policies;
 mod providers;
-mod rights;
+mod render;
 mod roles;
-mod show;
 mod simulation;
 mod table;
 mod users;
 mod view;
 
-use crate::answer::{ApiError, Xml};
 use crate::call::Call;
-use crate::signed::unknown_key;
+use crate::response::{ApiError, Xml};
+use crate::signature::unknown_key;
 use crate::{Api, caller};
-use tenfour_access::session::SessionOf;
-use view::{Fresh, Target, View};
+use tenfour_access::session::SessionSubject;
+use view::{CallContext, GeneratedValues, Target};
 
 /// What an operation does.
 #[derive(Clone, Copy)]
-enum Does {
+enum Handler {
     /// It looks.
-    Read(fn(&View<'_>) -> Result<Xml, ApiError>),
+    Read(fn(&CallContext<'_>) -> Result<Xml, ApiError>),
     /// It says what is to be changed.
-    Change(fn(&View<'_>) -> Changed),
+    Change(fn(&CallContext<'_>) -> ChangeResult),
 }
 
 /// What is to be changed, and the answer when that is done.
-type Changed = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
+type ChangeResult = Result<(tenfour_access::directory::Changes, Xml), ApiError>;
 
 /// Answers a call of IAM.
-pub async fn answer(service: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn handle(service: &Api, call: &Call) -> Result<Xml, ApiError> {
     let (requester, _) = call.signer()?;
     // They would outlive themselves: with IAM, a user's session could make itself an access key. Amazon asks for a second factor.
     if matches!(
         call.session.as_ref().map(|session| &session.of),
-        Some(SessionOf::User { .. } | SessionOf::Federated { .. })
+        Some(SessionSubject::User { .. } | SessionSubject::Federated { .. })
     ) {
         return Err(unknown_key());
     }
     let found = table::OPERATIONS.iter().find(|(name, ..)| *name == call.action);
-    let Some((_, target, does)) = found else {
+    let Some((_, target, handler)) = found else {
         let text = format!("Could not find operation {} for version 2010-05-08", call.action);
         return Err(ApiError::new("InvalidAction", 400, text));
     };
-    let fresh = Fresh::new();
-    let operation = |view: &View<'_>| {
+    let fresh = GeneratedValues::new();
+    let operation = |view: &CallContext<'_>| {
         authorise(view, *target, &view.resource(*target))?;
-        if let Some(renamed) = view.renamed() {
+        if let Some(renamed) = view.renamed_arn() {
             authorise(view, *target, &renamed)?;
         }
-        match does {
-            Does::Read(look) => Ok((None, look(view)?)),
-            Does::Change(decide) => decide(view).map(|(changes, answer)| (Some(changes), answer)),
+        match handler {
+            Handler::Read(read) => Ok((None, read(view)?)),
+            Handler::Change(decide) => decide(view).map(|(changes, response)| (Some(changes), response)),
         }
     };
-    let is_change = matches!(does, Does::Change(_));
-    let answer = change::run(service, call, requester, &fresh, is_change, operation).await?;
+    let is_change = matches!(handler, Handler::Change(_));
+    let response = change::run(service, call, requester, &fresh, is_change, operation).await?;
     if call.action == "GetAccessKeyLastUsed" {
-        return keys::with_last_use(service.backend(), call, answer).await;
+        return keys::with_last_use(service.backend(), call, response).await;
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Whether who calls may do it, by its policies alone: root may, and everybody else needs one.
-fn authorise(view: &View<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
+fn authorise(view: &CallContext<'_>, target: Target, resource: &str) -> Result<(), ApiError> {
     let action = format!("iam:{}", view.call.action);
     caller::authorise(view.call, view.identity, &action, resource, &view.context(target))
 }

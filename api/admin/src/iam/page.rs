@@ -1,31 +1,31 @@
 //! Lists in pages: `MaxItems` of them, and a `Marker` to go on from.
 
-use super::view::View;
-use crate::answer::{ApiError, Xml};
+use super::view::CallContext;
+use crate::response::{ApiError, Xml};
 
 /// Items of a page when the call does not say.
-const ITEMS: usize = 100;
+const ITEMS_DEFAULT: usize = 100;
 /// Most items of a page.
 const ITEMS_MAX: usize = 1000;
 
 /// One page of a list. The items come in the order of their names, and a page ends with the name that the next one begins behind.
 pub fn page<T>(
-    view: &View<'_>,
+    view: &CallContext<'_>,
     list: &str,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
-    show: impl Fn(T) -> Xml,
+    render: impl Fn(T) -> Xml,
 ) -> Result<Xml, ApiError> {
-    let (items, end) = cut(view, items)?;
-    Ok(Xml::default().members(list, items.into_iter().map(show)).append(end))
+    let (items, end) = paginate(view, items)?;
+    Ok(Xml::default().members(list, items.into_iter().map(render)).append(end))
 }
 
 /// The items of a page, and what stands at the end of it.
-pub fn cut<T>(
-    view: &View<'_>,
+pub fn paginate<T>(
+    view: &CallContext<'_>,
     items: impl IntoIterator<Item = (impl AsRef<str>, T)>,
 ) -> Result<(Vec<T>, Xml), ApiError> {
-    let most = match view.get("MaxItems").map(str::parse) {
-        None => ITEMS,
+    let max_items = match view.get("MaxItems").map(str::parse) {
+        None => ITEMS_DEFAULT,
         Some(Ok(items)) if (1..=ITEMS_MAX).contains(&items) => items,
         Some(_) => {
             let text =
@@ -38,9 +38,9 @@ pub fn cut<T>(
     let mut rest: Vec<(String, T)> =
         items.filter(|(name, _)| after.as_ref().is_none_or(|after| name > after)).collect();
     rest.sort_by(|(one, _), (other, _)| one.cmp(other));
-    let is_truncated = rest.len() > most;
-    rest.truncate(most);
+    let is_truncated = rest.len() > max_items;
+    rest.truncate(max_items);
     let last = rest.last().map(|(name, _)| name.clone()).filter(|_| is_truncated);
-    let end = Xml::default().text("IsTruncated", is_truncated.to_string()).maybe("Marker", last);
+    let end = Xml::default().text("IsTruncated", is_truncated.to_string()).optional_text("Marker", last);
     Ok((rest.into_iter().map(|(_, item)| item).collect(), end))
 }

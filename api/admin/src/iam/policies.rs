@@ -1,28 +1,28 @@
 //! Operations on managed policies and their versions.
 
-use super::Changed;
+use super::ChangeResult;
 use super::page::page;
-use super::show;
-use super::view::View;
-use crate::answer::{ApiError, Xml};
+use super::render;
+use super::view::CallContext;
+use crate::response::{ApiError, Xml};
 use tenfour_access::directory::{Document, Entity, ManagedPolicy, no_such_version};
 
-fn policy<'a>(view: &View<'a>) -> Result<&'a ManagedPolicy, ApiError> {
+fn policy<'a>(view: &CallContext<'a>) -> Result<&'a ManagedPolicy, ApiError> {
     Ok(view.directory.managed(view.required("PolicyArn")?)?)
 }
 
-pub(super) fn create(view: &View<'_>) -> Changed {
+pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     let (text, description) = (view.required("PolicyDocument")?, view.get("Description"));
     let naming = view.naming("PolicyName")?;
-    let (changes, policy) = view.directory.create_policy(naming, description, text, &view.fresh.birth)?;
-    Ok((changes, Xml::default().element("Policy", show::policy_in_full(view.directory, &policy))))
+    let (changes, policy) = view.directory.create_policy(naming, description, text, &view.generated.birth)?;
+    Ok((changes, Xml::default().element("Policy", render::policy_details(view.directory, &policy))))
 }
 
-pub(super) fn get(view: &View<'_>) -> Result<Xml, ApiError> {
-    Ok(Xml::default().element("Policy", show::policy_in_full(view.directory, policy(view)?)))
+pub(super) fn get(view: &CallContext<'_>) -> Result<Xml, ApiError> {
+    Ok(Xml::default().element("Policy", render::policy_details(view.directory, policy(view)?)))
 }
 
-pub(super) fn list(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn list(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let prefix = view.get("PathPrefix").unwrap_or("/");
     let scope = view.get("Scope").unwrap_or("All");
     let is_attached = view.get("OnlyAttached") == Some("true");
@@ -34,19 +34,19 @@ pub(super) fn list(view: &View<'_>) -> Result<Xml, ApiError> {
         };
         is_in_scope
             && policy.path().starts_with(prefix)
-            && (!is_attached || view.directory.uses(&policy.arn()).0 > 0)
+            && (!is_attached || view.directory.usage_counts(&policy.arn()).0 > 0)
     });
     // One that was made here may have the name of one of Amazon's.
     let policies = policies.map(|policy| (policy.arn(), policy));
-    page(view, "Policies", policies, |policy| show::policy(view.directory, policy))
+    page(view, "Policies", policies, |policy| render::policy(view.directory, policy))
 }
 
-pub(super) fn delete(view: &View<'_>) -> Changed {
+pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.delete_policy(view.required("PolicyArn")?)?, Xml::default()))
 }
 
 /// The number of the version that the call names.
-fn number(view: &View<'_>) -> Result<u32, ApiError> {
+fn number(view: &CallContext<'_>) -> Result<u32, ApiError> {
     let text = view.required("VersionId")?;
     text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
         let text = format!("Value '{text}' at 'versionId' failed to satisfy constraint: it is like v1");
@@ -54,48 +54,48 @@ fn number(view: &View<'_>) -> Result<u32, ApiError> {
     })
 }
 
-pub(super) fn create_version(view: &View<'_>) -> Changed {
+pub(super) fn create_version(view: &CallContext<'_>) -> ChangeResult {
     let (arn, text) = (view.required("PolicyArn")?, view.required("PolicyDocument")?);
     let is_default = view.get("SetAsDefault") == Some("true");
-    let (changes, number) = view.directory.add_version(arn, text, is_default, &view.fresh.birth)?;
-    let shown = Xml::default()
-        .text("VersionId", show::version(number))
+    let (changes, number) = view.directory.add_version(arn, text, is_default, &view.generated.birth)?;
+    let xml = Xml::default()
+        .text("VersionId", render::version(number))
         .text("IsDefaultVersion", is_default.to_string())
-        .text("CreateDate", show::date(view.fresh.birth.now_s));
-    Ok((changes, Xml::default().element("PolicyVersion", shown)))
+        .text("CreateDate", render::date(view.generated.birth.now_s));
+    Ok((changes, Xml::default().element("PolicyVersion", xml)))
 }
 
-pub(super) fn get_version(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn get_version(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (policy, number) = (policy(view)?, number(view)?);
     let found = policy.versions.get(&number).ok_or_else(|| no_such_version(&policy.arn(), number))?;
-    let shown = Xml::default().text("Document", show::document(&found.text));
-    Ok(Xml::default().element("PolicyVersion", shown.append(show::policy_version(policy, number, found))))
+    let xml = Xml::default().text("Document", render::document(&found.text));
+    Ok(Xml::default().element("PolicyVersion", xml.append(render::policy_version(policy, number, found))))
 }
 
-pub(super) fn versions(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn versions(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let policy = policy(view)?;
     // The newest first, and never more than fit on a page.
     let versions = policy.versions.iter().rev();
-    let shown = versions.map(|(number, version)| show::policy_version(policy, *number, version));
-    Ok(Xml::default().members("Versions", shown).text("IsTruncated", "false"))
+    let xml = versions.map(|(number, version)| render::policy_version(policy, *number, version));
+    Ok(Xml::default().members("Versions", xml).text("IsTruncated", "false"))
 }
 
-pub(super) fn set_version(view: &View<'_>) -> Changed {
+pub(super) fn set_default_version(view: &CallContext<'_>) -> ChangeResult {
     let arn = view.required("PolicyArn")?;
-    Ok((view.directory.set_version(arn, number(view)?, &view.fresh.birth)?, Xml::default()))
+    Ok((view.directory.set_default_version(arn, number(view)?, &view.generated.birth)?, Xml::default()))
 }
 
-pub(super) fn delete_version(view: &View<'_>) -> Changed {
+pub(super) fn delete_version(view: &CallContext<'_>) -> ChangeResult {
     Ok((view.directory.delete_version(view.required("PolicyArn")?, number(view)?)?, Xml::default()))
 }
 
-pub(super) fn tag(view: &View<'_>) -> Changed {
+pub(super) fn tag(view: &CallContext<'_>) -> ChangeResult {
     let tags = view.tags()?;
     let arn = view.required("PolicyArn")?;
     Ok((view.directory.tag_policy(arn, |known| known.extend(tags))?, Xml::default()))
 }
 
-pub(super) fn untag(view: &View<'_>) -> Changed {
+pub(super) fn untag(view: &CallContext<'_>) -> ChangeResult {
     let keys = view.call.parameters.list("TagKeys");
     let arn = view.required("PolicyArn")?;
     let changes =
@@ -103,27 +103,29 @@ pub(super) fn untag(view: &View<'_>) -> Changed {
     Ok((changes, Xml::default()))
 }
 
-pub(super) fn tags(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn tags(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let tags = policy(view)?.entity.tags.iter();
-    page(view, "Tags", tags.map(|tag| (tag.0.as_str(), tag)), show::tag)
+    page(view, "Tags", tags.map(|tag| (tag.0.as_str(), tag)), render::tag)
 }
 
 /// Who has a policy.
-pub(super) fn entities(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn entities(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let (directory, arn) = (view.directory, policy(view)?.arn());
     let bounds = view.get("PolicyUsageFilter") == Some("PermissionsBoundary");
-    let wanted = |kind: &str| view.get("EntityFilter").is_none_or(|filter| filter == kind);
+    let requested = |kind: &str| view.get("EntityFilter").is_none_or(|filter| filter == kind);
     let has = |attached: &std::collections::BTreeSet<String>, boundary: Option<&String>| {
         if bounds { boundary == Some(&arn) } else { attached.contains(&arn) }
     };
     let show = |kind: &str, entity: &Entity| {
         Xml::default().text(&format!("{kind}Name"), &entity.name).text(&format!("{kind}Id"), &entity.id)
     };
-    let groups = directory.groups().filter(|group| wanted("Group") && has(&group.rights.attached, None));
-    let users =
-        directory.users().filter(|user| wanted("User") && has(&user.rights.attached, user.boundary.as_ref()));
-    let roles =
-        directory.roles().filter(|role| wanted("Role") && has(&role.rights.attached, role.boundary.as_ref()));
+    let groups = directory.groups().filter(|group| requested("Group") && has(&group.rights.attached, None));
+    let users = directory
+        .users()
+        .filter(|user| requested("User") && has(&user.rights.attached, user.boundary.as_ref()));
+    let roles = directory
+        .roles()
+        .filter(|role| requested("Role") && has(&role.rights.attached, role.boundary.as_ref()));
     Ok(Xml::default()
         .members("PolicyGroups", groups.map(|group| show("Group", &group.entity)))
         .members("PolicyUsers", users.map(|user| show("User", &user.entity)))

@@ -1,13 +1,15 @@
 //! What somebody's policies would say of an action, without doing it.
 
-use super::view::{View, policy_source};
-use crate::answer::{ApiError, Xml};
-use tenfour_access::{Context, Identity, Matched, Request, Rules, builtin, decide, matching};
+use super::view::{CallContext, policy_source};
+use crate::response::{ApiError, Xml};
+use tenfour_access::{
+    ApplicablePolicies, Context, Identity, MatchedStatement, Request, builtin, decide, matching_statements,
+};
 
 /// Most questions at once: actions times resources.
-const QUESTIONS_MAX: usize = 1_000;
+const EVALUATIONS_MAX: usize = 1_000;
 
-pub(super) fn principal(view: &View<'_>) -> Result<Xml, ApiError> {
+pub(super) fn principal(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     let identity = view.directory.identity(policy_source(view.required("PolicySourceArn")?))?;
     let parameters = &view.call.parameters;
     let actions = parameters.list("ActionNames");
@@ -15,8 +17,8 @@ pub(super) fn principal(view: &View<'_>) -> Result<Xml, ApiError> {
     if resources.is_empty() {
         resources.push("*");
     }
-    if actions.is_empty() || actions.len() * resources.len() > QUESTIONS_MAX {
-        let text = format!("ActionNames and ResourceArns ask 1 to {QUESTIONS_MAX} questions.");
+    if actions.is_empty() || actions.len() * resources.len() > EVALUATIONS_MAX {
+        let text = format!("ActionNames and ResourceArns ask 1 to {EVALUATIONS_MAX} questions.");
         return Err(ApiError::new("InvalidInput", 400, text));
     }
     let mut context = Context::default();
@@ -27,26 +29,30 @@ pub(super) fn principal(view: &View<'_>) -> Result<Xml, ApiError> {
             context.add(key, value);
         }
     }
-    let questions =
+    let evaluations =
         actions.iter().flat_map(|action| resources.iter().map(move |resource| (*action, *resource)));
-    let results = questions.map(|(action, resource)| {
+    let results = evaluations.map(|(action, resource)| {
         let request = Request { principal: &identity.principal, action, resource, context: &context };
         Xml::default()
             .text("EvalActionName", action)
             .text("EvalResourceName", resource)
-            .append(decided(&identity, &request))
+            .append(evaluation_result(&identity, &request))
             .members("MissingContextValues", [])
     });
     Ok(Xml::default().members("EvaluationResults", results).text("IsTruncated", "false"))
 }
 
-fn decided(identity: &Identity, request: &Request<'_>) -> Xml {
+fn evaluation_result(identity: &Identity, request: &Request<'_>) -> Xml {
     let Identity { policies, boundary, .. } = identity;
-    let rules = Rules { identity: policies, boundary: boundary.as_deref(), ..Rules::default() };
+    let rules = ApplicablePolicies {
+        identity: policies,
+        boundary: boundary.as_deref(),
+        ..ApplicablePolicies::default()
+    };
     let is_allowed = decide(&rules, request).is_allowed;
     let all = policies.iter().chain(boundary).map(|policy| &**policy);
     let (allowing, denying): (Vec<_>, Vec<_>) =
-        matching(all, request).into_iter().partition(|matched| matched.allows);
+        matching_statements(all, request).into_iter().partition(|matched| matched.allows);
     // Where one denies it, no other counts.
     let (decision, matched) = match (is_allowed, denying.is_empty()) {
         (true, _) => ("allowed", allowing),
@@ -57,7 +63,7 @@ fn decided(identity: &Identity, request: &Request<'_>) -> Xml {
 }
 
 /// Where a statement stands: by the name of its policy, as decisions tell it.
-fn source(matched: &Matched<'_>) -> Xml {
+fn source(matched: &MatchedStatement<'_>) -> Xml {
     let name = matched.policy.strip_prefix("policy ").unwrap_or(matched.policy);
     let (name, kind) = match name.split_once(" of the ") {
         Some((name, holder)) => (name, holder.split(' ').next().unwrap_or_default()),

@@ -1,36 +1,40 @@
 //! What an operation sees: the call, who calls, and everybody there is.
 
-use crate::answer::ApiError;
 use crate::call::Call;
 use crate::caller;
+use crate::response::ApiError;
 use rand::RngExt as _;
 use std::collections::BTreeMap;
-use tenfour_access::directory::{Birth, Document, Holder, Naming, Role, User};
+use tenfour_access::directory::{CreationInfo, Document, EntitySpec, PolicyHolder, Role, User};
 use tenfour_access::{ACCOUNT, Context, Directory, Identity, PrincipalKind};
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::now_ms;
 
-const LETTERS: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
-const ALL: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
+const ID_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZ234567";
+const SECRET_ALPHABET: &[u8] = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789";
 
 /// Most tags that are looked at: no operation takes more.
 const TAGS_MAX: usize = 50;
 
 /// What an operation may make something of. It is the same however often the operation has to be decided anew.
-pub struct Fresh {
+pub struct GeneratedValues {
     /// When it was called, and what makes an entity unique.
-    pub birth: Birth,
+    pub birth: CreationInfo,
     /// An access key that nobody has.
     pub access_key: String,
     /// Its secret.
     pub secret_key: String,
 }
 
-impl Fresh {
+impl GeneratedValues {
     /// Random.
     pub fn new() -> Self {
-        let birth = Birth { now_s: now_ms() / 1000, id: random(LETTERS, 17) };
-        Self { birth, access_key: format!("AKIA{}", random(LETTERS, 16)), secret_key: random(ALL, 40) }
+        let birth = CreationInfo { now_s: now_ms() / 1000, id: random(ID_ALPHABET, 17) };
+        Self {
+            birth,
+            access_key: format!("AKIA{}", random(ID_ALPHABET, 16)),
+            secret_key: random(SECRET_ALPHABET, 40),
+        }
     }
 }
 
@@ -62,13 +66,13 @@ pub enum Target {
 }
 
 /// Whose policies a simulation is about.
-pub fn policy_source(arn: &str) -> Holder<'_> {
+pub fn policy_source(arn: &str) -> PolicyHolder<'_> {
     let name = arn.rsplit('/').next().unwrap_or_default();
-    if arn.contains(":user/") { Holder::User(name) } else { Holder::Role(name) }
+    if arn.contains(":user/") { PolicyHolder::User(name) } else { PolicyHolder::Role(name) }
 }
 
 /// What an operation sees.
-pub struct View<'a> {
+pub struct CallContext<'a> {
     /// The call.
     pub call: &'a Call,
     /// Who calls.
@@ -78,10 +82,10 @@ pub struct View<'a> {
     /// The version that the directory was made of.
     pub config: &'a Config,
     /// What it may make something of.
-    pub fresh: &'a Fresh,
+    pub generated: &'a GeneratedValues,
 }
 
-impl<'a> View<'a> {
+impl<'a> CallContext<'a> {
     /// The value of a parameter, if it has one.
     pub fn get(&self, name: &str) -> Option<&'a str> {
         self.call.parameters.get(name)
@@ -106,8 +110,8 @@ impl<'a> View<'a> {
     }
 
     /// The name, path and tags of what is to be made.
-    pub fn naming(&self, name: &'static str) -> Result<Naming<'a>, ApiError> {
-        Ok(Naming { name: self.required(name)?, path: self.get("Path"), tags: self.tags()? })
+    pub fn naming(&self, name: &'static str) -> Result<EntitySpec<'a>, ApiError> {
+        Ok(EntitySpec { name: self.required(name)?, path: self.get("Path"), tags: self.tags()? })
     }
 
     /// The tags that the call brings.
@@ -128,7 +132,7 @@ impl<'a> View<'a> {
     /// What the call is about.
     pub fn resource(&self, target: Target) -> String {
         let directory = self.directory;
-        let named = |kind: &str, name: Option<&str>| {
+        let arn_for = |kind: &str, name: Option<&str>| {
             let path = self.get("Path").unwrap_or("/");
             format!("arn:aws:iam::{ACCOUNT}:{kind}{path}{}", name.unwrap_or("*"))
         };
@@ -138,7 +142,7 @@ impl<'a> View<'a> {
             Target::User => {
                 let name = self.user_name().ok();
                 let known = name.and_then(|name| directory.user(name).ok());
-                known.map_or_else(|| named("user", name), Document::arn)
+                known.map_or_else(|| arn_for("user", name), Document::arn)
             }
             Target::KeyHolder | Target::PolicySource => {
                 self.entity(target).map_or_else(|| "*".to_owned(), |(arn, _)| arn)
@@ -146,21 +150,21 @@ impl<'a> View<'a> {
             Target::Group => {
                 let name = self.get("GroupName");
                 let known = name.and_then(|name| directory.group(name).ok());
-                known.map_or_else(|| named("group", name), Document::arn)
+                known.map_or_else(|| arn_for("group", name), Document::arn)
             }
             Target::Role => {
                 let name = self.get("RoleName");
                 let known = name.and_then(|name| directory.role(name).ok());
-                known.map_or_else(|| named("role", name), Document::arn)
+                known.map_or_else(|| arn_for("role", name), Document::arn)
             }
             Target::Policy => {
                 let arn = self.known_arn("PolicyArn");
-                arn.unwrap_or_else(|| named("policy", self.get("PolicyName")))
+                arn.unwrap_or_else(|| arn_for("policy", self.get("PolicyName")))
             }
             Target::Provider => {
                 let arn = self.known_arn("OpenIDConnectProviderArn");
                 let name = self.get("Url").and_then(|url| url.split_once("://")).map(|(_, name)| name);
-                arn.unwrap_or_else(|| named("oidc-provider", name))
+                arn.unwrap_or_else(|| arn_for("oidc-provider", name))
             }
         }
     }
@@ -176,8 +180,8 @@ impl<'a> View<'a> {
             Target::Role => directory.role(self.get("RoleName")?).ok().map(role),
             Target::KeyHolder => directory.holder_of(self.get("AccessKeyId")?).map(user),
             Target::PolicySource => match policy_source(self.get("PolicySourceArn")?) {
-                Holder::User(name) => directory.user(name).ok().map(user),
-                Holder::Role(name) | Holder::Group(name) => directory.role(name).ok().map(role),
+                PolicyHolder::User(name) => directory.user(name).ok().map(user),
+                PolicyHolder::Role(name) | PolicyHolder::Group(name) => directory.role(name).ok().map(role),
             },
             Target::Policy => {
                 let policy = directory.managed(&self.known_arn("PolicyArn")?).ok()?;
@@ -197,7 +201,7 @@ impl<'a> View<'a> {
     }
 
     /// What a user or group will be that gets another name or path. Who renames one needs a right to both.
-    pub fn renamed(&self) -> Option<String> {
+    pub fn renamed_arn(&self) -> Option<String> {
         let (kind, path, name, new_name) = match &*self.call.action {
             "UpdateUser" => {
                 let user = self.directory.user(self.get("UserName")?).ok()?;

@@ -1,24 +1,24 @@
 //! STS: temporary credentials, for users and for who may assume a role.
 
-mod asked;
 mod assume;
 mod issue;
 pub mod oidc;
+mod params;
 mod user;
 mod web_identity;
 
 use crate::Api;
-use crate::answer::{ApiError, Xml};
 use crate::call::Call;
+use crate::response::{ApiError, Xml};
 
 /// Answers a call of STS.
-pub async fn answer(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn handle(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     match call.action.as_str() {
         "AssumeRole" => assume::assume_role(api, call).await,
         "AssumeRoleWithWebIdentity" => web_identity::assume_role(api, call).await,
-        "GetCallerIdentity" => user::caller(call),
+        "GetCallerIdentity" => user::get_caller_identity(call),
         "GetSessionToken" => user::session(api, call).await,
-        "GetFederationToken" => user::federation(api, call).await,
+        "GetFederationToken" => user::get_federation_token(api, call).await,
         "GetAccessKeyInfo" => user::access_key_info(call),
         action => {
             let text = format!("Could not find operation {action} for version 2011-06-15");

@@ -1,13 +1,13 @@
 //! What users ask about themselves, and for themselves.
 
 use super::super::Api;
-use super::super::answer::{ApiError, Xml};
 use super::super::call::Call;
 use super::super::caller;
-use super::asked::{self, Tags};
+use super::super::response::{ApiError, Xml};
 use super::assume::policies;
-use super::issue::{self, Wanted};
-use tenfour_access::session::{SessionOf, UNAUTHORIZED_NAME};
+use super::issue::{self, CredentialsRequest};
+use super::params::{self, SessionTags};
+use tenfour_access::session::{SessionSubject, UNAUTHORIZED_NAME};
 use tenfour_access::{ACCOUNT, PrincipalKind};
 use tenfour_ops::OpError;
 use tenfour_ops::requester::directory;
@@ -19,7 +19,7 @@ const SECONDS_MAX: u64 = 129_600;
 const ROOT_SECONDS_MAX: u64 = 3600;
 
 /// `GetCallerIdentity`: whoever has credentials may ask that.
-pub fn caller(call: &Call) -> Result<Xml, ApiError> {
+pub fn get_caller_identity(call: &Call) -> Result<Xml, ApiError> {
     let (_, identity) = call.signer()?;
     let principal = &identity.principal;
     Ok(Xml::default().text("Arn", &principal.arn).text("UserId", &principal.id).text("Account", ACCOUNT))
@@ -40,8 +40,8 @@ fn seconds(call: &Call) -> Result<u64, ApiError> {
         return Err(ApiError::new("AccessDenied", 403, text));
     }
     let is_root = identity.principal.kind == PrincipalKind::Root;
-    let most = if is_root { ROOT_SECONDS_MAX } else { SECONDS_MAX };
-    Ok(asked::seconds(&call.parameters, SECONDS_DEFAULT, SECONDS_MIN..=SECONDS_MAX)?.min(most))
+    let max_seconds = if is_root { ROOT_SECONDS_MAX } else { SECONDS_MAX };
+    Ok(params::seconds(&call.parameters, SECONDS_DEFAULT, SECONDS_MIN..=SECONDS_MAX)?.min(max_seconds))
 }
 
 /// `GetSessionToken`: the same user, for some time.
@@ -52,29 +52,29 @@ pub async fn session(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         let text = "MultiFactorAuthentication failed with invalid MFA one time pass code.";
         return Err(ApiError::new("AccessDenied", 403, text));
     }
-    let (config, keys) = issue::newest(api.backend()).await?;
+    let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
     let secret_digest = keys.digest(requester.secret_key());
-    let of = SessionOf::User { access_key: requester.access_key.clone(), secret_digest };
-    let wanted = Wanted { of, seconds, policies: Vec::new(), context: Vec::new() };
-    Ok(Xml::default().element("Credentials", issue::issue(&config, &keys, wanted)?.credentials))
+    let of = SessionSubject::User { access_key: requester.access_key.clone(), secret_digest };
+    let requested = CredentialsRequest { subject: of, seconds, policies: Vec::new(), context: Vec::new() };
+    Ok(Xml::default().element("Credentials", issue::issue(&config, &keys, requested)?.credentials))
 }
 
 /// `GetFederationToken`: somebody else, who may do what the user may and the call's policies allow.
-pub async fn federation(api: &Api, call: &Call) -> Result<Xml, ApiError> {
+pub async fn get_federation_token(api: &Api, call: &Call) -> Result<Xml, ApiError> {
     const ACTION: &str = "sts:GetFederationToken";
     let (requester, _) = call.signer()?;
     let seconds = seconds(call)?;
-    let name = asked::name(&call.parameters, "Name", 2..=32)?;
-    let tags = Tags::read(&call.parameters)?;
-    let (config, keys) = issue::newest(api.backend()).await?;
+    let name = params::name(&call.parameters, "Name", 2..=32)?;
+    let tags = SessionTags::from_parameters(&call.parameters)?;
+    let (config, keys) = issue::latest_config_and_keys(api.backend()).await?;
     let (arn, id) = (format!("arn:aws:sts::{ACCOUNT}:federated-user/{name}"), format!("{ACCOUNT}:{name}"));
     let identity = requester.identity(&config).map_err(OpError::from)?;
     let mut request = caller::context(call, &directory(&config), &identity.principal);
-    tags.ask(&mut request);
-    let (policies, mut context) = (policies(&config, &call.parameters)?, tags.of_session(&[])?);
+    tags.add_to_context(&mut request);
+    let (policies, mut context) = (policies(&config, &call.parameters)?, tags.session_tags(&[])?);
     if let Err(denial) = caller::authorise(call, &identity, ACTION, &arn, &request) {
         // A user with buckets needs no policy to delegate part of its own rights. It chooses the name, so that must not add any.
-        if policies.is_empty() || requester.may(&config, ACTION, &arn).is_err() {
+        if policies.is_empty() || requester.authorise(&config, ACTION, &arn).is_err() {
             return Err(denial);
         }
         context.push((UNAUTHORIZED_NAME.to_owned(), "true".to_owned()));
@@ -84,14 +84,15 @@ pub async fn federation(api: &Api, call: &Call) -> Result<Xml, ApiError> {
         caller::authorise(call, &identity, "sts:TagSession", &arn, &request)?;
     }
     let secret_digest = keys.digest(requester.secret_key());
-    let of = SessionOf::Federated {
+    let of = SessionSubject::Federated {
         access_key: requester.access_key.clone(),
         secret_digest,
         name: name.to_owned(),
     };
-    let issued = issue::issue(&config, &keys, Wanted { of, seconds, policies, context })?;
+    let issued =
+        issue::issue(&config, &keys, CredentialsRequest { subject: of, seconds, policies, context })?;
     Ok(Xml::default()
         .element("Credentials", issued.credentials)
         .element("FederatedUser", Xml::default().text("FederatedUserId", id).text("Arn", arn))
-        .text("PackedPolicySize", issued.packed.to_string()))
+        .text("PackedPolicySize", issued.packed_percent.to_string()))
 }

@@ -21,35 +21,35 @@ pub struct FileTarget {
 
 pub(super) struct LogFile {
     target: FileTarget,
-    open: Option<Open>,
+    open: Option<OpenFile>,
 }
 
-struct Open {
+struct OpenFile {
     file: File,
     /// All that is whole of it.
     bytes: u64,
     /// Device and inode.
     id: (u64, u64),
     /// With so many bytes it is replaced.
-    full_at: u64,
+    rotate_at: u64,
 }
 
 impl LogFile {
     pub(super) fn open(target: FileTarget) -> io::Result<Self> {
-        let open = Some(Open::at(&target)?);
+        let open = Some(OpenFile::open(&target)?);
         Ok(Self { target, open })
     }
 
     /// Writes lines whole, or none of them.
     pub(super) fn write(&mut self, lines: &[u8]) -> io::Result<()> {
-        let is_there =
-            |open: &Open| std::fs::metadata(&self.target.path).is_ok_and(|found| id(&found) == open.id);
-        let mut open = match self.open.take().filter(is_there) {
+        let is_current =
+            |open: &OpenFile| std::fs::metadata(&self.target.path).is_ok_and(|found| id(&found) == open.id);
+        let mut open = match self.open.take().filter(is_current) {
             Some(open) => open,
-            None => Open::at(&self.target)?,
+            None => OpenFile::open(&self.target)?,
         };
-        if open.bytes > 0 && open.bytes + lines.len() as u64 > open.full_at {
-            open = self.target.replace(open)?;
+        if open.bytes > 0 && open.bytes + lines.len() as u64 > open.rotate_at {
+            open = self.target.rotate_and_reopen(open)?;
         }
         let written = open.file.write_all(lines);
         match written {
@@ -64,26 +64,26 @@ impl LogFile {
 
 impl FileTarget {
     /// A new file in place of one that is full. Where that cannot be, the full one goes on until as much again was written.
-    fn replace(&self, full: Open) -> io::Result<Open> {
+    fn rotate_and_reopen(&self, full: OpenFile) -> io::Result<OpenFile> {
         match rotate(&self.path, self.keep) {
-            Ok(()) => Open::at(self),
+            Ok(()) => OpenFile::open(self),
             Err(error) => {
                 let path = self.path.display();
                 tracing::warn!(%path, %error, "the audit log is full and cannot be renamed: it is written on");
-                Ok(Open { full_at: full.bytes.saturating_add(self.rotate_bytes), ..full })
+                Ok(OpenFile { rotate_at: full.bytes.saturating_add(self.rotate_bytes), ..full })
             }
         }
     }
 }
 
-impl Open {
-    fn at(FileTarget { path, rotate_bytes, .. }: &FileTarget) -> io::Result<Self> {
+impl OpenFile {
+    fn open(FileTarget { path, rotate_bytes, .. }: &FileTarget) -> io::Result<Self> {
         let file = OpenOptions::new().append(true).create(true).mode(MODE).open(path)?;
         let found = file.metadata()?;
         // A pipe has no size, and `/dev/stdout` is a link to somebody else's file.
-        let is_ours = std::fs::symlink_metadata(path)?.is_file();
-        let full_at = if is_ours && *rotate_bytes > 0 { *rotate_bytes } else { u64::MAX };
-        Ok(Self { file, bytes: found.len(), id: id(&found), full_at })
+        let is_regular_file = std::fs::symlink_metadata(path)?.is_file();
+        let rotate_at = if is_regular_file && *rotate_bytes > 0 { *rotate_bytes } else { u64::MAX };
+        Ok(Self { file, bytes: found.len(), id: id(&found), rotate_at })
     }
 }
 
@@ -115,18 +115,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_when_it_is_full_or_gone() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("audit.log");
+    fn file_is_reopened_when_full_or_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("audit.log");
         let target = FileTarget { path: path.clone(), rotate_bytes: 10, keep: 2 };
         let mut file = LogFile::open(target.clone()).unwrap();
-        let read = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap_or_default();
+        let read = |name: &str| std::fs::read_to_string(dir.path().join(name)).unwrap_or_default();
         for lines in ["one\n", "two\n", "three\n", "four\n", "a long one\n", "five\n"] {
             file.write(lines.as_bytes()).unwrap();
         }
-        let kept = ["audit.log", "audit.log.1", "audit.log.2", "audit.log.3"].map(read);
-        assert_eq!(kept, ["five\n", "a long one\n", "four\n", ""]);
-        std::fs::rename(&path, folder.path().join("moved")).unwrap();
+        let contents = ["audit.log", "audit.log.1", "audit.log.2", "audit.log.3"].map(read);
+        assert_eq!(contents, ["five\n", "a long one\n", "four\n", ""]);
+        std::fs::rename(&path, dir.path().join("moved")).unwrap();
         file.write(b"six\n").unwrap();
         assert_eq!([read("audit.log"), read("moved")], ["six\n", "five\n"]);
         drop(file);
@@ -135,18 +135,18 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_renamed_is_written_on() {
-        let folder = tempfile::tempdir().unwrap();
-        let (path, real) = (folder.path().join("audit.log"), folder.path().join("real"));
+    fn failed_rotation_keeps_appending() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, real) = (dir.path().join("audit.log"), dir.path().join("real"));
         let target = FileTarget { path: path.clone(), rotate_bytes: 4, keep: 1 };
         // No file can take the place of a folder.
-        std::fs::create_dir_all(folder.path().join("audit.log.1")).unwrap();
+        std::fs::create_dir_all(dir.path().join("audit.log.1")).unwrap();
         let mut file = LogFile::open(target.clone()).unwrap();
         for lines in ["one\n", "two\n", "six\n"] {
             file.write(lines.as_bytes()).unwrap();
         }
         assert_eq!(std::fs::read_to_string(&path).unwrap(), "one\ntwo\nsix\n");
-        std::fs::remove_dir(folder.path().join("audit.log.1")).unwrap();
+        std::fs::remove_dir(dir.path().join("audit.log.1")).unwrap();
         std::fs::rename(&path, &real).unwrap();
         std::os::unix::fs::symlink(&real, &path).unwrap();
         let mut file = LogFile::open(target).unwrap();
@@ -156,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_that_is_gone_is_an_error_until_it_is_back() {
-        let folder = tempfile::tempdir().unwrap();
-        let logs = folder.path().join("logs");
+    fn missing_directory_fails_until_restored() {
+        let dir = tempfile::tempdir().unwrap();
+        let logs = dir.path().join("logs");
         let target = FileTarget { path: logs.join("audit.log"), rotate_bytes: 0, keep: 1 };
         assert!(LogFile::open(target.clone()).is_err());
         std::fs::create_dir(&logs).unwrap();

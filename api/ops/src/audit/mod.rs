@@ -15,7 +15,7 @@ mod webhook;
 mod writer;
 
 pub use file::FileTarget;
-pub use recent::REMEMBERED_MAX;
+pub use recent::RECENT_REQUESTS_MAX;
 pub use record::Record;
 pub use syslog::{SyslogAddress, SyslogAddressError};
 
@@ -23,7 +23,7 @@ use crate::requester::Entry;
 use buckets::BucketLogs;
 use parking_lot::Mutex;
 use queue::Queue;
-use recent::Recent;
+use recent::RecentRequests;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -36,10 +36,10 @@ use tokio::time::timeout;
 use writer::{Sink, Writer};
 
 /// Said while nothing is served since nothing could be logged.
-pub const UNLOGGED: &str = "The gateway's audit log cannot be written: try again shortly.";
+pub const UNAVAILABLE_MESSAGE: &str = "The gateway's audit log cannot be written: try again shortly.";
 
 /// What is in the queue when the gateway ends has so long to be written.
-const LAST_WITHIN: Duration = Duration::from_secs(5);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How requests are logged.
 #[derive(Clone, Debug)]
@@ -97,7 +97,7 @@ pub enum AuditError {
 pub struct AuditLog {
     log: Option<Arc<Log>>,
     /// The last requests, where somebody may want to see them.
-    recent: Option<Arc<Recent>>,
+    recent: Option<Arc<RecentRequests>>,
     /// Lines that are missing in the logs of buckets, which there are without a target as well.
     bucket_lines_dropped: Arc<AtomicU64>,
 }
@@ -110,7 +110,7 @@ struct Log {
 
 impl std::fmt::Debug for AuditLog {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_tuple("AuditLog").field(&self.is_on()).finish()
+        f.debug_tuple("AuditLog").field(&self.is_enabled()).finish()
     }
 }
 
@@ -125,23 +125,23 @@ impl AuditLog {
     }
 
     /// The same, which remembers the last requests too.
-    pub fn remembering(self) -> Self {
+    pub fn with_recent(self) -> Self {
         Self { recent: Some(Arc::default()), ..self }
     }
 
     /// The newest so many requests, as lines; `None` where they are not remembered.
-    pub fn recent(&self, most: usize) -> Option<Vec<String>> {
-        self.recent.as_ref().map(|recent| recent.lines(most))
+    pub fn recent(&self, limit: usize) -> Option<Vec<String>> {
+        self.recent.as_ref().map(|recent| recent.lines(limit))
     }
 
     /// Whether requests are logged, or remembered.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.log.is_some() || self.recent.is_some()
     }
 
     /// Whether requests may be served: not while their lines would be lost, where that is not wished.
-    pub fn admits(&self) -> bool {
-        self.log.as_ref().is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.has_room())
+    pub fn accepts_requests(&self) -> bool {
+        self.log.as_ref().is_none_or(|log| log.on_failure == OnFailure::Drop || log.queue.has_space())
     }
 
     /// Logs a request with one line for each of its entries. Only the first line counts the bytes.
@@ -166,15 +166,15 @@ impl AuditLog {
     /// Logs one line.
     pub fn write(&self, record: &Record<'_>) {
         if let Some(log) = &self.log {
-            log.queue.push(&record.line(), record.is_turned_away);
+            log.queue.push(&record.line(), record.is_shed);
         }
         if let Some(recent) = &self.recent {
-            recent.note(record);
+            recent.push(record);
         }
     }
 
     /// Lines that were written, and dropped, by the names of their counters.
-    pub fn counted(&self) -> Vec<(String, u64)> {
+    pub fn counters(&self) -> Vec<(String, u64)> {
         let of_log = self.log.iter().flat_map(|log| {
             [("audit_lines", &log.queue.written), ("audit_lines_dropped", &log.queue.dropped)]
         });
@@ -193,7 +193,7 @@ impl AuditLog {
         log.queue.close();
         let writer = log.writer.lock().take();
         if let Some(mut writer) = writer
-            && timeout(LAST_WITHIN.scaled(), &mut writer).await.is_err()
+            && timeout(SHUTDOWN_TIMEOUT.scaled(), &mut writer).await.is_err()
         {
             writer.abort();
             tracing::warn!("the last lines of the audit log could not be written, and are lost");

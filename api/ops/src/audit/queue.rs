@@ -8,11 +8,11 @@ use tokio::sync::Notify;
 /// Most that waits, bytes: of usual lines, some 30,000.
 const BYTES_MAX: usize = 16 << 20;
 /// With so much, requests are refused where that is wished: there is room for the lines of those that run.
-const BYTES_FULL: usize = BYTES_MAX / 2;
+const ADMISSION_BYTES_MAX: usize = BYTES_MAX / 2;
 
 #[derive(Default)]
 pub(super) struct Queue {
-    waiting: Mutex<Waiting>,
+    pending: Mutex<PendingLines>,
     /// Lines of admitted requests are never dropped. The queue is bounded by admission instead: a multi-object delete alone has 1,000 lines.
     is_lossless: bool,
     /// The writer waits for it.
@@ -26,7 +26,7 @@ pub(super) struct Queue {
 }
 
 #[derive(Default)]
-struct Waiting {
+struct PendingLines {
     text: Vec<u8>,
     is_closed: bool,
 }
@@ -37,39 +37,39 @@ impl Queue {
     }
 
     /// Keeps a line, with its end, if there is room. One that leaves room for others is kept only while requests are served.
-    pub(super) fn push(&self, line: &str, leaves_room: bool) {
-        let most = match (leaves_room, self.is_lossless) {
-            (true, _) => BYTES_FULL,
+    pub(super) fn push(&self, line: &str, is_low_priority: bool) {
+        let limit = match (is_low_priority, self.is_lossless) {
+            (true, _) => ADMISSION_BYTES_MAX,
             (false, true) => usize::MAX,
             (false, false) => BYTES_MAX,
         };
-        let mut waiting = self.waiting.lock();
-        if waiting.is_closed || waiting.text.len() + line.len() > most {
+        let mut pending = self.pending.lock();
+        if pending.is_closed || pending.text.len() + line.len() > limit {
             self.dropped.fetch_add(1, Ordering::Relaxed);
             return;
         }
-        let is_first = waiting.text.is_empty();
-        waiting.text.extend_from_slice(line.as_bytes());
-        drop(waiting);
+        let is_first = pending.text.is_empty();
+        pending.text.extend_from_slice(line.as_bytes());
+        drop(pending);
         if is_first {
             self.arrived.notify_one();
         }
     }
 
     /// Whether a request that begins now can be logged.
-    pub(super) fn has_room(&self) -> bool {
-        !self.is_failing.load(Ordering::Relaxed) && self.waiting.lock().text.len() < BYTES_FULL
+    pub(super) fn has_space(&self) -> bool {
+        !self.is_failing.load(Ordering::Relaxed) && self.pending.lock().text.len() < ADMISSION_BYTES_MAX
     }
 
     /// All lines that wait, as soon as there is one; `None` when none comes any more.
     pub(super) async fn take(&self) -> Option<Bytes> {
         loop {
             {
-                let mut waiting = self.waiting.lock();
-                if !waiting.text.is_empty() {
-                    return Some(std::mem::take(&mut waiting.text).into());
+                let mut pending = self.pending.lock();
+                if !pending.text.is_empty() {
+                    return Some(std::mem::take(&mut pending.text).into());
                 }
-                if waiting.is_closed {
+                if pending.is_closed {
                     return None;
                 }
             }
@@ -78,7 +78,7 @@ impl Queue {
     }
 
     pub(super) fn close(&self) {
-        self.waiting.lock().is_closed = true;
+        self.pending.lock().is_closed = true;
         self.arrived.notify_one();
     }
 }
@@ -88,17 +88,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_does_not_fit_is_counted() {
+    async fn dropped_lines_are_counted() {
         let queue = Queue::default();
         let line = "x".repeat(BYTES_MAX / 4);
-        assert!(queue.has_room());
+        assert!(queue.has_space());
         for _ in 0..6 {
             queue.push(&line, false);
         }
-        assert!(!queue.has_room());
+        assert!(!queue.has_space());
         assert_eq!(queue.dropped.load(Ordering::Relaxed), 2);
         assert_eq!(queue.take().await.unwrap().len(), BYTES_MAX);
-        assert!(queue.has_room());
+        assert!(queue.has_space());
         queue.push("last\n", false);
         queue.close();
         queue.push("late\n", false);
@@ -114,17 +114,17 @@ mod tests {
         for _ in 0..6 {
             queue.push(&line, false);
         }
-        assert_eq!((queue.has_room(), queue.dropped.load(Ordering::Relaxed)), (false, 0));
+        assert_eq!((queue.has_space(), queue.dropped.load(Ordering::Relaxed)), (false, 0));
     }
 
     #[tokio::test]
-    async fn requests_that_were_turned_away_leave_room_for_those_that_were_served() {
+    async fn rejected_requests_leave_space_for_served_ones() {
         let queue = Queue::default();
         let line = "x".repeat(BYTES_MAX / 8);
         for _ in 0..6 {
             queue.push(&line, true);
         }
-        assert_eq!((queue.has_room(), queue.dropped.load(Ordering::Relaxed)), (false, 2));
+        assert_eq!((queue.has_space(), queue.dropped.load(Ordering::Relaxed)), (false, 2));
         for _ in 0..4 {
             queue.push(&line, false);
         }

@@ -2,7 +2,7 @@
 //!
 //! A request leaves what it was as it is. It becomes text when somebody looks.
 
-use super::record::{METHOD_MAX, REMARK_MAX, Record, TEXT_MAX, cut};
+use super::record::{METHOD_MAX, Record, SHORT_TEXT_MAX, TEXT_MAX, truncate};
 use crate::requester::Verdict;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -11,14 +11,14 @@ use std::time::Duration;
 use tenfour_access::Decision;
 
 /// Requests that are remembered: a few hundred bytes each, and 8 KiB at most.
-pub const REMEMBERED_MAX: usize = 1000;
+pub const RECENT_REQUESTS_MAX: usize = 1000;
 
 /// The requests.
 #[derive(Default)]
-pub(super) struct Recent(Mutex<VecDeque<Kept>>);
+pub(super) struct RecentRequests(Mutex<VecDeque<OwnedRecord>>);
 
 /// One of them.
-struct Kept {
+struct OwnedRecord {
     time_ms: u64,
     request_id: Box<str>,
     entry: usize,
@@ -37,9 +37,9 @@ struct Kept {
     user_agent: Option<Box<str>>,
 }
 
-impl Recent {
+impl RecentRequests {
     /// Remembers a request, in place of the oldest when there are many. Who merely looks at the cluster would soon see nothing else: that is left out.
-    pub(super) fn note(&self, record: &Record<'_>) {
+    pub(super) fn push(&self, record: &Record<'_>) {
         // Below a domain for buckets, such a path is an object's: that is an action of S3.
         let is_of_cluster = record.verdict.is_none_or(|verdict| verdict.action.starts_with("tenfour:"));
         if is_of_cluster
@@ -49,49 +49,49 @@ impl Recent {
         {
             return;
         }
-        let kept = Kept::new(record);
+        let owned = OwnedRecord::new(record);
         let mut all = self.0.lock();
-        let oldest = if all.len() >= REMEMBERED_MAX { all.pop_front() } else { None };
-        all.push_back(kept);
+        let oldest = if all.len() >= RECENT_REQUESTS_MAX { all.pop_front() } else { None };
+        all.push_back(owned);
         drop(all);
         // Others need not wait for its memory.
         drop(oldest);
     }
 
     /// The newest so many, that one first, each as its line in the log.
-    pub(super) fn lines(&self, most: usize) -> Vec<String> {
-        self.0.lock().iter().rev().take(most).map(|kept| kept.record().line()).collect()
+    pub(super) fn lines(&self, limit: usize) -> Vec<String> {
+        self.0.lock().iter().rev().take(limit).map(|owned| owned.record().line()).collect()
     }
 }
 
-impl Kept {
+impl OwnedRecord {
     fn new(record: &Record<'_>) -> Self {
         let verdict = record.verdict.map(|verdict| Verdict {
             principal: verdict.principal.clone(),
             action: verdict.action.clone(),
-            resource: cut(&verdict.resource, TEXT_MAX).into_owned(),
+            resource: truncate(&verdict.resource, TEXT_MAX).into_owned(),
             decision: Decision {
                 is_allowed: verdict.decision.is_allowed,
-                reason: cut(&verdict.decision.reason, REMARK_MAX).into_owned(),
+                reason: truncate(&verdict.decision.reason, SHORT_TEXT_MAX).into_owned(),
             },
         });
         Self {
             time_ms: record.time_ms,
             request_id: record.request_id.into(),
             entry: record.entry,
-            version_id: record.version_id.map(|id| cut(id, REMARK_MAX).into()),
+            version_id: record.version_id.map(|id| truncate(id, SHORT_TEXT_MAX).into()),
             source: record.source,
             transport: record.transport.into(),
             access_key: record.access_key.map(Into::into),
             verdict,
-            method: cut(record.method, METHOD_MAX).into(),
-            path: cut(record.path, TEXT_MAX).into(),
+            method: truncate(record.method, METHOD_MAX).into(),
+            path: truncate(record.path, TEXT_MAX).into(),
             status: record.status,
             error: record.error.map(Into::into),
             bytes_in: record.bytes_in,
             bytes_out: record.bytes_out,
             duration: record.duration,
-            user_agent: record.user_agent.map(|text| cut(text, REMARK_MAX).into()),
+            user_agent: record.user_agent.map(|text| truncate(text, SHORT_TEXT_MAX).into()),
         }
     }
 
@@ -113,7 +113,7 @@ impl Kept {
             bytes_out: self.bytes_out,
             duration: self.duration,
             user_agent: self.user_agent.as_deref(),
-            is_turned_away: false,
+            is_shed: false,
         }
     }
 }
@@ -140,29 +140,29 @@ mod tests {
             bytes_out: 7,
             duration: Duration::from_millis(2),
             user_agent: None,
-            is_turned_away: false,
+            is_shed: false,
         }
     }
 
     #[test]
-    fn the_newest_are_remembered_as_the_log_has_them() {
-        let recent = Recent::default();
-        for number in 0..=REMEMBERED_MAX {
-            recent.note(&record(&format!("/photos/{number}"), 200));
+    fn newest_requests_are_kept_in_log_format() {
+        let recent = RecentRequests::default();
+        for number in 0..=RECENT_REQUESTS_MAX {
+            recent.push(&record(&format!("/photos/{number}"), 200));
         }
         let lines = recent.lines(usize::MAX);
-        assert_eq!(lines.len(), REMEMBERED_MAX);
-        assert_eq!(lines[0], record(&format!("/photos/{REMEMBERED_MAX}"), 200).line());
-        assert!(lines[REMEMBERED_MAX - 1].contains("\"/photos/1\""), "the oldest has gone");
+        assert_eq!(lines.len(), RECENT_REQUESTS_MAX);
+        assert_eq!(lines[0], record(&format!("/photos/{RECENT_REQUESTS_MAX}"), 200).line());
+        assert!(lines[RECENT_REQUESTS_MAX - 1].contains("\"/photos/1\""), "the oldest has gone");
         assert_eq!(recent.lines(2).len(), 2);
     }
 
     #[test]
-    fn who_looks_at_the_cluster_leaves_no_trace_unless_he_is_refused() {
-        let recent = Recent::default();
-        recent.note(&record("/-/admin/v1/cluster", 200));
+    fn status_reads_are_recorded_only_when_denied() {
+        let recent = RecentRequests::default();
+        recent.push(&record("/-/admin/v1/cluster", 200));
         assert!(recent.lines(9).is_empty());
-        recent.note(&record("/-/admin/v1/cluster", 403));
+        recent.push(&record("/-/admin/v1/cluster", 403));
         assert_eq!(recent.lines(9).len(), 1);
         let read = Verdict {
             principal: "alice".to_owned(),
@@ -170,7 +170,7 @@ mod tests {
             resource: "arn:aws:s3:::photos/-/a".to_owned(),
             decision: Decision { is_allowed: true, reason: "it is hers".into() },
         };
-        recent.note(&Record { verdict: Some(&read), ..record("/-/a", 200) });
+        recent.push(&Record { verdict: Some(&read), ..record("/-/a", 200) });
         assert_eq!(recent.lines(9).len(), 2, "an object of a bucket that the host names");
     }
 }

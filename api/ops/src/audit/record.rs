@@ -11,7 +11,7 @@ use std::time::Duration;
 /// Longest text of a field, bytes: a key of 1,024 bytes fits as it is sent. Many syslog servers cut messages off at 8 KiB.
 pub(super) const TEXT_MAX: usize = 3200;
 /// The same of what clients say of themselves, and of reasons.
-pub(super) const REMARK_MAX: usize = 400;
+pub(super) const SHORT_TEXT_MAX: usize = 400;
 /// The same of methods: a client may invent one of any length.
 pub(super) const METHOD_MAX: usize = 32;
 
@@ -51,7 +51,7 @@ pub struct Record<'a> {
     /// What the client says it is.
     pub user_agent: Option<&'a str>,
     /// Whether it was turned away since nothing could be logged: its line leaves room for those of requests that were served.
-    pub is_turned_away: bool,
+    pub is_shed: bool,
 }
 
 /// The line, in the order of its fields.
@@ -106,18 +106,18 @@ impl Record<'_> {
             principal: verdict.map(|verdict| verdict.principal.as_str()),
             access_key: self.access_key,
             action: verdict.map(|verdict| verdict.action.as_str()),
-            resource: verdict.map(|verdict| cut(&verdict.resource, TEXT_MAX)),
-            version_id: self.version_id.map(|id| cut(id, REMARK_MAX)),
+            resource: verdict.map(|verdict| truncate(&verdict.resource, TEXT_MAX)),
+            version_id: self.version_id.map(|id| truncate(id, SHORT_TEXT_MAX)),
             decision: verdict.map(|verdict| if verdict.decision.is_allowed { "allow" } else { "deny" }),
-            reason: verdict.map(|verdict| cut(&verdict.decision.reason, REMARK_MAX)),
-            method: cut(self.method, METHOD_MAX),
-            path: cut(self.path, TEXT_MAX),
+            reason: verdict.map(|verdict| truncate(&verdict.decision.reason, SHORT_TEXT_MAX)),
+            method: truncate(self.method, METHOD_MAX),
+            path: truncate(self.path, TEXT_MAX),
             status: self.status,
             error: self.error,
             bytes_in: self.bytes_in,
             bytes_out: self.bytes_out,
             duration_ms: (self.duration.as_secs_f64() * 1e6).round() / 1e3,
-            user_agent: self.user_agent.map(|text| cut(text, REMARK_MAX)),
+            user_agent: self.user_agent.map(|text| truncate(text, SHORT_TEXT_MAX)),
         };
         // Text and numbers are always JSON.
         let mut json = serde_json::to_string(&line).unwrap_or_default();
@@ -127,11 +127,11 @@ impl Record<'_> {
 }
 
 /// A text of a bounded length; one that is cut off says so.
-pub(super) fn cut(text: &str, most: usize) -> Cow<'_, str> {
-    if text.len() <= most {
+pub(super) fn truncate(text: &str, max_len: usize) -> Cow<'_, str> {
+    if text.len() <= max_len {
         return Cow::Borrowed(text);
     }
-    Cow::Owned(format!("{}…", &text[..text.floor_char_boundary(most)]))
+    Cow::Owned(format!("{}…", &text[..text.floor_char_boundary(max_len)]))
 }
 
 #[cfg(test)]
@@ -140,12 +140,12 @@ mod tests {
     use tenfour_access::Decision;
 
     #[test]
-    fn a_line_is_json_whatever_a_client_says() {
+    fn line_is_valid_json_for_any_input() {
         let verdict = Verdict {
             principal: "arn:aws:iam::000000000000:user/alice".into(),
             action: "s3:GetObject".into(),
             resource: "arn:aws:s3:::photos/a\n\"b\"".into(),
-            decision: Decision { is_allowed: false, reason: "é".repeat(REMARK_MAX) },
+            decision: Decision { is_allowed: false, reason: "é".repeat(SHORT_TEXT_MAX) },
         };
         let record = Record {
             time_ms: 784_111_777_123,
@@ -164,7 +164,7 @@ mod tests {
             bytes_out: 243,
             duration: Duration::from_micros(1500),
             user_agent: Some("a\"b"),
-            is_turned_away: false,
+            is_shed: false,
         };
         let line = record.line();
         assert!(line.ends_with("}\n") && line.matches('\n').count() == 1, "{line}");
@@ -173,7 +173,7 @@ mod tests {
         assert_eq!(text("time"), "1994-11-06T08:49:37.123Z");
         assert_eq!((text("source"), text("decision")), ("10.0.0.9".into(), "deny".into()));
         assert_eq!((text("resource"), text("user_agent")), (verdict.resource.clone(), "a\"b".into()));
-        assert!(text("reason").ends_with("é…") && text("reason").len() <= REMARK_MAX + 3);
+        assert!(text("reason").ends_with("é…") && text("reason").len() <= SHORT_TEXT_MAX + 3);
         assert_eq!((read["status"].as_u64(), read["duration_ms"].as_f64()), (Some(403), Some(1.5)));
         assert!(read.get("bytes_in").is_none());
         let without = Record { verdict: None, status: None, access_key: None, ..record };
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn no_client_makes_a_line_too_long_for_a_datagram() {
+    fn line_always_fits_in_a_datagram() {
         const DATAGRAM_MAX: usize = 65_507;
         // Nothing needs more room in JSON.
         let long = "\u{1}".repeat(DATAGRAM_MAX);
@@ -210,7 +210,7 @@ mod tests {
             bytes_out: 0,
             duration: Duration::ZERO,
             user_agent: Some(&long),
-            is_turned_away: false,
+            is_shed: false,
         };
         assert!(record.line().len() < DATAGRAM_MAX - 1000, "{}", record.line().len());
     }

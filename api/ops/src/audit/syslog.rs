@@ -145,7 +145,7 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[test]
-    fn addresses_are_written_as_they_are_read() {
+    fn addresses_round_trip() {
         for text in ["/dev/log", "udp://10.0.0.9:514", "tcp://logs.lan:601"] {
             assert_eq!(text.parse::<SyslogAddress>().unwrap().to_string(), text);
         }
@@ -154,15 +154,15 @@ mod tests {
         }
     }
 
-    fn is_message(text: &str, line: &str) {
+    fn assert_message(text: &str, line: &str) {
         assert!(text.starts_with("<110>1 20") && text.ends_with(&format!(" audit - {line}")), "{text}");
         assert_eq!(text.split(' ').count(), 7 + line.split(' ').count(), "{text}");
     }
 
     #[tokio::test]
-    async fn datagrams_have_a_message_each() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("log");
+    async fn one_message_per_datagram() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("log");
         let mut syslog = Syslog::new(SyslogAddress::Unix(path.clone()));
         assert!(syslog.send("{}").await.is_err(), "nobody listens");
         let local = UnixDatagram::bind(&path).unwrap();
@@ -170,16 +170,16 @@ mod tests {
         let mut buffer = [0; 1000];
         syslog.send("{\"a\":1}").await.unwrap();
         let bytes = local.recv(&mut buffer).await.unwrap();
-        is_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{\"a\":1}");
+        assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{\"a\":1}");
         let mut syslog = Syslog::new(SyslogAddress::Udp(udp.local_addr().unwrap().into()));
         assert!(!syslog.send(&"x".repeat(70_000)).await.unwrap(), "no datagram holds that");
         assert!(syslog.send("{}").await.unwrap());
         let bytes = udp.recv(&mut buffer).await.unwrap();
-        is_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{}");
+        assert_message(std::str::from_utf8(&buffer[..bytes]).unwrap(), "{}");
     }
 
     #[tokio::test]
-    async fn a_server_that_hung_up_is_connected_to_anew() {
+    async fn reconnects_after_server_disconnect() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut syslog = Syslog::new(SyslogAddress::Tcp(listener.local_addr().unwrap().into()));
         for line in ["{\"a\":1}", "{\"b\":2}"] {
@@ -189,7 +189,7 @@ mod tests {
             let bytes = stream.read(&mut buffer).await.unwrap();
             let (length, message) = std::str::from_utf8(&buffer[..bytes]).unwrap().split_once(' ').unwrap();
             assert_eq!(length.parse(), Ok(message.len()));
-            is_message(message, line);
+            assert_message(message, line);
             drop(stream);
             let open = || syslog.connection.as_ref().is_some_and(Connection::is_open);
             while open() {

@@ -3,7 +3,7 @@
 use super::file::LogFile;
 use super::queue::Queue;
 use super::syslog::Syslog;
-use super::webhook::{Done, Posts};
+use super::webhook::{WebhookSink, WriteOutcome};
 use super::{AuditError, AuditTarget};
 use bytes::{Buf as _, Bytes};
 use parking_lot::Mutex;
@@ -17,13 +17,13 @@ use tokio::task::JoinError;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Lines that come within this are written together.
-const TOGETHER: Duration = Duration::from_millis(20);
+const BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Pause after a failure.
-const AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// A target that is elsewhere has so long.
-const SEND_WITHIN: Duration = Duration::from_secs(10);
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// What goes on is said so often.
-const WARN_EVERY: Duration = Duration::from_mins(1);
+const WARN_INTERVAL: Duration = Duration::from_mins(1);
 
 #[derive(Debug, thiserror::Error)]
 enum WriteError {
@@ -42,7 +42,7 @@ enum WriteError {
 pub(super) enum Sink {
     File(Arc<Mutex<LogFile>>),
     Syslog(Syslog),
-    Webhook(Posts),
+    Webhook(WebhookSink),
 }
 
 impl Sink {
@@ -54,32 +54,33 @@ impl Sink {
                 Self::File(Arc::new(Mutex::new(file)))
             }
             AuditTarget::Syslog(address) => Self::Syslog(Syslog::new(address)),
-            AuditTarget::Webhook { url, token } => Self::Webhook(Posts::new(&url, token)?),
+            AuditTarget::Webhook { url, token } => Self::Webhook(WebhookSink::new(&url, token)?),
         })
     }
 
     /// Writes the first lines. After an error, they may be taken later.
-    async fn write(&mut self, lines: &Bytes) -> Result<Done, WriteError> {
+    async fn write(&mut self, lines: &Bytes) -> Result<WriteOutcome, WriteError> {
         match self {
             Self::File(file) => {
                 let (file, lines) = (file.clone(), lines.clone());
                 let written = tokio::task::spawn_blocking(move || {
                     let written = file.lock().write(&lines);
-                    written.map(|()| Done::Written(lines.len()))
+                    written.map(|()| WriteOutcome::Written(lines.len()))
                 });
                 Ok(written.await??)
             }
             Self::Syslog(syslog) => {
                 let end = lines.iter().position(|&byte| byte == b'\n').unwrap_or(lines.len());
                 let line = String::from_utf8_lossy(&lines[..end]);
-                let sent = timeout(SEND_WITHIN.scaled(), syslog.send(&line)).await;
+                let sent = timeout(SEND_TIMEOUT.scaled(), syslog.send(&line)).await;
                 let sent = sent.map_err(|_| WriteError::SyslogTimeout)?;
                 let bytes = lines.len().min(end + 1);
-                let done = |fits| if fits { Done::Written(bytes) } else { Done::Refused(bytes) };
+                let done =
+                    |fits| if fits { WriteOutcome::Written(bytes) } else { WriteOutcome::Rejected(bytes) };
                 Ok(done(sent?))
             }
-            Self::Webhook(posts) => {
-                let sent = timeout(SEND_WITHIN.scaled(), posts.send(lines)).await;
+            Self::Webhook(webhook) => {
+                let sent = timeout(SEND_TIMEOUT.scaled(), webhook.send(lines)).await;
                 Ok(sent.map_err(|_| WriteError::WebhookTimeout)??)
             }
         }
@@ -89,14 +90,14 @@ impl Sink {
 pub(super) struct Writer {
     sink: Sink,
     queue: Arc<Queue>,
-    warned: Option<Instant>,
+    last_warning: Option<Instant>,
     /// How many lines had been dropped when that was last said.
     dropped: u64,
 }
 
 impl Writer {
     pub(super) fn new(sink: Sink, queue: Arc<Queue>) -> Self {
-        Self { sink, queue, warned: None, dropped: 0 }
+        Self { sink, queue, last_warning: None, dropped: 0 }
     }
 
     /// Until the queue is closed and empty.
@@ -106,8 +107,8 @@ impl Writer {
                 match self.sink.write(&lines).await {
                     Ok(done) => {
                         let (bytes, counter) = match done {
-                            Done::Written(bytes) => (bytes, &self.queue.written),
-                            Done::Refused(bytes) => (bytes, &self.queue.dropped),
+                            WriteOutcome::Written(bytes) => (bytes, &self.queue.written),
+                            WriteOutcome::Rejected(bytes) => (bytes, &self.queue.dropped),
                         };
                         let count = lines[..bytes].iter().filter(|&&byte| byte == b'\n').count() as u64;
                         counter.fetch_add(count, Ordering::Relaxed);
@@ -119,27 +120,27 @@ impl Writer {
                     Err(error) => {
                         self.queue.is_failing.store(true, Ordering::Relaxed);
                         self.warn(&error.to_string());
-                        sleep(AGAIN_AFTER.scaled()).await;
+                        sleep(RETRY_DELAY.scaled()).await;
                     }
                 }
             }
-            self.tell_dropped();
-            sleep(TOGETHER).await;
+            self.log_dropped();
+            sleep(BATCH_DELAY).await;
         }
     }
 
     fn warn(&mut self, error: &str) {
-        if self.warned.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
-            self.warned = Some(Instant::now());
+        if self.last_warning.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
+            self.last_warning = Some(Instant::now());
             tracing::warn!(
                 error,
                 "the audit log cannot be written; its lines are kept for now, and it is tried again"
             );
-            self.tell_dropped();
+            self.log_dropped();
         }
     }
 
-    fn tell_dropped(&mut self) {
+    fn log_dropped(&mut self) {
         let dropped = self.queue.dropped.load(Ordering::Relaxed);
         let lines = dropped - std::mem::replace(&mut self.dropped, dropped);
         if lines > 0 {

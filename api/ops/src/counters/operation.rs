@@ -59,7 +59,7 @@ pub enum Operation {
 
 /// What a request names: a bucket by its host or its path, and a key in it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Place {
+pub enum ResourceKind {
     /// Neither.
     Service,
     /// A bucket.
@@ -99,49 +99,51 @@ impl Operation {
     ];
 
     /// That of a request over HTTP. `is_copy`: it names another object as its source.
-    pub fn of(method: &str, place: Place, query: Option<&str>, is_copy: bool) -> Self {
+    pub fn from_http(method: &str, resource: ResourceKind, query: Option<&str>, is_copy: bool) -> Self {
         if method == "OPTIONS" {
             return Self::Preflight;
         }
         let names =
             query.unwrap_or_default().split('&').map(|pair| pair.split('=').next().unwrap_or_default());
-        match place {
-            Place::Service => match method {
+        match resource {
+            ResourceKind::Service => match method {
                 "GET" if names.clone().any(|name| name == "Action") => Self::Iam,
                 "GET" => Self::ListBuckets,
                 "POST" => Self::Iam,
                 _ => Self::Other,
             },
-            Place::Bucket => {
-                names.filter_map(|name| of_bucket(method, name)).next().unwrap_or(match method {
+            ResourceKind::Bucket => names
+                .filter_map(|name| bucket_subresource_operation(method, name))
+                .next()
+                .unwrap_or(match method {
                     "GET" => Self::ListObjects,
                     "HEAD" => Self::HeadBucket,
                     "PUT" => Self::CreateBucket,
                     "DELETE" => Self::DeleteBucket,
                     "POST" => Self::PostObject,
                     _ => Self::Other,
-                })
-            }
-            Place::Object => {
-                names.filter_map(|name| of_object(method, name, is_copy)).next().unwrap_or(match method {
+                }),
+            ResourceKind::Object => names
+                .filter_map(|name| object_subresource_operation(method, name, is_copy))
+                .next()
+                .unwrap_or(match method {
                     "GET" => Self::GetObject,
                     "HEAD" => Self::HeadObject,
                     "PUT" if is_copy => Self::CopyObject,
                     "PUT" => Self::PutObject,
                     "DELETE" => Self::DeleteObject,
                     _ => Self::Other,
-                })
-            }
+                }),
         }
     }
 
     /// That of a request over RDMA, of an object or of a bucket itself.
-    pub fn of_native(operation: &native::Operation, is_of_bucket: bool) -> Self {
+    pub fn from_native(operation: &native::Operation, is_bucket_request: bool) -> Self {
         match operation {
-            native::Operation::List { .. } if is_of_bucket => Self::ListBuckets,
-            native::Operation::Put { .. } if is_of_bucket => Self::CreateBucket,
-            native::Operation::Delete { .. } if is_of_bucket => Self::DeleteBucket,
-            _ if is_of_bucket => Self::Other,
+            native::Operation::List { .. } if is_bucket_request => Self::ListBuckets,
+            native::Operation::Put { .. } if is_bucket_request => Self::CreateBucket,
+            native::Operation::Delete { .. } if is_bucket_request => Self::DeleteBucket,
+            _ if is_bucket_request => Self::Other,
             native::Operation::Get { .. } => Self::GetObject,
             native::Operation::Head(_) => Self::HeadObject,
             native::Operation::Put { .. } => Self::PutObject,
@@ -161,7 +163,7 @@ impl Operation {
 }
 
 /// What a member of the query makes of a request to a bucket.
-fn of_bucket(method: &str, name: &str) -> Option<Operation> {
+fn bucket_subresource_operation(method: &str, name: &str) -> Option<Operation> {
     Some(match name {
         "uploads" => Operation::ListMultipartUploads,
         "versions" => Operation::ListObjectVersions,
@@ -194,7 +196,7 @@ fn of_bucket(method: &str, name: &str) -> Option<Operation> {
 }
 
 /// The same of one to an object.
-fn of_object(method: &str, name: &str, is_copy: bool) -> Option<Operation> {
+fn object_subresource_operation(method: &str, name: &str, is_copy: bool) -> Option<Operation> {
     Some(match (name, method) {
         ("uploads", "POST") => Operation::CreateMultipartUpload,
         ("uploadId", "PUT") if is_copy => Operation::UploadPartCopy,
@@ -212,9 +214,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn requests_have_the_names_of_s3() {
-        use Place::{Bucket, Object, Service};
-        for (method, place, query, expected) in [
+    fn requests_map_to_s3_operation_names() {
+        use ResourceKind::{Bucket, Object, Service};
+        for (method, resource, query, expected) in [
             ("GET", Object, None, "GetObject"),
             ("GET", Object, Some("x-id=GetObject&X-Amz-Signature=ab"), "GetObject"),
             ("GET", Object, Some("versionId=1&tagging"), "ObjectSettings"),
@@ -233,14 +235,20 @@ mod tests {
             ("BREW", Object, None, "Other"),
             ("OPTIONS", Object, None, "Preflight"),
         ] {
-            assert_eq!(Operation::of(method, place, query, false).name(), expected, "{method} {query:?}");
+            assert_eq!(
+                Operation::from_http(method, resource, query, false).name(),
+                expected,
+                "{method} {query:?}"
+            );
         }
-        assert_eq!(Operation::of("PUT", Object, None, true), Operation::CopyObject);
-        assert_eq!(Operation::of("PUT", Object, Some("uploadId=x"), true), Operation::UploadPartCopy);
+        assert_eq!(Operation::from_http("PUT", Object, None, true), Operation::CopyObject);
+        assert_eq!(Operation::from_http("PUT", Object, Some("uploadId=x"), true), Operation::UploadPartCopy);
     }
 
     #[test]
-    fn each_operation_is_where_it_is_counted() {
-        assert!(Operation::ALL.iter().enumerate().all(|(place, operation)| *operation as usize == place));
+    fn all_operations_are_in_discriminant_order() {
+        assert!(
+            Operation::ALL.iter().enumerate().all(|(resource, operation)| *operation as usize == resource)
+        );
     }
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 /// So many are kept of each minute.
-const KEPT: usize = 10;
+const KEPT_PER_MINUTE: usize = 10;
 const MINUTE_MS: u64 = 60_000;
 /// Longest path that is kept, bytes.
 const PATH_MAX: usize = 300;
@@ -41,18 +41,18 @@ pub struct SlowRequest {
 
 /// The slowest requests.
 #[derive(Debug, Default)]
-pub struct Slowest {
+pub struct SlowRequestLog {
     /// What is quicker is none of them, microseconds.
-    floor: AtomicU64,
+    threshold_micros: AtomicU64,
     /// When this minute ends, milliseconds after [`START`].
-    ends: AtomicU64,
-    minutes: Mutex<[Vec<SlowRequest>; 2]>,
+    window_end_ms: AtomicU64,
+    windows: Mutex<[Vec<SlowRequest>; 2]>,
 }
 
-impl Slowest {
+impl SlowRequestLog {
     /// A request took so long.
-    pub fn note(&self, took: Duration, request: impl FnOnce() -> SlowRequest) {
-        self.note_at(START.elapsed(), took, request);
+    pub fn record(&self, duration: Duration, request: impl FnOnce() -> SlowRequest) {
+        self.record_at(START.elapsed(), duration, request);
     }
 
     /// Those of this minute and of the one before, slowest first.
@@ -60,41 +60,44 @@ impl Slowest {
         self.all_at(START.elapsed())
     }
 
-    fn note_at(&self, now: Duration, took: Duration, request: impl FnOnce() -> SlowRequest) {
-        let (now, micros) = (now.as_millis() as u64, took.as_micros() as u64);
-        if micros <= self.floor.load(Ordering::Relaxed) && now < self.ends.load(Ordering::Relaxed) {
+    fn record_at(&self, now: Duration, duration: Duration, request: impl FnOnce() -> SlowRequest) {
+        let (now, micros) = (now.as_millis() as u64, duration.as_micros() as u64);
+        if micros <= self.threshold_micros.load(Ordering::Relaxed)
+            && now < self.window_end_ms.load(Ordering::Relaxed)
+        {
             return;
         }
         let mut request = request();
         request.path.truncate(request.path.floor_char_boundary(PATH_MAX));
-        let mut minutes = self.minutes.lock();
-        self.turn(&mut minutes, now);
-        let [this, _] = &mut *minutes;
-        let place = this.partition_point(|other| other.seconds >= request.seconds);
-        this.insert(place, request);
-        this.truncate(KEPT);
-        let floor = this.last().filter(|_| this.len() == KEPT).map_or(0.0, |last| last.seconds);
-        self.floor.store((floor * 1e6) as u64, Ordering::Relaxed);
+        let mut windows = self.windows.lock();
+        self.rotate(&mut windows, now);
+        let [current, _] = &mut *windows;
+        let place = current.partition_point(|other| other.seconds >= request.seconds);
+        current.insert(place, request);
+        current.truncate(KEPT_PER_MINUTE);
+        let threshold_micros =
+            current.last().filter(|_| current.len() == KEPT_PER_MINUTE).map_or(0.0, |last| last.seconds);
+        self.threshold_micros.store((threshold_micros * 1e6) as u64, Ordering::Relaxed);
     }
 
     fn all_at(&self, now: Duration) -> Vec<SlowRequest> {
-        let mut minutes = self.minutes.lock();
-        self.turn(&mut minutes, now.as_millis() as u64);
-        let mut all = minutes.concat();
+        let mut windows = self.windows.lock();
+        self.rotate(&mut windows, now.as_millis() as u64);
+        let mut all = windows.concat();
         all.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         all
     }
 
     /// Begins another minute when this one is over.
-    fn turn(&self, minutes: &mut [Vec<SlowRequest>; 2], now: u64) {
-        let ends = self.ends.load(Ordering::Relaxed);
-        if now < ends {
+    fn rotate(&self, windows: &mut [Vec<SlowRequest>; 2], now: u64) {
+        let window_end_ms = self.window_end_ms.load(Ordering::Relaxed);
+        if now < window_end_ms {
             return;
         }
-        let last = std::mem::take(&mut minutes[0]);
-        minutes[1] = if now < ends + MINUTE_MS { last } else { Vec::new() };
-        self.floor.store(0, Ordering::Relaxed);
-        self.ends.store(now + MINUTE_MS, Ordering::Relaxed);
+        let last = std::mem::take(&mut windows[0]);
+        windows[1] = if now < window_end_ms + MINUTE_MS { last } else { Vec::new() };
+        self.threshold_micros.store(0, Ordering::Relaxed);
+        self.window_end_ms.store(now + MINUTE_MS, Ordering::Relaxed);
     }
 }
 
@@ -103,28 +106,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_slowest_are_kept_for_a_minute_or_two() {
-        let slowest = Slowest::default();
-        let note = |at: u64, ms: u64| {
-            let (at, took) = (Duration::from_secs(at), Duration::from_millis(ms));
+    fn slow_requests_expire_after_two_windows() {
+        let slowest = SlowRequestLog::default();
+        let record = |at: u64, ms: u64| {
+            let (at, duration) = (Duration::from_secs(at), Duration::from_millis(ms));
             let path = format!("/b/{}", "é".repeat(ms as usize));
-            slowest.note_at(at, took, || SlowRequest {
-                seconds: took.as_secs_f64(),
+            slowest.record_at(at, duration, || SlowRequest {
+                seconds: duration.as_secs_f64(),
                 path,
                 ..SlowRequest::default()
             });
         };
-        let told = |at: u64| {
+        let reported = |at: u64| {
             let all = slowest.all_at(Duration::from_secs(at));
             all.iter().map(|request| (request.seconds * 1e3).round() as u64).collect::<Vec<_>>()
         };
-        (1..=30).for_each(|ms| note(1, ms));
-        note(2, 400);
-        assert_eq!(told(2), [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]);
+        (1..=30).for_each(|ms| record(1, ms));
+        record(2, 400);
+        assert_eq!(reported(2), [400, 30, 29, 28, 27, 26, 25, 24, 23, 22]);
         assert!(slowest.all_at(Duration::from_secs(2))[0].path.len() <= PATH_MAX);
-        note(70, 5);
-        assert_eq!((told(70).len(), told(70)[10]), (11, 5), "a new minute begins with any request");
-        assert_eq!(told(135), [5]);
-        assert!(told(300).is_empty());
+        record(70, 5);
+        assert_eq!((reported(70).len(), reported(70)[10]), (11, 5), "a new minute begins with any request");
+        assert_eq!(reported(135), [5]);
+        assert!(reported(300).is_empty());
     }
 }

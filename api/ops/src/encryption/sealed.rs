@@ -1,21 +1,21 @@
 //! What stands around a write that is encrypted, or might have to be.
 
-use super::by_default::Rule;
+use super::bucket_default::Rule;
 use super::permission::KeyUse;
-use crate::transfer::{AccessError, Asker, Authorise, Digested, Source, SourceError, Summary};
+use crate::transfer::{AccessError, Authorise, ComputedDigests, EventOrigin, Source, SourceError, Summary};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tenfour_encryption::DataKey;
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, Encryption, EncryptionKind};
 
 /// The bytes of a write, and the key that they are encrypted with.
-pub struct Sealed<'a> {
+pub struct KeyedSource<'a> {
     pub(super) source: &'a mut dyn Source,
-    pub(super) with: Option<(&'a DataKey, EncryptionKind)>,
+    pub(super) data_key: Option<(&'a DataKey, EncryptionKind)>,
 }
 
 #[async_trait::async_trait]
-impl Source for Sealed<'_> {
+impl Source for KeyedSource<'_> {
     fn size(&self) -> u64 {
         self.source.size()
     }
@@ -41,35 +41,35 @@ impl Source for Sealed<'_> {
     }
 
     fn data_key(&self) -> Option<&DataKey> {
-        self.with.map(|(key, _)| key)
+        self.data_key.map(|(key, _)| key)
     }
 
     /// With its MD5 one could see whether an object is what one guesses, without its key.
     fn hides_md5(&self) -> bool {
-        self.with.is_some_and(|(_, kind)| kind != EncryptionKind::S3)
+        self.data_key.is_some_and(|(_, kind)| kind != EncryptionKind::S3)
     }
 
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
         self.source.finish(digested).await
     }
 }
 
 /// Who may write, as long as the bucket's default is the one that was followed: a gateway that had not heard of a new one would else store
 /// plain text after the change was acknowledged. So would one that had not heard that the key is refused, or not for who writes.
-pub struct Unchanged<'a> {
-    who: &'a dyn Authorise,
-    followed: Option<&'a Option<Rule>>,
+pub struct EncryptionGuard<'a> {
+    inner: &'a dyn Authorise,
+    applied_default: Option<&'a Option<Rule>>,
     key: Option<(&'a KeyUse, &'a Encryption)>,
     has_changed: AtomicBool,
 }
 
-impl<'a> Unchanged<'a> {
+impl<'a> EncryptionGuard<'a> {
     pub(super) fn new(
-        who: &'a dyn Authorise,
-        followed: Option<&'a Option<Rule>>,
+        inner: &'a dyn Authorise,
+        applied_default: Option<&'a Option<Rule>>,
         key: Option<(&'a KeyUse, &'a Encryption)>,
     ) -> Self {
-        Self { who, followed, key, has_changed: AtomicBool::new(false) }
+        Self { inner, applied_default, key, has_changed: AtomicBool::new(false) }
     }
 
     /// Whether it was refused for that when it was decided last.
@@ -78,15 +78,16 @@ impl<'a> Unchanged<'a> {
     }
 }
 
-impl Authorise for Unchanged<'_> {
+impl Authorise for EncryptionGuard<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         self.has_changed.store(false, Ordering::Relaxed);
-        let bucket = self.who.check(config)?;
-        let mut has_changed =
-            self.followed.is_some_and(|followed| Rule::of(&config.settings_of(bucket.id)) != *followed);
+        let bucket = self.inner.check(config)?;
+        let mut has_changed = self.applied_default.is_some_and(|applied_default| {
+            Rule::from_settings(&config.settings_of(bucket.id)) != *applied_default
+        });
         if let Some((used, encryption)) = self.key {
             used.check(config, encryption)?;
-            has_changed |= used.is_over(config, encryption);
+            has_changed |= used.is_key_unusable(config, encryption);
         }
         if has_changed {
             self.has_changed.store(true, Ordering::Relaxed);
@@ -96,22 +97,22 @@ impl Authorise for Unchanged<'_> {
     }
 
     fn bucket_name(&self) -> Option<&BucketName> {
-        self.who.bucket_name()
+        self.inner.bucket_name()
     }
 
-    fn asker(&self) -> Asker {
-        self.who.asker()
+    fn event_origin(&self) -> EventOrigin {
+        self.inner.event_origin()
     }
 
     fn writer(&self, config: &Config) -> Option<String> {
-        self.who.writer(config)
+        self.inner.writer(config)
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::by_default::DOCUMENT;
-    use super::super::permission::TO_STORE;
+    use super::super::bucket_default::DOCUMENT;
+    use super::super::permission::WRITE_ACTIONS;
     use super::*;
     use crate::requester::Requester;
     use std::sync::Arc;
@@ -119,9 +120,9 @@ mod tests {
     use tenfour_metadata_client::api::cluster::{BucketSettings, Identities};
     use tenfour_types::BucketId;
 
-    struct Anybody;
+    struct AllowAll;
 
-    impl Authorise for Anybody {
+    impl Authorise for AllowAll {
         fn check(&self, _: &Config) -> Result<Bucket, AccessError> {
             let name = BucketName::new("photos").unwrap();
             Ok(Bucket { id: BucketId(1), name, owner: "a".into(), created_ms: 0, state: BucketState::Open })
@@ -129,22 +130,25 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_followed_an_old_default_is_refused() {
+    fn write_with_stale_default_is_rejected() {
         let mut config = Config::default();
         let (none, s3) = (None, Some(Rule::default()));
-        let who = Unchanged::new(&Anybody, Some(&none), None);
-        assert!(who.check(&config).is_ok() && !who.has_changed());
+        let inner = EncryptionGuard::new(&AllowAll, Some(&none), None);
+        assert!(inner.check(&config).is_ok() && !inner.has_changed());
         let documents = [(DOCUMENT.to_owned(), Rule::default().to_text())].into_iter().collect();
         config.settings.insert(BucketId(1), Arc::new(BucketSettings { documents, ..Default::default() }));
-        assert!(who.check(&config).is_err() && who.has_changed());
-        assert!(Unchanged::new(&Anybody, Some(&s3), None).check(&config).is_ok());
-        assert!(Unchanged::new(&Anybody, None, None).check(&config).is_ok(), "the request said it itself");
+        assert!(inner.check(&config).is_err() && inner.has_changed());
+        assert!(EncryptionGuard::new(&AllowAll, Some(&s3), None).check(&config).is_ok());
+        assert!(
+            EncryptionGuard::new(&AllowAll, None, None).check(&config).is_ok(),
+            "the request said it itself"
+        );
     }
 
     #[test]
-    fn a_write_whose_key_is_refused_meanwhile_is_not_done() {
-        let who = Requester::new("alice", "secret");
-        let used = KeyUse { keys: Arc::default(), who, actions: TO_STORE };
+    fn write_is_rejected_if_key_is_disabled_meanwhile() {
+        let inner = Requester::new("alice", "secret");
+        let used = KeyUse { keys: Arc::default(), requester: inner, actions: WRITE_ACTIONS };
         let (kind, data_key, key_id) = (EncryptionKind::Kms, vec![1], "a".to_owned());
         let encryption = Encryption { kind, data_key, key_id, context: None, bucket_key: false };
         for (key, is_done, has_changed) in [
@@ -155,10 +159,10 @@ mod tests {
             let documents = [("key/a".to_owned(), key.to_owned())].into_iter().collect();
             let identities = Arc::new(Identities { documents, ..Identities::default() });
             let config = Config { identities, ..Config::default() };
-            let who = Unchanged::new(&Anybody, None, Some((&used, &encryption)));
-            assert_eq!((who.check(&config).is_ok(), who.has_changed()), (is_done, has_changed), "{key}");
+            let inner = EncryptionGuard::new(&AllowAll, None, Some((&used, &encryption)));
+            assert_eq!((inner.check(&config).is_ok(), inner.has_changed()), (is_done, has_changed), "{key}");
             assert!(
-                who.check(&Config::default()).is_ok() && !who.has_changed(),
+                inner.check(&Config::default()).is_ok() && !inner.has_changed(),
                 "what is decided last counts"
             );
         }

@@ -6,7 +6,7 @@ use tenfour_types::Attributes;
 
 /// When something expires, and which rule says so.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Due<'a> {
+pub struct Expiry<'a> {
     /// Milliseconds since 1970.
     pub at_ms: u64,
     /// The id of the rule.
@@ -34,7 +34,7 @@ impl<'a> Subject<'a> {
 }
 
 impl Filter {
-    fn has(&self, subject: &Subject<'_>) -> bool {
+    fn matches(&self, subject: &Subject<'_>) -> bool {
         subject.key.starts_with(self.prefix.as_deref().unwrap_or_default())
             && self.tags.iter().all(|tag| subject.tags.contains(tag))
             && self.larger_than.is_none_or(|bytes| subject.size > bytes)
@@ -58,18 +58,18 @@ fn day_ms(day: Duration) -> u64 {
 }
 
 /// The first to come; of several, the one whose rule was given first.
-fn first<'a>(due: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Due<'a>> {
-    due.min_by_key(|(at_ms, _)| *at_ms).map(|(at_ms, rule)| Due { at_ms, rule: &rule.id })
+fn earliest<'a>(due: impl Iterator<Item = (u64, &'a Rule)>) -> Option<Expiry<'a>> {
+    due.min_by_key(|(at_ms, _)| *at_ms).map(|(at_ms, rule)| Expiry { at_ms, rule: &rule.id })
 }
 
 impl Lifecycle {
     fn rules_for<'a>(&'a self, subject: &Subject<'_>) -> impl Iterator<Item = &'a Rule> {
-        self.rules.iter().filter(move |rule| rule.is_enabled && rule.filter.has(subject))
+        self.rules.iter().filter(move |rule| rule.is_enabled && rule.filter.matches(subject))
     }
 
     /// When the current object expires.
-    pub fn object(&self, subject: &Subject<'_>, day: Duration) -> Option<Due<'_>> {
-        first(self.rules_for(subject).filter_map(|rule| {
+    pub fn object_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
+        earliest(self.rules_for(subject).filter_map(|rule| {
             let expiration = rule.expiration.as_ref()?;
             let by_days = expiration.days.map(|days| midnight_after(subject.modified_ms, days, day));
             Some((by_days.or(expiration.date_ms)?, rule))
@@ -77,31 +77,31 @@ impl Lifecycle {
     }
 
     /// When a delete marker goes that is the only version of its key: at once where a rule asks for that, and else as an object would.
-    pub fn marker(&self, subject: &Subject<'_>, day: Duration) -> Option<Due<'_>> {
-        let mut asked = self.rules_for(subject).filter(|rule| {
+    pub fn marker_expiry(&self, subject: &Subject<'_>, day: Duration) -> Option<Expiry<'_>> {
+        let mut marker_rules = self.rules_for(subject).filter(|rule| {
             rule.expiration.as_ref().is_some_and(|expiration| expiration.marker == Some(true))
         });
-        let at_once = asked.next().map(|rule| Due { at_ms: subject.modified_ms, rule: &rule.id });
-        at_once.or_else(|| self.object(subject, day))
+        let immediate = marker_rules.next().map(|rule| Expiry { at_ms: subject.modified_ms, rule: &rule.id });
+        immediate.or_else(|| self.object_expiry(subject, day))
     }
 
     /// When a version expires that was replaced at a moment, and of which there are so many newer ones that were replaced as well.
-    pub fn noncurrent(
+    pub fn noncurrent_expiry(
         &self,
         subject: &Subject<'_>,
         (replaced_ms, newer): (u64, u32),
         day: Duration,
-    ) -> Option<Due<'_>> {
-        first(self.rules_for(subject).filter_map(|rule| {
+    ) -> Option<Expiry<'_>> {
+        earliest(self.rules_for(subject).filter_map(|rule| {
             let noncurrent = rule.noncurrent.as_ref().filter(|rule| newer >= rule.newer.unwrap_or(0))?;
             Some((midnight_after(replaced_ms, noncurrent.days, day), rule))
         }))
     }
 
     /// When an upload is aborted that was begun at a moment.
-    pub fn upload(&self, key: &str, created_ms: u64, day: Duration) -> Option<Due<'_>> {
+    pub fn upload_expiry(&self, key: &str, created_ms: u64, day: Duration) -> Option<Expiry<'_>> {
         let subject = Subject { key, size: 0, tags: &[], modified_ms: created_ms };
-        first(
+        earliest(
             self.rules_for(&subject)
                 .filter_map(|rule| Some((midnight_after(created_ms, rule.abort_days?, day), rule))),
         )
@@ -126,7 +126,7 @@ mod tests {
         Rule { expiration, ..rule(id, prefix) }
     }
 
-    fn of(rules: &[Rule]) -> Lifecycle {
+    fn lifecycle_with(rules: &[Rule]) -> Lifecycle {
         Lifecycle { rules: rules.to_vec(), transition_minimum: None }
     }
 
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn days_end_at_a_midnight() {
+    fn expiry_rounds_up_to_midnight() {
         for (modified_ms, days, at_day) in [
             (NOON, 1, 12),
             (NOON, 3, 14),
@@ -151,13 +151,13 @@ mod tests {
     }
 
     #[test]
-    fn filters_want_everything_that_they_name() {
+    fn filter_requires_all_conditions() {
         let tags = |names: &[&str]| {
             names.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect::<Vec<_>>()
         };
-        let filter = |prefix: &str, wanted: &[&str], larger_than, smaller_than| Filter {
+        let filter = |prefix: &str, requested: &[&str], larger_than, smaller_than| Filter {
             prefix: Some(prefix.into()),
-            tags: tags(wanted),
+            tags: tags(requested),
             larger_than,
             smaller_than,
             ..Filter::default()
@@ -178,12 +178,12 @@ mod tests {
             (filter("x", &["a"], Some(1), Some(9)), subject("xy", 5, &some), true),
             (filter("x", &["a"], Some(1), Some(9)), subject("y", 5, &some), false),
         ] {
-            assert_eq!(filter.has(&subject), has, "{filter:?} {subject:?}");
+            assert_eq!(filter.matches(&subject), has, "{filter:?} {subject:?}");
         }
     }
 
     #[test]
-    fn the_first_to_come_counts() {
+    fn earliest_expiry_wins() {
         let date = |id: &str, day: u64| {
             let expiration = Some(Expiration { date_ms: Some(day * DAY_MS), ..Expiration::default() });
             Rule { expiration, ..rule(id, "") }
@@ -197,28 +197,30 @@ mod tests {
             (vec![days("a", "", 2), days("b", "k", 2)], Some((13, "a"))),
             (vec![days("a", "", 2), date("b", 5), off], Some((5, "b"))),
         ] {
-            let lifecycle = of(&rules);
-            let due = lifecycle.object(&subject("k", 1, &[]), DAY);
+            let lifecycle = lifecycle_with(&rules);
+            let due = lifecycle.object_expiry(&subject("k", 1, &[]), DAY);
             assert_eq!(due.map(|due| (due.at_ms / DAY_MS, due.rule)), expected, "{rules:?}");
         }
     }
 
     #[test]
-    fn a_marker_that_is_alone_goes_at_once_or_as_an_object() {
+    fn lone_marker_expires_immediately_or_like_an_object() {
         let expiration = Some(Expiration { marker: Some(true), ..Expiration::default() });
-        let markers = of(&[days("a", "", 2), Rule { expiration, ..rule("b", "") }]);
-        let at = |lifecycle: &Lifecycle| lifecycle.marker(&subject("k", 0, &[]), DAY).map(|due| due.at_ms);
+        let markers = lifecycle_with(&[days("a", "", 2), Rule { expiration, ..rule("b", "") }]);
+        let at =
+            |lifecycle: &Lifecycle| lifecycle.marker_expiry(&subject("k", 0, &[]), DAY).map(|due| due.at_ms);
         assert_eq!(at(&markers), Some(NOON));
-        assert_eq!(at(&of(&[days("a", "", 2)])), Some(13 * DAY_MS));
-        assert_eq!(at(&of(&[])), None);
+        assert_eq!(at(&lifecycle_with(&[days("a", "", 2)])), Some(13 * DAY_MS));
+        assert_eq!(at(&lifecycle_with(&[])), None);
         let only = Lifecycle { rules: markers.rules[1..].to_vec(), ..markers };
-        assert_eq!(only.object(&subject("k", 0, &[]), DAY), None, "objects stay");
+        assert_eq!(only.object_expiry(&subject("k", 0, &[]), DAY), None, "objects stay");
     }
 
     #[test]
-    fn versions_go_by_days_and_by_how_many_are_newer() {
-        let noncurrent =
-            |days, newer| of(&[Rule { noncurrent: Some(Noncurrent { days, newer }), ..rule("a", "") }]);
+    fn versions_expire_by_age_and_newer_count() {
+        let noncurrent = |days, newer| {
+            lifecycle_with(&[Rule { noncurrent: Some(Noncurrent { days, newer }), ..rule("a", "") }])
+        };
         for (lifecycle, newer, day) in [
             (noncurrent(1, None), 0, Some(12)),
             (noncurrent(1, Some(2)), 1, None),
@@ -226,15 +228,18 @@ mod tests {
             (noncurrent(5, Some(2)), 9, Some(16)),
         ] {
             let subject = Subject { modified_ms: 1, ..subject("k", 0, &[]) };
-            let due = lifecycle.noncurrent(&subject, (NOON, newer), DAY);
+            let due = lifecycle.noncurrent_expiry(&subject, (NOON, newer), DAY);
             assert_eq!(due.map(|due| due.at_ms / DAY_MS), day, "{lifecycle:?} {newer}");
         }
     }
 
     #[test]
     fn uploads_are_aborted_by_prefix() {
-        let lifecycle = of(&[Rule { abort_days: Some(7), ..rule("a", "big/") }]);
-        assert_eq!(lifecycle.upload("big/1", NOON, DAY), Some(Due { at_ms: 18 * DAY_MS, rule: "a" }));
-        assert_eq!(lifecycle.upload("small", NOON, DAY), None);
+        let lifecycle = lifecycle_with(&[Rule { abort_days: Some(7), ..rule("a", "big/") }]);
+        assert_eq!(
+            lifecycle.upload_expiry("big/1", NOON, DAY),
+            Some(Expiry { at_ms: 18 * DAY_MS, rule: "a" })
+        );
+        assert_eq!(lifecycle.upload_expiry("small", NOON, DAY), None);
     }
 }

@@ -2,13 +2,13 @@
 //!
 //! They are kept as JSON among the bucket's settings. Whoever stores some has checked them (`http/service/lifecycle`).
 
+mod cache;
 mod due;
-mod known;
 mod walk;
 
-pub use due::{Due, Subject, midnight_before};
-pub use known::KnownRules;
-pub use walk::{Expired, Walk};
+pub use cache::RulesCache;
+pub use due::{Expiry, Subject, midnight_before};
+pub use walk::{Expired, ExpiryScan};
 
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -54,7 +54,7 @@ pub struct Rule {
 pub struct Filter {
     /// How it was written, since it is told back so.
     #[serde(default)]
-    pub form: Form,
+    pub form: FilterForm,
     /// Their keys begin with this.
     #[serde(default)]
     pub prefix: Option<String>,
@@ -71,7 +71,7 @@ pub struct Filter {
 
 /// How a filter was written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Form {
+pub enum FilterForm {
     /// With one condition, or none.
     #[default]
     Single,
@@ -118,13 +118,13 @@ impl Lifecycle {
     }
 
     /// Whether it makes a difference to some rule which tags an object has.
-    pub fn goes_by_tags(&self) -> bool {
+    pub fn uses_tags(&self) -> bool {
         self.rules.iter().any(|rule| rule.is_enabled && !rule.filter.tags.is_empty())
     }
 
     /// Prefixes that have all keys which an enabled rule of this kind is for; none lies within another, and they are in order.
-    pub fn prefixes(&self, is_of_kind: impl Fn(&Rule) -> bool) -> Vec<String> {
-        let rules = self.rules.iter().filter(|rule| rule.is_enabled && is_of_kind(rule));
+    pub fn prefixes(&self, predicate: impl Fn(&Rule) -> bool) -> Vec<String> {
+        let rules = self.rules.iter().filter(|rule| rule.is_enabled && predicate(rule));
         let mut all: Vec<String> = rules.map(|rule| rule.filter.prefix.clone().unwrap_or_default()).collect();
         all.sort_unstable();
         // What begins with another one stands right behind it, or behind more of the kind.
@@ -135,12 +135,12 @@ impl Lifecycle {
 
 impl Rule {
     /// Whether it says something of objects or versions.
-    pub fn is_of_versions(&self) -> bool {
+    pub fn affects_versions(&self) -> bool {
         self.expiration.is_some() || self.noncurrent.is_some()
     }
 
     /// Whether it says something of uploads.
-    pub fn is_of_uploads(&self) -> bool {
+    pub fn affects_uploads(&self) -> bool {
         self.abort_days.is_some()
     }
 }
@@ -150,11 +150,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rules_are_read_as_they_are_kept() {
+    fn rules_round_trip() {
         let rule = Rule {
             id: "ä \"1\"".into(),
             filter: Filter {
-                form: Form::And,
+                form: FilterForm::And,
                 prefix: Some("a/".into()),
                 tags: vec![("k".into(), "v".into())],
                 ..Filter::default()
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn no_key_is_looked_at_twice() {
+    fn scan_prefixes_do_not_overlap() {
         let rule = |prefix: &str, is_enabled| Rule {
             is_enabled,
             filter: Filter { prefix: Some(prefix.into()), ..Filter::default() },
@@ -179,14 +179,14 @@ mod tests {
         };
         let prefixes = |all: &[(&str, bool)]| {
             let rules = all.iter().map(|(prefix, is_enabled)| rule(prefix, *is_enabled)).collect();
-            Lifecycle { rules, transition_minimum: None }.prefixes(Rule::is_of_uploads)
+            Lifecycle { rules, transition_minimum: None }.prefixes(Rule::affects_uploads)
         };
         assert_eq!(prefixes(&[("b/", true), ("a/b/", true), ("a/", true), ("a/c", true)]), ["a/", "b/"]);
         assert_eq!(prefixes(&[("b/", true), ("", true)]), [""]);
         assert_eq!(prefixes(&[("b/", true), ("", false)]), ["b/"]);
         assert!(
             Lifecycle { rules: vec![rule("", true)], transition_minimum: None }
-                .prefixes(Rule::is_of_versions)
+                .prefixes(Rule::affects_versions)
                 .is_empty()
         );
     }

@@ -17,17 +17,17 @@ pub enum Expired {
 
 /// Where it is: behind which version of which key.
 #[derive(Default)]
-pub struct Walk {
+pub struct ExpiryScan {
     key: String,
     /// When the version before was stored: then this one was replaced.
     newer_ms: u64,
     /// Versions of the key that were replaced, so far.
-    replaced: u32,
+    noncurrent_count: u32,
     /// The marker before, which goes if no other version follows.
     marker: Option<VersionEntry>,
 }
 
-impl Walk {
+impl ExpiryScan {
     /// Takes the next version, and says what has expired by now.
     pub fn next(
         &mut self,
@@ -36,14 +36,17 @@ impl Walk {
         (now_ms, day): (u64, Duration),
     ) -> [Option<Expired>; 2] {
         let is_next_key = entry.is_latest || entry.key != self.key;
-        let before = if is_next_key { self.end() } else { None };
+        let before = if is_next_key { self.finish() } else { None };
         let (modified_ms, is_marker) = (entry.modified_ms, entry.attributes.is_marker);
         let subject = Subject::new(&entry.key, entry.size, &entry.attributes, modified_ms);
-        let is_due = |due: Option<super::Due<'_>>| due.is_some_and(|due| due.at_ms <= now_ms);
+        let is_due = |due: Option<super::Expiry<'_>>| due.is_some_and(|due| due.at_ms <= now_ms);
         let expired = if is_next_key {
-            let is_due =
-                is_due(if is_marker { rules.marker(&subject, day) } else { rules.object(&subject, day) });
-            self.replaced = 0;
+            let is_due = is_due(if is_marker {
+                rules.marker_expiry(&subject, day)
+            } else {
+                rules.object_expiry(&subject, day)
+            });
+            self.noncurrent_count = 0;
             self.key.clone_from(&entry.key);
             if is_marker {
                 self.marker = is_due.then_some(entry);
@@ -56,17 +59,17 @@ impl Walk {
             // Of markers, and of versions that lost the one above them, it is not noted.
             let replaced_ms = Some(entry.attributes.replaced_ms).filter(|moment| *moment > 0);
             let replaced_ms = replaced_ms.unwrap_or(self.newer_ms);
-            let is_due = is_due(rules.noncurrent(&subject, (replaced_ms, self.replaced), day));
-            self.replaced += 1;
+            let is_due = is_due(rules.noncurrent_expiry(&subject, (replaced_ms, self.noncurrent_count), day));
+            self.noncurrent_count += 1;
             // What is locked stays until a later round.
-            (is_due && entry.attributes.may_go(now_ms, false)).then_some(Expired::Version(entry))
+            (is_due && entry.attributes.is_deletable(now_ms, false)).then_some(Expired::Version(entry))
         };
         self.newer_ms = modified_ms;
         [before, expired]
     }
 
     /// There is no further version.
-    pub fn end(&mut self) -> Option<Expired> {
+    pub fn finish(&mut self) -> Option<Expired> {
         self.marker.take().map(Expired::Marker)
     }
 }
@@ -107,28 +110,28 @@ mod tests {
 
     fn expired(rule: &Rule, now_ms: u64, text: &str) -> String {
         let rules = Lifecycle { rules: vec![rule.clone()], transition_minimum: None };
-        let mut walk = Walk::default();
+        let mut walk = ExpiryScan::default();
         let entries = entries(text).into_iter();
         let mut found: Vec<_> = entries.flat_map(|entry| walk.next(entry, &rules, (now_ms, DAY))).collect();
-        found.push(walk.end());
+        found.push(walk.finish());
         let word = |(kind, entry): (&str, VersionEntry)| format!("{kind}:{}{}", entry.key, entry.modified_ms);
-        let told = found.into_iter().flatten().map(|expired| match expired {
+        let labels = found.into_iter().flatten().map(|expired| match expired {
             Expired::Object(entry) => word(("object", entry)),
             Expired::Version(entry) => word(("version", entry)),
             Expired::Marker(entry) => word(("marker", entry)),
         });
-        told.collect::<Vec<_>>().join(" ")
+        labels.collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn what_has_expired_is_found_in_one_pass() {
+    fn expired_versions_are_found_in_one_pass() {
         let rule =
             |expiration, noncurrent| Rule { is_enabled: true, expiration, noncurrent, ..Rule::default() };
         let days = rule(Some(Expiration { days: Some(1), ..Expiration::default() }), None);
         let marker = rule(Some(Expiration { marker: Some(true), ..Expiration::default() }), None);
         let old = rule(None, Some(Noncurrent { days: 1, newer: None }));
         let few = rule(None, Some(Noncurrent { days: 1, newer: Some(1) }));
-        for (rule, now_ms, text, told) in [
+        for (rule, now_ms, text, labels) in [
             (&days, 20, "a1 b5 c15", "object:a1 object:b5"),
             (&days, 19, "a1 b5 c15", ""),
             (&days, 30, "a20 a5 b5", "object:a20 object:b5"),
@@ -141,7 +144,7 @@ mod tests {
             (&old, 30, "a15 a5- a1", "version:a5 version:a1"),
             (&few, 30, "a15 a5 a1 b9 b8", "version:a1"),
         ] {
-            assert_eq!(expired(rule, now_ms, text), told, "{text} at {now_ms}");
+            assert_eq!(expired(rule, now_ms, text), labels, "{text} at {now_ms}");
         }
     }
 }

@@ -1,12 +1,12 @@
 //! What a bucket's policy and ACL say about access logs that are written into it.
 
 use super::base_context;
-use super::laws::Laws;
+use super::bucket_policies::BucketPolicies;
 use crate::actions::PUT_OBJECT;
-use crate::facts;
+use crate::condition_keys;
 use crate::stored_acls;
-use tenfour_access::acl::Of;
-use tenfour_access::{ACCOUNT, Principal, Request, matching};
+use tenfour_access::acl::AclTarget;
+use tenfour_access::{ACCOUNT, Principal, Request, matching_statements};
 use tenfour_metadata_client::api::{Bucket, Config};
 use tenfour_types::{BucketName, ObjectKey};
 
@@ -23,10 +23,10 @@ pub enum LogDelivery {
 
 impl LogDelivery {
     /// For the object `key` in `target`, with logs of `source`.
-    pub fn of(config: &Config, source: &BucketName, target: &Bucket, key: &ObjectKey) -> Self {
+    pub fn evaluate(config: &Config, source: &BucketName, target: &Bucket, key: &ObjectKey) -> Self {
         let settings = config.settings_of(target.id);
-        let laws = Laws::of(&target.name, &settings);
-        if laws.as_ref().is_some_and(|laws| laws.policy.is_none()) {
+        let policies = BucketPolicies::for_bucket(&target.name, &settings);
+        if policies.as_ref().is_some_and(|policies| policies.policy.is_none()) {
             return Self::Denied;
         }
         let mut context = base_context();
@@ -34,16 +34,17 @@ impl LogDelivery {
         context.add("aws:SourceAccount", ACCOUNT);
         context.add("aws:SecureTransport", "true");
         context.add("s3:x-amz-acl", "bucket-owner-full-control");
-        for (name, value) in facts::of_creation("PutObject") {
+        for (name, value) in condition_keys::from_operation("PutObject") {
             context.add(&name, value);
         }
         let principal = Principal::log_delivery();
         let resource = format!("arn:aws:s3:::{}/{}", target.name, key.as_str());
         let request =
             Request { principal: &principal, action: PUT_OBJECT, resource: &resource, context: &context };
-        let matched = matching(laws.as_ref().and_then(|laws| laws.policy.as_ref()), &request);
-        let grant = stored_acls::of_bucket(target, &settings).allows(
-            Of::Bucket,
+        let matched =
+            matching_statements(policies.as_ref().and_then(|policies| policies.policy.as_ref()), &request);
+        let grant = stored_acls::bucket_acl(target, &settings).allows(
+            AclTarget::Bucket,
             (&principal, None),
             PUT_OBJECT,
             true,

@@ -11,7 +11,7 @@ use tenfour_types::Level;
 pub const POLICY: &str = "policy";
 
 /// Gateways of earlier levels cannot parse a policy with ids.
-const PRINCIPAL_IDS: Level = Level(4);
+const PRINCIPAL_IDS_LEVEL: Level = Level(4);
 
 /// A bucket policy and the ids that it is bound to.
 pub struct StoredPolicy<'a> {
@@ -23,7 +23,7 @@ pub struct StoredPolicy<'a> {
 
 impl<'a> StoredPolicy<'a> {
     /// The policy of a bucket, if it has one.
-    pub fn of(settings: &'a BucketSettings) -> Option<Self> {
+    pub fn from_settings(settings: &'a BucketSettings) -> Option<Self> {
         let document = settings.documents.get(POLICY)?;
         let bound =
             document.split_once('\0').and_then(|(text, ids)| Some((text, serde_json::from_str(ids).ok()?)));
@@ -34,7 +34,7 @@ impl<'a> StoredPolicy<'a> {
 
     /// The document to store in a cluster at this level.
     pub fn document(&self, level: Level) -> String {
-        if self.ids.is_empty() || level < PRINCIPAL_IDS {
+        if self.ids.is_empty() || level < PRINCIPAL_IDS_LEVEL {
             return self.text.to_owned();
         }
         format!("{}\0{}", self.text, serde_json::json!(self.ids))
@@ -42,6 +42,6 @@ impl<'a> StoredPolicy<'a> {
 
     /// Parses it without the checks for new policies: another release may have stored it.
     pub fn parse(&self) -> Result<Policy, PolicyError> {
-        Ok(Policy::of_resource(self.text)?.bound(&self.ids))
+        Ok(Policy::parse_resource(self.text)?.with_principal_ids(&self.ids))
     }
 }

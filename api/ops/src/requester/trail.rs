@@ -30,7 +30,7 @@ pub struct Entry {
 
 /// The decisions about a request's target, and about the other objects that it touches.
 #[derive(Default)]
-pub struct Trail(Mutex<State>);
+pub struct AuditTrail(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -38,10 +38,10 @@ struct State {
     verdicts: Vec<Verdict>,
     version_id: Option<String>,
     error: Option<String>,
-    others: Vec<Arc<Trail>>,
+    others: Vec<Arc<AuditTrail>>,
 }
 
-impl Trail {
+impl AuditTrail {
     /// Records a decision. It replaces an earlier one on the same question, which was made with an older configuration.
     pub fn record(&self, verdict: Verdict) {
         let verdicts = &mut self.0.lock().verdicts;
@@ -77,7 +77,7 @@ impl Trail {
         self.0.lock().error = Some(code.to_owned());
     }
 
-    /// The first of [`Trail::entries`].
+    /// The first of [`AuditTrail::entries`].
     pub fn first(&self) -> Option<Entry> {
         let state = self.0.lock();
         state.entry().or_else(|| state.others.iter().find_map(|other| other.first()))

@@ -2,8 +2,8 @@
 //!
 //! Nobody waits for a collector. What it does not take is dropped and counted.
 
-use super::otlp::{Finished, message, spans};
-use super::{Parent, Trace};
+use super::otlp::{FinishedRequest, message, spans};
+use super::{Trace, TraceParent};
 use parking_lot::Mutex;
 use serde_json::Value;
 use std::sync::Arc;
@@ -16,13 +16,13 @@ use tokio::sync::Notify;
 use tokio::time::timeout;
 
 /// Spans that wait for the collector; what comes while there are so many is dropped.
-const WAITING_MAX: usize = 20_000;
+const QUEUED_SPANS_MAX: usize = 20_000;
 /// Most spans of one message.
 const MESSAGE_SPANS: usize = 1000;
 /// They are sent so often.
-const SEND_EVERY: Duration = Duration::from_secs(1);
+const EXPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// The collector has so long to take a message.
-const SEND_WITHIN: Duration = Duration::from_secs(10);
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Where traces go, and of how many requests.
 #[derive(Clone, Debug, PartialEq)]
@@ -60,8 +60,8 @@ impl std::fmt::Debug for Tracer {
 
 struct Shared {
     config: TracingConfig,
-    waiting: Mutex<Vec<Value>>,
-    are_many: Notify,
+    queue: Mutex<Vec<Value>>,
+    batch_ready: Notify,
     sent: AtomicU64,
     dropped: AtomicU64,
 }
@@ -77,15 +77,15 @@ impl Tracer {
             Webhook::new(&url, None).map_err(|_| TracingError::Endpoint(config.endpoint.clone()))?;
         let shared = Arc::new(Shared {
             config,
-            waiting: Mutex::default(),
-            are_many: Notify::new(),
+            queue: Mutex::default(),
+            batch_ready: Notify::new(),
             sent: AtomicU64::new(0),
             dropped: AtomicU64::new(0),
         });
         let sending = Arc::downgrade(&shared);
         tokio::spawn(async move {
             while let Some(shared) = sending.upgrade() {
-                let _ = timeout(SEND_EVERY, shared.are_many.notified()).await;
+                let _ = timeout(EXPORT_INTERVAL, shared.batch_ready.notified()).await;
                 shared.send(&collector).await;
             }
         });
@@ -93,7 +93,7 @@ impl Tracer {
     }
 
     /// A trace for a request, if it is to have one; `parent` is what its client said.
-    pub fn begin(&self, parent: impl FnOnce() -> Option<Parent>) -> Option<Arc<Trace>> {
+    pub fn begin(&self, parent: impl FnOnce() -> Option<TraceParent>) -> Option<Arc<Trace>> {
         let shared = self.0.as_ref()?;
         let parent = parent();
         let is_traced = match parent {
@@ -104,22 +104,22 @@ impl Tracer {
     }
 
     /// A request that was traced is over.
-    pub fn end(&self, trace: &Trace, finished: &Finished) {
+    pub fn end(&self, trace: &Trace, finished: &FinishedRequest) {
         let Some(shared) = &self.0 else { return };
         let spans = spans(trace, finished);
-        let mut waiting = shared.waiting.lock();
-        if waiting.len() + spans.len() > WAITING_MAX {
+        let mut queue = shared.queue.lock();
+        if queue.len() + spans.len() > QUEUED_SPANS_MAX {
             shared.dropped.fetch_add(spans.len() as u64, Ordering::Relaxed);
             return;
         }
-        waiting.extend(spans);
-        if waiting.len() >= MESSAGE_SPANS {
-            shared.are_many.notify_one();
+        queue.extend(spans);
+        if queue.len() >= MESSAGE_SPANS {
+            shared.batch_ready.notify_one();
         }
     }
 
     /// Spans that the collector has taken, and that were dropped, by the names of their counters.
-    pub fn counted(&self) -> Vec<(String, u64)> {
+    pub fn metrics(&self) -> Vec<(String, u64)> {
         let of = |shared: &Arc<Shared>| {
             [("trace_spans", &shared.sent), ("trace_spans_dropped", &shared.dropped)]
                 .map(|(name, count)| (name.to_owned(), count.load(Ordering::Relaxed)))
@@ -131,30 +131,30 @@ impl Tracer {
 impl Shared {
     async fn send(&self, collector: &Webhook) {
         loop {
-            let some: Vec<Value> = {
-                let mut waiting = self.waiting.lock();
-                let count = waiting.len().min(MESSAGE_SPANS);
-                waiting.drain(..count).collect()
+            let batch: Vec<Value> = {
+                let mut queue = self.queue.lock();
+                let count = queue.len().min(MESSAGE_SPANS);
+                queue.drain(..count).collect()
             };
-            if some.is_empty() {
+            if batch.is_empty() {
                 return;
             }
-            let message = message(&self.config.gateway, &some).into();
-            let sent = timeout(SEND_WITHIN.scaled(), collector.send(message)).await;
-            let why = match sent {
+            let message = message(&self.config.gateway, &batch).into();
+            let sent = timeout(EXPORT_TIMEOUT.scaled(), collector.send(message)).await;
+            let reason = match sent {
                 Ok(Ok(())) => {
-                    self.sent.fetch_add(some.len() as u64, Ordering::Relaxed);
+                    self.sent.fetch_add(batch.len() as u64, Ordering::Relaxed);
                     continue;
                 }
                 Ok(Err(error)) => error.to_string(),
                 Err(_) => "it does not answer".to_owned(),
             };
-            let before = self.dropped.fetch_add(some.len() as u64, Ordering::Relaxed);
+            let before = self.dropped.fetch_add(batch.len() as u64, Ordering::Relaxed);
             if before == 0 {
                 let endpoint = &self.config.endpoint;
                 tracing::warn!(
                     endpoint,
-                    why,
+                    why = reason,
                     "the collector does not take traces: they are dropped and counted"
                 );
             }
@@ -171,8 +171,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn clients_decide_of_their_own_requests_and_chance_of_the_others() {
-        let parent = |is_sampled| Some(Parent { trace: 1, span: 2, is_sampled });
+    async fn sampling_follows_parent_or_sample_rate() {
+        let parent = |is_sampled| Some(TraceParent { trace: 1, span: 2, is_sampled });
         let none = Tracer::open(config("http://127.0.0.1:1", 0.0)).unwrap();
         assert!(none.begin(|| None).is_none() && none.begin(|| parent(false)).is_none());
         assert_eq!(none.begin(|| parent(true)).map(|trace| trace.id), Some(1));
@@ -182,7 +182,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_meant_is_refused_with_its_option() {
+    async fn invalid_config_error_names_the_option() {
         for (config, option) in [
             (config("127.0.0.1:4318", 0.1), "tracing.endpoint"),
             (config("http://127.0.0.1:1", 1.5), "tracing.sample"),

@@ -8,8 +8,8 @@ mod otlp;
 mod parent;
 
 pub use export::{Tracer, TracingConfig, TracingError};
-pub use otlp::Finished;
-pub use parent::{Parent, TRACEPARENT};
+pub use otlp::FinishedRequest;
+pub use parent::{TRACEPARENT, TraceParent};
 
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -31,25 +31,25 @@ pub struct Trace {
     /// Of the request itself.
     span: u64,
     parent: Option<u64>,
-    begun: Instant,
+    started: Instant,
     /// The same, nanoseconds since 1970.
-    begun_nanos: u64,
-    waits: Mutex<Vec<Wait>>,
+    started_nanos: u64,
+    children: Mutex<Vec<ChildSpan>>,
 }
 
 /// Something that a request waited for.
-struct Wait {
+struct ChildSpan {
     name: &'static str,
-    begun: Instant,
-    took: Duration,
+    started: Instant,
+    duration: Duration,
     /// At whose disk.
-    shard: Option<Shard>,
+    shard: Option<ShardLocation>,
     error: Option<String>,
 }
 
 /// A shard, and who was asked to store or send it.
 #[derive(Clone, Copy, Debug)]
-pub struct Shard {
+pub struct ShardLocation {
     /// `None` if the target is not in the cluster map.
     pub node: Option<NodeId>,
     /// The disk that the request was sent to.
@@ -59,22 +59,22 @@ pub struct Shard {
 }
 
 impl Trace {
-    fn new(parent: Option<Parent>) -> Arc<Self> {
+    fn new(parent: Option<TraceParent>) -> Arc<Self> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Arc::new(Self {
             id: parent.map_or_else(rand::random, |parent| parent.trace),
             span: rand::random(),
             parent: parent.map(|parent| parent.span),
-            begun: Instant::now(),
-            begun_nanos: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
-            waits: Mutex::default(),
+            started: Instant::now(),
+            started_nanos: u64::try_from(now.as_nanos()).unwrap_or(u64::MAX),
+            children: Mutex::default(),
         })
     }
 
-    fn note(&self, wait: Wait) {
-        let mut waits = self.waits.lock();
-        if waits.len() < SPANS_MAX {
-            waits.push(wait);
+    fn record(&self, child: ChildSpan) {
+        let mut children = self.children.lock();
+        if children.len() < SPANS_MAX {
+            children.push(child);
         }
     }
 }
@@ -85,7 +85,7 @@ pub fn current() -> Option<Arc<Trace>> {
 }
 
 /// Does something for a request.
-pub fn during<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
+pub fn sync_scope<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
     match trace {
         Some(trace) => CURRENT.sync_scope(trace.clone(), work),
         None => work(),
@@ -93,7 +93,7 @@ pub fn during<T>(trace: Option<&Arc<Trace>>, work: impl FnOnce() -> T) -> T {
 }
 
 /// The same of what waits.
-pub async fn around<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
+pub async fn scope<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output {
     match trace {
         Some(trace) => CURRENT.scope(trace, work).await,
         None => work.await,
@@ -101,19 +101,23 @@ pub async fn around<F: Future>(trace: Option<Arc<Trace>>, work: F) -> F::Output 
 }
 
 /// Notes how long something takes, if it ends.
-pub async fn waited<F: Future>(name: &'static str, work: F) -> F::Output {
+pub async fn timed<F: Future>(name: &'static str, work: F) -> F::Output {
     let Some(trace) = current() else { return work.await };
-    let begun = Instant::now();
+    let started = Instant::now();
     let done = work.await;
-    trace.note(Wait { name, begun, took: begun.elapsed(), shard: None, error: None });
+    trace.record(ChildSpan { name, started, duration: started.elapsed(), shard: None, error: None });
     done
 }
 
 /// Notes how long a disk took for a shard, or that nobody waited for it any longer.
-pub fn shard(name: &'static str, begun: Instant, of: impl FnOnce() -> (Shard, Option<String>)) {
+pub fn shard(
+    name: &'static str,
+    started: Instant,
+    describe: impl FnOnce() -> (ShardLocation, Option<String>),
+) {
     let _ = CURRENT.try_with(|trace| {
-        let (shard, error) = of();
-        trace.note(Wait { name, begun, took: begun.elapsed(), shard: Some(shard), error });
+        let (shard, error) = describe();
+        trace.record(ChildSpan { name, started, duration: started.elapsed(), shard: Some(shard), error });
     });
 }
 
@@ -122,23 +126,26 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_a_request_waits_for_is_noted_also_in_other_tasks_and_elsewhere_nothing_is() {
-        waited("nobody's", async {}).await;
+    async fn spans_are_recorded_across_tasks_only_within_a_trace() {
+        timed("nobody's", async {}).await;
         assert!(current().is_none());
         let trace = Trace::new(None);
         let work = async {
-            waited("first", async {}).await;
-            let of = || {
+            timed("first", async {}).await;
+            let describe = || {
                 let index = ShardIndex::all().next().expect("the first");
-                (Shard { node: Some(NodeId(7)), target: TargetId(70), index }, Some("late".to_owned()))
+                (
+                    ShardLocation { node: Some(NodeId(7)), target: TargetId(70), index },
+                    Some("late".to_owned()),
+                )
             };
-            let carried = around(current(), async move { shard("second", Instant::now(), of) });
+            let carried = scope(current(), async move { shard("second", Instant::now(), describe) });
             tokio::spawn(carried).await.unwrap();
         };
-        around(Some(trace.clone()), work).await;
-        during(Some(&trace), || assert!(current().is_some()));
-        let waits = trace.waits.lock();
-        assert_eq!(waits.iter().map(|wait| wait.name).collect::<Vec<_>>(), ["first", "second"]);
-        assert_eq!(waits[1].shard.map(|shard| shard.target), Some(TargetId(70)));
+        scope(Some(trace.clone()), work).await;
+        sync_scope(Some(&trace), || assert!(current().is_some()));
+        let children = trace.children.lock();
+        assert_eq!(children.iter().map(|child| child.name).collect::<Vec<_>>(), ["first", "second"]);
+        assert_eq!(children[1].shard.map(|shard| shard.target), Some(TargetId(70)));
     }
 }

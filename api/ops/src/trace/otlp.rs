@@ -1,6 +1,6 @@
 //! Traces as OTLP has them in JSON. Ids are hexadecimal there, and numbers of 64 bits are texts.
 
-use super::{Trace, Wait};
+use super::{ChildSpan, Trace};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const ERROR: u8 = 2;
 const PATH_MAX: usize = 1000;
 
 /// What became of a request that was traced.
-pub struct Finished {
+pub struct FinishedRequest {
     /// The S3 operation, which names the root span.
     pub operation: String,
     /// The ID that the client received in `x-amz-request-id`.
@@ -26,7 +26,7 @@ pub struct Finished {
     /// `None` when the client had gone.
     pub status: Option<u16>,
     /// Total duration of the request.
-    pub took: Duration,
+    pub duration: Duration,
 }
 
 /// An attribute.
@@ -39,22 +39,23 @@ fn number(name: &str, value: u64) -> Value {
 }
 
 /// The spans of a request: its own, and one for each thing that it waited for.
-pub(super) fn spans(trace: &Trace, finished: &Finished) -> Vec<Value> {
+pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
     let id = format!("{:032x}", trace.id);
-    let span = |(span, parent): (u64, Option<u64>), name: &str, kind: u8, from: Duration, took: Duration| {
-        let begin = u128::from(trace.begun_nanos) + from.as_nanos();
-        json!({
-            "traceId": id,
-            "spanId": format!("{span:016x}"),
-            "parentSpanId": parent.map_or_else(String::new, |parent| format!("{parent:016x}")),
-            "name": name,
-            "kind": kind,
-            "startTimeUnixNano": begin.to_string(),
-            "endTimeUnixNano": (begin + took.as_nanos()).to_string(),
-        })
-    };
-    let own = (trace.span, trace.parent);
-    let mut request = span(own, &finished.operation, SERVER, Duration::ZERO, finished.took);
+    let span =
+        |(span, parent): (u64, Option<u64>), name: &str, kind: u8, from: Duration, duration: Duration| {
+            let begin = u128::from(trace.started_nanos) + from.as_nanos();
+            json!({
+                "traceId": id,
+                "spanId": format!("{span:016x}"),
+                "parentSpanId": parent.map_or_else(String::new, |parent| format!("{parent:016x}")),
+                "name": name,
+                "kind": kind,
+                "startTimeUnixNano": begin.to_string(),
+                "endTimeUnixNano": (begin + duration.as_nanos()).to_string(),
+            })
+        };
+    let root_ids = (trace.span, trace.parent);
+    let mut request = span(root_ids, &finished.operation, SERVER, Duration::ZERO, finished.duration);
     let path = &finished.path[..finished.path.floor_char_boundary(PATH_MAX)];
     let mut attributes = vec![
         text("http.request.method", &finished.method),
@@ -64,27 +65,27 @@ pub(super) fn spans(trace: &Trace, finished: &Finished) -> Vec<Value> {
     attributes.extend(finished.status.map(|status| number("http.response.status_code", status.into())));
     request["attributes"] = attributes.into();
     if finished.status.is_none_or(|status| status >= 500) {
-        let why = if finished.status.is_none() { "the client had gone" } else { "" };
-        request["status"] = json!({"code": ERROR, "message": why});
+        let reason = if finished.status.is_none() { "the client had gone" } else { "" };
+        request["status"] = json!({"code": ERROR, "message": reason});
     }
-    let waits = trace.waits.lock();
+    let waits = trace.children.lock();
     let waited = waits.iter().map(|wait| {
-        let Wait { name, begun, took, shard, error } = wait;
+        let ChildSpan { name, started, duration, shard, error } = wait;
         let kind = if shard.is_some() { CLIENT } else { INTERNAL };
-        let from = begun.saturating_duration_since(trace.begun);
-        let mut told = span((rand::random(), Some(trace.span)), name, kind, from, *took);
+        let from = started.saturating_duration_since(trace.started);
+        let mut child = span((rand::random(), Some(trace.span)), name, kind, from, *duration);
         if let Some(shard) = shard {
             let node = shard.node.map(|node| number("tenfour.node", node.0.into()));
             let disk = [
                 number("tenfour.disk", shard.target.0.into()),
                 number("tenfour.shard", shard.index.get() as u64),
             ];
-            told["attributes"] = node.into_iter().chain(disk).collect();
+            child["attributes"] = node.into_iter().chain(disk).collect();
         }
-        if let Some(why) = error {
-            told["status"] = json!({"code": ERROR, "message": why});
+        if let Some(reason) = error {
+            child["status"] = json!({"code": ERROR, "message": reason});
         }
-        told
+        child
     });
     std::iter::once(request).chain(waited).collect()
 }
@@ -102,33 +103,36 @@ pub(super) fn message(gateway: &str, spans: &[Value]) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::{Parent, Shard};
+    use super::super::{ShardLocation, TraceParent};
     use super::*;
     use std::time::Instant;
     use tenfour_types::{NodeId, ShardIndex, TargetId};
 
     #[test]
-    fn a_disk_that_was_waited_for_is_named_below_its_request() {
-        let trace = Trace::new(Some(Parent { trace: 0xab, span: 0xcd, is_sampled: true }));
-        let shard =
-            Shard { node: Some(NodeId(7)), target: TargetId(70), index: ShardIndex::all().last().unwrap() };
-        trace.note(Wait {
+    fn disk_span_is_a_child_of_its_request() {
+        let trace = Trace::new(Some(TraceParent { trace: 0xab, span: 0xcd, is_sampled: true }));
+        let shard = ShardLocation {
+            node: Some(NodeId(7)),
+            target: TargetId(70),
+            index: ShardIndex::all().last().unwrap(),
+        };
+        trace.record(ChildSpan {
             name: "store shard",
-            begun: Instant::now(),
-            took: Duration::from_millis(200),
+            started: Instant::now(),
+            duration: Duration::from_millis(200),
             shard: Some(shard),
             error: Some("nobody waited for it any longer".to_owned()),
         });
-        let finished = Finished {
+        let finished = FinishedRequest {
             operation: "PutObject".to_owned(),
             request_id: "00AB".to_owned(),
             method: "PUT".to_owned(),
             path: "/b/k\"".to_owned(),
             status: Some(200),
-            took: Duration::from_millis(210),
+            duration: Duration::from_millis(210),
         };
-        let told = spans(&trace, &finished);
-        let message: Value = serde_json::from_slice(&message("gateway-1", &told)).unwrap();
+        let child = spans(&trace, &finished);
+        let message: Value = serde_json::from_slice(&message("gateway-1", &child)).unwrap();
         let spans = &message["resourceSpans"][0]["scopeSpans"][0]["spans"];
         let (request, disk) = (&spans[0], &spans[1]);
         assert_eq!(request["traceId"], "000000000000000000000000000000ab");

@@ -7,7 +7,7 @@ pub const TRACEPARENT: &str = "traceparent";
 
 /// The client's part of a trace.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Parent {
+pub struct TraceParent {
     /// The trace ID.
     pub trace: u128,
     /// The ID of the client's span.
@@ -16,9 +16,9 @@ pub struct Parent {
     pub is_sampled: bool,
 }
 
-impl Parent {
+impl TraceParent {
     /// `VERSION-TRACE-SPAN-FLAGS`, in lower-case hexadecimal digits. Later versions may have more behind that.
-    pub fn read(text: &[u8]) -> Option<Self> {
+    pub fn parse(text: &[u8]) -> Option<Self> {
         let text = str::from_utf8(text).ok()?;
         let mut parts = text.split('-');
         let mut number = |digits: usize| {
@@ -37,16 +37,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_standard_allows_is_a_parent() {
+    fn only_valid_traceparent_headers_parse() {
         let good = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
-        let parent = Parent::read(good.as_bytes()).unwrap();
+        let parent = TraceParent::parse(good.as_bytes()).unwrap();
         assert_eq!(
             (parent.trace, parent.span),
             (0x4bf9_2f35_77b3_4da6_a3ce_929d_0e0e_4736, 0xf0_67aa_0ba9_02b7)
         );
         assert!(parent.is_sampled);
-        assert!(!Parent::read(good.replace("-01", "-00").as_bytes()).unwrap().is_sampled);
-        assert!(Parent::read(good.replacen("00-", "cc-", 1).replace("-01", "-01-more").as_bytes()).is_some());
+        assert!(!TraceParent::parse(good.replace("-01", "-00").as_bytes()).unwrap().is_sampled);
+        assert!(
+            TraceParent::parse(good.replacen("00-", "cc-", 1).replace("-01", "-01-more").as_bytes())
+                .is_some()
+        );
         for wrong in [
             "",
             "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7",
@@ -57,7 +60,7 @@ mod tests {
             "00-+bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01",
             "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01-more",
         ] {
-            assert_eq!(Parent::read(wrong.as_bytes()), None, "{wrong}");
+            assert_eq!(TraceParent::parse(wrong.as_bytes()), None, "{wrong}");
         }
     }
 }

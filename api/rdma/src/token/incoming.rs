@@ -4,129 +4,137 @@
 //! Invariant: `finish` succeeds only when exactly the announced bytes came, and every digest and checksum that the client gave of them is
 //! right.
 
-use super::super::body::{Piece, copy_piece};
+use super::super::body::{ReceivedChunk, copy_chunk};
 use super::super::memory::Permit;
-use super::TokenRefusal;
-use super::sessions::Lent;
+use super::TransferError;
+use super::sessions::ConnectionGuard;
 use std::collections::VecDeque;
 use tenfour_ops::checksum::{Hashers, name};
-use tenfour_ops::refusal::Refusal;
-use tenfour_ops::transfer::{Digested, Source, SourceError, Summary, WriteError};
-use tenfour_ops::transient::{Transient, TransientCheck};
+use tenfour_ops::rejection::Rejection;
+use tenfour_ops::transfer::{ComputedDigests, Source, SourceError, Summary, WriteError};
+use tenfour_ops::transient::{TransientCheck, TransientChecksum};
 use tenfour_rdma::{Buffer, ForeignCompletion, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// What is to be found of the bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Checks {
+pub struct ExpectedChecksums {
     /// Their MD5, when the client gave it.
     pub md5: Option<[u8; 16]>,
     /// Their checksum, when the client gave one.
     pub checksum: Option<Checksum>,
     /// The same, of a kind that is not kept.
-    pub transient: Option<Transient>,
+    pub transient: Option<TransientChecksum>,
     /// What is to be known of them in the end, besides.
-    pub kept: Vec<ChecksumKind>,
+    pub stored_kinds: Vec<ChecksumKind>,
 }
 
 /// Bytes that come by RDMA.
 pub struct TokenSource {
     size: u64,
-    passed: u64,
-    way: Way,
-    checks: Checks,
+    bytes_read: u64,
+    transfer: Transfer,
+    checks: ExpectedChecksums,
     hashers: Option<Hashers>,
     transient: Option<TransientCheck>,
-    failure: Option<TokenRefusal>,
+    failure: Option<TransferError>,
 }
 
-enum Way {
+enum Transfer {
     Pull(Pull),
-    Staged(Option<Piece>),
+    Staged(Option<ReceivedChunk>),
 }
 
 /// READs of a client's memory, a few at a time.
 pub(super) struct Pull {
-    lent: Lent,
-    place: RemoteAddress,
-    left: u64,
-    asked: u64,
+    connection: ConnectionGuard,
+    remote: RemoteAddress,
+    remaining: u64,
+    requested: u64,
     reads: VecDeque<(ForeignCompletion<Buffer>, usize, Permit)>,
-    current: Option<Piece>,
+    current: Option<ReceivedChunk>,
 }
 
 impl Pull {
-    pub(super) fn new(lent: Lent, place: RemoteAddress, bytes: u64) -> Self {
-        Self { lent, place, left: bytes, asked: 0, reads: VecDeque::new(), current: None }
+    pub(super) fn new(connection: ConnectionGuard, remote: RemoteAddress, bytes: u64) -> Self {
+        Self { connection, remote, remaining: bytes, requested: 0, reads: VecDeque::new(), current: None }
     }
 
     /// Begins as many READs as there is memory for; waits for some only when none is on its way.
-    async fn begin(&mut self) -> Result<(), TokenRefusal> {
-        while self.reads.len() < CHUNKS_OPEN_MAX && self.left > 0 {
-            let bytes = usize::try_from(self.left).unwrap_or(usize::MAX).min(CHUNK_BYTES);
-            let lender = self.lent.lender();
+    async fn post_reads(&mut self) -> Result<(), TransferError> {
+        while self.reads.len() < CHUNKS_OPEN_MAX && self.remaining > 0 {
+            let bytes = usize::try_from(self.remaining).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+            let lender = self.connection.lender();
             let (buffer, permit) = match lender.try_lease(bytes) {
-                Some(lent) => lent,
+                Some(connection) => connection,
                 None if !self.reads.is_empty() => return Ok(()),
                 None => {
                     let leased = lender.lease(bytes).await;
-                    leased.map_err(|_| TokenRefusal::Exhausted("no registered memory"))?
+                    leased.map_err(|_| TransferError::Exhausted("no registered memory"))?
                 }
             };
-            let from = self.place.after(self.asked);
-            let from = from.ok_or_else(|| TokenRefusal::Failed("beyond the address space".to_owned()))?;
-            let read = self.lent.pair().post_read(buffer, bytes, from).await;
-            let read = read.map_err(|error| TokenRefusal::Failed(error.to_string()))?;
+            let from = self.remote.after(self.requested);
+            let from = from.ok_or_else(|| TransferError::Failed("beyond the address space".to_owned()))?;
+            let read = self.connection.pair().post_read(buffer, bytes, from).await;
+            let read = read.map_err(|error| TransferError::Failed(error.to_string()))?;
             self.reads.push_back((read, bytes, permit));
-            self.asked += bytes as u64;
-            self.left -= bytes as u64;
+            self.requested += bytes as u64;
+            self.remaining -= bytes as u64;
         }
         Ok(())
     }
 
-    async fn next(&mut self) -> Result<Option<Piece>, TokenRefusal> {
-        self.begin().await?;
+    async fn next(&mut self) -> Result<Option<ReceivedChunk>, TransferError> {
+        self.post_reads().await?;
         let Some((read, ..)) = self.reads.front_mut() else { return Ok(None) };
         // Not taken out before: who stores may give up meanwhile.
         let read = read.done().await;
         let Some((_, bytes, permit)) = self.reads.pop_front() else { return Ok(None) };
-        let buffer = read.map_err(|error| TokenRefusal::Failed(error.to_string()))?;
-        Ok(Some(Piece { buffer, permit, rest: 0..bytes }))
+        let buffer = read.map_err(|error| TransferError::Failed(error.to_string()))?;
+        Ok(Some(ReceivedChunk { buffer, permit, remaining: 0..bytes }))
     }
 }
 
 impl TokenSource {
-    pub(super) fn pull(pull: Pull, size: u64, checks: Checks) -> Self {
-        Self::new(Way::Pull(pull), size, checks)
+    pub(super) fn pull(pull: Pull, size: u64, checks: ExpectedChecksums) -> Self {
+        Self::new(Transfer::Pull(pull), size, checks)
     }
 
     /// Memory that the client can no longer reach.
-    pub(super) fn staged(buffer: Buffer, permit: Permit, size: u64, checks: Checks) -> Self {
+    pub(super) fn staged(buffer: Buffer, permit: Permit, size: u64, checks: ExpectedChecksums) -> Self {
         let rest = 0..buffer.len();
-        Self::new(Way::Staged(Some(Piece { buffer, permit, rest })), size, checks)
+        Self::new(Transfer::Staged(Some(ReceivedChunk { buffer, permit, remaining: rest })), size, checks)
     }
 
-    fn new(way: Way, size: u64, checks: Checks) -> Self {
-        let mut kinds = checks.kept.clone();
-        kinds.extend(checks.checksum.as_ref().map(|given| given.kind));
+    fn new(transfer: Transfer, size: u64, checks: ExpectedChecksums) -> Self {
+        let mut kinds = checks.stored_kinds.clone();
+        kinds.extend(checks.checksum.as_ref().map(|declared| declared.kind));
         kinds.sort_unstable();
         kinds.dedup();
         let transient = checks.transient.clone().map(TransientCheck::new);
-        Self { size, passed: 0, way, checks, hashers: Some(Hashers::new(kinds)), transient, failure: None }
+        Self {
+            size,
+            bytes_read: 0,
+            transfer,
+            checks,
+            hashers: Some(Hashers::new(kinds)),
+            transient,
+            failure: None,
+        }
     }
 
     /// After a write that failed: waits until no READ is on its way any more. A client that hears of the refusal closes its memory, and a READ
     /// of what is closed costs the connection, with all other transfers on it.
-    pub async fn settle(&mut self) {
-        let Way::Pull(pull) = &mut self.way else { return };
+    pub async fn drain(&mut self) {
+        let Transfer::Pull(pull) = &mut self.transfer else { return };
         while let Some((mut read, ..)) = pull.reads.pop_front() {
             let _ = read.done().await;
         }
     }
 
     /// What to say of a write that failed: a transfer that broke off is not the fault of who stores.
-    pub fn refusal(&mut self, error: WriteError) -> Refusal {
+    pub fn map_error(&mut self, error: WriteError) -> Rejection {
         match self.failure.take() {
             Some(failure) => failure.into(),
             None => error.into(),
@@ -141,15 +149,15 @@ impl Source for TokenSource {
     }
 
     async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        if self.passed == self.size || into.is_empty() {
+        if self.bytes_read == self.size || into.is_empty() {
             return Ok(0);
         }
-        let current = match &mut self.way {
-            Way::Staged(piece) => piece,
-            Way::Pull(pull) => {
+        let current = match &mut self.transfer {
+            Transfer::Staged(chunk) => chunk,
+            Transfer::Pull(pull) => {
                 if pull.current.is_none() {
                     match pull.next().await {
-                        Ok(piece) => pull.current = piece,
+                        Ok(chunk) => pull.current = chunk,
                         Err(failure) => {
                             self.failure = Some(failure);
                             return Err(SourceError::Truncated);
@@ -159,12 +167,12 @@ impl Source for TokenSource {
                 &mut pull.current
             }
         };
-        let bytes = copy_piece(current, into);
+        let bytes = copy_chunk(current, into);
         let arrived = into.get(..bytes).unwrap_or_default();
         if arrived.is_empty() {
             return Err(SourceError::Truncated);
         }
-        self.passed += arrived.len() as u64;
+        self.bytes_read += arrived.len() as u64;
         if let Some(hashers) = &mut self.hashers {
             hashers.update(arrived);
         }
@@ -179,12 +187,12 @@ impl Source for TokenSource {
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::want_crc64)
+        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
         let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
-        if self.passed != self.size {
+        if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
         let checksums = hashers.finish(&digested);
@@ -195,7 +203,9 @@ impl Source for TokenSource {
             check.finish(|_| Err(SourceError::Malformed("no trailer comes by RDMA".into())))?;
         }
         match &self.checks.checksum {
-            Some(given) if !checksums.contains(given) => Err(SourceError::ChecksumMismatch(name(given.kind))),
+            Some(declared) if !checksums.contains(declared) => {
+                Err(SourceError::ChecksumMismatch(name(declared.kind)))
+            }
             _ => Ok(Summary { etag: digested.etag, checksums }),
         }
     }

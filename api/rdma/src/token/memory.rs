@@ -8,13 +8,13 @@ use tenfour_types::rdma_token::{DcDescriptor, RcToken, SessionId};
 pub struct TokenMemory {
     /// Its length; of a PUT, all that is stored.
     pub bytes: u64,
-    pub(super) place: RemoteAddress,
-    pub(super) way: Way,
+    pub(super) remote: RemoteAddress,
+    pub(super) route: Route,
 }
 
 /// How it is reached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Way {
+pub(super) enum Route {
     /// Over a connection that stands.
     Connection(SessionId),
     /// By a dynamically connected target, without one.
@@ -24,20 +24,24 @@ pub(super) enum Way {
 impl From<RcToken> for TokenMemory {
     fn from(token: RcToken) -> Self {
         let RcToken { session, address, bytes, key } = token;
-        Self { bytes, place: RemoteAddress { address, key }, way: Way::Connection(session) }
+        Self { bytes, remote: RemoteAddress { address, key }, route: Route::Connection(session) }
     }
 }
 
 impl TokenMemory {
     /// Whether a connection leads to it, which stands.
     pub fn is_connected(&self) -> bool {
-        matches!(self.way, Way::Connection(_))
+        matches!(self.route, Route::Connection(_))
     }
 
     /// What a descriptor of cuObject's names; `None` when that is no memory.
-    pub fn dynamic(descriptor: &DcDescriptor) -> Option<Self> {
+    pub fn from_dc_descriptor(descriptor: &DcDescriptor) -> Option<Self> {
         let (address, bytes) = descriptor.buffer()?;
         let DcDescriptor { key, lid, target: number, gid, .. } = *descriptor;
-        Some(Self { bytes, place: RemoteAddress { address, key }, way: Way::Target { number, gid, lid } })
+        Some(Self {
+            bytes,
+            remote: RemoteAddress { address, key },
+            route: Route::Target { number, gid, lid },
+        })
     }
 }

@@ -12,29 +12,29 @@
 //! Invariant: bytes are hashed and stored only from memory that the client cannot change; what a request cannot be served with is refused,
 //! never replaced by no bytes.
 
-mod agreed;
 mod incoming;
 mod memory;
+mod negotiated;
 mod outgoing;
 mod sessions;
 mod transfers;
 
-pub use agreed::Agreed;
-pub use incoming::{Checks, TokenSource};
+pub use incoming::{ExpectedChecksums, TokenSource};
 pub use memory::TokenMemory;
+pub use negotiated::NegotiatedTransfer;
 pub use outgoing::DeliverError;
 
-use crate::memory::{Lender, share_of};
-use crate::users::{Member, Users};
+use crate::memory::{ClientAllocator, user_share_units};
+use crate::users::{ConnectedUsers, UserConnection};
 use incoming::Pull;
-use memory::Way;
+use memory::Route;
 use parking_lot::Mutex;
-use sessions::{Connection, Lent, Sessions};
+use sessions::{Connection, ConnectionGuard, Sessions};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_ops::counters::TokenCounters;
-use tenfour_ops::refusal::{Refusal, slow_down};
+use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::Sink;
 use tenfour_rdma::{
     Admits, DynamicTarget, ForeignConfig, ForeignDomain, ForeignError, PairAddress, Pool, Provider, Tunables,
@@ -47,9 +47,9 @@ use tenfour_types::rdma_token::{Psn, QueuePairToken, SessionId};
 use thiserror::Error;
 
 /// A device that could not be opened is tried again after so long.
-const AGAIN: Duration = Duration::from_secs(10);
+const REOPEN_INTERVAL: Duration = Duration::from_secs(10);
 /// One that is open is asked so often whether it is still there.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const DEVICE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// What cuObject's targets admit by, unless its `rdma_dc_key` says otherwise.
 const DC_KEY: u64 = 0xffee_ddcc;
 
@@ -63,11 +63,11 @@ pub struct TokenConfig {
     /// The key of dynamically connected targets, which no descriptor tells; by default that of cuObject.
     pub dc_key: u64,
     /// A connection that moves nothing for so long ends; 5 minutes by default.
-    pub idle: Duration,
+    pub idle_timeout: Duration,
     /// A transfer that is agreed on runs within so long, or ends; 10 s by default.
-    pub ready_within: Duration,
+    pub ready_timeout: Duration,
     /// A client that is to write has written within so long; 30 s by default.
-    pub written_within: Duration,
+    pub write_timeout: Duration,
     /// Connections and transfers at once; 1,024 by default, and 256 of one user.
     pub sessions_max: usize,
     /// Times of the device.
@@ -82,9 +82,9 @@ impl Default for TokenConfig {
             memory_bytes: 0,
             address: None,
             dc_key: DC_KEY,
-            idle: Duration::from_secs(300),
-            ready_within: Duration::from_secs(10),
-            written_within: Duration::from_secs(30),
+            idle_timeout: Duration::from_secs(300),
+            ready_timeout: Duration::from_secs(10),
+            write_timeout: Duration::from_secs(30),
             sessions_max: 1024,
             tunables: Tunables::default(),
             counters: Arc::default(),
@@ -94,7 +94,7 @@ impl Default for TokenConfig {
 
 /// Why bytes do not go by RDMA. Nothing was stored.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum TokenRefusal {
+pub enum TransferError {
     /// The descriptor is not valid, or names what is not there.
     #[error("{0}")]
     Invalid(String),
@@ -109,11 +109,11 @@ pub enum TokenRefusal {
     Exhausted(&'static str),
     /// More than one transfer of this kind can take.
     #[error(
-        "Such a transfer may have {most} bytes here: send the object in parts, or raise rdma_token_memory."
+        "Such a transfer may have {max_bytes} bytes here: send the object in parts, or raise rdma_token_memory."
     )]
     TooLarge {
         /// Bytes.
-        most: u64,
+        max_bytes: u64,
     },
     /// The transfer was not agreed on, has run, or was given up.
     #[error("No such transfer is agreed on: it may have run, or waited too long.")]
@@ -123,26 +123,26 @@ pub enum TokenRefusal {
     WrongCookie,
 }
 
-impl From<TokenRefusal> for Refusal {
-    fn from(refusal: TokenRefusal) -> Self {
-        let text = refusal.to_string();
-        match refusal {
-            TokenRefusal::Invalid(_) => Refusal::new("InvalidRDMAToken", text).with_status(400),
-            TokenRefusal::NotSupported(_) => {
-                Refusal::new("RDMANotSupported", text).with_status(501).header(REPLY, "501")
+impl From<TransferError> for Rejection {
+    fn from(error: TransferError) -> Self {
+        let text = error.to_string();
+        match error {
+            TransferError::Invalid(_) => Rejection::new("InvalidRDMAToken", text).with_status(400),
+            TransferError::NotSupported(_) => {
+                Rejection::new("RDMANotSupported", text).with_status(501).header(REPLY, "501")
             }
-            TokenRefusal::Failed(_) => {
-                Refusal::new("RDMATransferFailed", text).with_status(500).with_retry(Retry::Later)
+            TransferError::Failed(_) => {
+                Rejection::new("RDMATransferFailed", text).with_status(500).with_retry(Retry::Later)
             }
-            TokenRefusal::Exhausted(_) => slow_down(),
-            TokenRefusal::TooLarge { .. } => Refusal::new("EntityTooLarge", text).with_status(413),
-            TokenRefusal::NoSuchTransfer => Refusal::new("NoSuchRDMASession", text).with_status(404),
-            TokenRefusal::WrongCookie => Refusal::new("AccessDenied", text),
+            TransferError::Exhausted(_) => slow_down(),
+            TransferError::TooLarge { .. } => Rejection::new("EntityTooLarge", text).with_status(413),
+            TransferError::NoSuchTransfer => Rejection::new("NoSuchRDMASession", text).with_status(404),
+            TransferError::WrongCookie => Rejection::new("AccessDenied", text),
         }
     }
 }
 
-impl From<ForeignError> for TokenRefusal {
+impl From<ForeignError> for TransferError {
     fn from(error: ForeignError) -> Self {
         match error {
             ForeignError::Peer(_) => Self::Invalid(error.to_string()),
@@ -157,7 +157,7 @@ impl From<ForeignError> for TokenRefusal {
 }
 
 /// Serves descriptors. One for a gateway.
-pub struct Tokens {
+pub struct TokenService {
     config: TokenConfig,
     device: tokio::sync::Mutex<Device>,
     sessions: Arc<Sessions>,
@@ -175,13 +175,13 @@ enum Device {
 /// The device, and what users have of it.
 struct Open {
     domain: ForeignDomain,
-    users: Users,
+    users: ConnectedUsers,
 }
 
-impl Tokens {
+impl TokenService {
     /// Opens nothing yet.
     pub fn new(config: TokenConfig) -> Self {
-        let sessions = Sessions::new(config.sessions_max, config.idle.scaled());
+        let sessions = Sessions::new(config.sessions_max, config.idle_timeout.scaled());
         Self { config, device: tokio::sync::Mutex::new(Device::Closed), sessions, pool: Mutex::default() }
     }
 
@@ -201,7 +201,7 @@ impl Tokens {
     }
 
     /// Why none is served, if that is so whatever the descriptor.
-    pub fn unavailable(&self) -> Option<String> {
+    pub fn unavailable_reason(&self) -> Option<String> {
         if self.config.memory_bytes == 0 {
             let text = "This gateway moves no bodies by RDMA (rdma_listen and rdma_token_memory say whether it does): send the body over HTTP.";
             return Some(text.to_owned());
@@ -211,16 +211,16 @@ impl Tokens {
     }
 
     /// The device, opened now if it is not yet.
-    async fn opened(&self) -> Result<Arc<Open>, TokenRefusal> {
-        if let Some(reason) = self.unavailable() {
-            return Err(TokenRefusal::NotSupported(reason));
+    async fn open_device(&self) -> Result<Arc<Open>, TransferError> {
+        if let Some(reason) = self.unavailable_reason() {
+            return Err(TransferError::NotSupported(reason));
         }
         let mut device = self.device.lock().await;
         // A card that recovers takes its device away, and brings another.
-        if let Device::Open(open, looked_at) = &mut *device
-            && looked_at.elapsed() >= LOOK_EVERY
+        if let Device::Open(open, checked_at) = &mut *device
+            && checked_at.elapsed() >= DEVICE_CHECK_INTERVAL
         {
-            *looked_at = Instant::now();
+            *checked_at = Instant::now();
             if open.domain.is_gone() {
                 tracing::warn!("the RDMA device for transfers by HTTP headers was taken away");
                 *device = Device::Closed;
@@ -228,8 +228,8 @@ impl Tokens {
         }
         match &*device {
             Device::Open(open, _) => return Ok(open.clone()),
-            Device::Failed(at, reason) if at.elapsed() < AGAIN => {
-                return Err(TokenRefusal::NotSupported(reason.clone()));
+            Device::Failed(at, reason) if at.elapsed() < REOPEN_INTERVAL => {
+                return Err(TransferError::NotSupported(reason.clone()));
             }
             Device::Failed(..) | Device::Closed => {}
         }
@@ -241,11 +241,11 @@ impl Tokens {
         };
         // Registering memory takes its time.
         let opening = tokio::task::spawn_blocking(|| ForeignDomain::open(config));
-        let opened = opening.await.map_err(|error| error.to_string());
-        match opened.and_then(|opened| opened.map_err(|error| error.to_string())) {
+        let open_device = opening.await.map_err(|error| error.to_string());
+        match open_device.and_then(|open_device| open_device.map_err(|error| error.to_string())) {
             Ok(domain) => {
                 *self.pool.lock() = Some(domain.pool().clone());
-                let users = Users::new(share_of(domain.pool()));
+                let users = ConnectedUsers::new(user_share_units(domain.pool()));
                 let open = Arc::new(Open { domain, users });
                 *device = Device::Open(open.clone(), Instant::now());
                 Ok(open)
@@ -255,20 +255,20 @@ impl Tokens {
                 let reason =
                     format!("This gateway cannot move bodies by RDMA: {error}. Send the body over HTTP.");
                 *device = Device::Failed(Instant::now(), reason.clone());
-                Err(TokenRefusal::NotSupported(reason))
+                Err(TransferError::NotSupported(reason))
             }
         }
     }
 
     /// Connects a client's queue pair, for many transfers of this user.
-    pub async fn connect(&self, owner: &str, wanted: &Connect) -> Result<Connected, TokenRefusal> {
-        let open = self.opened().await?;
-        let (member, place) = (open.join(owner)?, self.sessions.place()?);
-        let pair = open.domain.queue_pair(Admits::Nothing, Some(&wanted.pair.gid))?;
-        pair.connect(peer(&wanted.pair, wanted.pair.number, wanted.psn)?).await?;
+    pub async fn connect(&self, owner: &str, request: &Connect) -> Result<Connected, TransferError> {
+        let open = self.open_device().await?;
+        let (member, place) = (open.join(owner)?, self.sessions.acquire_permit()?);
+        let pair = open.domain.queue_pair(Admits::None, Some(&request.queue_pair.gid))?;
+        pair.connect(peer(&request.queue_pair, request.queue_pair.number, request.psn)?).await?;
         let (local, lender) = (pair.local(), open.lender(&member));
-        let session = self.sessions.connected(Connection::new(owner, pair, lender, member, place));
-        Ok(Connected { session, pair: pair_token(&local), psn: Psn::of(local.psn) })
+        let session = self.sessions.add_connection(Connection::new(owner, pair, lender, member, place));
+        Ok(Connected { session, queue_pair: pair_token(&local), psn: Psn::new(local.psn) })
     }
 
     /// Ends a connection of this user, if there is one.
@@ -276,36 +276,40 @@ impl Tokens {
         self.sessions.disconnect(owner, session);
     }
 
-    async fn lend(&self, owner: &str, memory: &TokenMemory) -> Result<Lent, TokenRefusal> {
-        let (number, gid, lid) = match memory.way {
-            Way::Connection(session) => {
-                return self.sessions.lend(owner, session).ok_or_else(|| match self.unavailable() {
-                    Some(reason) => TokenRefusal::NotSupported(reason),
-                    None => TokenRefusal::Invalid(
+    async fn connection_for(
+        &self,
+        owner: &str,
+        memory: &TokenMemory,
+    ) -> Result<ConnectionGuard, TransferError> {
+        let (number, gid, lid) = match memory.route {
+            Route::Connection(session) => {
+                return self.sessions.borrow_connection(owner, session).ok_or_else(|| match self.unavailable_reason() {
+                    Some(reason) => TransferError::NotSupported(reason),
+                    None => TransferError::Invalid(
                         "The descriptor's connection does not exist, has ended, or is somebody else's: connect by POST /.s3rdma-rc/connect."
                             .to_owned(),
                     ),
                 });
             }
-            Way::Target { number, gid, lid } => (number, gid, lid),
+            Route::Target { number, gid, lid } => (number, gid, lid),
         };
         if owner.is_empty() {
             let text = "Memory is reached for those who sign their requests: send the body over HTTP.";
-            return Err(TokenRefusal::NotSupported(text.to_owned()));
+            return Err(TransferError::NotSupported(text.to_owned()));
         }
-        let open = self.opened().await?;
-        let (member, place) = (open.join(owner)?, self.sessions.place()?);
+        let open = self.open_device().await?;
+        let (member, place) = (open.join(owner)?, self.sessions.acquire_permit()?);
         let target = DynamicTarget { number, key: self.config.dc_key, gid, lid };
         let pair = open.domain.reach(&target).await.map_err(|error| match error {
             // The client may be in a network that this device is not in.
-            ForeignError::NotSupported(_) | ForeignError::Peer(_) => TokenRefusal::NotSupported(format!(
+            ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
                 "This gateway's RDMA device does not reach the descriptor's DC target: {error}. Connect by POST /.s3rdma-rc/connect, or send \
                  the body over HTTP."
             )),
             other => other.into(),
         })?;
         let lender = open.lender(&member);
-        Ok(Lent::once(Connection::new(owner, pair, lender, member, place)))
+        Ok(ConnectionGuard::single_use(Connection::new(owner, pair, lender, member, place)))
     }
 
     /// The bytes in a client's memory, to be stored. Nothing is read before the first is asked for.
@@ -313,9 +317,9 @@ impl Tokens {
         &self,
         owner: &str,
         memory: &TokenMemory,
-        checks: Checks,
-    ) -> Result<TokenSource, TokenRefusal> {
-        let pull = Pull::new(self.lend(owner, memory).await?, memory.place, memory.bytes);
+        checks: ExpectedChecksums,
+    ) -> Result<TokenSource, TransferError> {
+        let pull = Pull::new(self.connection_for(owner, memory).await?, memory.remote, memory.bytes);
         Ok(TokenSource::pull(pull, memory.bytes, checks))
     }
 
@@ -327,29 +331,29 @@ impl Tokens {
         sink: &mut dyn Sink,
         bytes: u64,
     ) -> Result<(), DeliverError> {
-        let lent = self.lend(owner, memory).await?;
+        let connection = self.connection_for(owner, memory).await?;
         if bytes > memory.bytes {
             let text = format!("The range has {bytes} bytes, the descriptor's buffer {}.", memory.bytes);
-            return Err(TokenRefusal::Invalid(text).into());
+            return Err(TransferError::Invalid(text).into());
         }
-        outgoing::deliver(sink, bytes, (lent.pair(), memory.place), lent.lender(), None).await
+        outgoing::deliver(sink, bytes, (connection.pair(), memory.remote), connection.lender(), None).await
     }
 }
 
 impl Open {
-    fn join(&self, owner: &str) -> Result<Member, TokenRefusal> {
-        self.users.join(owner).ok_or(TokenRefusal::Exhausted("too many connections of this user"))
+    fn join(&self, owner: &str) -> Result<UserConnection, TransferError> {
+        self.users.join(owner).ok_or(TransferError::Exhausted("too many connections of this user"))
     }
 
-    fn lender(&self, member: &Member) -> Lender {
-        Lender::new(self.domain.pool().clone(), Some(member.memory.clone()))
+    fn lender(&self, member: &UserConnection) -> ClientAllocator {
+        ClientAllocator::new(self.domain.pool().clone(), Some(member.memory.clone()))
     }
 }
 
 /// A client's queue pair as this end has to know it.
-fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, TokenRefusal> {
+fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, TransferError> {
     if !(1..1 << 24).contains(&number) {
-        return Err(TokenRefusal::Invalid(
+        return Err(TransferError::Invalid(
             "The descriptor's queue pair number has 24 bits, and is not zero.".to_owned(),
         ));
     }
@@ -358,5 +362,5 @@ fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, To
 
 /// This end as a client has to know it.
 fn pair_token(local: &PairAddress) -> QueuePairToken {
-    QueuePairToken::of(local.number, local.gid, local.port, local.lid)
+    QueuePairToken::new(local.number, local.gid, local.port, local.lid)
 }

@@ -4,10 +4,10 @@
 //!
 //! Invariant: when it is over, whatever became of it, no WRITE lands any more: the client may use its memory for something else.
 
-use super::super::memory::{Lender, Permit};
-use super::TokenRefusal;
+use super::super::memory::{ClientAllocator, Permit};
+use super::TransferError;
 use std::collections::VecDeque;
-use tenfour_ops::refusal::Refusal;
+use tenfour_ops::rejection::Rejection;
 use tenfour_ops::transfer::{ReadError, Sink};
 use tenfour_rdma::{Buffer, ForeignCompletion, ForeignPair, OperationError, RemoteAddress};
 use tenfour_types::native::{CHUNK_BYTES, CHUNKS_OPEN_MAX};
@@ -21,14 +21,14 @@ pub enum DeliverError {
     Read(#[from] ReadError),
     /// It could not be written there.
     #[error(transparent)]
-    Token(#[from] TokenRefusal),
+    Token(#[from] TransferError),
 }
 
-impl From<DeliverError> for Refusal {
+impl From<DeliverError> for Rejection {
     fn from(error: DeliverError) -> Self {
         match error {
             DeliverError::Read(error) => error.into(),
-            DeliverError::Token(refusal) => refusal.into(),
+            DeliverError::Token(rejection) => rejection.into(),
         }
     }
 }
@@ -38,17 +38,17 @@ pub(super) async fn deliver(
     sink: &mut dyn Sink,
     bytes: u64,
     (pair, to): (&ForeignPair, RemoteAddress),
-    lender: &Lender,
+    lender: &ClientAllocator,
     immediate: Option<u32>,
 ) -> Result<(), DeliverError> {
     if bytes == 0 {
         return Ok(());
     }
     let mut writer =
-        Writer { pair, to, lender, bytes, taken: 0, chunk: None, posted: VecDeque::new(), immediate };
+        Writer { pair, to, lender, bytes, copied: 0, chunk: None, posted: VecDeque::new(), immediate };
     let written = writer.write(sink).await;
     if written.is_err() {
-        while !matches!(writer.placed().await, Ok(false)) {}
+        while !matches!(writer.wait_oldest().await, Ok(false)) {}
     }
     written
 }
@@ -56,10 +56,10 @@ pub(super) async fn deliver(
 struct Writer<'a> {
     pair: &'a ForeignPair,
     to: RemoteAddress,
-    lender: &'a Lender,
+    lender: &'a ClientAllocator,
     bytes: u64,
     /// Bytes that are in chunks, the current one included.
-    taken: u64,
+    copied: u64,
     chunk: Option<Chunk>,
     /// Oldest first.
     posted: VecDeque<(ForeignCompletion<()>, Permit)>,
@@ -75,35 +75,35 @@ struct Chunk {
 
 impl Writer<'_> {
     async fn write(&mut self, sink: &mut dyn Sink) -> Result<(), DeliverError> {
-        while let Some(piece) = sink.next().await {
-            self.take(&piece?).await?;
+        while let Some(data) = sink.next().await {
+            self.push(&data?).await?;
         }
-        if self.taken != self.bytes {
+        if self.copied != self.bytes {
             let text = "the object has fewer bytes than it should".to_owned();
             return Err(ReadError::Unavailable(text).into());
         }
-        while self.placed().await? {}
+        while self.wait_oldest().await? {}
         Ok(())
     }
 
-    async fn take(&mut self, mut piece: &[u8]) -> Result<(), DeliverError> {
-        while !piece.is_empty() {
+    async fn push(&mut self, mut data: &[u8]) -> Result<(), DeliverError> {
+        while !data.is_empty() {
             let mut chunk = match self.chunk.take() {
                 Some(chunk) => chunk,
-                None if self.taken == self.bytes => {
+                None if self.copied == self.bytes => {
                     let text = "the object has more bytes than it should".to_owned();
                     return Err(ReadError::Unavailable(text).into());
                 }
-                None => self.next().await?,
+                None => self.next_chunk().await?,
             };
             let space = chunk.buffer.get_mut(chunk.filled..).unwrap_or_default();
-            let (now, rest) = piece.split_at(piece.len().min(space.len()));
+            let (now, rest) = data.split_at(data.len().min(space.len()));
             if let Some(space) = space.get_mut(..now.len()) {
                 space.copy_from_slice(now);
             }
             chunk.filled += now.len();
-            self.taken += now.len() as u64;
-            piece = rest;
+            self.copied += now.len() as u64;
+            data = rest;
             if chunk.filled < chunk.buffer.len() {
                 self.chunk = Some(chunk);
             } else {
@@ -114,37 +114,39 @@ impl Writer<'_> {
     }
 
     /// Memory for the next bytes. Waits for other clients only when none of its own is on its way back.
-    async fn next(&mut self) -> Result<Chunk, TokenRefusal> {
-        let bytes = usize::try_from(self.bytes - self.taken).unwrap_or(usize::MAX).min(CHUNK_BYTES);
-        let offset = self.taken;
+    async fn next_chunk(&mut self) -> Result<Chunk, TransferError> {
+        let bytes = usize::try_from(self.bytes - self.copied).unwrap_or(usize::MAX).min(CHUNK_BYTES);
+        let offset = self.copied;
         loop {
             if self.posted.len() < CHUNKS_OPEN_MAX
                 && let Some((buffer, permit)) = self.lender.try_lease(bytes)
             {
                 return Ok(Chunk { buffer, permit, filled: 0, offset });
             }
-            if !self.placed().await? {
+            if !self.wait_oldest().await? {
                 let leased = self.lender.lease(bytes).await;
-                let (buffer, permit) = leased.map_err(|_| TokenRefusal::Exhausted("no registered memory"))?;
+                let (buffer, permit) =
+                    leased.map_err(|_| TransferError::Exhausted("no registered memory"))?;
                 return Ok(Chunk { buffer, permit, filled: 0, offset });
             }
         }
     }
 
-    async fn post(&mut self, chunk: Chunk) -> Result<(), TokenRefusal> {
-        let to = self.to.after(chunk.offset).ok_or_else(|| failed(OperationError::LocalProtection))?;
-        let immediate = self.immediate.filter(|_| self.taken == self.bytes);
+    async fn post(&mut self, chunk: Chunk) -> Result<(), TransferError> {
+        let to =
+            self.to.after(chunk.offset).ok_or_else(|| transfer_failed(OperationError::LocalProtection))?;
+        let immediate = self.immediate.filter(|_| self.copied == self.bytes);
         let posted = self.pair.post_write(chunk.buffer.freeze(), to, immediate).await;
-        self.posted.push_back((posted.map_err(failed)?, chunk.permit));
+        self.posted.push_back((posted.map_err(transfer_failed)?, chunk.permit));
         Ok(())
     }
 
     /// Waits for the oldest WRITE; false when there is none.
-    async fn placed(&mut self) -> Result<bool, TokenRefusal> {
+    async fn wait_oldest(&mut self) -> Result<bool, TransferError> {
         let Some((posted, _)) = self.posted.front_mut() else { return Ok(false) };
-        let placed = posted.done().await;
+        let wait_oldest = posted.done().await;
         self.posted.pop_front();
-        placed.map(|()| true).map_err(failed)
+        wait_oldest.map(|()| true).map_err(transfer_failed)
     }
 }
 
@@ -157,6 +159,6 @@ impl Drop for Writer<'_> {
     }
 }
 
-fn failed(error: OperationError) -> TokenRefusal {
-    TokenRefusal::Failed(error.to_string())
+fn transfer_failed(error: OperationError) -> TransferError {
+    TransferError::Failed(error.to_string())
 }

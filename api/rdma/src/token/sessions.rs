@@ -2,10 +2,10 @@
 //!
 //! Invariant: a session is found by nobody but its user, and ends with its queue pair. One that moves bytes is not ended for being idle.
 
-use super::super::memory::Lender;
-use super::super::users::Member;
-use super::TokenRefusal;
-use super::agreed::Transfer;
+use super::super::memory::ClientAllocator;
+use super::super::users::UserConnection;
+use super::TransferError;
+use super::negotiated::PendingTransfer;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::{Arc, Weak};
@@ -15,21 +15,21 @@ use tenfour_types::rdma_token::SessionId;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// How often sessions are looked at, while there are some.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
 
 /// All sessions of a gateway.
 pub(super) struct Sessions {
     table: Mutex<Table>,
-    places: Arc<Semaphore>,
-    idle: Duration,
+    permits: Arc<Semaphore>,
+    idle_timeout: Duration,
     this: Weak<Self>,
 }
 
 #[derive(Default)]
 struct Table {
     connections: HashMap<SessionId, Arc<Connection>>,
-    transfers: HashMap<SessionId, Transfer>,
-    is_watched: bool,
+    transfers: HashMap<SessionId, PendingTransfer>,
+    has_sweeper: bool,
 }
 
 /// A client's queue pair that is connected to one of ours.
@@ -37,62 +37,62 @@ pub(super) struct Connection {
     owner: String,
     /// Before what it is counted by.
     pair: ForeignPair,
-    lender: Lender,
-    uses: Mutex<Uses>,
-    _member: Member,
-    _place: OwnedSemaphorePermit,
+    lender: ClientAllocator,
+    usage: Mutex<Usage>,
+    _member: UserConnection,
+    _permit: OwnedSemaphorePermit,
 }
 
-struct Uses {
-    now: usize,
-    last: Instant,
+struct Usage {
+    active: usize,
+    last_used: Instant,
 }
 
 impl Connection {
     pub(super) fn new(
         owner: &str,
         pair: ForeignPair,
-        lender: Lender,
-        member: Member,
-        place: OwnedSemaphorePermit,
+        lender: ClientAllocator,
+        member: UserConnection,
+        permit: OwnedSemaphorePermit,
     ) -> Self {
-        let uses = Mutex::new(Uses { now: 0, last: Instant::now() });
-        Self { owner: owner.to_owned(), pair, lender, uses, _member: member, _place: place }
+        let usage = Mutex::new(Usage { active: 0, last_used: Instant::now() });
+        Self { owner: owner.to_owned(), pair, lender, usage, _member: member, _permit: permit }
     }
 }
 
 /// A connection in use by a request.
-pub(super) struct Lent {
+pub(super) struct ConnectionGuard {
     connection: Arc<Connection>,
     /// Where it stands in the table, if it is kept for others.
-    listed: Option<(SessionId, Weak<Sessions>)>,
+    registration: Option<(SessionId, Weak<Sessions>)>,
 }
 
-impl Lent {
+impl ConnectionGuard {
     /// A connection that ends with the request.
-    pub(super) fn once(connection: Connection) -> Self {
-        connection.uses.lock().now += 1;
-        Self { connection: Arc::new(connection), listed: None }
+    pub(super) fn single_use(connection: Connection) -> Self {
+        connection.usage.lock().active += 1;
+        Self { connection: Arc::new(connection), registration: None }
     }
 
     pub(super) fn pair(&self) -> &ForeignPair {
         &self.connection.pair
     }
 
-    pub(super) fn lender(&self) -> &Lender {
+    pub(super) fn lender(&self) -> &ClientAllocator {
         &self.connection.lender
     }
 }
 
-impl Drop for Lent {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         {
-            let mut uses = self.connection.uses.lock();
-            uses.now -= 1;
-            uses.last = Instant::now();
+            let mut usage = self.connection.usage.lock();
+            usage.active -= 1;
+            usage.last_used = Instant::now();
         }
         if self.connection.pair.is_broken()
-            && let Some((id, sessions)) = &self.listed
+            && let Some((id, sessions)) = &self.registration
             && let Some(sessions) = sessions.upgrade()
         {
             let ended = sessions.table.lock().connections.remove(id);
@@ -102,15 +102,15 @@ impl Drop for Lent {
 }
 
 impl Sessions {
-    pub(super) fn new(most: usize, idle: Duration) -> Arc<Self> {
-        let places = Arc::new(Semaphore::new(most));
-        Arc::new_cyclic(|this| Self { table: Mutex::default(), places, idle, this: this.clone() })
+    pub(super) fn new(limit: usize, idle_timeout: Duration) -> Arc<Self> {
+        let permits = Arc::new(Semaphore::new(limit));
+        Arc::new_cyclic(|this| Self { table: Mutex::default(), permits, idle_timeout, this: this.clone() })
     }
 
     /// A place among all sessions.
-    pub(super) fn place(&self) -> Result<OwnedSemaphorePermit, TokenRefusal> {
-        let place = self.places.clone().try_acquire_owned();
-        place.map_err(|_| TokenRefusal::Exhausted("too many connections"))
+    pub(super) fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, TransferError> {
+        let permit = self.permits.clone().try_acquire_owned();
+        permit.map_err(|_| TransferError::Exhausted("too many connections"))
     }
 
     pub(super) fn count(&self) -> usize {
@@ -118,28 +118,28 @@ impl Sessions {
         table.connections.len() + table.transfers.len()
     }
 
-    pub(super) fn connected(&self, connection: Connection) -> SessionId {
+    pub(super) fn add_connection(&self, connection: Connection) -> SessionId {
         let id = SessionId(rand::random());
         let mut table = self.table.lock();
         table.connections.insert(id, Arc::new(connection));
-        self.watch(&mut table);
+        self.ensure_sweeper(&mut table);
         id
     }
 
-    pub(super) fn agreed(&self, transfer: Transfer) -> SessionId {
+    pub(super) fn add_transfer(&self, transfer: PendingTransfer) -> SessionId {
         let id = SessionId(rand::random());
         let mut table = self.table.lock();
         table.transfers.insert(id, transfer);
-        self.watch(&mut table);
+        self.ensure_sweeper(&mut table);
         id
     }
 
     /// A connection of this user.
-    pub(super) fn lend(&self, owner: &str, id: SessionId) -> Option<Lent> {
+    pub(super) fn borrow_connection(&self, owner: &str, id: SessionId) -> Option<ConnectionGuard> {
         let table = self.table.lock();
         let connection = table.connections.get(&id).filter(|connection| connection.owner == owner)?.clone();
-        connection.uses.lock().now += 1;
-        Some(Lent { connection, listed: Some((id, self.this.clone())) })
+        connection.usage.lock().active += 1;
+        Some(ConnectionGuard { connection, registration: Some((id, self.this.clone())) })
     }
 
     pub(super) fn disconnect(&self, owner: &str, id: SessionId) {
@@ -155,15 +155,15 @@ impl Sessions {
     }
 
     /// Takes a transfer of this user: whoever has it runs it or ends it.
-    pub(super) fn take(&self, owner: &str, id: SessionId) -> Option<Transfer> {
+    pub(super) fn take_transfer(&self, owner: &str, id: SessionId) -> Option<PendingTransfer> {
         let mut table = self.table.lock();
         let is_owners = table.transfers.get(&id).is_some_and(|transfer| transfer.owner() == owner);
         if is_owners { table.transfers.remove(&id) } else { None }
     }
 
-    fn watch(&self, table: &mut Table) {
-        if !std::mem::replace(&mut table.is_watched, true) {
-            tokio::spawn(watch(self.this.clone()));
+    fn ensure_sweeper(&self, table: &mut Table) {
+        if !std::mem::replace(&mut table.has_sweeper, true) {
+            tokio::spawn(run_sweeper(self.this.clone()));
         }
     }
 
@@ -174,12 +174,14 @@ impl Sessions {
         let is_left = {
             let mut table = self.table.lock();
             connections.extend(table.connections.extract_if(|_, connection| {
-                let uses = connection.uses.lock();
-                uses.now == 0 && (connection.pair.is_broken() || now.duration_since(uses.last) >= self.idle)
+                let usage = connection.usage.lock();
+                usage.active == 0
+                    && (connection.pair.is_broken()
+                        || now.duration_since(usage.last_used) >= self.idle_timeout)
             }));
-            transfers.extend(table.transfers.extract_if(|_, transfer| transfer.is_over(now)));
+            transfers.extend(table.transfers.extract_if(|_, transfer| transfer.is_expired(now)));
             let is_left = !table.connections.is_empty() || !table.transfers.is_empty();
-            table.is_watched = is_left;
+            table.has_sweeper = is_left;
             is_left
         };
         let ended = connections.len() + transfers.len();
@@ -190,9 +192,9 @@ impl Sessions {
     }
 }
 
-async fn watch(sessions: Weak<Sessions>) {
+async fn run_sweeper(sessions: Weak<Sessions>) {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(SWEEP_INTERVAL).await;
         if !sessions.upgrade().is_some_and(|sessions| sessions.sweep()) {
             return;
         }

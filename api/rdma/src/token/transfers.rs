@@ -5,10 +5,10 @@
 //!
 //! Invariant: a transfer runs once, for the user who prepared it.
 
-use super::super::memory::share_bytes;
-use super::agreed::{Agreed, Counted, Transfer};
-use super::incoming::{Checks, TokenSource};
-use super::{DeliverError, TokenRefusal, Tokens, outgoing, pair_token, peer};
+use super::super::memory::user_share_bytes;
+use super::incoming::{ExpectedChecksums, TokenSource};
+use super::negotiated::{NegotiatedTransfer, PendingTransfer, SessionPermits};
+use super::{DeliverError, TokenService, TransferError, outgoing, pair_token, peer};
 use std::time::{Duration, Instant};
 use tenfour_ops::transfer::Sink;
 use tenfour_rdma::{Admits, RemoteAddress};
@@ -21,86 +21,91 @@ use tokio::time::{sleep, timeout};
 /// word of it was lost.
 const LINGER: Duration = Duration::from_secs(2);
 
-impl Tokens {
+impl TokenService {
     /// Prepares a transfer of this user, who may do it.
-    pub async fn prepare(&self, owner: &str, prepare: Prepare) -> Result<Connected, TokenRefusal> {
-        let open = self.opened().await?;
-        let most = share_bytes(open.domain.pool()) as u64;
-        if prepare.op == Op::Put && prepare.bytes > most {
-            return Err(TokenRefusal::TooLarge { most });
+    pub async fn prepare(&self, owner: &str, prepare: Prepare) -> Result<Connected, TransferError> {
+        let open = self.open_device().await?;
+        let max_bytes = user_share_bytes(open.domain.pool()) as u64;
+        if prepare.op == Op::Put && prepare.bytes > max_bytes {
+            return Err(TransferError::TooLarge { max_bytes });
         }
-        let (member, place) = (open.join(owner)?, self.sessions.place()?);
+        let (member, place) = (open.join(owner)?, self.sessions.acquire_permit()?);
         let lender = open.lender(&member);
-        let admits = if prepare.op == Op::Put { Admits::WritesOnly } else { Admits::Nothing };
-        let pair = open.domain.queue_pair(admits, Some(&prepare.pair.gid))?;
+        let admits = if prepare.op == Op::Put { Admits::WriteOnly } else { Admits::None };
+        let pair = open.domain.queue_pair(admits, Some(&prepare.queue_pair.gid))?;
         let (local, mut staging) = (pair.local(), None);
         let mut token = pair_token(&local);
         if prepare.op == Op::Put {
             let bytes = usize::try_from(prepare.bytes).unwrap_or(usize::MAX);
-            let lent = lender.lease(bytes).await;
-            let (buffer, permit) = lent.map_err(|_| TokenRefusal::Exhausted("no registered memory"))?;
-            pair.post_receive().map_err(failed)?;
+            let leased = lender.lease(bytes).await;
+            let (buffer, permit) = leased.map_err(|_| TransferError::Exhausted("no registered memory"))?;
+            pair.post_receive().map_err(transfer_failed)?;
             let exposed = pair.expose_to_write(buffer)?;
             let RemoteAddress { address, key } = exposed.place();
             token = QueuePairToken { key, address, bytes: prepare.bytes, ..token };
             staging = Some((exposed, permit));
         }
-        let agreed = Agreed {
+        let agreed = NegotiatedTransfer {
             prepare,
             staging,
             pair,
             lender,
             from: RemoteAddress { address: 0, key: 0 },
-            written_within: self.config.written_within.scaled(),
-            counted: Counted { _member: member, _place: place },
+            write_timeout: self.config.write_timeout.scaled(),
+            permits: SessionPermits { _member: member, _permit: place },
         };
-        let until = Instant::now() + self.config.ready_within.scaled();
-        let session = self.sessions.agreed(Transfer { owner: owner.to_owned(), agreed, until });
-        Ok(Connected { session, pair: token, psn: Psn::of(local.psn) })
+        let until = Instant::now() + self.config.ready_timeout.scaled();
+        let session = self.sessions.add_transfer(PendingTransfer {
+            owner: owner.to_owned(),
+            negotiated: agreed,
+            expires_at: until,
+        });
+        Ok(Connected { session, queue_pair: token, psn: Psn::new(local.psn) })
     }
 
     /// The client's end stands: connects ours. The transfer is gone from the table, whatever becomes of it.
-    pub async fn ready(&self, owner: &str, ready: &Ready) -> Result<Agreed, TokenRefusal> {
-        let transfer = self.sessions.take(owner, ready.session).ok_or(TokenRefusal::NoSuchTransfer)?;
-        let mut agreed = transfer.agreed;
+    pub async fn ready(&self, owner: &str, ready: &Ready) -> Result<NegotiatedTransfer, TransferError> {
+        let transfer =
+            self.sessions.take_transfer(owner, ready.session).ok_or(TransferError::NoSuchTransfer)?;
+        let mut agreed = transfer.negotiated;
         if agreed.prepare.cookie != ready.cookie {
-            return Err(TokenRefusal::WrongCookie);
+            return Err(TransferError::WrongCookie);
         }
         let prepare = &agreed.prepare;
-        let number = ready.pair.unwrap_or(prepare.pair.number);
-        agreed.pair.connect(peer(&prepare.pair, number, prepare.psn)?).await?;
+        let number = ready.queue_pair.unwrap_or(prepare.queue_pair.number);
+        agreed.pair.connect(peer(&prepare.queue_pair, number, prepare.psn)?).await?;
         agreed.from = RemoteAddress { address: ready.address, key: ready.key };
         Ok(agreed)
     }
 
     /// Gives a transfer of this user up, if there is one.
     pub fn cancel(&self, owner: &str, session: SessionId) {
-        drop(self.sessions.take(owner, session));
+        drop(self.sessions.take_transfer(owner, session));
     }
 }
 
-impl Agreed {
+impl NegotiatedTransfer {
     /// What was agreed on.
     pub fn prepare(&self) -> &Prepare {
         &self.prepare
     }
 
     /// Waits until the client has written, and closes the memory. The bytes are ours from then on.
-    pub async fn receive(&mut self, checks: Checks) -> Result<TokenSource, TokenRefusal> {
-        let arrived = timeout(self.written_within, self.pair.arrival()).await;
-        let arrived = arrived.map_err(|_| TokenRefusal::Failed("nothing was written in time".to_owned()))?;
-        let arrival = arrived.map_err(failed)?;
+    pub async fn receive(&mut self, checks: ExpectedChecksums) -> Result<TokenSource, TransferError> {
+        let arrived = timeout(self.write_timeout, self.pair.arrival()).await;
+        let arrived = arrived.map_err(|_| TransferError::Failed("nothing was written in time".to_owned()))?;
+        let arrival = arrived.map_err(transfer_failed)?;
         if arrival.value != self.prepare.cookie || u64::from(arrival.bytes) != self.prepare.bytes {
             let text = format!(
                 "{} bytes arrived with the immediate data {:08x}: {} bytes with the cookie were agreed on",
                 arrival.bytes, arrival.value, self.prepare.bytes
             );
-            return Err(TokenRefusal::Failed(text));
+            return Err(TransferError::Failed(text));
         }
-        let (exposed, permit) = self.staging.take().ok_or(TokenRefusal::NoSuchTransfer)?;
+        let (exposed, permit) = self.staging.take().ok_or(TransferError::NoSuchTransfer)?;
         let buffer = exposed.end();
         let buffer = buffer
-            .ok_or_else(|| TokenRefusal::Failed("the device does not let go of the memory".to_owned()))?;
+            .ok_or_else(|| TransferError::Failed("the device does not let go of the memory".to_owned()))?;
         Ok(TokenSource::staged(buffer, permit, self.prepare.bytes, checks))
     }
 
@@ -112,7 +117,7 @@ impl Agreed {
 
     /// Ends a transfer that went well.
     pub fn finish(self) {
-        let Self { pair, counted, .. } = self;
+        let Self { pair, permits: counted, .. } = self;
         tokio::spawn(async move {
             sleep(LINGER.scaled()).await;
             drop((pair, counted));
@@ -120,6 +125,6 @@ impl Agreed {
     }
 }
 
-fn failed(error: tenfour_rdma::OperationError) -> TokenRefusal {
-    TokenRefusal::Failed(error.to_string())
+fn transfer_failed(error: tenfour_rdma::OperationError) -> TransferError {
+    TransferError::Failed(error.to_string())
 }

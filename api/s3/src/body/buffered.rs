@@ -7,9 +7,9 @@
 //! The library knows one failure of a body, an internal error; so what really was wrong is left in a shared slot, from which
 //! the answer is made. The slot holds the body's memory, too: until the request was answered.
 
-use super::expected::{Expected, trailing_transient, verify_trailer};
-use super::intake::Intake;
+use super::expected::{ExpectedDigests, trailing_transient, verify_trailer};
 use super::memory::MemoryBudget;
+use super::progress::BodyProgress;
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::HeaderMap;
@@ -19,8 +19,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tenfour_erasure::Md5;
 use tenfour_ops::checksum::{Hasher, name};
-use tenfour_ops::pace::Pace;
-use tenfour_ops::refusal::{Refusal, slow_down};
+use tenfour_ops::pace::SlowClientGuard;
+use tenfour_ops::rejection::{Rejection, slow_down};
 use tenfour_ops::transfer::SourceError;
 use tenfour_ops::transient::TransientCheck;
 use tenfour_types::Scaled;
@@ -29,9 +29,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Instant, timeout_at};
 
 /// Longest time from the first to the last byte of a body, however fast its bytes come between.
-const BODY_WITHIN: Duration = Duration::from_secs(60);
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// So many bytes of a body come before it takes memory that is shared: each connection may hold as much beside.
-const BEGINNING_BYTES: usize = 64 << 10;
+const UNBUDGETED_BYTES: usize = 64 << 10;
 
 /// What was wrong with a body.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
@@ -41,33 +41,33 @@ pub enum BodyError {
     Source(#[from] SourceError),
     /// No memory for it became free in time.
     #[error("too many bodies are held in memory")]
-    NoRoom,
+    NoMemory,
 }
 
-impl From<BodyError> for Refusal {
+impl From<BodyError> for Rejection {
     fn from(error: BodyError) -> Self {
         match error {
             BodyError::Source(error) => error.into(),
-            BodyError::NoRoom => slow_down(),
+            BodyError::NoMemory => slow_down(),
         }
     }
 }
 
 /// What the library cannot tell of a body, and the memory that it takes.
 #[derive(Default)]
-pub struct Slot {
+pub struct BodyState {
     error: OnceLock<BodyError>,
     memory: OnceLock<OwnedSemaphorePermit>,
 }
 
-impl Slot {
+impl BodyState {
     /// What was wrong with it.
     pub fn error(&self) -> Option<&BodyError> {
         self.error.get()
     }
 
-    async fn take(&self, budget: &MemoryBudget, bytes: u64) -> Result<(), BodyError> {
-        let memory = budget.take(bytes).await.ok_or(BodyError::NoRoom)?;
+    async fn reserve(&self, budget: &MemoryBudget, bytes: u64) -> Result<(), BodyError> {
+        let memory = budget.acquire(bytes).await.ok_or(BodyError::NoMemory)?;
         let _ = self.memory.set(memory);
         Ok(())
     }
@@ -77,7 +77,7 @@ impl Slot {
 #[derive(Clone)]
 pub struct Limits {
     /// Longest body, bytes.
-    pub most: u64,
+    pub max_bytes: u64,
     /// Most `<` in it.
     pub tags_max: usize,
     /// Where its memory comes from.
@@ -85,47 +85,52 @@ pub struct Limits {
 }
 
 /// Whether a body is aws-chunked.
-pub fn is_framed(headers: &HeaderMap) -> bool {
+pub fn is_aws_chunked(headers: &HeaderMap) -> bool {
     headers.get("x-amz-content-sha256").is_some_and(|value| value.as_bytes().starts_with(b"STREAMING-"))
 }
 
-/// A body as the library may read it: received when its first byte is asked for. `is_framed` says that the bytes are aws-chunked: they are not
+/// A body as the library may read it: received when its first byte is asked for. `is_aws_chunked` says that the bytes are aws-chunked: they are not
 /// what digests are of.
-pub fn checked<B>(
+pub fn verified_body<B>(
     body: B,
     limits: Limits,
-    expected: Expected,
-    is_framed: bool,
-    intake: Intake,
-) -> (s3s::Body, Arc<Slot>)
+    expected: ExpectedDigests,
+    is_aws_chunked: bool,
+    intake: BodyProgress,
+) -> (s3s::Body, Arc<BodyState>)
 where
     B: Body<Data = Bytes> + Unpin + Send + 'static,
 {
-    let slot = Arc::<Slot>::default();
-    let told = slot.clone();
+    let slot = Arc::<BodyState>::default();
+    let shared_slot = slot.clone();
     let received = async move {
-        let bytes = receive(body, &limits, &told, &intake).await;
+        let bytes = receive(body, &limits, &shared_slot, &intake).await;
         let bytes = bytes.and_then(|bytes| {
-            if !is_framed {
+            if !is_aws_chunked {
                 verify(&bytes, &expected, &[])?;
             }
             Ok(bytes)
         });
         if let Err(error) = &bytes {
-            let _ = told.error.set(error.clone());
+            let _ = shared_slot.error.set(error.clone());
         }
         bytes.map(Frame::data)
     };
     (s3s::Body::http_body_unsync(StreamBody::new(futures::stream::once(received))), slot)
 }
 
-async fn receive<B>(mut body: B, limits: &Limits, slot: &Slot, intake: &Intake) -> Result<Bytes, BodyError>
+async fn receive<B>(
+    mut body: B,
+    limits: &Limits,
+    slot: &BodyState,
+    intake: &BodyProgress,
+) -> Result<Bytes, BodyError>
 where
     B: Body<Data = Bytes> + Unpin,
 {
-    let most = body.size_hint().exact().unwrap_or(limits.most).min(limits.most);
-    let until = Instant::now() + BODY_WITHIN.scaled();
-    let mut pace = Pace::default();
+    let max_bytes = body.size_hint().exact().unwrap_or(limits.max_bytes).min(limits.max_bytes);
+    let until = Instant::now() + BODY_TIMEOUT.scaled();
+    let mut pace = SlowClientGuard::default();
     let mut tags = 0;
     let mut bytes = Vec::new();
     loop {
@@ -138,46 +143,50 @@ where
         };
         let Ok(data) = frame.into_data() else { continue };
         pace.received(data.len());
-        if (bytes.len() + data.len()) as u64 > limits.most {
+        if (bytes.len() + data.len()) as u64 > limits.max_bytes {
             return Err(SourceError::Malformed("the request body is too long".into()).into());
         }
         tags += data.iter().filter(|&&byte| byte == b'<').count();
         if tags > limits.tags_max {
             return Err(SourceError::Malformed("the request body has too many elements".into()).into());
         }
-        if slot.memory.get().is_none() && bytes.len() + data.len() > BEGINNING_BYTES {
-            slot.take(&limits.budget, most).await?;
-            pace = pace.holding(limits.budget.shortage().clone());
-            bytes.reserve_exact(usize::try_from(most).unwrap_or(0).saturating_sub(bytes.len()));
+        if slot.memory.get().is_none() && bytes.len() + data.len() > UNBUDGETED_BYTES {
+            slot.reserve(&limits.budget, max_bytes).await?;
+            pace = pace.with_shortage(limits.budget.shortage().clone());
+            bytes.reserve_exact(usize::try_from(max_bytes).unwrap_or(0).saturating_sub(bytes.len()));
         }
         bytes.extend_from_slice(&data);
     }
     if slot.memory.get().is_none() {
-        slot.take(&limits.budget, bytes.len() as u64).await?;
+        slot.reserve(&limits.budget, bytes.len() as u64).await?;
     }
-    intake.ended();
+    intake.mark_drained();
     Ok(bytes.into())
 }
 
 /// Holds a body, without its framing, against what is said of it in headers and behind it.
-pub fn verify(bytes: &[u8], expected: &Expected, trailers: &[(String, String)]) -> Result<(), SourceError> {
-    if let Some(given) = expected.md5 {
+pub fn verify(
+    bytes: &[u8],
+    expected: &ExpectedDigests,
+    trailers: &[(String, String)],
+) -> Result<(), SourceError> {
+    if let Some(declared) = expected.md5 {
         let mut md5 = Md5::new();
         md5.update(bytes);
-        if md5.finish() != given {
+        if md5.finish() != declared {
             return Err(SourceError::Md5Mismatch);
         }
     }
     let trailing = expected.trailer.map(|kind| verify_trailer(kind, trailers)).transpose()?;
-    if let Some(given) = expected.checksum.as_ref().or(trailing.as_ref()) {
-        let mut hasher = Hasher::new(given.kind);
+    if let Some(declared) = expected.checksum.as_ref().or(trailing.as_ref()) {
+        let mut hasher = Hasher::new(declared.kind);
         hasher.update(bytes);
-        if hasher.finish() != *given {
-            return Err(SourceError::ChecksumMismatch(name(given.kind)));
+        if hasher.finish() != *declared {
+            return Err(SourceError::ChecksumMismatch(name(declared.kind)));
         }
     }
-    let Some(given) = expected.transient.clone() else { return Ok(()) };
-    let mut check = TransientCheck::new(given);
+    let Some(declared) = expected.transient.clone() else { return Ok(()) };
+    let mut check = TransientCheck::new(declared);
     check.update(bytes);
     check.finish(|kind| trailing_transient(kind, trailers))
 }
@@ -191,26 +200,32 @@ mod tests {
 
     async fn read(
         text: &'static str,
-        most: u64,
+        max_bytes: u64,
         headers: &[(&'static str, &'static str)],
     ) -> Result<Bytes, BodyError> {
         let map: HeaderMap =
             headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
         let full = Full::new(Bytes::from_static(text.as_bytes()));
-        let limits = Limits { most, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
-        let (body, slot) = checked(full, limits, Expected::of(&map).unwrap(), false, Intake::default());
+        let limits = Limits { max_bytes, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
+        let (body, slot) = verified_body(
+            full,
+            limits,
+            ExpectedDigests::from_headers(&map).unwrap(),
+            false,
+            BodyProgress::default(),
+        );
         let read = body.collect().await.map(Collected::to_bytes);
         assert_eq!(read.is_err(), slot.error().is_some());
         read.map_err(|_| slot.error().unwrap().clone())
     }
 
     #[tokio::test]
-    async fn its_memory_is_held_until_the_slot_is_gone() {
+    async fn memory_is_held_until_state_is_dropped() {
         let budget = MemoryBudget::new(2 << 10);
         let open = || {
             let full = Full::new(Bytes::from_static(b"hello"));
-            let limits = Limits { most: 2 << 10, tags_max: 0, budget: budget.clone() };
-            checked(full, limits, Expected::default(), false, Intake::default())
+            let limits = Limits { max_bytes: 2 << 10, tags_max: 0, budget: budget.clone() };
+            verified_body(full, limits, ExpectedDigests::default(), false, BodyProgress::default())
         };
         let (body, slot) = open();
         let (other, other_slot) = open();
@@ -222,20 +237,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_is_silent_makes_way_for_those_who_wait_for_memory() {
-        let most = 2 * BEGINNING_BYTES as u64;
-        let budget = MemoryBudget::new(most).patient(Duration::from_secs(60));
-        let limits = Limits { most, tags_max: 0, budget: budget.clone() };
-        let open = |body| checked(body, limits.clone(), Expected::default(), false, Intake::default());
+    async fn stalled_body_yields_memory_to_waiters() {
+        let max_bytes = 2 * UNBUDGETED_BYTES as u64;
+        let budget = MemoryBudget::new(max_bytes).with_timeout(Duration::from_secs(60));
+        let limits = Limits { max_bytes, tags_max: 0, budget: budget.clone() };
+        let open = |body| {
+            verified_body(body, limits.clone(), ExpectedDigests::default(), false, BodyProgress::default())
+        };
         let silent_after = |bytes| {
-            let begun = futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
-            let sent = futures::StreamExt::chain(begun, futures::stream::pending());
+            let started = futures::stream::iter([Ok::<_, Infallible>(Frame::data(vec![b'a'; bytes].into()))]);
+            let sent = futures::StreamExt::chain(started, futures::stream::pending());
             open(s3s::Body::http_body_unsync(StreamBody::new(sent)))
         };
-        let (holds_nothing, _slot) = silent_after(BEGINNING_BYTES);
+        let (holds_nothing, _slot) = silent_after(UNBUDGETED_BYTES);
         assert!(futures::poll!(pin!(holds_nothing.collect())).is_pending());
-        assert_eq!(budget.free_bytes(), most);
-        let (silent, slot) = silent_after(BEGINNING_BYTES + 1);
+        assert_eq!(budget.free_bytes(), max_bytes);
+        let (silent, slot) = silent_after(UNBUDGETED_BYTES + 1);
         let silent = async move {
             silent.collect().await.unwrap_err();
             assert_eq!(slot.error(), Some(&SourceError::TimedOut.into()));
@@ -248,12 +265,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_comes_in_one_piece_however_it_was_sent() {
+    async fn body_is_returned_as_one_frame() {
         const BYTES: usize = 100_000;
         let frames = std::iter::repeat_with(|| Ok::<_, Infallible>(Frame::data(Bytes::from_static(b"a"))));
         let sent = StreamBody::new(futures::stream::iter(frames.take(BYTES)));
-        let limits = Limits { most: 1 << 20, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
-        let (mut body, _slot) = checked(sent, limits, Expected::default(), false, Intake::default());
+        let limits = Limits { max_bytes: 1 << 20, tags_max: 0, budget: MemoryBudget::new(1 << 20) };
+        let (mut body, _slot) =
+            verified_body(sent, limits, ExpectedDigests::default(), false, BodyProgress::default());
         assert_eq!(body.frame().await.unwrap().unwrap().into_data().unwrap().len(), BYTES);
         assert!(body.frame().await.is_none());
     }

@@ -78,7 +78,7 @@ impl ChunkSigner {
     }
 
     fn verify(&self, text: &str, signature: &str) -> Result<String, WrongSignature> {
-        let given = hex::decode(signature).map_err(|_| WrongSignature)?;
-        self.key.verify(text.as_bytes(), &given).then(|| signature.to_owned()).ok_or(WrongSignature)
+        let provided = hex::decode(signature).map_err(|_| WrongSignature)?;
+        self.key.verify(text.as_bytes(), &provided).then(|| signature.to_owned()).ok_or(WrongSignature)
     }
 }

@@ -37,8 +37,8 @@ impl From<WrongSignature> for FramingError {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
     /// Give it another frame, or say that there is none.
-    More,
-    /// So many bytes at the front of the frame are data: take them, and report them by [`Decoder::taken`].
+    NeedInput,
+    /// So many bytes at the front of the frame are data: take them, and report them by [`Decoder::consume`].
     Data(usize),
     /// All was well.
     End,
@@ -76,17 +76,17 @@ impl Decoder {
             match &mut self.state {
                 State::Line(line) => {
                     if !take_line(frame, line)? {
-                        return Ok(Step::More);
+                        return Ok(Step::NeedInput);
                     }
                     let line = std::mem::take(line);
                     self.begin_chunk(&line)?;
                 }
                 State::Data(left) => {
                     let ready = usize::try_from(*left).unwrap_or(usize::MAX).min(frame.len());
-                    return Ok(if ready == 0 { Step::More } else { Step::Data(ready) });
+                    return Ok(if ready == 0 { Step::NeedInput } else { Step::Data(ready) });
                 }
                 State::AfterData(left) => {
-                    let Some(&byte) = frame.first() else { return Ok(Step::More) };
+                    let Some(&byte) = frame.first() else { return Ok(Step::NeedInput) };
                     if byte != if *left == 2 { b'\r' } else { b'\n' } {
                         return Err(FramingError::Malformed("no line break after a chunk's data"));
                     }
@@ -102,7 +102,7 @@ impl Decoder {
                     }
                     bytes.extend_from_slice(frame);
                     frame.clear();
-                    return Ok(Step::More);
+                    return Ok(Step::NeedInput);
                 }
                 State::End => return Ok(Step::End),
             }
@@ -110,7 +110,7 @@ impl Decoder {
     }
 
     /// So many bytes of data were taken off the front of a frame: `bytes`.
-    pub fn taken(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
+    pub fn consume(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
         let State::Data(left) = &mut self.state else {
             return Err(FramingError::Malformed("no data was due"));
         };
@@ -126,7 +126,7 @@ impl Decoder {
     }
 
     /// There are no more frames.
-    pub fn end(&mut self) -> Result<(), FramingError> {
+    pub fn finish(&mut self) -> Result<(), FramingError> {
         match std::mem::replace(&mut self.state, State::End) {
             State::Trailers(bytes) => self.end_trailers(&bytes),
             State::End => Ok(()),
@@ -230,15 +230,15 @@ mod tests {
             while let Step::Data(ready) = decoder.step(&mut frame)? {
                 let taken = frame.split_to(ready);
                 data.extend_from_slice(&taken);
-                decoder.taken(&taken)?;
+                decoder.consume(&taken)?;
             }
         }
-        decoder.end()?;
+        decoder.finish()?;
         Ok((data, decoder.trailers().to_vec()))
     }
 
     /// The worked example of the S3 documentation: 65,536 + 1,024 bytes of 'a'.
-    fn documented() -> (ChunkSigner, Vec<u8>) {
+    fn aws_example() -> (ChunkSigner, Vec<u8>) {
         let signer = ChunkSigner::new(
             "wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",
             "20130524T000000Z",
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn the_documented_signed_chunks_are_verified() {
-        let (signer, body) = documented();
+        let (signer, body) = aws_example();
         let (data, trailers) =
             decode(Decoder::new(Some(signer), false), &body, &[5, 70_000, 66_000]).unwrap();
         assert_eq!(data, vec![b'a'; 66_560]);
@@ -268,24 +268,24 @@ mod tests {
     }
 
     #[test]
-    fn one_changed_byte_is_noticed() {
-        let (_, body) = documented();
+    fn changed_byte_is_detected() {
+        let (_, body) = aws_example();
         for at in [100, 65_536 + 150, body.len() - 10] {
-            let (signer, mut body) = documented();
+            let (signer, mut body) = aws_example();
             body[at] ^= 1;
             assert!(decode(Decoder::new(Some(signer), false), &body, &[]).is_err(), "{at}");
         }
     }
 
     #[test]
-    fn a_missing_signature_or_end_is_noticed() {
-        let (signer, body) = documented();
+    fn missing_signature_or_final_chunk_is_detected() {
+        let (signer, body) = aws_example();
         let cut = decode(Decoder::new(Some(signer), false), &body[..body.len() - 90], &[]);
         assert_eq!(cut, Err(FramingError::Truncated));
-        let (signer, _) = documented();
+        let (signer, _) = aws_example();
         let unsigned = decode(Decoder::new(Some(signer), false), b"3\r\nabc\r\n0\r\n\r\n", &[]);
         assert_eq!(unsigned, Err(FramingError::Malformed("a chunk has no signature")));
-        let (signer, body) = documented();
+        let (signer, body) = aws_example();
         assert_eq!(decode(Decoder::new(Some(signer), true), &body, &[]), Err(FramingError::Signature));
     }
 
@@ -343,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn absurd_sizes_and_lines_are_refused_without_holding_memory() {
+    fn oversized_chunks_and_lines_are_rejected_without_buffering() {
         let huge = b"FFFFFFFFFFFFFFFFF\r\n";
         assert!(decode(Decoder::new(None, false), huge, &[]).is_err());
         assert!(decode(Decoder::new(None, false), b"+5\r\nabcde\r\n0\r\n\r\n", &[]).is_err());

@@ -1,6 +1,6 @@
 //! What a request says of its body: Content-MD5 and `x-amz-checksum-*`, in headers or announced as a trailer.
 
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use crate::query::Query;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,7 +9,7 @@ use hyper::header::HeaderValue;
 use s3s::S3ErrorCode;
 use tenfour_ops::checksum::{self, header, name};
 use tenfour_ops::transfer::SourceError;
-use tenfour_ops::transient::{Transient, TransientKind};
+use tenfour_ops::transient::{TransientChecksum, TransientKind};
 use tenfour_types::{Checksum, ChecksumKind};
 
 /// What the headers begin with that give a checksum.
@@ -19,7 +19,7 @@ const SETTINGS: [&str; 3] = ["algorithm", "mode", "type"];
 
 /// What must be found of the body's bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Expected {
+pub struct ExpectedDigests {
     /// `Content-MD5`.
     pub md5: Option<[u8; 16]>,
     /// The value of an `x-amz-checksum-*` header.
@@ -27,9 +27,9 @@ pub struct Expected {
     /// The kind that a trailer will give.
     pub trailer: Option<ChecksumKind>,
     /// The kind that was named without a value (`x-amz-sdk-checksum-algorithm`): computed and kept.
-    pub named: Option<ChecksumKind>,
+    pub algorithm: Option<ChecksumKind>,
     /// A checksum, in a header or a trailer, of a kind that objects do not keep.
-    pub transient: Option<Transient>,
+    pub transient: Option<TransientChecksum>,
 }
 
 /// A kind of checksum that headers may name.
@@ -53,10 +53,11 @@ impl Kind {
     }
 }
 
-impl Expected {
+impl ExpectedDigests {
     /// What the headers of a request say.
-    pub fn of(headers: &HeaderMap) -> Result<Self, Refusal> {
-        let (given, trailer, named) = (given(headers)?, trailer(headers)?, named(headers)?);
+    pub fn from_headers(headers: &HeaderMap) -> Result<Self, Rejection> {
+        let (given, trailer, named) =
+            (checksum_header(headers)?, trailer(headers)?, named_algorithm(headers)?);
         if given.is_some() && trailer.is_some() {
             return Err(too_many());
         }
@@ -79,44 +80,45 @@ impl Expected {
                 expected.checksum = Some(Checksum { kind, value, parts: None });
             }
             Some((Kind::Transient(kind), value)) => {
-                expected.transient = Some(Transient { kind, value: Some(value) });
+                expected.transient = Some(TransientChecksum { kind, value: Some(value) });
             }
             None => {}
         }
         match trailer {
             Some(Kind::Kept(kind)) => expected.trailer = Some(kind),
-            Some(Kind::Transient(kind)) => expected.transient = Some(Transient { kind, value: None }),
+            Some(Kind::Transient(kind)) => expected.transient = Some(TransientChecksum { kind, value: None }),
             None => {}
         }
         if let Some(Kind::Kept(kind)) = named {
-            expected.named = Some(kind);
+            expected.algorithm = Some(kind);
         }
         Ok(expected)
     }
 
     /// The same of a request whose body is not an object's bytes.
-    pub fn of_document(headers: &HeaderMap, query: Option<&str>) -> Result<Self, Refusal> {
+    pub fn for_document(headers: &HeaderMap, query: Option<&str>) -> Result<Self, Rejection> {
         if !Query::parse(query).is_some_and(|query| query.has("uploadId")) {
-            return Self::of(headers);
+            return Self::from_headers(headers);
         }
         // CompleteMultipartUpload: the checksum in its headers is the object's, not this body's.
-        refuse_transient(headers)?;
+        reject_transient(headers)?;
         Ok(Self { md5: md5(headers)?, ..Self::default() })
     }
 
     /// The kind of checksum that the client chose, of those that objects keep.
     pub fn kind(&self) -> Option<ChecksumKind> {
-        self.checksum.as_ref().map(|checksum| checksum.kind).or(self.trailer).or(self.named)
+        self.checksum.as_ref().map(|checksum| checksum.kind).or(self.trailer).or(self.algorithm)
     }
 
     /// Whether a checksum is to come behind the body.
     pub fn awaits_trailer(&self) -> bool {
-        self.trailer.is_some() || self.transient.as_ref().is_some_and(|given| given.value.is_none())
+        self.trailer.is_some()
+            || self.transient.as_ref().is_some_and(|checksum_header| checksum_header.value.is_none())
     }
 }
 
 /// Refuses a checksum that could be verified only while the object's bytes pass, of a request that does not bring them.
-pub fn refuse_transient(headers: &HeaderMap) -> Result<(), Refusal> {
+pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
     match values(headers).find(|(name, _)| checksum::kind(name).is_none()) {
         Some((name, _)) => Err(invalid(format!(
             "{PREFIX}{name} cannot be verified here: objects keep CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Choose one of these."
@@ -125,19 +127,19 @@ pub fn refuse_transient(headers: &HeaderMap) -> Result<(), Refusal> {
     }
 }
 
-fn too_many() -> Refusal {
+fn too_many() -> Rejection {
     invalid("Expecting a single x-amz-checksum- header. Multiple checksum Types are not allowed.")
 }
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
-    errors::refusal(S3ErrorCode::InvalidRequest, text)
+fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidRequest, text)
 }
 
-fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Refusal> {
+fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
     let Some(value) = headers.get("content-md5") else { return Ok(None) };
     let bytes = STANDARD.decode(value.as_bytes()).ok().and_then(|bytes| bytes.try_into().ok());
     bytes.map(Some).ok_or_else(|| {
-        errors::refusal(
+        errors::rejection(
             S3ErrorCode::InvalidDigest,
             "The Content-MD5 you specified is not valid: 16 bytes in base64.",
         )
@@ -150,7 +152,7 @@ fn values(headers: &HeaderMap) -> impl Iterator<Item = (&str, &HeaderValue)> {
     kinds.filter(|(kind, value)| !SETTINGS.contains(kind) && !value.is_empty())
 }
 
-fn given(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Refusal> {
+fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejection> {
     let mut values = values(headers);
     let Some((name, value)) = values.next() else { return Ok(None) };
     if values.next().is_some() {
@@ -163,7 +165,7 @@ fn given(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Refusal> {
     })?;
     let value = decode(value.as_bytes(), kind.bytes());
     let value = value.ok_or_else(|| {
-        errors::refusal(S3ErrorCode::BadDigest, format!("Value for {PREFIX}{name} header is invalid."))
+        errors::rejection(S3ErrorCode::BadDigest, format!("Value for {PREFIX}{name} header is invalid."))
     })?;
     Ok(Some((kind, value)))
 }
@@ -178,12 +180,12 @@ pub fn parse(kind: ChecksumKind, text: &[u8]) -> Option<Checksum> {
 }
 
 /// As answers carry it: base64, and the number of parts of a composite one.
-pub fn print(checksum: &Checksum) -> String {
+pub fn to_header_value(checksum: &Checksum) -> String {
     let value = STANDARD.encode(&checksum.value);
     checksum.parts.map_or(value.clone(), |parts| format!("{value}-{parts}"))
 }
 
-fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
+fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
     let Some(value) = headers.get("x-amz-trailer").filter(|value| !value.is_empty()) else { return Ok(None) };
     let text = value.to_str().unwrap_or_default().trim().to_ascii_lowercase();
     match text.strip_prefix(PREFIX).and_then(Kind::parse) {
@@ -192,7 +194,7 @@ fn trailer(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
     }
 }
 
-fn named(headers: &HeaderMap) -> Result<Option<Kind>, Refusal> {
+fn named_algorithm(headers: &HeaderMap) -> Result<Option<Kind>, Rejection> {
     let Some(value) = headers.get("x-amz-sdk-checksum-algorithm").filter(|value| !value.is_empty()) else {
         return Ok(None);
     };
@@ -233,67 +235,73 @@ fn trailing(
 mod tests {
     use super::*;
 
-    fn of(headers: &[(&'static str, &str)]) -> Result<Expected, String> {
+    fn parse_headers(headers: &[(&'static str, &str)]) -> Result<ExpectedDigests, String> {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.append(*name, value.parse().unwrap());
         }
-        Expected::of(&map).map_err(|refusal| refusal.code().to_owned())
+        ExpectedDigests::from_headers(&map).map_err(|error| error.code().to_owned())
     }
 
     #[test]
     fn one_checksum_at_most() {
-        assert_eq!(of(&[]).unwrap(), Expected::default());
-        assert_eq!(of(&[("x-amz-checksum-crc32", "AAAAAA==")]).unwrap().kind(), Some(ChecksumKind::Crc32));
-        let two = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-checksum-crc32c", "AAAAAA==")];
-        assert_eq!(of(&two).unwrap_err(), "InvalidRequest");
-        let both = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-trailer", "x-amz-checksum-crc32")];
-        assert_eq!(of(&both).unwrap_err(), "InvalidRequest");
-        let differing = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-sdk-checksum-algorithm", "SHA1")];
-        assert_eq!(of(&differing).unwrap_err(), "InvalidRequest");
-    }
-
-    #[test]
-    fn malformed_values_are_refused() {
-        assert_eq!(of(&[("content-md5", "abc")]).unwrap_err(), "InvalidDigest");
-        assert_eq!(of(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(), "BadDigest");
-        assert_eq!(of(&[("x-amz-trailer", "x-amz-meta-a")]).unwrap_err(), "InvalidRequest");
-        assert_eq!(of(&[("x-amz-sdk-checksum-algorithm", "MD4")]).unwrap_err(), "InvalidRequest");
-    }
-
-    #[test]
-    fn a_named_kind_is_kept() {
+        assert_eq!(parse_headers(&[]).unwrap(), ExpectedDigests::default());
         assert_eq!(
-            of(&[("x-amz-sdk-checksum-algorithm", "CRC64NVME")]).unwrap().kind(),
+            parse_headers(&[("x-amz-checksum-crc32", "AAAAAA==")]).unwrap().kind(),
+            Some(ChecksumKind::Crc32)
+        );
+        let two = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-checksum-crc32c", "AAAAAA==")];
+        assert_eq!(parse_headers(&two).unwrap_err(), "InvalidRequest");
+        let both = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-trailer", "x-amz-checksum-crc32")];
+        assert_eq!(parse_headers(&both).unwrap_err(), "InvalidRequest");
+        let differing = [("x-amz-checksum-crc32", "AAAAAA=="), ("x-amz-sdk-checksum-algorithm", "SHA1")];
+        assert_eq!(parse_headers(&differing).unwrap_err(), "InvalidRequest");
+    }
+
+    #[test]
+    fn malformed_values_are_rejected() {
+        assert_eq!(parse_headers(&[("content-md5", "abc")]).unwrap_err(), "InvalidDigest");
+        assert_eq!(parse_headers(&[("x-amz-checksum-sha1", "AAAA")]).unwrap_err(), "BadDigest");
+        assert_eq!(parse_headers(&[("x-amz-trailer", "x-amz-meta-a")]).unwrap_err(), "InvalidRequest");
+        assert_eq!(parse_headers(&[("x-amz-sdk-checksum-algorithm", "MD4")]).unwrap_err(), "InvalidRequest");
+    }
+
+    #[test]
+    fn algorithm_without_value_is_stored() {
+        assert_eq!(
+            parse_headers(&[("x-amz-sdk-checksum-algorithm", "CRC64NVME")]).unwrap().kind(),
             Some(ChecksumKind::Crc64Nvme)
         );
         let composite = Checksum { kind: ChecksumKind::Crc32, value: vec![0; 4], parts: Some(3) };
-        assert_eq!(print(&composite), "AAAAAA==-3");
+        assert_eq!(to_header_value(&composite), "AAAAAA==-3");
     }
     #[test]
-    fn kinds_that_objects_do_not_keep_are_verified_or_refused() {
+    fn transient_checksums_are_verified_or_rejected() {
         let sha512 = STANDARD.encode([7; 64]);
         for headers in [
             vec![("x-amz-checksum-sha512", sha512.as_str())],
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-sdk-checksum-algorithm", "SHA512")],
         ] {
-            let expected = of(&headers).unwrap();
-            let given = Transient { kind: TransientKind::Sha512, value: Some(vec![7; 64]) };
-            assert_eq!((expected.kind(), expected.transient), (None, Some(given)));
+            let expected = parse_headers(&headers).unwrap();
+            let checksum_header = TransientChecksum { kind: TransientKind::Sha512, value: Some(vec![7; 64]) };
+            assert_eq!((expected.kind(), expected.transient), (None, Some(checksum_header)));
         }
-        let trailing = of(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
+        let trailing = parse_headers(&[("x-amz-trailer", "x-amz-checksum-xxhash128")]).unwrap();
         assert!(trailing.awaits_trailer());
-        assert_eq!(trailing.transient, Some(Transient { kind: TransientKind::Xxhash128, value: None }));
-        assert_eq!(of(&[("x-amz-checksum-sha512", "AAAA")]).unwrap_err(), "BadDigest");
-        for refused in [
+        assert_eq!(
+            trailing.transient,
+            Some(TransientChecksum { kind: TransientKind::Xxhash128, value: None })
+        );
+        assert_eq!(parse_headers(&[("x-amz-checksum-sha512", "AAAA")]).unwrap_err(), "BadDigest");
+        for rejected in [
             vec![("x-amz-checksum-blake3", "AAAA")],
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-checksum-crc32", "AAAAAA==")],
             vec![("x-amz-checksum-sha512", &sha512), ("x-amz-sdk-checksum-algorithm", "MD5")],
             vec![("x-amz-sdk-checksum-algorithm", "XXHASH3")],
         ] {
-            assert_eq!(of(&refused).unwrap_err(), "InvalidRequest", "{refused:?}");
+            assert_eq!(parse_headers(&rejected).unwrap_err(), "InvalidRequest", "{rejected:?}");
         }
         let settings = [("x-amz-checksum-algorithm", "SHA512"), ("x-amz-checksum-type", "COMPOSITE")];
-        assert_eq!(of(&settings).unwrap(), Expected::default());
+        assert_eq!(parse_headers(&settings).unwrap(), ExpectedDigests::default());
     }
 }

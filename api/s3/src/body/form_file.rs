@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_file_is_the_same_wherever_the_body_is_split() {
+    fn result_is_independent_of_frame_boundaries() {
         let file = b"a\r\n--xy\r\n--x-\r\n--\r";
         for tail in ["--", "--\r\n", "\r\nContent-Disposition: form-data; name=submit\r\n\r\nOK\r\n--x--\r\n"]
         {

@@ -11,15 +11,15 @@ use tokio::time::timeout;
 /// What memory is counted in, bytes.
 const UNIT_BYTES: u64 = 1 << 10;
 /// A body waits so long for memory before it is refused.
-const WAIT: Duration = Duration::from_secs(5);
+const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(5);
 /// And after so long, bodies that come slowly have to make way for it.
-const PATIENCE: Duration = Duration::from_millis(500);
+const SHORTAGE_AFTER: Duration = Duration::from_millis(500);
 
 /// Memory that bodies share.
 #[derive(Clone)]
 pub struct MemoryBudget {
     free: Arc<Semaphore>,
-    wait: Duration,
+    acquire_timeout: Duration,
     shortage: Shortage,
 }
 
@@ -28,15 +28,15 @@ impl MemoryBudget {
     pub fn new(bytes: u64) -> Self {
         Self {
             free: Arc::new(Semaphore::new(usize::try_from(bytes / UNIT_BYTES).unwrap_or(0))),
-            wait: WAIT.scaled(),
+            acquire_timeout: ACQUIRE_TIMEOUT.scaled(),
             shortage: Shortage::default(),
         }
     }
 
     /// For tests: a body waits for so long.
     #[cfg(test)]
-    pub fn patient(self, wait: Duration) -> Self {
-        Self { wait, ..self }
+    pub fn with_timeout(self, acquire_timeout: Duration) -> Self {
+        Self { acquire_timeout, ..self }
     }
 
     /// Felt while somebody has waited for memory for long.
@@ -51,10 +51,11 @@ impl MemoryBudget {
     }
 
     /// Memory for a body; `None` when none became free in time.
-    pub async fn take(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
+    pub async fn acquire(&self, bytes: u64) -> Option<OwnedSemaphorePermit> {
         let units = u32::try_from(bytes.div_ceil(UNIT_BYTES)).ok()?;
-        let free = self.shortage.wait(PATIENCE.scaled(), self.free.clone().acquire_many_owned(units));
-        timeout(self.wait, free).await.ok()?.ok()
+        let free =
+            self.shortage.track_wait(SHORTAGE_AFTER.scaled(), self.free.clone().acquire_many_owned(units));
+        timeout(self.acquire_timeout, free).await.ok()?.ok()
     }
 }
 
@@ -63,12 +64,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn it_is_shared_by_bytes_and_waited_for_a_bounded_time() {
-        let budget = MemoryBudget::new(10 << 10).patient(Duration::from_millis(30));
-        let most = budget.take((9 << 10) + 1).await.unwrap();
-        assert!(budget.take(1).await.is_none());
-        drop(most);
-        assert!(budget.take(1).await.is_some());
-        assert!(budget.take(u64::MAX).await.is_none());
+    async fn budget_is_shared_and_acquire_times_out() {
+        let budget = MemoryBudget::new(10 << 10).with_timeout(Duration::from_millis(30));
+        let large = budget.acquire((9 << 10) + 1).await.unwrap();
+        assert!(budget.acquire(1).await.is_none());
+        drop(large);
+        assert!(budget.acquire(1).await.is_some());
+        assert!(budget.acquire(u64::MAX).await.is_none());
     }
 }

@@ -6,9 +6,9 @@
 
 use super::chunk_signer::{ChunkSigner, Seed};
 use super::chunked::{Decoder, FramingError, Step};
-use super::expected::{Expected, trailing_transient, verify_trailer};
+use super::expected::{ExpectedDigests, trailing_transient, verify_trailer};
 use super::form_file::FileScanner;
-use super::intake::Intake;
+use super::progress::BodyProgress;
 use aws_lc_rs::digest::{Context as DigestContext, SHA256};
 use bytes::Bytes;
 use hyper::body::{Body, Incoming};
@@ -16,8 +16,8 @@ use std::ops::RangeInclusive;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
 use tenfour_ops::checksum::{Hashers, name};
-use tenfour_ops::pace::Pace;
-use tenfour_ops::transfer::{Digested, Source, SourceError, Summary};
+use tenfour_ops::pace::SlowClientGuard;
+use tenfour_ops::transfer::{ComputedDigests, Source, SourceError, Summary};
 use tenfour_ops::transient::TransientCheck;
 use tenfour_types::{Checksum, ChecksumKind};
 
@@ -53,13 +53,13 @@ pub struct RawBody {
     payload: Payload,
     /// Of the signatures of its chunks.
     seed: Option<Seed>,
-    intake: Intake,
+    progress: BodyProgress,
 }
 
 impl RawBody {
     /// Wraps a body that was admitted.
-    pub fn new(body: Incoming, payload: Payload, seed: Option<Seed>, intake: Intake) -> Self {
-        Self { body: Arc::new(Mutex::new(Some(body))), payload, seed, intake }
+    pub fn new(body: Incoming, payload: Payload, seed: Option<Seed>, progress: BodyProgress) -> Self {
+        Self { body: Arc::new(Mutex::new(Some(body))), payload, seed, progress }
     }
 
     /// The body, once.
@@ -80,10 +80,10 @@ impl RawBody {
     /// Opens it: `kept` are the kinds of checksums that must be known in the end, besides the one that the client gives.
     pub fn open(
         &self,
-        expected: Expected,
+        expected: ExpectedDigests,
         secret_key: &str,
         amz_date: &str,
-        kept: &[ChecksumKind],
+        stored_kinds: &[ChecksumKind],
     ) -> Option<BodySource<Incoming>> {
         let framing = match &self.payload.framing {
             Framing::Plain => None,
@@ -95,8 +95,8 @@ impl RawBody {
             }
         };
         let (size, sha256) = (self.payload.size, self.payload.sha256);
-        let mut source = BodySource::new(self.take()?, size, sha256, framing, expected, kept);
-        source.intake = self.intake.clone();
+        let mut source = BodySource::new(self.take()?, size, sha256, framing, expected, stored_kinds);
+        source.progress = self.progress.clone();
         Some(source)
     }
 }
@@ -110,22 +110,22 @@ pub struct FormFile {
     /// The unread rest.
     pub body: Incoming,
     /// The intake state of the request's connection.
-    pub intake: Intake,
+    pub progress: BodyProgress,
 }
 
 impl BodySource<Incoming> {
     /// A file that is larger than `sizes` allows fails as [`SourceError::TooLong`], a smaller one as [`SourceError::Truncated`].
-    pub fn of_form(
+    pub fn from_form(
         file: FormFile,
         sizes: &RangeInclusive<u64>,
-        expected: Expected,
-        kept: &[ChecksumKind],
+        expected: ExpectedDigests,
+        stored_kinds: &[ChecksumKind],
     ) -> Self {
-        let FormFile { first, scanner, body, intake } = file;
+        let FormFile { first, scanner, body, progress } = file;
         let size = scanner.size_max(body.size_hint().lower()).min(*sizes.end());
         let ended = body.is_end_stream();
-        let source = Self::new(body, size, None, None, expected, kept);
-        Self { frame: first, scanner: Some(scanner), size_min: *sizes.start(), ended, intake, ..source }
+        let source = Self::new(body, size, None, None, expected, stored_kinds);
+        Self { frame: first, scanner: Some(scanner), size_min: *sizes.start(), ended, progress, ..source }
     }
 }
 
@@ -133,16 +133,16 @@ impl BodySource<Incoming> {
 pub struct BodySource<B> {
     body: B,
     size: u64,
-    passed: u64,
+    bytes_read: u64,
     frame: Bytes,
     framing: Option<Decoder>,
     /// For the file of a form. `size` is an upper bound until the scanner finds the end.
     scanner: Option<FileScanner>,
     size_min: u64,
     ended: bool,
-    intake: Intake,
-    pace: Pace,
-    expected: Expected,
+    progress: BodyProgress,
+    pace: SlowClientGuard,
+    expected: ExpectedDigests,
     hashers: Option<Hashers>,
     transient: Option<TransientCheck>,
     sha256: Option<(DigestContext, [u8; 32])>,
@@ -158,24 +158,24 @@ where
         size: u64,
         sha256: Option<[u8; 32]>,
         framing: Option<Decoder>,
-        expected: Expected,
-        kept: &[ChecksumKind],
+        expected: ExpectedDigests,
+        stored_kinds: &[ChecksumKind],
     ) -> Self {
-        let mut kinds: Vec<ChecksumKind> = kept.to_vec();
+        let mut kinds: Vec<ChecksumKind> = stored_kinds.to_vec();
         kinds.extend(expected.kind());
         kinds.sort_unstable();
         kinds.dedup();
         Self {
             body,
             size,
-            passed: 0,
+            bytes_read: 0,
             frame: Bytes::new(),
             framing,
             scanner: None,
             size_min: 0,
             ended: false,
-            intake: Intake::default(),
-            pace: Pace::of_object(),
+            progress: BodyProgress::default(),
+            pace: SlowClientGuard::for_object(),
             transient: expected.transient.clone().map(TransientCheck::new),
             expected,
             hashers: Some(Hashers::new(kinds)),
@@ -190,7 +190,7 @@ where
                 None => self.frame.len(),
                 Some(decoder) => match decoder.step(&mut self.frame).map_err(framing_error)? {
                     Step::Data(ready) => ready,
-                    Step::More => 0,
+                    Step::NeedInput => 0,
                     Step::End => return Ok(0),
                 },
             };
@@ -204,7 +204,7 @@ where
     async fn next_frame(&mut self) -> Result<(), SourceError> {
         let body = &mut self.body;
         let frame = std::future::poll_fn(|context| Pin::new(&mut *body).poll_frame(context));
-        let frame = self.pace.wait(self.intake.next(frame)).await.flatten();
+        let frame = self.pace.wait(self.progress.next(frame)).await.flatten();
         match frame.ok_or(SourceError::TimedOut)? {
             Some(Ok(frame)) => {
                 if let Ok(data) = frame.into_data() {
@@ -220,13 +220,13 @@ where
             Some(Err(_)) => Err(SourceError::Truncated),
             None => {
                 self.ended = true;
-                self.intake.ended();
-                self.framing.as_mut().map_or(Ok(()), Decoder::end).map_err(framing_error)
+                self.progress.mark_drained();
+                self.framing.as_mut().map_or(Ok(()), Decoder::finish).map_err(framing_error)
             }
         }
     }
 
-    fn verify_hashes(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+    fn verify_hashes(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
         let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
         let checksums = hashers.finish(&digested);
         if self.expected.md5.is_some() && self.expected.md5 != digested.md5 {
@@ -237,8 +237,8 @@ where
         {
             return Err(SourceError::SignatureMismatch);
         }
-        if let Some(given) = &self.expected.checksum {
-            compare(given, &checksums)?;
+        if let Some(declared) = &self.expected.checksum {
+            compare(declared, &checksums)?;
         }
         let trailers = self.framing.as_ref().map(Decoder::trailers).unwrap_or_default();
         if let Some(kind) = self.expected.trailer {
@@ -251,11 +251,11 @@ where
     }
 }
 
-fn compare(given: &Checksum, computed: &[Checksum]) -> Result<(), SourceError> {
-    if computed.iter().any(|computed| computed == given) {
+fn compare(declared: &Checksum, computed: &[Checksum]) -> Result<(), SourceError> {
+    if computed.iter().any(|computed| computed == declared) {
         return Ok(());
     }
-    Err(SourceError::ChecksumMismatch(name(given.kind)))
+    Err(SourceError::ChecksumMismatch(name(declared.kind)))
 }
 
 fn framing_error(error: FramingError) -> SourceError {
@@ -280,14 +280,14 @@ where
     }
 
     async fn ready(&mut self) -> Result<(), SourceError> {
-        if self.passed < self.size {
+        if self.bytes_read < self.size {
             self.data().await?;
         }
         Ok(())
     }
 
     async fn read(&mut self, into: &mut [u8]) -> Result<usize, SourceError> {
-        let left = self.size - self.passed;
+        let left = self.size - self.bytes_read;
         if left == 0 {
             return Ok(0);
         }
@@ -302,7 +302,7 @@ where
         let (filled, _) = into.split_at_mut(taken.len());
         filled.copy_from_slice(&taken);
         if let Some(decoder) = &mut self.framing {
-            decoder.taken(filled).map_err(framing_error)?;
+            decoder.consume(filled).map_err(framing_error)?;
         }
         if let Some(hashers) = &mut self.hashers {
             hashers.update(filled);
@@ -313,7 +313,7 @@ where
         if let Some((sha256, _)) = &mut self.sha256 {
             sha256.update(&*filled);
         }
-        self.passed += filled.len() as u64;
+        self.bytes_read += filled.len() as u64;
         Ok(filled.len())
     }
 
@@ -322,11 +322,11 @@ where
     }
 
     fn wants_crc64(&self) -> bool {
-        self.hashers.as_ref().is_some_and(Hashers::want_crc64)
+        self.hashers.as_ref().is_some_and(Hashers::needs_crc64)
     }
 
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
-        if self.passed != self.size {
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+        if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
         if self.data().await? > 0 {
@@ -380,29 +380,30 @@ mod tests {
             }
         }
         let md5 = Some(<md5::Md5 as md5::Digest>::digest(&all).into());
-        let summary =
-            source.finish(Digested { etag: ETAG, md5, crc64: Some(tenfour_erasure::crc64(&all)) }).await?;
+        let summary = source
+            .finish(ComputedDigests { etag: ETAG, md5, crc64: Some(tenfour_erasure::crc64(&all)) })
+            .await?;
         Ok((all, summary))
     }
 
-    fn expected(headers: &[(&'static str, &str)]) -> Expected {
+    fn expected(headers: &[(&'static str, &str)]) -> ExpectedDigests {
         let mut map = HeaderMap::new();
         for (name, value) in headers {
             map.insert(*name, value.parse().unwrap());
         }
-        Expected::of(&map).unwrap()
+        ExpectedDigests::from_headers(&map).unwrap()
     }
 
     #[tokio::test]
     async fn plain_bytes_pass_and_are_hashed() {
         let md5 = STANDARD.encode(hex::decode("5eb63bbbe01eeed093cb22bb8f5acdc3").unwrap());
-        let given = expected(&[("content-md5", &md5), ("x-amz-checksum-crc32", "DUoRhQ==")]);
+        let declared = expected(&[("content-md5", &md5), ("x-amz-checksum-crc32", "DUoRhQ==")]);
         let source = BodySource::new(
             body(&["hello", " wor", "ld"]),
             11,
             None,
             None,
-            given,
+            declared,
             &[ChecksumKind::Crc64Nvme],
         );
         let (bytes, summary) = drain(source).await.unwrap();
@@ -412,7 +413,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn every_lie_is_noticed() {
+    async fn every_mismatch_is_detected() {
         let run = |parts: &[&str], size, sha256, headers: &[(&'static str, &str)]| {
             drain(BodySource::new(body(parts), size, sha256, None, expected(headers), &[]))
         };
@@ -445,8 +446,8 @@ mod tests {
     async fn a_trailing_checksum_is_verified() {
         let run = |trailer: &str, announced: &str| {
             let text = format!("5\r\nhello\r\n6\r\n world\r\n0\r\n{trailer}\r\n\r\n");
-            let given = expected(&[("x-amz-trailer", announced)]);
-            drain(BodySource::new(body(&[&text]), 11, None, Some(Decoder::new(None, false)), given, &[]))
+            let declared = expected(&[("x-amz-trailer", announced)]);
+            drain(BodySource::new(body(&[&text]), 11, None, Some(Decoder::new(None, false)), declared, &[]))
         };
         let crc32 = "x-amz-checksum-crc32";
         let xxhash64 = "x-amz-checksum-xxhash64";
@@ -469,7 +470,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn chunks_that_hold_more_or_less_than_announced_are_refused() {
+    async fn chunks_that_hold_more_or_less_than_announced_are_rejected() {
         let run = |text: &str, size| {
             drain(BodySource::new(
                 body(&[text]),
@@ -489,29 +490,29 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_stops_sending_is_given_up() {
+    async fn stalled_client_times_out() {
         let endless = StreamBody::new(futures::stream::pending::<Part>());
         let mut source = BodySource::new(Box::pin(endless), 5, None, None, expected(&[]), &[]);
-        source.pace = Pace::new(Duration::from_millis(5), Duration::ZERO);
+        source.pace = SlowClientGuard::new(Duration::from_millis(5), Duration::ZERO);
         assert_eq!(drain(source).await.unwrap_err(), SourceError::TimedOut);
     }
 
     #[tokio::test]
-    async fn who_is_silent_gives_its_connection_to_another() {
-        let limiter = ConnectionLimiter::without_patience(1);
-        let permit = limiter.take().await;
+    async fn idle_sender_is_evicted_for_waiting_client() {
+        let limiter = ConnectionLimiter::without_grace(1);
+        let permit = limiter.acquire().await;
         let endless = StreamBody::new(futures::stream::pending::<Part>());
         let mut source = BodySource::new(Box::pin(endless), 5, None, None, expected(&[]), &[]);
-        source.pace = Pace::new(Duration::from_secs(3600), Duration::ZERO);
-        source.intake = permit.intake();
+        source.pace = SlowClientGuard::new(Duration::from_secs(3600), Duration::ZERO);
+        source.progress = permit.body_progress();
         let drained = async {
             let drained = drain(source).await;
             drop(permit);
             drained
         };
-        let both = futures::future::join(drained, limiter.take());
-        let (refused, _permit) =
+        let both = futures::future::join(drained, limiter.acquire());
+        let (rejected, _permit) =
             timeout(Duration::from_secs(60), both).await.expect("it keeps its connection");
-        assert_eq!(refused.unwrap_err(), SourceError::TimedOut);
+        assert_eq!(rejected.unwrap_err(), SourceError::TimedOut);
     }
 }

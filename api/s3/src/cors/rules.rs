@@ -1,6 +1,6 @@
 //! The rules: S3's document, checked when it is set, and read once for each version of it.
 
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN,
@@ -21,11 +21,11 @@ const ANY: &str = "*";
 
 /// The rules of a bucket.
 #[derive(Debug, Default)]
-pub struct Rules(Vec<Rule>);
+pub struct CorsRules(Vec<Rule>);
 
 #[derive(Debug)]
 struct Rule {
-    given: CORSRule,
+    config: CORSRule,
     /// Patterns of headers that requests may have, in lower case.
     allowed_headers: Vec<String>,
     /// What an answer says of it.
@@ -34,56 +34,59 @@ struct Rule {
 
 /// A rule that allows a request.
 #[derive(Clone, Copy, Debug)]
-pub struct Allowed<'a> {
+pub struct RuleMatch<'a> {
     rule: &'a Rule,
-    is_any: bool,
+    is_wildcard: bool,
 }
 
-impl Rules {
+impl CorsRules {
     /// Those of a bucket, if it has some.
-    pub fn of(settings: &BucketSettings) -> Option<Arc<Self>> {
+    pub fn for_bucket(settings: &BucketSettings) -> Option<Arc<Self>> {
         let text = settings.documents.get(DOCUMENT)?;
-        Some(settings.memo.of(|| Self::read(text)))
+        Some(settings.memo.get_or_init(|| Self::parse(text)))
     }
 
     /// What cannot be read allows nothing.
-    fn read(text: &str) -> Self {
+    fn parse(text: &str) -> Self {
         let read = CORSConfiguration::deserialize(&mut Deserializer::new(text.as_bytes()));
         let rules = read.map(|read| read.cors_rules).unwrap_or_default();
         Self(rules.into_iter().map(Rule::new).collect())
     }
 
     /// The first rule by which a page of this origin may send a request of this method with these headers.
-    pub fn find(&self, origin: &str, method: &str, headers: &[String]) -> Option<Allowed<'_>> {
+    pub fn find(&self, origin: &str, method: &str, headers: &[String]) -> Option<RuleMatch<'_>> {
         self.0.iter().find_map(|rule| {
-            let CORSRule { allowed_origins, allowed_methods, .. } = &rule.given;
-            let named = allowed_origins.iter().find(|pattern| fits(pattern, origin))?;
-            let is_allowed = |name: &String| rule.allowed_headers.iter().any(|pattern| fits(pattern, name));
-            let fits = allowed_methods.iter().any(|known| known == method) && headers.iter().all(is_allowed);
-            fits.then_some(Allowed { rule, is_any: named == ANY })
+            let CORSRule { allowed_origins, allowed_methods, .. } = &rule.config;
+            let origin_pattern = allowed_origins.iter().find(|pattern| wildcard_matches(pattern, origin))?;
+            let is_allowed =
+                |name: &String| rule.allowed_headers.iter().any(|pattern| wildcard_matches(pattern, name));
+            let is_match =
+                allowed_methods.iter().any(|known| known == method) && headers.iter().all(is_allowed);
+            is_match.then_some(RuleMatch { rule, is_wildcard: origin_pattern == ANY })
         })
     }
 }
 
 impl Rule {
-    fn new(given: CORSRule) -> Self {
-        let exposed = given.expose_headers.as_ref().filter(|names| !names.is_empty());
-        let said = [
-            (ACCESS_CONTROL_ALLOW_METHODS, Some(given.allowed_methods.join(", "))),
+    fn new(config: CORSRule) -> Self {
+        let exposed = config.expose_headers.as_ref().filter(|names| !names.is_empty());
+        let response_headers = [
+            (ACCESS_CONTROL_ALLOW_METHODS, Some(config.allowed_methods.join(", "))),
             (ACCESS_CONTROL_EXPOSE_HEADERS, exposed.map(|names| names.join(", "))),
-            (ACCESS_CONTROL_MAX_AGE, given.max_age_seconds.map(|seconds| seconds.to_string())),
+            (ACCESS_CONTROL_MAX_AGE, config.max_age_seconds.map(|seconds| seconds.to_string())),
         ];
-        let said = said.into_iter().filter_map(|(name, value)| Some((name, value?.parse().ok()?)));
-        let allowed_headers = given.allowed_headers.iter().flatten();
+        let response_headers =
+            response_headers.into_iter().filter_map(|(name, value)| Some((name, value?.parse().ok()?)));
+        let allowed_headers = config.allowed_headers.iter().flatten();
         let allowed_headers = allowed_headers.map(|pattern| pattern.to_ascii_lowercase()).collect();
-        Self { headers: said.collect(), allowed_headers, given }
+        Self { headers: response_headers.collect(), allowed_headers, config }
     }
 }
 
-impl Allowed<'_> {
+impl RuleMatch<'_> {
     /// Says so in an answer.
-    pub fn tell(&self, headers: &mut HeaderMap, origin: &HeaderValue) {
-        if self.is_any {
+    pub fn add_headers(&self, headers: &mut HeaderMap, origin: &HeaderValue) {
+        if self.is_wildcard {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static(ANY));
         } else {
             headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, origin.clone());
@@ -96,7 +99,7 @@ impl Allowed<'_> {
 }
 
 /// Whether a text fits a pattern, in which one `*` may stand for anything.
-fn fits(pattern: &str, text: &str) -> bool {
+fn wildcard_matches(pattern: &str, text: &str) -> bool {
     match pattern.split_once('*') {
         Some((first, last)) => {
             text.len() >= first.len() + last.len() && text.starts_with(first) && text.ends_with(last)
@@ -106,28 +109,28 @@ fn fits(pattern: &str, text: &str) -> bool {
 }
 
 /// Refuses rules that S3 refuses.
-pub fn check(given: &CORSConfiguration) -> Result<(), Refusal> {
+pub fn check(config: &CORSConfiguration) -> Result<(), Rejection> {
     let malformed = || {
         let text =
             "The XML you provided was not well-formed or did not validate against our published schema";
-        Err(errors::refusal(S3ErrorCode::MalformedXML, text))
+        Err(errors::rejection(S3ErrorCode::MalformedXML, text))
     };
-    if given.cors_rules.is_empty() {
+    if config.cors_rules.is_empty() {
         return malformed();
     }
-    let invalid = |text: String| Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
-    if given.cors_rules.len() > RULES_MAX {
+    let invalid = |text: String| Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
+    if config.cors_rules.len() > RULES_MAX {
         return invalid(format!(
             "The number of CORS rules should not exceed allowed limit of {RULES_MAX} rules."
         ));
     }
-    for rule in &given.cors_rules {
+    for rule in &config.cors_rules {
         if rule.allowed_methods.is_empty() || rule.allowed_origins.is_empty() {
             return malformed();
         }
         if rule.id.as_ref().is_some_and(|id| id.chars().count() > ID_MAX) {
             let text = format!("ID length should not exceed allowed limit of {ID_MAX}");
-            return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+            return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
         }
         if let Some(method) =
             rule.allowed_methods.iter().find(|method| !super::METHODS.contains(&method.as_str()))
@@ -177,23 +180,25 @@ mod tests {
         }
     }
 
-    fn rules(given: Vec<CORSRule>) -> Rules {
-        Rules(given.into_iter().map(Rule::new).collect())
+    fn rules(config: Vec<CORSRule>) -> CorsRules {
+        CorsRules(config.into_iter().map(Rule::new).collect())
     }
 
     #[test]
-    fn the_first_rule_that_allows_all_of_it_answers() {
+    fn first_fully_matching_rule_applies() {
         let rules = rules(vec![
             rule(&["https://*.example.com"], &["GET", "PUT"], &["x-amz-*", "Content-Type"]),
             rule(&["*"], &["GET"], &[]),
         ]);
-        let told = |origin: &str, method, wanted: &[&str]| {
+        let response_headers = |origin: &str, method, requested: &[&str]| {
             let mut headers = HeaderMap::new();
-            rules.find(origin, method, &texts(wanted))?.tell(&mut headers, &origin.parse().unwrap());
+            rules
+                .find(origin, method, &texts(requested))?
+                .add_headers(&mut headers, &origin.parse().unwrap());
             Some(headers)
         };
         let page = "https://a.example.com";
-        let put = told(page, "PUT", &["x-amz-date", "content-type"]).unwrap();
+        let put = response_headers(page, "PUT", &["x-amz-date", "content-type"]).unwrap();
         for (name, value) in [
             (ACCESS_CONTROL_ALLOW_ORIGIN, page),
             (ACCESS_CONTROL_ALLOW_METHODS, "GET, PUT"),
@@ -203,22 +208,22 @@ mod tests {
             assert_eq!(put[&name], value, "{name}");
         }
         assert_eq!(put[ACCESS_CONTROL_ALLOW_CREDENTIALS], "true");
-        let get = told("http://other", "GET", &[]).unwrap();
+        let get = response_headers("http://other", "GET", &[]).unwrap();
         assert_eq!(get[ACCESS_CONTROL_ALLOW_ORIGIN], "*");
         assert!(!get.contains_key(ACCESS_CONTROL_ALLOW_CREDENTIALS));
-        for (origin, method, wanted) in [
+        for (origin, method, requested) in [
             ("http://other", "PUT", &[][..]),
             ("https://example.com", "PUT", &[]),
             ("https://.example.com.evil", "PUT", &[]),
             (page, "DELETE", &[]),
             (page, "PUT", &["authorization"]),
         ] {
-            assert!(told(origin, method, wanted).is_none(), "{origin} {method}");
+            assert!(response_headers(origin, method, requested).is_none(), "{origin} {method}");
         }
     }
 
     #[test]
-    fn a_wildcard_stands_for_anything_once() {
+    fn single_wildcard_matches_any_text() {
         for (pattern, text, expected) in [
             ("*", "", true),
             ("a*a", "a", false),
@@ -226,18 +231,21 @@ mod tests {
             ("http://*", "https://x", false),
             ("http://x", "http://x", true),
         ] {
-            assert_eq!(fits(pattern, text), expected, "{pattern} {text}");
+            assert_eq!(wildcard_matches(pattern, text), expected, "{pattern} {text}");
         }
     }
 
     #[test]
-    fn what_s3_refuses_is_refused() {
-        let refused = |rules: Vec<CORSRule>| {
-            let refusal = check(&CORSConfiguration { cors_rules: rules }).err()?;
-            Some((refusal.code().to_owned(), refusal.message().to_owned()))
+    fn invalid_rules_are_rejected_like_s3() {
+        let rejected = |rules: Vec<CORSRule>| {
+            let error = check(&CORSConfiguration { cors_rules: rules }).err()?;
+            Some((error.code().to_owned(), error.message().to_owned()))
         };
-        assert_eq!(refused(vec![rule(&["*"], &["GET", "HEAD", "PUT", "POST", "DELETE"], &["*"]); 100]), None);
-        for (given, code, text) in [
+        assert_eq!(
+            rejected(vec![rule(&["*"], &["GET", "HEAD", "PUT", "POST", "DELETE"], &["*"]); 100]),
+            None
+        );
+        for (config, code, text) in [
             (vec![], "MalformedXML", "well-formed"),
             (vec![rule(&["*"], &[], &[])], "MalformedXML", "well-formed"),
             (vec![rule(&["*"], &["GET"], &[]); 101], "InvalidRequest", "100 rules"),
@@ -259,7 +267,7 @@ mod tests {
                 "255",
             ),
         ] {
-            let (found, message) = refused(given).unwrap();
+            let (found, message) = rejected(config).unwrap();
             assert!(found == code && message.contains(text), "{found}: {message}");
         }
     }

@@ -1,9 +1,9 @@
 //! The check that comes before an operation's body is read.
 
-pub mod told;
+pub mod conditions;
 
 use super::headers::{joined, refuse_unsupported};
-use super::subresource::no_subresource;
+use super::subresource::reject_unknown_subresource;
 use super::{host, normalize};
 use crate::errors::{self, s3};
 use crate::query::Query;
@@ -11,18 +11,18 @@ use s3s::access::{S3Access, S3AccessContext};
 use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
 use tenfour_access::Session;
-use tenfour_ops::key_uses::KeyUses;
-use tenfour_ops::requester::{Requester, Visitor, Wants};
-use tenfour_ops::users::Refresher;
-use tenfour_ops::{Backend, OpError, actions, facts, reading, upload};
+use tenfour_ops::key_usage::KeyUsageRecorder;
+use tenfour_ops::requester::{AccessRequest, LookupAccess, Requester};
+use tenfour_ops::users::ConfigRefresher;
+use tenfour_ops::{Backend, OpError, actions, condition_keys, reading, upload};
 use tenfour_types::{BucketName, ObjectKey, VersionRef};
 
 /// Makes the decision as far as it can be made before a body is read, and refuses requests for what is not supported. It leaves who asks
-/// ([`Requester`]) and what for ([`Wants`]) among the request's extensions.
+/// ([`Requester`]) and what for ([`AccessRequest`]) among the request's extensions.
 pub struct AccessCheck {
     backend: Arc<dyn Backend>,
-    strangers: Refresher,
-    uses: KeyUses,
+    refresher: ConfigRefresher,
+    key_usage: KeyUsageRecorder,
 }
 
 /// What a request is for, beside its bucket.
@@ -34,31 +34,35 @@ struct Target<'a> {
 
 impl AccessCheck {
     /// Over a backend's users and buckets.
-    pub fn new(backend: Arc<dyn Backend>, uses: KeyUses) -> Self {
-        Self { strangers: Refresher::new(backend.clone()), backend, uses }
+    pub fn new(backend: Arc<dyn Backend>, key_usage: KeyUsageRecorder) -> Self {
+        Self { refresher: ConfigRefresher::new(backend.clone()), backend, key_usage }
     }
 
     /// Decides by the cached version, or by the newest when that one refuses.
-    async fn decided(&self, wants: Wants, target: &Target<'_>) -> Result<Wants, OpError> {
-        if !wants.who().is_anonymous() {
-            return self.decide(wants, target).await;
+    async fn decide_with_refresh(
+        &self,
+        access: AccessRequest,
+        target: &Target<'_>,
+    ) -> Result<AccessRequest, OpError> {
+        if !access.requester().is_anonymous() {
+            return self.decide(access, target).await;
         }
-        match self.decide(wants.clone(), target).await {
-            Ok(wants) => Ok(wants),
+        match self.decide(access.clone(), target).await {
+            Ok(access) => Ok(access),
             // Anybody can be refused as often as they like: the newest version is asked for once for all of them.
             Err(_) => {
-                self.strangers.refreshed().await?;
-                self.decide(wants, target).await
+                self.refresher.refreshed().await?;
+                self.decide(access, target).await
             }
         }
     }
 
-    async fn decide(&self, wants: Wants, target: &Target<'_>) -> Result<Wants, OpError> {
-        Visitor(&wants).enter(&*self.backend).await?;
-        if actions::is_decided_late(target.operation) {
-            return Ok(wants);
+    async fn decide(&self, access: AccessRequest, target: &Target<'_>) -> Result<AccessRequest, OpError> {
+        LookupAccess(&access).resolve_bucket(&*self.backend).await?;
+        if actions::is_authorised_after_body(target.operation) {
+            return Ok(access);
         }
-        reading::admitted(&*self.backend, wants, target.key.as_ref(), target.version).await
+        reading::authorise_early(&*self.backend, access, target.key.as_ref(), target.version).await
     }
 }
 
@@ -66,13 +70,13 @@ impl AccessCheck {
 impl S3Access for AccessCheck {
     async fn check(&self, context: &mut S3AccessContext<'_>) -> S3Result<()> {
         let requester = requester(context);
-        self.uses.note(&requester, "s3");
+        self.key_usage.record(&requester, "s3");
         // The library does not see all that an object keeps.
         let sent = normalize::sent(context.extensions_mut());
         let operation = context.s3_op().name();
         refuse_unsupported(context.headers()).map_err(s3)?;
-        host::lists_buckets(operation, context.headers(), context.uri()).map_err(s3)?;
-        no_subresource(operation, context.uri().query()).map_err(s3)?;
+        host::check_list_buckets(operation, context.headers(), context.uri()).map_err(s3)?;
+        reject_unknown_subresource(operation, context.uri().query()).map_err(s3)?;
         let Some(bucket) = context.s3_path().get_bucket_name() else { return Ok(()) };
         if operation == "CreateBucket" {
             return Ok(());
@@ -80,29 +84,30 @@ impl S3Access for AccessCheck {
         let bucket = bucket_name(bucket).map_err(s3)?;
         let headers = sent.as_ref().unwrap_or_else(|| context.headers());
         let header = |name: &str| joined(headers, name);
-        let wants = requester.wants(bucket, header("x-amz-expected-bucket-owner").as_deref());
+        let access = requester.access_request(bucket, header("x-amz-expected-bucket-owner").as_deref());
         let query = Query::parse(context.uri().query());
         let parameter = |name| query.as_ref().and_then(|query| query.get(name)).map(str::to_owned);
         let version = parameter("versionId");
         let key = context.s3_path().get_object_key();
-        let wants = match actions::of(operation, version.is_some()) {
+        let access = match actions::for_operation(operation, version.is_some()) {
             Some(actions) if *actions == [actions::PUT_OBJECT] => {
-                let wants = wants.asking(&[actions, &actions::of_headers(header)].concat(), key);
-                wants.knowing(facts::of_creation(operation))
+                let access = access.for_actions(&[actions, &actions::for_put_headers(header)].concat(), key);
+                access.with_condition_keys(condition_keys::from_operation(operation))
             }
-            Some(actions) => wants.asking(actions, key),
-            None => wants,
+            Some(actions) => access.for_actions(actions, key),
+            None => access,
         };
-        let wants = match (key, parameter("uploadId")) {
-            (Some(key), Some(id)) if actions::is_of_upload(operation) => {
-                upload::knowing(&*self.backend, wants, key, &id).await
+        let access = match (key, parameter("uploadId")) {
+            (Some(key), Some(id)) if actions::is_upload_operation(operation) => {
+                upload::with_upload_context(&*self.backend, access, key, &id).await
             }
-            _ => wants,
+            _ => access,
         };
         let key = key.and_then(|key| ObjectKey::new(key).ok());
         let version = version.and_then(|version| version.parse().ok());
-        let wants = self.decided(wants, &Target { operation, key, version }).await.map_err(s3)?;
-        context.extensions_mut().insert(wants);
+        let access =
+            self.decide_with_refresh(access, &Target { operation, key, version }).await.map_err(s3)?;
+        context.extensions_mut().insert(access);
         Ok(())
     }
 }
@@ -113,12 +118,13 @@ fn requester(context: &mut S3AccessContext<'_>) -> Requester {
         context.credentials().map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
     let extensions = context.extensions_mut();
     let requester = signer.or_else(|| extensions.get().cloned()).unwrap_or_else(Requester::anonymous);
-    let requester = requester.by(extensions.get()).within(extensions.get::<Arc<Session>>());
+    let requester = requester.with_arrival(extensions.get()).with_session(extensions.get::<Arc<Session>>());
     extensions.insert(requester.clone());
     requester
 }
 
 /// A bucket's name, checked.
-pub fn bucket_name(name: &str) -> Result<BucketName, errors::Refusal> {
-    BucketName::new(name).map_err(|error| errors::refusal(S3ErrorCode::InvalidBucketName, error.to_string()))
+pub fn bucket_name(name: &str) -> Result<BucketName, errors::Rejection> {
+    BucketName::new(name)
+        .map_err(|error| errors::rejection(S3ErrorCode::InvalidBucketName, error.to_string()))
 }

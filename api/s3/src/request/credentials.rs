@@ -11,19 +11,19 @@ use s3s::{S3ErrorCode, S3Result};
 use std::sync::Arc;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::sessions;
-use tenfour_ops::users::Refresher;
+use tenfour_ops::users::ConfigRefresher;
 use tenfour_ops::{Backend, OpError};
 
 /// Gives the S3 library the secret keys of users.
-pub struct Users {
+pub struct ConnectedUsers {
     backend: Arc<dyn Backend>,
-    refresher: Refresher,
+    refresher: ConfigRefresher,
 }
 
-impl Users {
+impl ConnectedUsers {
     /// Over a backend's users.
     pub fn new(backend: Arc<dyn Backend>) -> Self {
-        Self { refresher: Refresher::new(backend.clone()), backend }
+        Self { refresher: ConfigRefresher::new(backend.clone()), backend }
     }
 
     /// Users as they are now: asked for once for all who wait, so for those too who have not said who they are.
@@ -43,7 +43,7 @@ fn secret(config: &Config, access_key: &str) -> Option<SecretKey> {
 }
 
 #[async_trait::async_trait]
-impl S3Auth for Users {
+impl S3Auth for ConnectedUsers {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
         if let Some(secret) = secret(&self.backend.config(), access_key) {
             return Ok(secret);
@@ -51,7 +51,7 @@ impl S3Auth for Users {
         let config = self.refresher.refreshed().await.map_err(s3)?;
         secret(&config, access_key).ok_or_else(|| {
             let text = "The AWS Access Key Id you provided does not exist in our records.";
-            s3(errors::refusal(S3ErrorCode::InvalidAccessKeyId, text))
+            s3(errors::rejection(S3ErrorCode::InvalidAccessKeyId, text))
         })
     }
 }

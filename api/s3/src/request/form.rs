@@ -3,9 +3,9 @@
 //! s3s would hold the whole file in memory, so it gets a [`placeholder`] to route, and the real form travels in the request's extensions.
 
 use crate::body::form_file::FileScanner;
-use crate::body::intake::Intake;
 use crate::body::payload::FormFile;
-use crate::errors::{self, Refusal};
+use crate::body::progress::BodyProgress;
+use crate::errors::{self, Rejection};
 use crate::query::percent_decode;
 use http_body_util::BodyExt as _;
 use hyper::Request;
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use s3s::{Body, S3ErrorCode};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use tenfour_ops::pace::Pace;
+use tenfour_ops::pace::SlowClientGuard;
 use tenfour_ops::transfer::SourceError;
 use tenfour_rdma::UnauthenticatedPeer;
 
@@ -34,61 +34,65 @@ const FILE_NAME: &str = "${filename}";
 pub type Fields = BTreeMap<String, String>;
 
 /// A form whose file is still to be read.
-pub struct Upload {
+pub struct FormUpload {
     /// With `${filename}` replaced.
     pub fields: Fields,
     /// The rest of the body.
     pub file: FormFile,
 }
 
-/// An authenticated [`Upload`] in the extensions of a request.
+/// An authenticated [`FormUpload`] in the extensions of a request.
 #[derive(Clone)]
-pub struct PendingUpload(Arc<Mutex<Option<Upload>>>);
+pub struct PendingUpload(Arc<Mutex<Option<FormUpload>>>);
 
 impl PendingUpload {
     /// Returns the upload on the first call.
-    pub fn take(&self) -> Option<Upload> {
+    pub fn take(&self) -> Option<FormUpload> {
         self.0.lock().take()
     }
 }
 
 /// The error for a body that is not a form.
-pub fn malformed() -> Refusal {
+pub fn malformed() -> Rejection {
     let text =
         "The body of your POST request is not well-formed multipart/form-data with a field named 'file'.";
-    errors::refusal(S3ErrorCode::MalformedPOSTRequest, text)
+    errors::rejection(S3ErrorCode::MalformedPOSTRequest, text)
 }
 
 /// Reads the fields of a form.
 pub async fn receive(
     mut body: Incoming,
-    intake: &Intake,
+    progress: &BodyProgress,
     peer: &UnauthenticatedPeer,
-) -> Result<Upload, Refusal> {
-    let (mut bytes, mut pace) = (Vec::new(), Pace::of_object());
-    for wanted in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
-        while bytes.len() < wanted && !body.is_end_stream() {
-            let frame = pace.wait(intake.next(body.frame())).await.flatten().ok_or(SourceError::TimedOut)?;
+) -> Result<FormUpload, Rejection> {
+    let (mut bytes, mut pace) = (Vec::new(), SlowClientGuard::for_object());
+    for requested in [READ_AHEAD_BYTES, FIELDS_BYTES_MAX] {
+        while bytes.len() < requested && !body.is_end_stream() {
+            let frame =
+                pace.wait(progress.next(body.frame())).await.flatten().ok_or(SourceError::TimedOut)?;
             let frame = frame.and_then(Result::ok).ok_or(SourceError::Truncated)?;
             let data = frame.into_data().unwrap_or_default();
             pace.received(data.len());
-            peer.is_heard();
+            peer.mark_active();
             bytes.extend_from_slice(&data);
         }
         if body.is_end_stream() {
-            intake.ended();
+            progress.mark_drained();
         }
         if let Some(Form { boundary, fields, file }) = Form::parse(&bytes) {
             let mut scanner = FileScanner::new(boundary);
             let first = scanner.push(file);
-            return Ok(Upload { fields, file: FormFile { first, scanner, body, intake: intake.clone() } });
+            return Ok(FormUpload {
+                fields,
+                file: FormFile { first, scanner, body, progress: progress.clone() },
+            });
         }
     }
     Err(malformed())
 }
 
 /// A request that s3s routes to PostObject, carrying `upload`.
-pub fn placeholder(mut parts: Parts, upload: Upload) -> Request<Body> {
+pub fn placeholder(mut parts: Parts, upload: FormUpload) -> Request<Body> {
     const BODY: &str = "--x\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\nk\r\n\
                         --x\r\nContent-Disposition: form-data; name=\"file\"\r\n\r\n\r\n--x--\r\n";
     parts.headers.insert(CONTENT_TYPE, HeaderValue::from_static("multipart/form-data; boundary=x"));
@@ -165,16 +169,16 @@ impl<'a> Parameters<'a> {
         let mut found = Vec::new();
         while !rest.trim().is_empty() {
             let (name, value) = rest.split_once('=')?;
-            let (value, behind) = match value.strip_prefix('"') {
-                Some(value) => quoted(value)?,
+            let (value, after) = match value.strip_prefix('"') {
+                Some(value) => parse_quoted(value)?,
                 None => {
-                    let (value, behind) = value.split_at(value.find(';').unwrap_or(value.len()));
-                    (value.trim().to_owned(), behind)
+                    let (value, after) = value.split_at(value.find(';').unwrap_or(value.len()));
+                    (value.trim().to_owned(), after)
                 }
             };
             found.push((name.trim(), value));
-            let (nothing, next) = behind.split_once(';').unwrap_or((behind, ""));
-            if !nothing.trim().is_empty() {
+            let (gap, next) = after.split_once(';').unwrap_or((after, ""));
+            if !gap.trim().is_empty() {
                 return None;
             }
             rest = next;
@@ -199,7 +203,7 @@ impl<'a> Parameters<'a> {
 
 /// The value up to the quote that ends it, and what follows. A backslash stands for itself but before a quote or another one: Go
 /// escapes these two, and old browsers send `C:\a\b` as it is. Today's send a quote as `%22`.
-fn quoted(text: &str) -> Option<(String, &str)> {
+fn parse_quoted(text: &str) -> Option<(String, &str)> {
     let (mut value, mut rest) = (String::new(), text.chars());
     loop {
         match rest.next()? {
@@ -227,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn every_client_s_way_to_name_a_file_is_known() {
+    fn all_client_filename_styles_are_parsed() {
         for (file, expected) in [
             // .NET, Go, browsers of today and of old.
             ("name=file; filename=x.png; filename*=utf-8''x.png", "a/x.png"),

@@ -2,7 +2,7 @@
 
 use super::form::Fields;
 use super::normalize::dates;
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use s3s::S3ErrorCode;
@@ -21,7 +21,7 @@ enum Condition {
 }
 
 /// Checks the fields of a form for `bucket` against its policy, if it has one. Returns the sizes that the file may have.
-pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Refusal> {
+pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Rejection> {
     let (mut min, mut max) = (0, PUT_BYTES_MAX);
     let Some(policy) = fields.get("policy") else { return Ok(min..=max) };
     let (expiration, conditions) = parse(policy)?;
@@ -31,11 +31,11 @@ pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Refus
     let mut covered = Vec::new();
     for condition in &conditions {
         match condition {
-            Condition::Size(least, most) => (min, max) = (min.max(*least), max.min(*most)),
+            Condition::Size(lower, upper) => (min, max) = (min.max(*lower), max.min(*upper)),
             Condition::Field { name, value, is_prefix } => {
-                let given =
+                let rendered =
                     if name == "bucket" { bucket } else { fields.get(name).map_or("", String::as_str) };
-                let holds = if *is_prefix { given.starts_with(value.as_str()) } else { given == value };
+                let holds = if *is_prefix { rendered.starts_with(value.as_str()) } else { rendered == value };
                 if !holds {
                     let condition =
                         [if *is_prefix { "starts-with" } else { "eq" }, &format!("${name}"), value];
@@ -53,7 +53,7 @@ pub fn admit(fields: &Fields, bucket: &str) -> Result<RangeInclusive<u64>, Refus
     }
 }
 
-fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Refusal> {
+fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Rejection> {
     let encoded: String = encoded.split_ascii_whitespace().collect();
     let json = STANDARD.decode(encoded).map_err(|_| malformed("Invalid base64 encoding."))?;
     let policy: Value = serde_json::from_slice(&strict_json(&json))
@@ -63,7 +63,7 @@ fn parse(encoded: &str) -> Result<(OffsetDateTime, Vec<Condition>), Refusal> {
         expiration.ok_or_else(|| malformed("'expiration' must be a date in ISO 8601 format."))?;
     let conditions = policy.get("conditions").and_then(Value::as_array);
     let conditions = conditions.ok_or_else(|| malformed("'conditions' must be a list."))?.iter();
-    let parsed = |given| condition(given).ok_or_else(|| malformed(&format!("Invalid condition: {given}")));
+    let parsed = |raw| condition(raw).ok_or_else(|| malformed(&format!("Invalid condition: {raw}")));
     Ok((expiration, conditions.map(parsed).collect::<Result<_, _>>()?))
 }
 
@@ -89,16 +89,16 @@ fn strict_json(json: &[u8]) -> Vec<u8> {
     strict
 }
 
-fn condition(given: &Value) -> Option<Condition> {
+fn condition(raw: &Value) -> Option<Condition> {
     let field = |name: &str, value, is_prefix| {
         let name = name.strip_prefix('$').unwrap_or(name).to_ascii_lowercase();
         Some(Condition::Field { name, value: text(value)?, is_prefix })
     };
-    if let Some(object) = given.as_object() {
+    if let Some(object) = raw.as_object() {
         let (name, value) = object.iter().next().filter(|_| object.len() == 1)?;
         return field(name, value, false);
     }
-    let [operator, first, second] = given.as_array()?.as_slice() else { return None };
+    let [operator, first, second] = raw.as_array()?.as_slice() else { return None };
     match operator.as_str()?.to_ascii_lowercase().as_str() {
         "eq" => field(first.as_str()?, second, false),
         "starts-with" => field(first.as_str()?, second, true),
@@ -121,10 +121,10 @@ fn size(value: &Value) -> Option<u64> {
     (number >= 0.0 && number.fract() == 0.0).then_some(number as u64)
 }
 
-fn malformed(why: &str) -> Refusal {
-    errors::refusal(S3ErrorCode::InvalidPolicyDocument, format!("Invalid Policy: {why}"))
+fn malformed(reason: &str) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidPolicyDocument, format!("Invalid Policy: {reason}"))
 }
 
-fn denied(why: &str) -> Refusal {
-    errors::refusal(S3ErrorCode::AccessDenied, format!("Invalid according to Policy: {why}"))
+fn denied(reason: &str) -> Rejection {
+    errors::rejection(S3ErrorCode::AccessDenied, format!("Invalid according to Policy: {reason}"))
 }

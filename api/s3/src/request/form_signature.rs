@@ -1,10 +1,10 @@
 //! Authentication of browser forms: a SigV4 or SigV2 signature of the policy, or none.
 
-use super::auth::told::of_form_signature;
+use super::auth::conditions::form_signature_conditions;
 use super::form::Fields;
 use super::normalize::dates;
-use super::signature::{Rules, SigV2};
-use crate::errors::{self, Refusal};
+use super::signature::{RequestRules, SigV2};
+use crate::errors::{self, Rejection};
 use aws_lc_rs::hmac;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -18,7 +18,11 @@ use time::{Duration, OffsetDateTime};
 const AGE_MAX: Duration = Duration::days(7);
 
 /// Returns the signer of a form, or the anonymous requester. Signatures are compared in constant time.
-pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Result<Requester, Refusal> {
+pub async fn verify(
+    fields: &Fields,
+    users: &impl S3Auth,
+    rules: &RequestRules,
+) -> Result<Requester, Rejection> {
     let has_any = |names: &[&str]| names.iter().any(|name| fields.contains_key(*name));
     let is_v4 = has_any(&["x-amz-signature", "x-amz-credential"]);
     let (access_key, secret_key, is_valid) = if is_v4 {
@@ -32,7 +36,7 @@ pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Resu
     } else if has_any(&["signature", "awsaccesskeyid"]) {
         if rules.sigv2 == SigV2::Off {
             let text = "SigV2 is disabled (`sigv2 = \"off\"`): sign the form with AWS4-HMAC-SHA256.";
-            return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+            return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
         }
         let signature = STANDARD.decode(required(fields, "signature")?.trim()).unwrap_or_default();
         let (access_key, policy) = (required(fields, "AWSAccessKeyId")?.trim(), required(fields, "policy")?);
@@ -46,14 +50,14 @@ pub async fn verify(fields: &Fields, users: &impl S3Auth, rules: &Rules) -> Resu
     if !is_valid {
         let text =
             "The signature does not match the policy of this form. Check your secret key and signing method.";
-        return Err(errors::refusal(S3ErrorCode::SignatureDoesNotMatch, text));
+        return Err(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
     }
-    let facts = of_form_signature(!is_v4, fields.get("x-amz-date").map(String::as_str));
-    Ok(Requester::new(access_key, secret_key.expose()).knowing(facts))
+    let facts = form_signature_conditions(!is_v4, fields.get("x-amz-date").map(String::as_str));
+    Ok(Requester::new(access_key, secret_key.expose()).with_condition_keys(facts))
 }
 
 /// The value of a field that the form must have.
-pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Refusal> {
+pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Rejection> {
     fields.get(&name.to_ascii_lowercase()).map(String::as_str).ok_or_else(|| {
         invalid(format!(
             "Bucket POST must contain a field named '{name}'. If it is specified, please check the order of the fields."
@@ -62,7 +66,7 @@ pub fn required<'a>(fields: &'a Fields, name: &str) -> Result<&'a str, Refusal> 
 }
 
 /// The access key and the scope of a SigV4 form.
-fn credential<'a>(fields: &'a Fields, rules: &Rules) -> Result<(&'a str, [&'a str; 4]), Refusal> {
+fn credential<'a>(fields: &'a Fields, rules: &RequestRules) -> Result<(&'a str, [&'a str; 4]), Rejection> {
     if required(fields, "x-amz-algorithm")?.trim() != ALGORITHM {
         return Err(invalid("X-Amz-Algorithm only supports \"AWS4-HMAC-SHA256\".".to_owned()));
     }
@@ -85,18 +89,18 @@ fn credential<'a>(fields: &'a Fields, rules: &Rules) -> Result<(&'a str, [&'a st
     let is_recent = |date: OffsetDateTime, slack| (OffsetDateTime::now_utc() - date).abs() <= AGE_MAX + slack;
     if !is_recent(date, Duration::ZERO) || !key_date.is_some_and(|date| is_recent(date, Duration::DAY)) {
         let text = "The form was signed more than seven days from the server's time.";
-        return Err(errors::refusal(S3ErrorCode::RequestTimeTooSkewed, text));
+        return Err(errors::rejection(S3ErrorCode::RequestTimeTooSkewed, text));
     }
     Ok((access_key, [day, region, service, terminator]))
 }
 
-async fn secret_key(users: &impl S3Auth, access_key: &str) -> Result<SecretKey, Refusal> {
+async fn secret_key(users: &impl S3Auth, access_key: &str) -> Result<SecretKey, Rejection> {
     let secret_key = users.get_secret_key(access_key).await;
     secret_key.map_err(|error| {
-        errors::refusal(error.code().clone(), error.message().unwrap_or_default().to_owned())
+        errors::rejection(error.code().clone(), error.message().unwrap_or_default().to_owned())
     })
 }
 
-fn invalid(text: String) -> Refusal {
-    errors::refusal(S3ErrorCode::InvalidArgument, text)
+fn invalid(text: String) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, text)
 }

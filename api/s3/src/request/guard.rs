@@ -8,19 +8,19 @@
 //! is noted here, as the client sent it.
 
 use super::auth;
-use super::auth::told::Told;
+use super::auth::conditions::HttpConditions;
 use super::form::FIELDS_BYTES_MAX;
 use super::host::names_object;
 use super::normalize::document::XML_BYTES_MAX;
-use super::signature::{Rules, SignatureKind, signature_kind};
+use super::signature::{RequestRules, SignatureKind, signature_kind};
 use super::{hoisted, host, normalize, unsupported};
 use crate::body::payload::{Framing, Payload};
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use crate::query::Query;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method, header};
 use s3s::S3ErrorCode;
-use tenfour_ops::requester::Arrival;
+use tenfour_ops::requester::RequestContext;
 use tenfour_types::limits::PUT_BYTES_MAX;
 use tenfour_types::rdma_token::headers::CONTROL_PREFIXES;
 
@@ -48,7 +48,7 @@ const SINGLE_HEADERS: [&str; 16] = [
     "x-rdma-info",
 ];
 /// Subresources whose PUT has an XML body, or none.
-const NOT_BYTES: [&str; 10] = [
+const NON_PAYLOAD_SUBRESOURCES: [&str; 10] = [
     "acl",
     "tagging",
     "retention",
@@ -71,15 +71,15 @@ pub struct Admitted {
 }
 
 /// Admits a request, or says why not. Adds the headers that were sent in the query.
-pub fn admit(parts: &mut Parts, rules: &Rules) -> Result<Admitted, Refusal> {
+pub fn admit(parts: &mut Parts, rules: &RequestRules) -> Result<Admitted, Rejection> {
     let query = Query::parse(parts.uri.query())
-        .ok_or_else(|| errors::refusal(S3ErrorCode::InvalidURI, "The query of the URI is malformed."))?;
-    no_duplicates(&parts.headers)?;
-    no_s3_control(parts)?;
+        .ok_or_else(|| errors::rejection(S3ErrorCode::InvalidURI, "The query of the URI is malformed."))?;
+    reject_duplicates(&parts.headers)?;
+    reject_s3_control(parts)?;
     let signature = signature_kind(parts, &query, rules)?;
     hoisted::merge(&mut parts.headers, &parts.method, &query, &signature)?;
     unsupported::check_preconditions(&parts.method, &parts.headers)?;
-    if let Some(arrival) = parts.extensions.get::<Arrival>() {
+    if let Some(arrival) = parts.extensions.get::<RequestContext>() {
         // Policies must see the same values as the operation.
         let canonical = normalize::canonical(&parts.headers).map(|headers| {
             let mut canonical = parts.clone();
@@ -87,22 +87,27 @@ pub fn admit(parts: &mut Parts, rules: &Rules) -> Result<Admitted, Refusal> {
             canonical
         });
         let seen = canonical.as_ref().unwrap_or(parts);
-        arrival.tells(Told::new(seen, &signature, arrival.is_tls, is_control(parts, rules)));
+        arrival.set_condition_source(HttpConditions::new(
+            seen,
+            &signature,
+            arrival.is_tls,
+            is_control(parts, rules),
+        ));
     }
     let length = content_length(&parts.headers)?;
-    let is_bytes = is_bytes(parts, &query, rules);
+    let is_bytes = is_object_payload(parts, &query, rules);
     let is_anonymous = signature == SignatureKind::Anonymous;
     // A path that cannot be a bucket's is nothing to strangers either.
     if is_anonymous
-        && !(may_be_anonymous(parts, &query, rules, is_bytes) && bucket_name(parts, rules).is_ok())
+        && !(may_be_anonymous(parts, &query, rules, is_bytes) && check_bucket_name(parts, rules).is_ok())
     {
-        return Err(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied"));
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied"));
     }
     if !is_bytes {
-        let most = if signature == SignatureKind::Form { FORM_BYTES_MAX } else { XML_BYTES_MAX };
+        let max_bytes = if signature == SignatureKind::Form { FORM_BYTES_MAX } else { XML_BYTES_MAX };
         return match length {
-            Some(length) if length > most => Err(too_large(most)),
-            None if signature == SignatureKind::Form => Err(no_length()),
+            Some(length) if length > max_bytes => Err(too_large(max_bytes)),
+            None if signature == SignatureKind::Form => Err(missing_length()),
             _ => Ok(Admitted { signature, payload: None }),
         };
     }
@@ -114,88 +119,94 @@ pub fn admit(parts: &mut Parts, rules: &Rules) -> Result<Admitted, Refusal> {
 }
 
 /// Clients such as Terraform try S3 Control for the tags of a bucket, and fall back to the S3 API on `MethodNotAllowed`.
-fn no_s3_control(parts: &Parts) -> Result<(), Refusal> {
+fn reject_s3_control(parts: &Parts) -> Result<(), Rejection> {
     if parts.uri.path().starts_with("/v20180820/") && parts.headers.contains_key("x-amz-account-id") {
         let text = "The S3 Control API is not supported. For the tags of a bucket, use GetBucketTagging and PutBucketTagging.";
-        return Err(errors::refusal(S3ErrorCode::MethodNotAllowed, text));
+        return Err(errors::rejection(S3ErrorCode::MethodNotAllowed, text));
     }
     Ok(())
 }
 
 /// Reads without a body, PUTs of whole objects, and deletes of objects.
-fn may_be_anonymous(parts: &Parts, query: &Query, rules: &Rules, is_bytes: bool) -> bool {
+fn may_be_anonymous(parts: &Parts, query: &Query, rules: &RequestRules, is_object_payload: bool) -> bool {
     let has_body = parts.headers.contains_key(header::TRANSFER_ENCODING)
         || parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length != "0");
     match parts.method {
         Method::GET | Method::HEAD => !has_body,
-        Method::PUT => is_bytes && !query.has("uploadId"),
+        Method::PUT => is_object_payload && !query.has("uploadId"),
         Method::DELETE => !has_body && names_object(parts, rules),
         Method::POST => query.has("delete") && !names_object(parts, rules),
         _ => false,
     }
 }
 
-fn too_large(most: u64) -> Refusal {
-    let text =
-        format!("Your proposed upload exceeds the maximum allowed size of {most} bytes for this request.");
-    errors::refusal(S3ErrorCode::EntityTooLarge, text)
+fn too_large(max_bytes: u64) -> Rejection {
+    let text = format!(
+        "Your proposed upload exceeds the maximum allowed size of {max_bytes} bytes for this request."
+    );
+    errors::rejection(S3ErrorCode::EntityTooLarge, text)
 }
 
-fn no_length() -> Refusal {
-    errors::refusal(S3ErrorCode::MissingContentLength, "You must provide the Content-Length HTTP header.")
+fn missing_length() -> Rejection {
+    errors::rejection(S3ErrorCode::MissingContentLength, "You must provide the Content-Length HTTP header.")
 }
 
-fn no_duplicates(headers: &HeaderMap) -> Result<(), Refusal> {
+fn reject_duplicates(headers: &HeaderMap) -> Result<(), Rejection> {
     match SINGLE_HEADERS.iter().find(|&&name| headers.get_all(name).iter().count() > 1) {
         Some(name) => {
             let text = format!("The header {name} was sent more than once.");
-            Err(errors::refusal(S3ErrorCode::InvalidRequest, text))
+            Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
         }
         None => Ok(()),
     }
 }
 
 /// Whether the request's body is the bytes of an object or a part.
-fn is_bytes(parts: &Parts, query: &Query, rules: &Rules) -> bool {
+fn is_object_payload(parts: &Parts, query: &Query, rules: &RequestRules) -> bool {
     parts.method == Method::PUT
         && !parts.headers.contains_key("x-amz-copy-source")
-        && !query.has_any(&NOT_BYTES)
+        && !query.has_any(&NON_PAYLOAD_SUBRESOURCES)
         && !is_control(parts, rules)
         && names_object(parts, rules)
 }
 
 /// Says what a bucket's name looks like when the path has one that is not valid: the library's own refusal has no text.
-pub fn bucket_name(parts: &Parts, rules: &Rules) -> Result<(), Refusal> {
+pub fn check_bucket_name(parts: &Parts, rules: &RequestRules) -> Result<(), Rejection> {
     let path = parts.uri.path().trim_start_matches('/');
     let name = path.split_once('/').map_or(path, |(name, _)| name);
-    if name.is_empty() || name.contains('%') || host::is_bucket(&parts.headers, rules) {
+    if name.is_empty() || name.contains('%') || host::is_virtual_hosted(&parts.headers, rules) {
         return Ok(());
     }
     auth::bucket_name(name).map(drop)
 }
 
 /// Whether it is a control request of S3 over RDMA.
-pub fn is_control(parts: &Parts, rules: &Rules) -> bool {
+pub fn is_control(parts: &Parts, rules: &RequestRules) -> bool {
     CONTROL_PREFIXES.iter().any(|prefix| parts.uri.path().starts_with(prefix))
-        && !host::is_bucket(&parts.headers, rules)
+        && !host::is_virtual_hosted(&parts.headers, rules)
 }
 
-fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Refusal> {
+fn content_length(headers: &HeaderMap) -> Result<Option<u64>, Rejection> {
     number(headers, header::CONTENT_LENGTH.as_str())
 }
 
-fn number(headers: &HeaderMap, name: &str) -> Result<Option<u64>, Refusal> {
+fn number(headers: &HeaderMap, name: &str) -> Result<Option<u64>, Rejection> {
     let Some(value) = headers.get(name) else { return Ok(None) };
     let digits = value.to_str().ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
     match digits.and_then(|text| text.parse().ok()) {
         Some(number) => Ok(Some(number)),
-        None => {
-            Err(errors::refusal(S3ErrorCode::InvalidArgument, format!("The header {name} is not a number.")))
-        }
+        None => Err(errors::rejection(
+            S3ErrorCode::InvalidArgument,
+            format!("The header {name} is not a number."),
+        )),
     }
 }
 
-fn payload(headers: &HeaderMap, signature: &SignatureKind, length: Option<u64>) -> Result<Payload, Refusal> {
+fn payload(
+    headers: &HeaderMap,
+    signature: &SignatureKind,
+    length: Option<u64>,
+) -> Result<Payload, Rejection> {
     let (framing, sha256) = framing(headers)?;
     let is_bound = match signature {
         SignatureKind::Header(_) => true,
@@ -205,16 +216,16 @@ fn payload(headers: &HeaderMap, signature: &SignatureKind, length: Option<u64>) 
     };
     if framing != Framing::Plain && !is_bound {
         let text = "Chunked payloads must be authenticated by the Authorization header.";
-        return Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
     }
     let size = match framing {
         Framing::Plain => length,
         _ => number(headers, "x-amz-decoded-content-length")?,
     };
-    Ok(Payload { size: size.ok_or_else(no_length)?, framing, sha256 })
+    Ok(Payload { size: size.ok_or_else(missing_length)?, framing, sha256 })
 }
 
-fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Refusal> {
+fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Rejection> {
     let Some(value) = headers.get("x-amz-content-sha256") else { return Ok((Framing::Plain, None)) };
     Ok(match value.to_str().unwrap_or_default() {
         "UNSIGNED-PAYLOAD" => (Framing::Plain, None),
@@ -223,7 +234,7 @@ fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Refusal> 
         "STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER" => (Framing::SignedChunks { trailers: true }, None),
         text if text.starts_with("STREAMING-AWS4-ECDSA") => {
             let text = "Signatures of version 4A are not supported; sign with AWS4-HMAC-SHA256.";
-            return Err(errors::refusal(S3ErrorCode::NotImplemented, text));
+            return Err(errors::rejection(S3ErrorCode::NotImplemented, text));
         }
         text => {
             let mut sha256 = [0; 32];
@@ -231,7 +242,7 @@ fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Refusal> 
                 let text = "x-amz-content-sha256 must be UNSIGNED-PAYLOAD, STREAMING-UNSIGNED-PAYLOAD-TRAILER, \
                             STREAMING-AWS4-HMAC-SHA256-PAYLOAD, STREAMING-AWS4-HMAC-SHA256-PAYLOAD-TRAILER, or a valid \
                             sha256 value.";
-                return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+                return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
             }
             (Framing::Plain, Some(sha256))
         }
@@ -241,7 +252,7 @@ fn framing(headers: &HeaderMap) -> Result<(Framing, Option<[u8; 32]>), Refusal> 
 #[cfg(test)]
 mod tests {
     use super::super::signature::SigV2;
-    use super::super::test_requests::{authorization, parts, refused, rules};
+    use super::super::test_requests::{authorization, parts, rejection_code, rules};
     use super::*;
 
     #[test]
@@ -251,7 +262,7 @@ mod tests {
             let all: Vec<_> =
                 [("authorization", signed.as_str())].into_iter().chain(headers.iter().copied()).collect();
             admit(&mut parts("PUT", "/b/k", &all), &rules(SigV2::Off))
-                .map_err(|refusal| refusal.code().to_owned())
+                .map_err(|error| error.code().to_owned())
         };
         assert_eq!(put(&[("x-amz-content-sha256", "UNSIGNED-PAYLOAD")]).unwrap_err(), "MissingContentLength");
         let chunked =
@@ -271,15 +282,15 @@ mod tests {
             "NotImplemented"
         );
         let post = parts("POST", "/b?delete", &[("authorization", &signed), ("content-length", "4194305")]);
-        assert_eq!(refused(&post, SigV2::Off), "EntityTooLarge");
+        assert_eq!(rejection_code(&post, SigV2::Off), "EntityTooLarge");
         let form = [("content-type", "multipart/form-data; boundary=x")];
-        assert_eq!(refused(&parts("POST", "/b", &form), SigV2::Off), "MissingContentLength");
+        assert_eq!(rejection_code(&parts("POST", "/b", &form), SigV2::Off), "MissingContentLength");
         let form = [form[0], ("content-length", "6000000000")];
-        assert_eq!(refused(&parts("POST", "/b", &form), SigV2::Off), "EntityTooLarge");
+        assert_eq!(rejection_code(&parts("POST", "/b", &form), SigV2::Off), "EntityTooLarge");
     }
 
     #[test]
-    fn who_signs_nothing_reads_and_sends_objects_at_most() {
+    fn anonymous_requests_are_limited_to_object_operations() {
         let is_admitted = |method: &str, uri: &str, headers: &[(&str, &str)]| {
             admit(&mut parts(method, uri, headers), &rules(SigV2::Off)).is_ok()
         };
@@ -303,7 +314,7 @@ mod tests {
             ("DELETE", "/bucket/k"),
         ] {
             assert_eq!(
-                refused(&parts(method, uri, &[("content-length", "5")]), SigV2::Off),
+                rejection_code(&parts(method, uri, &[("content-length", "5")]), SigV2::Off),
                 "AccessDenied",
                 "{method} {uri}"
             );
@@ -311,23 +322,23 @@ mod tests {
     }
 
     #[test]
-    fn bytes_to_store_are_told_from_other_bodies() {
+    fn object_payloads_are_distinguished_from_other_bodies() {
         let signed = authorization("host;x-amz-copy-source");
-        let is_bytes = |method: &str, uri: &str, headers: &[(&str, &str)]| {
+        let is_object_payload = |method: &str, uri: &str, headers: &[(&str, &str)]| {
             let all: Vec<_> = [("authorization", signed.as_str()), ("content-length", "3")]
                 .into_iter()
                 .chain(headers.iter().copied())
                 .collect();
             admit(&mut parts(method, uri, &all), &rules(SigV2::Off)).unwrap().payload.is_some()
         };
-        assert!(is_bytes("PUT", "/bucket/key", &[]));
-        assert!(is_bytes("PUT", "/bucket/key?partNumber=1&uploadId=x", &[]));
-        assert!(is_bytes("PUT", "/key", &[("host", "bucket.s3.example:9000")]));
-        assert!(!is_bytes("PUT", "/", &[("host", "bucket.s3.example:9000")]));
-        assert!(!is_bytes("PUT", "/bucket", &[]));
-        assert!(!is_bytes("PUT", "/bucket/", &[]));
-        assert!(!is_bytes("PUT", "/bucket/key?tagging", &[]));
-        assert!(!is_bytes("PUT", "/bucket/key", &[("x-amz-copy-source", "/b/k")]));
-        assert!(!is_bytes("POST", "/bucket/key?uploads", &[]));
+        assert!(is_object_payload("PUT", "/bucket/key", &[]));
+        assert!(is_object_payload("PUT", "/bucket/key?partNumber=1&uploadId=x", &[]));
+        assert!(is_object_payload("PUT", "/key", &[("host", "bucket.s3.example:9000")]));
+        assert!(!is_object_payload("PUT", "/", &[("host", "bucket.s3.example:9000")]));
+        assert!(!is_object_payload("PUT", "/bucket", &[]));
+        assert!(!is_object_payload("PUT", "/bucket/", &[]));
+        assert!(!is_object_payload("PUT", "/bucket/key?tagging", &[]));
+        assert!(!is_object_payload("PUT", "/bucket/key", &[("x-amz-copy-source", "/b/k")]));
+        assert!(!is_object_payload("POST", "/bucket/key?uploads", &[]));
     }
 }

@@ -2,23 +2,23 @@
 
 pub use super::unsupported::check_headers as refuse_unsupported;
 use crate::encoded_words;
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use s3s::S3ErrorCode;
-use tenfour_access::acl_request::{AclError, Asked, asks};
-use tenfour_ops::headers::{USER, check_size, is_kept};
+use tenfour_access::acl_request::{AclError, RequestedAcl, is_acl_header};
+use tenfour_ops::headers::{USER_PREFIX, check_size, is_stored};
 use tenfour_types::Headers;
 
 /// What is kept of a request's headers.
-pub fn kept(headers: &HeaderMap) -> Result<Headers, Refusal> {
-    let mut kept = Headers::default();
-    for name in headers.keys().filter(|name| is_kept(name.as_str())) {
+pub fn stored_headers(headers: &HeaderMap) -> Result<Headers, Rejection> {
+    let mut stored = Headers::default();
+    for name in headers.keys().filter(|name| is_stored(name.as_str())) {
         let Some(value) = value(headers, name)? else { continue };
-        kept.0.push((name.as_str().to_owned(), value));
+        stored.0.push((name.as_str().to_owned(), value));
     }
-    check_size(&kept)?;
-    Ok(kept)
+    check_size(&stored)?;
+    Ok(stored)
 }
 
 /// What a decision reads of a header: all its values, joined as an object keeps them. One that is not text is there all the same.
@@ -34,44 +34,45 @@ pub fn joined(headers: &HeaderMap, name: &str) -> Option<String> {
 }
 
 /// All values of a header, joined; `None` when nothing is left to keep.
-fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Refusal> {
+fn value(headers: &HeaderMap, name: &HeaderName) -> Result<Option<String>, Rejection> {
     let mut joined = String::new();
     for value in headers.get_all(name) {
         let text = std::str::from_utf8(value.as_bytes()).map_err(|_| {
-            errors::refusal(S3ErrorCode::InvalidArgument, format!("The header {name} is not UTF-8."))
+            errors::rejection(S3ErrorCode::InvalidArgument, format!("The header {name} is not UTF-8."))
         })?;
         if !joined.is_empty() {
             joined.push(',');
         }
-        let is_metadata = name.as_str().starts_with(USER);
+        let is_metadata = name.as_str().starts_with(USER_PREFIX);
         joined.push_str(&if is_metadata { encoded_words::decode(text) } else { text.into() });
     }
     if name.as_str() == "content-encoding" {
         joined = without_aws_chunked(&joined);
     }
-    Ok((!joined.is_empty() || name.as_str().starts_with(USER)).then_some(joined))
+    Ok((!joined.is_empty() || name.as_str().starts_with(USER_PREFIX)).then_some(joined))
 }
 
 fn without_aws_chunked(encodings: &str) -> String {
-    let kept = |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
-    encodings.split(',').map(str::trim).filter(kept).collect::<Vec<_>>().join(",")
+    let stored_headers =
+        |encoding: &&str| !encoding.is_empty() && !encoding.eq_ignore_ascii_case("aws-chunked");
+    encodings.split(',').map(str::trim).filter(stored_headers).collect::<Vec<_>>().join(",")
 }
 
 /// The access control list that a request asks for.
-pub fn asked_acl(headers: &HeaderMap) -> Result<Asked, Refusal> {
-    let named = headers.iter().filter(|(name, _)| asks(name.as_str()));
+pub fn requested_acl(headers: &HeaderMap) -> Result<RequestedAcl, Rejection> {
+    let acl_headers = headers.iter().filter(|(name, _)| is_acl_header(name.as_str()));
     let mut read = Vec::new();
-    for (name, value) in named {
+    for (name, value) in acl_headers {
         read.push((name.as_str(), std::str::from_utf8(value.as_bytes()).map_err(|_| AclError::Format)?));
     }
-    Ok(Asked::of_headers(read.into_iter())?)
+    Ok(RequestedAcl::from_headers(read.into_iter())?)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::query::Query;
-    use crate::request::hoisted::take_moved;
+    use crate::request::hoisted::merge_amz_parameters;
     use hyper::header::HeaderValue;
     use tenfour_types::limits::HEADERS_BYTES_MAX;
 
@@ -84,8 +85,8 @@ mod tests {
     }
 
     #[test]
-    fn standard_headers_and_metadata_are_kept_and_no_others() {
-        let kept = kept(&map(&[
+    fn only_standard_headers_and_metadata_are_stored() {
+        let kept = stored_headers(&map(&[
             ("content-type", "text/plain"),
             ("content-encoding", "aws-chunked, gzip"),
             ("content-length", "5"),
@@ -101,12 +102,12 @@ mod tests {
         assert_eq!(text("x-amz-meta-a").as_deref(), Some("1,2"));
         assert_eq!(text("x-amz-meta-empty").as_deref(), Some(""));
         assert_eq!(kept.0.len(), 5);
-        assert_eq!(super::kept(&map(&[("content-encoding", "aws-chunked")])).unwrap().0.len(), 0);
+        assert_eq!(super::stored_headers(&map(&[("content-encoding", "aws-chunked")])).unwrap().0.len(), 0);
     }
 
     #[test]
-    fn metadata_is_kept_as_text_and_other_headers_as_they_come() {
-        let kept = kept(&map(&[
+    fn metadata_is_decoded_and_other_headers_are_verbatim() {
+        let kept = stored_headers(&map(&[
             ("x-amz-meta-a", "ä"),
             ("x-amz-meta-b", "=?UTF-8?B?w6Q=?="),
             ("x-amz-meta-b", "=?UTF-8?Q?=C3=B6?="),
@@ -119,10 +120,10 @@ mod tests {
     }
 
     #[test]
-    fn owners_are_expected_in_the_query_too() {
+    fn expected_owner_is_read_from_query() {
         let moved = |query: &str| {
             let mut headers = HeaderMap::new();
-            take_moved(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
+            merge_amz_parameters(&mut headers, &Query::parse(Some(query)).unwrap()).unwrap();
             let owner = |name: &str| joined(&headers, name);
             ["x-amz-expected-bucket-owner", "x-amz-source-expected-bucket-owner"].map(owner)
         };
@@ -132,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn a_decision_reads_what_an_object_would_keep() {
+    fn authorization_sees_the_stored_header_value() {
         let headers = map(&[
             ("x-amz-tagging", "a=ä"),
             ("x-amz-object-lock-legal-hold", ""),
@@ -140,7 +141,7 @@ mod tests {
             ("cache-control", "a"),
             ("cache-control", "b"),
         ]);
-        let kept = kept(&headers).unwrap();
+        let kept = stored_headers(&headers).unwrap();
         for name in ["x-amz-tagging", "x-amz-object-lock-legal-hold", "cache-control"] {
             assert_eq!(joined(&headers, name).as_deref(), kept.get(name), "{name}");
         }
@@ -150,19 +151,19 @@ mod tests {
     }
 
     #[test]
-    fn too_much_metadata_is_refused() {
-        let most = "x".repeat(2047);
-        assert!(kept(&map(&[("x-amz-meta-a", &most)])).is_ok());
+    fn too_much_metadata_is_rejected() {
+        let longest = "x".repeat(2047);
+        assert!(stored_headers(&map(&[("x-amz-meta-a", &longest)])).is_ok());
         let long = "x".repeat(2049);
-        assert_eq!(kept(&map(&[("x-amz-meta-a", &long)])).unwrap_err().code(), "MetadataTooLarge");
+        assert_eq!(stored_headers(&map(&[("x-amz-meta-a", &long)])).unwrap_err().code(), "MetadataTooLarge");
         let long = "x".repeat(HEADERS_BYTES_MAX + 1);
-        assert_eq!(kept(&map(&[("cache-control", &long)])).unwrap_err().code(), "MetadataTooLarge");
+        assert_eq!(stored_headers(&map(&[("cache-control", &long)])).unwrap_err().code(), "MetadataTooLarge");
     }
 
     #[test]
-    fn what_is_not_there_is_refused_clearly() {
+    fn unsupported_features_are_rejected() {
         let code = |name: &'static str, value: &str| {
-            refuse_unsupported(&map(&[(name, value)])).err().map(|refusal| refusal.code().to_owned())
+            refuse_unsupported(&map(&[(name, value)])).err().map(|error| error.code().to_owned())
         };
         let is =
             |name, value, expected: &str| assert_eq!(code(name, value).as_deref(), Some(expected), "{name}");

@@ -4,12 +4,12 @@
 
 use super::headers::joined;
 use super::signature::SignatureKind;
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use crate::query::Query;
 use hyper::header::{HeaderName, HeaderValue};
 use hyper::{HeaderMap, Method};
 use s3s::S3ErrorCode;
-use tenfour_ops::headers::is_kept;
+use tenfour_ops::headers::is_stored;
 
 /// Parameters that describe the signature or the framing of the body, without `x-amz-`.
 const NOT_HEADERS: [&str; 12] = [
@@ -33,28 +33,28 @@ pub fn merge(
     method: &Method,
     query: &Query,
     signature: &SignatureKind,
-) -> Result<(), Refusal> {
+) -> Result<(), Rejection> {
     match signature {
         SignatureKind::Form => Ok(()),
         // If a header contradicts the query, the signature decides which one is right.
         SignatureKind::HeaderV2 | SignatureKind::PresignedV2 => fill_in(headers, query, is_amz),
         SignatureKind::PresignedV4 if method == Method::PUT => {
-            take_moved(headers, query)?;
-            fill_in(headers, query, |name| name == "content-md5" || is_kept(name))
+            merge_amz_parameters(headers, query)?;
+            fill_in(headers, query, |name| name == "content-md5" || is_stored(name))
         }
-        _ => take_moved(headers, query),
+        _ => merge_amz_parameters(headers, query),
     }
 }
 
 /// Copies the `x-amz-*` headers in `query`. A value that is in both places counts once; different values are an error.
-pub fn take_moved(headers: &mut HeaderMap, query: &Query) -> Result<(), Refusal> {
+pub fn merge_amz_parameters(headers: &mut HeaderMap, query: &Query) -> Result<(), Rejection> {
     for (name, value) in query.pairs().filter(|(name, value)| is_header(name) && !is_ignored(name, value)) {
         match joined(headers, name).filter(|sent| !sent.is_empty()) {
             None => insert(headers, name, value)?,
             Some(sent) if sent.trim() == value.trim() => {}
             Some(_) => {
                 let text = format!("The header {name} conflicts with the query parameter of the same name.");
-                return Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
+                return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
             }
         }
     }
@@ -85,27 +85,27 @@ fn is_ignored(name: &str, value: &str) -> bool {
 }
 
 /// Copies the parameters whose lower-case name `is_wanted`, unless the request has that header.
-fn fill_in(headers: &mut HeaderMap, query: &Query, is_wanted: fn(&str) -> bool) -> Result<(), Refusal> {
+fn fill_in(headers: &mut HeaderMap, query: &Query, predicate: fn(&str) -> bool) -> Result<(), Rejection> {
     for (name, value) in query.pairs() {
-        if is_wanted(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
+        if predicate(&name.to_ascii_lowercase()) && !headers.contains_key(name) {
             insert(headers, name, value)?;
         }
     }
     Ok(())
 }
 
-fn insert(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Refusal> {
+fn insert(headers: &mut HeaderMap, name: &str, value: &str) -> Result<(), Rejection> {
     let (name, value) = parse_header(name, value)?;
     headers.insert(name, value);
     Ok(())
 }
 
 /// The header that a query parameter or a form field stands for.
-pub fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Refusal> {
+pub fn parse_header(name: &str, value: &str) -> Result<(HeaderName, HeaderValue), Rejection> {
     name.parse().ok().zip(HeaderValue::from_bytes(value.trim().as_bytes()).ok()).ok_or_else(|| {
         let text = format!(
             "The name or value of {name:?} contains characters that are not valid in an HTTP header."
         );
-        errors::refusal(S3ErrorCode::InvalidArgument, text)
+        errors::rejection(S3ErrorCode::InvalidArgument, text)
     })
 }

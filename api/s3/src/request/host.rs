@@ -3,10 +3,10 @@
 //! A client names its bucket in the path, or in front of the host: `photos.s3.example.com`. Below the configured domain that is read so.
 //! Everywhere else buckets stand in the path only, and a client that thinks otherwise means another thing than it asks for: it would get
 //! the list of all buckets for that of its objects, and its object's deletion would be that of a bucket. So a request whose host begins with
-//! the name of a bucket is refused there ([`Misaddressed`]).
+//! the name of a bucket is refused there ([`MisaddressedRequests`]).
 
-use super::signature::Rules;
-use crate::errors::{self, Refusal, s3};
+use super::signature::RequestRules;
+use crate::errors::{self, Rejection, s3};
 use crate::query::{Query, percent_decode};
 use hyper::http::request::Parts;
 use hyper::http::{Extensions, Uri};
@@ -20,12 +20,12 @@ use std::sync::Arc;
 use tenfour_metadata_client::api::Config;
 use tenfour_ops::Backend;
 use tenfour_ops::requester::Requester;
-use tenfour_ops::users::Refresher;
+use tenfour_ops::users::ConfigRefresher;
 use tenfour_types::BucketName;
 use thiserror::Error;
 
 /// What a query has when it lists the objects of a bucket, and never when it lists buckets.
-const LISTS_OBJECTS: [&str; 9] = [
+const LIST_OBJECTS_PARAMETERS: [&str; 9] = [
     "list-type",
     "delimiter",
     "encoding-type",
@@ -50,7 +50,7 @@ pub fn domain(text: &str) -> Result<String, DomainError> {
 }
 
 /// The host that a request names; empty when it names none.
-fn of(headers: &HeaderMap) -> &str {
+fn host_header(headers: &HeaderMap) -> &str {
     headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default()
 }
 
@@ -77,23 +77,27 @@ fn is_at_or_below(domain: &str, host: &str) -> bool {
 }
 
 /// Whether the bucket is part of the host's name.
-pub fn is_bucket(headers: &HeaderMap, rules: &Rules) -> bool {
-    rules.domain.as_ref().is_some_and(|domain| bucket_below(domain, of(headers)).is_some())
+pub fn is_virtual_hosted(headers: &HeaderMap, rules: &RequestRules) -> bool {
+    rules.domain.as_ref().is_some_and(|domain| bucket_below(domain, host_header(headers)).is_some())
 }
 
 /// Whether the path, with the host, names a key.
-pub fn names_object(parts: &Parts, rules: &Rules) -> bool {
+pub fn names_object(parts: &Parts, rules: &RequestRules) -> bool {
     let path = parts.uri.path().trim_start_matches('/');
-    if is_bucket(&parts.headers, rules) {
+    if is_virtual_hosted(&parts.headers, rules) {
         return !path.is_empty();
     }
     path.split_once('/').is_some_and(|(_, key)| !key.is_empty())
 }
 
 /// The bucket that a request is for, by its host or its path, and what follows it in the path, as it was sent.
-pub fn place<'a>(headers: &HeaderMap, uri: &'a Uri, domain: Option<&str>) -> Option<(BucketName, &'a str)> {
+pub fn bucket_and_path<'a>(
+    headers: &HeaderMap,
+    uri: &'a Uri,
+    domain: Option<&str>,
+) -> Option<(BucketName, &'a str)> {
     let path = uri.path().strip_prefix('/').unwrap_or_default();
-    if let Some(bucket) = domain.and_then(|domain| bucket_below(domain, of(headers))) {
+    if let Some(bucket) = domain.and_then(|domain| bucket_below(domain, host_header(headers))) {
         return Some((BucketName::new(&bucket).ok()?, path));
     }
     let (bucket, key) = path.split_once('/').unwrap_or((path, ""));
@@ -101,9 +105,9 @@ pub fn place<'a>(headers: &HeaderMap, uri: &'a Uri, domain: Option<&str>) -> Opt
 }
 
 /// Tells the library which bucket a host's name has before this domain. Under any other name of this server, buckets are named in the path.
-pub struct Below(pub String);
+pub struct VirtualHostDomain(pub String);
 
-impl S3Host for Below {
+impl S3Host for VirtualHostDomain {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let known = VirtualHost::new(host);
         Ok(match bucket_below(&self.0, host) {
@@ -120,25 +124,29 @@ fn may_name_bucket(host: &str) -> bool {
 
 /// Refuses to list buckets for who wants to list objects. The host may name a bucket that is not there: told that it is empty, a client that
 /// mirrors it would remove all that it has.
-pub fn lists_buckets(operation: &str, headers: &HeaderMap, uri: &Uri) -> Result<(), Refusal> {
+pub fn check_list_buckets(operation: &str, headers: &HeaderMap, uri: &Uri) -> Result<(), Rejection> {
     if operation != "ListBuckets"
-        || !may_name_bucket(of(headers))
-        || !Query::parse(uri.query()).is_some_and(|query| query.has_any(&LISTS_OBJECTS))
+        || !may_name_bucket(host_header(headers))
+        || !Query::parse(uri.query()).is_some_and(|query| query.has_any(&LIST_OBJECTS_PARAMETERS))
     {
         return Ok(());
     }
     let text = format!(
         "This request lists objects, and its path names no bucket. The host '{}' is not below the gateway's `domain`, where it would name one: set \
          `domain` in the gateway's configuration (`tenfour up --domain`), or let the client use path-style addressing.",
-        of(headers)
+        host_header(headers)
     );
-    Err(errors::refusal(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
 /// Refuses to create a bucket that the host of its own request begins with, where the domain does not say what that means: from then on, every
-/// request by that name would be taken for one to the bucket ([`Misaddressed`]).
-pub fn leaves_host(bucket: &BucketName, headers: &HeaderMap, domain: Option<&str>) -> Result<(), Refusal> {
-    let host = of(headers);
+/// request by that name would be taken for one to the bucket ([`MisaddressedRequests`]).
+pub fn check_host_conflict(
+    bucket: &BucketName,
+    headers: &HeaderMap,
+    domain: Option<&str>,
+) -> Result<(), Rejection> {
+    let host = host_header(headers);
     let Some(name) = name(host).filter(|_| !domain.is_some_and(|domain| is_at_or_below(domain, host))) else {
         return Ok(());
     };
@@ -149,16 +157,16 @@ pub fn leaves_host(bucket: &BucketName, headers: &HeaderMap, domain: Option<&str
         "The host '{name}' begins with '{bucket}': with a bucket of that name, requests to '{name}' would be refused, since they could mean the \
          bucket. Choose another name, or first set `domain = \"{name}\"` in the gateway's configuration (`tenfour up --domain {name}`)."
     );
-    Err(errors::refusal(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
 /// A bucket at the beginning of a host's name, and what follows it.
-struct Named {
+struct HostBucket {
     bucket: BucketName,
     rest: String,
 }
 
-impl Named {
+impl HostBucket {
     /// Where the host is neither the domain nor below it. Names of buckets may have dots.
     fn find(host: &str, domain: Option<&str>, config: &Config) -> Option<Self> {
         if domain.is_some_and(|domain| is_at_or_below(domain, host)) {
@@ -167,92 +175,97 @@ impl Named {
         let host = name(host)?.to_ascii_lowercase();
         host.match_indices('.').find_map(|(at, _)| {
             let bucket = BucketName::new(&host[..at]).ok()?;
-            let is_there = config.buckets.contains_key(&bucket);
-            is_there.then(|| Self { bucket, rest: host[at + 1..].to_owned() })
+            let exists = config.buckets.contains_key(&bucket);
+            exists.then(|| Self { bucket, rest: host[at + 1..].to_owned() })
         })
     }
 
     /// What the sender of a request to this host is told.
-    fn refusal(&self, host: &str) -> Refusal {
+    fn rejection(&self, host: &str) -> Rejection {
         let Self { bucket, rest } = self;
         let text = format!(
             "The host '{host}' begins with the name of the bucket '{bucket}', but '{rest}' is not the gateway's `domain`, below which host names \
              are buckets. Set `domain = \"{rest}\"` in the gateway's configuration (`tenfour up --domain {rest}`), or let the client use path-style \
              addressing. If '{host}' is the gateway's own name, set `domain` to that."
         );
-        errors::refusal(S3ErrorCode::InvalidRequest, text)
+        errors::rejection(S3ErrorCode::InvalidRequest, text)
     }
 }
 
 /// Refuses requests that mean a bucket by their host's name where nobody said that it may stand there.
 ///
 /// Who sent one is verified first, and what was signed is read as it was meant: a wrong signature is answered as everywhere.
-pub struct Misaddressed {
-    buckets: Buckets,
-    refresher: Refresher,
+pub struct MisaddressedRequests {
+    buckets: BucketResolver,
+    refresher: ConfigRefresher,
     /// Answers them.
     pub service: S3Service,
 }
 
-impl Misaddressed {
+impl MisaddressedRequests {
     /// `builder` knows how signatures are verified.
     pub fn new(backend: Arc<dyn Backend>, domain: Option<&String>, mut builder: S3ServiceBuilder) -> Self {
-        let refresher = Refresher::new(backend.clone());
-        let buckets = Buckets { backend, domain: domain.cloned() };
+        let refresher = ConfigRefresher::new(backend.clone());
+        let buckets = BucketResolver { backend, domain: domain.cloned() };
         builder.set_host(buckets.clone());
         builder.set_route(buckets.clone());
         Self { buckets, refresher, service: builder.build() }
     }
 
     /// How such a request is to be read; `None` for every other one.
-    pub async fn rules(&self, parts: &Parts, rules: &Rules) -> Result<Option<Rules>, Refusal> {
-        let host = of(&parts.headers);
+    pub async fn rules(
+        &self,
+        parts: &Parts,
+        rules: &RequestRules,
+    ) -> Result<Option<RequestRules>, Rejection> {
+        let host = host_header(&parts.headers);
         let is_below = self.buckets.domain.as_deref().is_some_and(|domain| is_at_or_below(domain, host));
         if is_below || !may_name_bucket(host) {
             return Ok(None);
         }
         // A bucket that was made a moment ago is not cached yet. What goes to an object in the path's bucket waits for no question.
-        if self.buckets.named(host).is_none() && !is_about_buckets(parts) {
+        if self.buckets.resolve(host).is_none() && !is_bucket_level_request(parts) {
             return Ok(None);
         }
         self.refresher.refreshed().await?;
-        let named = self.buckets.named(host).filter(|named| !removes(parts, &named.bucket));
-        Ok(named.map(|named| Rules { domain: Some(named.rest), ..rules.clone() }))
+        let host_bucket =
+            self.buckets.resolve(host).filter(|host_bucket| !is_delete_bucket(parts, &host_bucket.bucket));
+        Ok(host_bucket.map(|host_bucket| RequestRules { domain: Some(host_bucket.rest), ..rules.clone() }))
     }
 }
 
 /// Whether a request, read by its path, removes just this bucket: so does who wants a host's name back. Meant for an object of that name in the
 /// bucket, it is refused while there is any.
-fn removes(parts: &Parts, bucket: &BucketName) -> bool {
+fn is_delete_bucket(parts: &Parts, bucket: &BucketName) -> bool {
     let path = parts.uri.path().strip_prefix('/').unwrap_or_default();
     parts.method == Method::DELETE && path.strip_suffix('/').unwrap_or(path) == bucket.as_str()
 }
 
 /// Whether a request, read by its path, lists, makes or removes buckets.
-fn is_about_buckets(parts: &Parts) -> bool {
+fn is_bucket_level_request(parts: &Parts) -> bool {
     let path = parts.uri.path().trim_matches('/');
     path.is_empty() || (!path.contains('/') && matches!(parts.method, Method::PUT | Method::DELETE))
 }
 
 /// The buckets that hosts may begin with, and the domain below which that is right.
 #[derive(Clone)]
-struct Buckets {
+struct BucketResolver {
     backend: Arc<dyn Backend>,
     domain: Option<String>,
 }
 
-impl Buckets {
-    fn named(&self, host: &str) -> Option<Named> {
-        Named::find(host, self.domain.as_deref(), &self.backend.config())
+impl BucketResolver {
+    fn resolve(&self, host: &str) -> Option<HostBucket> {
+        HostBucket::find(host, self.domain.as_deref(), &self.backend.config())
     }
 }
 
 /// Tells the library which bucket is meant: signatures of version 2 cover it.
-impl S3Host for Buckets {
+impl S3Host for BucketResolver {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
         let known = VirtualHost::new(host);
-        Ok(match self.named(host) {
-            Some(named) => known.with_bucket(named.bucket.to_string()),
+        Ok(match self.resolve(host) {
+            Some(host_bucket) => known.with_bucket(host_bucket.bucket.to_string()),
             None => known,
         })
     }
@@ -260,25 +273,29 @@ impl S3Host for Buckets {
 
 /// Refuses whatever was asked.
 #[async_trait::async_trait]
-impl S3Route for Buckets {
+impl S3Route for BucketResolver {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
 
     /// The gateway verifies forms itself, so s3s knows no credentials for them.
     async fn check_access(&self, request: &mut S3Request<Body>) -> S3Result<()> {
-        let has_signed_form = request.extensions.get::<Requester>().is_some_and(|who| !who.is_anonymous());
+        let has_signed_form =
+            request.extensions.get::<Requester>().is_some_and(|requester| !requester.is_anonymous());
         if request.credentials.is_some() || has_signed_form {
             return Ok(());
         }
-        Err(s3(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied")))
+        Err(s3(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied")))
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let host = of(&request.headers);
+        let host = host_header(&request.headers);
         // It may have been removed meanwhile.
-        let gone = || errors::refusal(S3ErrorCode::NoSuchBucket, "The specified bucket does not exist");
-        Err(s3(self.named(host).map_or_else(gone, |named| named.refusal(name(host).unwrap_or(host)))))
+        let no_such_bucket =
+            || errors::rejection(S3ErrorCode::NoSuchBucket, "The specified bucket does not exist");
+        Err(s3(self
+            .resolve(host)
+            .map_or_else(no_such_bucket, |host_bucket| host_bucket.rejection(name(host).unwrap_or(host)))))
     }
 }
 
@@ -291,7 +308,7 @@ mod tests {
     #[test]
     fn only_names_below_the_domain_name_a_bucket() {
         for domain in ["s3.example:9000", "S3.Example", "s3.example."] {
-            let below = Below(domain.into());
+            let below = VirtualHostDomain(domain.into());
             let bucket = |host: &str| below.parse_host_header(host).unwrap().bucket().map(str::to_owned);
             for host in [
                 "photos.s3.example:9000",
@@ -319,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bucket_at_the_beginning_of_a_host_is_found() {
+    fn bucket_prefix_of_host_is_detected() {
         let mut config = Config::default();
         for (id, name) in (1..).zip(["photos", "photos.2026", "127", "localhost"]) {
             let name = BucketName::new(name).unwrap();
@@ -333,7 +350,8 @@ mod tests {
             config.buckets.insert(name, bucket);
         }
         let find = |host, domain| {
-            Named::find(host, domain, &config).map(|named| (named.bucket.to_string(), named.rest))
+            HostBucket::find(host, domain, &config)
+                .map(|host_bucket| (host_bucket.bucket.to_string(), host_bucket.rest))
         };
         let photos = || Some(("photos".to_owned(), "store.lan".to_owned()));
         for host in ["photos.store.lan", "Photos.Store.LAN:9000", "photos.store.lan."] {
@@ -343,7 +361,8 @@ mod tests {
             assert_eq!(find(host, Some("Photos.store.lan")), None, "{host} is the domain");
         }
         config.buckets.remove(&BucketName::new("photos").unwrap());
-        let find = |host| Named::find(host, None, &config).map(|named| named.bucket.to_string());
+        let find =
+            |host| HostBucket::find(host, None, &config).map(|host_bucket| host_bucket.bucket.to_string());
         assert_eq!(find("photos.2026.store.lan").as_deref(), Some("photos.2026"));
         for host in ["127.0.0.1:9000", "[::1]:9000", "localhost:9000", "photos", "other.photos.lan", "", ":1"]
         {

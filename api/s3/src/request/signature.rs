@@ -3,7 +3,7 @@
 //! Nothing is verified here: the library does that. What it would let through is refused here.
 
 use super::normalize::dates;
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use crate::query::Query;
 use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
@@ -48,7 +48,7 @@ pub enum SigV2 {
 
 /// What requests are measured by.
 #[derive(Debug, Clone)]
-pub struct Rules {
+pub struct RequestRules {
     /// The region that signatures must name.
     pub region: String,
     /// Where signatures of version 2 are taken.
@@ -111,7 +111,11 @@ pub fn signed_by(parts: &Parts, query: &Query) -> Option<String> {
 }
 
 /// How the request proves who sent it, and that nothing that steers it was left unsigned.
-pub fn signature_kind(parts: &Parts, query: &Query, rules: &Rules) -> Result<SignatureKind, Refusal> {
+pub fn signature_kind(
+    parts: &Parts,
+    query: &Query,
+    rules: &RequestRules,
+) -> Result<SignatureKind, Rejection> {
     let authorization =
         parts.headers.get(header::AUTHORIZATION).map(|value| value.to_str().unwrap_or_default());
     let presigned_v4 = query.has_any(&PRESIGNED_V4);
@@ -121,37 +125,37 @@ pub fn signature_kind(parts: &Parts, query: &Query, rules: &Rules) -> Result<Sig
     {
         let text = "Only one auth mechanism allowed; only the X-Amz-Algorithm query parameter, Signature query string \
                     parameter or the Authorization header should be specified";
-        return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
     }
     if is_form(parts, query)? {
         if authorization.is_some() || presigned_v4 || presigned_v2 {
             let text = "A form carries its signature in its fields, and no other one.";
-            return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+            return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
         }
-        all_signed(&parts.headers, &[])?;
+        check_all_signed(&parts.headers, &[])?;
         return Ok(SignatureKind::Form);
     }
     match authorization {
-        Some("") => Err(errors::refusal(S3ErrorCode::AccessDenied, "The Authorization header is empty.")),
+        Some("") => Err(errors::rejection(S3ErrorCode::AccessDenied, "The Authorization header is empty.")),
         Some(text) if text.starts_with("AWS ") => {
             admit_v2(parts, query, rules.sigv2 == SigV2::On, "on")?;
             if !text.contains(':') {
                 let text = "AWS authorization header is invalid. Expected AwsAccessKeyId:signature";
-                return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+                return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
             }
-            is_recent(&parts.headers, OffsetDateTime::now_utc())?;
+            check_clock_skew(&parts.headers, OffsetDateTime::now_utc())?;
             Ok(SignatureKind::HeaderV2)
         }
         Some(text) => {
             let header = parse_authorization(text).ok_or_else(|| {
-                errors::refusal(
+                errors::rejection(
                     S3ErrorCode::AuthorizationHeaderMalformed,
                     "The authorization header that you provided is not valid.",
                 )
             })?;
             let malformed = S3ErrorCode::AuthorizationHeaderMalformed;
-            right_scope(&header.scope, rules, asks_for_region(parts, query), malformed, "header")?;
-            all_signed(&parts.headers, &header.signed_headers)?;
+            check_scope(&header.scope, rules, is_region_discovery(parts, query), malformed, "header")?;
+            check_all_signed(&parts.headers, &header.signed_headers)?;
             Ok(SignatureKind::Header(header))
         }
         None if presigned_v4 => presigned(parts, query, rules),
@@ -160,7 +164,7 @@ pub fn signature_kind(parts: &Parts, query: &Query, rules: &Rules) -> Result<Sig
             if query.get("Expires").is_none_or(|expires| expires.parse::<u64>().is_err()) {
                 let text =
                     "Query-string authentication requires the Expires parameter, in seconds since the epoch.";
-                return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+                return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
             }
             Ok(SignatureKind::PresignedV2)
         }
@@ -169,33 +173,34 @@ pub fn signature_kind(parts: &Parts, query: &Query, rules: &Rules) -> Result<Sig
 }
 
 /// `setting` is the value of the option `sigv2` that enables this kind of signature.
-fn admit_v2(parts: &Parts, query: &Query, is_enabled: bool, setting: &str) -> Result<(), Refusal> {
+fn admit_v2(parts: &Parts, query: &Query, is_enabled: bool, setting: &str) -> Result<(), Rejection> {
     if !is_enabled {
         let text = format!(
             "The authorization mechanism you have provided is not supported. Please use AWS4-HMAC-SHA256. To accept SigV2, set \
              `sigv2 = \"{setting}\"` in the gateway's configuration (`tenfour up --sigv2 {setting}`)."
         );
-        return Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
     }
     if parts.headers.contains_key(RDMA_INFO) {
         let text = format!("SigV2 does not sign the header {RDMA_INFO}. Please use AWS4-HMAC-SHA256.");
-        return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
-    no_name_twice(query)
+    reject_duplicate_parameters(query)
 }
 
 /// GetBucketLocation and ListBuckets, by which clients discover the region.
-fn asks_for_region(parts: &Parts, query: &Query) -> bool {
+fn is_region_discovery(parts: &Parts, query: &Query) -> bool {
     let lists_buckets = || parts.uri.path() == "/" && !query.has_any(&["list-type", "delimiter", "marker"]);
     parts.method == Method::GET && (query.has("location") || lists_buckets())
 }
 
 /// Rejects an `X-Amz-Expires` that is out of range. s3s checks whether the URL has expired.
-fn valid_expiry(query: &Query) -> Result<(), Refusal> {
-    let invalid = |text: &'static str| errors::refusal(S3ErrorCode::AuthorizationQueryParametersError, text);
+fn check_expiry(query: &Query) -> Result<(), Rejection> {
+    let invalid =
+        |text: &'static str| errors::rejection(S3ErrorCode::AuthorizationQueryParametersError, text);
     match query.get("X-Amz-Expires").map(str::parse::<i64>) {
         None | Some(Ok(0..=EXPIRES_MAX_SECONDS)) => Ok(()),
-        Some(Ok(..0)) => Err(errors::refusal(S3ErrorCode::AccessDenied, "Request has expired")),
+        Some(Ok(..0)) => Err(errors::rejection(S3ErrorCode::AccessDenied, "Request has expired")),
         Some(Ok(_)) => {
             Err(invalid("X-Amz-Expires must be at most a week (604800 seconds).").with_status(403))
         }
@@ -203,17 +208,17 @@ fn valid_expiry(query: &Query) -> Result<(), Refusal> {
     }
 }
 
-fn presigned(parts: &Parts, query: &Query, rules: &Rules) -> Result<SignatureKind, Refusal> {
+fn presigned(parts: &Parts, query: &Query, rules: &RequestRules) -> Result<SignatureKind, Rejection> {
     let signed = query.get("X-Amz-SignedHeaders").unwrap_or_default();
     let signed: Vec<String> = signed.split(';').map(str::to_ascii_lowercase).collect();
     let credential = query.get("X-Amz-Credential").unwrap_or_default();
     let malformed = S3ErrorCode::AuthorizationQueryParametersError;
     let Some((_, scope)) = split_credential(credential) else {
-        return Err(errors::refusal(malformed, "Error parsing the X-Amz-Credential parameter."));
+        return Err(errors::rejection(malformed, "Error parsing the X-Amz-Credential parameter."));
     };
-    right_scope(scope, rules, asks_for_region(parts, query), malformed, "query parameters")?;
-    valid_expiry(query)?;
-    all_signed(&parts.headers, &signed)?;
+    check_scope(scope, rules, is_region_discovery(parts, query), malformed, "query parameters")?;
+    check_expiry(query)?;
+    check_all_signed(&parts.headers, &signed)?;
     Ok(SignatureKind::PresignedV4)
 }
 
@@ -226,100 +231,100 @@ fn split_credential(credential: &str) -> Option<(&str, &str)> {
 }
 
 /// Signatures of version 2 cover one value of a name only, and its readers may take another.
-fn no_name_twice(query: &Query) -> Result<(), Refusal> {
+fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
         let text = "A name stands twice in the query of a request with a signature of version 2.";
-        return Err(errors::refusal(S3ErrorCode::InvalidArgument, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
     }
     Ok(())
 }
 
 /// The date that a signature of version 2 in a header covers is not far from now.
-fn is_recent(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Refusal> {
+fn check_clock_skew(headers: &HeaderMap, now: OffsetDateTime) -> Result<(), Rejection> {
     let text = headers.get(AMZ_DATE).or_else(|| headers.get(header::DATE));
     let text = text.and_then(|value| value.to_str().ok()).unwrap_or_default();
     let Some(date) = dates::parse(text).filter(|date| date.unix_timestamp() >= 0) else {
         let text = "AWS authentication requires a valid Date or x-amz-date header";
-        return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     };
     if (now - date).abs() > Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS)) {
         let text = "The difference between the request time and the server's time is too large.";
-        return Err(errors::refusal(S3ErrorCode::RequestTimeTooSkewed, text));
+        return Err(errors::rejection(S3ErrorCode::RequestTimeTooSkewed, text));
     }
     Ok(())
 }
 
 /// Puts the date of `Date` where the library looks for it. Signatures of version 4 cover the date in any case, wherever it stands.
-pub fn take_date(headers: &mut HeaderMap, signature: &SignatureKind) {
+pub fn copy_date_header(headers: &mut HeaderMap, signature: &SignatureKind) {
     if !matches!(signature, SignatureKind::Header(_)) || headers.contains_key(AMZ_DATE) {
         return;
     }
     let date = headers.get(header::DATE).and_then(|value| dates::parse(value.to_str().ok()?));
     // One at the end of the calendar may be beyond it in UTC.
-    let stamp = date.and_then(|date| date.checked_to_offset(UtcOffset::UTC)?.format(BASIC_DATE).ok());
-    if let Some(stamp) = stamp.and_then(|stamp| HeaderValue::from_str(&stamp).ok()) {
-        headers.insert(AMZ_DATE, stamp);
+    let timestamp = date.and_then(|date| date.checked_to_offset(UtcOffset::UTC)?.format(BASIC_DATE).ok());
+    if let Some(timestamp) = timestamp.and_then(|timestamp| HeaderValue::from_str(&timestamp).ok()) {
+        headers.insert(AMZ_DATE, timestamp);
     }
 }
 
 /// Rewrites a SigV4 `Authorization` header in the only order and punctuation that s3s parses. The header itself is not signed.
-pub fn tidy_authorization(headers: &mut HeaderMap) {
+pub fn normalize_authorization(headers: &mut HeaderMap) {
     const NAMES: [&str; 3] = ["Credential", "SignedHeaders", "Signature"];
     let text = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).unwrap_or_default();
     let [Some(credential), Some(signed), Some(signature)] = NAMES.map(|name| field(text, name)) else {
         return;
     };
-    let tidy =
+    let normalized =
         format!("AWS4-HMAC-SHA256 Credential={credential}, SignedHeaders={signed}, Signature={signature}");
-    if tidy != text
-        && let Ok(tidy) = HeaderValue::try_from(tidy)
+    if normalized != text
+        && let Ok(normalized) = HeaderValue::try_from(normalized)
     {
-        headers.insert(header::AUTHORIZATION, tidy);
+        headers.insert(header::AUTHORIZATION, normalized);
     }
 }
 
-fn right_scope(
+fn check_scope(
     scope: &str,
-    rules: &Rules,
-    asks_for_region: bool,
+    rules: &RequestRules,
+    is_region_discovery: bool,
     code: S3ErrorCode,
-    place: &str,
-) -> Result<(), Refusal> {
+    location: &str,
+) -> Result<(), Rejection> {
     if scope.split('/').nth(2) != Some("s3") {
-        let text = format!("The authorization {place} is malformed; the service must be 's3'.");
-        return Err(errors::refusal(code, text));
+        let text = format!("The authorization {location} is malformed; the service must be 's3'.");
+        return Err(errors::rejection(code, text));
     }
     match scope.split('/').nth(1) {
-        Some(region) if region == rules.region || asks_for_region && region == DEFAULT_REGION => Ok(()),
+        Some(region) if region == rules.region || is_region_discovery && region == DEFAULT_REGION => Ok(()),
         region => {
             let region = region.unwrap_or_default();
             let text = format!(
-                "The authorization {place} is malformed; the region '{region}' is wrong; expecting '{}'",
+                "The authorization {location} is malformed; the region '{region}' is wrong; expecting '{}'",
                 rules.region
             );
-            Err(errors::refusal(code, text).header(errors::REGION, &rules.region))
+            Err(errors::rejection(code, text).header(errors::REGION, &rules.region))
         }
     }
 }
 
 /// Every `x-amz-*` header is signed, and so is `host`. `x-amz-content-sha256` is part of what is signed in any case, and
 /// can only bind the body further where it is not.
-fn all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Refusal> {
+fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Rejection> {
     // There may be thousands of each.
     let signed: HashSet<&str> = signed.iter().map(String::as_str).collect();
     let is_signed = |name: &str| signed.contains(name);
-    let forgotten = headers
+    let unsigned_header = headers
         .keys()
         .map(header::HeaderName::as_str)
         .filter(|name| name.starts_with("x-amz-") || *name == RDMA_INFO)
         .find(|name| *name != "x-amz-content-sha256" && !is_signed(name));
-    if let Some(name) = forgotten {
+    if let Some(name) = unsigned_header {
         let text = format!("There were headers present in the request which were not signed: {name}");
-        return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
     if !signed.is_empty() && !is_signed("host") {
         let text = "The header host must be among the signed headers.";
-        return Err(errors::refusal(S3ErrorCode::AccessDenied, text));
+        return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
     Ok(())
 }
@@ -346,7 +351,7 @@ fn parse_authorization(text: &str) -> Option<HeaderV4> {
 }
 
 /// Whether it is a browser's form. What the library might take for one, and we do not, is refused.
-fn is_form(parts: &Parts, query: &Query) -> Result<bool, Refusal> {
+fn is_form(parts: &Parts, query: &Query) -> Result<bool, Rejection> {
     let content_type = parts.headers.get(header::CONTENT_TYPE);
     // As the library reads it: a parameter may have letters that are not ASCII.
     let content_type = content_type.and_then(|value| std::str::from_utf8(value.as_bytes()).ok());
@@ -362,7 +367,7 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Refusal> {
     }
     if media_type != "multipart/form-data" {
         let text = "The Content-Type of a form must be multipart/form-data.";
-        return Err(errors::refusal(S3ErrorCode::InvalidRequest, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidRequest, text));
     }
     Ok(true)
 }
@@ -370,13 +375,13 @@ fn is_form(parts: &Parts, query: &Query) -> Result<bool, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::super::guard::admit;
-    use super::super::test_requests::{authorization, parts, refused, rules};
+    use super::super::test_requests::{authorization, parts, rejection_code, rules};
     use super::*;
 
     const SHA: &str = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn an_unsigned_amz_header_is_refused_in_headers_and_in_presigned_urls() {
+    fn an_unsigned_amz_header_is_rejected_in_headers_and_in_presigned_urls() {
         let signed = authorization("host;x-amz-content-sha256;x-amz-date");
         let base = [
             ("host", "a"),
@@ -388,11 +393,18 @@ mod tests {
         assert!(admit(&mut parts("PUT", "/b/k", &base), &rules(SigV2::Presigned)).is_ok());
         for extra in ["x-amz-acl", "x-amz-copy-source", "x-amz-meta-a"] {
             let headers: Vec<_> = base.iter().copied().chain([(extra, "v")]).collect();
-            assert_eq!(refused(&parts("PUT", "/b/k", &headers), SigV2::Presigned), "AccessDenied", "{extra}");
+            assert_eq!(
+                rejection_code(&parts("PUT", "/b/k", &headers), SigV2::Presigned),
+                "AccessDenied",
+                "{extra}"
+            );
             let uri = "/b/k?X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential=AK%2F20261123%2Fus-east-1%2Fs3%2Faws4_request&X-Amz-SignedHeaders=host&X-Amz-Signature=ab";
             assert!(admit(&mut parts("PUT", uri, &[("content-length", "1")]), &rules(SigV2::Off)).is_ok());
             assert_eq!(
-                refused(&parts("PUT", uri, &[("content-length", "1"), (extra, "v")]), SigV2::Presigned),
+                rejection_code(
+                    &parts("PUT", uri, &[("content-length", "1"), (extra, "v")]),
+                    SigV2::Presigned
+                ),
                 "AccessDenied"
             );
             assert!(
@@ -410,60 +422,72 @@ mod tests {
     }
 
     #[test]
-    fn the_host_must_be_signed_and_the_region_right() {
+    fn host_must_be_signed_and_region_must_match() {
         let signed = authorization("x-amz-date");
         assert_eq!(
-            refused(&parts("GET", "/b", &[("authorization", &signed), ("x-amz-date", "d")]), SigV2::On),
+            rejection_code(
+                &parts("GET", "/b", &[("authorization", &signed), ("x-amz-date", "d")]),
+                SigV2::On
+            ),
             "AccessDenied"
         );
-        let elsewhere = authorization("host").replace("us-east-1", "eu-west-1");
-        let refusal =
-            admit(&mut parts("GET", "/b", &[("authorization", &elsewhere)]), &rules(SigV2::On)).unwrap_err();
-        assert_eq!(refusal.code(), "AuthorizationHeaderMalformed");
-        assert!(refusal.message().contains("expecting 'us-east-1'"));
+        let wrong_region = authorization("host").replace("us-east-1", "eu-west-1");
+        let error = admit(&mut parts("GET", "/b", &[("authorization", &wrong_region)]), &rules(SigV2::On))
+            .unwrap_err();
+        assert_eq!(error.code(), "AuthorizationHeaderMalformed");
+        assert!(error.message().contains("expecting 'us-east-1'"));
     }
 
     #[test]
-    fn signatures_do_not_mix() {
+    fn multiple_signatures_are_rejected() {
         let v4 = authorization("host");
         assert_eq!(
-            refused(&parts("GET", "/b?Signature=x&AWSAccessKeyId=y", &[("authorization", &v4)]), SigV2::On),
+            rejection_code(
+                &parts("GET", "/b?Signature=x&AWSAccessKeyId=y", &[("authorization", &v4)]),
+                SigV2::On
+            ),
             "InvalidArgument"
         );
         assert_eq!(
-            refused(&parts("GET", "/b", &[("authorization", &v4), ("authorization", &v4)]), SigV2::On),
+            rejection_code(&parts("GET", "/b", &[("authorization", &v4), ("authorization", &v4)]), SigV2::On),
             "InvalidRequest"
         );
         assert_eq!(
-            refused(&parts("GET", "/b", &[("authorization", "Basic abc")]), SigV2::On),
+            rejection_code(&parts("GET", "/b", &[("authorization", "Basic abc")]), SigV2::On),
             "AuthorizationHeaderMalformed"
         );
         assert_eq!(
-            refused(&parts("GET", "/b", &[("authorization", &v4), ("x-amz-security-token", "t")]), SigV2::On),
+            rejection_code(
+                &parts("GET", "/b", &[("authorization", &v4), ("x-amz-security-token", "t")]),
+                SigV2::On
+            ),
             "AccessDenied"
         );
     }
 
     #[test]
-    fn version_two_only_where_allowed() {
+    fn sigv2_is_accepted_only_where_enabled() {
         let presigned = parts("GET", "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1", &[]);
-        assert_eq!(refused(&presigned, SigV2::Off), "InvalidRequest");
+        assert_eq!(rejection_code(&presigned, SigV2::Off), "InvalidRequest");
         assert_eq!(
             admit(&mut presigned.clone(), &rules(SigV2::Presigned)).unwrap().signature,
             SignatureKind::PresignedV2
         );
         let now = crate::response::headers::http_date(tenfour_ops::now_ms());
         let dated = |date: &str| parts("GET", "/b/k", &[("authorization", "AWS AK:sig"), ("date", date)]);
-        assert_eq!(refused(&dated(&now), SigV2::Presigned), "InvalidRequest");
+        assert_eq!(rejection_code(&dated(&now), SigV2::Presigned), "InvalidRequest");
         assert_eq!(admit(&mut dated(&now), &rules(SigV2::On)).unwrap().signature, SignatureKind::HeaderV2);
-        assert_eq!(refused(&dated("Sun, 06 Nov 1994 08:49:37 GMT"), SigV2::On), "RequestTimeTooSkewed");
-        assert_eq!(refused(&dated("yesterday"), SigV2::On), "AccessDenied");
-        let twice = "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
-        assert_eq!(refused(&parts("GET", twice, &[]), SigV2::On), "InvalidArgument");
+        assert_eq!(
+            rejection_code(&dated("Sun, 06 Nov 1994 08:49:37 GMT"), SigV2::On),
+            "RequestTimeTooSkewed"
+        );
+        assert_eq!(rejection_code(&dated("yesterday"), SigV2::On), "AccessDenied");
+        let duplicated = "/b/k?AWSAccessKeyId=AK&Signature=s&Expires=1&uploadId=a&uploadId=b";
+        assert_eq!(rejection_code(&parts("GET", duplicated, &[]), SigV2::On), "InvalidArgument");
     }
 
     #[test]
-    fn dates_of_version_two_are_read() {
+    fn sigv2_dates_are_parsed() {
         let day = |text: &str| dates::parse(text).map(OffsetDateTime::unix_timestamp);
         for text in ["Sun, 06 Nov 1994 08:49:37 GMT", "Sun, 06 Nov 1994 08:49:37 +0000", "19941106T084937Z"] {
             assert_eq!(day(text), Some(784_111_777), "{text}");
@@ -472,27 +496,27 @@ mod tests {
     }
 
     #[test]
-    fn the_date_may_stand_in_either_header() {
+    fn date_is_accepted_in_either_header() {
         let v4 = authorization("host;date");
-        let stamp = |headers: &[(&str, &str)]| {
+        let timestamp = |headers: &[(&str, &str)]| {
             let all: Vec<_> =
                 [("authorization", v4.as_str())].into_iter().chain(headers.iter().copied()).collect();
             let mut parts = parts("GET", "/b/k", &all);
             let signature = signature_kind(&parts, &Query::parse(None).unwrap(), &rules(SigV2::Off)).unwrap();
-            take_date(&mut parts.headers, &signature);
+            copy_date_header(&mut parts.headers, &signature);
             parts.headers.get(AMZ_DATE).map(|value| value.to_str().unwrap().to_owned())
         };
         for date in ["Sun, 06 Nov 1994 08:49:37 GMT", "Sun, 06 Nov 1994 09:49:37 +0100", "19941106T084937Z"] {
-            assert_eq!(stamp(&[("date", date)]).as_deref(), Some("19941106T084937Z"), "{date}");
+            assert_eq!(timestamp(&[("date", date)]).as_deref(), Some("19941106T084937Z"), "{date}");
         }
         for date in ["yesterday", "Fri, 31 Dec 9999 23:59:59 -0100"] {
-            assert_eq!(stamp(&[("date", date)]), None, "{date}");
+            assert_eq!(timestamp(&[("date", date)]), None, "{date}");
         }
-        assert_eq!(stamp(&[]), None);
+        assert_eq!(timestamp(&[]), None);
     }
 
     #[test]
-    fn a_form_is_exactly_one_and_carries_no_other_signature() {
+    fn form_needs_exact_content_type_and_no_other_signature() {
         let v4 = authorization("host");
         let post = |kind: &str, uri: &str, more: &[(&str, &str)]| {
             let base = [("content-type", kind), ("content-length", "9")];
@@ -502,8 +526,8 @@ mod tests {
         let form = admit(&mut post("Multipart/Form-Data; boundary=x", "/b", &[]), &rules(SigV2::On));
         assert_eq!(form.unwrap().signature, SignatureKind::Form);
         for kind in ["multipart/form-datax", "multipart/form-data+xml", "multipart/mixed"] {
-            let refused = refused(&post(kind, "/b", &[("authorization", &v4)]), SigV2::On);
-            assert_eq!(refused, "InvalidRequest", "{kind}");
+            let rejected = rejection_code(&post(kind, "/b", &[("authorization", &v4)]), SigV2::On);
+            assert_eq!(rejected, "InvalidRequest", "{kind}");
         }
         // An upload in parts says there what its object will be.
         let upload =
@@ -516,19 +540,19 @@ mod tests {
             assert!(upload(kind).is_err(), "{kind}");
         }
         let signed = post("multipart/form-data", "/b", &[("authorization", &v4)]);
-        assert_eq!(refused(&signed, SigV2::On), "InvalidArgument");
+        assert_eq!(rejection_code(&signed, SigV2::On), "InvalidArgument");
         let mut accented = signed;
         let kind = "multipart/form-data; boundary=x; a=\"é\"".as_bytes();
         accented.headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_bytes(kind).unwrap());
-        assert_eq!(refused(&accented, SigV2::On), "InvalidArgument");
+        assert_eq!(rejection_code(&accented, SigV2::On), "InvalidArgument");
         let presigned = post("multipart/form-data", "/b?Signature=s&AWSAccessKeyId=k&Expires=1", &[]);
-        assert_eq!(refused(&presigned, SigV2::On), "InvalidArgument");
+        assert_eq!(rejection_code(&presigned, SigV2::On), "InvalidArgument");
     }
 
     #[test]
-    fn the_service_is_s3() {
+    fn scope_service_must_be_s3() {
         let other = authorization("host").replace("/s3/", "/sts/");
         let other = parts("GET", "/b", &[("authorization", &other)]);
-        assert_eq!(refused(&other, SigV2::On), "AuthorizationHeaderMalformed");
+        assert_eq!(rejection_code(&other, SigV2::On), "AuthorizationHeaderMalformed");
     }
 }

@@ -56,7 +56,7 @@ const SUBRESOURCES: [&str; 42] = [
 const NEAR_MISSES: [&str; 4] = ["tag", "tags", "append", "symlink"];
 
 /// Rejects a request that s3s routed to `operation` although its query asks for something else.
-pub fn no_subresource(operation: &str, query: Option<&str>) -> Result<(), errors::Refusal> {
+pub fn reject_unknown_subresource(operation: &str, query: Option<&str>) -> Result<(), errors::Rejection> {
     // For writes, the parameters that would have narrowed the request to a part, an upload or a version.
     let selectors: Option<&[&str]> = match operation {
         "GetObject" | "HeadObject" | "ListObjects" | "ListParts" => None,
@@ -82,7 +82,7 @@ pub fn no_subresource(operation: &str, query: Option<&str>) -> Result<(), errors
             let text = format!(
                 "The query parameter '{name}' is misspelled, or names a subresource that is not supported for this request."
             );
-            Err(errors::refusal(S3ErrorCode::NotImplemented, text))
+            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
         None => Ok(()),
     }
@@ -103,18 +103,20 @@ fn resembles(name: &str, known: &str, allows_typos: bool) -> bool {
     };
     let (name, known) = (letters(name), letters(known));
     let edits = if allows_typos { 1 + usize::from(known.len() >= 7) } else { 0 };
-    is_within(&name, &known, edits)
+    is_within_edit_distance(&name, &known, edits)
 }
 
 /// Whether at most `edits` insertions, deletions, substitutions and transpositions turn `a` into `b`.
-fn is_within(a: &[u8], b: &[u8], edits: usize) -> bool {
+fn is_within_edit_distance(a: &[u8], b: &[u8], edits: usize) -> bool {
     match (a, b) {
         ([], rest) | (rest, []) => rest.len() <= edits,
-        ([x, a @ ..], [y, b @ ..]) if x == y => is_within(a, b, edits),
+        ([x, a @ ..], [y, b @ ..]) if x == y => is_within_edit_distance(a, b, edits),
         _ if edits == 0 => false,
-        ([w, x, a @ ..], [y, z, b @ ..]) if (w, x) == (z, y) && is_within(a, b, edits - 1) => true,
-        ([_, a_rest @ ..], [_, b_rest @ ..]) => {
-            [(a_rest, b), (a, b_rest), (a_rest, b_rest)].iter().any(|(a, b)| is_within(a, b, edits - 1))
+        ([w, x, a @ ..], [y, z, b @ ..]) if (w, x) == (z, y) && is_within_edit_distance(a, b, edits - 1) => {
+            true
         }
+        ([_, a_rest @ ..], [_, b_rest @ ..]) => [(a_rest, b), (a, b_rest), (a_rest, b_rest)]
+            .iter()
+            .any(|(a, b)| is_within_edit_distance(a, b, edits - 1)),
     }
 }

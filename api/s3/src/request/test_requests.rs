@@ -1,12 +1,12 @@
 //! Requests that tests of the guards make by hand.
 
 use super::guard::admit;
-use super::signature::{Rules, SigV2};
+use super::signature::{RequestRules, SigV2};
 use hyper::Request;
 use hyper::http::request::Parts;
 
-pub(super) fn rules(sigv2: SigV2) -> Rules {
-    Rules { region: "us-east-1".into(), sigv2, domain: Some("s3.example:9000".into()), is_tls: false }
+pub(super) fn rules(sigv2: SigV2) -> RequestRules {
+    RequestRules { region: "us-east-1".into(), sigv2, domain: Some("s3.example:9000".into()), is_tls: false }
 }
 
 pub(super) fn parts(method: &str, uri: &str, headers: &[(&str, &str)]) -> Parts {
@@ -23,6 +23,6 @@ pub(super) fn authorization(signed: &str) -> String {
     )
 }
 
-pub(super) fn refused(parts: &Parts, sigv2: SigV2) -> String {
+pub(super) fn rejection_code(parts: &Parts, sigv2: SigV2) -> String {
     admit(&mut parts.clone(), &rules(sigv2)).unwrap_err().code().to_owned()
 }

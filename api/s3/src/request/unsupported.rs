@@ -3,11 +3,11 @@
 //! s3s skips what it does not know, so without these tables such a request would succeed without the protection that it asked for.
 //! `gateway/tests/s3_model.py` checks them against botocore's model of S3.
 
-use crate::errors::{Refusal, not_implemented};
+use crate::errors::{Rejection, not_implemented};
 use hyper::header::{IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
 use hyper::{HeaderMap, Method};
 use tenfour_ops::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL};
-use tenfour_ops::encryption::asked::{BUCKET_KEY, CONTEXT, KEY_ID, OWN};
+use tenfour_ops::encryption::request_headers::{BUCKET_KEY, CONTEXT, KEY_ID, OBJECT_KEY_HEADERS};
 
 /// A header or element, the value (if any) with which it asks for nothing, and the feature that other values ask for.
 type Feature = (&'static str, Option<&'static str>, &'static str);
@@ -31,7 +31,17 @@ const ELEMENTS: [Feature; 3] = [
 /// Prefixes of headers that protect data, with their implemented members. Other members, including future ones, are rejected.
 const FAMILIES: [(&str, &[&str]); 3] = [
     ("x-amz-object-lock-", &[LOCK_MODE, LOCK_UNTIL, LEGAL_HOLD]),
-    ("x-amz-server-side-encryption-", &[KEY_ID, CONTEXT, BUCKET_KEY, OWN.algorithm, OWN.key, OWN.md5]),
+    (
+        "x-amz-server-side-encryption-",
+        &[
+            KEY_ID,
+            CONTEXT,
+            BUCKET_KEY,
+            OBJECT_KEY_HEADERS.algorithm,
+            OBJECT_KEY_HEADERS.key,
+            OBJECT_KEY_HEADERS.md5,
+        ],
+    ),
     (
         "x-amz-if-",
         &["x-amz-if-match-size", "x-amz-if-match-last-modified-time", "x-amz-if-match-initiated-time"],
@@ -39,14 +49,14 @@ const FAMILIES: [(&str, &[&str]); 3] = [
 ];
 
 /// `None` if the table does not list `name`.
-fn look_up(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Refusal>> {
+fn look_up(table: &[Feature], name: &str, value: &[u8]) -> Option<Result<(), Rejection>> {
     let (_, neutral, feature) = table.iter().find(|(known, ..)| *known == name)?;
     let is_neutral = neutral.is_some_and(|neutral| neutral.as_bytes() == value);
     Some(if is_neutral { Ok(()) } else { Err(not_implemented(feature)) })
 }
 
 /// Rejects headers that ask for a missing feature.
-pub fn check_headers(headers: &HeaderMap) -> Result<(), Refusal> {
+pub fn check_headers(headers: &HeaderMap) -> Result<(), Rejection> {
     for (name, value) in headers {
         let name = name.as_str();
         if let Some(result) = look_up(&HEADERS, name, value.as_bytes()) {
@@ -68,12 +78,12 @@ fn is_foreign_copy_source(name: &str) -> bool {
 }
 
 /// Rejects an XML element that asks for a missing feature.
-pub fn check_element(name: &str, text: &str) -> Result<(), Refusal> {
+pub fn check_element(name: &str, text: &str) -> Result<(), Rejection> {
     look_up(&ELEMENTS, name, text.trim().as_bytes()).unwrap_or(Ok(()))
 }
 
 /// Rejects HTTP preconditions that writes do not evaluate.
-pub fn check_preconditions(method: &Method, headers: &HeaderMap) -> Result<(), Refusal> {
+pub fn check_preconditions(method: &Method, headers: &HeaderMap) -> Result<(), Rejection> {
     let unevaluated = match *method {
         Method::PUT | Method::POST => [Some(IF_UNMODIFIED_SINCE), None],
         Method::DELETE => [Some(IF_UNMODIFIED_SINCE), Some(IF_NONE_MATCH)],

@@ -1,7 +1,7 @@
 //! Copies that take long are answered before they are done, as S3 does it: 200, and a body that is kept alive by spaces until it has the
 //! result or the error. A client that hears nothing would give up, and the copy with it.
 
-use super::xml::{BegunEarly, DECLARATION};
+use super::xml::{DECLARATION, EarlyResponse};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::stream;
@@ -16,23 +16,23 @@ use tracing::warn;
 
 /// A copy that is done or refused within this time is answered with its own status: longer than one waits for its turn, and shorter than
 /// clients wait for an answer.
-pub const WITHIN: Duration = Duration::from_secs(20);
+pub const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(20);
 /// Time between two spaces.
-const SPACE_EVERY: Duration = Duration::from_secs(1);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The answer to a copy, or the beginning of one.
-pub async fn answer<F>(within: Duration, copying: F) -> Result<HttpResponse, HttpError>
+pub async fn answer<F>(early_after: Duration, copying: F) -> Result<HttpResponse, HttpError>
 where
     F: Future<Output = Result<HttpResponse, HttpError>> + Send + 'static,
 {
     let mut copying = Box::pin(copying);
-    if let Ok(answer) = timeout(within, &mut copying).await {
-        return answer;
+    if let Ok(reply) = timeout(early_after, &mut copying).await {
+        return reply;
     }
     let rest = stream::unfold(Some(copying), |copying| async move {
         let mut copying = copying?;
-        Some(match timeout(SPACE_EVERY, &mut copying).await {
-            Ok(answer) => (answer.map(|answer| late(&answer)), None),
+        Some(match timeout(KEEPALIVE_INTERVAL, &mut copying).await {
+            Ok(reply) => (reply.map(|reply| late_body(&reply)), None),
             Err(_) => (Ok(Bytes::from_static(b" ")), Some(copying)),
         })
     });
@@ -40,22 +40,22 @@ where
     let frames = beginning.chain(rest).map(|bytes: Result<Bytes, HttpError>| bytes.map(Frame::data));
     let mut response = HttpResponse::new(Body::http_body_unsync(StreamBody::new(frames)));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/xml"));
-    response.extensions_mut().insert(BegunEarly);
+    response.extensions_mut().insert(EarlyResponse);
     Ok(response)
 }
 
 /// The body of an answer whose status can no longer be sent.
-fn late(answer: &HttpResponse) -> Bytes {
-    let body = answer.body().bytes().unwrap_or_default();
-    if !answer.status().is_success() {
-        warn!(status = answer.status().as_u16(), answer = %String::from_utf8_lossy(&body), "a copy failed after its answer had begun");
+fn late_body(response: &HttpResponse) -> Bytes {
+    let body = response.body().bytes().unwrap_or_default();
+    if !response.status().is_success() {
+        warn!(status = response.status().as_u16(), answer = %String::from_utf8_lossy(&body), "a copy failed after its answer had begun");
     }
     body
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::xml::declare_once;
+    use super::super::xml::remove_second_declaration;
     use super::*;
     use crate::errors::s3;
     use http_body_util::BodyExt as _;
@@ -67,10 +67,10 @@ mod tests {
     use tokio::sync::{Mutex, oneshot};
 
     /// Copies when it is told to.
-    struct Slow(Mutex<oneshot::Receiver<S3Result<()>>>);
+    struct SlowCopy(Mutex<oneshot::Receiver<S3Result<()>>>);
 
     #[async_trait::async_trait]
-    impl S3 for Slow {
+    impl S3 for SlowCopy {
         async fn copy_object(&self, _: S3Request<CopyObjectInput>) -> S3Result<S3Response<CopyObjectOutput>> {
             (&mut *self.0.lock().await).await.unwrap()?;
             let result = Some(CopyObjectResult::default());
@@ -78,46 +78,46 @@ mod tests {
         }
     }
 
-    async fn copied(within: Duration, outcome: S3Result<()>) -> (u16, String) {
-        let (tell, told) = oneshot::channel();
-        let service = S3ServiceBuilder::new(Slow(Mutex::new(told))).build();
+    async fn run_copy(early_after: Duration, outcome: S3Result<()>) -> (u16, String) {
+        let (sender, receiver) = oneshot::channel();
+        let service = S3ServiceBuilder::new(SlowCopy(Mutex::new(receiver))).build();
         let request = Request::put("/bucket/key").header("x-amz-copy-source", "/bucket/other");
         let request = request.body(Body::empty()).unwrap();
-        let answering = answer(within, async move { service.call(request).await });
-        let mut heard = Vec::new();
-        let mut response = if within.is_zero() {
-            let mut begun = answering.await.unwrap();
-            declare_once(&mut begun);
-            while !heard.ends_with(b" ") {
-                let frame = begun.body_mut().frame().await.expect("it goes on until the copy is done");
-                heard.extend(frame.unwrap().into_data().unwrap());
+        let answering = answer(early_after, async move { service.call(request).await });
+        let mut received = Vec::new();
+        let mut response = if early_after.is_zero() {
+            let mut started = answering.await.unwrap();
+            remove_second_declaration(&mut started);
+            while !received.ends_with(b" ") {
+                let frame = started.body_mut().frame().await.expect("it goes on until the copy is done");
+                received.extend(frame.unwrap().into_data().unwrap());
             }
-            tell.send(outcome).unwrap();
-            begun
+            sender.send(outcome).unwrap();
+            started
         } else {
-            tell.send(outcome).unwrap();
+            sender.send(outcome).unwrap();
             answering.await.unwrap()
         };
         let status = response.status().as_u16();
-        heard.extend(response.body_mut().store_all_limited(10_000).await.unwrap());
-        (status, String::from_utf8(heard).unwrap())
+        received.extend(response.body_mut().store_all_limited(10_000).await.unwrap());
+        (status, String::from_utf8(received).unwrap())
     }
 
     #[tokio::test]
-    async fn a_long_copy_is_answered_before_it_is_done() {
+    async fn long_copy_responds_before_completion() {
         let failure = || Err(s3(OpError::NoSuchKey));
-        let check = async |within, outcome, status, expected: &str| {
-            let copied = timeout(Duration::from_secs(60), copied(within, outcome));
-            let (got, text) = copied.await.expect("something is heard before the copy is done");
-            assert_eq!(got, status, "{text}");
+        let check = async |early_after, outcome, status, expected: &str| {
+            let copied = timeout(Duration::from_secs(60), run_copy(early_after, outcome));
+            let (status_code, text) = copied.await.expect("something is heard before the copy is done");
+            assert_eq!(status_code, status, "{text}");
             assert!(text.starts_with("<?xml ") && text.contains(expected), "{text}");
             assert_eq!(text.matches("<?xml").count(), 1, "{text}");
         };
         tokio::join!(
             check(Duration::ZERO, Ok(()), 200, "<CopyObjectResult"),
             check(Duration::ZERO, failure(), 200, "<Code>NoSuchKey</Code>"),
-            check(WITHIN, Ok(()), 200, "<CopyObjectResult"),
-            check(WITHIN, failure(), 404, "<Code>NoSuchKey</Code>"),
+            check(EARLY_RESPONSE_AFTER, Ok(()), 200, "<CopyObjectResult"),
+            check(EARLY_RESPONSE_AFTER, failure(), 404, "<Code>NoSuchKey</Code>"),
         );
     }
 }

@@ -1,6 +1,6 @@
 //! Adds the fields of S3's error responses that s3s leaves out.
 
-use super::xml::repeated;
+use super::xml::echoable;
 use crate::errors::REGION;
 use crate::query::{Query, percent_decode};
 use crate::request::host;
@@ -44,7 +44,8 @@ impl<'a> RequestSummary<'a> {
         let headers: HeaderMap = self.host.iter().map(|host| (HOST, host.clone())).collect();
         // What is missing may be the source of the copy, which the path does not name.
         let is_ambiguous = self.is_copy && matches!(code, "NoSuchBucket" | "NoSuchKey" | "NoSuchVersion");
-        let (bucket, key) = host::place(&headers, &self.uri, self.domain).filter(|_| !is_ambiguous).unzip();
+        let (bucket, key) =
+            host::bucket_and_path(&headers, &self.uri, self.domain).filter(|_| !is_ambiguous).unzip();
         let query = Query::parse(self.uri.query()).unwrap_or_default();
         vec![
             ("BucketName", bucket.map(|bucket| bucket.to_string())),
@@ -71,12 +72,12 @@ pub fn explain(response: &mut HttpResponse, request: &RequestSummary<'_>) {
     let message = MESSAGES.iter().find(|(known, _)| *known == code && !start.contains("<Message>"));
     // Clients sign again for `Region`. AWS's CRT starts every read with a range, and learns from `ActualObjectSize` that an object is empty.
     let size = header(CONTENT_RANGE.as_str()).and_then(|range| range.strip_prefix("bytes */"));
-    let own =
+    let extra_fields =
         [("Message", message.map(|(_, text)| *text)), ("Region", header(REGION)), ("ActualObjectSize", size)];
-    let own = own.into_iter().map(|(name, value)| (name, value.map(str::to_owned)));
+    let extra_fields = extra_fields.into_iter().map(|(name, value)| (name, value.map(str::to_owned)));
     let mut text = start.to_owned();
-    for (name, value) in own.chain(request.fields(code)) {
-        if let Some(value) = value.as_deref().and_then(repeated) {
+    for (name, value) in extra_fields.chain(request.fields(code)) {
+        if let Some(value) = value.as_deref().and_then(echoable) {
             text.push_str(&format!("<{name}>{}</{name}>", minimal_escape(value)));
         }
     }

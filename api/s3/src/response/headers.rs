@@ -1,6 +1,6 @@
 //! Headers of answers: what is known of an object, and what carried its bytes.
 
-use crate::body::expected::print;
+use crate::body::expected::to_header_value;
 use crate::encoded_words;
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, HeaderValue};
@@ -8,8 +8,8 @@ use tenfour_kms::CustomerKey;
 use tenfour_ops::attributes;
 use tenfour_ops::checksum::header as checksum_header;
 pub use tenfour_ops::dates::{date, http_date};
-use tenfour_ops::encryption::told;
-use tenfour_ops::headers::USER;
+use tenfour_ops::encryption::response_headers;
+use tenfour_ops::headers::USER_PREFIX;
 use tenfour_ops::transport::Transports;
 use tenfour_types::{Attributes, Manifest, VersionId};
 
@@ -30,10 +30,10 @@ pub fn transport(transports: Transports) -> HeaderMap {
 }
 
 /// The header's value for a body that something else than HTTP carried: `http+verbs`, or `http+verbs; fabric=shm`.
-pub fn transport_over(door: &'static str, transports: Transports) -> HeaderValue {
-    let text = (!transports.is_empty()).then(|| format!("{door}; fabric={transports}"));
+pub fn transport_over(front_end: &'static str, transports: Transports) -> HeaderValue {
+    let text = (!transports.is_empty()).then(|| format!("{front_end}; fabric={transports}"));
     let value = text.and_then(|text| HeaderValue::from_str(&text).ok());
-    value.unwrap_or(HeaderValue::from_static(door))
+    value.unwrap_or(HeaderValue::from_static(front_end))
 }
 
 /// As in [`transport`]; `None` when no shard was moved.
@@ -44,10 +44,10 @@ pub fn transport_value(transports: Transports) -> Option<HeaderValue> {
 
 /// Marks the answer to a HEAD with a range: the library has no place for its status.
 #[derive(Clone, Copy)]
-pub struct Partial;
+pub struct PartialContent;
 
 /// What a GET or HEAD is answered with.
-pub struct Answer<'a> {
+pub struct ObjectResponse<'a> {
     /// The object.
     pub manifest: &'a Manifest,
     /// What belongs to it beside that.
@@ -61,16 +61,16 @@ pub struct Answer<'a> {
     /// Whether checksums are asked for.
     pub checksums: bool,
     /// Standard headers that the request replaces (`response-…`), and by what.
-    pub replaced: &'a [(&'static str, String)],
+    pub overrides: &'a [(&'static str, String)],
     /// The key that the client sent for it (SSE-C).
     pub customer: Option<&'a CustomerKey>,
 }
 
-impl Answer<'_> {
+impl ObjectResponse<'_> {
     /// The headers.
     pub fn headers(&self) -> HeaderMap {
         let manifest = self.manifest;
-        let is_replaced = |name: &str| self.replaced.iter().any(|(known, _)| *known == name);
+        let is_replaced = |name: &str| self.overrides.iter().any(|(known, _)| *known == name);
         let mut out = HeaderMap::with_capacity(16);
         let mut put = |name: &str, value: &str| {
             if let (Ok(name), Ok(value)) =
@@ -88,10 +88,10 @@ impl Answer<'_> {
         let others = manifest.headers.0.iter().filter(|(name, _)| name != "content-type");
         for (name, value) in others.filter(|(name, _)| !is_replaced(name)) {
             // S3 answers only metadata so: browsers would not find the file's name in such a Content-Disposition.
-            let is_metadata = name.starts_with(USER);
+            let is_metadata = name.starts_with(USER_PREFIX);
             put(name, &if is_metadata { encoded_words::encode(value) } else { value.into() });
         }
-        for (name, value) in self.replaced {
+        for (name, value) in self.overrides {
             put(name, value);
         }
         let (first, end) = self.range.unwrap_or((0, manifest.size));
@@ -99,10 +99,12 @@ impl Answer<'_> {
         if self.range.is_some() {
             put("content-range", &format!("bytes {first}-{}/{}", end.saturating_sub(1), manifest.size));
         }
-        for (name, value) in attributes::told(self.attributes, self.version_id) {
+        for (name, value) in attributes::response_headers(self.attributes, self.version_id) {
             put(name, &value);
         }
-        for (name, value) in told::of_object(self.attributes.encryption.as_deref(), self.customer) {
+        for (name, value) in
+            response_headers::for_object(self.attributes.encryption.as_deref(), self.customer)
+        {
             put(name, &value);
         }
         if let Some(parts) = self.parts {
@@ -110,7 +112,7 @@ impl Answer<'_> {
         }
         if self.checksums && (first, end) == (0, manifest.size) {
             for checksum in &manifest.checksums {
-                put(checksum_header(checksum.kind), &print(checksum));
+                put(checksum_header(checksum.kind), &to_header_value(checksum));
                 put(
                     "x-amz-checksum-type",
                     if checksum.parts.is_some() { "COMPOSITE" } else { "FULL_OBJECT" },
@@ -127,7 +129,7 @@ mod tests {
     use tenfour_types::{Body, Checksum, ChecksumKind, CommandId, ETag, Headers, LeaseId};
 
     #[test]
-    fn answers_name_what_is_known() {
+    fn response_headers_describe_the_object() {
         let manifest = Manifest {
             version: CommandId { lease: LeaseId(1), sequence: 1 },
             size: 10,
@@ -143,14 +145,14 @@ mod tests {
         let tags = vec![("a".to_owned(), "b".to_owned())];
         let attributes = Attributes { tags, legal_hold: true, ..Attributes::default() };
         let (attributes, version_id) = (&attributes, Some(VersionId { order: 1, nonce: 2 }));
-        let base = Answer {
+        let base = ObjectResponse {
             manifest: &manifest,
             attributes,
             version_id,
             parts: None,
             range: None,
             checksums: true,
-            replaced: &[],
+            overrides: &[],
             customer: None,
         };
         let headers = base.headers();
@@ -164,7 +166,8 @@ mod tests {
             (&headers["x-amz-tagging-count"], &headers["x-amz-object-lock-legal-hold"]),
             (&"1".parse().unwrap(), &"ON".parse().unwrap())
         );
-        let ranged = Answer { range: Some((2, 5)), replaced: &[("cache-control", "a".into())], ..base };
+        let ranged =
+            ObjectResponse { range: Some((2, 5)), overrides: &[("cache-control", "a".into())], ..base };
         let ranged = ranged.headers();
         assert_eq!(ranged["content-range"], "bytes 2-4/10");
         assert_eq!(ranged["content-length"], "3");

@@ -7,20 +7,20 @@ pub(crate) mod posted;
 pub mod xml;
 
 pub use explain::RequestSummary;
-use headers::Partial;
+use headers::PartialContent;
 use hyper::StatusCode;
 use s3s::{Body, HttpResponse};
 
 /// Makes an answer of the library one of S3.
 pub fn complete(response: &mut HttpResponse, request: &RequestSummary<'_>) {
-    posted::tell(response);
+    posted::apply_success_action(response);
     explain::explain(response, request);
     xml::answer(response);
-    xml::declare_once(response);
+    xml::remove_second_declaration(response);
     if response.status() == StatusCode::NOT_MODIFIED {
         *response.body_mut() = Body::empty();
     }
-    if response.extensions_mut().remove::<Partial>().is_some() {
+    if response.extensions_mut().remove::<PartialContent>().is_some() {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
     }
 }

@@ -10,7 +10,7 @@ use s3s::{Body, HttpResponse};
 
 /// An object that a form stored.
 #[derive(Debug, Clone)]
-pub struct Posted {
+pub struct PostedObject {
     /// The URL that the form was sent to.
     pub url: String,
     /// The object's bucket.
@@ -25,7 +25,7 @@ pub struct Posted {
     pub status: Option<String>,
 }
 
-impl Posted {
+impl PostedObject {
     /// As in S3, a redirect that is not a URL is ignored.
     fn redirect(&self) -> Option<HeaderValue> {
         let url = self.redirect.as_deref()?.trim();
@@ -43,10 +43,10 @@ impl Posted {
     }
 }
 
-/// Sets the status, location and body of a response that carries [`Posted`].
-pub fn tell(response: &mut HttpResponse) {
-    let Some(posted) = response.extensions_mut().remove::<Posted>() else { return };
-    let Posted { url, bucket, key, etag, status, .. } = &posted;
+/// Sets the status, location and body of a response that carries [`PostedObject`].
+pub fn apply_success_action(response: &mut HttpResponse) {
+    let Some(posted) = response.extensions_mut().remove::<PostedObject>() else { return };
+    let PostedObject { url, bucket, key, etag, status, .. } = &posted;
     let location = &format!("{}/{}", url.trim_end_matches('/'), percent_encode(key));
     let redirect = posted.redirect();
     *response.status_mut() = match status.as_deref().map(str::trim) {

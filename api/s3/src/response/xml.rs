@@ -12,29 +12,31 @@ use std::ops::Range;
 use std::sync::Arc;
 
 /// Whether XML 1.0 has such a character.
-fn is_xml(character: char) -> bool {
+fn is_xml_char(character: char) -> bool {
     matches!(character, '\t' | '\n' | '\r' | ' '..='\u{fffd}' | '\u{10000}'..)
 }
 
 /// Whether readers would change it, or refuse the document.
 fn needs_reference(character: char) -> bool {
-    !is_xml(character) || character == '\u{2028}' || character.is_control() && !"\t\n".contains(character)
+    !is_xml_char(character)
+        || character == '\u{2028}'
+        || character.is_control() && !"\t\n".contains(character)
 }
 
 /// A name for an answer that only repeats what the request had: none where it would keep strict readers from the rest of the answer.
-pub fn repeated(name: &str) -> Option<String> {
-    name.chars().all(is_xml).then(|| name.to_owned())
+pub fn echoable(name: &str) -> Option<String> {
+    name.chars().all(is_xml_char).then(|| name.to_owned())
 }
 
 /// Whether it has none but the visible characters of ASCII, spaces, tabs and line feeds, as most documents do. Long listings are read in pieces, each of
 /// which the compiler looks at with vector instructions.
 fn is_plain(xml: &[u8]) -> bool {
     let is_plain = |byte: u8| matches!(byte, b' '..=b'~') | (byte == b'\n') | (byte == b'\t');
-    xml.chunks(128).all(|piece| piece.iter().fold(true, |plain, byte| plain & is_plain(*byte)))
+    xml.chunks(128).all(|chunk| chunk.iter().fold(true, |plain, byte| plain & is_plain(*byte)))
 }
 
 /// The library's XML, with references where readers need them.
-pub fn references(xml: Bytes) -> Bytes {
+pub fn escape_references(xml: Bytes) -> Bytes {
     if is_plain(&xml) {
         return xml;
     }
@@ -58,24 +60,24 @@ pub fn answer(response: &mut HttpResponse) {
     if response.headers().get(CONTENT_TYPE).is_none_or(|kind| kind != "application/xml") {
         return;
     }
-    if response.extensions().get::<BegunEarly>().is_some() {
+    if response.extensions().get::<EarlyResponse>().is_some() {
         let body = std::mem::replace(response.body_mut(), Body::empty());
-        let body = body.map_frame(|frame| frame.map_data(references));
+        let body = body.map_frame(|frame| frame.map_data(escape_references));
         *response.body_mut() = Body::http_body_unsync(body);
         return;
     }
-    let Some(given) = response.body().bytes() else { return };
-    let mut written = references(given.clone());
+    let Some(original) = response.body().bytes() else { return };
+    let mut written = escape_references(original.clone());
     if response.extensions().get::<BareETag>().is_some() {
         written = bare_etag(written);
     }
     if let Some(VersionOrder(are_markers)) = response.extensions().get() {
-        written = in_order(written, are_markers);
+        written = interleave_versions(written, are_markers);
     }
     if let Some(Insertion { before, xml }) = response.extensions().get() {
         written = String::from_utf8_lossy(&written).replacen(before, &format!("{xml}{before}"), 1).into();
     }
-    if written != given {
+    if written != original {
         response.headers_mut().remove(CONTENT_LENGTH);
         *response.body_mut() = Body::from(written);
     }
@@ -104,12 +106,12 @@ fn bare_etag(xml: Bytes) -> Bytes {
 #[derive(Clone)]
 pub struct VersionOrder(pub Arc<[bool]>);
 
-fn in_order(xml: Bytes, are_markers: &[bool]) -> Bytes {
+fn interleave_versions(xml: Bytes, are_markers: &[bool]) -> Bytes {
     let Ok(text) = std::str::from_utf8(&xml) else { return xml };
     let (versions, markers) = (elements(text, "Version"), elements(text, "DeleteMarker"));
-    let mut places: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
-    places.sort_unstable_by_key(|place| place.start);
-    let Some(first) = places.first().map(|place| place.start) else { return xml };
+    let mut positions: Vec<Range<usize>> = [versions.clone(), markers.clone()].concat();
+    positions.sort_unstable_by_key(|place| place.start);
+    let Some(first) = positions.first().map(|place| place.start) else { return xml };
     let (mut versions, mut markers) = (versions.into_iter(), markers.into_iter());
     let mut written = String::with_capacity(text.len());
     written.push_str(text.get(..first).unwrap_or_default());
@@ -119,7 +121,7 @@ fn in_order(xml: Bytes, are_markers: &[bool]) -> Bytes {
     }
     // What stood between them and after them follows.
     let mut rest = first;
-    for place in places {
+    for place in positions {
         written.push_str(text.get(rest..place.start).unwrap_or_default());
         rest = place.end;
     }
@@ -139,16 +141,16 @@ pub const DECLARATION: &[u8] = b"<?xml version=\"1.0\" encoding=\"UTF-8\"?>";
 
 /// Marks an answer whose body begins before its outcome is known.
 #[derive(Clone, Copy)]
-pub struct BegunEarly;
+pub struct EarlyResponse;
 
 /// An error in a body that has begun already gets an XML declaration of its own from the library, which makes the whole malformed.
-pub fn declare_once(response: &mut HttpResponse) {
-    if response.extensions_mut().remove::<BegunEarly>().is_none() {
+pub fn remove_second_declaration(response: &mut HttpResponse) {
+    if response.extensions_mut().remove::<EarlyResponse>().is_none() {
         return;
     }
-    let mut has_begun = false;
+    let mut has_started = false;
     let body = std::mem::replace(response.body_mut(), Body::empty()).map_frame(move |frame| {
-        let is_first = !std::mem::replace(&mut has_begun, true);
+        let is_first = !std::mem::replace(&mut has_started, true);
         frame.map_data(|data: Bytes| match data.strip_prefix(DECLARATION) {
             Some(rest) if !is_first => data.slice_ref(rest),
             _ => data,
@@ -168,8 +170,8 @@ mod tests {
     use tenfour_ops::OpError;
 
     #[test]
-    fn what_readers_refuse_or_change_is_a_reference() {
-        let write = |text: &'static str| references(Bytes::from_static(text.as_bytes()));
+    fn unsafe_characters_become_references() {
+        let write = |text: &'static str| escape_references(Bytes::from_static(text.as_bytes()));
         let plain = "<?xml version=\"1.0\"?>\n<Key>a\tb &amp; ä 日 😀\u{fffd}</Key>";
         assert_eq!(write(plain), plain);
         assert_eq!(
@@ -179,34 +181,35 @@ mod tests {
     }
 
     #[test]
-    fn an_etag_loses_its_quotes_and_nothing_else_does() {
+    fn only_etag_quotes_are_stripped() {
         let bare = bare_etag(Bytes::from_static(b"<ETag>\"a-1\"</ETag><Size>\"</Size>"));
         assert_eq!(bare, "<ETag>a-1</ETag><Size>\"</Size>");
     }
 
     #[test]
-    fn versions_and_markers_are_in_one_order() {
+    fn versions_and_markers_are_interleaved() {
         let written = "<R><DeleteMarker>b1</DeleteMarker><DeleteMarker>c1</DeleteMarker><Max>3</Max>\
                        <Version><VersionId>a</VersionId></Version><Version>b2</Version></R>";
-        let ordered = in_order(Bytes::from_static(written.as_bytes()), &[false, true, false, true]);
+        let ordered =
+            interleave_versions(Bytes::from_static(written.as_bytes()), &[false, true, false, true]);
         let expected = "<R><Version><VersionId>a</VersionId></Version><DeleteMarker>b1</DeleteMarker>\
                         <Version>b2</Version><DeleteMarker>c1</DeleteMarker><Max>3</Max></R>";
         assert_eq!(ordered, expected);
-        assert_eq!(in_order(Bytes::from_static(b"<R></R>"), &[]), "<R></R>");
+        assert_eq!(interleave_versions(Bytes::from_static(b"<R></R>"), &[]), "<R></R>");
     }
 
     #[test]
-    fn a_name_is_repeated_where_xml_has_it() {
+    fn name_is_echoed_only_if_valid_xml() {
         for name in ["a b", "a\rb\n", "ä😀"] {
-            assert_eq!(repeated(name).as_deref(), Some(name));
+            assert_eq!(echoable(name).as_deref(), Some(name));
         }
         for name in ["a\u{1}", "\0", "\u{fffe}", "\u{ffff}b"] {
-            assert_eq!(repeated(name), None, "{name:?}");
+            assert_eq!(echoable(name), None, "{name:?}");
         }
     }
 
     #[test]
-    fn bytes_that_stream_are_not_the_library_s() {
+    fn streamed_bodies_are_left_unchanged() {
         let stream = http_body_util::Full::new(Bytes::from_static(b"\x01"));
         let mut response = HttpResponse::new(Body::http_body_unsync(stream));
         response.headers_mut().insert(CONTENT_TYPE, "application/xml".parse().unwrap());
@@ -215,10 +218,10 @@ mod tests {
     }
 
     /// Completes no upload, and says so late.
-    struct Late;
+    struct LateFailure;
 
     #[async_trait::async_trait]
-    impl S3 for Late {
+    impl S3 for LateFailure {
         async fn complete_multipart_upload(
             &self,
             _: S3Request<CompleteMultipartUploadInput>,
@@ -231,13 +234,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_error_that_comes_late_is_well_formed() {
+    async fn late_error_is_well_formed() {
         let list = "<CompleteMultipartUpload></CompleteMultipartUpload>".to_owned();
         let request = Request::post("/bucket/key?uploadId=u").header(CONTENT_LENGTH, list.len());
         let request = request.body(Body::from(list)).unwrap();
-        let mut response = S3ServiceBuilder::new(Late).build().call(request).await.unwrap();
-        response.extensions_mut().insert(BegunEarly);
-        declare_once(&mut response);
+        let mut response = S3ServiceBuilder::new(LateFailure).build().call(request).await.unwrap();
+        response.extensions_mut().insert(EarlyResponse);
+        remove_second_declaration(&mut response);
         let body = response.into_body().collect().await.unwrap().to_bytes();
         let text = String::from_utf8(body.to_vec()).unwrap();
         assert!(text.starts_with("<?xml ") && text.contains("<Code>EntityTooSmall</Code>"), "{text}");

@@ -4,13 +4,13 @@
 //! finish, for a bounded time. When an answer was sent before the request's body was read, the connection is closed only after the
 //! client had time to read the answer: closing at once would reset it.
 
-use super::connection_limiter::{Answer, ConnectionLimiter, ConnectionPermit};
-use super::entrance::{ACCEPT_PAUSE, Entrance, ServeError};
+use super::connection_limiter::{ConnectionLimiter, ConnectionPermit, ResponseBody};
 use super::handler::Handler;
-use super::seen::Peer;
-use super::socket::{Socket, encryption, linger};
-use super::spelling;
-use super::tls::secured;
+use super::header_case;
+use super::listen_socket::{ACCEPT_RETRY_DELAY, ListenSocket, ServeError};
+use super::request_log::Peer;
+use super::socket::{Socket, linger, tls_session};
+use super::tls::maybe_tls;
 use crate::HttpConfig;
 use crate::routes::RouteProvider;
 use futures::future::BoxFuture;
@@ -26,7 +26,7 @@ use std::net::SocketAddr;
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_api_rdma::token::Tokens;
+use tenfour_api_rdma::token::TokenService;
 use tenfour_ops::Backend;
 use tenfour_ops::pace::Shortage;
 use tenfour_types::Scaled;
@@ -36,33 +36,33 @@ use tokio::time::{Instant, timeout_at};
 use tracing::{debug, warn};
 
 /// A request's headers must have come within this time; so long may a connection be idle, too.
-const HEADERS_WITHIN: Duration = Duration::from_secs(60);
+const HEADER_READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Most bytes that are read from a socket before they are handed on; so large may a request's headers be.
 const READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Most headers of a request: as many as an object keeps with names of three letters. There is room for all of them each time that some are read.
 const HEADERS_MAX: usize = 512;
 /// Whoever has waited for a connection for so long gets that of a client that has paused in the middle of its answer.
-const PERMIT_WITHIN: Duration = Duration::from_secs(2);
+const SHORTAGE_AFTER: Duration = Duration::from_secs(2);
 /// And so does the next one after so long: those who come are often many.
-const NEXT_PERMIT_WITHIN: Duration = Duration::from_millis(200);
+const REPEAT_SHORTAGE_AFTER: Duration = Duration::from_millis(200);
 
 /// A socket that listens for S3 clients.
 pub struct Server {
-    entrance: Entrance,
+    socket: ListenSocket,
     handler: Arc<Handler>,
     shortage: Shortage,
     config: HttpConfig,
 }
 
 /// Connections that were accepted before the stop, or after it, and what they may do.
-struct Terms {
+struct ConnectionSet {
     connections: JoinSet<()>,
     /// Whether a connection may have more than one request.
     keep_alive: bool,
     stop: watch::Sender<bool>,
 }
 
-impl Terms {
+impl ConnectionSet {
     fn new(keep_alive: bool) -> Self {
         Self { connections: JoinSet::new(), keep_alive, stop: watch::Sender::new(false) }
     }
@@ -81,22 +81,22 @@ impl Server {
         config: HttpConfig,
         routes: &dyn RouteProvider,
     ) -> Result<Self, ServeError> {
-        Self::at(Entrance::open(&config).await?, backend, config, routes)
+        Self::with_socket(ListenSocket::bind(&config).await?, backend, config, routes)
     }
 
     /// The same, with a socket that listens already.
-    pub fn at(
-        entrance: Entrance,
+    pub fn with_socket(
+        socket: ListenSocket,
         backend: Arc<dyn Backend>,
         config: HttpConfig,
         routes: &dyn RouteProvider,
     ) -> Result<Self, ServeError> {
         let handler = Arc::new(Handler::new(backend, &config, routes)?);
-        Ok(Self { entrance, handler, shortage: Shortage::default(), config })
+        Ok(Self { socket, handler, shortage: Shortage::default(), config })
     }
 
     /// What serves bodies that go by RDMA; also later.
-    pub fn tokens(&self) -> Arc<Tokens> {
+    pub fn tokens(&self) -> Arc<TokenService> {
         self.handler.tokens().clone()
     }
 
@@ -107,7 +107,7 @@ impl Server {
 
     /// Where it listens.
     pub fn local_addr(&self) -> SocketAddr {
-        self.entrance.local_addr()
+        self.socket.local_addr()
     }
 
     /// Answers until `shutdown` resolves, and then lets the requests that run finish. Connections are refused last: whoever comes meanwhile has
@@ -125,20 +125,20 @@ impl Server {
     async fn run_until(self, shutdown: BoxFuture<'static, ()>) {
         let (ended, end) = oneshot::channel::<()>();
         let handler = self.handler.clone();
-        let logs = handler.store_logs(self.config.bucket_logs_every, async { drop(end.await) });
+        let logs = handler.store_logs(self.config.bucket_log_interval, async { drop(end.await) });
         tokio::join!(logs, self.serve(shutdown, ended));
     }
 
     async fn serve(self, shutdown: impl Future<Output = ()> + Send, _ended: oneshot::Sender<()>) {
         let limiter = ConnectionLimiter::new(self.config.connections_max);
-        let (mut usual, mut last) = (Terms::new(true), Terms::new(false));
-        self.accept(&limiter, &mut usual, shutdown).await;
-        let stop_within = self.config.stop_within.scaled();
+        let (mut regular, mut draining) = (ConnectionSet::new(true), ConnectionSet::new(false));
+        self.accept(&limiter, &mut regular, shutdown).await;
+        let stop_within = self.config.shutdown_timeout.scaled();
         let deadline = Instant::now() + stop_within;
-        let finished = timeout_at(deadline - stop_within / 4, usual.finish());
-        self.accept(&limiter, &mut last, async { drop(finished.await) }).await;
-        drop(self.entrance);
-        let all = async { tokio::join!(usual.finish(), last.finish()) };
+        let finished = timeout_at(deadline - stop_within / 4, regular.finish());
+        self.accept(&limiter, &mut draining, async { drop(finished.await) }).await;
+        drop(self.socket);
+        let all = async { tokio::join!(regular.finish(), draining.finish()) };
         if timeout_at(deadline, all).await.is_err() {
             warn!("requests that still ran were cut off");
         }
@@ -148,15 +148,15 @@ impl Server {
     async fn accept(
         &self,
         limiter: &Arc<ConnectionLimiter>,
-        terms: &mut Terms,
+        connection_set: &mut ConnectionSet,
         until: impl Future<Output = ()> + Send,
     ) {
-        let Self { entrance: Entrance { listener, tls, .. }, handler, shortage, .. } = self;
-        let mut patience = PERMIT_WITHIN.scaled();
+        let Self { socket: ListenSocket { listener, tls, .. }, handler, shortage, .. } = self;
+        let mut timeout = SHORTAGE_AFTER.scaled();
         let mut until = pin!(until);
-        let mut following_files = pin!(async {
+        let mut reload_certificates = pin!(async {
             match tls {
-                Some(tls) => tls.follow_files().await,
+                Some(tls) => tls.watch_files().await,
                 None => std::future::pending().await,
             }
         });
@@ -164,30 +164,30 @@ impl Server {
             let accepted = async {
                 let (stream, peer) = listener.accept().await?;
                 let _ = stream.set_nodelay(true);
-                let begun = Instant::now();
-                let permit = shortage.wait(patience, limiter.take()).await;
-                let was_short = begun.elapsed() >= patience;
-                patience = if was_short { NEXT_PERMIT_WITHIN } else { PERMIT_WITHIN }.scaled();
+                let started = Instant::now();
+                let permit = shortage.track_wait(timeout, limiter.acquire()).await;
+                let had_shortage = started.elapsed() >= timeout;
+                timeout = if had_shortage { REPEAT_SHORTAGE_AFTER } else { SHORTAGE_AFTER }.scaled();
                 Ok::<_, io::Error>((stream, peer, permit))
             };
             tokio::select! {
                 () = &mut until => return,
-                () = &mut following_files => unreachable!("files are followed for ever"),
+                () = &mut reload_certificates => unreachable!("files are followed for ever"),
                 accepted = accepted => match accepted {
                     Ok((stream, peer, permit)) => {
-                        let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), terms.keep_alive);
-                        let (handler, mut stopped) = (handler.clone(), terms.stop.subscribe());
-                        terms.connections.spawn(async move {
+                        let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), connection_set.keep_alive);
+                        let (handler, mut stopped) = (handler.clone(), connection_set.stop.subscribe());
+                        connection_set.connections.spawn(async move {
                             let agreed = tokio::select! {
                                 // A request that has come is answered.
                                 biased;
-                                agreed = secured(stream, tls) => agreed,
+                                agreed = maybe_tls(stream, tls) => agreed,
                                 _ = stopped.wait_for(|&stop| stop) => return,
-                                () = permit.asked_to_end() => return,
+                                () = permit.evicted() => return,
                             };
                             match agreed {
                                 Ok(stream) => {
-                                    let peer = Arc::new(Peer::new(peer, encryption(&stream)));
+                                    let peer = Arc::new(Peer::new(peer, tls_session(&stream)));
                                     let socket = Socket::new(stream, shortage);
                                     serve(socket, peer, permit, handler, keep_alive, stopped).await;
                                 }
@@ -197,11 +197,11 @@ impl Server {
                     }
                     Err(error) => {
                         warn!(%error, "accepting an S3 connection failed");
-                        tokio::time::sleep(ACCEPT_PAUSE).await;
+                        tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
             }
-            while terms.connections.try_join_next().is_some() {}
+            while connection_set.connections.try_join_next().is_some() {}
         }
     }
 }
@@ -216,20 +216,21 @@ async fn serve(
 ) {
     let (own_permit, client) = (permit.clone(), peer.clone());
     let peer = peer.address;
-    let spelling = spelling::extensions().await;
+    let spelling = header_case::extensions().await;
     let service = service_fn(move |request: Request<Incoming>| {
-        let (handler, intake, busy) = (handler.clone(), own_permit.intake(), own_permit.begin());
+        let (handler, progress, busy) =
+            (handler.clone(), own_permit.body_progress(), own_permit.start_request());
         let peer = client.clone();
         Box::pin(async move {
-            let (mut response, watch) = handler.answer(request, &peer, intake).await?;
+            let (mut response, watch) = handler.answer(request, &peer, progress).await?;
             *response.extensions_mut() = spelling.clone();
-            Ok::<_, HttpError>(response.map(|body| busy.until_sent(body, watch)))
+            Ok::<_, HttpError>(response.map(|body| busy.wrap_body(body, watch)))
         })
     });
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .keep_alive(keep_alive)
-        .header_read_timeout(HEADERS_WITHIN.scaled())
+        .header_read_timeout(HEADER_READ_TIMEOUT.scaled())
         .max_buf_size(READ_BUFFER_BYTES_MAX)
         .max_headers(HEADERS_MAX)
         .serve_connection(TokioIo::new(socket), service);
@@ -238,9 +239,9 @@ async fn serve(
         biased;
         ended = poll_fn(|context| connection.poll_without_shutdown(context)) => Some(ended),
         _ = stopped.wait_for(|&stop| stop) => None,
-        () = permit.asked_to_end() => None,
+        () = permit.evicted() => None,
     };
-    let was_asked = ended.is_none();
+    let was_interrupted = ended.is_none();
     let ended = match ended {
         Some(ended) => ended,
         None => finish(&mut connection).await,
@@ -250,10 +251,10 @@ async fn serve(
         return;
     }
     let mut lingering = pin!(linger(connection.into_parts().io.into_inner()));
-    if !was_asked {
+    if !was_interrupted {
         tokio::select! {
             () = &mut lingering => return,
-            () = permit.asked_to_end() => {}
+            () = permit.evicted() => {}
         }
     }
     // Whoever it was asked for need not wait until the client has seen it.
@@ -264,7 +265,7 @@ async fn serve(
 /// Lets a request that runs finish, and sends all of its answer: `poll_without_shutdown` would drop what is still to be written of a last one.
 async fn finish<S>(connection: &mut http1::Connection<TokioIo<Socket>, S>) -> hyper::Result<()>
 where
-    S: Service<Request<Incoming>, Response = Response<Answer>, Error = HttpError>,
+    S: Service<Request<Incoming>, Response = Response<ResponseBody>, Error = HttpError>,
 {
     Pin::new(&mut *connection).graceful_shutdown();
     connection.await
@@ -280,35 +281,35 @@ mod tests {
     use tokio::net::{TcpListener, TcpStream};
 
     #[tokio::test]
-    async fn who_is_asked_to_end_gets_all_of_the_last_answer() {
+    async fn closing_connection_delivers_full_last_response() {
         // More than the kernel takes at once.
         const BYTES: usize = 32 << 20;
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let mut client = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let socket = Socket::new(Stream::Left(listener.accept().await.unwrap().0), Shortage::default());
         let limiter = ConnectionLimiter::new(1);
-        let permit = limiter.take().await;
-        let busy = Cell::new(Some(permit.begin()));
+        let permit = limiter.acquire().await;
+        let busy = Cell::new(Some(permit.start_request()));
         let service = service_fn(|_: Request<Incoming>| {
             let body = s3s::Body::from(Bytes::from(vec![7; BYTES]));
-            let answer = busy.take().unwrap().until_sent(body, None);
-            std::future::ready(Ok::<_, HttpError>(Response::new(answer)))
+            let response = busy.take().unwrap().wrap_body(body, None);
+            std::future::ready(Ok::<_, HttpError>(Response::new(response)))
         });
         let mut connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
         client.write_all(b"GET / HTTP/1.0\r\n\r\n").await.unwrap();
         tokio::select! {
             ended = &mut connection => panic!("{ended:?}"),
-            () = permit.asked_to_end() => {}
-            _ = limiter.take() => panic!("there is but one"),
+            () = permit.evicted() => {}
+            _ = limiter.acquire() => panic!("there is but one"),
         }
         let reading = tokio::spawn(async move {
-            let mut answer = Vec::new();
-            client.read_to_end(&mut answer).await.unwrap();
-            answer
+            let mut response = Vec::new();
+            client.read_to_end(&mut response).await.unwrap();
+            response
         });
         finish(&mut connection).await.unwrap();
         drop(connection);
-        let answer = reading.await.unwrap();
-        assert!(answer.ends_with(&[7; BYTES]), "{} bytes came", answer.len());
+        let response = reading.await.unwrap();
+        assert!(response.ends_with(&[7; BYTES]), "{} bytes came", response.len());
     }
 }

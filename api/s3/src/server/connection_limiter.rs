@@ -1,9 +1,9 @@
 //! A bounded number of connections. When there are so many, idle ones end for those who come, longest idle first; when there are none, those
 //! whose client fell silent in the middle of what it sends.
 
-use super::watch::Watch;
-use crate::body::intake::Intake;
-use crate::body::silence::{BySilence, SilentSenders, SilentSince};
+use super::tracker::RequestTracker;
+use crate::body::idle::{IdleConnections, IdleKey, IdleSenders};
+use crate::body::progress::BodyProgress;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
@@ -16,38 +16,38 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 /// When a connection that was asked to end has not by then, the next one is: it just got a request, or none was idle.
-const NEXT_AFTER: Duration = Duration::from_millis(100);
+const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 /// A new connection counts as idle when it has had no request for so long.
-const FIRST_REQUEST_WITHIN: Duration = Duration::from_secs(1);
+const FIRST_REQUEST_GRACE: Duration = Duration::from_secs(1);
 /// A client may be silent for so long in the middle of a request, whoever waits: packets get lost, and are sent again.
-const SILENCE_GRANTED: Duration = Duration::from_secs(5);
+const IDLE_SENDER_GRACE: Duration = Duration::from_secs(5);
 
 /// Limits how many connections a server has at once.
 pub struct ConnectionLimiter {
     free: Arc<Semaphore>,
     /// Connections without a request.
-    idle: Mutex<BySilence>,
-    silent: Arc<SilentSenders>,
-    first_request_within: Duration,
+    idle: Mutex<IdleConnections>,
+    idle_senders: Arc<IdleSenders>,
+    first_request_grace: Duration,
 }
 
 /// The right to one connection, which is free for another when this is dropped.
 pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
-    asked_to_end: Arc<Notify>,
+    evicted: Arc<Notify>,
     /// Since when it is idle.
-    idle: Mutex<Option<SilentSince>>,
-    _counted: OwnedSemaphorePermit,
+    idle: Mutex<Option<IdleKey>>,
+    _permit: OwnedSemaphorePermit,
 }
 
 /// A connection that has a request.
-pub struct Busy(Arc<ConnectionPermit>);
+pub struct ActiveRequest(Arc<ConnectionPermit>);
 
 /// The body of its answer, dropped with its last byte.
-pub struct Answer {
+pub struct ResponseBody {
     body: s3s::Body,
-    watch: Option<Watch>,
-    _busy: Busy,
+    watch: Option<RequestTracker>,
+    _active: ActiveRequest,
 }
 
 impl ConnectionLimiter {
@@ -57,82 +57,86 @@ impl ConnectionLimiter {
         Arc::new(Self {
             free,
             idle: Mutex::default(),
-            silent: Arc::new(SilentSenders::new(SILENCE_GRANTED.scaled())),
-            first_request_within: FIRST_REQUEST_WITHIN.scaled(),
+            idle_senders: Arc::new(IdleSenders::new(IDLE_SENDER_GRACE.scaled())),
+            first_request_grace: FIRST_REQUEST_GRACE.scaled(),
         })
     }
 
     /// For tests: whoever is idle or silent is so for long enough.
     #[cfg(test)]
-    pub fn without_patience(count: usize) -> Arc<Self> {
+    pub fn without_grace(count: usize) -> Arc<Self> {
         let mut limiter = Self::new(count);
         if let Some(limiter) = Arc::get_mut(&mut limiter) {
-            limiter.first_request_within = Duration::ZERO;
-            limiter.silent = Arc::new(SilentSenders::new(Duration::ZERO));
+            limiter.first_request_grace = Duration::ZERO;
+            limiter.idle_senders = Arc::new(IdleSenders::new(Duration::ZERO));
         }
         limiter
     }
 
     /// Waits until one more connection is allowed.
-    pub async fn take(self: &Arc<Self>) -> Arc<ConnectionPermit> {
+    pub async fn acquire(self: &Arc<Self>) -> Arc<ConnectionPermit> {
         let counted = loop {
             if let Ok(counted) = self.free.clone().try_acquire_owned() {
                 break counted;
             }
-            let longest_idle = self.idle.lock().take_longest();
-            if let Some(asked_to_end) = longest_idle.or_else(|| self.silent.take_longest()) {
-                asked_to_end.notify_one();
+            let longest_idle = self.idle.lock().pop_longest_idle();
+            if let Some(eviction) = longest_idle.or_else(|| self.idle_senders.pop_longest_idle()) {
+                eviction.notify_one();
             }
-            if let Ok(Ok(counted)) = timeout(NEXT_AFTER, self.free.clone().acquire_owned()).await {
+            if let Ok(Ok(counted)) = timeout(EVICTION_INTERVAL, self.free.clone().acquire_owned()).await {
                 break counted;
             }
         };
-        let (limiter, asked_to_end) = (self.clone(), Arc::default());
-        let permit =
-            Arc::new(ConnectionPermit { limiter, asked_to_end, idle: Mutex::default(), _counted: counted });
-        permit.rest(Instant::now() + self.first_request_within);
+        let (limiter, eviction) = (self.clone(), Arc::default());
+        let permit = Arc::new(ConnectionPermit {
+            limiter,
+            evicted: eviction,
+            idle: Mutex::default(),
+            _permit: counted,
+        });
+        permit.mark_idle(Instant::now() + self.first_request_grace);
         permit
     }
 }
 
 impl ConnectionPermit {
     /// Resolves when another needs it more.
-    pub async fn asked_to_end(&self) {
-        self.asked_to_end.notified().await;
+    pub async fn evicted(&self) {
+        self.evicted.notified().await;
     }
 
     /// Receives the body of a request on this connection.
-    pub fn intake(&self) -> Intake {
-        Intake::new(self.limiter.silent.clone())
+    pub fn body_progress(&self) -> BodyProgress {
+        BodyProgress::new(self.limiter.idle_senders.clone())
     }
 
     /// A request came.
-    pub fn begin(self: &Arc<Self>) -> Busy {
+    pub fn start_request(self: &Arc<Self>) -> ActiveRequest {
         self.leave_idle();
-        Busy(self.clone())
+        ActiveRequest(self.clone())
     }
 
-    fn rest(&self, since: Instant) {
-        let since = self.limiter.idle.lock().enter(since, self.asked_to_end.clone());
+    fn mark_idle(&self, since: Instant) {
+        let since = self.limiter.idle.lock().insert(since, self.evicted.clone());
         *self.idle.lock() = Some(since);
     }
 
     fn leave_idle(&self) {
         let since = self.idle.lock().take();
         if let Some(since) = since {
-            self.limiter.idle.lock().leave(since);
+            self.limiter.idle.lock().remove(since);
         }
     }
 }
 
-impl Busy {
+impl ActiveRequest {
     /// The connection is busy until this answer is sent.
-    pub fn until_sent(self, body: s3s::Body, watch: Option<Watch>) -> Answer {
-        Answer { body, watch, _busy: self }
+    pub fn wrap_body(self, body: s3s::Body, watch: Option<RequestTracker>) -> ResponseBody {
+        ResponseBody { body, watch, _active: self }
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = <s3s::Body as Body>::Data;
     type Error = <s3s::Body as Body>::Error;
 
@@ -142,7 +146,7 @@ impl Body for Answer {
     ) -> Poll<Option<Result<Frame<Self::Data>, Self::Error>>> {
         let Self { body, watch, .. } = &mut *self;
         let Some(watch) = watch else { return Pin::new(body).poll_frame(context) };
-        let polled = watch.during(|| Pin::new(body).poll_frame(context));
+        let polled = watch.in_trace(|| Pin::new(body).poll_frame(context));
         if let Poll::Ready(Some(Ok(frame))) = &polled {
             watch.sent(frame.data_ref().map_or(0, Bytes::len));
         }
@@ -158,9 +162,9 @@ impl Body for Answer {
     }
 }
 
-impl Drop for Busy {
+impl Drop for ActiveRequest {
     fn drop(&mut self) {
-        self.0.rest(Instant::now());
+        self.0.mark_idle(Instant::now());
     }
 }
 
@@ -176,43 +180,44 @@ mod tests {
     use futures::poll;
     use std::pin::pin;
 
-    async fn is_asked(permit: &ConnectionPermit) -> bool {
-        poll!(pin!(permit.asked_to_end())).is_ready()
+    async fn is_evicted(permit: &ConnectionPermit) -> bool {
+        poll!(pin!(permit.evicted())).is_ready()
     }
 
-    fn limiter(count: usize, first_request_within: Duration) -> Arc<ConnectionLimiter> {
+    fn limiter(count: usize, first_request_grace: Duration) -> Arc<ConnectionLimiter> {
         let mut limiter = ConnectionLimiter::new(count);
-        Arc::get_mut(&mut limiter).unwrap().first_request_within = first_request_within;
+        Arc::get_mut(&mut limiter).unwrap().first_request_grace = first_request_grace;
         limiter
     }
 
     #[tokio::test]
-    async fn a_new_connection_has_time_for_its_first_request() {
+    async fn new_connection_has_grace_period() {
         let limiter = limiter(1, Duration::from_secs(3600));
-        let permit = limiter.take().await;
-        assert!(poll!(pin!(limiter.take())).is_pending());
-        assert!(!is_asked(&permit).await);
-        drop(permit.begin());
-        assert!(poll!(pin!(limiter.take())).is_pending());
-        assert!(is_asked(&permit).await);
+        let permit = limiter.acquire().await;
+        assert!(poll!(pin!(limiter.acquire())).is_pending());
+        assert!(!is_evicted(&permit).await);
+        drop(permit.start_request());
+        assert!(poll!(pin!(limiter.acquire())).is_pending());
+        assert!(is_evicted(&permit).await);
     }
 
     #[tokio::test]
-    async fn who_was_idle_for_longest_ends_first_and_nobody_who_is_busy() {
+    async fn longest_idle_connection_is_evicted_and_busy_ones_are_not() {
         let limiter = limiter(3, Duration::ZERO);
-        let (first, second, third) = (limiter.take().await, limiter.take().await, limiter.take().await);
-        let busy = first.begin();
-        drop(second.begin());
-        assert!(!is_asked(&second).await && !is_asked(&third).await, "nobody came");
-        assert!(poll!(pin!(limiter.take())).is_pending());
-        assert!(is_asked(&third).await && !is_asked(&second).await);
+        let (first, second, third) =
+            (limiter.acquire().await, limiter.acquire().await, limiter.acquire().await);
+        let busy = first.start_request();
+        drop(second.start_request());
+        assert!(!is_evicted(&second).await && !is_evicted(&third).await, "nobody came");
+        assert!(poll!(pin!(limiter.acquire())).is_pending());
+        assert!(is_evicted(&third).await && !is_evicted(&second).await);
         // It goes on, since it just got a request: the next one is asked.
-        assert!(poll!(pin!(limiter.take())).is_pending());
-        assert!(is_asked(&second).await);
-        assert!(poll!(pin!(limiter.take())).is_pending());
-        assert!(!is_asked(&first).await);
+        assert!(poll!(pin!(limiter.acquire())).is_pending());
+        assert!(is_evicted(&second).await);
+        assert!(poll!(pin!(limiter.acquire())).is_pending());
+        assert!(!is_evicted(&first).await);
         drop(second);
-        assert!(poll!(pin!(limiter.take())).is_ready());
+        assert!(poll!(pin!(limiter.acquire())).is_ready());
         drop((busy, first, third));
         assert!(limiter.idle.lock().is_empty());
     }

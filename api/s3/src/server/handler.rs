@@ -3,28 +3,28 @@
 use super::library::{self, VerifyOnly, builder};
 use super::proxies::Proxies;
 use super::readiness::{HEALTH_PATH, READY_PATH, not_ready, ready};
-use super::seen::{Logs, Peer};
-use super::watch::{Figures, Watch};
+use super::request_log::{Logs, Peer};
+use super::tracker::{RequestTracker, Telemetry};
 use crate::HttpConfig;
-use crate::body::buffered::{self, Limits, Slot};
+use crate::body::buffered::{self, BodyState, Limits};
 use crate::body::chunk_signer::Seed;
-use crate::body::expected::Expected;
-use crate::body::intake::Intake;
+use crate::body::expected::ExpectedDigests;
 use crate::body::memory::MemoryBudget;
 use crate::body::payload::RawBody;
+use crate::body::progress::BodyProgress;
 use crate::cors::Cors;
-use crate::errors::{self, Refusal, s3};
-use crate::request::credentials::Users;
+use crate::errors::{self, Rejection, s3};
+use crate::request::credentials::ConnectedUsers;
 use crate::request::guard::{self, Admitted, XML_TAGS_MAX};
-use crate::request::host::{self, DomainError, Misaddressed};
+use crate::request::host::{self, DomainError, MisaddressedRequests};
 use crate::request::normalize::{self, Normalized, document};
-use crate::request::signature::{self, HeaderV4, Rules, SignatureKind};
+use crate::request::signature::{self, HeaderV4, RequestRules, SignatureKind};
 use crate::request::{form, form_signature, session};
 use crate::response::headers::TRANSPORT;
 use crate::response::{self, RequestSummary, early};
 use crate::routes::{ApiRoutes, ConsoleRoutes, RouteProvider};
 use crate::service::Operations;
-use crate::service::rdma_control::{AnyName, Control};
+use crate::service::rdma_control::{AnyBucketName, ControlRoute};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONNECTION, EXPECT, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -35,14 +35,14 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_api_rdma::token::Tokens;
+use tenfour_api_rdma::token::TokenService;
 use tenfour_ops::Backend;
 use tenfour_ops::NotReady;
-use tenfour_ops::audit::UNLOGGED;
+use tenfour_ops::audit::UNAVAILABLE_MESSAGE;
 use tenfour_ops::audit::buckets::deliver;
-use tenfour_ops::key_uses::KeyUses;
-use tenfour_ops::refusal::slow_down;
-use tenfour_ops::requester::Arrival;
+use tenfour_ops::key_usage::KeyUsageRecorder;
+use tenfour_ops::rejection::slow_down;
+use tenfour_ops::requester::RequestContext;
 use tenfour_ops::trace;
 use tenfour_rdma::UnauthenticatedPeers;
 use tenfour_types::Scaled as _;
@@ -53,12 +53,12 @@ use tracing::{debug, warn};
 /// Memory for the XML bodies of all unsigned requests, bytes. It is separate, so that they cannot starve authenticated users.
 const ANONYMOUS_DOCUMENTS_BYTES: u64 = 8 << 20;
 /// So large a part of all connections may send forms at once. For one more, the one that has been silent for longest has to go.
-const FORMS_PART: usize = 8;
+const FORM_CONNECTIONS_DIVISOR: usize = 8;
 /// Memory for all other bodies at once that are not objects' bytes, bytes.
 const DOCUMENTS_BYTES: u64 = 32 << 20;
 
 /// The last logs of buckets are stored within this, or not at all.
-const LAST_LOGS_WITHIN: Duration = Duration::from_secs(5);
+const FINAL_LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-amz-request-id");
 const HOST_ID: HeaderName = HeaderName::from_static("x-amz-id-2");
@@ -72,17 +72,17 @@ pub struct Handler {
     /// Only verifies signatures.
     verifier: S3Service,
     /// For requests whose host names a bucket where no domain is configured for that.
-    misaddressed: Misaddressed,
-    users: Users,
+    misaddressed: MisaddressedRequests,
+    users: ConnectedUsers,
     api: Box<dyn ApiRoutes>,
     cors: Cors,
     /// Where this is its listener.
     console: Option<Box<dyn ConsoleRoutes>>,
     logs: Logs,
-    figures: Figures,
-    tokens: Arc<Tokens>,
+    metrics: Telemetry,
+    tokens: Arc<TokenService>,
     proxies: Proxies,
-    rules: Rules,
+    rules: RequestRules,
     anonymous_documents: MemoryBudget,
     form_senders: Arc<UnauthenticatedPeers>,
     documents: MemoryBudget,
@@ -98,42 +98,42 @@ impl Handler {
         routes: &dyn RouteProvider,
     ) -> Result<Self, DomainError> {
         let limits = library::limits();
-        let rules = Rules {
+        let rules = RequestRules {
             region: config.region.clone(),
             sigv2: config.sigv2,
             domain: config.domain.as_deref().map(host::domain).transpose()?,
             is_tls: config.tls.is_some(),
         };
-        let tokens = Arc::new(Tokens::new(config.tokens.clone()));
+        let tokens = Arc::new(TokenService::new(config.tokens.clone()));
         let operations = Operations::new(backend.clone(), &rules, tokens.clone());
         let domain = rules.domain.as_ref();
-        let uses = KeyUses::new(backend.clone(), &config.region);
-        let again = builder(&uses, &operations, &limits, domain).build();
+        let uses = KeyUsageRecorder::new(backend.clone(), &config.region);
+        let normalized_service = builder(&uses, &operations, &limits, domain).build();
         let refusing = builder(&uses, &operations, &limits, None);
-        let misaddressed = Misaddressed::new(backend.clone(), domain, refusing);
+        let misaddressed = MisaddressedRequests::new(backend.clone(), domain, refusing);
         let mut control = builder(&uses, &operations, &limits, None);
-        control.set_validation(AnyName);
-        control.set_route(Control::new(backend.clone(), tokens.clone()));
+        control.set_validation(AnyBucketName);
+        control.set_route(ControlRoute::new(backend.clone(), tokens.clone()));
         let mut verifier = builder(&uses, &operations, &limits, domain);
         verifier.set_route(VerifyOnly);
         let mut builder = builder(&uses, &operations, &limits, domain);
-        builder.set_route(Normalized(again));
+        builder.set_route(Normalized(normalized_service));
         Ok(Self {
             service: builder.build(),
             control: control.build(),
             verifier: verifier.build(),
             misaddressed,
-            users: Users::new(backend.clone()),
+            users: ConnectedUsers::new(backend.clone()),
             api: routes.api(uses, config),
             cors: Cors::new(backend.clone(), rules.domain.as_ref()),
             console: routes.console(config),
             logs: Logs { audit: config.audit.clone(), buckets: config.audit.bucket_logs() },
-            figures: Figures { requests: config.requests.clone(), tracer: config.tracer.clone() },
+            metrics: Telemetry { requests: config.requests.clone(), tracer: config.tracer.clone() },
             tokens,
             proxies: config.proxies.clone(),
             rules,
             anonymous_documents: MemoryBudget::new(ANONYMOUS_DOCUMENTS_BYTES),
-            form_senders: UnauthenticatedPeers::new(config.connections_max / FORMS_PART),
+            form_senders: UnauthenticatedPeers::new(config.connections_max / FORM_CONNECTIONS_DIVISOR),
             documents: MemoryBudget::new(DOCUMENTS_BYTES),
             ids: AtomicU64::new(rand::random()),
             backend,
@@ -141,21 +141,21 @@ impl Handler {
     }
 
     /// What serves bodies that go by RDMA.
-    pub fn tokens(&self) -> &Arc<Tokens> {
+    pub fn tokens(&self) -> &Arc<TokenService> {
         &self.tokens
     }
 
     /// Stores the logs of buckets every so often, until `end` resolves, and then what is left.
-    pub async fn store_logs(&self, every: Duration, end: impl Future<Output = ()>) {
+    pub async fn store_logs(&self, interval: Duration, end: impl Future<Output = ()>) {
         let (backend, logs, region) = (&*self.backend, &self.logs.buckets, &self.rules.region);
-        let is_ending = Notify::new();
-        let mut delivering = pin!(deliver(backend, logs, region, every, &is_ending));
+        let stopping = Notify::new();
+        let mut delivering = pin!(deliver(backend, logs, region, interval, &stopping));
         tokio::select! {
             () = &mut delivering => return,
-            () = end => is_ending.notify_one(),
+            () = end => stopping.notify_one(),
         }
         // What is being stored then is stored first.
-        let ended = timeout(LAST_LOGS_WITHIN.scaled(), delivering).await;
+        let ended = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivering).await;
         if ended.is_err() || !logs.is_empty() {
             warn!("the last requests are missing in the logs of buckets: they could not be stored in time");
         }
@@ -166,69 +166,70 @@ impl Handler {
         &self,
         request: Request<Incoming>,
         peer: &Peer,
-        intake: Intake,
-    ) -> Result<(HttpResponse, Option<Watch>), HttpError> {
-        if is_monitor(&request, &self.rules) {
+        progress: BodyProgress,
+    ) -> Result<(HttpResponse, Option<RequestTracker>), HttpError> {
+        if is_health_check(&request, &self.rules) {
             let readiness = match request.uri().path() {
-                READY_PATH if !self.logs.audit.admits() => Err(NotReady::AuditLog),
+                READY_PATH if !self.logs.audit.accepts_requests() => Err(NotReady::AuditLog),
                 READY_PATH => self.backend.readiness().await,
                 _ => Ok(()),
             };
-            let answer = match readiness {
+            let error_body = match readiness {
                 Ok(()) => ready(),
-                Err(why) => not_ready(&why.to_string()),
+                Err(reason) => not_ready(&reason.to_string()),
             };
-            return Ok((answer, None));
+            return Ok((error_body, None));
         }
-        let begun = Instant::now();
+        let started = Instant::now();
         let id = self.request_id();
         let (mut parts, body) = request.into_parts();
         let client = self.proxies.client(peer.address.ip(), peer.tls.is_some(), &parts.headers);
-        let arrival = Arrival::new(client.address, &id).by_tls(client.is_tls);
-        let arrival = arrival.at(&self.rules.region, peer.tls.as_ref().map(|(version, _)| *version));
+        let arrival = RequestContext::new(client.address, &id).with_tls(client.is_tls);
+        let arrival =
+            arrival.with_endpoint(&self.rules.region, peer.tls.as_ref().map(|(version, _)| *version));
         let context = (&*self.backend.config(), self.rules.domain.as_deref());
         if let Some(console) = &self.console
             && let Some(page) = console.handle(&parts, client.is_tls).await
         {
             return Ok((page, None));
         }
-        let seen = self.logs.see(&parts, &arrival, peer, &intake, context);
-        let mut watch = self.figures.watch(&parts, &arrival.id, seen, (&self.rules, context.0), begun);
+        let seen = self.logs.start_record(&parts, &arrival, peer, &progress, context);
+        let mut watch = self.metrics.track(&parts, &arrival.id, seen, (&self.rules, context.0), started);
         parts.extensions.insert(arrival);
         let method = parts.method.clone();
         let summary = RequestSummary::new(&parts, &id, self.rules.domain.as_deref());
         let reads_bucket = matches!(method, Method::GET | Method::HEAD)
             && !host::names_object(&parts, &self.rules)
-            && host::place(&parts.headers, &parts.uri, self.rules.domain.as_deref()).is_some();
-        let page = self.cors.page(&parts);
+            && host::bucket_and_path(&parts.headers, &parts.uri, self.rules.domain.as_deref()).is_some();
+        let page = self.cors.capture_request(&parts);
         // An empty body is not asked for by "100 Continue". botocore takes the answer in its place, and then mistakes the next one that comes
         // by this connection.
         let is_unasked = body.is_end_stream() && parts.headers.contains_key(EXPECT);
         if body.is_end_stream() {
-            intake.ended();
+            progress.mark_drained();
         }
-        let is_turned_away = !self.logs.audit.admits();
+        let audit_unavailable = !self.logs.audit.accepts_requests();
         // What is rare is apart: every request would carry room for it.
-        let mut response = if is_turned_away {
-            refuse(Refusal::new("ServiceUnavailable", UNLOGGED).header("retry-after", "1"))?
+        let mut response = if audit_unavailable {
+            reject(Rejection::new("ServiceUnavailable", UNAVAILABLE_MESSAGE).header("retry-after", "1"))?
         } else if let Some(trace) = watch.trace() {
-            Box::pin(trace::around(Some(trace), self.respond(parts, body, &intake))).await?
+            Box::pin(trace::scope(Some(trace), self.dispatch(parts, body, &progress))).await?
         } else {
-            self.respond(parts, body, &intake).await?
+            self.dispatch(parts, body, &progress).await?
         };
-        if is_unasked || !intake.is_drained() || self.backend.is_ending() {
+        if is_unasked || !progress.is_drained() || self.backend.is_draining() {
             // Said, so that the client does not send its next request into a connection that is about to close.
             response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         }
         response::complete(&mut response, &summary);
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
-            let answer = response.body().bytes().unwrap_or_default();
-            warn!(%method, path = watch.path(), id, answer = %String::from_utf8_lossy(&answer), "a request failed");
+            let error_body = response.body().bytes().unwrap_or_default();
+            warn!(%method, path = watch.path(), id, answer = %String::from_utf8_lossy(&error_body), "a request failed");
         }
         let headers = response.headers_mut();
         if let Some(page) = &page {
-            self.cors.tell(page, headers);
+            self.cors.add_headers(page, headers);
         }
         if let Ok(id) = HeaderValue::from_str(&id) {
             headers.insert(HOST_ID, id.clone());
@@ -249,53 +250,53 @@ impl Handler {
         let transport = transport.unwrap_or_default();
         debug!(
             target: "tenfour_gateway::access",
-            peer = %peer.address, %method, path = watch.path(), transport, status, id, first_byte_us = begun.elapsed().as_micros(),
+            peer = %peer.address, %method, path = watch.path(), transport, status, id, first_byte_us = started.elapsed().as_micros(),
         );
-        watch.answered(&response, &intake, is_turned_away, || self.backend.config());
+        watch.record_response(&response, &progress, audit_unavailable, || self.backend.config());
         Ok((response, Some(watch)))
     }
 
     /// Has the request answered by whom it is for.
-    async fn respond(
+    async fn dispatch(
         &self,
         mut parts: Parts,
         body: Incoming,
-        intake: &Intake,
+        progress: &BodyProgress,
     ) -> Result<HttpResponse, HttpError> {
         if self.api.matches(&parts, &self.rules) {
-            parts.extensions.insert(intake.clone());
-            return self.api.handle(parts, body).await.or_else(refuse);
+            parts.extensions.insert(progress.clone());
+            return self.api.handle(parts, body).await.or_else(reject);
         }
         if parts.method == Method::OPTIONS {
-            return Box::pin(self.cors.preflight(&parts)).await.or_else(refuse);
+            return Box::pin(self.cors.preflight(&parts)).await.or_else(reject);
         }
         match self.admit(&mut parts).await {
-            Ok((admitted, service)) => self.pass_on(parts, body, admitted, service, intake).await,
-            Err(refusal) => refuse(refusal),
+            Ok((admitted, service)) => self.forward(parts, body, admitted, service, progress).await,
+            Err(error) => reject(error),
         }
     }
 
     /// Admits a request, and says who is to answer it.
-    async fn admit(&self, parts: &mut Parts) -> Result<(Admitted, &S3Service), Refusal> {
+    async fn admit(&self, parts: &mut Parts) -> Result<(Admitted, &S3Service), Rejection> {
         // However the console's host is called, it names no bucket.
-        let meant = match self.console {
+        let misaddressed_rules = match self.console {
             Some(_) => None,
             None => self.misaddressed.rules(parts, &self.rules).await?,
         };
-        let rules = meant.as_ref().unwrap_or(&self.rules);
+        let rules = misaddressed_rules.as_ref().unwrap_or(&self.rules);
         session::admit(parts, &*self.backend)?;
         let admitted = guard::admit(parts, rules)?;
         let is_control = guard::is_control(parts, rules);
         if !is_control {
-            guard::bucket_name(parts, rules)?;
+            guard::check_bucket_name(parts, rules)?;
         }
-        signature::take_date(&mut parts.headers, &admitted.signature);
-        signature::tidy_authorization(&mut parts.headers);
+        signature::copy_date_header(&mut parts.headers, &admitted.signature);
+        signature::normalize_authorization(&mut parts.headers);
         if matches!(admitted.signature, SignatureKind::HeaderV2 | SignatureKind::PresignedV2) {
             Box::pin(self.restore_signed_slash(parts)).await;
         }
         let service = match admitted.signature {
-            _ if meant.is_some() => &self.misaddressed.service,
+            _ if misaddressed_rules.is_some() => &self.misaddressed.service,
             _ if is_control => &self.control,
             _ => &self.service,
         };
@@ -324,10 +325,11 @@ impl Handler {
         &self,
         mut parts: Parts,
         body: Incoming,
-        intake: &Intake,
-    ) -> Result<Request<Body>, Refusal> {
-        let sender = self.form_senders.enter();
-        let upload = sender.stays_for(form::receive(body, intake, &sender)).await.ok_or_else(slow_down)??;
+        progress: &BodyProgress,
+    ) -> Result<Request<Body>, Rejection> {
+        let sender = self.form_senders.admit();
+        let upload =
+            sender.unless_evicted(form::receive(body, progress, &sender)).await.ok_or_else(slow_down)??;
         let requester = form_signature::verify(&upload.fields, &self.users, &self.rules).await?;
         if let Some(token) = upload.fields.get("x-amz-security-token").filter(|token| !token.is_empty()) {
             parts.extensions.insert(session::open(token, &requester.access_key, &*self.backend)?);
@@ -336,19 +338,19 @@ impl Handler {
         Ok(form::placeholder(parts, upload))
     }
 
-    async fn pass_on(
+    async fn forward(
         &self,
         mut parts: Parts,
         body: Incoming,
         admitted: Admitted,
         service: &S3Service,
-        intake: &Intake,
+        progress: &BodyProgress,
     ) -> Result<HttpResponse, HttpError> {
         let Admitted { signature, payload } = admitted;
         if signature == SignatureKind::Form {
-            return match Box::pin(self.form(parts, body, intake)).await {
+            return match Box::pin(self.form(parts, body, progress)).await {
                 Ok(request) => service.call(request).await,
-                Err(refusal) => refuse(refusal),
+                Err(rejection) => reject(rejection),
             };
         }
         let has_document = payload.is_none() && !body.is_end_stream() && document::is_document(&parts);
@@ -358,26 +360,28 @@ impl Handler {
                 SignatureKind::Header(HeaderV4 { scope, signature, .. }) => Some(Seed { scope, signature }),
                 _ => None,
             };
-            parts.extensions.insert(RawBody::new(body, payload, seed, intake.clone()));
+            parts.extensions.insert(RawBody::new(body, payload, seed, progress.clone()));
             return service.call(Request::from_parts(parts, Body::empty())).await;
         }
         let budget =
             if signature == SignatureKind::Anonymous { &self.anonymous_documents } else { &self.documents };
-        let limits = Limits { most: document::XML_BYTES_MAX, tags_max: XML_TAGS_MAX, budget: budget.clone() };
-        let (body, slot) = match checked(&parts, body, limits, intake) {
+        let limits =
+            Limits { max_bytes: document::XML_BYTES_MAX, tags_max: XML_TAGS_MAX, budget: budget.clone() };
+        let (body, slot) = match verified_body(&parts, body, limits, progress) {
             Ok(checked) => checked,
-            Err(refusal) => return refuse(refusal),
+            Err(rejection) => return reject(rejection),
         };
         let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
         let request = Request::from_parts(parts, body);
         let response = if is_copy {
             let service = service.clone();
-            early::answer(early::WITHIN.scaled(), async move { service.call(request).await }).await?
+            early::answer(early::EARLY_RESPONSE_AFTER.scaled(), async move { service.call(request).await })
+                .await?
         } else {
             service.call(request).await?
         };
         match slot.and_then(|slot| slot.error().cloned()) {
-            Some(error) => refuse(error),
+            Some(error) => reject(error),
             None => Ok(response),
         }
     }
@@ -390,30 +394,35 @@ impl Handler {
 }
 
 /// A monitor may ask by any name of this server. Below the domain, the path is an object's name when the request is signed.
-fn is_monitor(request: &Request<Incoming>, rules: &Rules) -> bool {
+fn is_health_check(request: &Request<Incoming>, rules: &RequestRules) -> bool {
     matches!(request.uri().path(), HEALTH_PATH | READY_PATH)
         && matches!(*request.method(), Method::GET | Method::HEAD)
-        && !(host::is_bucket(request.headers(), rules)
+        && !(host::is_virtual_hosted(request.headers(), rules)
             && signature::is_signed(request.headers(), request.uri()))
 }
 
 /// The body as the library may read it.
-fn checked(
+fn verified_body(
     parts: &Parts,
     body: Incoming,
     limits: Limits,
-    intake: &Intake,
-) -> Result<(Body, Option<Arc<Slot>>), Refusal> {
+    progress: &BodyProgress,
+) -> Result<(Body, Option<Arc<BodyState>>), Rejection> {
     if body.is_end_stream() {
         return Ok((Body::empty(), None));
     }
-    let expected = Expected::of_document(&parts.headers, parts.uri.query())?;
-    let (body, slot) =
-        buffered::checked(body, limits, expected, buffered::is_framed(&parts.headers), intake.clone());
+    let expected = ExpectedDigests::for_document(&parts.headers, parts.uri.query())?;
+    let (body, slot) = buffered::verified_body(
+        body,
+        limits,
+        expected,
+        buffered::is_aws_chunked(&parts.headers),
+        progress.clone(),
+    );
     Ok((body, Some(slot)))
 }
 
-fn refuse(refusal: impl Into<Refusal>) -> Result<HttpResponse, HttpError> {
-    let error: S3Error = s3(refusal);
+fn reject(rejection: impl Into<Rejection>) -> Result<HttpResponse, HttpError> {
+    let error: S3Error = s3(rejection);
     error.to_http_response().map_err(|error| HttpError::new(Box::new(error)))
 }

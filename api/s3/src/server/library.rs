@@ -1,8 +1,8 @@
 //! How the S3 library is set up: its limits, and whom it asks who signed a request and whether he may.
 
 use crate::request::auth::AccessCheck;
-use crate::request::credentials::Users;
-use crate::request::host::Below;
+use crate::request::credentials::ConnectedUsers;
+use crate::request::host::VirtualHostDomain;
 use crate::request::normalize::document;
 use crate::request::signature::CLOCK_SKEW_MAX_SECONDS;
 use crate::service::Operations;
@@ -13,7 +13,7 @@ use s3s::route::S3Route;
 use s3s::service::S3ServiceBuilder;
 use s3s::{Body, S3Request, S3Response, S3Result};
 use std::sync::Arc;
-use tenfour_ops::key_uses::KeyUses;
+use tenfour_ops::key_usage::KeyUsageRecorder;
 
 /// What it takes of requests.
 pub fn limits() -> Arc<S3Config> {
@@ -25,17 +25,17 @@ pub fn limits() -> Arc<S3Config> {
 
 /// Over these operations. Below the domain, hosts name buckets.
 pub fn builder(
-    uses: &KeyUses,
+    key_usage: &KeyUsageRecorder,
     operations: &Operations,
     limits: &Arc<S3Config>,
     domain: Option<&String>,
 ) -> S3ServiceBuilder {
     let mut builder = S3ServiceBuilder::new(operations.clone());
     builder.set_config(Arc::new(StaticConfigProvider::new(limits.clone())));
-    builder.set_auth(Users::new(uses.backend().clone()));
-    builder.set_access(AccessCheck::new(uses.backend().clone(), uses.clone()));
+    builder.set_auth(ConnectedUsers::new(key_usage.backend().clone()));
+    builder.set_access(AccessCheck::new(key_usage.backend().clone(), key_usage.clone()));
     if let Some(domain) = domain {
-        builder.set_host(Below(domain.clone()));
+        builder.set_host(VirtualHostDomain(domain.clone()));
     }
     builder
 }

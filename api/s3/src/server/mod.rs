@@ -2,13 +2,13 @@
 
 pub mod connection;
 pub mod connection_limiter;
-pub mod entrance;
 pub mod handler;
+mod header_case;
 mod library;
+pub mod listen_socket;
 pub mod proxies;
 pub mod readiness;
-pub mod seen;
+pub mod request_log;
 mod socket;
-mod spelling;
 pub mod tls;
-mod watch;
+mod tracker;

@@ -14,7 +14,7 @@ const FORWARDED_PROTO: &str = "x-forwarded-proto";
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Proxies {
     trusted: Vec<Network>,
-    end_tls: bool,
+    terminates_tls: bool,
 }
 
 /// No proxies are written so.
@@ -32,34 +32,34 @@ pub(super) struct Client {
 }
 
 impl Proxies {
-    /// Those at these addresses and in these networks. `end_tls`: their clients speak TLS with them, unless they say otherwise.
-    pub fn new<T: AsRef<str>>(trusted: &[T], end_tls: bool) -> Result<Self, ProxiesError> {
+    /// Those at these addresses and in these networks. `terminates_tls`: their clients speak TLS with them, unless they say otherwise.
+    pub fn new<T: AsRef<str>>(trusted: &[T], terminates_tls: bool) -> Result<Self, ProxiesError> {
         let read = |text: &T| {
             let text = text.as_ref();
-            Network::read(text).ok_or_else(|| ProxiesError(text.to_owned()))
+            Network::parse(text).ok_or_else(|| ProxiesError(text.to_owned()))
         };
-        Ok(Self { trusted: trusted.iter().map(read).collect::<Result<_, _>>()?, end_tls })
+        Ok(Self { trusted: trusted.iter().map(read).collect::<Result<_, _>>()?, terminates_tls })
     }
 
-    fn has(&self, address: IpAddr) -> bool {
-        self.trusted.iter().any(|network| network.has(address))
+    fn is_trusted(&self, address: IpAddr) -> bool {
+        self.trusted.iter().any(|network| network.contains(address))
     }
 
     /// Who sent a request that came by a connection from `peer`.
     pub(super) fn client(&self, peer: IpAddr, is_tls: bool, headers: &HeaderMap) -> Client {
-        if !self.has(peer) {
+        if !self.is_trusted(peer) {
             return Client { address: Some(peer), is_tls };
         }
         let is_plain = list(headers, FORWARDED_PROTO).any(|scheme| !scheme.eq_ignore_ascii_case("https"));
         // From the last one on: those that stand before the first address that is no proxy's may be invented.
         let mut address = Some(peer);
         for text in list(headers, FORWARDED_FOR) {
-            address = address_of(text);
-            if address.is_none_or(|address| !self.has(address)) {
+            address = parse_address(text);
+            if address.is_none_or(|address| !self.is_trusted(address)) {
                 break;
             }
         }
-        Client { address, is_tls: (is_tls || self.end_tls) && !is_plain }
+        Client { address, is_tls: (is_tls || self.terminates_tls) && !is_plain }
     }
 }
 
@@ -71,7 +71,7 @@ fn list<'a>(headers: &'a HeaderMap, name: &str) -> impl Iterator<Item = &'a str>
 }
 
 /// Some proxies add the port.
-fn address_of(text: &str) -> Option<IpAddr> {
+fn parse_address(text: &str) -> Option<IpAddr> {
     let in_brackets = text.strip_prefix('[').and_then(|text| text.strip_suffix(']'));
     let address = in_brackets.unwrap_or(text).parse().ok();
     address.or_else(|| text.parse().ok().map(|address: SocketAddr| address.ip()))
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn only_proxies_that_are_trusted_say_who_asks() {
+    fn forwarded_for_is_honoured_only_from_trusted_proxies() {
         assert_eq!(from("192.0.2.1", &["203.0.113.9"]), "192.0.2.1");
         assert_eq!(from("10.0.0.2", &["203.0.113.9"]), "203.0.113.9");
         assert_eq!(from("::ffff:10.0.0.2", &["203.0.113.9"]), "203.0.113.9");
@@ -115,9 +115,10 @@ mod tests {
     }
 
     #[test]
-    fn tls_that_ends_at_a_proxy_counts_unless_it_says_otherwise() {
-        let proxies = |end_tls| Proxies::new(&["10.0.0.2"], end_tls).unwrap();
-        let is_tls = |end_tls, peer, headers: &[_]| client(&proxies(end_tls), peer, headers).is_tls;
+    fn proxy_tls_is_assumed_unless_forwarded_proto_differs() {
+        let proxies = |terminates_tls| Proxies::new(&["10.0.0.2"], terminates_tls).unwrap();
+        let is_tls =
+            |terminates_tls, peer, headers: &[_]| client(&proxies(terminates_tls), peer, headers).is_tls;
         assert!(is_tls(true, "10.0.0.2", &[]) && is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "HTTPS")]));
         assert!(!is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "http")]));
         assert!(!is_tls(true, "10.0.0.2", &[(FORWARDED_PROTO, "https, http")]));
@@ -126,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_network_is_named() {
+    fn invalid_network_is_named_in_error() {
         let error = Proxies::new(&["10.0.0.2", "balancer"], false).unwrap_err().to_string();
         assert!(error.contains("\"balancer\""), "{error}");
     }

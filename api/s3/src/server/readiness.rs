@@ -14,8 +14,8 @@ pub fn ready() -> HttpResponse {
 }
 
 /// Clients of S3 try again after this status.
-pub fn not_ready(why: &str) -> HttpResponse {
-    let mut response = HttpResponse::new(Body::from(format!("not ready: {why}\n")));
+pub fn not_ready(reason: &str) -> HttpResponse {
+    let mut response = HttpResponse::new(Body::from(format!("not ready: {reason}\n")));
     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
     response
 }

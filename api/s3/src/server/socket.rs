@@ -24,7 +24,7 @@ const WINDOW_BYTES_MIN: usize = 640 << 10;
 /// And for so long when no other client waits for a connection.
 const PAUSE_MAX: Duration = Duration::from_secs(3600);
 /// How often in a window a shortage is looked for.
-const LOOKS: u32 = 20;
+const CHECKS_PER_WINDOW: u32 = 20;
 
 /// After an answer to a request that was not read to its end, so long is the rest taken and thrown away.
 const LINGER: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ const LINGER: Duration = Duration::from_secs(2);
 pub type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
 /// What was agreed on with a client that speaks TLS.
-pub fn encryption(stream: &Stream) -> Option<&ServerConnection> {
+pub fn tls_session(stream: &Stream) -> Option<&ServerConnection> {
     match stream {
         Either::Left(_) => None,
         Either::Right(stream) => Some(stream.get_ref().1),
@@ -49,7 +49,7 @@ pub struct Socket {
     timer: Pin<Box<Sleep>>,
     blocked_since: Option<Instant>,
     blocked: Duration,
-    taken: usize,
+    window_bytes: usize,
 }
 
 impl Socket {
@@ -63,54 +63,58 @@ impl Socket {
             timer: Box::pin(tokio::time::sleep(Duration::ZERO)),
             blocked_since: None,
             blocked: Duration::ZERO,
-            taken: 0,
+            window_bytes: 0,
         }
     }
 
-    fn wrote(&mut self, bytes: usize) {
+    fn record_write(&mut self, bytes: usize) {
         if let Some(since) = self.blocked_since.take() {
             self.blocked += since.elapsed();
         }
-        self.taken += bytes;
-        if self.taken >= WINDOW_BYTES_MIN {
-            (self.taken, self.blocked) = (0, Duration::ZERO);
+        self.window_bytes += bytes;
+        if self.window_bytes >= WINDOW_BYTES_MIN {
+            (self.window_bytes, self.blocked) = (0, Duration::ZERO);
         }
     }
 
     /// Called when a write has to wait: an error when it has waited for too long.
-    fn waits(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
+    fn check_stall(&mut self, context: &mut Context<'_>) -> Poll<io::Result<usize>> {
         let now = Instant::now();
         let since = *self.blocked_since.get_or_insert(now);
         let waited = self.blocked + now.duration_since(since);
         let is_late = waited >= self.window;
-        if is_late && (self.shortage.is_felt() || waited >= self.pause_max) {
+        if is_late && (self.shortage.is_active() || waited >= self.pause_max) {
             let text = "the client does not take its answer";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
         }
-        let look = if is_late { self.window / LOOKS } else { self.window - waited };
-        self.timer.as_mut().reset(now + look);
+        let next_check = if is_late { self.window / CHECKS_PER_WINDOW } else { self.window - waited };
+        self.timer.as_mut().reset(now + next_check);
         ready!(self.timer.as_mut().poll(context));
         context.waker().wake_by_ref();
         Poll::Pending
     }
 
-    fn written(
+    fn track_write(
         &mut self,
         context: &mut Context<'_>,
         result: Poll<io::Result<usize>>,
     ) -> Poll<io::Result<usize>> {
         match result {
-            Poll::Pending => self.waits(context),
+            Poll::Pending => self.check_stall(context),
             Poll::Ready(result) => {
-                self.wrote(result.as_ref().copied().unwrap_or(0));
+                self.record_write(result.as_ref().copied().unwrap_or(0));
                 Poll::Ready(result)
             }
         }
     }
 
     /// With TLS, what was written may still have to be sent.
-    fn done(&mut self, context: &mut Context<'_>, result: Poll<io::Result<()>>) -> Poll<io::Result<()>> {
-        self.written(context, result.map_ok(|()| 0)).map_ok(drop)
+    fn track_flush(
+        &mut self,
+        context: &mut Context<'_>,
+        result: Poll<io::Result<()>>,
+    ) -> Poll<io::Result<()>> {
+        self.track_write(context, result.map_ok(|()| 0)).map_ok(drop)
     }
 }
 
@@ -131,7 +135,7 @@ impl AsyncWrite for Socket {
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write(context, bytes);
-        self.written(context, result)
+        self.track_write(context, result)
     }
 
     fn poll_write_vectored(
@@ -140,7 +144,7 @@ impl AsyncWrite for Socket {
         slices: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let result = Pin::new(&mut self.stream).poll_write_vectored(context, slices);
-        self.written(context, result)
+        self.track_write(context, result)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -149,12 +153,12 @@ impl AsyncWrite for Socket {
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_flush(context);
-        self.done(context, result)
+        self.track_flush(context, result)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         let result = Pin::new(&mut self.stream).poll_shutdown(context);
-        self.done(context, result)
+        self.track_flush(context, result)
     }
 }
 
@@ -184,7 +188,7 @@ mod tests {
     }
 
     /// Writes until that fails.
-    async fn write_on(mut socket: Socket) -> io::ErrorKind {
+    async fn write_until_error(mut socket: Socket) -> io::ErrorKind {
         loop {
             if let Err(error) = socket.write_all(&[7; 1 << 20]).await {
                 return error.kind();
@@ -193,11 +197,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_that_stops_is_given_up_when_seats_are_short_and_one_that_reads_is_not() {
+    async fn only_stalled_readers_are_dropped_under_shortage() {
         let shortage = Shortage::default();
-        let waiting = shortage.wait(Duration::ZERO, std::future::pending::<()>());
+        let waiting = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         let test = async {
-            while !shortage.is_felt() {
+            while !shortage.is_active() {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             let (mut socket, mut client) = pair(&shortage).await;
@@ -216,7 +220,7 @@ mod tests {
             let _client = reader.await.unwrap();
             // Now nobody reads.
             socket.window = window;
-            assert_eq!(write_on(socket).await, io::ErrorKind::TimedOut);
+            assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
         };
         tokio::select! {
             () = waiting => {}
@@ -225,12 +229,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_reader_may_pause_until_others_need_the_seat() {
+    async fn reader_may_pause_until_connections_run_short() {
         let shortage = Shortage::default();
         let (socket, _client) = pair(&shortage).await;
-        let mut writing = tokio::spawn(write_on(socket));
+        let mut writing = tokio::spawn(write_until_error(socket));
         assert!(timeout(Duration::from_secs(1), &mut writing).await.is_err(), "it was cut off");
-        let waiting = shortage.wait(Duration::ZERO, std::future::pending::<()>());
+        let waiting = shortage.track_wait(Duration::ZERO, std::future::pending::<()>());
         tokio::select! {
             () = waiting => {}
             error = writing => assert_eq!(error.unwrap(), io::ErrorKind::TimedOut),
@@ -238,14 +242,14 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_pause_is_endless() {
+    async fn pause_has_an_upper_limit() {
         let (socket, _client) = pair(&Shortage::default()).await;
         let socket = Socket { pause_max: Duration::from_millis(600), ..socket };
-        assert_eq!(write_on(socket).await, io::ErrorKind::TimedOut);
+        assert_eq!(write_until_error(socket).await, io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn what_tls_has_taken_and_not_sent_is_waited_for_no_longer() {
+    async fn stalled_tls_flush_times_out() {
         let (server, _client) = super::super::tls::tests::pair().await;
         let socket = Socket::new(Stream::Right(Box::new(server)), Shortage::default());
         let mut socket =

@@ -20,9 +20,9 @@ use tokio_rustls::server::TlsStream;
 use tracing::{info, warn};
 
 /// A TLS handshake is done within this time, or given up.
-const HANDSHAKE_WITHIN: Duration = Duration::from_secs(10);
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the files are looked at.
-const LOOKED_AT_EVERY: Duration = Duration::from_secs(30);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(30);
 /// The type of the record that every TLS connection begins with.
 const HANDSHAKE_RECORD: u8 = 22;
 /// The answer to clients that speak plain HTTP.
@@ -78,11 +78,11 @@ struct Pem {
 /// The server's side of TLS.
 pub struct Tls {
     files: TlsFiles,
-    newest: ArcSwap<Served>,
+    current: ArcSwap<LoadedConfig>,
 }
 
 /// The configuration of new connections, and the files that it was made of.
-struct Served {
+struct LoadedConfig {
     config: Arc<ServerConfig>,
     pem: Pem,
 }
@@ -90,15 +90,15 @@ struct Served {
 impl Tls {
     /// Reads the files.
     pub fn open(files: TlsFiles) -> Result<Self, TlsError> {
-        let served = files.read()?.served(&files)?;
-        Ok(Self { files, newest: ArcSwap::from_pointee(served) })
+        let loaded = files.read()?.into_config(&files)?;
+        Ok(Self { files, current: ArcSwap::from_pointee(loaded) })
     }
 
     /// Serves what is new in the files, whenever they change. Never ends.
-    pub async fn follow_files(&self) {
+    pub async fn watch_files(&self) {
         loop {
-            tokio::time::sleep(LOOKED_AT_EVERY).await;
-            match self.renew().await {
+            tokio::time::sleep(RELOAD_INTERVAL).await;
+            match self.reload().await {
                 Ok(true) => info!("new connections get the new certificate"),
                 Ok(false) => {}
                 // One of the files may have been written, and the other not yet.
@@ -108,16 +108,16 @@ impl Tls {
     }
 
     /// Whether there was something new to serve. The files may be on a network's folder that hangs: then this waits, and nobody else does.
-    async fn renew(&self) -> Result<bool, TlsError> {
+    async fn reload(&self) -> Result<bool, TlsError> {
         let files = self.files.clone();
         let reading = tokio::task::spawn_blocking(move || files.read());
         // The runtime ends.
         let Ok(found) = reading.await else { return Ok(false) };
         let found = found?;
-        if found == self.newest.load().pem {
+        if found == self.current.load().pem {
             return Ok(false);
         }
-        self.newest.store(Arc::new(found.served(&self.files)?));
+        self.current.store(Arc::new(found.into_config(&self.files)?));
         Ok(true)
     }
 
@@ -126,27 +126,27 @@ impl Tls {
         let agree = async {
             let mut first = [0];
             if stream.peek(&mut first).await? == 1 && first[0] != HANDSHAKE_RECORD {
-                return refuse(stream).await;
+                return reject_plain_http(stream).await;
             }
-            TlsAcceptor::from(self.newest.load().config.clone()).accept(stream).await
+            TlsAcceptor::from(self.current.load().config.clone()).accept(stream).await
         };
-        tokio::time::timeout(HANDSHAKE_WITHIN.scaled(), agree).await?
+        tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), agree).await?
     }
 }
 
 /// The client's connection, secured where that is wanted.
-pub async fn secured(stream: TcpStream, tls: Option<Arc<Tls>>) -> io::Result<Stream> {
+pub async fn maybe_tls(stream: TcpStream, tls: Option<Arc<Tls>>) -> io::Result<Stream> {
     Ok(match tls {
         Some(tls) => Stream::Right(Box::new(tls.accept(stream).await?)),
         None => Stream::Left(stream),
     })
 }
 
-fn cryptography() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-async fn refuse<T>(mut stream: TcpStream) -> io::Result<T> {
+async fn reject_plain_http<T>(mut stream: TcpStream) -> io::Result<T> {
     stream.write_all(PLAIN_HTTP).await?;
     linger(stream).await;
     Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not speak TLS"))
@@ -155,7 +155,7 @@ async fn refuse<T>(mut stream: TcpStream) -> io::Result<T> {
 impl TlsFiles {
     /// Whether TLS can be served with them.
     pub fn check(&self) -> Result<(), TlsError> {
-        self.read()?.served(self).map(drop)
+        self.read()?.into_config(self).map(drop)
     }
 
     fn read(&self) -> Result<Pem, TlsError> {
@@ -167,7 +167,7 @@ impl TlsFiles {
 }
 
 impl Pem {
-    fn served(self, files: &TlsFiles) -> Result<Served, TlsError> {
+    fn into_config(self, files: &TlsFiles) -> Result<LoadedConfig, TlsError> {
         let missing = |path: &Path, what| TlsError::Missing { path: path.to_owned(), what };
         let chain: Vec<_> = CertificateDer::pem_slice_iter(&self.certificate)
             .collect::<Result<_, _>>()
@@ -176,12 +176,12 @@ impl Pem {
             return Err(missing(&files.certificate, "certificate"));
         }
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|_| missing(&files.key, "private key"))?;
-        let mut config = ServerConfig::builder_with_provider(cryptography())
+        let mut config = ServerConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|source| TlsError::Unusable { files: files.clone(), source })?;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
-        Ok(Served { config: Arc::new(config), pem: self })
+        Ok(LoadedConfig { config: Arc::new(config), pem: self })
     }
 }
 
@@ -196,19 +196,19 @@ pub mod tests {
     use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 
     /// Writes a new certificate for this machine, and its key.
-    fn certify(folder: &Path) -> (TlsFiles, CertificateDer<'static>) {
+    fn write_certificate(dir: &Path) -> (TlsFiles, CertificateDer<'static>) {
         let CertifiedKey { cert, signing_key } =
             generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
-        let files = TlsFiles { certificate: folder.join("cert.pem"), key: folder.join("key.pem") };
+        let files = TlsFiles { certificate: dir.join("cert.pem"), key: dir.join("key.pem") };
         std::fs::write(&files.certificate, cert.pem()).unwrap();
         std::fs::write(&files.key, signing_key.serialize_pem()).unwrap();
         (files, cert.der().clone())
     }
 
-    fn trusting(certificate: &CertificateDer<'static>) -> TlsConnector {
+    fn connector_trusting(certificate: &CertificateDer<'static>) -> TlsConnector {
         let mut roots = RootCertStore::empty();
         roots.add(certificate.clone()).unwrap();
-        let config = ClientConfig::builder_with_provider(cryptography())
+        let config = ClientConfig::builder_with_provider(crypto_provider())
             .with_safe_default_protocol_versions()
             .unwrap()
             .with_root_certificates(roots)
@@ -218,15 +218,15 @@ pub mod tests {
 
     /// The server's and the client's end of a connection.
     pub async fn pair() -> (TlsStream<TcpStream>, impl Sized) {
-        let folder = tempfile::tempdir().unwrap();
-        let (files, certificate) = certify(folder.path());
+        let dir = tempfile::tempdir().unwrap();
+        let (files, certificate) = write_certificate(dir.path());
         let tls = Tls::open(files).unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let server = async { tls.accept(listener.accept().await.unwrap().0).await.unwrap() };
         let client = async {
             let stream = TcpStream::connect(address).await.unwrap();
-            trusting(&certificate).connect(address.ip().into(), stream).await.unwrap()
+            connector_trusting(&certificate).connect(address.ip().into(), stream).await.unwrap()
         };
         tokio::join!(server, client)
     }
@@ -247,84 +247,84 @@ pub mod tests {
     async fn serves(tls: &Tls, trusted: &CertificateDer<'static>) -> bool {
         let client = async |stream: TcpStream| {
             let name = stream.peer_addr().unwrap().ip().into();
-            let mut stream = trusting(trusted).connect(name, stream).await.ok()?;
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.ok()?;
-            Some(answer == "served")
+            let mut stream = connector_trusting(trusted).connect(name, stream).await.ok()?;
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.ok()?;
+            Some(response == "served")
         };
         connect(tls, client).await.1.unwrap_or(false)
     }
 
     #[tokio::test]
-    async fn a_new_certificate_is_served_when_both_files_are_there() {
-        let folder = tempfile::tempdir().unwrap();
-        let (files, old) = certify(folder.path());
+    async fn new_certificate_is_served_once_both_files_match() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, old) = write_certificate(dir.path());
         let tls = Tls::open(files.clone()).unwrap();
         assert!(serves(&tls, &old).await);
-        assert!(!tls.renew().await.unwrap());
+        assert!(!tls.reload().await.unwrap());
 
         let old_key = std::fs::read(&files.key).unwrap();
-        let (_, new) = certify(folder.path());
+        let (_, new) = write_certificate(dir.path());
         let new_key = std::fs::read(&files.key).unwrap();
         std::fs::write(&files.key, old_key).unwrap();
-        assert!(tls.renew().await.unwrap_err().to_string().contains("cannot be served with"));
+        assert!(tls.reload().await.unwrap_err().to_string().contains("cannot be served with"));
         assert!(serves(&tls, &old).await && !serves(&tls, &new).await);
 
         std::fs::write(&files.key, new_key).unwrap();
-        assert!(tls.renew().await.unwrap());
+        assert!(tls.reload().await.unwrap());
         assert!(serves(&tls, &new).await && !serves(&tls, &old).await);
     }
 
     #[tokio::test]
-    async fn a_folder_that_hangs_holds_up_nobody() {
-        let folder = tempfile::tempdir().unwrap();
-        let (files, certificate) = certify(folder.path());
+    async fn hung_file_system_does_not_block_handshakes() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, certificate) = write_certificate(dir.path());
         let tls = Tls::open(files.clone()).unwrap();
         // Who opens a pipe waits until another opens its other end.
         std::fs::remove_file(&files.certificate).unwrap();
         assert!(Command::new("mkfifo").arg(&files.certificate).status().unwrap().success());
-        let (served, is_served) = std::sync::mpsc::channel();
-        let ending = std::thread::spawn(move || {
-            let was_served = is_served.recv_timeout(Duration::from_secs(60)).is_ok();
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let unblocker = std::thread::spawn(move || {
+            let was_served = receiver.recv_timeout(Duration::from_secs(60)).is_ok();
             std::fs::write(&files.certificate, "no certificate").unwrap();
             was_served
         });
         let client = async {
             assert!(serves(&tls, &certificate).await);
-            let _ = served.send(());
+            let _ = sender.send(());
         };
-        let (renewed, ()) = tokio::join!(tls.renew(), client);
+        let (renewed, ()) = tokio::join!(tls.reload(), client);
         assert!(renewed.unwrap_err().to_string().contains("holds no certificate"));
-        assert!(ending.join().unwrap(), "clients waited for the folder");
+        assert!(unblocker.join().unwrap(), "clients waited for the folder");
     }
 
     #[tokio::test]
-    async fn who_speaks_plain_http_is_told() {
-        let folder = tempfile::tempdir().unwrap();
-        let tls = Tls::open(certify(folder.path()).0).unwrap();
+    async fn plain_http_client_gets_an_error_response() {
+        let dir = tempfile::tempdir().unwrap();
+        let tls = Tls::open(write_certificate(dir.path()).0).unwrap();
         let client = async |mut stream: TcpStream| {
             stream.write_all(b"GET / HTTP/1.1\r\nhost: x\r\n\r\n").await.unwrap();
-            let mut answer = String::new();
-            stream.read_to_string(&mut answer).await.unwrap();
-            answer
+            let mut response = String::new();
+            stream.read_to_string(&mut response).await.unwrap();
+            response
         };
-        let (served, answer) = connect(&tls, client).await;
-        served.unwrap_err();
-        let (head, body) = answer.split_once("\r\n\r\n").unwrap();
-        assert!(head.starts_with("HTTP/1.1 400") && body.contains("https://"), "{answer}");
-        assert!(head.contains(&format!("content-length: {}", body.len())), "{answer}");
+        let (loaded, response) = connect(&tls, client).await;
+        loaded.unwrap_err();
+        let (head, body) = response.split_once("\r\n\r\n").unwrap();
+        assert!(head.starts_with("HTTP/1.1 400") && body.contains("https://"), "{response}");
+        assert!(head.contains(&format!("content-length: {}", body.len())), "{response}");
     }
 
     #[test]
-    fn files_that_do_not_serve_are_named() {
-        let folder = tempfile::tempdir().unwrap();
-        let (files, _) = certify(folder.path());
-        let refusal = |files: TlsFiles| files.check().unwrap_err().to_string();
-        let gone = TlsFiles { key: folder.path().join("gone.pem"), ..files.clone() };
-        assert!(refusal(gone).contains("gone.pem: No such file"));
+    fn errors_name_the_unusable_files() {
+        let dir = tempfile::tempdir().unwrap();
+        let (files, _) = write_certificate(dir.path());
+        let error = |files: TlsFiles| files.check().unwrap_err().to_string();
+        let missing_key = TlsFiles { key: dir.path().join("gone.pem"), ..files.clone() };
+        assert!(error(missing_key).contains("gone.pem: No such file"));
         let swapped = TlsFiles { certificate: files.key.clone(), key: files.certificate.clone() };
-        assert!(refusal(swapped).contains("key.pem holds no certificate"));
+        assert!(error(swapped).contains("key.pem holds no certificate"));
         let keyless = TlsFiles { key: files.certificate.clone(), ..files };
-        assert!(refusal(keyless).contains("cert.pem holds no private key"));
+        assert!(error(keyless).contains("cert.pem holds no private key"));
     }
 }

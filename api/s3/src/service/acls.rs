@@ -1,9 +1,9 @@
 //! Access control lists of buckets and objects: get and put.
 
-use super::operations::{Operations, owner, wants};
+use super::operations::{Operations, access_request, owner};
 use super::translate;
-use crate::errors::{self, Refusal, custom, s3};
-use crate::request::headers::asked_acl;
+use crate::errors::{self, Rejection, custom, s3};
+use crate::request::headers::requested_acl;
 use hyper::HeaderMap;
 use s3s::dto::{
     self, AccessControlPolicy, GetBucketAclInput, GetBucketAclOutput, GetObjectAclInput, GetObjectAclOutput,
@@ -12,13 +12,13 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::Acl;
 use tenfour_access::acl::{Grant, Grantee, Permission};
-use tenfour_access::acl_request::{AclError, Asked, grantee};
+use tenfour_access::acl_request::{AclError, RequestedAcl, parse_grantee};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::AttributeChange;
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::stored_acls::{ACL, of_bucket, of_object};
-use tenfour_ops::transfer::{Authorise as _, Wanted};
+use tenfour_ops::reading::decrypt;
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::stored_acls::{ACL, bucket_acl, object_acl};
+use tenfour_ops::transfer::{Authorise as _, ReadRange};
 use tenfour_ops::{acls, amend, buckets};
 use tenfour_types::Headers;
 
@@ -27,11 +27,11 @@ impl Operations {
         &self,
         request: S3Request<GetBucketAclInput>,
     ) -> S3Result<S3Response<GetBucketAclOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let config = self.backend.refresh_config().await.map_err(s3)?;
-        let bucket = wants.check(&config).map_err(s3)?;
-        let list = of_bucket(&bucket, &config.settings_of(bucket.id));
-        let (owner, grants) = self.told(&list);
+        let bucket = access.check(&config).map_err(s3)?;
+        let list = bucket_acl(&bucket, &config.settings_of(bucket.id));
+        let (owner, grants) = self.acl_to_dto(&list);
         Ok(S3Response::new(GetBucketAclOutput { owner: Some(owner), grants: Some(grants) }))
     }
 
@@ -39,12 +39,13 @@ impl Operations {
         &self,
         request: S3Request<PutBucketAclInput>,
     ) -> S3Result<S3Response<PutBucketAclOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let (asked, named) = asked(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let list = acls::for_bucket(&*self.backend, &wants, &asked).await.map_err(s3)?;
-        stays(named.as_deref(), &list).map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let (requested, named_owner) =
+            requested_acl_and_owner(&request.headers, request.input.access_control_policy).map_err(s3)?;
+        let list = acls::for_bucket(&*self.backend, &access, &requested).await.map_err(s3)?;
+        check_owner_unchanged(named_owner.as_deref(), &list).map_err(s3)?;
         let change = BucketChange::Document { name: ACL.to_owned(), text: list.to_text() };
-        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketAclOutput::default()))
     }
 
@@ -52,13 +53,13 @@ impl Operations {
         &self,
         request: S3Request<GetObjectAclInput>,
     ) -> S3Result<S3Response<GetObjectAclOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let reading = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
-        let bucket = wants.bucket_now(&*self.backend).await.map_err(s3)?;
+        let reading = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         let settings = self.backend.config().settings_of(bucket.id);
-        let (owner, grants) = self.told(&of_object(&bucket, &settings, &reading.attributes));
+        let (owner, grants) = self.acl_to_dto(&object_acl(&bucket, &settings, &reading.attributes));
         Ok(S3Response::new(GetObjectAclOutput {
             owner: Some(owner),
             grants: Some(grants),
@@ -70,31 +71,33 @@ impl Operations {
         &self,
         request: S3Request<PutObjectAclInput>,
     ) -> S3Result<S3Response<PutObjectAclOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let (asked, named) = asked(&request.headers, request.input.access_control_policy).map_err(s3)?;
-        let reading = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
-        let list = acls::for_object(&*self.backend, &wants, &asked, &reading.attributes).await.map_err(s3)?;
-        stays(named.as_deref(), &list).map_err(s3)?;
+        let (requested, named_owner) =
+            requested_acl_and_owner(&request.headers, request.input.access_control_policy).map_err(s3)?;
+        let reading = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
+        let list =
+            acls::for_object(&*self.backend, &access, &requested, &reading.attributes).await.map_err(s3)?;
+        check_owner_unchanged(named_owner.as_deref(), &list).map_err(s3)?;
         let change = AttributeChange::Grants(list.to_text());
-        amend::version(&*self.backend, &wants, &key, version, change).await.map_err(s3)?;
+        amend::version(&*self.backend, &access, &key, version, change).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectAclOutput::default()))
     }
 
     /// Puts the list that a request asks for among the headers of the object that it stores.
-    pub(super) async fn give_acl(
+    pub(super) async fn apply_acl(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         sent: &HeaderMap,
         headers: &mut Headers,
     ) -> S3Result<()> {
-        let asked = asked_acl(sent).map_err(s3)?;
-        acls::admit(&*self.backend, wants, &asked, headers).await.map_err(s3)
+        let requested_acl_and_owner = requested_acl(sent).map_err(s3)?;
+        acls::admit(&*self.backend, access, &requested_acl_and_owner, headers).await.map_err(s3)
     }
 
     /// A list as answers have it: its owner, and its grants.
-    fn told(&self, list: &Acl) -> (Owner, Vec<dto::Grant>) {
+    fn acl_to_dto(&self, list: &Acl) -> (Owner, Vec<dto::Grant>) {
         let config = self.backend.config();
         let user = |id: &str| owner(id, config.users.get(id).map_or("", |user| user.display_name.as_str()));
         let grant = |grant: &Grant| {
@@ -114,38 +117,41 @@ impl Operations {
 }
 
 /// What a request asks for, in its headers or its document, and whom that names as the owner.
-fn asked(
+fn requested_acl_and_owner(
     headers: &HeaderMap,
     document: Option<AccessControlPolicy>,
-) -> Result<(Asked, Option<String>), Refusal> {
-    match (asked_acl(headers)?, document) {
-        (Asked::Nothing, None) => {
+) -> Result<(RequestedAcl, Option<String>), Rejection> {
+    match (requested_acl(headers)?, document) {
+        (RequestedAcl::Unspecified, None) => {
             Err(custom("MissingSecurityHeader", 400, "Your request was missing a required header"))
         }
-        (Asked::Nothing, Some(AccessControlPolicy { grants, owner })) => {
+        (RequestedAcl::Unspecified, Some(AccessControlPolicy { grants, owner })) => {
             let owner = owner.and_then(|owner| owner.id).ok_or(AclError::Malformed)?;
-            let grants = grants.unwrap_or_default().into_iter().map(read).collect::<Result<_, _>>()?;
-            Ok((Asked::grants(grants)?, Some(owner)))
+            let grants = grants.unwrap_or_default().into_iter().map(parse_grant).collect::<Result<_, _>>()?;
+            Ok((RequestedAcl::from_grants(grants)?, Some(owner)))
         }
-        (asked, None) => Ok((asked, None)),
+        (requested, None) => Ok((requested, None)),
         (_, Some(_)) => Err(custom("UnexpectedContent", 400, "This request does not support content")),
     }
 }
 
-fn read(given: dto::Grant) -> Result<Grant, AclError> {
-    let given_to = given.grantee.ok_or(AclError::Malformed)?;
-    let named = [("id", given_to.id), ("uri", given_to.uri), ("emailAddress", given_to.email_address)];
-    let mut named = named.into_iter().filter_map(|(kind, value)| Some((kind, value?)));
-    let (Some((kind, value)), None) = (named.next(), named.next()) else { return Err(AclError::Malformed) };
-    let permission = given.permission.and_then(|permission| Permission::named(permission.as_str()));
-    Ok(Grant { grantee: grantee(kind, &value)?, permission: permission.ok_or(AclError::Malformed)? })
+fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
+    let dto_grantee = dto_grant.grantee.ok_or(AclError::Malformed)?;
+    let named_owner =
+        [("id", dto_grantee.id), ("uri", dto_grantee.uri), ("emailAddress", dto_grantee.email_address)];
+    let mut named_owner = named_owner.into_iter().filter_map(|(kind, value)| Some((kind, value?)));
+    let (Some((kind, value)), None) = (named_owner.next(), named_owner.next()) else {
+        return Err(AclError::Malformed);
+    };
+    let permission = dto_grant.permission.and_then(|permission| Permission::from_name(permission.as_str()));
+    Ok(Grant { grantee: parse_grantee(kind, &value)?, permission: permission.ok_or(AclError::Malformed)? })
 }
 
 /// Refuses a document that names another owner: nothing changes hands so.
-fn stays(named: Option<&str>, list: &Acl) -> Result<(), Refusal> {
-    match named {
-        Some(named) if named != list.owner => {
-            Err(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied: the ACL names another owner."))
+fn check_owner_unchanged(named_owner: Option<&str>, list: &Acl) -> Result<(), Rejection> {
+    match named_owner {
+        Some(named_owner) if named_owner != list.owner => {
+            Err(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied: the ACL names another owner."))
         }
         _ => Ok(()),
     }

@@ -1,6 +1,6 @@
 //! What is known of an object, as far as a client asks for it (`GetObjectAttributes`).
 
-use super::operations::{Operations, header, wants};
+use super::operations::{Operations, access_request, header};
 use super::translate::{self, ChecksumFields, etag, timestamp};
 use crate::errors::{self, s3};
 use crate::response::xml::BareETag;
@@ -10,11 +10,11 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_ops::attributes::STANDARD;
-use tenfour_ops::encryption::{Sought, unlock};
+use tenfour_ops::encryption::{ReadScope, unlock};
 use tenfour_ops::reading;
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::transfer::{Reading, Wanted};
+use tenfour_ops::reading::decrypt;
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::{OpenObject, ReadRange};
 use tenfour_types::{Manifest, ObjectKey, VersionId};
 
 const HEADER: &str = "x-amz-object-attributes";
@@ -28,9 +28,9 @@ const NAMES: [&str; 5] = [
 
 /// What of an object's parts is asked for.
 #[derive(Clone, Copy)]
-struct PartsAsked {
+struct PartsPage {
     after: u32,
-    most: u32,
+    limit: u32,
 }
 
 impl Operations {
@@ -38,26 +38,27 @@ impl Operations {
         &self,
         request: S3Request<GetObjectAttributesInput>,
     ) -> S3Result<S3Response<GetObjectAttributesOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let named = names(&request)?;
-        let has = |name: &str| named.contains(&name);
+        let access = access_request(&request, &request.input.bucket)?;
+        let requested = requested_attributes(&request)?;
+        let has = |name: &str| requested.contains(&name);
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        let asked = PartsAsked {
+        let parts_page = PartsPage {
             after: input.part_number_marker.map_or(0, |marker| u32::try_from(marker).unwrap_or(0)),
-            most: translate::most(input.max_parts, "max-parts").map_err(s3)?,
+            limit: translate::list_limit(input.max_parts, "max-parts").map_err(s3)?,
         };
-        let customer = self.key_to_read(&request)?;
-        let mut reading = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let customer = self.customer_key_for_read(&request)?;
+        let mut reading =
+            decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
         // Parts are told with their checksums.
         let has_checksums = has(ObjectAttributes::CHECKSUM) || has(ObjectAttributes::OBJECT_PARTS);
-        let sought = if has_checksums { Sought::Checksums } else { Sought::Description };
-        unlock(&*self.backend, &wants, &mut reading, customer.as_ref(), sought).await.map_err(s3)?;
-        let Reading { manifest, attributes, version_id, parts, .. } = reading;
+        let detail = if has_checksums { ReadScope::Checksums } else { ReadScope::Metadata };
+        unlock(&*self.backend, &access, &mut reading, customer.as_ref(), detail).await.map_err(s3)?;
+        let OpenObject { manifest, attributes, version_id, parts, .. } = reading;
         let object_parts = match parts.filter(|_| has(ObjectAttributes::OBJECT_PARTS)) {
             Some(total) => {
-                Some(self.object_parts(&wants, &key, (&manifest, attributes.id), total, asked).await?)
+                Some(self.object_parts(&access, &key, (&manifest, attributes.id), total, parts_page).await?)
             }
             None => None,
         };
@@ -79,13 +80,13 @@ impl Operations {
 
     async fn object_parts(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &ObjectKey,
         (manifest, id): (&Manifest, VersionId),
         total: u32,
-        PartsAsked { after, most }: PartsAsked,
+        PartsPage { after, limit }: PartsPage,
     ) -> S3Result<GetObjectAttributesParts> {
-        let page = reading::parts(&*self.backend, wants, key, (manifest.version, id), after, most);
+        let page = reading::parts(&*self.backend, access, key, (manifest.version, id), after, limit);
         let page = page.await.map_err(s3)?;
         let last = page.parts.last().map_or(after, |part| part.number);
         let parts = page.parts.iter().map(|part| {
@@ -101,8 +102,8 @@ impl Operations {
             }
         });
         Ok(GetObjectAttributesParts {
-            is_truncated: Some(page.more),
-            max_parts: i32::try_from(most).ok(),
+            is_truncated: Some(page.has_more),
+            max_parts: i32::try_from(limit).ok(),
             next_part_number_marker: i32::try_from(last).ok(),
             part_number_marker: i32::try_from(after).ok(),
             parts: Some(parts.collect()),
@@ -112,24 +113,24 @@ impl Operations {
 }
 
 /// The attributes that a request names. The library takes a list in one header for one name.
-fn names(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
+fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Result<Vec<&str>> {
     let headers = request.headers.get_all(HEADER).iter().filter_map(|value| value.to_str().ok());
-    let named: Vec<&str> = headers.flat_map(|list| list.split(',')).map(str::trim).collect();
-    if header(request, HEADER).is_none() || named.iter().any(|name| !NAMES.contains(name)) {
+    let requested: Vec<&str> = headers.flat_map(|list| list.split(',')).map(str::trim).collect();
+    if header(request, HEADER).is_none() || requested.iter().any(|name| !NAMES.contains(name)) {
         let text = format!("Invalid attribute name specified: {HEADER} names some of {}.", NAMES.join(", "));
-        return Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, text)));
+        return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
     }
-    Ok(named)
+    Ok(requested)
 }
 
 fn checksum(manifest: &Manifest) -> Option<Checksum> {
     let sums = ChecksumFields::new(&manifest.checksums);
-    sums.of.is_some().then_some(Checksum {
+    sums.checksum_type.is_some().then_some(Checksum {
         checksum_crc32: sums.crc32,
         checksum_crc32c: sums.crc32c,
         checksum_crc64nvme: sums.crc64nvme,
         checksum_sha1: sums.sha1,
         checksum_sha256: sums.sha256,
-        checksum_type: sums.of,
+        checksum_type: sums.checksum_type,
     })
 }

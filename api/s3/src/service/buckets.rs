@@ -1,15 +1,15 @@
 //! Buckets: list, create, find, delete.
 
-use super::encryption::answered;
-use super::operations::{Operations, header, owner, requester, wants};
-use super::ownership::named_ownership;
-use super::settings::parsed;
+use super::encryption::to_header_map;
+use super::operations::{Operations, access_request, header, owner, requester};
+use super::ownership::parse_ownership;
+use super::settings::parse_document;
 use super::tagging::{TAGGING, bucket_tags, tags};
 use super::translate::timestamp;
-use crate::errors::{self, Refusal, s3};
+use crate::errors::{self, Rejection, s3};
 use crate::request::auth::bucket_name;
-use crate::request::headers::{asked_acl, refuse_unsupported};
-use crate::request::host::leaves_host;
+use crate::request::headers::{refuse_unsupported, requested_acl};
+use crate::request::host::check_host_conflict;
 use crate::request::normalize::document::BucketTags;
 use hyper::HeaderMap;
 use s3s::dto::{
@@ -19,39 +19,39 @@ use s3s::dto::{
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::{BucketSettings, ObjectLock};
-use tenfour_metadata_client::api::{BucketState, ClusterRefusal};
+use tenfour_metadata_client::api::{BucketState, ClusterRejection};
 use tenfour_ops::attributes::BUCKET_TAGS_MAX;
-use tenfour_ops::facts::{self, Fact};
-use tenfour_ops::requester::Wants;
+use tenfour_ops::condition_keys::{self, ConditionValue};
+use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::{OpError, acls, buckets};
 use tenfour_types::Versioning;
 
 /// The region that is not named in a LocationConstraint.
-const FIRST_REGION: &str = "us-east-1";
+const DEFAULT_REGION: &str = "us-east-1";
 
 /// What a request says of the bucket that it makes. Object lock needs versions, so it enables them.
-fn begins_with(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings, Refusal> {
+fn initial_settings(request: &S3Request<CreateBucketInput>) -> Result<BucketSettings, Rejection> {
     let mut settings = BucketSettings::default();
     if request.input.object_lock_enabled_for_bucket == Some(true) {
         settings.versioning = Versioning::Enabled;
         settings.object_lock = Some(ObjectLock::default());
     }
     if let Some(BucketTags(document)) = request.extensions.get() {
-        let tags = bucket_tags(parsed(document)?)?;
+        let tags = bucket_tags(parse_document(document)?)?;
         settings.documents.extend(tags.map(|tags| (TAGGING.to_owned(), tags)));
     }
     Ok(settings)
 }
 
 fn arn(bucket: &str) -> HeaderMap {
-    answered(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
+    to_header_map(vec![("x-amz-bucket-arn", format!("arn:aws:s3:::{bucket}"))])
 }
 
 /// The condition keys in the body of a `CreateBucket` request.
-fn condition_keys(request: &S3Request<CreateBucketInput>) -> Result<Vec<Fact>, Refusal> {
+fn condition_keys(request: &S3Request<CreateBucketInput>) -> Result<Vec<ConditionValue>, Rejection> {
     let mut keys = match request.extensions.get() {
         Some(BucketTags(document)) => {
-            facts::of_resource_tags(tags(parsed(document)?, BUCKET_TAGS_MAX)?.into_iter())
+            condition_keys::from_resource_tags(tags(parse_document(document)?, BUCKET_TAGS_MAX)?.into_iter())
         }
         None => Vec::new(),
     };
@@ -70,19 +70,21 @@ impl Operations {
         let input = request.input;
         let prefix = input.prefix.clone().unwrap_or_default();
         let after = input.continuation_token.unwrap_or_default();
-        let most = input.max_buckets.and_then(|most| usize::try_from(most).ok()).unwrap_or(usize::MAX).max(1);
-        let elsewhere = input.bucket_region.is_some_and(|region| *region != *self.region);
-        let mut shown: Vec<_> = all
+        let limit =
+            input.max_buckets.and_then(|limit| usize::try_from(limit).ok()).unwrap_or(usize::MAX).max(1);
+        let is_other_region = input.bucket_region.is_some_and(|region| *region != *self.region);
+        let mut listed: Vec<_> = all
             .into_iter()
             .filter(|bucket| {
-                !elsewhere
+                !is_other_region
                     && bucket.name.as_str().starts_with(&prefix)
                     && bucket.name.as_str() > after.as_str()
             })
             .collect();
-        let more = shown.len() > most;
-        shown.truncate(most);
-        let continuation_token = if more { shown.last().map(|bucket| bucket.name.to_string()) } else { None };
+        let more = listed.len() > limit;
+        listed.truncate(limit);
+        let continuation_token =
+            if more { listed.last().map(|bucket| bucket.name.to_string()) } else { None };
         let entry = |bucket: tenfour_metadata_client::api::Bucket| Bucket {
             name: Some(bucket.name.to_string()),
             creation_date: Some(timestamp(bucket.created_ms)),
@@ -90,7 +92,7 @@ impl Operations {
         };
         Ok(S3Response::new(ListBucketsOutput {
             owner: Some(owner(&user.access_key, &user.display_name)),
-            buckets: Some(shown.into_iter().map(entry).collect()),
+            buckets: Some(listed.into_iter().map(entry).collect()),
             continuation_token,
             prefix: input.prefix,
         }))
@@ -109,30 +111,32 @@ impl Operations {
         if let Some(constraint) =
             constraint.map(BucketLocationConstraint::as_str).filter(|text| !text.is_empty())
         {
-            self.in_this_region(constraint)?;
+            self.check_region(constraint)?;
         }
         let name = bucket_name(&request.input.bucket).map_err(s3)?;
-        leaves_host(&name, &request.headers, self.domain.as_deref()).map_err(s3)?;
+        check_host_conflict(&name, &request.headers, self.domain.as_deref()).map_err(s3)?;
         let location = Some(format!("/{name}"));
-        let mut settings = begins_with(&request).map_err(s3)?;
+        let mut settings = initial_settings(&request).map_err(s3)?;
         let is_plain = settings.object_lock.is_none();
-        let who = requester(&request)?.knowing(condition_keys(&request).map_err(s3)?);
-        let asked = asked_acl(&request.headers).map_err(s3)?;
-        let ownership = named_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
-        let begun = acls::begin(&*self.backend, (&who, &name), ownership, &asked, &mut settings).await;
-        begun.map_err(s3)?;
+        let caller = requester(&request)?.with_condition_keys(condition_keys(&request).map_err(s3)?);
+        let acl_request = requested_acl(&request.headers).map_err(s3)?;
+        let ownership = parse_ownership(header(&request, "x-amz-object-ownership")).map_err(s3)?;
+        let started =
+            acls::init_bucket(&*self.backend, (&caller, &name), ownership, &acl_request, &mut settings).await;
+        started.map_err(s3)?;
         if settings.documents.contains_key(TAGGING) {
             let config = self.backend.refresh_config().await.map_err(s3)?;
-            who.may(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
+            caller.authorise(&config, "s3:TagResource", &format!("arn:aws:s3:::{name}")).map_err(s3)?;
         }
-        match buckets::create(&*self.backend, &who, name.clone(), settings).await {
+        match buckets::create(&*self.backend, &caller, name.clone(), settings).await {
             Ok(_) => {}
             // One that is to have object lock would not have it.
-            Err(OpError::Cluster(ClusterRefusal::BucketOwnedByYou))
-                if is_plain && &*self.region == FIRST_REGION =>
+            Err(OpError::Cluster(ClusterRejection::BucketOwnedByYou))
+                if is_plain && &*self.region == DEFAULT_REGION =>
             {
-                let wants = who.wants(name.clone(), None).asking(&["s3:CreateBucket"], None);
-                self.stays(&wants).await?;
+                let access =
+                    caller.access_request(name.clone(), None).for_actions(&["s3:CreateBucket"], None);
+                self.check_not_deleting(&access).await?;
             }
             Err(error) => return Err(s3(error)),
         }
@@ -140,14 +144,14 @@ impl Operations {
     }
 
     /// In the first region, and nowhere else, S3 lets one make a bucket again that one has. Not while it is being removed.
-    async fn stays(&self, wants: &Wants) -> S3Result<()> {
-        match buckets::find(&*self.backend, wants).await.map_err(s3)?.state {
+    async fn check_not_deleting(&self, access: &AccessRequest) -> S3Result<()> {
+        match buckets::find(&*self.backend, access).await.map_err(s3)?.state {
             BucketState::Open => Ok(()),
             BucketState::Closing => Err(s3(OpError::BucketClosing)),
         }
     }
 
-    fn in_this_region(&self, constraint: &str) -> S3Result<()> {
+    fn check_region(&self, constraint: &str) -> S3Result<()> {
         if constraint == &*self.region {
             return Ok(());
         }
@@ -155,15 +159,15 @@ impl Operations {
             "The {constraint} location constraint is incompatible for the region this request was sent to: it is {}.",
             self.region
         );
-        Err(s3(errors::refusal(S3ErrorCode::IllegalLocationConstraintException, text)))
+        Err(s3(errors::rejection(S3ErrorCode::IllegalLocationConstraintException, text)))
     }
 
     pub(super) async fn on_head_bucket(
         &self,
         request: S3Request<HeadBucketInput>,
     ) -> S3Result<S3Response<HeadBucketOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        buckets::find(&*self.backend, &access).await.map_err(s3)?;
         let output = HeadBucketOutput { access_point_alias: Some(false), ..Default::default() };
         Ok(S3Response::with_headers(output, arn(&request.input.bucket)))
     }
@@ -172,8 +176,8 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketInput>,
     ) -> S3Result<S3Response<DeleteBucketOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        buckets::remove(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        buckets::remove(&*self.backend, &access).await.map_err(s3)?;
         Ok(S3Response::new(DeleteBucketOutput::default()))
     }
 
@@ -181,10 +185,10 @@ impl Operations {
         &self,
         request: S3Request<GetBucketLocationInput>,
     ) -> S3Result<S3Response<GetBucketLocationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
-        let named =
-            (&*self.region != FIRST_REGION).then(|| BucketLocationConstraint::from(self.region.to_string()));
-        Ok(S3Response::new(GetBucketLocationOutput { location_constraint: named }))
+        let access = access_request(&request, &request.input.bucket)?;
+        buckets::find(&*self.backend, &access).await.map_err(s3)?;
+        let constraint = (&*self.region != DEFAULT_REGION)
+            .then(|| BucketLocationConstraint::from(self.region.to_string()));
+        Ok(S3Response::new(GetBucketLocationOutput { location_constraint: constraint }))
     }
 }

@@ -1,7 +1,7 @@
 //! Which web pages may use a bucket: the operations that set its rules.
 
-use super::operations::{Operations, wants};
-use super::settings::{parsed, written};
+use super::operations::{Operations, access_request};
+use super::settings::{parse_document, serialize_document};
 use crate::cors::{self, DOCUMENT};
 use crate::errors::{custom, s3};
 use s3s::dto::{
@@ -20,12 +20,12 @@ impl Operations {
         &self,
         request: S3Request<GetBucketCorsInput>,
     ) -> S3Result<S3Response<GetBucketCorsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let Some(text) = self.setting(&wants, DOCUMENT).await? else {
+        let access = access_request(&request, &request.input.bucket)?;
+        let Some(text) = self.setting(&access, DOCUMENT).await? else {
             let text = "The CORS configuration does not exist";
             return Err(s3(custom("NoSuchCORSConfiguration", 404, text)));
         };
-        let CORSConfiguration { cors_rules } = parsed(&text).map_err(s3)?;
+        let CORSConfiguration { cors_rules } = parse_document(&text).map_err(s3)?;
         Ok(S3Response::new(GetBucketCorsOutput { cors_rules: Some(cors_rules) }))
     }
 
@@ -33,16 +33,16 @@ impl Operations {
         &self,
         request: S3Request<PutBucketCorsInput>,
     ) -> S3Result<S3Response<PutBucketCorsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let given = &request.input.cors_configuration;
-        cors::check(given).map_err(s3)?;
-        let text = written(given).map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let configuration = &request.input.cors_configuration;
+        cors::check(configuration).map_err(s3)?;
+        let text = serialize_document(configuration).map_err(s3)?;
         if text.len() > BYTES_MAX {
             let text = "The CORS configuration is larger than 64 KiB.";
             return Err(s3(custom("InvalidRequest", 400, text)));
         }
-        self.set(&wants, DOCUMENT, text).await?;
-        self.looks_again().await;
+        self.set(&access, DOCUMENT, text).await?;
+        self.refresh_config().await;
         Ok(S3Response::new(PutBucketCorsOutput::default()))
     }
 
@@ -50,11 +50,11 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketCorsInput>,
     ) -> S3Result<S3Response<DeleteBucketCorsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        if self.setting(&wants, DOCUMENT).await?.is_some() {
+        let access = access_request(&request, &request.input.bucket)?;
+        if self.setting(&access, DOCUMENT).await?.is_some() {
             let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
-            self.looks_again().await;
+            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
+            self.refresh_config().await;
         }
         Ok(S3Response::new(DeleteBucketCorsOutput {}))
     }

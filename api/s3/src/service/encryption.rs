@@ -1,8 +1,8 @@
 //! Encryption at rest: what requests say of it, and the defaults of buckets.
 
-use super::operations::{Operations, wants};
+use super::operations::{Operations, access_request};
 use super::settings::malformed;
-use crate::errors::{self, Refusal, custom, s3};
+use crate::errors::{self, Rejection, custom, s3};
 use crate::request::headers::joined;
 use crate::request::normalize::as_sent;
 use crate::request::normalize::document::BlockedEncryptionTypes;
@@ -16,14 +16,16 @@ use s3s::dto::{
     ServerSideEncryptionByDefault, ServerSideEncryptionConfiguration, ServerSideEncryptionRule,
 };
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
-use tenfour_kms::{Asked, CustomerKey};
+use tenfour_kms::{CustomerKey, EncryptionRequest};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
-use tenfour_ops::encryption::asked::{self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OWN};
-use tenfour_ops::encryption::by_default::{BLOCKED_TYPES, DOCUMENT, Rule};
-use tenfour_ops::encryption::told::Header;
-use tenfour_ops::encryption::{of_cluster, try_out};
-use tenfour_ops::requester::{Arrival, Wants};
+use tenfour_ops::encryption::bucket_default::{BLOCKED_TYPES_LEVEL, DOCUMENT, Rule};
+use tenfour_ops::encryption::request_headers::{
+    self, AES256, BUCKET_KEY, CustomerHeaders, KMS, METHOD, OBJECT_KEY_HEADERS,
+};
+use tenfour_ops::encryption::response_headers::Header;
+use tenfour_ops::encryption::{cluster_default, validate_default};
+use tenfour_ops::requester::{AccessRequest, RequestContext};
 
 /// Values of `<EncryptionType>`.
 const SSE_C: &str = "SSE-C";
@@ -31,27 +33,30 @@ const NONE: &str = "NONE";
 
 impl Operations {
     /// Whether nobody on the way could read a client's key, or nobody minds. Where a trusted proxy stands between, what the client speaks with it counts.
-    fn keeps_keys_secret(&self, extensions: &Extensions) -> bool {
-        let is_tls = extensions.get::<Arrival>().is_some_and(|arrival| arrival.is_tls);
+    fn may_accept_customer_keys(&self, extensions: &Extensions) -> bool {
+        let is_tls = extensions.get::<RequestContext>().is_some_and(|arrival| arrival.is_tls);
         is_tls || self.backend.encryption_rules().customer_keys_in_plain
     }
 
     /// How a new object is to be encrypted, by the headers of its request.
-    pub(super) fn asked_encryption(
+    pub(super) fn requested_encryption(
         &self,
         extensions: &Extensions,
         headers: &HeaderMap,
-    ) -> S3Result<Option<Asked>> {
-        let asked = asked::of_new(|name| joined(headers, name), self.keeps_keys_secret(extensions));
-        let mut asked = asked.map_err(s3)?;
-        if let Some(Asked::Kms { bucket_key, .. }) = &mut asked
+    ) -> S3Result<Option<EncryptionRequest>> {
+        let requested = request_headers::parse_for_write(
+            |name| joined(headers, name),
+            self.may_accept_customer_keys(extensions),
+        );
+        let mut requested = requested.map_err(s3)?;
+        if let Some(EncryptionRequest::Kms { bucket_key, .. }) = &mut requested
             && !headers.contains_key(BUCKET_KEY)
-            && let Some(wants) = extensions.get::<Wants>()
+            && let Some(access) = extensions.get::<AccessRequest>()
         {
             *bucket_key =
-                Rule::of_bucket(&self.backend.config(), wants.bucket()).is_some_and(|rule| rule.bucket_key);
+                Rule::for_bucket(&self.backend.config(), access.bucket()).is_some_and(|rule| rule.bucket_key);
         }
-        Ok(asked)
+        Ok(requested)
     }
 
     /// The key that a client sends for an object that is there.
@@ -60,31 +65,31 @@ impl Operations {
         request: &S3Request<T>,
         names: CustomerHeaders,
     ) -> S3Result<Option<CustomerKey>> {
-        let (headers, is_secret) = (as_sent(request), self.keeps_keys_secret(&request.extensions));
-        asked::customer_key(|name| joined(headers, name), names, is_secret).map_err(s3)
+        let (headers, is_secret) = (as_sent(request), self.may_accept_customer_keys(&request.extensions));
+        request_headers::customer_key(|name| joined(headers, name), names, is_secret).map_err(s3)
     }
 
     /// The same, for a request that only reads: it cannot choose how the object is encrypted.
-    pub(super) fn key_to_read<T>(&self, request: &S3Request<T>) -> S3Result<Option<CustomerKey>> {
+    pub(super) fn customer_key_for_read<T>(&self, request: &S3Request<T>) -> S3Result<Option<CustomerKey>> {
         if as_sent(request).contains_key(METHOD) {
             let text = format!("{METHOD} header is not supported for this operation.");
-            return Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
         }
-        self.customer_key(request, OWN)
+        self.customer_key(request, OBJECT_KEY_HEADERS)
     }
 
     pub(super) async fn on_get_bucket_encryption(
         &self,
         request: S3Request<GetBucketEncryptionInput>,
     ) -> S3Result<S3Response<GetBucketEncryptionOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
-        let Some(rule) = Rule::of(&settings).or_else(|| of_cluster(&*self.backend)) else {
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let Some(rule) = Rule::from_settings(&settings).or_else(|| cluster_default(&*self.backend)) else {
             let text = "The server side encryption configuration was not found";
             return Err(s3(custom("ServerSideEncryptionConfigurationNotFoundError", 404, text)));
         };
         let blocked = rule.blocks_customer_keys.map(|blocks| if blocks { SSE_C } else { NONE });
-        let configuration = Some(ServerSideEncryptionConfiguration { rules: vec![written(rule)] });
+        let configuration = Some(ServerSideEncryptionConfiguration { rules: vec![rule_to_dto(rule)] });
         let mut response = S3Response::new(GetBucketEncryptionOutput {
             server_side_encryption_configuration: configuration,
         });
@@ -101,18 +106,19 @@ impl Operations {
         &self,
         request: S3Request<PutBucketEncryptionInput>,
     ) -> S3Result<S3Response<PutBucketEncryptionOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let mut rule = read(request.input.server_side_encryption_configuration).map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let mut rule = parse_rule(request.input.server_side_encryption_configuration).map_err(s3)?;
         let blocks = request.extensions.get().map(blocks_customer_keys).transpose().map_err(s3)?;
-        if self.backend.level() >= BLOCKED_TYPES {
+        if self.backend.level() >= BLOCKED_TYPES_LEVEL {
             rule.blocks_customer_keys = blocks;
         } else if blocks == Some(true) {
-            let text =
-                format!("Blocking SSE-C needs cluster level {BLOCKED_TYPES}: finish the upgrade first.");
-            return Err(s3(errors::refusal(S3ErrorCode::NotImplemented, text)));
+            let text = format!(
+                "Blocking SSE-C needs cluster level {BLOCKED_TYPES_LEVEL}: finish the upgrade first."
+            );
+            return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
         }
-        try_out(&*self.backend, &rule).await.map_err(s3)?;
-        self.set(&wants, DOCUMENT, rule.to_text()).await?;
+        validate_default(&*self.backend, &rule).await.map_err(s3)?;
+        self.set(&access, DOCUMENT, rule.to_text()).await?;
         Ok(S3Response::new(PutBucketEncryptionOutput::default()))
     }
 
@@ -120,33 +126,33 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketEncryptionInput>,
     ) -> S3Result<S3Response<DeleteBucketEncryptionOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        if self.setting(&wants, DOCUMENT).await?.is_some() {
+        let access = access_request(&request, &request.input.bucket)?;
+        if self.setting(&access, DOCUMENT).await?.is_some() {
             let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketEncryptionOutput::default()))
     }
 }
 
 /// Headers for an answer. One whose value cannot be sent is left out.
-pub(super) fn answered(told: Vec<Header>) -> HeaderMap {
+pub(super) fn to_header_map(pairs: Vec<Header>) -> HeaderMap {
     let header = |(name, value): Header| {
         Some((HeaderName::from_static(name), HeaderValue::from_bytes(value.as_bytes()).ok()?))
     };
-    told.into_iter().filter_map(header).collect()
+    pairs.into_iter().filter_map(header).collect()
 }
 
-fn blocks_customer_keys(BlockedEncryptionTypes(xml): &BlockedEncryptionTypes) -> Result<bool, Refusal> {
+fn blocks_customer_keys(BlockedEncryptionTypes(xml): &BlockedEncryptionTypes) -> Result<bool, Rejection> {
     let elements = xml.trim().split_terminator("</EncryptionType>");
     let types: Vec<_> = elements.map(|element| element.trim().strip_prefix("<EncryptionType>")).collect();
-    match [NONE, SSE_C].into_iter().find(|known| types.iter().all(|given| *given == Some(*known))) {
+    match [NONE, SSE_C].into_iter().find(|known| types.iter().all(|value| *value == Some(*known))) {
         Some(blocked) => Ok(blocked == SSE_C),
         None => Err(malformed("the blocked EncryptionType is either NONE or SSE-C")),
     }
 }
 
-fn written(Rule { is_kms, key_id, bucket_key, .. }: Rule) -> ServerSideEncryptionRule {
+fn rule_to_dto(Rule { is_kms, key_id, bucket_key, .. }: Rule) -> ServerSideEncryptionRule {
     let default = ServerSideEncryptionByDefault {
         kms_master_key_id: key_id,
         sse_algorithm: ServerSideEncryption::from_static(if is_kms { KMS } else { AES256 }),
@@ -157,8 +163,8 @@ fn written(Rule { is_kms, key_id, bucket_key, .. }: Rule) -> ServerSideEncryptio
     }
 }
 
-fn read(given: ServerSideEncryptionConfiguration) -> Result<Rule, Refusal> {
-    let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(given.rules) else {
+fn parse_rule(value: ServerSideEncryptionConfiguration) -> Result<Rule, Rejection> {
+    let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(value.rules) else {
         return Err(malformed("a bucket has one rule for its encryption"));
     };
     let bucket_key = rule.bucket_key_enabled == Some(true);
@@ -170,13 +176,13 @@ fn read(given: ServerSideEncryptionConfiguration) -> Result<Rule, Refusal> {
         KMS => Ok(Rule { is_kms: true, key_id, bucket_key, ..Rule::default() }),
         AES256 if key_id.is_some() => {
             let text = "a KMSMasterKeyID is not applicable if the default sse algorithm is not aws:kms or aws:kms:dsse";
-            Err(errors::refusal(S3ErrorCode::InvalidArgument, text))
+            Err(errors::rejection(S3ErrorCode::InvalidArgument, text))
         }
         AES256 => Ok(Rule { bucket_key, ..Rule::default() }),
         ServerSideEncryption::AWS_KMS_DSSE => {
             let text =
                 "Objects are not encrypted twice (aws:kms:dsse): choose aws:kms, which is AES-256-GCM.";
-            Err(errors::refusal(S3ErrorCode::NotImplemented, text))
+            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
         _ => Err(malformed("the SSEAlgorithm is AES256 or aws:kms")),
     }

@@ -1,36 +1,36 @@
 //! PostObject: uploads by browser forms.
 
-use super::encryption::answered;
-use super::operations::{DEFAULT_KIND, Operations, wants};
-use super::settings::parsed;
+use super::encryption::to_header_map;
+use super::operations::{DEFAULT_CHECKSUM, Operations, access_request};
+use super::settings::parse_document;
 use super::tagging::tags;
 use super::translate;
-use crate::body::expected::{Expected, print};
+use crate::body::expected::{ExpectedDigests, to_header_value};
 use crate::body::payload::BodySource;
-use crate::errors::{self, Refusal, s3};
-use crate::request::form::{self, Fields, PendingUpload, Upload};
+use crate::errors::{self, Rejection, s3};
+use crate::request::form::{self, Fields, FormUpload, PendingUpload};
 use crate::request::form_policy;
 use crate::request::form_signature::required;
-use crate::request::headers::{joined, kept, refuse_unsupported};
+use crate::request::headers::{joined, refuse_unsupported, stored_headers};
 use crate::request::hoisted::parse_header;
 use crate::request::normalize::canonical;
-use crate::request::normalize::xml::plain;
+use crate::request::normalize::xml::normalize;
 use crate::response::headers;
-use crate::response::posted::Posted;
+use crate::response::posted::PostedObject;
 use hyper::HeaderMap;
 use s3s::dto::{PostObjectInput, PostObjectOutput};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::ops::RangeInclusive;
-use tenfour_access::acl_request::{CANNED, asks};
+use tenfour_access::acl_request::{CANNED_ACL_HEADER, is_acl_header};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::EventKind;
 use tenfour_ops::attributes::{self, OBJECT_TAGS_MAX};
-use tenfour_ops::encryption::Encrypting;
-use tenfour_ops::encryption::asked::is_about;
-use tenfour_ops::headers::is_kept;
-use tenfour_ops::requester::Wants;
+use tenfour_ops::encryption::WriteEncryption;
+use tenfour_ops::encryption::request_headers::is_encryption_header;
+use tenfour_ops::headers::is_stored;
+use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{Destination, Source, SourceError, WriteError};
-use tenfour_ops::{actions, checksum, facts, retention};
+use tenfour_ops::{actions, checksum, condition_keys, retention};
 
 impl Operations {
     /// The form is in the request's extensions, with its signature verified; s3s saw only [`form::placeholder`].
@@ -40,46 +40,48 @@ impl Operations {
     ) -> S3Result<S3Response<PostObjectOutput>> {
         let bucket = &request.input.bucket;
         let upload = request.extensions.get::<PendingUpload>().and_then(PendingUpload::take);
-        let Upload { fields, file } = upload.ok_or_else(|| s3(form::malformed()))?;
+        let FormUpload { fields, file } = upload.ok_or_else(|| s3(form::malformed()))?;
         let key = required(&fields, "key").map_err(s3)?;
         if key.is_empty() {
-            return Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, "The key must not be empty.")));
+            return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, "The key must not be empty.")));
         }
         let sizes = form_policy::admit(&fields, bucket).map_err(s3)?;
         let sent = form_headers(&fields).map_err(s3)?;
-        let wants = may_store(&wants(&request, bucket)?, key, &sent).storing(EventKind::Post);
-        if wants.who().is_anonymous() {
+        let access =
+            upload_access(&access_request(&request, bucket)?, key, &sent).with_event_kind(EventKind::Post);
+        if access.requester().is_anonymous() {
             // Decided from the cache, so that anybody's forms cause no requests to the metadata service.
-            wants.bucket_now(&*self.backend).await.map_err(s3)?;
+            access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         }
-        let _turn = self.turn(&wants)?;
-        let expected = Expected::of(&sent).map_err(s3)?;
-        let mut headers = kept(&sent).map_err(s3)?;
-        retention::admit(&*self.backend, &wants, &headers).await.map_err(s3)?;
-        self.give_acl(&wants, &sent, &mut headers).await?;
-        let asked = self.asked_encryption(&request.extensions, &sent)?;
-        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
-        encrypting.mark(&mut headers);
+        let _turn = self.upload_permit(&access)?;
+        let expected = ExpectedDigests::from_headers(&sent).map_err(s3)?;
+        let mut headers = stored_headers(&sent).map_err(s3)?;
+        retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
+        self.apply_acl(&access, &sent, &mut headers).await?;
+        let requested_encryption = self.requested_encryption(&request.extensions, &sent)?;
+        let encrypting =
+            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
+        encrypting.add_to_headers(&mut headers);
         let object = translate::key(key).map_err(s3)?;
         let to = Destination::Object { key: object.clone(), headers, precondition: Precondition::None };
-        let kinds = if expected.kind().is_some() { &[][..] } else { &[DEFAULT_KIND] };
-        let mut source = BodySource::of_form(file, &sizes, expected, kinds);
-        let stored = encrypting.store(&*self.backend, &wants, to, &mut source).await;
+        let kinds = if expected.kind().is_some() { &[][..] } else { &[DEFAULT_CHECKSUM] };
+        let mut source = BodySource::from_form(file, &sizes, expected, kinds);
+        let stored = encrypting.store(&*self.backend, &access, to, &mut source).await;
         let stored = stored.map_err(|error| s3(upload_error(error, &source, &sizes)))?;
 
-        let mut told = encrypting.told();
-        told.extend(stored.version_id.map(|id| ("x-amz-version-id", id.to_string())));
+        let mut encryption_headers = encrypting.response_headers();
+        encryption_headers.extend(stored.version_id.map(|id| ("x-amz-version-id", id.to_string())));
         for sum in &stored.summary.checksums {
-            told.extend([
-                (checksum::header(sum.kind), print(sum)),
+            encryption_headers.extend([
+                (checksum::header(sum.kind), to_header_value(sum)),
                 ("x-amz-checksum-type", "FULL_OBJECT".into()),
             ]);
         }
         let mut headers = headers::transport(stored.transports);
-        headers.extend(answered(told));
-        headers.extend(self.expiration_of(&wants, &object).await);
+        headers.extend(to_header_map(encryption_headers));
+        headers.extend(self.expiration_headers(&access, &object).await);
         let mut response = S3Response::with_headers(PostObjectOutput::default(), headers);
-        response.extensions.insert(Posted {
+        response.extensions.insert(PostedObject {
             url: self.url(&request),
             bucket: bucket.clone(),
             key: key.to_owned(),
@@ -92,17 +94,17 @@ impl Operations {
 }
 
 /// The source reports a file outside `sizes` as too long or truncated.
-fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u64>) -> Refusal {
+fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u64>) -> Rejection {
     let (min, max) = (sizes.start(), sizes.end());
     match error {
         WriteError::Source(SourceError::TooLong) => {
             let text = format!("Your proposed upload exceeds the maximum allowed size of {max} bytes.");
-            errors::refusal(S3ErrorCode::EntityTooLarge, text)
+            errors::rejection(S3ErrorCode::EntityTooLarge, text)
         }
         WriteError::Source(SourceError::Truncated) if source.size() < *min => {
             let text =
                 format!("Your proposed upload is smaller than the minimum allowed size of {min} bytes.");
-            errors::refusal(S3ErrorCode::EntityTooSmall, text)
+            errors::rejection(S3ErrorCode::EntityTooSmall, text)
         }
         WriteError::Source(SourceError::Malformed(_)) => form::malformed(),
         error => error.into(),
@@ -110,35 +112,37 @@ fn upload_error(error: WriteError, source: &dyn Source, sizes: &RangeInclusive<u
 }
 
 /// A form's fields are what a PUT says in headers.
-fn may_store(wants: &Wants, key: &str, fields: &HeaderMap) -> Wants {
+fn upload_access(access: &AccessRequest, key: &str, fields: &HeaderMap) -> AccessRequest {
     let field = |name: &str| joined(fields, name);
-    let actions = [&[actions::PUT_OBJECT][..], &actions::of_headers(field)].concat();
-    wants
-        .asking(&actions, Some(key))
-        .knowing([facts::of_headers(field), facts::of_creation("PostObject")].concat())
+    let actions = [&[actions::PUT_OBJECT][..], &actions::for_put_headers(field)].concat();
+    access.for_actions(&actions, Some(key)).with_condition_keys(
+        [condition_keys::from_headers(field), condition_keys::from_operation("PostObject")].concat(),
+    )
 }
 
 /// Converts the XML of the field `tagging` to the value of `x-amz-tagging`.
-fn tags_of(document: &str) -> Result<String, Refusal> {
-    let xml = plain(document.as_bytes())?;
-    let tagging = parsed(std::str::from_utf8(&xml).unwrap_or_default());
+fn tagging_header(document: &str) -> Result<String, Rejection> {
+    let xml = normalize(document.as_bytes())?;
+    let tagging = parse_document(std::str::from_utf8(&xml).unwrap_or_default());
     let tagging = tagging.map_err(|_| super::settings::malformed("the field 'tagging' is not a tag set"))?;
     Ok(attributes::tag_query(&tags(tagging, OBJECT_TAGS_MAX)?))
 }
 
 /// The headers of the PUT that is equivalent to a form.
-fn form_headers(fields: &Fields) -> Result<HeaderMap, Refusal> {
+fn form_headers(fields: &Fields) -> Result<HeaderMap, Rejection> {
     let (mut headers, mut others) = (HeaderMap::new(), HeaderMap::new());
     for (name, value) in fields {
         let (name, value) = match name.as_str() {
             "acl" | "content-md5" | "tagging" if value.is_empty() => continue,
-            "acl" => parse_header(CANNED, value)?,
-            "tagging" => parse_header(attributes::TAGGING, &tags_of(value)?)?,
+            "acl" => parse_header(CANNED_ACL_HEADER, value)?,
+            "tagging" => parse_header(attributes::TAGGING, &tagging_header(value)?)?,
             "x-amz-checksum-algorithm" => parse_header("x-amz-sdk-checksum-algorithm", value)?,
             name if name == "content-md5" || name.starts_with("x-amz-checksum-") => {
                 parse_header(name, value)?
             }
-            name if is_kept(name) || asks(name) || is_about(name) => parse_header(name, value)?,
+            name if is_stored(name) || is_acl_header(name) || is_encryption_header(name) => {
+                parse_header(name, value)?
+            }
             name => {
                 others.extend(parse_header(name, value).ok().filter(|_| !value.is_empty()));
                 continue;

@@ -1,13 +1,13 @@
 //! How long objects are kept: lifecycle rules.
 
 use super::lifecycle_rules;
-use super::operations::{Operations, wants};
-use super::rdma_body::{Carrier, carrier};
+use super::operations::{Operations, access_request};
+use super::rdma_body::{BodyTransport, carrier};
 use super::translate::timestamp;
 use crate::body::payload::RawBody;
 use crate::errors::{self, s3};
 use crate::query::percent_encode;
-use crate::request::headers::kept;
+use crate::request::headers::stored_headers;
 use crate::request::normalize::as_sent;
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
@@ -20,33 +20,34 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::http_date;
-use tenfour_ops::lifecycle::{DOCUMENT, Due, Lifecycle, Subject};
-use tenfour_ops::requester::{Visitor, Wants};
-use tenfour_ops::transfer::Wanted;
+use tenfour_ops::lifecycle::{DOCUMENT, Expiry, Lifecycle, Subject};
+use tenfour_ops::requester::{AccessRequest, LookupAccess};
+use tenfour_ops::transfer::ReadRange;
 use tenfour_ops::{attributes, buckets};
 use tenfour_types::{ObjectKey, VersionRef};
 
 const EXPIRATION: &str = "x-amz-expiration";
 
 /// What is said of transitions of small objects when the client said nothing.
-const MINIMUM: &str = TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
-const MINIMA: [&str; 2] = [MINIMUM, TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS];
+const DEFAULT_MINIMUM_SIZE: &str = TransitionDefaultMinimumObjectSize::ALL_STORAGE_CLASSES_128K;
+const VALID_MINIMUM_SIZES: [&str; 2] =
+    [DEFAULT_MINIMUM_SIZE, TransitionDefaultMinimumObjectSize::VARIES_BY_STORAGE_CLASS];
 
 impl Operations {
     pub(super) async fn on_get_bucket_lifecycle_configuration(
         &self,
         request: S3Request<GetBucketLifecycleConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketLifecycleConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
-        let kept = settings.documents.get(DOCUMENT).and_then(|text| Lifecycle::from_text(text));
-        let Some(kept) = kept else {
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let stored = settings.documents.get(DOCUMENT).and_then(|text| Lifecycle::from_text(text));
+        let Some(stored) = stored else {
             let text = "The lifecycle configuration does not exist";
-            return Err(s3(errors::refusal(S3ErrorCode::NoSuchLifecycleConfiguration, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::NoSuchLifecycleConfiguration, text)));
         };
-        let minimum = kept.transition_minimum.clone().unwrap_or_else(|| MINIMUM.to_owned());
+        let minimum = stored.transition_minimum.clone().unwrap_or_else(|| DEFAULT_MINIMUM_SIZE.to_owned());
         Ok(S3Response::new(GetBucketLifecycleConfigurationOutput {
-            rules: Some(lifecycle_rules::write(&kept)),
+            rules: Some(lifecycle_rules::rules_to_dto(&stored)),
             transition_default_minimum_object_size: Some(minimum.into()),
         }))
     }
@@ -55,21 +56,24 @@ impl Operations {
         &self,
         request: S3Request<PutBucketLifecycleConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketLifecycleConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let Some(given) = request.input.lifecycle_configuration else {
+        let access = access_request(&request, &request.input.bucket)?;
+        let Some(configuration) = request.input.lifecycle_configuration else {
             let text = "The request has no LifecycleConfiguration: send one as its body.";
-            return Err(s3(errors::refusal(S3ErrorCode::MissingRequestBodyError, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::MissingRequestBodyError, text)));
         };
         let minimum = request.input.transition_default_minimum_object_size;
-        let minimum = minimum.as_ref().map_or(MINIMUM, TransitionDefaultMinimumObjectSize::as_str).to_owned();
-        if !MINIMA.contains(&minimum.as_str()) {
+        let minimum = minimum
+            .as_ref()
+            .map_or(DEFAULT_MINIMUM_SIZE, TransitionDefaultMinimumObjectSize::as_str)
+            .to_owned();
+        if !VALID_MINIMUM_SIZES.contains(&minimum.as_str()) {
             let text = format!("Invalid TransitionDefaultMinimumObjectSize found: {minimum}");
-            return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
         }
-        let rules = lifecycle_rules::read(given).map_err(s3)?;
+        let rules = lifecycle_rules::parse_rules(configuration).map_err(s3)?;
         let lifecycle = Lifecycle { rules, transition_minimum: Some(minimum.clone()) };
         let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: Some(lifecycle.to_text()) };
-        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketLifecycleConfigurationOutput {
             transition_default_minimum_object_size: Some(minimum.into()),
         }))
@@ -79,66 +83,66 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketLifecycleInput>,
     ) -> S3Result<S3Response<DeleteBucketLifecycleOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        if buckets::settings(&*self.backend, &wants).await.map_err(s3)?.documents.contains_key(DOCUMENT) {
+        let access = access_request(&request, &request.input.bucket)?;
+        if buckets::settings(&*self.backend, &access).await.map_err(s3)?.documents.contains_key(DOCUMENT) {
             let change = BucketChange::Document { name: DOCUMENT.to_owned(), text: None };
-            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketLifecycleOutput {}))
     }
 
     /// The rules of the bucket that a request was authorised for, if it has any.
-    fn rules_of(&self, wants: &Wants) -> Option<Arc<Lifecycle>> {
+    fn lifecycle_rules(&self, access: &AccessRequest) -> Option<Arc<Lifecycle>> {
         let config = self.backend.config();
         if config.settings.is_empty() {
             return None;
         }
-        let bucket = config.buckets.get(wants.bucket())?.id;
-        self.lifecycle.of(bucket, config.settings.get(&bucket)?)
+        let bucket = config.buckets.get(access.bucket())?.id;
+        self.lifecycle.get(bucket, config.settings.get(&bucket)?)
     }
 
     /// Says in an answer when the current object expires. Of a version that was asked for by its id nothing is said.
-    pub(super) fn tell_expiration(
+    pub(super) fn add_expiration_header(
         &self,
         headers: &mut HeaderMap,
-        wants: &Wants,
+        access: &AccessRequest,
         version: Option<VersionRef>,
         subject: &Subject<'_>,
     ) {
-        let rules = if version.is_none() { self.rules_of(wants) } else { None };
-        let due = rules.as_ref().and_then(|rules| rules.object(subject, self.backend.lifecycle_day()));
+        let rules = if version.is_none() { self.lifecycle_rules(access) } else { None };
+        let due = rules.as_ref().and_then(|rules| rules.object_expiry(subject, self.backend.lifecycle_day()));
         if let Some(value) = due.and_then(expiration) {
             headers.insert(EXPIRATION, value);
         }
     }
 
     /// The same, of an object that was just stored.
-    pub(super) fn tell_expiration_of_new(
+    pub(super) fn add_expiration_header_for_put(
         &self,
         headers: &mut HeaderMap,
-        wants: &Wants,
+        access: &AccessRequest,
         request: &S3Request<PutObjectInput>,
         modified_ms: u64,
     ) {
-        if self.rules_of(wants).is_none() {
+        if self.lifecycle_rules(access).is_none() {
             return;
         }
         let body = request.extensions.get::<RawBody>().map_or(0, |body| body.payload().size);
         let size = match carrier(&request.headers) {
-            Ok(Carrier::Rdma(memory)) if body == 0 => memory.bytes,
+            Ok(BodyTransport::Rdma(memory)) if body == 0 => memory.bytes,
             _ => body,
         };
         let attributes =
-            kept(as_sent(request)).map(|headers| attributes::split(headers).1).unwrap_or_default();
+            stored_headers(as_sent(request)).map(|headers| attributes::split(headers).1).unwrap_or_default();
         let subject = Subject::new(&request.input.key, size, &attributes, modified_ms);
-        self.tell_expiration(headers, wants, None, &subject);
+        self.add_expiration_header(headers, access, None, &subject);
     }
 
     /// The expiration header of the object that was just stored under `key`. Looks the object up only in buckets with rules.
-    pub(super) async fn expiration_of(&self, wants: &Wants, key: &ObjectKey) -> HeaderMap {
+    pub(super) async fn expiration_headers(&self, access: &AccessRequest, key: &ObjectKey) -> HeaderMap {
         let mut headers = HeaderMap::new();
-        if self.rules_of(wants).is_some()
-            && let Ok(found) = self.backend.get(&Visitor(wants), key, None, Wanted::Head).await
+        if self.lifecycle_rules(access).is_some()
+            && let Ok(found) = self.backend.get(&LookupAccess(access), key, None, ReadRange::Head).await
         {
             let subject = Subject::new(
                 key.as_str(),
@@ -146,27 +150,27 @@ impl Operations {
                 &found.attributes,
                 found.manifest.modified_ms,
             );
-            self.tell_expiration(&mut headers, wants, None, &subject);
+            self.add_expiration_header(&mut headers, access, None, &subject);
         }
         headers
     }
 
     /// When an upload is aborted if nobody completes it, and by which rule, if a header can carry its id.
-    pub(super) fn abort_of(
+    pub(super) fn abort_date_and_rule(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &ObjectKey,
         created_ms: u64,
     ) -> Option<(Timestamp, Option<String>)> {
-        let rules = self.rules_of(wants)?;
-        let due = rules.upload(key.as_str(), created_ms, self.backend.lifecycle_day())?;
+        let rules = self.lifecycle_rules(access)?;
+        let due = rules.upload_expiry(key.as_str(), created_ms, self.backend.lifecycle_day())?;
         let rule = HeaderValue::from_bytes(due.rule.as_bytes()).is_ok().then(|| due.rule.to_owned());
         Some((timestamp(due.at_ms), rule))
     }
 }
 
 /// The header's value, with the id encoded as S3 has it.
-fn expiration(due: Due<'_>) -> Option<HeaderValue> {
+fn expiration(due: Expiry<'_>) -> Option<HeaderValue> {
     let (date, rule) = (http_date(due.at_ms), percent_encode(due.rule));
     HeaderValue::from_str(&format!("expiry-date=\"{date}\", rule-id=\"{rule}\"")).ok()
 }

@@ -1,7 +1,7 @@
 //! Lifecycle rules as S3 writes them, and its checks of them. What its documentation leaves open is as the service itself answers.
 
 use super::translate::timestamp;
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use s3s::S3ErrorCode;
 use s3s::dto::{
     AbortIncompleteMultipartUpload, BucketLifecycleConfiguration, ExpirationStatus, LifecycleExpiration,
@@ -9,7 +9,7 @@ use s3s::dto::{
     Timestamp,
 };
 use std::collections::BTreeSet;
-use tenfour_ops::lifecycle::{Expiration, Filter, Form, Lifecycle, Noncurrent, Rule};
+use tenfour_ops::lifecycle::{Expiration, Filter, FilterForm, Lifecycle, Noncurrent, Rule};
 use tenfour_types::limits::KEY_BYTES_MAX;
 use time::OffsetDateTime;
 
@@ -24,108 +24,108 @@ const DAY_SECONDS: i64 = 86_400;
 /// Whether a rule has an action.
 type HasAction = fn(&Rule) -> bool;
 
-fn malformed(what: &str) -> Refusal {
+fn malformed(what: &str) -> Rejection {
     let text = format!(
         "The XML you provided was not well-formed or did not validate against our published schema: {what}."
     );
-    errors::refusal(S3ErrorCode::MalformedXML, text)
+    errors::rejection(S3ErrorCode::MalformedXML, text)
 }
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
-    errors::refusal(S3ErrorCode::InvalidRequest, text)
+fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidRequest, text)
 }
 
-fn argument(text: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
-    errors::refusal(S3ErrorCode::InvalidArgument, text)
+fn invalid_argument(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, text)
 }
 
 /// The rules that a client gives, if they can be so.
-pub(super) fn read(given: BucketLifecycleConfiguration) -> Result<Vec<Rule>, Refusal> {
-    if given.rules.is_empty() || given.rules.len() > RULES_MAX {
+pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rule>, Rejection> {
+    if input.rules.is_empty() || input.rules.len() > RULES_MAX {
         return Err(malformed(&format!("a configuration has 1 to {RULES_MAX} rules")));
     }
-    let rules = given.rules.into_iter().map(rule).collect::<Result<Vec<_>, _>>()?;
+    let rules = input.rules.into_iter().map(rule).collect::<Result<Vec<_>, _>>()?;
     let mut ids = BTreeSet::new();
     if !rules.iter().all(|rule| ids.insert(rule.id.as_str())) {
-        return Err(argument("Rule ID must be unique. Found same ID for more than one rule"));
+        return Err(invalid_argument("Rule ID must be unique. Found same ID for more than one rule"));
     }
     check_forms(&rules)?;
     Ok(rules)
 }
 
-fn rule(given: LifecycleRule) -> Result<Rule, Refusal> {
+fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
     let id =
-        given.id.filter(|id| !id.is_empty()).unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+        input.id.filter(|id| !id.is_empty()).unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
     if id.chars().count() > ID_MAX {
-        return Err(argument(format!("ID length should not exceed allowed limit of {ID_MAX}")));
+        return Err(invalid_argument(format!("ID length should not exceed allowed limit of {ID_MAX}")));
     }
-    let is_enabled = match given.status.as_str() {
+    let is_enabled = match input.status.as_str() {
         ExpirationStatus::ENABLED => true,
         ExpirationStatus::DISABLED => false,
         _ => return Err(malformed("the Status of a rule is Enabled or Disabled")),
     };
-    let filter = match (given.prefix, given.filter) {
-        (Some(prefix), None) => Filter { form: Form::Rule, prefix: Some(prefix), ..Filter::default() },
-        (None, Some(given)) => filter(given)?,
+    let filter = match (input.prefix, input.filter) {
+        (Some(prefix), None) => Filter { form: FilterForm::Rule, prefix: Some(prefix), ..Filter::default() },
+        (None, Some(input)) => filter(input)?,
         _ => return Err(malformed("a rule has a Filter, which may be empty")),
     };
     check_filter(&filter)?;
-    let of_current = given.transitions.into_iter().flatten().map(|given| given.storage_class);
-    let of_others =
-        given.noncurrent_version_transitions.into_iter().flatten().map(|given| given.storage_class);
-    if let Some(class) = of_current.chain(of_others).next() {
+    let current_classes = input.transitions.into_iter().flatten().map(|input| input.storage_class);
+    let noncurrent_classes =
+        input.noncurrent_version_transitions.into_iter().flatten().map(|input| input.storage_class);
+    if let Some(class) = current_classes.chain(noncurrent_classes).next() {
         let class = class.as_ref().map_or("another class", |class| class.as_str());
         let text = format!(
             "All objects are in one class of storage here, so that none can be moved to {class}: leave transitions out of the rules."
         );
-        return Err(errors::refusal(S3ErrorCode::InvalidStorageClass, text));
+        return Err(errors::rejection(S3ErrorCode::InvalidStorageClass, text));
     }
     let rule = Rule {
         id,
         is_enabled,
-        expiration: given.expiration.map(|given| expiration(&given, &filter)).transpose()?,
-        noncurrent: given
+        expiration: input.expiration.map(|input| expiration(&input, &filter)).transpose()?,
+        noncurrent: input
             .noncurrent_version_expiration
-            .map(|given| noncurrent(&given, &filter))
+            .map(|input| noncurrent(&input, &filter))
             .transpose()?,
-        abort_days: given
+        abort_days: input
             .abort_incomplete_multipart_upload
-            .map(|given| abort_days(&given, &filter))
+            .map(|input| abort_days(&input, &filter))
             .transpose()?,
         filter,
     };
-    if !rule.is_of_versions() && !rule.is_of_uploads() {
+    if !rule.affects_versions() && !rule.affects_uploads() {
         return Err(invalid("At least one action needs to be specified in a rule"));
     }
     Ok(rule)
 }
 
-fn filter(given: LifecycleRuleFilter) -> Result<Filter, Refusal> {
-    let LifecycleRuleFilter { and, prefix, tag, object_size_greater_than, object_size_less_than } = given;
+fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
+    let LifecycleRuleFilter { and, prefix, tag, object_size_greater_than, object_size_less_than } = input;
     let filter = Filter {
-        form: Form::Single,
+        form: FilterForm::Single,
         prefix,
         tags: tags(tag)?,
         larger_than: size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
         smaller_than: size(object_size_less_than, "ObjectSizeLessThan", 1)?,
     };
     match and {
-        None if conditions(&filter) <= 1 => Ok(filter),
-        Some(given) if conditions(&filter) == 0 => {
+        None if condition_count(&filter) <= 1 => Ok(filter),
+        Some(input) if condition_count(&filter) == 0 => {
             let LifecycleRuleAndOperator {
                 prefix,
                 tags: all,
                 object_size_greater_than,
                 object_size_less_than,
-            } = given;
+            } = input;
             let filter = Filter {
-                form: Form::And,
+                form: FilterForm::And,
                 prefix,
                 tags: tags(all.into_iter().flatten())?,
                 larger_than: size(object_size_greater_than, "ObjectSizeGreaterThan", 0)?,
                 smaller_than: size(object_size_less_than, "ObjectSizeLessThan", 1)?,
             };
-            if conditions(&filter) >= 2 {
+            if condition_count(&filter) >= 2 {
                 Ok(filter)
             } else {
                 Err(malformed("an And has two conditions or more"))
@@ -135,7 +135,7 @@ fn filter(given: LifecycleRuleFilter) -> Result<Filter, Refusal> {
     }
 }
 
-fn conditions(filter: &Filter) -> usize {
+fn condition_count(filter: &Filter) -> usize {
     let Filter { prefix, tags, larger_than, smaller_than, .. } = filter;
     usize::from(prefix.is_some())
         + tags.len()
@@ -143,24 +143,24 @@ fn conditions(filter: &Filter) -> usize {
         + usize::from(smaller_than.is_some())
 }
 
-fn tags(given: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Refusal> {
+fn tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Rejection> {
     let tag = |tag: Tag| {
         let key = tag.key.filter(|key| !key.is_empty()).ok_or_else(|| malformed("a Tag has a Key"))?;
         Ok((key, tag.value.unwrap_or_default()))
     };
-    given.into_iter().map(tag).collect()
+    input.into_iter().map(tag).collect()
 }
 
-fn size(given: Option<i64>, name: &str, least: u64) -> Result<Option<u64>, Refusal> {
-    let Some(given) = given else { return Ok(None) };
-    let size = u64::try_from(given).ok().filter(|size| (least..=SIZE_MAX).contains(size));
+fn size(input: Option<i64>, name: &str, min: u64) -> Result<Option<u64>, Rejection> {
+    let Some(input) = input else { return Ok(None) };
+    let size = u64::try_from(input).ok().filter(|size| (min..=SIZE_MAX).contains(size));
     match size {
         Some(size) => Ok(Some(size)),
-        None => Err(invalid(format!("'{name}' should be between {least} and {SIZE_MAX}."))),
+        None => Err(invalid(format!("'{name}' should be between {min} and {SIZE_MAX}."))),
     }
 }
 
-fn check_filter(filter: &Filter) -> Result<(), Refusal> {
+fn check_filter(filter: &Filter) -> Result<(), Rejection> {
     if filter.prefix.as_ref().is_some_and(|prefix| prefix.len() > KEY_BYTES_MAX) {
         return Err(invalid(format!("The maximum size of a prefix is {KEY_BYTES_MAX}.")));
     }
@@ -177,7 +177,7 @@ fn check_filter(filter: &Filter) -> Result<(), Refusal> {
 }
 
 /// Refuses a filter by tags or sizes for what has neither.
-fn only_by_prefix(filter: &Filter, action: &str) -> Result<(), Refusal> {
+fn require_prefix_only(filter: &Filter, action: &str) -> Result<(), Rejection> {
     if !filter.tags.is_empty() {
         return Err(invalid(format!("{action} cannot be specified with Tags.")));
     }
@@ -187,56 +187,56 @@ fn only_by_prefix(filter: &Filter, action: &str) -> Result<(), Refusal> {
     Ok(())
 }
 
-fn positive(given: i32, name: &str, action: &str) -> Result<u32, Refusal> {
-    let number = u32::try_from(given).ok().filter(|number| *number > 0);
-    number.ok_or_else(|| argument(format!("'{name}' for {action} action must be a positive integer")))
+fn positive(input: i32, name: &str, action: &str) -> Result<u32, Rejection> {
+    let number = u32::try_from(input).ok().filter(|number| *number > 0);
+    number.ok_or_else(|| invalid_argument(format!("'{name}' for {action} action must be a positive integer")))
 }
 
-fn expiration(given: &LifecycleExpiration, filter: &Filter) -> Result<Expiration, Refusal> {
-    let LifecycleExpiration { date, days, expired_object_delete_marker: marker } = given;
+fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration, Rejection> {
+    let LifecycleExpiration { date, days, expired_object_delete_marker: marker } = input;
     if usize::from(date.is_some()) + usize::from(days.is_some()) + usize::from(marker.is_some()) != 1 {
         return Err(malformed("an Expiration has one of Days, Date and ExpiredObjectDeleteMarker"));
     }
     if marker.is_some() {
-        only_by_prefix(filter, "ExpiredObjectDeleteMarker")?;
+        require_prefix_only(filter, "ExpiredObjectDeleteMarker")?;
     }
     let days = days.map(|days| positive(days, "Days", "Expiration")).transpose()?;
     Ok(Expiration { days, date_ms: date.clone().map(midnight).transpose()?, marker: *marker })
 }
 
-fn midnight(date: Timestamp) -> Result<u64, Refusal> {
+fn midnight(date: Timestamp) -> Result<u64, Rejection> {
     let date = OffsetDateTime::from(date);
     let seconds = date.unix_timestamp();
     let is_midnight = seconds.rem_euclid(DAY_SECONDS) == 0 && date.nanosecond() == 0;
     let seconds = u64::try_from(seconds).ok().filter(|_| is_midnight);
-    Ok(seconds.ok_or_else(|| argument("'Date' must be at midnight GMT"))? * 1000)
+    Ok(seconds.ok_or_else(|| invalid_argument("'Date' must be at midnight GMT"))? * 1000)
 }
 
-fn noncurrent(given: &NoncurrentVersionExpiration, filter: &Filter) -> Result<Noncurrent, Refusal> {
+fn noncurrent(input: &NoncurrentVersionExpiration, filter: &Filter) -> Result<Noncurrent, Rejection> {
     const ACTION: &str = "NoncurrentVersionExpiration";
     let days =
-        given.noncurrent_days.ok_or_else(|| malformed("a NoncurrentVersionExpiration has NoncurrentDays"))?;
-    if given.newer_noncurrent_versions.is_some() && filter.form == Form::Rule {
+        input.noncurrent_days.ok_or_else(|| malformed("a NoncurrentVersionExpiration has NoncurrentDays"))?;
+    if input.newer_noncurrent_versions.is_some() && filter.form == FilterForm::Rule {
         return Err(invalid("NewerNoncurrentVersions element can only be used in Lifecycle V2."));
     }
-    let newer = given.newer_noncurrent_versions;
+    let newer = input.newer_noncurrent_versions;
     Ok(Noncurrent {
         days: positive(days, "NoncurrentDays", ACTION)?,
         newer: newer.map(|newer| positive(newer, "NewerNoncurrentVersions", ACTION)).transpose()?,
     })
 }
 
-fn abort_days(given: &AbortIncompleteMultipartUpload, filter: &Filter) -> Result<u32, Refusal> {
+fn abort_days(input: &AbortIncompleteMultipartUpload, filter: &Filter) -> Result<u32, Rejection> {
     const ACTION: &str = "AbortIncompleteMultipartUpload";
-    only_by_prefix(filter, ACTION)?;
-    let days = given.days_after_initiation;
+    require_prefix_only(filter, ACTION)?;
+    let days = input.days_after_initiation;
     let days = days.ok_or_else(|| malformed("an AbortIncompleteMultipartUpload has DaysAfterInitiation"))?;
     positive(days, "DaysAfterInitiation", ACTION)
 }
 
 /// Rules of the older form stand alone, and no two of them do the same to one object.
-fn check_forms(rules: &[Rule]) -> Result<(), Refusal> {
-    let is_old = |rule: &Rule| rule.filter.form == Form::Rule;
+fn check_forms(rules: &[Rule]) -> Result<(), Rejection> {
+    let is_old = |rule: &Rule| rule.filter.form == FilterForm::Rule;
     let first_is_old = rules.first().is_some_and(is_old);
     if rules.iter().any(|rule| is_old(rule) != first_is_old) {
         return Err(invalid(if first_is_old {
@@ -268,11 +268,11 @@ fn check_forms(rules: &[Rule]) -> Result<(), Refusal> {
 }
 
 /// The rules as they were given.
-pub(super) fn write(lifecycle: &Lifecycle) -> Vec<LifecycleRule> {
-    lifecycle.rules.iter().map(written).collect()
+pub(super) fn rules_to_dto(lifecycle: &Lifecycle) -> Vec<LifecycleRule> {
+    lifecycle.rules.iter().map(rule_to_dto).collect()
 }
 
-fn written(rule: &Rule) -> LifecycleRule {
+fn rule_to_dto(rule: &Rule) -> LifecycleRule {
     let status = if rule.is_enabled { ExpirationStatus::ENABLED } else { ExpirationStatus::DISABLED };
     let number = |number: u32| i32::try_from(number).unwrap_or(i32::MAX);
     let bytes = |bytes: Option<u64>| bytes.and_then(|bytes| i64::try_from(bytes).ok());
@@ -281,8 +281,8 @@ fn written(rule: &Rule) -> LifecycleRule {
     let mut tags = tags.iter().map(|(key, value)| Tag { key: Some(key.clone()), value: Some(value.clone()) });
     let (object_size_greater_than, object_size_less_than) = (bytes(*larger_than), bytes(*smaller_than));
     let (prefix, filter) = match form {
-        Form::Rule => (prefix, None),
-        Form::Single => {
+        FilterForm::Rule => (prefix, None),
+        FilterForm::Single => {
             let tag = tags.next();
             let filter = LifecycleRuleFilter {
                 and: None,
@@ -293,7 +293,7 @@ fn written(rule: &Rule) -> LifecycleRule {
             };
             (None, Some(filter))
         }
-        Form::And => {
+        FilterForm::And => {
             let tags = Some(tags.collect::<Vec<_>>()).filter(|tags| !tags.is_empty());
             let and =
                 LifecycleRuleAndOperator { prefix, tags, object_size_greater_than, object_size_less_than };
@@ -344,7 +344,7 @@ mod tests {
     const ALL: &str = "<Filter/>";
 
     #[test]
-    fn rules_are_told_back_as_they_were_given() {
+    fn rules_round_trip() {
         for rest in [
             format!("<Prefix>logs/</Prefix>{DAYS}"),
             format!("{ALL}{DAYS}"),
@@ -363,8 +363,9 @@ mod tests {
             ),
         ] {
             let given = given(&rule(&rest));
-            let rules = read(given.clone()).unwrap_or_else(|refusal| panic!("{rest}: {}", refusal.message()));
-            let rules = write(&Lifecycle { rules, transition_minimum: None });
+            let rules =
+                parse_rules(given.clone()).unwrap_or_else(|error| panic!("{rest}: {}", error.message()));
+            let rules = rules_to_dto(&Lifecycle { rules, transition_minimum: None });
             let text = |configuration: BucketLifecycleConfiguration| {
                 let mut bytes = Vec::new();
                 configuration.serialize(&mut Serializer::new(&mut bytes)).expect("XML");
@@ -375,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn what_s3_refuses_is_refused_with_its_code_and_text() {
+    fn invalid_rules_get_s3_error_codes_and_messages() {
         let filter = |inner: &str| rule(&format!("<Filter>{inner}</Filter>{DAYS}"));
         let action = |inner: &str| rule(&format!("{ALL}{inner}"));
         let tag = "<Tag><Key>k</Key><Value>v</Value></Tag>";
@@ -387,15 +388,15 @@ mod tests {
         };
         let new = format!("<Rule><ID>new</ID><Status>Enabled</Status>{ALL}{DAYS}</Rule>");
         let many: String = (0..1001).map(|id| old(&id.to_string(), &format!("{id:04}"))).collect();
-        let (malformed, invalid, argument) = ("MalformedXML", "InvalidRequest", "InvalidArgument");
+        let (malformed, invalid, invalid_argument) = ("MalformedXML", "InvalidRequest", "InvalidArgument");
         for (rules, code, text) in [
             (many, malformed, "1000 rules"),
             (
                 action("").replace("<ID>a", &format!("<ID>{}", "x".repeat(256))),
-                argument,
+                invalid_argument,
                 "ID length should not exceed",
             ),
-            (new.repeat(2), argument, "Rule ID must be unique"),
+            (new.repeat(2), invalid_argument, "Rule ID must be unique"),
             (rule(&format!("{ALL}{DAYS}")).replace("Enabled", "enabled"), malformed, "Enabled or Disabled"),
             (rule(DAYS), malformed, "has a Filter"),
             (rule(&format!("<Prefix/>{ALL}{DAYS}")), malformed, "has a Filter"),
@@ -425,12 +426,12 @@ mod tests {
             ),
             (
                 action(&DAYS.replace('1', "0")),
-                argument,
+                invalid_argument,
                 "'Days' for Expiration action must be a positive integer",
             ),
             (
                 action("<Expiration><Date>2030-01-02T00:00:01Z</Date></Expiration>"),
-                argument,
+                invalid_argument,
                 "'Date' must be at midnight GMT",
             ),
             (
@@ -444,7 +445,7 @@ mod tests {
                 invalid,
                 "AbortIncompleteMultipartUpload cannot be specified with Tags.",
             ),
-            (action(&abort.replace('1', "0")), argument, "'DaysAfterInitiation' for AbortIncomplete"),
+            (action(&abort.replace('1', "0")), invalid_argument, "'DaysAfterInitiation' for AbortIncomplete"),
             (
                 action(
                     "<NoncurrentVersionExpiration><NewerNoncurrentVersions>1</NewerNoncurrentVersions></NoncurrentVersionExpiration>",
@@ -456,7 +457,7 @@ mod tests {
                 action(
                     "<NoncurrentVersionExpiration><NoncurrentDays>0</NoncurrentDays></NoncurrentVersionExpiration>",
                 ),
-                argument,
+                invalid_argument,
                 "'NoncurrentDays' for NoncurrentVersionExpiration action must be a positive integer",
             ),
             (
@@ -472,9 +473,9 @@ mod tests {
                 "overlapping prefixes 'a/' and 'a/b'",
             ),
         ] {
-            let refusal = read(given(&rules)).expect_err(text);
-            assert_eq!(refusal.code(), code, "{rules}");
-            assert!(refusal.message().contains(text), "{text}: {}", refusal.message());
+            let error = parse_rules(given(&rules)).expect_err(text);
+            assert_eq!(error.code(), code, "{rules}");
+            assert!(error.message().contains(text), "{text}: {}", error.message());
         }
     }
 }

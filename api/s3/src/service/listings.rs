@@ -1,10 +1,10 @@
 //! Listings of objects, by both forms of the request; of uploads; of parts.
 
-use super::operations::{Operations, wants};
+use super::operations::{Operations, access_request};
 use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, timestamp};
 use crate::errors::{self, s3};
 use crate::query::percent_encode;
-use crate::response::xml::repeated;
+use crate::response::xml::echoable;
 use s3s::dto::{
     CommonPrefix, EncodingType, Initiator, ListMultipartUploadsInput, ListMultipartUploadsOutput,
     ListObjectsInput, ListObjectsOutput, ListObjectsV2Input, ListObjectsV2Output, ListPartsInput,
@@ -13,24 +13,24 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::{ListEntry, ListPage, UploadView};
 use tenfour_ops::attributes::{STANDARD, STORAGE_CLASS, encryption, split};
-use tenfour_ops::encryption::admit_to_checksums;
-use tenfour_ops::listing::{self, Page};
+use tenfour_ops::encryption::check_checksum_access;
+use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::{upload, upload_listing};
 
 /// How keys are written in an answer.
 #[derive(Clone, Copy)]
-pub(super) struct Writing {
+pub(super) struct KeyEncoding {
     encoded: bool,
 }
 
-impl Writing {
+impl KeyEncoding {
     pub(super) fn new(encoding: Option<&EncodingType>) -> S3Result<Self> {
         match encoding.map(EncodingType::as_str) {
             None => Ok(Self { encoded: false }),
             Some(EncodingType::URL) => Ok(Self { encoded: true }),
             Some(_) => {
                 let text = "Invalid Encoding Method specified in Request";
-                Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, text)))
+                Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)))
             }
         }
     }
@@ -45,17 +45,20 @@ impl Writing {
 }
 
 /// A page, as answers have it.
-struct Shown {
+struct RenderedPage {
     contents: Vec<Object>,
     prefixes: Vec<CommonPrefix>,
     /// What the next page comes after.
     next: Option<String>,
 }
 
-fn show(page: ListPage, writing: Writing, owner: Option<&Owner>) -> Shown {
+fn render_page(page: ListPage, key_encoding: KeyEncoding, owner: Option<&Owner>) -> RenderedPage {
     let last = page.entries.last().map(|entry| entry.sort_key().to_owned());
-    let mut shown =
-        Shown { contents: Vec::new(), prefixes: Vec::new(), next: if page.more { last } else { None } };
+    let mut rendered = RenderedPage {
+        contents: Vec::new(),
+        prefixes: Vec::new(),
+        next: if page.has_more { last } else { None },
+    };
     for entry in page.entries {
         let (key, size, tag, modified_ms, checksums, class) = match entry {
             ListEntry::Object { key, size, etag, modified_ms, checksums } => {
@@ -65,30 +68,30 @@ fn show(page: ListPage, writing: Writing, owner: Option<&Owner>) -> Shown {
                 (key, size, etag, modified_ms, checksums, Some(class))
             }
             ListEntry::CommonPrefix(prefix) => {
-                shown.prefixes.push(CommonPrefix { prefix: Some(writing.text(&prefix)) });
+                rendered.prefixes.push(CommonPrefix { prefix: Some(key_encoding.text(&prefix)) });
                 continue;
             }
         };
-        shown.contents.push(Object {
-            key: Some(writing.text(&key)),
+        rendered.contents.push(Object {
+            key: Some(key_encoding.text(&key)),
             size: i64::try_from(size).ok(),
             e_tag: Some(etag(tag)),
             last_modified: Some(timestamp(modified_ms)),
             storage_class: Some(ObjectStorageClass::from(class.unwrap_or_else(|| STANDARD.to_owned()))),
             checksum_type: translate::listed_checksum_type(tag, &checksums),
-            checksum_algorithm: some(checksums.into_iter().map(algorithm).collect()),
+            checksum_algorithm: non_empty(checksums.into_iter().map(algorithm).collect()),
             owner: owner.cloned(),
             ..Object::default()
         });
     }
-    shown
+    rendered
 }
 
-pub(super) fn delimiter(given: Option<&String>) -> Option<String> {
-    given.filter(|text| !text.is_empty()).cloned()
+pub(super) fn delimiter(value: Option<&String>) -> Option<String> {
+    value.filter(|text| !text.is_empty()).cloned()
 }
 
-pub(super) fn some<T>(list: Vec<T>) -> Option<Vec<T>> {
+pub(super) fn non_empty<T>(list: Vec<T>) -> Option<Vec<T>> {
     (!list.is_empty()).then_some(list)
 }
 
@@ -97,29 +100,29 @@ impl Operations {
         &self,
         request: S3Request<ListObjectsInput>,
     ) -> S3Result<S3Response<ListObjectsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let writing = Writing::new(input.encoding_type.as_ref())?;
-        let most = translate::most(input.max_keys, "max-keys").map_err(s3)?;
-        let page = Page {
+        let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
+        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
+        let page = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: delimiter(input.delimiter.as_ref()),
             after: delimiter(input.marker.as_ref()),
-            most,
+            limit,
         };
-        let found = listing::page(&*self.backend, &wants, &page).await.map_err(s3)?;
-        let owner = self.owner(&wants).await?;
-        let shown = show(found, writing, Some(&owner));
+        let found = listing::page(&*self.backend, &access, &page).await.map_err(s3)?;
+        let owner = self.owner(&access).await?;
+        let rendered = render_page(found, key_encoding, Some(&owner));
         Ok(S3Response::new(ListObjectsOutput {
             name: Some(input.bucket),
-            prefix: Some(writing.text(&page.prefix)),
-            marker: Some(writing.text(input.marker.as_deref().unwrap_or_default())),
-            max_keys: i32::try_from(most).ok(),
-            is_truncated: Some(shown.next.is_some()),
-            next_marker: writing.optional(shown.next.as_ref()),
-            contents: some(shown.contents),
-            common_prefixes: some(shown.prefixes),
-            delimiter: writing.optional(input.delimiter.as_ref()),
+            prefix: Some(key_encoding.text(&page.prefix)),
+            marker: Some(key_encoding.text(input.marker.as_deref().unwrap_or_default())),
+            max_keys: i32::try_from(limit).ok(),
+            is_truncated: Some(rendered.next.is_some()),
+            next_marker: key_encoding.optional(rendered.next.as_ref()),
+            contents: non_empty(rendered.contents),
+            common_prefixes: non_empty(rendered.prefixes),
+            delimiter: key_encoding.optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
             request_charged: None,
         }))
@@ -129,61 +132,61 @@ impl Operations {
         &self,
         request: S3Request<ListObjectsV2Input>,
     ) -> S3Result<S3Response<ListObjectsV2Output>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let writing = Writing::new(input.encoding_type.as_ref())?;
-        let most = translate::most(input.max_keys, "max-keys").map_err(s3)?;
+        let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
+        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
         let after = match input.continuation_token.as_deref() {
-            Some(token) => Some(listing::read_token(token).ok_or_else(|| {
-                s3(errors::refusal(
+            Some(token) => Some(listing::parse_token(token).ok_or_else(|| {
+                s3(errors::rejection(
                     S3ErrorCode::InvalidArgument,
                     "The continuation token provided is incorrect",
                 ))
             })?),
             None => delimiter(input.start_after.as_ref()),
         };
-        let page = Page {
+        let page = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: delimiter(input.delimiter.as_ref()),
             after,
-            most,
+            limit,
         };
-        let found = listing::page(&*self.backend, &wants, &page).await.map_err(s3)?;
-        let owner = if input.fetch_owner == Some(true) { Some(self.owner(&wants).await?) } else { None };
-        let shown = show(found, writing, owner.as_ref());
+        let found = listing::page(&*self.backend, &access, &page).await.map_err(s3)?;
+        let owner = if input.fetch_owner == Some(true) { Some(self.owner(&access).await?) } else { None };
+        let rendered = render_page(found, key_encoding, owner.as_ref());
         Ok(S3Response::new(ListObjectsV2Output {
             name: Some(input.bucket),
-            prefix: Some(writing.text(&page.prefix)),
-            max_keys: i32::try_from(most).ok(),
-            key_count: i32::try_from(shown.contents.len() + shown.prefixes.len()).ok(),
+            prefix: Some(key_encoding.text(&page.prefix)),
+            max_keys: i32::try_from(limit).ok(),
+            key_count: i32::try_from(rendered.contents.len() + rendered.prefixes.len()).ok(),
             continuation_token: input.continuation_token,
-            is_truncated: Some(shown.next.is_some()),
-            next_continuation_token: shown.next.as_deref().map(listing::token),
-            contents: some(shown.contents),
-            common_prefixes: some(shown.prefixes),
-            delimiter: writing.optional(input.delimiter.as_ref()),
+            is_truncated: Some(rendered.next.is_some()),
+            next_continuation_token: rendered.next.as_deref().map(listing::token),
+            contents: non_empty(rendered.contents),
+            common_prefixes: non_empty(rendered.prefixes),
+            delimiter: key_encoding.optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
-            start_after: writing.optional(input.start_after.as_ref()),
+            start_after: key_encoding.optional(input.start_after.as_ref()),
             request_charged: None,
         }))
     }
 
-    async fn owner(&self, wants: &tenfour_ops::requester::Wants) -> S3Result<Owner> {
-        let bucket = wants.bucket_now(&*self.backend).await.map_err(s3)?;
+    async fn owner(&self, access: &tenfour_ops::requester::AccessRequest) -> S3Result<Owner> {
+        let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         Ok(self.owner_of(&bucket))
     }
 
     /// The user who will own the uploaded object. With ACLs disabled, that is the bucket's owner.
     fn uploader(
         &self,
-        wants: &tenfour_ops::requester::Wants,
+        access: &tenfour_ops::requester::AccessRequest,
         upload: &UploadView,
         bucket_owner: &Owner,
     ) -> Owner {
         let config = self.backend.config();
-        let bucket = config.buckets.get(wants.bucket());
-        let has_acls =
-            bucket.is_some_and(|bucket| tenfour_ops::stored_acls::count(&config.settings_of(bucket.id)));
+        let bucket = config.buckets.get(access.bucket());
+        let has_acls = bucket
+            .is_some_and(|bucket| tenfour_ops::stored_acls::are_enabled(&config.settings_of(bucket.id)));
         let (_, attributes) = split(upload.headers.clone());
         attributes.owner().filter(|_| has_acls).map_or_else(|| bucket_owner.clone(), |id| self.user(id))
     }
@@ -199,24 +202,24 @@ impl Operations {
         &self,
         request: S3Request<ListMultipartUploadsInput>,
     ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let writing = Writing::new(input.encoding_type.as_ref())?;
-        let most = translate::most(input.max_uploads, "max-uploads").map_err(s3)?;
+        let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
+        let limit = translate::list_limit(input.max_uploads, "max-uploads").map_err(s3)?;
         let upload_marker = delimiter(input.upload_id_marker.as_ref());
         let marker = upload_marker.map(|text| translate::upload(&text)).transpose().map_err(s3)?;
-        let page = upload_listing::UploadsPage {
+        let page = upload_listing::UploadsRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: delimiter(input.delimiter.as_ref()),
             after: delimiter(input.key_marker.as_ref()).map(|key| (key, marker)),
-            most,
+            limit,
         };
-        let found = upload_listing::list(&*self.backend, &wants, &page).await.map_err(s3)?;
-        let owner = self.owner(&wants).await?;
+        let found = upload_listing::list(&*self.backend, &access, &page).await.map_err(s3)?;
+        let owner = self.owner(&access).await?;
         let uploads =
-            found.uploads.into_iter().map(|upload| (self.uploader(&wants, &upload, &owner), upload));
+            found.uploads.into_iter().map(|upload| (self.uploader(&access, &upload, &owner), upload));
         let uploads = uploads.map(|(owner, upload)| MultipartUpload {
-            key: Some(writing.text(&upload.key)),
+            key: Some(key_encoding.text(&upload.key)),
             upload_id: Some(upload.upload.to_string()),
             initiated: Some(timestamp(upload.created_ms)),
             initiator: Some(self.initiator(&upload.headers, &owner)),
@@ -228,21 +231,21 @@ impl Operations {
             checksum_type: upload.checksum.map(|(_, full_object)| checksum_type(full_object)),
         });
         let prefixes =
-            found.prefixes.iter().map(|prefix| CommonPrefix { prefix: Some(writing.text(prefix)) });
+            found.prefixes.iter().map(|prefix| CommonPrefix { prefix: Some(key_encoding.text(prefix)) });
         let next = found.next.as_ref();
         Ok(S3Response::new(ListMultipartUploadsOutput {
             bucket: Some(input.bucket),
-            uploads: some(uploads.collect()),
-            common_prefixes: some(prefixes.collect()),
+            uploads: non_empty(uploads.collect()),
+            common_prefixes: non_empty(prefixes.collect()),
             is_truncated: Some(next.is_some()),
-            next_key_marker: next.map(|(key, _)| writing.text(key)),
+            next_key_marker: next.map(|(key, _)| key_encoding.text(key)),
             next_upload_id_marker: next.and_then(|(_, upload)| upload.map(|upload| upload.to_string())),
-            key_marker: writing.optional(input.key_marker.as_ref()),
+            key_marker: key_encoding.optional(input.key_marker.as_ref()),
             upload_id_marker: input.upload_id_marker,
-            prefix: writing.optional(input.prefix.as_ref()),
-            delimiter: writing.optional(input.delimiter.as_ref()),
+            prefix: key_encoding.optional(input.prefix.as_ref()),
+            delimiter: key_encoding.optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
-            max_uploads: i32::try_from(most).ok(),
+            max_uploads: i32::try_from(limit).ok(),
             request_charged: None,
         }))
     }
@@ -251,18 +254,19 @@ impl Operations {
         &self,
         request: S3Request<ListPartsInput>,
     ) -> S3Result<S3Response<ListPartsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let id = translate::upload(&input.upload_id).map_err(s3)?;
-        let most = translate::most(input.max_parts, "max-parts").map_err(s3)?;
+        let limit = translate::list_limit(input.max_parts, "max-parts").map_err(s3)?;
         let after = input.part_number_marker.map_or(0, |marker| u32::try_from(marker).unwrap_or(0));
-        let view = upload::parts(&*self.backend, &wants, &key, id, after, most).await.map_err(s3)?;
+        let view = upload::parts(&*self.backend, &access, &key, id, after, limit).await.map_err(s3)?;
         if let Some(encryption) = encryption(&view.upload.headers) {
-            admit_to_checksums(&*self.backend, &wants, &encryption).await.map_err(s3)?;
+            check_checksum_access(&*self.backend, &access, &encryption).await.map_err(s3)?;
         }
-        let owner = self.uploader(&wants, &view.upload, &self.owner(&wants).await?);
-        let (abort_date, abort_rule_id) = self.abort_of(&wants, &key, view.upload.created_ms).unzip();
+        let owner = self.uploader(&access, &view.upload, &self.owner(&access).await?);
+        let (abort_date, abort_rule_id) =
+            self.abort_date_and_rule(&access, &key, view.upload.created_ms).unzip();
         let last = view.parts.last().and_then(|part| i32::try_from(part.number).ok());
         let class = view.upload.headers.get(STORAGE_CLASS).unwrap_or(STANDARD).to_owned();
         let parts = view.parts.into_iter().map(|part| {
@@ -281,13 +285,13 @@ impl Operations {
         });
         Ok(S3Response::new(ListPartsOutput {
             bucket: Some(input.bucket),
-            key: repeated(&input.key),
+            key: echoable(&input.key),
             upload_id: Some(input.upload_id),
-            parts: some(parts.collect()),
-            is_truncated: Some(view.more),
+            parts: non_empty(parts.collect()),
+            is_truncated: Some(view.has_more),
             next_part_number_marker: last,
             part_number_marker: input.part_number_marker.or(Some(0)),
-            max_parts: i32::try_from(most).ok(),
+            max_parts: i32::try_from(limit).ok(),
             initiator: Some(self.initiator(&view.upload.headers, &owner)),
             owner: Some(owner),
             storage_class: Some(StorageClass::from(class)),

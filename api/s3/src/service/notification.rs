@@ -1,7 +1,7 @@
 //! Which changes of a bucket are told to whom.
 
-use super::operations::{Operations, wants};
-use crate::errors::{self, Refusal, s3};
+use super::operations::{Operations, access_request};
+use crate::errors::{self, Rejection, s3};
 use s3s::dto::{
     Event, FilterRule, FilterRuleName, GetBucketNotificationConfigurationInput,
     GetBucketNotificationConfigurationOutput, NotificationConfiguration, NotificationConfigurationFilter,
@@ -13,8 +13,8 @@ use serde_json::json;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::dates::iso_date;
-use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
-use tenfour_ops::requester::Arrival;
+use tenfour_ops::notification::{DOCUMENT, NotificationRules, Rule, parse_arn};
+use tenfour_ops::requester::RequestContext;
 use tenfour_ops::{buckets, now_ms};
 
 impl Operations {
@@ -23,10 +23,10 @@ impl Operations {
         &self,
         request: S3Request<GetBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketNotificationConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
-        let rules = settings.documents.get(DOCUMENT).map(|text| Rules::read(text).0);
-        let queues = rules.map(|rules| rules.into_iter().map(told).collect());
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let rules = settings.documents.get(DOCUMENT).map(|text| NotificationRules::from_text(text).0);
+        let queues = rules.map(|rules| rules.into_iter().map(rule_to_dto).collect());
         let output = GetBucketNotificationConfigurationOutput {
             queue_configurations: queues,
             ..GetBucketNotificationConfigurationOutput::default()
@@ -39,32 +39,32 @@ impl Operations {
         &self,
         request: S3Request<PutBucketNotificationConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketNotificationConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        buckets::find(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        buckets::find(&*self.backend, &access).await.map_err(s3)?;
         let input = request.input;
         let rules = rules(input.notification_configuration).map_err(s3)?;
         rules.check().map_err(|error| s3(invalid(error.to_string())))?;
         let names = self.targets(&rules).map_err(s3)?;
         if input.skip_destination_validation != Some(true) {
-            let id = request.extensions.get::<Arrival>().map_or("", |arrival| &*arrival.id);
+            let id = request.extensions.get::<RequestContext>().map_or("", |arrival| &*arrival.id);
             for name in &names {
-                self.test(name, &input.bucket, id).await.map_err(s3)?;
+                self.send_test_event(name, &input.bucket, id).await.map_err(s3)?;
             }
         }
-        let text = (!rules.0.is_empty()).then(|| rules.write());
+        let text = (!rules.0.is_empty()).then(|| rules.to_text());
         let change = BucketChange::Document { name: DOCUMENT.to_owned(), text };
-        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketNotificationConfigurationOutput::default()))
     }
 
     /// The targets that rules name, each once.
-    fn targets(&self, rules: &Rules) -> Result<BTreeSet<String>, Refusal> {
+    fn targets(&self, rules: &NotificationRules) -> Result<BTreeSet<String>, Rejection> {
         let known = self.backend.event_targets();
         let target = |rule: &Rule| match parse_arn(&rule.arn) {
             Some((name, kind)) if known.has_kind(name, kind) => Ok(name.to_owned()),
             Some((name, kind)) => {
                 let text = format!("the gateway's configuration has no target {name:?} of the kind {kind:?}");
-                Err(unable(&rule.arn, &text))
+                Err(destination_error(&rule.arn, &text))
             }
             None => Err(invalid(format!(
                 "The ARN is not well formed: it is arn:tenfour:sqs::NAME:KIND, not {:?}",
@@ -74,7 +74,7 @@ impl Operations {
         rules.0.iter().map(target).collect()
     }
 
-    async fn test(&self, target: &str, bucket: &str, id: &str) -> Result<(), Refusal> {
+    async fn send_test_event(&self, target: &str, bucket: &str, id: &str) -> Result<(), Rejection> {
         let event = json!({
             "Service": "Amazon S3",
             "Event": "s3:TestEvent",
@@ -84,52 +84,58 @@ impl Operations {
             "HostId": "",
         });
         let sent = self.backend.event_targets().send(target, bucket, event.to_string().into()).await;
-        sent.map_err(|error| unable(target, &format!("it did not take a test event: {error}")))
+        sent.map_err(|error| destination_error(target, &format!("it did not take a test event: {error}")))
     }
 }
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
-    errors::refusal(S3ErrorCode::InvalidArgument, text)
+fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, text)
 }
 
-fn unable(target: &str, why: &str) -> Refusal {
-    invalid(format!("Unable to validate the following destination configurations: {target}: {why}"))
+fn destination_error(target: &str, reason: &str) -> Rejection {
+    invalid(format!("Unable to validate the following destination configurations: {target}: {reason}"))
 }
 
-fn rules(given: NotificationConfiguration) -> Result<Rules, Refusal> {
-    let is_other = given.topic_configurations.is_some_and(|list| !list.is_empty())
-        || given.lambda_function_configurations.is_some_and(|list| !list.is_empty())
-        || given.event_bridge_configuration.is_some();
+fn rules(input: NotificationConfiguration) -> Result<NotificationRules, Rejection> {
+    let is_other = input.topic_configurations.is_some_and(|list| !list.is_empty())
+        || input.lambda_function_configurations.is_some_and(|list| !list.is_empty())
+        || input.event_bridge_configuration.is_some();
     if is_other {
         let text = "Only QueueConfigurations are supported: name a target of the gateways in one, as arn:tenfour:sqs::NAME:KIND.";
         return Err(invalid(text));
     }
-    given.queue_configurations.unwrap_or_default().into_iter().map(rule).collect::<Result<_, _>>().map(Rules)
+    input
+        .queue_configurations
+        .unwrap_or_default()
+        .into_iter()
+        .map(rule)
+        .collect::<Result<_, _>>()
+        .map(NotificationRules)
 }
 
-fn rule(given: QueueConfiguration) -> Result<Rule, Refusal> {
+fn rule(input: QueueConfiguration) -> Result<Rule, Rejection> {
     let mut rule = Rule {
-        id: given.id.filter(|id| !id.is_empty()).unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>())),
-        arn: given.queue_arn,
-        events: given.events.iter().map(|event| AsRef::<str>::as_ref(event).to_owned()).collect(),
+        id: input.id.filter(|id| !id.is_empty()).unwrap_or_else(|| hex::encode(rand::random::<[u8; 16]>())),
+        arn: input.queue_arn,
+        events: input.events.iter().map(|event| AsRef::<str>::as_ref(event).to_owned()).collect(),
         ..Rule::default()
     };
-    let filters = given.filter.and_then(|filter| filter.key).and_then(|key| key.filter_rules);
+    let filters = input.filter.and_then(|filter| filter.key).and_then(|key| key.filter_rules);
     for FilterRule { name, value } in filters.unwrap_or_default() {
         let name = name.as_ref().map_or("", FilterRuleName::as_str).to_ascii_lowercase();
-        let place = match name.as_str() {
+        let field = match name.as_str() {
             "prefix" => &mut rule.prefix,
             "suffix" => &mut rule.suffix,
             _ => return Err(invalid("filter rule name must be either prefix or suffix")),
         };
-        if place.replace(value.unwrap_or_default()).is_some() {
+        if field.replace(value.unwrap_or_default()).is_some() {
             return Err(invalid(format!("Cannot specify more than one {name} rule in a filter.")));
         }
     }
     Ok(rule)
 }
 
-fn told(rule: Rule) -> QueueConfiguration {
+fn rule_to_dto(rule: Rule) -> QueueConfiguration {
     let filter = |name: &'static str, value: Option<String>| {
         value.map(|value| FilterRule { name: Some(FilterRuleName::from_static(name)), value: Some(value) })
     };

@@ -1,17 +1,17 @@
 //! Objects: put, delete, copy.
 
-use super::encryption::answered;
-use super::operations::{DEFAULT_KIND, Operations, header, requester, wants};
-use super::retention::must_have_checksum;
+use super::encryption::to_header_map;
+use super::operations::{DEFAULT_CHECKSUM, Operations, access_request, header, requester};
+use super::retention::require_checksum;
 use super::translate::{self, ChecksumFields, etag, timestamp};
-use crate::body::expected::{Expected, refuse_transient};
-use crate::errors::{self, Refusal, s3};
+use crate::body::expected::{ExpectedDigests, reject_transient};
+use crate::errors::{self, Rejection, s3};
 use crate::query::percent_encode;
 use crate::request::auth::bucket_name;
-use crate::request::headers::kept;
+use crate::request::headers::stored_headers;
 use crate::request::normalize::as_sent;
 use crate::response::headers;
-use crate::response::xml::repeated;
+use crate::response::xml::echoable;
 use hyper::HeaderMap;
 use s3s::dto::{
     CopyObjectInput, CopyObjectOutput, CopyObjectResult, CopySource, DeleteObjectInput, DeleteObjectOutput,
@@ -21,13 +21,13 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_metadata_client::api::index::Conditions;
-use tenfour_ops::copy::{Origin, Target, with_source_tags};
+use tenfour_ops::copy::{CopyOrigin, CopyTarget, with_source_tags};
 use tenfour_ops::delete::{self, Deleted, Deletion};
-use tenfour_ops::encryption::asked::OF_SOURCE;
-use tenfour_ops::encryption::{Encrypting, by_default};
-use tenfour_ops::requester::Wants;
-use tenfour_ops::transfer::{AccessError, Authorise as _, Destination, Wanted};
-use tenfour_ops::{OpError, actions, attributes, facts, reading, retention};
+use tenfour_ops::encryption::request_headers::COPY_SOURCE_KEY_HEADERS;
+use tenfour_ops::encryption::{WriteEncryption, bucket_default};
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::{AccessError, Authorise as _, Destination, ReadRange};
+use tenfour_ops::{OpError, actions, attributes, condition_keys, reading, retention};
 use tenfour_types::limits::LIST_KEYS_MAX;
 use tenfour_types::{Attributes, Manifest};
 
@@ -36,25 +36,28 @@ impl Operations {
         &self,
         request: S3Request<PutObjectInput>,
     ) -> S3Result<S3Response<PutObjectOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let _turn = self.turn(&wants)?;
-        let mut headers = kept(as_sent(&request)).map_err(s3)?;
-        if attributes::ask_for_lock(&headers) {
-            must_have_checksum(&request.headers).map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let _turn = self.upload_permit(&access)?;
+        let mut headers = stored_headers(as_sent(&request)).map_err(s3)?;
+        if attributes::requests_lock(&headers) {
+            require_checksum(&request.headers).map_err(s3)?;
         }
-        retention::admit(&*self.backend, &wants, &headers).await.map_err(s3)?;
-        self.give_acl(&wants, as_sent(&request), &mut headers).await?;
-        let asked = self.asked_encryption(&request.extensions, as_sent(&request))?;
-        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
-        encrypting.mark(&mut headers);
+        retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
+        self.apply_acl(&access, as_sent(&request), &mut headers).await?;
+        let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
+        let encrypting =
+            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
+        encrypting.add_to_headers(&mut headers);
         let (key, precondition) =
             (translate::key(&request.input.key).map_err(s3)?, precondition(&request.input)?);
-        let wants = reading::conditional(&*self.backend, &wants, &key, &precondition).await.map_err(s3)?;
+        let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
+            .await
+            .map_err(s3)?;
         let to = Destination::Object { key, headers, precondition };
-        let kinds = if chose_checksum(&request.headers) { &[][..] } else { &[DEFAULT_KIND] };
-        let (stored, mut headers) = self.store(&request, &wants, (to, &encrypting), kinds).await?;
-        headers.extend(answered(encrypting.told()));
-        self.tell_expiration_of_new(&mut headers, &wants, &request, stored.modified_ms);
+        let kinds = if has_checksum_header(&request.headers) { &[][..] } else { &[DEFAULT_CHECKSUM] };
+        let (stored, mut headers) = self.store(&request, &access, (to, &encrypting), kinds).await?;
+        headers.extend(to_header_map(encrypting.response_headers()));
+        self.add_expiration_header_for_put(&mut headers, &access, &request, stored.modified_ms);
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let output = PutObjectOutput {
             e_tag: Some(etag(stored.summary.etag)),
@@ -63,7 +66,7 @@ impl Operations {
             checksum_crc64nvme: sums.crc64nvme,
             checksum_sha1: sums.sha1,
             checksum_sha256: sums.sha256,
-            checksum_type: sums.of,
+            checksum_type: sums.checksum_type,
             version_id: stored.version_id.map(|id| id.to_string()),
             ..PutObjectOutput::default()
         };
@@ -74,7 +77,7 @@ impl Operations {
         &self,
         request: S3Request<DeleteObjectInput>,
     ) -> S3Result<S3Response<DeleteObjectOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let deletion = Deletion {
             key: translate::key(&input.key).map_err(s3)?,
@@ -87,7 +90,7 @@ impl Operations {
             },
             bypass_governance: input.bypass_governance_retention == Some(true),
         };
-        let deleted = delete::one(&*self.backend, &wants, &deletion).await.map_err(s3)?;
+        let deleted = delete::one(&*self.backend, &access, &deletion).await.map_err(s3)?;
         Ok(S3Response::new(DeleteObjectOutput {
             delete_marker: deleted.is_marker.then_some(true),
             version_id: deleted.version_id.map(|id| id.to_string()).or(input.version_id),
@@ -99,47 +102,51 @@ impl Operations {
         &self,
         request: S3Request<DeleteObjectsInput>,
     ) -> S3Result<S3Response<DeleteObjectsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let names = request.input.delete.objects;
         let quiet = request.input.delete.quiet == Some(true);
         if names.is_empty() || names.len() > LIST_KEYS_MAX {
             let text = "The XML you provided was not well-formed: name 1 to 1,000 objects.";
-            return Err(s3(errors::refusal(S3ErrorCode::MalformedXML, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::MalformedXML, text)));
         }
         let bypass = request.input.bypass_governance_retention == Some(true);
         let (mut deleted, mut failed, mut deletions) = (Vec::new(), Vec::new(), Vec::new());
         for name in names {
             match deletion(&name, bypass) {
-                Ok(_) if wants.who().is_anonymous() && !self.may_delete(&wants, &name) => {
-                    failed.push(failure(&name, AccessError::Denied.into()));
+                Ok(_) if access.requester().is_anonymous() && !self.may_delete(&access, &name) => {
+                    failed.push(to_delete_error(&name, AccessError::Denied.into()));
                 }
                 Ok(deletion) => deletions.push((deletion, name)),
-                Err(refusal) => failed.push(failure(&name, refusal)),
+                Err(rejection) => failed.push(to_delete_error(&name, rejection)),
             }
         }
-        if wants.who().is_anonymous() && deletions.is_empty() {
+        if access.requester().is_anonymous() && deletions.is_empty() {
             return Err(s3(AccessError::Denied));
         }
-        let asked = deletions.iter().map(|(deletion, _)| deletion.clone()).collect();
-        let outcomes = delete::many(&*self.backend, &wants, asked).await;
+        let requested_encryption = deletions.iter().map(|(deletion, _)| deletion.clone()).collect();
+        let outcomes = delete::many(&*self.backend, &access, requested_encryption).await;
         for ((_, name), outcome) in deletions.into_iter().zip(outcomes) {
             match outcome {
                 Ok(_) if quiet => {}
-                Ok(outcome) => deleted.push(told(name, outcome)),
-                Err(error) => failed.push(failure(&name, error.into())),
+                Ok(outcome) => deleted.push(to_deleted_object(name, outcome)),
+                Err(error) => failed.push(to_delete_error(&name, error.into())),
             }
         }
-        let some = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
+        let non_empty = |list: Vec<DeletedObject>| (!list.is_empty()).then_some(list);
         let errors = (!failed.is_empty()).then_some(failed);
-        Ok(S3Response::new(DeleteObjectsOutput { deleted: some(deleted), errors, request_charged: None }))
+        Ok(S3Response::new(DeleteObjectsOutput {
+            deleted: non_empty(deleted),
+            errors,
+            request_charged: None,
+        }))
     }
 
     pub(super) async fn on_copy_object(
         &self,
         request: S3Request<CopyObjectInput>,
     ) -> S3Result<S3Response<CopyObjectOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        refuse_transient(&request.headers).map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        reject_transient(&request.headers).map_err(s3)?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let conditions = translate::conditions(
@@ -148,62 +155,77 @@ impl Operations {
             input.copy_source_if_modified_since.clone(),
             input.copy_source_if_unmodified_since.clone(),
         );
-        let customer = self.customer_key(&request, OF_SOURCE)?;
-        let origin = Origin { conditions, customer, ..origin(&request, &input.copy_source)? };
-        let asked = self.asked_encryption(&request.extensions, as_sent(&request))?;
+        let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
+        let origin = CopyOrigin { conditions, customer, ..origin(&request, &input.copy_source)? };
+        let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
         let replaces = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
             None | Some(MetadataDirective::COPY) => false,
             Some(MetadataDirective::REPLACE) => true,
             Some(_) => {
-                return Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, "Unknown metadata directive.")));
+                return Err(s3(errors::rejection(
+                    S3ErrorCode::InvalidArgument,
+                    "Unknown metadata directive.",
+                )));
             }
         };
         let replaces_tags = match header(&request, "x-amz-tagging-directive") {
             None | Some("COPY") => false,
             Some("REPLACE") => true,
             Some(_) => {
-                return Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, "Unknown tagging directive.")));
+                return Err(s3(errors::rejection(
+                    S3ErrorCode::InvalidArgument,
+                    "Unknown tagging directive.",
+                )));
             }
         };
         let changes = replaces || replaces_tags || input.storage_class.is_some() || origin.version.is_some();
-        let changes = changes || asked.is_some() || input.checksum_algorithm.is_some();
-        let is_in_place = origin.key == key && origin.wants.bucket() == wants.bucket();
+        let changes = changes || requested_encryption.is_some() || input.checksum_algorithm.is_some();
+        let is_in_place = origin.key == key && origin.access.bucket() == access.bucket();
         // As in S3, the bucket's default encryption counts as if the request had asked for it.
-        if !changes && is_in_place && self.setting(&wants, by_default::DOCUMENT).await?.is_none() {
+        if !changes && is_in_place && self.setting(&access, bucket_default::DOCUMENT).await?.is_none() {
             let text = "This copy request is illegal because it is trying to copy an object to itself without changing \
                         the object's metadata, storage class, website redirect location or encryption attributes.";
-            return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
         }
-        let precondition = translate::precondition_of(&request.headers).map_err(s3)?;
+        let precondition = translate::precondition_from_headers(&request.headers).map_err(s3)?;
         let source_tags = if replaces_tags { None } else { Some(origin.tags(&*self.backend).await) };
-        let wants = source_tags.as_ref().map_or_else(|| wants.clone(), |tags| with_source_tags(&wants, tags));
-        wants.bucket_now(&*self.backend).await.map_err(s3)?;
-        let wants = reading::conditional(&*self.backend, &wants, &key, &precondition).await.map_err(s3)?;
-        let mut sent = kept(as_sent(&request)).map_err(s3)?;
-        retention::admit(&*self.backend, &wants, &sent).await.map_err(s3)?;
-        self.give_acl(&wants, as_sent(&request), &mut sent).await?;
-        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
-        encrypting.mark(&mut sent);
-        let (given, of_copy) = attributes::split(sent);
-        let announced = translate::announced(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
-        let target = |manifest: &Manifest, beside: &Attributes| {
+        let access =
+            source_tags.as_ref().map_or_else(|| access.clone(), |tags| with_source_tags(&access, tags));
+        access.resolve_bucket(&*self.backend).await.map_err(s3)?;
+        let access = reading::with_conditional_access(&*self.backend, &access, &key, &precondition)
+            .await
+            .map_err(s3)?;
+        let mut sent = stored_headers(as_sent(&request)).map_err(s3)?;
+        retention::admit(&*self.backend, &access, &sent).await.map_err(s3)?;
+        self.apply_acl(&access, as_sent(&request), &mut sent).await?;
+        let encrypting =
+            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
+        encrypting.add_to_headers(&mut sent);
+        let (new_headers, new_attributes) = attributes::split(sent);
+        let announced = translate::upload_checksum(input.checksum_algorithm.as_ref(), None).map_err(s3)?;
+        let target = |manifest: &Manifest, source_attributes: &Attributes| {
             let known = manifest.checksums.first().map(|checksum| checksum.kind);
-            let kind = announced.map(|(kind, _)| kind).or(known).unwrap_or(DEFAULT_KIND);
-            let headers = if replaces { given } else { manifest.headers.clone() };
+            let kind = announced.map(|(kind, _)| kind).or(known).unwrap_or(DEFAULT_CHECKSUM);
+            let headers = if replaces { new_headers } else { manifest.headers.clone() };
             // The source may have changed since its tags were read.
-            let wants = if replaces_tags { wants.clone() } else { with_source_tags(&wants, &beside.tags) };
-            wants.check(&self.backend.config())?;
-            let is_tagged = !replaces_tags && !beside.tags.is_empty();
-            if is_tagged && !self.may_copy_tags(&origin, beside, &wants) {
+            let access = if replaces_tags {
+                access.clone()
+            } else {
+                with_source_tags(&access, &source_attributes.tags)
+            };
+            access.check(&self.backend.config())?;
+            let is_tagged = !replaces_tags && !source_attributes.tags.is_empty();
+            if is_tagged && !self.may_copy_tags(&origin, source_attributes, &access) {
                 return Err(OpError::Access(AccessError::Denied));
             }
             // Locks and the storage class are never copied.
-            let tags = if replaces_tags { of_copy.tags.clone() } else { beside.tags.clone() };
-            let headers = attributes::join(headers, &Attributes { tags, ..of_copy });
+            let tags =
+                if replaces_tags { new_attributes.tags.clone() } else { source_attributes.tags.clone() };
+            let headers = attributes::join(headers, &Attributes { tags, ..new_attributes });
             let destination = Destination::Object { key: key.clone(), headers, precondition };
-            Ok(Target { destination, kept: vec![kind] })
+            Ok(CopyTarget { destination, checksum_kinds: vec![kind] })
         };
-        let copied = self.copies.run(&*self.backend, &origin, &wants, &encrypting, target).await;
+        let copied = self.copies.run(&*self.backend, &origin, &access, &encrypting, target).await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyObjectResult {
@@ -214,7 +236,7 @@ impl Operations {
             checksum_crc64nvme: sums.crc64nvme,
             checksum_sha1: sums.sha1,
             checksum_sha256: sums.sha256,
-            checksum_type: sums.of,
+            checksum_type: sums.checksum_type,
         };
         let output = CopyObjectOutput {
             copy_object_result: Some(result),
@@ -223,45 +245,53 @@ impl Operations {
             ..CopyObjectOutput::default()
         };
         let mut headers = headers::transport(stored.transports);
-        headers.extend(answered(encrypting.told()));
-        headers.extend(self.expiration_of(&wants, &key).await);
+        headers.extend(to_header_map(encrypting.response_headers()));
+        headers.extend(self.expiration_headers(&access, &key).await);
         Ok(S3Response::with_headers(output, headers))
     }
 
     /// Whether the cached policies allow a deletion. Unsigned requests are screened so, since each denial in
     /// [`delete::many`] may query the metadata service.
-    fn may_delete(&self, wants: &Wants, name: &ObjectIdentifier) -> bool {
-        let actions = actions::of("DeleteObject", name.version_id.is_some()).unwrap_or_default();
-        let wants =
-            wants.asking(actions, Some(&name.key)).knowing(facts::of_version(name.version_id.as_deref()));
-        wants.check(&self.backend.config()).is_ok()
+    fn may_delete(&self, access: &AccessRequest, name: &ObjectIdentifier) -> bool {
+        let actions = actions::for_operation("DeleteObject", name.version_id.is_some()).unwrap_or_default();
+        let access = access
+            .for_actions(actions, Some(&name.key))
+            .with_condition_keys(condition_keys::from_version(name.version_id.as_deref()));
+        access.check(&self.backend.config()).is_ok()
     }
 
     /// Who copies tags reads them there and writes them here.
-    fn may_copy_tags(&self, origin: &Origin, beside: &Attributes, wants: &Wants) -> bool {
+    fn may_copy_tags(
+        &self,
+        origin: &CopyOrigin,
+        source_attributes: &Attributes,
+        access: &AccessRequest,
+    ) -> bool {
         let config = self.backend.config();
-        let read = actions::of("GetObjectTagging", origin.version.is_some()).unwrap_or_default();
-        let source = origin.wants.seeing(Some(beside.clone()));
+        let read = actions::for_operation("GetObjectTagging", origin.version.is_some()).unwrap_or_default();
+        let source = origin.access.with_object(Some(source_attributes.clone()));
         // These are the new object's, whatever is there now.
-        read.iter().all(|action| source.may(&config, action))
-            && wants.seeing(None).may(&config, "s3:PutObjectTagging")
+        read.iter().all(|action| source.also_allows(&config, action))
+            && access.with_object(None).also_allows(&config, "s3:PutObjectTagging")
     }
 }
 
 /// What a copy reads: all of it, unconditionally.
-pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result<Origin> {
+pub(super) fn origin<T>(request: &S3Request<T>, source: &CopySource) -> S3Result<CopyOrigin> {
     let CopySource::Bucket { bucket, key, version_id } = source else {
         return Err(s3(errors::not_implemented("An access point as the source of a copy")));
     };
     let owner = header(request, "x-amz-source-expected-bucket-owner");
-    let actions = actions::of("GetObject", version_id.is_some()).unwrap_or_default();
-    let wants = requester(request)?.wants(bucket_name(bucket).map_err(s3)?, owner);
-    let wants = wants.logged_separately(version_id.as_deref());
-    Ok(Origin {
-        wants: wants.asking(actions, Some(key)).knowing(facts::of_version(version_id.as_deref())),
+    let actions = actions::for_operation("GetObject", version_id.is_some()).unwrap_or_default();
+    let access = requester(request)?.access_request(bucket_name(bucket).map_err(s3)?, owner);
+    let access = access.logged_separately(version_id.as_deref());
+    Ok(CopyOrigin {
+        access: access
+            .for_actions(actions, Some(key))
+            .with_condition_keys(condition_keys::from_version(version_id.as_deref())),
         key: translate::key(key).map_err(s3)?,
         version: translate::version(version_id.as_deref()).map_err(s3)?,
-        wanted: Wanted::All,
+        range: ReadRange::All,
         conditions: tenfour_ops::conditions::Conditions::default(),
         customer: None,
     })
@@ -272,11 +302,11 @@ fn precondition(input: &PutObjectInput) -> S3Result<Precondition> {
 }
 
 /// Whether a request's headers name a checksum of its own choice.
-pub(super) fn chose_checksum(headers: &HeaderMap) -> bool {
-    Expected::of(headers).is_ok_and(|expected| expected.kind().is_some())
+pub(super) fn has_checksum_header(headers: &HeaderMap) -> bool {
+    ExpectedDigests::from_headers(headers).is_ok_and(|expected| expected.kind().is_some())
 }
 
-fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Refusal> {
+fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion, Rejection> {
     let tag = name.e_tag.as_ref().map(|tag| tenfour_ops::conditions::parse_etag(tag.value()));
     Ok(Deletion {
         key: translate::key(&name.key)?,
@@ -292,23 +322,23 @@ fn deletion(name: &ObjectIdentifier, bypass_governance: bool) -> Result<Deletion
 }
 
 /// What was deleted, as an answer names it.
-fn told(name: ObjectIdentifier, Deleted { version_id, is_marker }: Deleted) -> DeletedObject {
+fn to_deleted_object(name: ObjectIdentifier, Deleted { version_id, is_marker }: Deleted) -> DeletedObject {
     DeletedObject {
-        key: repeated(&name.key),
+        key: echoable(&name.key),
         version_id: name.version_id,
         delete_marker: is_marker.then_some(true),
         delete_marker_version_id: version_id.filter(|_| is_marker).map(|id| id.to_string()),
     }
 }
 
-fn failure(name: &ObjectIdentifier, refusal: Refusal) -> s3s::dto::Error {
+fn to_delete_error(name: &ObjectIdentifier, error: Rejection) -> s3s::dto::Error {
     let key = name.key.as_str();
-    let (repeated, message) = (repeated(key), refusal.message());
-    let named = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
+    let (echoed_key, message) = (echoable(key), error.message());
+    let message_with_key = || format!("{message} (key, URL-encoded: {})", percent_encode(key));
     s3s::dto::Error {
-        message: Some(if repeated.is_some() { message.to_owned() } else { named() }),
-        key: repeated,
-        code: Some(refusal.code().to_owned()),
+        message: Some(if echoed_key.is_some() { message.to_owned() } else { message_with_key() }),
+        key: echoed_key,
+        code: Some(error.code().to_owned()),
         version_id: name.version_id.clone(),
     }
 }

@@ -1,8 +1,8 @@
 //! Who owns the objects of a bucket, and whether there are access control lists.
 
-use super::operations::{Operations, wants};
+use super::operations::{Operations, access_request};
 use super::settings::{REMOVED, malformed};
-use crate::errors::{self, Refusal, custom, s3};
+use crate::errors::{self, Rejection, custom, s3};
 use s3s::dto::{
     DeleteBucketOwnershipControlsInput, DeleteBucketOwnershipControlsOutput, GetBucketOwnershipControlsInput,
     GetBucketOwnershipControlsOutput, ObjectOwnership, OwnershipControls, OwnershipControlsRule,
@@ -11,13 +11,13 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_access::acl_request::{AclError, Ownership};
 use tenfour_ops::buckets;
-use tenfour_ops::stored_acls::{OWNERSHIP, of_bucket, ownership};
+use tenfour_ops::stored_acls::{OWNERSHIP, bucket_acl, ownership};
 use tenfour_ops::transfer::Authorise as _;
 
 /// The ownership that a new bucket is to have, by the header that names it.
-pub(super) fn named_ownership(name: Option<&str>) -> Result<Option<Ownership>, Refusal> {
-    let invalid = || errors::refusal(S3ErrorCode::InvalidArgument, "Invalid x-amz-object-ownership header");
-    name.map(|name| Ownership::named(name).ok_or_else(invalid)).transpose()
+pub(super) fn parse_ownership(name: Option<&str>) -> Result<Option<Ownership>, Rejection> {
+    let invalid = || errors::rejection(S3ErrorCode::InvalidArgument, "Invalid x-amz-object-ownership header");
+    name.map(|name| Ownership::from_name(name).ok_or_else(invalid)).transpose()
 }
 
 impl Operations {
@@ -25,8 +25,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<GetBucketOwnershipControlsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
         if settings.documents.get(OWNERSHIP).is_some_and(|text| text == REMOVED) {
             let text = "The bucket ownership controls were not found";
             return Err(s3(custom("OwnershipControlsNotFoundError", 404, text)));
@@ -40,21 +40,21 @@ impl Operations {
         &self,
         request: S3Request<PutBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<PutBucketOwnershipControlsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let [OwnershipControlsRule { object_ownership }] = request.input.ownership_controls.rules.as_slice()
         else {
             return Err(s3(malformed("ownership controls have one rule")));
         };
-        let wanted = Ownership::named(object_ownership.as_str());
-        let wanted = wanted.ok_or_else(|| s3(malformed("there is no such ownership of objects")))?;
-        if wanted == Ownership::BucketOwnerEnforced {
+        let requested = Ownership::from_name(object_ownership.as_str());
+        let requested = requested.ok_or_else(|| s3(malformed("there is no such ownership of objects")))?;
+        if requested == Ownership::BucketOwnerEnforced {
             let config = self.backend.refresh_config().await.map_err(s3)?;
-            let bucket = wants.check(&config).map_err(s3)?;
-            if !of_bucket(&bucket, &config.settings_of(bucket.id)).is_private() {
+            let bucket = access.check(&config).map_err(s3)?;
+            if !bucket_acl(&bucket, &config.settings_of(bucket.id)).is_private() {
                 return Err(s3(AclError::Enforced));
             }
         }
-        self.set(&wants, OWNERSHIP, wanted.name().to_owned()).await?;
+        self.set(&access, OWNERSHIP, requested.name().to_owned()).await?;
         Ok(S3Response::new(PutBucketOwnershipControlsOutput::default()))
     }
 
@@ -62,8 +62,8 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketOwnershipControlsInput>,
     ) -> S3Result<S3Response<DeleteBucketOwnershipControlsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        self.set(&wants, OWNERSHIP, REMOVED.to_owned()).await?;
+        let access = access_request(&request, &request.input.bucket)?;
+        self.set(&access, OWNERSHIP, REMOVED.to_owned()).await?;
         Ok(S3Response::new(DeleteBucketOwnershipControlsOutput::default()))
     }
 }

@@ -1,7 +1,7 @@
 //! Policies of buckets, and whether they let everybody in.
 
-use super::operations::{Operations, wants};
-use crate::errors::{self, Refusal, s3};
+use super::operations::{Operations, access_request};
+use crate::errors::{self, Rejection, s3};
 use s3s::dto::{
     DeleteBucketPolicyInput, DeleteBucketPolicyOutput, GetBucketPolicyInput, GetBucketPolicyOutput,
     GetBucketPolicyStatusInput, GetBucketPolicyStatusOutput, PolicyStatus, PutBucketPolicyInput,
@@ -24,11 +24,11 @@ impl Operations {
         &self,
         request: S3Request<GetBucketPolicyInput>,
     ) -> S3Result<S3Response<GetBucketPolicyOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
         let missing =
-            || s3(errors::refusal(S3ErrorCode::NoSuchBucketPolicy, "The bucket policy does not exist"));
-        let StoredPolicy { text, ids } = StoredPolicy::of(&settings).ok_or_else(missing)?;
+            || s3(errors::rejection(S3ErrorCode::NoSuchBucketPolicy, "The bucket policy does not exist"));
+        let StoredPolicy { text, ids } = StoredPolicy::from_settings(&settings).ok_or_else(missing)?;
         let policy = directory(&self.backend.config()).with_current_principals(text, &ids);
         Ok(S3Response::new(GetBucketPolicyOutput { policy: Some(policy) }))
     }
@@ -38,13 +38,13 @@ impl Operations {
         &self,
         request: S3Request<GetBucketPolicyStatusInput>,
     ) -> S3Result<S3Response<GetBucketPolicyStatusOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let config = self.backend.refresh_config().await.map_err(s3)?;
-        let bucket = wants.check(&config).map_err(s3)?;
+        let bucket = access.check(&config).map_err(s3)?;
         let settings = config.settings_of(bucket.id);
-        let policy = StoredPolicy::of(&settings).and_then(|stored| stored.parse().ok());
+        let policy = StoredPolicy::from_settings(&settings).and_then(|stored| stored.parse().ok());
         let is_public = policy.is_some_and(|policy| policy.is_public())
-            || stored_acls::of_bucket(&bucket, &settings).is_public();
+            || stored_acls::bucket_acl(&bucket, &settings).is_public();
         let policy_status = Some(PolicyStatus { is_public: Some(is_public) });
         Ok(S3Response::new(GetBucketPolicyStatusOutput { policy_status }))
     }
@@ -54,18 +54,18 @@ impl Operations {
         &self,
         request: S3Request<PutBucketPolicyInput>,
     ) -> S3Result<S3Response<PutBucketPolicyOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let text = request.input.policy;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
-        let policy = read(&text, &request.input.bucket).map_err(s3)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
+        let policy = parse_policy(&text, &request.input.bucket).map_err(s3)?;
         let ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
         let ids = ids.map_err(|error| s3(malformed(error.to_string())))?;
-        if policy.is_public() && PublicAccess::of(&settings).blocks_policy {
+        if policy.is_public() && PublicAccess::from_settings(&settings).blocks_policy {
             let text = "Access Denied: the policy lets everybody in, and the bucket's public access block (BlockPublicPolicy) does not allow that.";
-            return Err(s3(errors::refusal(S3ErrorCode::AccessDenied, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::AccessDenied, text)));
         }
         let document = StoredPolicy { text: &text, ids }.document(self.backend.level());
-        self.set(&wants, POLICY, document).await?;
+        self.set(&access, POLICY, document).await?;
         Ok(S3Response::new(PutBucketPolicyOutput {}))
     }
 
@@ -73,29 +73,29 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketPolicyInput>,
     ) -> S3Result<S3Response<DeleteBucketPolicyOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        if self.setting(&wants, POLICY).await?.is_some() {
+        let access = access_request(&request, &request.input.bucket)?;
+        if self.setting(&access, POLICY).await?.is_some() {
             let change = BucketChange::Document { name: POLICY.to_owned(), text: None };
-            buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
+            buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         }
         Ok(S3Response::new(DeleteBucketPolicyOutput {}))
     }
 }
 
-fn malformed(why: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
-    errors::refusal(S3ErrorCode::MalformedPolicy, why)
+fn malformed(reason: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::MalformedPolicy, reason)
 }
 
 /// Parses and validates a new policy for this bucket.
-fn read(text: &str, bucket: &str) -> Result<Policy, Refusal> {
+fn parse_policy(text: &str, bucket: &str) -> Result<Policy, Rejection> {
     if text.is_empty() {
         let text = "The request has no policy: send one as its body.";
-        return Err(errors::refusal(S3ErrorCode::MissingRequestBodyError, text));
+        return Err(errors::rejection(S3ErrorCode::MissingRequestBodyError, text));
     }
     if text.len() > POLICY_BYTES_MAX {
         return Err(malformed("Policy exceeds the maximum allowed document size."));
     }
-    let policy = Policy::of_bucket(text, bucket).map_err(|error| malformed(error.to_string()))?;
+    let policy = Policy::parse_bucket(text, bucket).map_err(|error| malformed(error.to_string()))?;
     policy.check_bucket_conditions().map_err(|error| malformed(error.to_string()))?;
     Ok(policy)
 }

@@ -1,7 +1,7 @@
 //! Whether policies and lists of grants may let everybody into a bucket.
 
-use super::operations::{Operations, wants};
-use super::settings::{REMOVED, parsed, written};
+use super::operations::{Operations, access_request};
+use super::settings::{REMOVED, parse_document, serialize_document};
 use crate::errors::{custom, s3};
 use s3s::dto::{
     DeletePublicAccessBlockInput, DeletePublicAccessBlockOutput, GetPublicAccessBlockInput,
@@ -16,13 +16,13 @@ impl Operations {
         &self,
         request: S3Request<GetPublicAccessBlockInput>,
     ) -> S3Result<S3Response<GetPublicAccessBlockOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let known = match self.setting(&wants, PUBLIC_ACCESS).await?.as_deref() {
+        let access = access_request(&request, &request.input.bucket)?;
+        let known = match self.setting(&access, PUBLIC_ACCESS).await?.as_deref() {
             Some(REMOVED) => {
                 let text = "The public access block configuration was not found";
                 return Err(s3(custom("NoSuchPublicAccessBlockConfiguration", 404, text)));
             }
-            Some(text) => parsed(text).map_err(s3)?,
+            Some(text) => parse_document(text).map_err(s3)?,
             None => all_blocked(),
         };
         Ok(S3Response::new(GetPublicAccessBlockOutput { public_access_block_configuration: Some(known) }))
@@ -32,16 +32,16 @@ impl Operations {
         &self,
         request: S3Request<PutPublicAccessBlockInput>,
     ) -> S3Result<S3Response<PutPublicAccessBlockOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let given = request.input.public_access_block_configuration;
-        let said = |setting: Option<bool>| Some(setting == Some(true));
-        let wanted = PublicAccessBlockConfiguration {
-            block_public_acls: said(given.block_public_acls),
-            block_public_policy: said(given.block_public_policy),
-            ignore_public_acls: said(given.ignore_public_acls),
-            restrict_public_buckets: said(given.restrict_public_buckets),
+        let access = access_request(&request, &request.input.bucket)?;
+        let configuration = request.input.public_access_block_configuration;
+        let explicit = |setting: Option<bool>| Some(setting == Some(true));
+        let requested = PublicAccessBlockConfiguration {
+            block_public_acls: explicit(configuration.block_public_acls),
+            block_public_policy: explicit(configuration.block_public_policy),
+            ignore_public_acls: explicit(configuration.ignore_public_acls),
+            restrict_public_buckets: explicit(configuration.restrict_public_buckets),
         };
-        self.set(&wants, PUBLIC_ACCESS, written(&wanted).map_err(s3)?).await?;
+        self.set(&access, PUBLIC_ACCESS, serialize_document(&requested).map_err(s3)?).await?;
         Ok(S3Response::new(PutPublicAccessBlockOutput::default()))
     }
 
@@ -49,8 +49,8 @@ impl Operations {
         &self,
         request: S3Request<DeletePublicAccessBlockInput>,
     ) -> S3Result<S3Response<DeletePublicAccessBlockOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        self.set(&wants, PUBLIC_ACCESS, REMOVED.to_owned()).await?;
+        let access = access_request(&request, &request.input.bucket)?;
+        self.set(&access, PUBLIC_ACCESS, REMOVED.to_owned()).await?;
         Ok(S3Response::new(DeletePublicAccessBlockOutput::default()))
     }
 }

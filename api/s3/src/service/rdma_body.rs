@@ -4,8 +4,8 @@
 //!
 //! Invariant: a PUT or a part that names memory and has no body is stored from that memory, or not at all.
 
-use super::operations::{Operations, open, requester, write_error};
-use crate::body::expected::Expected;
+use super::operations::{Operations, open_body, requester, write_error};
+use crate::body::expected::ExpectedDigests;
 use crate::body::payload::{Framing, RawBody};
 use crate::errors::{self, s3};
 use crate::request::normalize::as_sent;
@@ -16,11 +16,11 @@ use hyper::HeaderMap;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue};
 use s3s::{S3ErrorCode, S3Request, S3Result};
 use std::sync::atomic::Ordering;
-use tenfour_api_rdma::token::{Checks, DeliverError, TokenMemory, TokenRefusal};
+use tenfour_api_rdma::token::{DeliverError, ExpectedChecksums, TokenMemory, TransferError};
 use tenfour_ops::counters::TokenCounters;
-use tenfour_ops::encryption::Encrypting;
-use tenfour_ops::headers::USER;
-use tenfour_ops::requester::Wants;
+use tenfour_ops::encryption::WriteEncryption;
+use tenfour_ops::headers::USER_PREFIX;
+use tenfour_ops::requester::AccessRequest;
 use tenfour_ops::transfer::{Destination, Sink, Stored};
 use tenfour_ops::transport::Transports;
 use tenfour_types::ChecksumKind;
@@ -34,7 +34,7 @@ const REASON: HeaderName = HeaderName::from_static("x-tenfour-rdma-reason");
 const META_TOKEN: &str = "x-amz-meta-rdma-token";
 
 /// What carries a body.
-pub(super) enum Carrier {
+pub(super) enum BodyTransport {
     /// HTTP, as nothing else was asked for.
     Http,
     /// HTTP, though memory was named, and why.
@@ -44,14 +44,14 @@ pub(super) enum Carrier {
 }
 
 /// What a request asks for.
-pub(super) fn carrier(headers: &HeaderMap) -> S3Result<Carrier> {
+pub(super) fn carrier(headers: &HeaderMap) -> S3Result<BodyTransport> {
     if let Some(value) = headers.get(TOKEN) {
-        return carrier_of(value);
+        return parse_descriptor(value);
     }
-    let Some((name, value)) = foreign_descriptor(headers) else { return Ok(Carrier::Http) };
-    Ok(match carrier_of(value) {
+    let Some((name, value)) = foreign_descriptor(headers) else { return Ok(BodyTransport::Http) };
+    Ok(match parse_descriptor(value) {
         Ok(carrier) if name == RDMA_INFO || name == META_TOKEN => carrier,
-        _ => Carrier::Declined(format!(
+        _ => BodyTransport::Declined(format!(
             "The header {name} is not a supported RDMA descriptor: send the body over HTTP."
         )),
     })
@@ -59,24 +59,25 @@ pub(super) fn carrier(headers: &HeaderMap) -> S3Result<Carrier> {
 
 /// Another vendor's RDMA header. Its clients ignore `x-amz-rdma-reply`, and take any success for a finished transfer.
 fn foreign_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)> {
-    let is_rdma = |name: &str| name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER);
+    let is_rdma =
+        |name: &str| name == META_TOKEN || name.contains("-rdma-") && !name.starts_with(USER_PREFIX);
     let known = headers.iter().find(|(name, _)| *name == RDMA_INFO);
     known.or_else(|| headers.iter().find(|(name, _)| is_rdma(name.as_str())))
 }
 
-fn carrier_of(value: &HeaderValue) -> S3Result<Carrier> {
-    let invalid = |text: String| s3(TokenRefusal::Invalid(text));
+fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
+    let invalid = |text: String| s3(TransferError::Invalid(text));
     let text = value.to_str().map_err(|_| invalid("The descriptor is no text.".to_owned()))?;
     Ok(match text.parse().map_err(|error| invalid(format!("The RDMA token is not valid: {error}.")))? {
-        Token::Rc(token) => Carrier::Rdma(token.into()),
-        Token::Dc(descriptor) => match TokenMemory::dynamic(&descriptor) {
-            Some(memory) => Carrier::Rdma(memory),
-            None => Carrier::Declined("The descriptor names no memory: send the body over HTTP.".to_owned()),
+        Token::Rc(token) => BodyTransport::Rdma(token.into()),
+        Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
+            Some(memory) => BodyTransport::Rdma(memory),
+            None => BodyTransport::Declined("The descriptor names no memory: send the body over HTTP.".to_owned()),
         },
-        Token::Fabric(_) => Carrier::Declined(
+        Token::Fabric(_) => BodyTransport::Declined(
             "The descriptor names an endpoint of libfabric; memory is reached here by queue pairs of an RDMA device only: send the body over HTTP.".to_owned(),
         ),
-        Token::QueuePair(..) => Carrier::Declined(
+        Token::QueuePair(..) => BodyTransport::Declined(
             "The descriptor names a queue pair that is not connected: connect by POST /.s3rdma-rc/connect, agree on a transfer by \
              POST /.hipobj-rc/prepare, or send the body over HTTP."
                 .to_owned(),
@@ -85,7 +86,7 @@ fn carrier_of(value: &HeaderValue) -> S3Result<Carrier> {
 }
 
 /// Says so in the answer.
-fn declined(headers: &mut HeaderMap, reason: &str) {
+fn add_declined_headers(headers: &mut HeaderMap, reason: &str) {
     headers.insert(REPLY, HeaderValue::from_static("501"));
     if let Ok(reason) = HeaderValue::from_str(reason) {
         headers.insert(REASON, reason);
@@ -93,7 +94,7 @@ fn declined(headers: &mut HeaderMap, reason: &str) {
 }
 
 /// What an answer says of bytes that were moved.
-pub(crate) fn moved(
+pub(crate) fn transfer_headers(
     counters: &TokenCounters,
     status: &'static str,
     bytes: u64,
@@ -108,8 +109,8 @@ pub(crate) fn moved(
 }
 
 /// Counts what is refused.
-pub(crate) fn count_refusal(counters: &TokenCounters, refusal: &errors::Refusal) {
-    let counter = match refusal.code() {
+pub(crate) fn count_rejection(counters: &TokenCounters, error: &errors::Rejection) {
+    let counter = match error.code() {
         "RDMANotSupported" => &counters.declined,
         "RDMATransferFailed" => &counters.failed,
         _ => return,
@@ -118,43 +119,43 @@ pub(crate) fn count_refusal(counters: &TokenCounters, refusal: &errors::Refusal)
 }
 
 impl Operations {
-    /// Stores the body of a request, wherever it is. `kept` are the kinds of checksums that are wanted when the client chose none. With it
+    /// Stores the body of a request, wherever it is. `stored_kinds` are the kinds of checksums that are wanted when the client chose none. With it
     /// come the headers of the answer that say what carried it.
     pub(super) async fn store<T>(
         &self,
         request: &S3Request<T>,
-        wants: &Wants,
-        to: (Destination, &Encrypting),
-        kept: &[ChecksumKind],
+        access: &AccessRequest,
+        destination: (Destination, &WriteEncryption),
+        default_kinds: &[ChecksumKind],
     ) -> S3Result<(Stored, HeaderMap)> {
         let carrier = carrier(as_sent(request))?;
         let is_empty = request.extensions.get::<RawBody>().is_none_or(|body| body.payload().size == 0);
         let reason = match carrier {
-            Carrier::Rdma(memory) if is_empty => {
-                return self.store_by_rdma(request, wants, to, (memory, kept)).await;
+            BodyTransport::Rdma(memory) if is_empty => {
+                return self.store_by_rdma(request, access, destination, (memory, default_kinds)).await;
             }
-            Carrier::Declined(reason) if is_empty => {
-                return Err(s3(self.counted(TokenRefusal::NotSupported(reason))));
+            BodyTransport::Declined(reason) if is_empty => {
+                return Err(s3(self.count_error(TransferError::NotSupported(reason))));
             }
             // Clients of cuObject may bring both.
-            Carrier::Rdma(memory) if !memory.is_connected() => {
+            BodyTransport::Rdma(memory) if !memory.is_connected() => {
                 Some("The request has a body, which was stored.".to_owned())
             }
-            Carrier::Rdma(_) => {
+            BodyTransport::Rdma(_) => {
                 let text = "The request has a body and names memory: send one of them.";
-                return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+                return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
             }
-            Carrier::Declined(reason) => Some(reason),
-            Carrier::Http => None,
+            BodyTransport::Declined(reason) => Some(reason),
+            BodyTransport::Http => None,
         };
-        let (mut source, has_signed_chunks) = open(request, kept)?;
-        let (to, encrypting) = to;
-        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
+        let (mut source, has_signed_chunks) = open_body(request, default_kinds)?;
+        let (destination, encrypting) = destination;
+        let stored = encrypting.store(&*self.backend, access, destination, &mut source).await;
         let stored = stored.map_err(|error| write_error(error, has_signed_chunks))?;
         let mut headers = headers::transport(stored.transports);
         if let Some(reason) = reason {
             self.tokens.counters().declined.fetch_add(1, Ordering::Relaxed);
-            declined(&mut headers, &reason);
+            add_declined_headers(&mut headers, &reason);
         }
         Ok((stored, headers))
     }
@@ -162,34 +163,34 @@ impl Operations {
     async fn store_by_rdma<T>(
         &self,
         request: &S3Request<T>,
-        wants: &Wants,
-        (mut to, encrypting): (Destination, &Encrypting),
-        (memory, kept): (TokenMemory, &[ChecksumKind]),
+        access: &AccessRequest,
+        (mut destination, encrypting): (Destination, &WriteEncryption),
+        (memory, default_kinds): (TokenMemory, &[ChecksumKind]),
     ) -> S3Result<(Stored, HeaderMap)> {
-        has_no_body(request)?;
-        if let Destination::Object { headers, .. } = &mut to {
+        check_no_body(request)?;
+        if let Destination::Object { headers, .. } = &mut destination {
             // The descriptor grants access to the client's memory, so readers of the object must not get it.
             headers.0.retain(|(name, _)| name != META_TOKEN);
         }
-        let expected = Expected::of(&request.headers).map_err(s3)?;
+        let expected = ExpectedDigests::from_headers(&request.headers).map_err(s3)?;
         if expected.awaits_trailer() {
             let text = "No trailer follows a body that goes by RDMA: send its checksum in an x-amz-checksum-* header.";
-            return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
         }
-        let Expected { md5, checksum, transient, named, .. } = expected;
-        let kinds = kept.iter().copied().chain(named).collect();
-        let checks = Checks { md5, checksum, transient, kept: kinds };
+        let ExpectedDigests { md5, checksum, transient, algorithm, .. } = expected;
+        let kinds = default_kinds.iter().copied().chain(algorithm).collect();
+        let checks = ExpectedChecksums { md5, checksum, transient, stored_kinds: kinds };
         let owner = requester(request)?.access_key;
         let source = self.tokens.pull(&owner, &memory, checks).await;
-        let mut source = source.map_err(|refusal| s3(self.counted(refusal)))?;
-        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
+        let mut source = source.map_err(|rejection| s3(self.count_error(rejection)))?;
+        let stored = encrypting.store(&*self.backend, access, destination, &mut source).await;
         if stored.is_err() {
-            source.settle().await;
+            source.drain().await;
         }
-        let stored = stored.map_err(|error| s3(self.counted(source.refusal(error))))?;
+        let stored = stored.map_err(|error| s3(self.count_error(source.map_error(error))))?;
         let counters = self.tokens.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
-        let headers = moved(counters, "200", memory.bytes, stored.transports);
+        let headers = transfer_headers(counters, "200", memory.bytes, stored.transports);
         Ok((stored, headers))
     }
 
@@ -205,48 +206,48 @@ impl Operations {
         let owner = requester(request)?.access_key;
         match self.tokens.deliver(&owner, memory, sink, bytes).await {
             Ok(()) => {}
-            Err(DeliverError::Token(TokenRefusal::NotSupported(reason))) => return Ok(Some(reason)),
-            Err(error) => return Err(s3(self.counted(error))),
+            Err(DeliverError::Token(TransferError::NotSupported(reason))) => return Ok(Some(reason)),
+            Err(error) => return Err(s3(self.count_error(error))),
         }
         let counters = self.tokens.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
-        headers.extend(moved(counters, if is_partial { "206" } else { "200" }, bytes, fabric));
+        headers.extend(transfer_headers(counters, if is_partial { "206" } else { "200" }, bytes, fabric));
         headers.insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
         Ok(None)
     }
 
     /// Prepares a GET that named memory to be served over HTTP instead, or fails if its client would not notice that.
-    pub(super) fn declined<T>(
+    pub(super) fn fall_back_to_http<T>(
         &self,
         request: &S3Request<T>,
         headers: &mut HeaderMap,
         reason: String,
     ) -> S3Result<()> {
         if !request.headers.contains_key(TOKEN) {
-            return Err(s3(self.counted(TokenRefusal::NotSupported(reason))));
+            return Err(s3(self.count_error(TransferError::NotSupported(reason))));
         }
         self.tokens.counters().declined.fetch_add(1, Ordering::Relaxed);
-        declined(headers, &reason);
+        add_declined_headers(headers, &reason);
         Ok(())
     }
 
-    fn counted(&self, refusal: impl Into<errors::Refusal>) -> errors::Refusal {
-        let refusal = refusal.into();
-        count_refusal(self.tokens.counters(), &refusal);
-        refusal
+    fn count_error(&self, error: impl Into<errors::Rejection>) -> errors::Rejection {
+        let error = error.into();
+        count_rejection(self.tokens.counters(), &error);
+        error
     }
 }
 
 /// The signature must not speak of other bytes than those that are stored, or of none but in truth.
-fn has_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
+fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
     let Some(body) = request.extensions.get::<RawBody>() else {
-        return Err(s3(errors::refusal(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")));
+        return Err(s3(errors::rejection(S3ErrorCode::InvalidURI, "Couldn't parse the specified URI.")));
     };
     let payload = body.payload();
-    let speaks_of_nothing = payload.sha256.is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
-    if payload.framing != Framing::Plain || !speaks_of_nothing {
+    let is_empty_or_unsigned = payload.sha256.is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
+    if payload.framing != Framing::Plain || !is_empty_or_unsigned {
         let text = "A request with x-amz-rdma-token has no body: send Content-Length: 0 and x-amz-content-sha256: UNSIGNED-PAYLOAD.";
-        return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+        return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
     }
     Ok(())
 }

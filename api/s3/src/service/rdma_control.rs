@@ -3,11 +3,11 @@
 //! Their paths name no bucket, so they go to a service of their own, which takes any path and ends here; the signature is verified there as
 //! everywhere, over every `x-amz-*` header, and sessions are the signer's. What each does is in `tenfour_api_rdma::token`.
 
-use super::rdma_body::{count_refusal, moved};
+use super::rdma_body::{count_rejection, transfer_headers};
 use super::translate;
 use crate::body::buffered::verify;
-use crate::body::expected::Expected;
-use crate::errors::{self, Refusal, s3};
+use crate::body::expected::ExpectedDigests;
+use crate::errors::{self, Rejection, s3};
 use crate::query::{Query, percent_decode};
 use crate::request::auth::bucket_name;
 use hyper::header::{CONTENT_LENGTH, HeaderName, HeaderValue, TRANSFER_ENCODING};
@@ -18,16 +18,16 @@ use s3s::validation::NameValidation;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use tenfour_api_rdma::token::{Agreed, Checks, TokenRefusal, Tokens};
+use tenfour_api_rdma::token::{ExpectedChecksums, NegotiatedTransfer, TokenService, TransferError};
 use tenfour_metadata_client::api::Precondition;
-use tenfour_ops::encryption::{Encrypting, Sought, unlock};
-use tenfour_ops::reading::{admitted, open};
-use tenfour_ops::requester::{Requester, Wants};
-use tenfour_ops::transfer::{Destination, ReadError, Wanted};
-use tenfour_ops::{Backend, actions, facts, upload};
+use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
+use tenfour_ops::reading::{authorise_early, decrypt};
+use tenfour_ops::requester::{AccessRequest, Requester};
+use tenfour_ops::transfer::{Destination, ReadError, ReadRange};
+use tenfour_ops::{Backend, actions, condition_keys, upload};
 use tenfour_types::rdma_token::HIPOBJ_RC_V2;
 use tenfour_types::rdma_token::control::{
-    Connect, ControlError, Lookup, Op, Prepare, Ready, Words, session, speaks_hipobj,
+    Connect, ControlError, HeaderList, HeaderLookup, Op, Prepare, Ready, check_hipobj_protocol, session,
 };
 use tenfour_types::rdma_token::headers::{
     CANCEL_PATH, CONNECT_PATH, COOKIE, DISCONNECT_PATH, ETAG, PREPARE_PATH, PROTOCOL, PROTOCOL_STATUS,
@@ -36,30 +36,30 @@ use tenfour_types::rdma_token::headers::{
 use tenfour_types::{ChecksumKind, Headers, ObjectKey, UploadId, VersionRef};
 
 /// Takes paths that name no bucket.
-pub struct AnyName;
+pub struct AnyBucketName;
 
-impl NameValidation for AnyName {
+impl NameValidation for AnyBucketName {
     fn validate_bucket_name(&self, _: &str) -> bool {
         true
     }
 }
 
 /// Answers control requests.
-pub struct Control {
+pub struct ControlRoute {
     backend: Arc<dyn Backend>,
-    tokens: Arc<Tokens>,
+    tokens: Arc<TokenService>,
 }
 
 /// An answer without a body.
-struct ControlAnswer {
+struct ControlResponse {
     status: StatusCode,
     headers: HeaderMap,
 }
 
-impl ControlAnswer {
-    fn new(status: StatusCode, words: Words) -> Self {
+impl ControlResponse {
+    fn new(status: StatusCode, fields: HeaderList) -> Self {
         let mut headers = HeaderMap::new();
-        for (name, value) in words {
+        for (name, value) in fields {
             if let Ok(value) = HeaderValue::from_str(&value) {
                 headers.insert(HeaderName::from_static(name), value);
             }
@@ -71,7 +71,7 @@ impl ControlAnswer {
 /// A header that comes once.
 struct SingleHeaders<'a>(&'a HeaderMap);
 
-impl Lookup for SingleHeaders<'_> {
+impl HeaderLookup for SingleHeaders<'_> {
     fn header(&self, name: &str) -> Option<&str> {
         let mut values = self.0.get_all(name).iter();
         let value = values.next()?;
@@ -80,34 +80,35 @@ impl Lookup for SingleHeaders<'_> {
 }
 
 #[async_trait::async_trait]
-impl S3Route for Control {
+impl S3Route for ControlRoute {
     fn is_match(&self, _: &Method, _: &Uri, _: &HeaderMap, _: &mut Extensions) -> bool {
         true
     }
 
     async fn call(&self, request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let Some(known) = &request.credentials else {
-            return Err(s3(errors::refusal(S3ErrorCode::AccessDenied, "Access Denied")));
+        let Some(credentials) = &request.credentials else {
+            return Err(s3(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied")));
         };
-        let requester = Requester::new(&known.access_key, known.secret_key.expose());
-        let requester = requester.by(request.extensions.get()).within(request.extensions.get());
+        let requester = Requester::new(&credentials.access_key, credentials.secret_key.expose());
+        let requester =
+            requester.with_arrival(request.extensions.get()).with_session(request.extensions.get());
         match self.answer(&request, &requester).await {
-            Ok(told) => {
-                let mut response = S3Response::with_headers(Body::empty(), told.headers);
-                response.status = Some(told.status);
+            Ok(reply) => {
+                let mut response = S3Response::with_headers(Body::empty(), reply.headers);
+                response.status = Some(reply.status);
                 Ok(response)
             }
-            Err(refusal) => {
-                count_refusal(self.tokens.counters(), &refusal);
-                Err(s3(refusal))
+            Err(error) => {
+                count_rejection(self.tokens.counters(), &error);
+                Err(s3(error))
             }
         }
     }
 }
 
-impl Control {
+impl ControlRoute {
     /// Over a backend.
-    pub fn new(backend: Arc<dyn Backend>, tokens: Arc<Tokens>) -> Self {
+    pub fn new(backend: Arc<dyn Backend>, tokens: Arc<TokenService>) -> Self {
         Self { backend, tokens }
     }
 
@@ -115,39 +116,39 @@ impl Control {
         &self,
         request: &S3Request<Body>,
         requester: &Requester,
-    ) -> Result<ControlAnswer, Refusal> {
+    ) -> Result<ControlResponse, Rejection> {
         let (headers, user) = (SingleHeaders(&request.headers), &*requester.access_key);
         let path = request.uri.path();
         if ![CONNECT_PATH, DISCONNECT_PATH, PREPARE_PATH, READY_PATH, CANCEL_PATH].contains(&path) {
             return Err(errors::custom("NoSuchControl", 404, "There is no such control request."));
         }
         if request.method != Method::POST {
-            return Err(errors::refusal(S3ErrorCode::MethodNotAllowed, "Control requests are POSTs."));
+            return Err(errors::rejection(S3ErrorCode::MethodNotAllowed, "Control requests are POSTs."));
         }
         let length = headers.header(CONTENT_LENGTH.as_str()).unwrap_or("0");
         if length != "0" || request.headers.contains_key(TRANSFER_ENCODING) {
-            return Err(errors::refusal(S3ErrorCode::InvalidRequest, "A control request has no body."));
+            return Err(errors::rejection(S3ErrorCode::InvalidRequest, "A control request has no body."));
         }
         // So a checksum in its headers is that of nothing, and not of the memory.
-        verify(b"", &Expected::of(&request.headers)?, &[])?;
+        verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
         match path {
             CONNECT_PATH => {
-                let wanted = Connect::read(&headers).map_err(refused)?;
-                let connected = self.tokens.connect(user, &wanted).await?;
-                Ok(ControlAnswer::new(StatusCode::OK, connected.words()))
+                let requested = Connect::from_headers(&headers).map_err(control_error)?;
+                let connected = self.tokens.connect(user, &requested).await?;
+                Ok(ControlResponse::new(StatusCode::OK, connected.to_headers()))
             }
             DISCONNECT_PATH => {
-                self.tokens.disconnect(user, session(&headers).map_err(refused)?);
-                Ok(ControlAnswer::new(StatusCode::NO_CONTENT, Vec::new()))
+                self.tokens.disconnect(user, session(&headers).map_err(control_error)?);
+                Ok(ControlResponse::new(StatusCode::NO_CONTENT, Vec::new()))
             }
             CANCEL_PATH => {
-                speaks_hipobj(&headers).map_err(refused)?;
-                self.tokens.cancel(user, session(&headers).map_err(refused)?);
-                let words = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
-                Ok(ControlAnswer::new(StatusCode::NO_CONTENT, words))
+                check_hipobj_protocol(&headers).map_err(control_error)?;
+                self.tokens.cancel(user, session(&headers).map_err(control_error)?);
+                let fields = vec![(PROTOCOL, HIPOBJ_RC_V2.to_owned())];
+                Ok(ControlResponse::new(StatusCode::NO_CONTENT, fields))
             }
-            PREPARE_PATH => self.prepare(requester, &headers).await.map_err(marked),
-            _ => self.ready(requester, &headers).await.map_err(marked),
+            PREPARE_PATH => self.prepare(requester, &headers).await.map_err(with_unsupported_marker),
+            _ => self.ready(requester, &headers).await.map_err(with_unsupported_marker),
         }
     }
 
@@ -155,48 +156,48 @@ impl Control {
         &self,
         requester: &Requester,
         headers: &SingleHeaders<'_>,
-    ) -> Result<ControlAnswer, Refusal> {
-        let prepare = Prepare::read(headers).map_err(refused)?;
-        let target = Target::of(&prepare)?;
-        let wants = target.wants(requester, prepare.op)?;
-        let wants = admitted(&*self.backend, wants, Some(&target.key), target.version).await?;
-        if let Some(reason) = self.tokens.unavailable() {
-            return Err(TokenRefusal::NotSupported(reason).into());
+    ) -> Result<ControlResponse, Rejection> {
+        let prepare = Prepare::from_headers(headers).map_err(control_error)?;
+        let target = TransferTarget::from_prepare(&prepare)?;
+        let access = target.access_request(requester, prepare.op)?;
+        let access = authorise_early(&*self.backend, access, Some(&target.key), target.version).await?;
+        if let Some(reason) = self.tokens.unavailable_reason() {
+            return Err(TransferError::NotSupported(reason).into());
         }
         match (prepare.op, target.part) {
             (Op::Get, _) => {
-                let mut known =
-                    open(&*self.backend, &wants, &target.key, target.version, Wanted::Head).await?;
-                unlock(&*self.backend, &wants, &mut known, None, Sought::Description).await?;
-                let size = known.manifest.size;
+                let mut credentials =
+                    decrypt(&*self.backend, &access, &target.key, target.version, ReadRange::Head).await?;
+                unlock(&*self.backend, &access, &mut credentials, None, ReadScope::Metadata).await?;
+                let size = credentials.manifest.size;
                 if prepare.offset + prepare.bytes > size {
                     return Err(ReadError::Range { size }.into());
                 }
             }
             (Op::Put, Some((upload, _))) => {
-                self.part(&wants, &target.key, upload).await?;
+                self.part(&access, &target.key, upload).await?;
             }
             (Op::Put, None) => {}
         }
         let prepared = self.tokens.prepare(&requester.access_key, prepare).await?;
-        Ok(ControlAnswer::new(StatusCode::OK, prepared.prepared_words()))
+        Ok(ControlResponse::new(StatusCode::OK, prepared.to_prepare_headers()))
     }
 
     async fn ready(
         &self,
         requester: &Requester,
         headers: &SingleHeaders<'_>,
-    ) -> Result<ControlAnswer, Refusal> {
-        let ready = Ready::read(headers).map_err(refused)?;
-        let mut agreed = self.tokens.ready(&requester.access_key, &ready).await?;
-        let target = Target::of(agreed.prepare())?;
-        let wants = target.wants(requester, agreed.prepare().op)?;
-        let (moved, etag) = match agreed.prepare().op {
-            Op::Get => self.send(&wants, &target, &agreed).await?,
-            Op::Put => self.store(&wants, target, &mut agreed).await?,
+    ) -> Result<ControlResponse, Rejection> {
+        let ready = Ready::from_headers(headers).map_err(control_error)?;
+        let mut transfer = self.tokens.ready(&requester.access_key, &ready).await?;
+        let target = TransferTarget::from_prepare(transfer.prepare())?;
+        let access = target.access_request(requester, transfer.prepare().op)?;
+        let (moved, etag) = match transfer.prepare().op {
+            Op::Get => self.send(&access, &target, &transfer).await?,
+            Op::Put => self.store(&access, target, &mut transfer).await?,
         };
-        agreed.finish();
-        let mut told = ControlAnswer::new(
+        transfer.finish();
+        let mut reply = ControlResponse::new(
             StatusCode::OK,
             vec![
                 (PROTOCOL, HIPOBJ_RC_V2.to_owned()),
@@ -204,74 +205,76 @@ impl Control {
                 (ETAG, etag),
             ],
         );
-        told.headers.extend(moved);
-        Ok(told)
+        reply.headers.extend(moved);
+        Ok(reply)
     }
 
     async fn send(
         &self,
-        wants: &Wants,
-        target: &Target,
-        agreed: &Agreed,
-    ) -> Result<(HeaderMap, String), Refusal> {
-        let Prepare { bytes, offset, .. } = *agreed.prepare();
-        let wanted = Wanted::From(offset, Some(offset + bytes));
-        let mut reading = open(&*self.backend, wants, &target.key, target.version, wanted).await?;
+        access: &AccessRequest,
+        target: &TransferTarget,
+        transfer: &NegotiatedTransfer,
+    ) -> Result<(HeaderMap, String), Rejection> {
+        let Prepare { bytes, offset, .. } = *transfer.prepare();
+        let requested = ReadRange::From(offset, Some(offset + bytes));
+        let mut reading = decrypt(&*self.backend, access, &target.key, target.version, requested).await?;
         if reading.range != (offset, offset + bytes) {
             return Err(ReadError::Range { size: reading.manifest.size }.into());
         }
-        unlock(&*self.backend, wants, &mut reading, None, Sought::Bytes).await?;
-        agreed.deliver(&mut *reading.body, bytes).await?;
+        unlock(&*self.backend, access, &mut reading, None, ReadScope::Bytes).await?;
+        transfer.deliver(&mut *reading.body, bytes).await?;
         let counters = self.tokens.counters();
         counters.gets.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", reading.manifest.etag);
-        Ok((moved(counters, "200", bytes, reading.transports), etag))
+        Ok((transfer_headers(counters, "200", bytes, reading.transports), etag))
     }
 
     async fn store(
         &self,
-        wants: &Wants,
-        target: Target,
-        agreed: &mut Agreed,
-    ) -> Result<(HeaderMap, String), Refusal> {
-        let bytes = agreed.prepare().bytes;
+        access: &AccessRequest,
+        target: TransferTarget,
+        transfer: &mut NegotiatedTransfer,
+    ) -> Result<(HeaderMap, String), Rejection> {
+        let bytes = transfer.prepare().bytes;
         let (to, kind, encrypting) = match target.part {
             Some((upload, number)) => {
-                let (kind, encrypting) = self.part(wants, &target.key, upload).await?;
+                let (kind, encrypting) = self.part(access, &target.key, upload).await?;
                 (Destination::Part { key: target.key, upload, number }, kind, encrypting)
             }
             None => {
-                let encrypting = Encrypting::new(&*self.backend, wants, None).await?;
+                let encrypting = WriteEncryption::new(&*self.backend, access, None).await?;
                 let (mut headers, precondition) = (Headers::default(), Precondition::None);
-                encrypting.mark(&mut headers);
+                encrypting.add_to_headers(&mut headers);
                 let to = Destination::Object { key: target.key, headers, precondition };
                 (to, ChecksumKind::Crc64Nvme, encrypting)
             }
         };
-        let mut source = agreed.receive(Checks { kept: vec![kind], ..Checks::default() }).await?;
-        let stored = encrypting.store(&*self.backend, wants, to, &mut source).await;
-        let stored = stored.map_err(|error| source.refusal(error))?;
+        let mut source = transfer
+            .receive(ExpectedChecksums { stored_kinds: vec![kind], ..ExpectedChecksums::default() })
+            .await?;
+        let stored = encrypting.store(&*self.backend, access, to, &mut source).await;
+        let stored = stored.map_err(|error| source.map_error(error))?;
         let counters = self.tokens.counters();
         counters.puts.fetch_add(1, Ordering::Relaxed);
         let etag = format!("\"{}\"", stored.summary.etag);
-        Ok((moved(counters, "200", bytes, stored.transports), etag))
+        Ok((transfer_headers(counters, "200", bytes, stored.transports), etag))
     }
 
     /// The kind of checksum that parts of an upload have, and how they are encrypted.
     async fn part(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &ObjectKey,
         id: UploadId,
-    ) -> Result<(ChecksumKind, Encrypting), Refusal> {
-        let view = upload::parts(&*self.backend, wants, key, id, 0, 1).await?.upload;
-        let kind = upload::kept_kind(&view, None)?;
-        Ok((kind, Encrypting::part(&*self.backend, wants, &view.headers, None).await?))
+    ) -> Result<(ChecksumKind, WriteEncryption), Rejection> {
+        let view = upload::parts(&*self.backend, access, key, id, 0, 1).await?.upload;
+        let kind = upload::part_checksum_kind(&view, None)?;
+        Ok((kind, WriteEncryption::for_part(&*self.backend, access, &view.headers, None).await?))
     }
 }
 
 /// What a transfer is for.
-struct Target {
+struct TransferTarget {
     bucket: String,
     key: ObjectKey,
     part: Option<(UploadId, u32)>,
@@ -281,9 +284,9 @@ struct Target {
     version_id: Option<String>,
 }
 
-impl Target {
-    fn of(prepare: &Prepare) -> Result<Self, Refusal> {
-        let invalid = |text: &'static str| errors::refusal(S3ErrorCode::InvalidArgument, text);
+impl TransferTarget {
+    fn from_prepare(prepare: &Prepare) -> Result<Self, Rejection> {
+        let invalid = |text: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, text);
         let malformed = || invalid("x-amz-rdma-target is not /BUCKET/KEY, percent-encoded.");
         let (path, query) = prepare.target.split_once('?').unwrap_or((&prepare.target, ""));
         let (bucket, key) =
@@ -315,35 +318,39 @@ impl Target {
         Ok(Self { bucket: decode(bucket)?, key: translate::key(&decode(key)?)?, part, version, version_id })
     }
 
-    fn wants(&self, requester: &Requester, op: Op) -> Result<Wants, Refusal> {
+    fn access_request(&self, requester: &Requester, op: Op) -> Result<AccessRequest, Rejection> {
         let operation = match (op, self.part) {
             (Op::Get, _) => "GetObject",
             (Op::Put, Some(_)) => "UploadPart",
             (Op::Put, None) => "PutObject",
         };
-        let actions = actions::of(operation, self.version.is_some()).unwrap_or_default();
-        let wants = requester.wants(bucket_name(&self.bucket)?, None);
-        let known = [facts::of_creation(operation), facts::of_version(self.version_id.as_deref())].concat();
-        Ok(wants.asking(actions, Some(self.key.as_str())).knowing(known))
+        let actions = actions::for_operation(operation, self.version.is_some()).unwrap_or_default();
+        let access = requester.access_request(bucket_name(&self.bucket)?, None);
+        let credentials = [
+            condition_keys::from_operation(operation),
+            condition_keys::from_version(self.version_id.as_deref()),
+        ]
+        .concat();
+        Ok(access.for_actions(actions, Some(self.key.as_str())).with_condition_keys(credentials))
     }
 }
 
 /// What is wrong with the words of a control request.
-fn refused(error: ControlError) -> Refusal {
+fn control_error(error: ControlError) -> Rejection {
     let text = format!("{error}.");
     match error {
         ControlError::Protocol => errors::custom("RDMANotSupported", 501, text)
             .header(PROTOCOL_STATUS, "unsupported")
             .header(REPLY, "501"),
-        ControlError::NotReliable => TokenRefusal::NotSupported(text).into(),
-        ControlError::Token(_) => TokenRefusal::Invalid(text).into(),
+        ControlError::NotReliable => TransferError::NotSupported(text).into(),
+        ControlError::Token(_) => TransferError::Invalid(text).into(),
         ControlError::Missing(_) | ControlError::Malformed(..) => {
-            errors::refusal(S3ErrorCode::InvalidArgument, text)
+            errors::rejection(S3ErrorCode::InvalidArgument, text)
         }
     }
 }
 
 /// Clients of `hipobj-rc-v2` take a 501 for what it is by this mark.
-fn marked(refusal: Refusal) -> Refusal {
-    if refusal.status() == Some(501) { refusal.header(PROTOCOL_STATUS, "unsupported") } else { refusal }
+fn with_unsupported_marker(error: Rejection) -> Rejection {
+    if error.status() == Some(501) { error.header(PROTOCOL_STATUS, "unsupported") } else { error }
 }

@@ -1,14 +1,14 @@
 //! Objects: get and head.
 
-use super::encryption::answered;
-use super::operations::{Operations, header, wants};
-use super::rdma_body::{Carrier, carrier};
+use super::encryption::to_header_map;
+use super::operations::{Operations, access_request, header};
+use super::rdma_body::{BodyTransport, carrier};
 use super::translate;
-use crate::body::expected::print;
+use crate::body::expected::to_header_value;
 use crate::errors::{self, s3};
 use crate::query::Query;
 use crate::request::normalize::as_sent;
-use crate::response::headers::{Answer, Partial, transport};
+use crate::response::headers::{ObjectResponse, PartialContent, transport};
 use bytes::Bytes;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
@@ -18,9 +18,9 @@ use s3s::{Body, S3Error, S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_kms::CustomerKey;
 use tenfour_ops::conditions::Conditions;
 use tenfour_ops::lifecycle::Subject;
-use tenfour_ops::reading::{Asked, Known, Opened};
-use tenfour_ops::requester::{Requester, Wants};
-use tenfour_ops::transfer::{ReadError, Reading, Sink, Wanted};
+use tenfour_ops::reading::{Known, ReadOutcome, ReadRequest};
+use tenfour_ops::requester::{AccessRequest, Requester};
+use tenfour_ops::transfer::{OpenObject, ReadError, ReadRange, Sink};
 use tenfour_ops::{checksum, reading};
 use tenfour_types::ObjectKey;
 
@@ -35,25 +35,25 @@ const REPLACEABLE: [(&str, &str); 6] = [
 ];
 
 /// What is asked for, and on which conditions.
-fn asked<T>(
+fn build_read_request<T>(
     request: &S3Request<T>,
     range: Option<Range>,
     part: Option<i32>,
     version: Option<&String>,
     conditions: Conditions,
     key: Option<CustomerKey>,
-) -> S3Result<Asked> {
+) -> S3Result<ReadRequest> {
     let version = translate::version(version.map(String::as_str)).map_err(s3)?;
-    let wanted = translate::wanted(range, part).map_err(s3)?;
+    let requested = translate::read_range(range, part).map_err(s3)?;
     let if_range = range.and_then(|_| header(request, "if-range")).map(translate::if_range);
-    Ok(Asked { version, wanted, conditions, if_range, key, checksums: false })
+    Ok(ReadRequest { version, range: requested, conditions, if_range, key, checksums: false })
 }
 
 /// The object, or 304.
-fn opened(opened: Opened) -> S3Result<(Wanted, Reading)> {
+fn opened(opened: ReadOutcome) -> S3Result<(ReadRange, OpenObject)> {
     match opened {
-        Opened::Reading(wanted, reading) => Ok((wanted, reading)),
-        Opened::NotModified(known) => Err(not_modified(&known)),
+        ReadOutcome::Reading(requested, reading) => Ok((requested, reading)),
+        ReadOutcome::NotModified(known) => Err(not_modified(&known)),
     }
 }
 
@@ -62,8 +62,8 @@ impl Operations {
         &self,
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let replaced = replaced(&request.uri, wants.who())?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let replaced = replaced(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let conditions = translate::conditions(
@@ -72,47 +72,50 @@ impl Operations {
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer = self.key_to_read(&request)?;
+        let customer = self.customer_key_for_read(&request)?;
         let version = input.version_id.as_ref();
-        let asked = asked(&request, input.range, input.part_number, version, conditions, customer)?;
+        let read_request =
+            build_read_request(&request, input.range, input.part_number, version, conditions, customer)?;
         let carrier = carrier(as_sent(&request))?;
-        let (wanted, reading) = opened(asked.get(&*self.backend, &wants, &key).await.map_err(s3)?)?;
-        let Reading { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
-        let answer = Answer {
+        let (requested, reading) =
+            opened(read_request.get(&*self.backend, &access, &key).await.map_err(s3)?)?;
+        let OpenObject { manifest, attributes, version_id, parts, range, transports, mut body } = reading;
+        let response = ObjectResponse {
             manifest: &manifest,
-            attributes: &wants.visible(&self.backend.config(), &attributes),
+            attributes: &access.visible(&self.backend.config(), &attributes),
             version_id,
             parts: input.part_number.and(parts),
-            range: partial(wanted, range, manifest.size),
+            range: partial(requested, range, manifest.size),
             checksums: input.checksum_mode.is_some(),
-            replaced: &replaced,
-            customer: asked.key.as_ref(),
+            overrides: &replaced,
+            customer: read_request.key.as_ref(),
         };
-        let mut headers = answer.headers();
-        if answer.checksums && matches!(wanted, Wanted::Part(_)) {
-            headers.extend(self.part_checksum(&wants, &key, &answer).await?);
+        let mut headers = response.headers();
+        if response.checksums && matches!(requested, ReadRange::Part(_)) {
+            headers.extend(self.part_checksum(&access, &key, &response).await?);
         }
         let subject = Subject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
-        self.tell_expiration(&mut headers, &wants, asked.version, &subject);
+        self.add_expiration_header(&mut headers, &access, read_request.version, &subject);
         headers.extend(transport(transports));
         // The library sets 206 by this field; its value is that of ours.
         let content_range =
             headers.get("content-range").and_then(|value| value.to_str().ok()).map(str::to_owned);
         let (declined, is_delivered) = match carrier {
-            Carrier::Rdma(memory) => {
-                let answer = (&mut headers, content_range.is_some(), range.1 - range.0, transports);
-                let declined = Box::pin(self.deliver(&request, &memory, &mut *body, answer)).await?;
+            BodyTransport::Rdma(memory) => {
+                let response = (&mut headers, content_range.is_some(), range.1 - range.0, transports);
+                let declined = Box::pin(self.deliver(&request, &memory, &mut *body, response)).await?;
                 let is_delivered = declined.is_none();
                 (declined, is_delivered)
             }
-            Carrier::Declined(reason) => (Some(reason), false),
-            Carrier::Http => (None, false),
+            BodyTransport::Declined(reason) => (Some(reason), false),
+            BodyTransport::Http => (None, false),
         };
         if let Some(reason) = declined {
-            self.declined(&request, &mut headers, reason)?;
+            self.fall_back_to_http(&request, &mut headers, reason)?;
         }
         let is_empty = is_delivered || range.0 == range.1;
-        let blob = if is_empty { StreamingBlob::from(Body::empty()) } else { begun(body).await? };
+        let blob =
+            if is_empty { StreamingBlob::from(Body::empty()) } else { prefetched_stream(body).await? };
         let output = GetObjectOutput { body: Some(blob), content_range, ..GetObjectOutput::default() };
         Ok(S3Response::with_headers(output, headers))
     }
@@ -121,8 +124,8 @@ impl Operations {
         &self,
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let replaced = replaced(&request.uri, wants.who())?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let replaced = replaced(&request.uri, access.requester())?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let conditions = translate::conditions(
@@ -131,41 +134,43 @@ impl Operations {
             input.if_modified_since.clone(),
             input.if_unmodified_since.clone(),
         );
-        let customer = self.key_to_read(&request)?;
+        let customer = self.customer_key_for_read(&request)?;
         let version = input.version_id.as_ref();
-        let asked = asked(&request, input.range, input.part_number, version, conditions, customer)?;
-        let asked = Asked { checksums: input.checksum_mode.is_some(), ..asked };
-        let (wanted, reading) = opened(asked.head(&*self.backend, &wants, &key).await.map_err(s3)?)?;
-        let Reading { manifest, attributes, version_id, parts, range, body, .. } = reading;
+        let read_request =
+            build_read_request(&request, input.range, input.part_number, version, conditions, customer)?;
+        let read_request = ReadRequest { checksums: input.checksum_mode.is_some(), ..read_request };
+        let (requested, reading) =
+            opened(read_request.head(&*self.backend, &access, &key).await.map_err(s3)?)?;
+        let OpenObject { manifest, attributes, version_id, parts, range, body, .. } = reading;
         drop(body);
-        let range = match wanted {
-            Wanted::Part(_) => range,
+        let range = match requested {
+            ReadRange::Part(_) => range,
             _ => {
                 let size = manifest.size;
-                wanted.range_of(size).ok_or_else(|| s3(ReadError::Range { size }))?
+                requested.resolve(size).ok_or_else(|| s3(ReadError::Range { size }))?
             }
         };
-        let range = partial(wanted, range, manifest.size);
-        let answer = Answer {
+        let range = partial(requested, range, manifest.size);
+        let reply = ObjectResponse {
             manifest: &manifest,
-            attributes: &wants.visible(&self.backend.config(), &attributes),
+            attributes: &access.visible(&self.backend.config(), &attributes),
             version_id,
             parts: input.part_number.and(parts),
             range,
-            checksums: asked.checksums,
-            replaced: &replaced,
-            customer: asked.key.as_ref(),
+            checksums: read_request.checksums,
+            overrides: &replaced,
+            customer: read_request.key.as_ref(),
         };
         let is_partial = range.is_some();
-        let mut headers = answer.headers();
-        if answer.checksums && matches!(wanted, Wanted::Part(_)) {
-            headers.extend(self.part_checksum(&wants, &key, &answer).await?);
+        let mut headers = reply.headers();
+        if reply.checksums && matches!(requested, ReadRange::Part(_)) {
+            headers.extend(self.part_checksum(&access, &key, &reply).await?);
         }
         let subject = Subject::new(&input.key, manifest.size, &attributes, manifest.modified_ms);
-        self.tell_expiration(&mut headers, &wants, asked.version, &subject);
+        self.add_expiration_header(&mut headers, &access, read_request.version, &subject);
         let mut response = S3Response::with_headers(HeadObjectOutput::default(), headers);
         if is_partial {
-            response.extensions.insert(Partial);
+            response.extensions.insert(PartialContent);
         }
         Ok(response)
     }
@@ -173,41 +178,44 @@ impl Operations {
     /// The checksum headers of one part of an object with a composite checksum. The manifest of such a read lists only that part.
     async fn part_checksum(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &ObjectKey,
-        answer: &Answer<'_>,
+        response: &ObjectResponse<'_>,
     ) -> S3Result<HeaderMap> {
-        let Answer { manifest, attributes, .. } = answer;
+        let ObjectResponse { manifest, attributes, .. } = response;
         let composite = manifest.checksums.iter().find(|checksum| checksum.parts.is_some());
         let (Some(composite), tenfour_types::Body::Parts { parts, .. }) = (composite, &manifest.body) else {
             return Ok(HeaderMap::new());
         };
         let after = parts.first().map_or(0, |part| part.number.saturating_sub(1));
         let page =
-            reading::parts(&*self.backend, wants, key, (manifest.version, attributes.id), after, 1).await;
+            reading::parts(&*self.backend, access, key, (manifest.version, attributes.id), after, 1).await;
         let checksums = page.map_err(s3)?.parts.into_iter().flat_map(|part| part.checksums);
         let of_kind = checksums.filter(|checksum| checksum.kind == composite.kind);
         let headers = of_kind.flat_map(|sum| {
-            [(checksum::header(sum.kind), print(&sum)), ("x-amz-checksum-type", "COMPOSITE".to_owned())]
+            [
+                (checksum::header(sum.kind), to_header_value(&sum)),
+                ("x-amz-checksum-type", "COMPOSITE".to_owned()),
+            ]
         });
-        Ok(answered(headers.collect()))
+        Ok(to_header_map(headers.collect()))
     }
 }
 
 fn not_modified(Known { manifest, attributes, version_id }: &Known) -> S3Error {
     let mut error = S3Error::new(S3ErrorCode::NotModified);
     let version_id = *version_id;
-    let answer = Answer {
+    let response = ObjectResponse {
         manifest,
         attributes,
         version_id,
         parts: None,
         range: None,
         checksums: false,
-        replaced: &[],
+        overrides: &[],
         customer: None,
     };
-    let mut headers = answer.headers();
+    let mut headers = response.headers();
     headers.remove("content-length");
     headers.remove("content-type");
     error.set_headers(headers);
@@ -215,29 +223,29 @@ fn not_modified(Known { manifest, attributes, version_id }: &Known) -> S3Error {
 }
 
 /// The range to name in the answer: none when the whole object was asked for, or there is no byte to name.
-fn partial(wanted: Wanted, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
-    match wanted {
-        Wanted::Head | Wanted::All => None,
+fn partial(requested: ReadRange, range: (u64, u64), size: u64) -> Option<(u64, u64)> {
+    match requested {
+        ReadRange::Head | ReadRange::All => None,
         _ if size == 0 => None,
         _ => Some(range),
     }
 }
 
 /// The headers that a query replaces. Only who signs may: strangers would choose what a browser takes a public object for.
-fn replaced(uri: &Uri, who: &Requester) -> S3Result<Vec<(&'static str, String)>> {
+fn replaced(uri: &Uri, requester: &Requester) -> S3Result<Vec<(&'static str, String)>> {
     let query = Query::parse(uri.query());
     let value = |parameter: &str| query.as_ref().and_then(|query| query.get(parameter)).map(str::to_owned);
-    let named = REPLACEABLE.into_iter().filter_map(|(name, parameter)| Some((name, value(parameter)?)));
-    let replaced: Vec<_> = named.collect();
-    if who.is_anonymous() && !replaced.is_empty() {
+    let overrides = REPLACEABLE.into_iter().filter_map(|(name, parameter)| Some((name, value(parameter)?)));
+    let replaced: Vec<_> = overrides.collect();
+    if requester.is_anonymous() && !replaced.is_empty() {
         let text = "Request specific response headers cannot be used for anonymous GET requests.";
-        return Err(s3(errors::refusal(S3ErrorCode::InvalidRequest, text)));
+        return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
     }
     Ok(replaced)
 }
 
 /// The bytes, the first of which are there before the head is sent: an object that cannot be read is answered with an error.
-async fn begun(mut sink: Box<dyn Sink>) -> S3Result<StreamingBlob> {
+async fn prefetched_stream(mut sink: Box<dyn Sink>) -> S3Result<StreamingBlob> {
     let first = sink.next().await.transpose().map_err(s3)?;
     Ok(stream(first, sink))
 }

@@ -1,8 +1,8 @@
 //! Object lock: that of a bucket, and retention and legal holds of versions.
 
-use super::operations::{Operations, wants};
+use super::operations::{Operations, access_request};
 use super::translate;
-use crate::errors::{self, Refusal, custom, s3};
+use crate::errors::{self, Rejection, custom, s3};
 use hyper::HeaderMap;
 use s3s::dto::{
     self, GetObjectLegalHoldInput, GetObjectLegalHoldOutput, GetObjectLockConfigurationInput,
@@ -15,10 +15,10 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::{BucketChange, DefaultRetention, ObjectLock};
 use tenfour_metadata_client::api::index::AttributeChange;
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::transfer::Wanted;
-use tenfour_ops::{amend, attributes, buckets, dates, facts, retention};
+use tenfour_ops::reading::decrypt;
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::ReadRange;
+use tenfour_ops::{amend, attributes, buckets, condition_keys, dates, retention};
 use tenfour_types::{Attributes, Retention, RetentionMode};
 
 /// Longest default retention (the S3 limit).
@@ -30,8 +30,8 @@ impl Operations {
         &self,
         request: S3Request<GetObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<GetObjectLockConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
         let lock = settings.object_lock.ok_or_else(|| {
             let text = "Object Lock configuration does not exist for this bucket";
             s3(custom("ObjectLockConfigurationNotFoundError", 404, text))
@@ -47,9 +47,9 @@ impl Operations {
         &self,
         request: S3Request<PutObjectLockConfigurationInput>,
     ) -> S3Result<S3Response<PutObjectLockConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let lock = lock(request.input.object_lock_configuration.unwrap_or_default()).map_err(s3)?;
-        buckets::change(&*self.backend, &wants, BucketChange::ObjectLock(lock)).await.map_err(s3)?;
+        buckets::change(&*self.backend, &access, BucketChange::ObjectLock(lock)).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectLockConfigurationOutput::default()))
     }
 
@@ -57,10 +57,10 @@ impl Operations {
         &self,
         request: S3Request<GetObjectRetentionInput>,
     ) -> S3Result<S3Response<GetObjectRetentionOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let (key, version) = (&request.input.key, request.input.version_id.as_deref());
         let retention =
-            self.lockable(&wants, key, version).await?.retention.ok_or_else(|| s3(not_locked()))?;
+            self.lock_attributes(&access, key, version).await?.retention.ok_or_else(|| s3(not_locked()))?;
         let retention = ObjectLockRetention {
             mode: Some(mode(retention.mode)),
             retain_until_date: Some(dates::date(retention.until_ms).into()),
@@ -72,26 +72,26 @@ impl Operations {
         &self,
         request: S3Request<PutObjectRetentionInput>,
     ) -> S3Result<S3Response<PutObjectRetentionOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let retention = wanted(input.retention.unwrap_or_default());
-        let wants = match &retention {
+        let retention = parse_retention(input.retention.unwrap_or_default());
+        let access = match &retention {
             Ok(Some(Retention { mode, until_ms })) => {
                 let (mode, until) = (attributes::mode_name(*mode), dates::iso_date(*until_ms));
-                wants.knowing(facts::of_headers(|name| match name {
+                access.with_condition_keys(condition_keys::from_headers(|name| match name {
                     attributes::LOCK_MODE => Some(mode),
                     attributes::LOCK_UNTIL => Some(&*until),
                     _ => None,
                 }))
             }
-            _ => wants,
+            _ => access,
         };
-        retention::must_lock(&*self.backend, &wants).await.map_err(s3)?;
+        retention::require_object_lock(&*self.backend, &access).await.map_err(s3)?;
         let retention = retention.map_err(s3)?;
         let bypass = input.bypass_governance_retention == Some(true);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        retention::set(&*self.backend, &wants, &key, version, retention, bypass).await.map_err(s3)?;
+        retention::set(&*self.backend, &access, &key, version, retention, bypass).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectRetentionOutput::default()))
     }
 
@@ -99,9 +99,9 @@ impl Operations {
         &self,
         request: S3Request<GetObjectLegalHoldInput>,
     ) -> S3Result<S3Response<GetObjectLegalHoldOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let (key, version) = (&request.input.key, request.input.version_id.as_deref());
-        let found = self.lockable(&wants, key, version).await?;
+        let found = self.lock_attributes(&access, key, version).await?;
         if !found.legal_hold && !found.hold_was_set {
             return Err(s3(not_locked()));
         }
@@ -114,95 +114,104 @@ impl Operations {
         &self,
         request: S3Request<PutObjectLegalHoldInput>,
     ) -> S3Result<S3Response<PutObjectLegalHoldOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let status = input.legal_hold.and_then(|hold| hold.status);
-        let told = status.as_ref().map(ObjectLockLegalHoldStatus::as_str);
-        let wants = wants.knowing(facts::of_headers(|name| told.filter(|_| name == attributes::LEGAL_HOLD)));
-        retention::must_lock(&*self.backend, &wants).await.map_err(s3)?;
-        let is_held = status.and_then(|status| attributes::read_hold(status.as_str()).ok());
+        let status_text = status.as_ref().map(ObjectLockLegalHoldStatus::as_str);
+        let access = access.with_condition_keys(condition_keys::from_headers(|name| {
+            status_text.filter(|_| name == attributes::LEGAL_HOLD)
+        }));
+        retention::require_object_lock(&*self.backend, &access).await.map_err(s3)?;
+        let is_held = status.and_then(|status| attributes::parse_hold(status.as_str()).ok());
         let change = AttributeChange::LegalHold(is_held.ok_or_else(|| s3(malformed()))?);
         let key = translate::key(&input.key).map_err(s3)?;
         let version = translate::version(input.version_id.as_deref()).map_err(s3)?;
-        amend::version(&*self.backend, &wants, &key, version, change).await.map_err(s3)?;
+        amend::version(&*self.backend, &access, &key, version, change).await.map_err(s3)?;
         Ok(S3Response::new(PutObjectLegalHoldOutput::default()))
     }
 
     /// What belongs to a version in a bucket with object lock.
-    async fn lockable(&self, wants: &Wants, key: &str, version: Option<&str>) -> S3Result<Attributes> {
-        retention::must_lock(&*self.backend, wants).await.map_err(s3)?;
+    async fn lock_attributes(
+        &self,
+        access: &AccessRequest,
+        key: &str,
+        version: Option<&str>,
+    ) -> S3Result<Attributes> {
+        retention::require_object_lock(&*self.backend, access).await.map_err(s3)?;
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let reading = open(&*self.backend, wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let reading = decrypt(&*self.backend, access, &key, version, ReadRange::Head).await.map_err(s3)?;
         Ok(reading.attributes)
     }
 }
 
 /// What is locked could not be sent again if it came damaged: S3 wants to know what it should be.
-pub(super) fn must_have_checksum(headers: &HeaderMap) -> Result<(), Refusal> {
+pub(super) fn require_checksum(headers: &HeaderMap) -> Result<(), Rejection> {
     let is_checksum = |name: &str| name.starts_with("x-amz-checksum-") || name == "content-md5";
     let trailer = headers.get("x-amz-trailer").and_then(|value| value.to_str().ok());
     if headers.keys().any(|name| is_checksum(name.as_str())) || trailer.is_some_and(is_checksum) {
         return Ok(());
     }
     let text = "Content-MD5 OR x-amz-checksum- HTTP header is required for Put Object requests with Object Lock parameters";
-    Err(errors::refusal(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
-fn not_locked() -> Refusal {
+fn not_locked() -> Rejection {
     let text = "The specified object does not have a ObjectLock configuration";
     custom("NoSuchObjectLockConfiguration", 404, text)
 }
 
-fn malformed() -> Refusal {
+fn malformed() -> Rejection {
     let text = "The XML you provided was not well-formed or did not validate against our published schema";
-    errors::refusal(S3ErrorCode::MalformedXML, text)
+    errors::rejection(S3ErrorCode::MalformedXML, text)
 }
 
 fn mode(mode: RetentionMode) -> ObjectLockRetentionMode {
     ObjectLockRetentionMode::from_static(attributes::mode_name(mode))
 }
 
-fn read_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Refusal> {
-    attributes::read_mode(mode.as_str()).map_err(|_| malformed())
+fn parse_mode(mode: &ObjectLockRetentionMode) -> Result<RetentionMode, Rejection> {
+    attributes::parse_mode(mode.as_str()).map_err(|_| malformed())
 }
 
 /// The retention that is asked for; an empty one removes what is there.
-fn wanted(given: ObjectLockRetention) -> Result<Option<Retention>, Refusal> {
-    let (mode, until) = match (given.mode, given.retain_until_date) {
+fn parse_retention(input: ObjectLockRetention) -> Result<Option<Retention>, Rejection> {
+    let (mode, until) = match (input.mode, input.retain_until_date) {
         (None, None) => return Ok(None),
-        (Some(mode), Some(until)) => (read_mode(&mode)?, time::OffsetDateTime::from(until)),
+        (Some(mode), Some(until)) => (parse_mode(&mode)?, time::OffsetDateTime::from(until)),
         _ => return Err(malformed()),
     };
     let until_ms = u64::try_from(until.unix_timestamp_nanos() / 1_000_000).unwrap_or(0);
-    let wanted = Retention { mode, until_ms };
-    retention::in_future(wanted)?;
-    Ok(Some(wanted))
+    let requested = Retention { mode, until_ms };
+    retention::require_future(requested)?;
+    Ok(Some(requested))
 }
 
-fn rule(DefaultRetention { mode: of, count, is_years }: DefaultRetention) -> ObjectLockRule {
+fn rule(DefaultRetention { mode: retention_mode, count, is_years }: DefaultRetention) -> ObjectLockRule {
     let count = i32::try_from(count).ok();
     let (days, years) = if is_years { (None, count) } else { (count, None) };
-    ObjectLockRule { default_retention: Some(dto::DefaultRetention { days, mode: Some(mode(of)), years }) }
+    ObjectLockRule {
+        default_retention: Some(dto::DefaultRetention { days, mode: Some(mode(retention_mode)), years }),
+    }
 }
 
-fn lock(given: ObjectLockConfiguration) -> Result<ObjectLock, Refusal> {
-    if given.object_lock_enabled.is_none_or(|text| text.as_str() != ObjectLockEnabled::ENABLED) {
+fn lock(input: ObjectLockConfiguration) -> Result<ObjectLock, Rejection> {
+    if input.object_lock_enabled.is_none_or(|text| text.as_str() != ObjectLockEnabled::ENABLED) {
         return Err(malformed());
     }
-    let Some(rule) = given.rule else { return Ok(ObjectLock::default()) };
-    let given = rule.default_retention.ok_or_else(malformed)?;
-    let mode = read_mode(given.mode.as_ref().ok_or_else(malformed)?)?;
-    let (count, most, is_years) = match (given.days, given.years) {
+    let Some(rule) = input.rule else { return Ok(ObjectLock::default()) };
+    let input = rule.default_retention.ok_or_else(malformed)?;
+    let mode = parse_mode(input.mode.as_ref().ok_or_else(malformed)?)?;
+    let (count, max, is_years) = match (input.days, input.years) {
         (Some(days), None) => (days, DAYS_MAX, false),
         (None, Some(years)) => (years, YEARS_MAX, true),
         _ => return Err(malformed()),
     };
-    let refused = |text: String| Err(custom("InvalidRetentionPeriod", 400, text));
+    let invalid = |text: String| Err(custom("InvalidRetentionPeriod", 400, text));
     match u32::try_from(count) {
-        Err(_) | Ok(0) => refused("Default retention period must be a positive integer value.".to_owned()),
-        Ok(_) if count > most => {
-            refused(format!("Default retention period must be at most {DAYS_MAX} days or {YEARS_MAX} years."))
+        Err(_) | Ok(0) => invalid("Default retention period must be a positive integer value.".to_owned()),
+        Ok(_) if count > max => {
+            invalid(format!("Default retention period must be at most {DAYS_MAX} days or {YEARS_MAX} years."))
         }
         Ok(count) => Ok(ObjectLock { default: Some(DefaultRetention { mode, count, is_years }) }),
     }
@@ -218,17 +227,17 @@ mod tests {
         mode: &'static str,
     ) -> Result<Option<DefaultRetention>, String> {
         let mode = Some(ObjectLockRetentionMode::from_static(mode));
-        let given = ObjectLockConfiguration {
+        let input = ObjectLockConfiguration {
             object_lock_enabled: Some(ObjectLockEnabled::from_static(ObjectLockEnabled::ENABLED)),
             rule: Some(ObjectLockRule {
                 default_retention: Some(dto::DefaultRetention { days, mode, years }),
             }),
         };
-        lock(given).map(|lock| lock.default).map_err(|refusal| refusal.code().to_owned())
+        lock(input).map(|lock| lock.default).map_err(|error| error.code().to_owned())
     }
 
     #[test]
-    fn a_default_retention_has_days_or_years() {
+    fn default_retention_needs_days_or_years() {
         let years = configured(None, Some(2), "COMPLIANCE").unwrap().unwrap();
         assert_eq!((years.mode, years.days()), (RetentionMode::Compliance, 730));
         assert_eq!(rule(years).default_retention.unwrap().years, Some(2));

@@ -1,8 +1,8 @@
 //! Settings of buckets that change nothing here: those that need no action are kept and told back, and the others are refused. What is unset is
 //! answered as S3 does, since tools that manage buckets ask for all of it.
 
-use super::operations::{Operations, wants};
-use crate::errors::{self, Refusal, custom, s3};
+use super::operations::{Operations, access_request};
+use crate::errors::{self, Rejection, custom, s3};
 use s3s::dto::{
     AccelerateConfiguration, BucketAccelerateStatus, GetBucketAccelerateConfigurationInput,
     GetBucketAccelerateConfigurationOutput, GetBucketRequestPaymentInput, GetBucketRequestPaymentOutput,
@@ -13,7 +13,7 @@ use s3s::xml::{Deserialize, Deserializer, Serialize, Serializer};
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_ops::buckets;
-use tenfour_ops::requester::Wants;
+use tenfour_ops::requester::AccessRequest;
 
 const ACCELERATE: &str = "accelerate";
 const PAYMENT: &str = "requestPayment";
@@ -21,25 +21,25 @@ const PAYMENT: &str = "requestPayment";
 pub(super) const REMOVED: &str = "";
 
 /// An answer that is always the same: code, status, text.
-pub(super) type Refused = (&'static str, u16, &'static str);
+pub(super) type FixedError = (&'static str, u16, &'static str);
 
-pub(super) const NO_WEBSITE: Refused =
+pub(super) const NO_WEBSITE: FixedError =
     ("NoSuchWebsiteConfiguration", 404, "The specified bucket does not have a website configuration");
-pub(super) const NO_REPLICATION: Refused =
+pub(super) const NO_REPLICATION: FixedError =
     ("ReplicationConfigurationNotFoundError", 404, "The replication configuration was not found");
-pub(super) const NO_CONFIGURATION: Refused =
+pub(super) const NO_CONFIGURATION: FixedError =
     ("NoSuchConfiguration", 404, "The specified configuration does not exist.");
-pub(super) const WEBSITES: Refused = (
+pub(super) const WEBSITES_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
     "Buckets are not served as websites: put a web server or a CDN in front that signs its requests.",
 );
-pub(super) const REPLICATION: Refused = (
+pub(super) const REPLICATION_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
     "Buckets are not replicated to other clusters: copy them, as with `rclone sync` or `aws s3 sync`.",
 );
-pub(super) const REPORTS: Refused = (
+pub(super) const REPORTS_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
     "Analytics, inventories, metrics and tiers of buckets are not supported: the cluster's own metrics and listings tell what is stored.",
@@ -47,9 +47,9 @@ pub(super) const REPORTS: Refused = (
 
 impl Operations {
     /// Answers so, whatever is asked.
-    pub(super) async fn refused<I, O>(
+    pub(super) async fn rejected<I, O>(
         &self,
-        (code, status, text): Refused,
+        (code, status, text): FixedError,
         _: S3Request<I>,
     ) -> S3Result<S3Response<O>>
     where
@@ -63,23 +63,24 @@ impl Operations {
         Ok(S3Response::new(O::default()))
     }
 
-    pub(super) async fn setting(&self, wants: &Wants, name: &str) -> S3Result<Option<String>> {
-        let settings = buckets::settings(&*self.backend, wants).await.map_err(s3)?;
+    pub(super) async fn setting(&self, access: &AccessRequest, name: &str) -> S3Result<Option<String>> {
+        let settings = buckets::settings(&*self.backend, access).await.map_err(s3)?;
         Ok(settings.documents.get(name).cloned())
     }
 
-    pub(super) async fn set(&self, wants: &Wants, name: &str, text: String) -> S3Result<()> {
+    pub(super) async fn set(&self, access: &AccessRequest, name: &str, text: String) -> S3Result<()> {
         let change = BucketChange::Document { name: name.to_owned(), text: Some(text) };
-        buckets::change(&*self.backend, wants, change).await.map_err(s3)
+        buckets::change(&*self.backend, access, change).await.map_err(s3)
     }
 
     pub(super) async fn on_get_bucket_accelerate_configuration(
         &self,
         request: S3Request<GetBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<GetBucketAccelerateConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let known = self.setting(&wants, ACCELERATE).await?;
-        let known = known.map(|text| parsed::<AccelerateConfiguration>(&text)).transpose().map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let known = self.setting(&access, ACCELERATE).await?;
+        let known =
+            known.map(|text| parse_document::<AccelerateConfiguration>(&text)).transpose().map_err(s3)?;
         let status = known.and_then(|known| known.status);
         Ok(S3Response::new(GetBucketAccelerateConfigurationOutput { status, request_charged: None }))
     }
@@ -88,17 +89,17 @@ impl Operations {
         &self,
         request: S3Request<PutBucketAccelerateConfigurationInput>,
     ) -> S3Result<S3Response<PutBucketAccelerateConfigurationOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let wanted = request.input.accelerate_configuration;
-        match wanted.status.as_ref().map(BucketAccelerateStatus::as_str) {
+        let access = access_request(&request, &request.input.bucket)?;
+        let requested = request.input.accelerate_configuration;
+        match requested.status.as_ref().map(BucketAccelerateStatus::as_str) {
             Some(BucketAccelerateStatus::SUSPENDED) => {}
             Some(BucketAccelerateStatus::ENABLED) => {
                 let text = "Transfer acceleration is not supported: there are no edge locations here.";
-                return Err(s3(errors::refusal(S3ErrorCode::NotImplemented, text)));
+                return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
             }
             _ => return Err(s3(malformed("the status of an acceleration is Enabled or Suspended"))),
         }
-        self.set(&wants, ACCELERATE, written(&wanted).map_err(s3)?).await?;
+        self.set(&access, ACCELERATE, serialize_document(&requested).map_err(s3)?).await?;
         Ok(S3Response::new(PutBucketAccelerateConfigurationOutput::default()))
     }
 
@@ -106,9 +107,9 @@ impl Operations {
         &self,
         request: S3Request<GetBucketRequestPaymentInput>,
     ) -> S3Result<S3Response<GetBucketRequestPaymentOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let payer = match self.setting(&wants, PAYMENT).await? {
-            Some(text) => parsed::<RequestPaymentConfiguration>(&text).map_err(s3)?.payer,
+        let access = access_request(&request, &request.input.bucket)?;
+        let payer = match self.setting(&access, PAYMENT).await? {
+            Some(text) => parse_document::<RequestPaymentConfiguration>(&text).map_err(s3)?.payer,
             None => Payer::from_static(Payer::BUCKET_OWNER),
         };
         Ok(S3Response::new(GetBucketRequestPaymentOutput { payer: Some(payer) }))
@@ -119,25 +120,28 @@ impl Operations {
         &self,
         request: S3Request<PutBucketRequestPaymentInput>,
     ) -> S3Result<S3Response<PutBucketRequestPaymentOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let wanted = request.input.request_payment_configuration;
-        if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&wanted.payer.as_str()) {
+        let access = access_request(&request, &request.input.bucket)?;
+        let requested = request.input.request_payment_configuration;
+        if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&requested.payer.as_str()) {
             return Err(s3(malformed("the payer is BucketOwner or Requester")));
         }
-        self.set(&wants, PAYMENT, written(&wanted).map_err(s3)?).await?;
+        self.set(&access, PAYMENT, serialize_document(&requested).map_err(s3)?).await?;
         Ok(S3Response::new(PutBucketRequestPaymentOutput::default()))
     }
 }
 
-pub(super) fn malformed(why: &str) -> Refusal {
-    errors::refusal(S3ErrorCode::MalformedXML, format!("The XML you provided was not well-formed: {why}."))
+pub(super) fn malformed(reason: &str) -> Rejection {
+    errors::rejection(
+        S3ErrorCode::MalformedXML,
+        format!("The XML you provided was not well-formed: {reason}."),
+    )
 }
 
 /// A document that a bucket keeps.
-pub(super) fn parsed<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Refusal> {
+pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Rejection> {
     let read = T::deserialize(&mut Deserializer::new(text.as_bytes()));
     read.map_err(|error| {
-        errors::refusal(
+        errors::rejection(
             S3ErrorCode::InternalError,
             format!("A setting of the bucket cannot be read: {error}"),
         )
@@ -145,9 +149,9 @@ pub(super) fn parsed<T: for<'xml> Deserialize<'xml>>(text: &str) -> Result<T, Re
 }
 
 /// A document as a bucket keeps it.
-pub(super) fn written<T: Serialize>(value: &T) -> Result<String, Refusal> {
+pub(super) fn serialize_document<T: Serialize>(value: &T) -> Result<String, Rejection> {
     let mut xml = Vec::new();
     let done = value.serialize(&mut Serializer::new(&mut xml)).map_err(|error| error.to_string());
     let text = done.and_then(|()| String::from_utf8(xml).map_err(|error| error.to_string()));
-    text.map_err(|why| errors::refusal(S3ErrorCode::InternalError, why))
+    text.map_err(|reason| errors::rejection(S3ErrorCode::InternalError, reason))
 }

@@ -1,9 +1,9 @@
 //! Tags of objects and buckets.
 
-use super::operations::{Operations, wants};
-use super::settings::{parsed, written};
+use super::operations::{Operations, access_request};
+use super::settings::{parse_document, serialize_document};
 use super::translate;
-use crate::errors::{self, Refusal, s3};
+use crate::errors::{self, Rejection, s3};
 use s3s::dto::{
     DeleteBucketTaggingInput, DeleteBucketTaggingOutput, DeleteObjectTaggingInput, DeleteObjectTaggingOutput,
     GetBucketTaggingInput, GetBucketTaggingOutput, GetObjectTaggingInput, GetObjectTaggingOutput,
@@ -14,10 +14,10 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::AttributeChange;
 use tenfour_ops::attributes::{BUCKET_TAGS_MAX, OBJECT_TAGS_MAX, check_tags};
-use tenfour_ops::reading::open;
-use tenfour_ops::requester::Wants;
-use tenfour_ops::transfer::Wanted;
-use tenfour_ops::{amend, buckets, facts};
+use tenfour_ops::reading::decrypt;
+use tenfour_ops::requester::AccessRequest;
+use tenfour_ops::transfer::ReadRange;
+use tenfour_ops::{amend, buckets, condition_keys};
 
 /// The document with a bucket's tags.
 pub(super) const TAGGING: &str = "tagging";
@@ -27,10 +27,10 @@ impl Operations {
         &self,
         request: S3Request<GetObjectTaggingInput>,
     ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let version = translate::version(request.input.version_id.as_deref()).map_err(s3)?;
-        let found = open(&*self.backend, &wants, &key, version, Wanted::Head).await.map_err(s3)?;
+        let found = decrypt(&*self.backend, &access, &key, version, ReadRange::Head).await.map_err(s3)?;
         let tag = |(name, value)| Tag { key: Some(name), value: Some(value) };
         Ok(S3Response::new(GetObjectTaggingOutput {
             tag_set: found.attributes.tags.into_iter().map(tag).collect(),
@@ -42,11 +42,11 @@ impl Operations {
         &self,
         request: S3Request<PutObjectTaggingInput>,
     ) -> S3Result<S3Response<PutObjectTaggingOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
         let tags = tags(input.tagging, OBJECT_TAGS_MAX).map_err(s3)?;
-        let wants = wants.knowing(facts::of_tags(tags.iter().cloned()));
-        let version_id = self.tag(&wants, &input.key, input.version_id.as_deref(), tags).await?;
+        let access = access.with_condition_keys(condition_keys::from_tags(tags.iter().cloned()));
+        let version_id = self.tag(&access, &input.key, input.version_id.as_deref(), tags).await?;
         Ok(S3Response::new(PutObjectTaggingOutput { version_id }))
     }
 
@@ -54,22 +54,23 @@ impl Operations {
         &self,
         request: S3Request<DeleteObjectTaggingInput>,
     ) -> S3Result<S3Response<DeleteObjectTaggingOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let input = request.input;
-        let version_id = self.tag(&wants, &input.key, input.version_id.as_deref(), Vec::new()).await?;
+        let version_id = self.tag(&access, &input.key, input.version_id.as_deref(), Vec::new()).await?;
         Ok(S3Response::new(DeleteObjectTaggingOutput { version_id }))
     }
 
     async fn tag(
         &self,
-        wants: &Wants,
+        access: &AccessRequest,
         key: &str,
         version: Option<&str>,
         tags: Vec<(String, String)>,
     ) -> S3Result<Option<String>> {
         let key = translate::key(key).map_err(s3)?;
         let version = translate::version(version).map_err(s3)?;
-        let changed = amend::version(&*self.backend, wants, &key, version, AttributeChange::Tags(tags)).await;
+        let changed =
+            amend::version(&*self.backend, access, &key, version, AttributeChange::Tags(tags)).await;
         Ok(changed.map_err(s3)?.map(|id| id.to_string()))
     }
 
@@ -77,13 +78,13 @@ impl Operations {
         &self,
         request: S3Request<GetBucketTaggingInput>,
     ) -> S3Result<S3Response<GetBucketTaggingOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
         let text = settings
             .documents
             .get(TAGGING)
-            .ok_or_else(|| s3(errors::refusal(S3ErrorCode::NoSuchTagSet, "The TagSet does not exist")))?;
-        let Tagging { tag_set } = parsed(text).map_err(s3)?;
+            .ok_or_else(|| s3(errors::rejection(S3ErrorCode::NoSuchTagSet, "The TagSet does not exist")))?;
+        let Tagging { tag_set } = parse_document(text).map_err(s3)?;
         Ok(S3Response::new(GetBucketTaggingOutput { tag_set }))
     }
 
@@ -91,9 +92,9 @@ impl Operations {
         &self,
         request: S3Request<PutBucketTaggingInput>,
     ) -> S3Result<S3Response<PutBucketTaggingOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let text = bucket_tags(request.input.tagging).map_err(s3)?;
-        self.keep_bucket_tags(&wants, text).await?;
+        self.store_bucket_tags(&access, text).await?;
         Ok(S3Response::new(PutBucketTaggingOutput::default()))
     }
 
@@ -101,33 +102,33 @@ impl Operations {
         &self,
         request: S3Request<DeleteBucketTaggingInput>,
     ) -> S3Result<S3Response<DeleteBucketTaggingOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        self.keep_bucket_tags(&wants, None).await?;
+        let access = access_request(&request, &request.input.bucket)?;
+        self.store_bucket_tags(&access, None).await?;
         Ok(S3Response::new(DeleteBucketTaggingOutput::default()))
     }
 
-    async fn keep_bucket_tags(&self, wants: &Wants, text: Option<String>) -> S3Result<()> {
+    async fn store_bucket_tags(&self, access: &AccessRequest, text: Option<String>) -> S3Result<()> {
         let change = BucketChange::Document { name: TAGGING.to_owned(), text };
-        buckets::change(&*self.backend, wants, change).await.map_err(s3)
+        buckets::change(&*self.backend, access, change).await.map_err(s3)
     }
 }
 
 /// The tags of a document, checked.
-pub(super) fn tags(tagging: Tagging, most: usize) -> Result<Vec<(String, String)>, Refusal> {
+pub(super) fn tags(tagging: Tagging, limit: usize) -> Result<Vec<(String, String)>, Rejection> {
     let pair = |tag: Tag| Some((tag.key?, tag.value?));
     let tags: Option<Vec<_>> = tagging.tag_set.into_iter().map(pair).collect();
     let tags = tags.ok_or_else(|| {
-        errors::refusal(
+        errors::rejection(
             S3ErrorCode::MalformedXML,
             "The XML you provided was not well-formed: a tag has <Key> and <Value>.",
         )
     })?;
-    check_tags(&tags, most)?;
+    check_tags(&tags, limit)?;
     Ok(tags)
 }
 
 /// The document that a bucket keeps of its tags; `None` when it has none.
-pub(super) fn bucket_tags(tagging: Tagging) -> Result<Option<String>, Refusal> {
+pub(super) fn bucket_tags(tagging: Tagging) -> Result<Option<String>, Rejection> {
     let has_any = !tags(tagging.clone(), BUCKET_TAGS_MAX)?.is_empty();
-    has_any.then(|| written(&tagging)).transpose()
+    has_any.then(|| serialize_document(&tagging)).transpose()
 }

@@ -1,7 +1,7 @@
 //! Between the S3 library's types and ours.
 
-use crate::body::expected::{parse, print};
-use crate::errors::{self, Refusal};
+use crate::body::expected::{parse, to_header_value};
+use crate::errors::{self, Rejection};
 use crate::response::headers::date;
 use hyper::HeaderMap;
 use hyper::header::{self, HeaderName};
@@ -9,22 +9,22 @@ use s3s::S3ErrorCode;
 use s3s::dto::{self, ETagCondition, Range, Timestamp, TimestampFormat};
 use tenfour_metadata_client::api::Precondition;
 use tenfour_ops::checksum;
-use tenfour_ops::conditions::{Conditions, IfRange, Tag, parse_etag};
-use tenfour_ops::transfer::Wanted;
+use tenfour_ops::conditions::{Conditions, ETagMatch, IfRange, parse_etag};
+use tenfour_ops::transfer::ReadRange;
 use tenfour_types::{Checksum, ChecksumKind, ETag, ObjectKey, UploadId, VersionRef};
 use time::OffsetDateTime;
 
-fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Refusal {
-    errors::refusal(S3ErrorCode::InvalidArgument, text)
+fn invalid(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
+    errors::rejection(S3ErrorCode::InvalidArgument, text)
 }
 
 /// A key, checked.
-pub fn key(key: &str) -> Result<ObjectKey, Refusal> {
-    ObjectKey::new(key).map_err(|error| errors::refusal(S3ErrorCode::KeyTooLongError, error.to_string()))
+pub fn key(key: &str) -> Result<ObjectKey, Rejection> {
+    ObjectKey::new(key).map_err(|error| errors::rejection(S3ErrorCode::KeyTooLongError, error.to_string()))
 }
 
 /// A version's id. One that is empty is refused, and not taken for none: who removes a version would remove the object.
-pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Refusal> {
+pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Rejection> {
     if text == Some("") {
         return Err(invalid("Version id cannot be the empty string"));
     }
@@ -32,12 +32,12 @@ pub fn version(text: Option<&str>) -> Result<Option<VersionRef>, Refusal> {
 }
 
 /// An upload's id; one that none could be is one that is not there.
-pub fn upload(text: &str) -> Result<UploadId, Refusal> {
+pub fn upload(text: &str) -> Result<UploadId, Rejection> {
     text.parse().map_err(|_| tenfour_ops::OpError::NoSuchUpload.into())
 }
 
 /// A part's number, 1 to 10,000.
-pub fn part_number(number: i32) -> Result<u32, Refusal> {
+pub fn part_number(number: i32) -> Result<u32, Rejection> {
     u32::try_from(number)
         .ok()
         .filter(|number| (1..=tenfour_types::limits::PARTS_MAX).contains(number))
@@ -45,9 +45,10 @@ pub fn part_number(number: i32) -> Result<u32, Refusal> {
 }
 
 /// A limit of a listing, 0 to 1,000.
-pub fn most(given: Option<i32>, name: &str) -> Result<u32, Refusal> {
-    let most = u32::try_from(given.unwrap_or(1000));
-    most.map(|most| most.min(1000))
+pub fn list_limit(value: Option<i32>, name: &str) -> Result<u32, Rejection> {
+    let limit = u32::try_from(value.unwrap_or(1000));
+    limit
+        .map(|limit| limit.min(1000))
         .map_err(|_| invalid(format!("Argument {name} must be an integer between 0 and 2147483647")))
 }
 
@@ -76,38 +77,38 @@ fn seconds(time: Timestamp) -> i64 {
 }
 
 /// The ETags of a condition. The library takes a list for one ETag with quotes in it; none of ours has a comma.
-fn tag(condition: &ETagCondition) -> Tag {
-    let Some(listed) = condition.as_etag() else { return Tag::Any };
+fn tag(condition: &ETagCondition) -> ETagMatch {
+    let Some(listed) = condition.as_etag() else { return ETagMatch::Any };
     let one = |text: &str| {
         let text = text.trim();
         parse_etag(text.strip_prefix("W/").unwrap_or(text).trim_matches('"'))
     };
-    Tag::OneOf(listed.value().split(',').filter_map(one).collect())
+    ETagMatch::OneOf(listed.value().split(',').filter_map(one).collect())
 }
 
 /// What a write is bound to by `If-Match` and `If-None-Match`.
 pub fn precondition(
     matches: Option<&ETagCondition>,
     none_matches: Option<&ETagCondition>,
-) -> Result<Precondition, Refusal> {
+) -> Result<Precondition, Rejection> {
     match (matches.map(tag), none_matches.map(tag)) {
         (None, None) => Ok(Precondition::None),
-        (None, Some(Tag::Any)) => Ok(Precondition::Absent),
-        (Some(Tag::Any), None) => Ok(Precondition::Present),
-        (Some(Tag::OneOf(tags)), None) => Ok(Precondition::Match(tags)),
-        (None, Some(Tag::OneOf(_))) => {
+        (None, Some(ETagMatch::Any)) => Ok(Precondition::Absent),
+        (Some(ETagMatch::Any), None) => Ok(Precondition::Present),
+        (Some(ETagMatch::OneOf(tags)), None) => Ok(Precondition::Match(tags)),
+        (None, Some(ETagMatch::OneOf(_))) => {
             let text = "If-None-Match of a write may be * only.";
-            Err(errors::refusal(S3ErrorCode::NotImplemented, text))
+            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
         (Some(_), Some(_)) => {
             let text = "If-Match and If-None-Match exclude each other.";
-            Err(errors::refusal(S3ErrorCode::NotImplemented, text))
+            Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
     }
 }
 
 /// What a write is bound to by headers that the library does not read for it.
-pub fn precondition_of(headers: &HeaderMap) -> Result<Precondition, Refusal> {
+pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Rejection> {
     let read = |name: HeaderName| match headers.get(&name).filter(|value| !value.is_empty()) {
         None => Ok(None),
         Some(value) => ETagCondition::parse_http_header(value.as_bytes())
@@ -143,15 +144,15 @@ pub fn if_range(text: &str) -> IfRange {
 }
 
 /// What part of an object is wanted, by `Range` or `partNumber`.
-pub fn wanted(range: Option<Range>, part: Option<i32>) -> Result<Wanted, Refusal> {
+pub fn read_range(range: Option<Range>, part: Option<i32>) -> Result<ReadRange, Rejection> {
     match (range, part) {
-        (None, None) => Ok(Wanted::All),
+        (None, None) => Ok(ReadRange::All),
         (Some(Range::Int { first, last }), None) => {
-            Ok(Wanted::From(first, last.map(|last| last.saturating_add(1))))
+            Ok(ReadRange::From(first, last.map(|last| last.saturating_add(1))))
         }
-        (Some(Range::Suffix { length }), None) => Ok(Wanted::Last(length)),
-        (None, Some(part)) => part_number(part).map(Wanted::Part),
-        (Some(_), Some(_)) => Err(errors::refusal(
+        (Some(Range::Suffix { length }), None) => Ok(ReadRange::Last(length)),
+        (None, Some(part)) => part_number(part).map(ReadRange::Part),
+        (Some(_), Some(_)) => Err(errors::rejection(
             S3ErrorCode::InvalidRequest,
             "Cannot specify both Range header and partNumber query parameter",
         )),
@@ -159,7 +160,7 @@ pub fn wanted(range: Option<Range>, part: Option<i32>) -> Result<Wanted, Refusal
 }
 
 /// `x-amz-copy-source-range`: both ends are given.
-pub fn copy_range(text: &str) -> Result<(u64, u64), Refusal> {
+pub fn copy_range(text: &str) -> Result<(u64, u64), Rejection> {
     let ends = text.strip_prefix("bytes=").and_then(|ends| ends.split_once('-'));
     let number = |text: &str| {
         text.bytes().all(|byte| byte.is_ascii_digit()).then(|| text.parse::<u64>().ok()).flatten()
@@ -186,7 +187,7 @@ pub struct ChecksumFields {
     /// SHA-256
     pub sha256: Option<String>,
     /// COMPOSITE or FULL_OBJECT
-    pub of: Option<dto::ChecksumType>,
+    pub checksum_type: Option<dto::ChecksumType>,
 }
 
 impl ChecksumFields {
@@ -201,14 +202,14 @@ impl ChecksumFields {
                 ChecksumKind::Sha1 => &mut sums.sha1,
                 ChecksumKind::Sha256 => &mut sums.sha256,
             };
-            *field = Some(print(checksum));
-            sums.of = Some(checksum_type(checksum.parts.is_none()));
+            *field = Some(to_header_value(checksum));
+            sums.checksum_type = Some(checksum_type(checksum.parts.is_none()));
         }
         sums
     }
 
     /// Reads what a client gives; the number of parts after a composite one may be left out.
-    pub fn read(&self) -> Result<Vec<Checksum>, Refusal> {
+    pub fn read(&self) -> Result<Vec<Checksum>, Rejection> {
         let fields = [
             (ChecksumKind::Crc32, &self.crc32),
             (ChecksumKind::Crc32c, &self.crc32c),
@@ -220,13 +221,13 @@ impl ChecksumFields {
         for (kind, text) in fields {
             let Some(text) = text else { continue };
             let value = text.split_once('-').map_or(text.as_str(), |(value, _)| value);
-            let refused = || {
-                errors::refusal(
+            let rejected = || {
+                errors::rejection(
                     S3ErrorCode::BadDigest,
                     format!("The value of the {} checksum is invalid.", checksum::name(kind)),
                 )
             };
-            read.push(parse(kind, value.as_bytes()).ok_or_else(refused)?);
+            read.push(parse(kind, value.as_bytes()).ok_or_else(rejected)?);
         }
         Ok(read)
     }
@@ -257,35 +258,39 @@ pub fn algorithm(kind: ChecksumKind) -> dto::ChecksumAlgorithm {
 }
 
 /// A kind and whether it is of the whole object, from what CreateMultipartUpload names.
-pub fn announced(
+pub fn upload_checksum(
     kind: Option<&dto::ChecksumAlgorithm>,
-    of: Option<&dto::ChecksumType>,
-) -> Result<Option<(ChecksumKind, bool)>, Refusal> {
+    requested_type: Option<&dto::ChecksumType>,
+) -> Result<Option<(ChecksumKind, bool)>, Rejection> {
     let Some(name) = kind else {
         let text =
             "The x-amz-checksum-type header can only be used with the x-amz-checksum-algorithm header.";
-        return if of.is_some() { Err(errors::refusal(S3ErrorCode::InvalidRequest, text)) } else { Ok(None) };
+        return if requested_type.is_some() {
+            Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
+        } else {
+            Ok(None)
+        };
     };
     let kind = checksum::kind(name.as_str()).ok_or_else(|| {
         let text = "Checksum algorithm provided is unsupported: objects keep CRC32, CRC32C, CRC64NVME, SHA1 or SHA256.";
-        errors::refusal(S3ErrorCode::InvalidRequest, text)
+        errors::rejection(S3ErrorCode::InvalidRequest, text)
     })?;
-    let full_object = match of.map(dto::ChecksumType::as_str) {
+    let full_object = match requested_type.map(dto::ChecksumType::as_str) {
         None => kind == ChecksumKind::Crc64Nvme,
         Some(dto::ChecksumType::FULL_OBJECT) => true,
         Some(dto::ChecksumType::COMPOSITE) => false,
         Some(_) => return Err(invalid("Value for x-amz-checksum-type header is invalid.")),
     };
-    let possible = if full_object { checksum::combines(kind) } else { kind != ChecksumKind::Crc64Nvme };
+    let possible = if full_object { checksum::is_combinable(kind) } else { kind != ChecksumKind::Crc64Nvme };
     if possible {
         return Ok(Some((kind, full_object)));
     }
-    let of = if full_object { "FULL_OBJECT" } else { "COMPOSITE" };
+    let requested_type = if full_object { "FULL_OBJECT" } else { "COMPOSITE" };
     let text = format!(
-        "The {of} checksum type cannot be used with the {} checksum algorithm.",
+        "The {requested_type} checksum type cannot be used with the {} checksum algorithm.",
         checksum::name(kind)
     );
-    Err(errors::refusal(S3ErrorCode::InvalidRequest, text))
+    Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
 
 #[cfg(test)]
@@ -319,14 +324,14 @@ mod tests {
     #[test]
     fn ranges_and_parts() {
         let range = |text: &str| Range::parse(text).ok();
-        assert_eq!(wanted(None, None).unwrap(), Wanted::All);
-        assert_eq!(wanted(range("bytes=2-4"), None).unwrap(), Wanted::From(2, Some(5)));
-        assert_eq!(wanted(range("bytes=2-"), None).unwrap(), Wanted::From(2, None));
-        assert_eq!(wanted(range("bytes=-7"), None).unwrap(), Wanted::Last(7));
-        assert_eq!(wanted(None, Some(3)).unwrap(), Wanted::Part(3));
-        assert!(wanted(range("bytes=2-4"), Some(3)).is_err());
+        assert_eq!(read_range(None, None).unwrap(), ReadRange::All);
+        assert_eq!(read_range(range("bytes=2-4"), None).unwrap(), ReadRange::From(2, Some(5)));
+        assert_eq!(read_range(range("bytes=2-"), None).unwrap(), ReadRange::From(2, None));
+        assert_eq!(read_range(range("bytes=-7"), None).unwrap(), ReadRange::Last(7));
+        assert_eq!(read_range(None, Some(3)).unwrap(), ReadRange::Part(3));
+        assert!(read_range(range("bytes=2-4"), Some(3)).is_err());
         for bad in [0, -1, 10_001] {
-            assert!(wanted(None, Some(bad)).is_err());
+            assert!(read_range(None, Some(bad)).is_err());
         }
     }
 
@@ -340,27 +345,27 @@ mod tests {
     }
 
     #[test]
-    fn announced_checksums_must_be_possible() {
-        let of = |kind: &'static str, of: Option<&'static str>| {
-            announced(
+    fn invalid_checksum_combinations_are_rejected() {
+        let requested_type = |kind: &'static str, requested_type: Option<&'static str>| {
+            upload_checksum(
                 Some(&dto::ChecksumAlgorithm::from_static(kind)),
-                of.map(dto::ChecksumType::from_static).as_ref(),
+                requested_type.map(dto::ChecksumType::from_static).as_ref(),
             )
         };
-        assert_eq!(announced(None, None).unwrap(), None);
-        assert_eq!(of("CRC32", None).unwrap(), Some((ChecksumKind::Crc32, false)));
-        assert_eq!(of("CRC64NVME", None).unwrap(), Some((ChecksumKind::Crc64Nvme, true)));
-        assert_eq!(of("CRC32", Some("FULL_OBJECT")).unwrap(), Some((ChecksumKind::Crc32, true)));
-        assert!(of("SHA256", Some("FULL_OBJECT")).is_err());
-        assert!(of("CRC64NVME", Some("COMPOSITE")).is_err());
-        assert!(of("MD4", None).is_err());
+        assert_eq!(upload_checksum(None, None).unwrap(), None);
+        assert_eq!(requested_type("CRC32", None).unwrap(), Some((ChecksumKind::Crc32, false)));
+        assert_eq!(requested_type("CRC64NVME", None).unwrap(), Some((ChecksumKind::Crc64Nvme, true)));
+        assert_eq!(requested_type("CRC32", Some("FULL_OBJECT")).unwrap(), Some((ChecksumKind::Crc32, true)));
+        assert!(requested_type("SHA256", Some("FULL_OBJECT")).is_err());
+        assert!(requested_type("CRC64NVME", Some("COMPOSITE")).is_err());
+        assert!(requested_type("MD4", None).is_err());
     }
 
     #[test]
     fn limits_of_listings() {
-        assert_eq!(most(None, "max-keys").unwrap(), 1000);
-        assert_eq!(most(Some(0), "max-keys").unwrap(), 0);
-        assert_eq!(most(Some(5000), "max-keys").unwrap(), 1000);
-        assert!(most(Some(-1), "max-keys").is_err());
+        assert_eq!(list_limit(None, "max-keys").unwrap(), 1000);
+        assert_eq!(list_limit(Some(0), "max-keys").unwrap(), 0);
+        assert_eq!(list_limit(Some(5000), "max-keys").unwrap(), 1000);
+        assert!(list_limit(Some(-1), "max-keys").is_err());
     }
 }

@@ -1,16 +1,16 @@
 //! Multipart uploads.
 
-use super::encryption::answered;
+use super::encryption::to_header_map;
 use super::objects::origin;
-use super::operations::{Operations, wants};
-use super::translate::{self, ChecksumFields, algorithm, announced, checksum_type, etag, timestamp};
-use crate::body::expected::{Expected, refuse_transient};
+use super::operations::{Operations, access_request};
+use super::translate::{self, ChecksumFields, algorithm, checksum_type, etag, timestamp, upload_checksum};
+use crate::body::expected::{ExpectedDigests, reject_transient};
 use crate::errors::{self, s3};
-use crate::request::headers::kept;
+use crate::request::headers::stored_headers;
 use crate::request::normalize::as_sent;
 use crate::response::headers;
-use crate::response::xml::BegunEarly;
-use crate::response::xml::repeated;
+use crate::response::xml::EarlyResponse;
+use crate::response::xml::echoable;
 use s3s::dto::{
     AbortMultipartUploadInput, AbortMultipartUploadOutput, CompleteMultipartUploadInput,
     CompleteMultipartUploadOutput, CompletedPart, CopyPartResult, CreateMultipartUploadInput,
@@ -21,41 +21,42 @@ use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use std::time::Duration;
 use tenfour_metadata_client::api::UploadView;
 use tenfour_ops::conditions::parse_etag;
-use tenfour_ops::copy::{Origin, Target};
-use tenfour_ops::encryption::asked::{BUCKET_KEY, KEY_ID, METHOD, OF_SOURCE};
-use tenfour_ops::encryption::{Encrypting, tells_checksums, told};
-use tenfour_ops::requester::{Visitor, Wants};
-use tenfour_ops::transfer::{Destination, Wanted};
-use tenfour_ops::upload::{self, Completed, Completion, Named};
+use tenfour_ops::copy::{CopyOrigin, CopyTarget};
+use tenfour_ops::encryption::request_headers::{BUCKET_KEY, COPY_SOURCE_KEY_HEADERS, KEY_ID, METHOD};
+use tenfour_ops::encryption::{WriteEncryption, may_reveal_checksums, response_headers};
+use tenfour_ops::requester::{AccessRequest, LookupAccess};
+use tenfour_ops::transfer::{Destination, ReadRange};
+use tenfour_ops::upload::{self, Completed, Completion, ListedPart};
 use tenfour_ops::{OpError, now_ms, retention};
 use tenfour_types::{Attributes, Manifest, ObjectKey, Scaled, UploadId, VersionRef};
 
 /// A completion that takes longer than this is answered at once with a body that is kept alive until it is done; its error,
 /// if any, then stands in that body, as S3 has it.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const EARLY_RESPONSE_AFTER: Duration = Duration::from_secs(5);
 
 impl Operations {
     pub(super) async fn on_create_multipart_upload(
         &self,
         request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let mut headers = kept(as_sent(&request)).map_err(s3)?;
-        refuse_transient(&request.headers).map_err(s3)?;
-        retention::admit(&*self.backend, &wants, &headers).await.map_err(s3)?;
-        self.give_acl(&wants, as_sent(&request), &mut headers).await?;
-        let asked = self.asked_encryption(&request.extensions, as_sent(&request))?;
-        let encrypting = Encrypting::new(&*self.backend, &wants, asked).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let mut headers = stored_headers(as_sent(&request)).map_err(s3)?;
+        reject_transient(&request.headers).map_err(s3)?;
+        retention::admit(&*self.backend, &access, &headers).await.map_err(s3)?;
+        self.apply_acl(&access, as_sent(&request), &mut headers).await?;
+        let requested_encryption = self.requested_encryption(&request.extensions, as_sent(&request))?;
+        let encrypting =
+            WriteEncryption::new(&*self.backend, &access, requested_encryption).await.map_err(s3)?;
         let input = request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let checksum =
-            announced(input.checksum_algorithm.as_ref(), input.checksum_type.as_ref()).map_err(s3)?;
-        let created = upload::create(&*self.backend, &wants, &key, headers, &encrypting, checksum).await;
+            upload_checksum(input.checksum_algorithm.as_ref(), input.checksum_type.as_ref()).map_err(s3)?;
+        let created = upload::create(&*self.backend, &access, &key, headers, &encrypting, checksum).await;
         let id = created.map_err(s3)?;
-        let (abort_date, abort_rule_id) = self.abort_of(&wants, &key, now_ms()).unzip();
+        let (abort_date, abort_rule_id) = self.abort_date_and_rule(&access, &key, now_ms()).unzip();
         let output = CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
-            key: repeated(&input.key),
+            key: echoable(&input.key),
             upload_id: Some(id.to_string()),
             checksum_algorithm: checksum.map(|(kind, _)| algorithm(kind)),
             checksum_type: checksum.map(|(_, full_object)| checksum_type(full_object)),
@@ -63,26 +64,26 @@ impl Operations {
             abort_rule_id: abort_rule_id.flatten(),
             ..CreateMultipartUploadOutput::default()
         };
-        Ok(S3Response::with_headers(output, answered(encrypting.told())))
+        Ok(S3Response::with_headers(output, to_header_map(encrypting.response_headers())))
     }
 
     pub(super) async fn on_upload_part(
         &self,
         request: S3Request<UploadPartInput>,
     ) -> S3Result<S3Response<UploadPartOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
         let number = translate::part_number(request.input.part_number).map_err(s3)?;
-        let view = self.upload(&wants, &key, upload).await?;
-        let chosen = Expected::of(&request.headers).map_err(s3)?.kind();
-        let kind = upload::kept_kind(&view, chosen).map_err(s3)?;
-        let customer = self.key_to_read(&request)?;
+        let view = self.upload(&access, &key, upload).await?;
+        let chosen = ExpectedDigests::from_headers(&request.headers).map_err(s3)?.kind();
+        let kind = upload::part_checksum_kind(&view, chosen).map_err(s3)?;
+        let customer = self.customer_key_for_read(&request)?;
         let encrypting =
-            Encrypting::part(&*self.backend, &wants, &view.headers, customer).await.map_err(s3)?;
+            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer).await.map_err(s3)?;
         let to = Destination::Part { key, upload, number };
-        let (stored, mut headers) = self.store(&request, &wants, (to, &encrypting), &[kind]).await?;
-        headers.extend(answered(encrypting.told()));
+        let (stored, mut headers) = self.store(&request, &access, (to, &encrypting), &[kind]).await?;
+        headers.extend(to_header_map(encrypting.response_headers()));
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let output = UploadPartOutput {
             e_tag: Some(etag(stored.summary.etag)),
@@ -96,8 +97,13 @@ impl Operations {
         Ok(S3Response::with_headers(output, headers))
     }
 
-    async fn upload(&self, wants: &Wants, key: &ObjectKey, upload: UploadId) -> S3Result<UploadView> {
-        let view = upload::parts(&*self.backend, wants, key, upload, 0, 1).await.map_err(s3)?;
+    async fn upload(
+        &self,
+        access: &AccessRequest,
+        key: &ObjectKey,
+        upload: UploadId,
+    ) -> S3Result<UploadView> {
+        let view = upload::parts(&*self.backend, access, key, upload, 0, 1).await.map_err(s3)?;
         Ok(view.upload)
     }
 
@@ -105,8 +111,8 @@ impl Operations {
         &self,
         request: S3Request<UploadPartCopyInput>,
     ) -> S3Result<S3Response<UploadPartCopyOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        refuse_transient(&request.headers).map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        reject_transient(&request.headers).map_err(s3)?;
         let input = &request.input;
         let key = translate::key(&input.key).map_err(s3)?;
         let upload = translate::upload(&input.upload_id).map_err(s3)?;
@@ -118,23 +124,27 @@ impl Operations {
             input.copy_source_if_modified_since.clone(),
             input.copy_source_if_unmodified_since.clone(),
         );
-        let wanted = range.map_or(Wanted::All, |(first, end)| Wanted::From(first, Some(end)));
-        let customer = self.customer_key(&request, OF_SOURCE)?;
-        let origin = Origin { conditions, wanted, customer, ..origin(&request, &input.copy_source)? };
-        let view = self.upload(&wants, &key, upload).await?;
-        let kind = upload::kept_kind(&view, None).map_err(s3)?;
-        let customer = self.key_to_read(&request)?;
+        let requested = range.map_or(ReadRange::All, |(first, end)| ReadRange::From(first, Some(end)));
+        let customer = self.customer_key(&request, COPY_SOURCE_KEY_HEADERS)?;
+        let origin =
+            CopyOrigin { conditions, range: requested, customer, ..origin(&request, &input.copy_source)? };
+        let view = self.upload(&access, &key, upload).await?;
+        let kind = upload::part_checksum_kind(&view, None).map_err(s3)?;
+        let customer = self.customer_key_for_read(&request)?;
         let encrypting =
-            Encrypting::part(&*self.backend, &wants, &view.headers, customer).await.map_err(s3)?;
+            WriteEncryption::for_part(&*self.backend, &access, &view.headers, customer).await.map_err(s3)?;
         let target = |manifest: &Manifest, _: &Attributes| {
             if range.is_some_and(|(_, end)| end > manifest.size) {
                 let text =
                     format!("Range specified is not valid for source object of size: {}", manifest.size);
                 return Err(OpError::Invalid(text));
             }
-            Ok(Target { destination: Destination::Part { key, upload, number }, kept: vec![kind] })
+            Ok(CopyTarget {
+                destination: Destination::Part { key, upload, number },
+                checksum_kinds: vec![kind],
+            })
         };
-        let copied = self.copies.run(&*self.backend, &origin, &wants, &encrypting, target).await;
+        let copied = self.copies.run(&*self.backend, &origin, &access, &encrypting, target).await;
         let (stored, source) = copied.map_err(s3)?;
         let sums = ChecksumFields::new(&stored.summary.checksums);
         let result = CopyPartResult {
@@ -152,7 +162,7 @@ impl Operations {
             ..UploadPartCopyOutput::default()
         };
         let mut headers = headers::transport(stored.transports);
-        headers.extend(answered(encrypting.told()));
+        headers.extend(to_header_map(encrypting.response_headers()));
         Ok(S3Response::with_headers(output, headers))
     }
 
@@ -160,7 +170,7 @@ impl Operations {
         &self,
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let location = self.url(&request);
         let input = request.input;
         let key = translate::key(&input.key).map_err(s3)?;
@@ -169,34 +179,34 @@ impl Operations {
         let this = self.clone();
         let mut completing = Box::pin(async move {
             let mut done =
-                upload::complete(&*this.backend, &wants, &key, id, &completion).await.map_err(s3)?;
+                upload::wait_for_move(&*this.backend, &access, &key, id, &completion).await.map_err(s3)?;
             if done.checksum.is_none() {
-                this.recall(&wants, &key, &mut done).await;
+                this.fill_from_object(&access, &key, &mut done).await;
             }
-            let expiration = this.expiration_of(&wants, &key).await;
+            let expiration = this.expiration_headers(&access, &key).await;
             let expiration =
                 expiration.values().next().and_then(|value| value.to_str().ok()).map(str::to_owned);
             let output = answer(input.bucket, &input.key, &done);
             Ok(CompleteMultipartUploadOutput { location: Some(location), expiration, ..output })
         });
-        match tokio::time::timeout(ANSWER_WITHIN.scaled(), &mut completing).await {
+        match tokio::time::timeout(EARLY_RESPONSE_AFTER.scaled(), &mut completing).await {
             Ok(done) => done.map(S3Response::new),
             Err(_) => {
                 let output = CompleteMultipartUploadOutput { future: Some(completing), ..Default::default() };
                 let mut response = S3Response::new(output);
-                response.extensions.insert(BegunEarly);
+                response.extensions.insert(EarlyResponse);
                 Ok(response)
             }
         }
     }
 
     /// Fills in the result of a repeated completion from the object, since the upload is gone.
-    async fn recall(&self, wants: &Wants, key: &ObjectKey, done: &mut Completed) {
+    async fn fill_from_object(&self, access: &AccessRequest, key: &ObjectKey, done: &mut Completed) {
         let version = done.version_id.map(VersionRef::Id);
-        let found = self.backend.get(&Visitor(wants), key, version, Wanted::Head).await;
+        let found = self.backend.get(&LookupAccess(access), key, version, ReadRange::Head).await;
         if let Some(found) = found.ok().filter(|found| found.manifest.etag == done.etag) {
             done.encryption = found.attributes.encryption;
-            if tells_checksums(&*self.backend, wants, done.encryption.as_deref()) {
+            if may_reveal_checksums(&*self.backend, access, done.encryption.as_deref()) {
                 done.checksum = found.manifest.checksums.first().cloned();
             }
         }
@@ -206,29 +216,29 @@ impl Operations {
         &self,
         request: S3Request<AbortMultipartUploadInput>,
     ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
+        let access = access_request(&request, &request.input.bucket)?;
         let key = translate::key(&request.input.key).map_err(s3)?;
         let upload = translate::upload(&request.input.upload_id).map_err(s3)?;
         if let Some(initiated) = request.input.if_match_initiated_time.map(translate::modified)
-            && self.upload(&wants, &key, upload).await?.created_ms / 1000 != initiated
+            && self.upload(&access, &key, upload).await?.created_ms / 1000 != initiated
         {
             return Err(s3(OpError::PreconditionFailed));
         }
-        upload::abort(&*self.backend, &wants, &key, upload).await.map_err(s3)?;
+        upload::abort(&*self.backend, &access, &key, upload).await.map_err(s3)?;
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }
 }
 
 fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
     let listed = input.multipart_upload.as_ref().and_then(|upload| upload.parts.as_ref());
-    let parts = listed.into_iter().flatten().map(named).collect::<S3Result<_>>()?;
+    let parts = listed.into_iter().flatten().map(parse_part).collect::<S3Result<_>>()?;
     let whole = ChecksumFields {
         crc32: input.checksum_crc32.clone(),
         crc32c: input.checksum_crc32c.clone(),
         crc64nvme: input.checksum_crc64nvme.clone(),
         sha1: input.checksum_sha1.clone(),
         sha256: input.checksum_sha256.clone(),
-        of: None,
+        checksum_type: None,
     };
     let full_object =
         input.checksum_type.as_ref().map(|of| of.as_str() == s3s::dto::ChecksumType::FULL_OBJECT);
@@ -240,24 +250,24 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
         checksum: whole.read().map_err(s3)?.into_iter().next(),
         full_object,
         size: size.map_err(|_| {
-            s3(errors::refusal(S3ErrorCode::InvalidArgument, "x-amz-mp-object-size is negative."))
+            s3(errors::rejection(S3ErrorCode::InvalidArgument, "x-amz-mp-object-size is negative."))
         })?,
     })
 }
 
-fn named(part: &CompletedPart) -> S3Result<Named> {
+fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
     let sums = ChecksumFields {
         crc32: part.checksum_crc32.clone(),
         crc32c: part.checksum_crc32c.clone(),
         crc64nvme: part.checksum_crc64nvme.clone(),
         sha1: part.checksum_sha1.clone(),
         sha256: part.checksum_sha256.clone(),
-        of: None,
+        checksum_type: None,
     };
     let number = part
         .part_number
-        .ok_or_else(|| s3(errors::refusal(S3ErrorCode::MalformedXML, "A part has no number.")))?;
-    Ok(Named {
+        .ok_or_else(|| s3(errors::rejection(S3ErrorCode::MalformedXML, "A part has no number.")))?;
+    Ok(ListedPart {
         number: translate::part_number(number).map_err(s3)?,
         etag: part.e_tag.as_ref().and_then(|tag| parse_etag(tag.value())),
         checksums: sums.read().map_err(s3)?,
@@ -266,22 +276,24 @@ fn named(part: &CompletedPart) -> S3Result<Named> {
 
 fn answer(bucket: String, key: &str, done: &Completed) -> CompleteMultipartUploadOutput {
     let sums = ChecksumFields::new(done.checksum.as_slice());
-    let told = told::of_object(done.encryption.as_deref(), None);
-    let told = |name: &str| told.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone());
+    let encryption_headers = response_headers::for_object(done.encryption.as_deref(), None);
+    let encryption_headers = |name: &str| {
+        encryption_headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value.clone())
+    };
     CompleteMultipartUploadOutput {
         bucket: Some(bucket),
-        key: repeated(key),
+        key: echoable(key),
         e_tag: Some(etag(done.etag)),
         checksum_crc32: sums.crc32,
         checksum_crc32c: sums.crc32c,
         checksum_crc64nvme: sums.crc64nvme,
         checksum_sha1: sums.sha1,
         checksum_sha256: sums.sha256,
-        checksum_type: sums.of,
+        checksum_type: sums.checksum_type,
         version_id: done.version_id.map(|id| id.to_string()),
-        server_side_encryption: told(METHOD).map(ServerSideEncryption::from),
-        ssekms_key_id: told(KEY_ID),
-        bucket_key_enabled: told(BUCKET_KEY).map(|_| true),
+        server_side_encryption: encryption_headers(METHOD).map(ServerSideEncryption::from),
+        ssekms_key_id: encryption_headers(KEY_ID),
+        bucket_key_enabled: encryption_headers(BUCKET_KEY).map(|_| true),
         ..CompleteMultipartUploadOutput::default()
     }
 }

@@ -1,7 +1,7 @@
 //! Versions of objects: whether a bucket keeps them, and their listing.
 
-use super::listings::{Writing, delimiter, some};
-use super::operations::{Operations, wants};
+use super::listings::{KeyEncoding, delimiter, non_empty};
+use super::operations::{Operations, access_request};
 use super::translate::{self, algorithm, etag, timestamp};
 use crate::errors::{self, s3};
 use crate::response::xml::VersionOrder;
@@ -14,7 +14,7 @@ use s3s::dto::{
 use s3s::{S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_metadata_client::api::cluster::BucketChange;
 use tenfour_metadata_client::api::index::{VersionEntry, VersionListEntry};
-use tenfour_ops::listing::{self, Page};
+use tenfour_ops::listing::{self, PageRequest};
 use tenfour_ops::{attributes, buckets};
 use tenfour_types::{VersionId, Versioning};
 
@@ -24,8 +24,8 @@ impl Operations {
         &self,
         request: S3Request<GetBucketVersioningInput>,
     ) -> S3Result<S3Response<GetBucketVersioningOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let settings = buckets::settings(&*self.backend, &wants).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let settings = buckets::settings(&*self.backend, &access).await.map_err(s3)?;
         let status = match settings.versioning {
             Versioning::Off => None,
             Versioning::Enabled => Some(BucketVersioningStatus::ENABLED),
@@ -39,22 +39,25 @@ impl Operations {
         &self,
         request: S3Request<PutBucketVersioningInput>,
     ) -> S3Result<S3Response<PutBucketVersioningOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let wanted = request.input.versioning_configuration;
-        if wanted.mfa_delete.is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED) {
+        let access = access_request(&request, &request.input.bucket)?;
+        let requested = request.input.versioning_configuration;
+        if requested.mfa_delete.is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED) {
             let text = "MFA delete is not supported, since users have no such devices here: protect versions by object lock.";
-            return Err(s3(errors::refusal(S3ErrorCode::NotImplemented, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
         }
-        let versioning = match wanted.status.as_ref().map(BucketVersioningStatus::as_str) {
+        let versioning = match requested.status.as_ref().map(BucketVersioningStatus::as_str) {
             Some(BucketVersioningStatus::ENABLED) => Versioning::Enabled,
             Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
             _ => {
                 let text = "The versioning state of a bucket is Enabled or Suspended.";
-                return Err(s3(errors::refusal(S3ErrorCode::IllegalVersioningConfigurationException, text)));
+                return Err(s3(errors::rejection(
+                    S3ErrorCode::IllegalVersioningConfigurationException,
+                    text,
+                )));
             }
         };
         let change = BucketChange::Versioning(versioning);
-        buckets::change(&*self.backend, &wants, change).await.map_err(s3)?;
+        buckets::change(&*self.backend, &access, change).await.map_err(s3)?;
         Ok(S3Response::new(PutBucketVersioningOutput::default()))
     }
 
@@ -62,40 +65,40 @@ impl Operations {
         &self,
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
-        let wants = wants(&request, &request.input.bucket)?;
-        let bucket = wants.bucket_now(&*self.backend).await.map_err(s3)?;
+        let access = access_request(&request, &request.input.bucket)?;
+        let bucket = access.resolve_bucket(&*self.backend).await.map_err(s3)?;
         let input = request.input.clone();
         if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
-            let listed = self.only_versions(request).await?;
+            let listed = self.list_unversioned(request).await?;
             // It may have been told only now that the bucket keeps versions.
             if self.backend.config().settings_of(bucket.id).versioning == Versioning::Off {
                 return Ok(listed);
             }
         }
-        let writing = Writing::new(input.encoding_type.as_ref())?;
-        let most = translate::most(input.max_keys, "max-keys").map_err(s3)?;
+        let key_encoding = KeyEncoding::new(input.encoding_type.as_ref())?;
+        let limit = translate::list_limit(input.max_keys, "max-keys").map_err(s3)?;
         let version = delimiter(input.version_id_marker.as_ref());
         let version = translate::version(version.as_deref()).map_err(s3)?;
         let key = delimiter(input.key_marker.as_ref());
         if version.is_some() && key.is_none() {
             let text = "A version-id marker cannot be specified without a key marker.";
-            return Err(s3(errors::refusal(S3ErrorCode::InvalidArgument, text)));
+            return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
         }
-        let page = Page {
+        let page = PageRequest {
             prefix: input.prefix.clone().unwrap_or_default(),
             delimiter: delimiter(input.delimiter.as_ref()),
             after: None,
-            most,
+            limit,
         };
         let after = key.map(|key| (key, version));
-        let found = listing::versions(&*self.backend, &wants, &page, after).await.map_err(s3)?;
+        let found = listing::versions(&*self.backend, &access, &page, after).await.map_err(s3)?;
         let owner = self.owner_of(&bucket);
 
-        let next = found.entries.last().filter(|_| found.more).map(|last| match last {
+        let next = found.entries.last().filter(|_| found.is_truncated).map(|last| match last {
             VersionListEntry::Version(version) => (&version.key, Some(version.attributes.id.to_marker())),
             VersionListEntry::CommonPrefix(prefix) => (prefix, None),
         });
-        let next = next.map(|(key, id)| (writing.text(key), id));
+        let next = next.map(|(key, id)| (key_encoding.text(key), id));
         let is_marker = |entry: &VersionListEntry| match entry {
             VersionListEntry::Version(entry) => Some(entry.attributes.is_marker),
             VersionListEntry::CommonPrefix(_) => None,
@@ -105,28 +108,30 @@ impl Operations {
         for entry in found.entries {
             match entry {
                 VersionListEntry::Version(entry) if entry.attributes.is_marker => {
-                    markers.push(marker(entry, writing, &owner));
+                    markers.push(marker(entry, key_encoding, &owner));
                 }
-                VersionListEntry::Version(entry) => versions.push(version_of(entry, writing, &owner)),
+                VersionListEntry::Version(entry) => {
+                    versions.push(version_to_dto(entry, key_encoding, &owner))
+                }
                 VersionListEntry::CommonPrefix(prefix) => {
-                    prefixes.push(CommonPrefix { prefix: Some(writing.text(&prefix)) });
+                    prefixes.push(CommonPrefix { prefix: Some(key_encoding.text(&prefix)) });
                 }
             }
         }
         let mut response = S3Response::new(ListObjectVersionsOutput {
             name: Some(input.bucket),
-            prefix: Some(writing.text(&page.prefix)),
-            delimiter: writing.optional(input.delimiter.as_ref()),
+            prefix: Some(key_encoding.text(&page.prefix)),
+            delimiter: key_encoding.optional(input.delimiter.as_ref()),
             encoding_type: input.encoding_type,
-            max_keys: i32::try_from(most).ok(),
-            key_marker: Some(writing.text(input.key_marker.as_deref().unwrap_or_default())),
+            max_keys: i32::try_from(limit).ok(),
+            key_marker: Some(key_encoding.text(input.key_marker.as_deref().unwrap_or_default())),
             version_id_marker: input.version_id_marker,
             is_truncated: Some(next.is_some()),
             next_version_id_marker: next.as_ref().and_then(|(_, id)| id.clone()),
             next_key_marker: next.map(|(key, _)| key),
-            versions: some(versions),
-            delete_markers: some(markers),
-            common_prefixes: some(prefixes),
+            versions: non_empty(versions),
+            delete_markers: non_empty(markers),
+            common_prefixes: non_empty(prefixes),
             ..ListObjectVersionsOutput::default()
         });
         response.extensions.insert(order);
@@ -134,7 +139,7 @@ impl Operations {
     }
 
     /// Where versioning was never enabled, every object is the only version of its key: a listing of objects is all.
-    async fn only_versions(
+    async fn list_unversioned(
         &self,
         request: S3Request<ListObjectVersionsInput>,
     ) -> S3Result<S3Response<ListObjectVersionsOutput>> {
@@ -180,11 +185,11 @@ impl Operations {
     }
 }
 
-fn version_of(entry: VersionEntry, writing: Writing, owner: &Owner) -> ObjectVersion {
+fn version_to_dto(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner) -> ObjectVersion {
     let VersionEntry { key, is_latest, size, etag: tag, modified_ms, checksums, attributes, .. } = entry;
     let class = attributes.storage_class.unwrap_or_else(|| attributes::STANDARD.to_owned());
     ObjectVersion {
-        key: Some(writing.text(&key)),
+        key: Some(key_encoding.text(&key)),
         version_id: Some(attributes.id.to_string()),
         is_latest: Some(is_latest),
         size: i64::try_from(size).ok(),
@@ -192,15 +197,15 @@ fn version_of(entry: VersionEntry, writing: Writing, owner: &Owner) -> ObjectVer
         last_modified: Some(timestamp(modified_ms)),
         storage_class: Some(ObjectVersionStorageClass::from(class)),
         checksum_type: translate::listed_checksum_type(tag, &checksums),
-        checksum_algorithm: some(checksums.into_iter().map(algorithm).collect()),
+        checksum_algorithm: non_empty(checksums.into_iter().map(algorithm).collect()),
         owner: Some(owner.clone()),
         ..ObjectVersion::default()
     }
 }
 
-fn marker(entry: VersionEntry, writing: Writing, owner: &Owner) -> DeleteMarkerEntry {
+fn marker(entry: VersionEntry, key_encoding: KeyEncoding, owner: &Owner) -> DeleteMarkerEntry {
     DeleteMarkerEntry {
-        key: Some(writing.text(&entry.key)),
+        key: Some(key_encoding.text(&entry.key)),
         version_id: Some(entry.attributes.id.to_string()),
         is_latest: Some(entry.is_latest),
         last_modified: Some(timestamp(entry.modified_ms)),

@@ -1,17 +1,17 @@
 //! What time it is: the world's, as the machine's clock shows it.
 
-use super::gate::real;
-use super::threads::is_begun;
+use super::gate::real_syscall;
+use super::threads::is_active;
 use super::world::{Clock, with};
 
 /// The wall clock at the beginning of the world: 1 January 2026, nanoseconds.
-const BEGINNING_NS: u64 = 1_767_225_600_000_000_000;
+const EPOCH_NS: u64 = 1_767_225_600_000_000_000;
 /// What a look at the clock costs, nanoseconds.
-const LOOK_NS: u64 = 25;
+const READ_COST_NS: u64 = 25;
 
 /// How much the wall clock shows more than the steady one.
-pub fn wall_ahead(clock: Clock) -> u64 {
-    BEGINNING_NS.saturating_add_signed(clock.ahead)
+pub fn wall_offset(clock: Clock) -> u64 {
+    EPOCH_NS.saturating_add_signed(clock.wall_offset)
 }
 
 /// In place of glibc's, which asks no kernel.
@@ -20,19 +20,21 @@ pub fn wall_ahead(clock: Clock) -> u64 {
 /// As of `clock_gettime`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(which: libc::clockid_t, into: *mut libc::timespec) -> i32 {
-    if !is_begun() {
-        return real(libc::SYS_clock_gettime, [which as usize, into.addr(), 0, 0, 0, 0]) as i32;
+    if !is_active() {
+        return real_syscall(libc::SYS_clock_gettime, [which as usize, into.addr(), 0, 0, 0, 0]) as i32;
     }
-    let shown = with(|world| {
-        world.threads.looks().forget();
-        world.now += LOOK_NS;
+    let reading = with(|world| {
+        world.threads.spin_detector().reset();
+        world.now += READ_COST_NS;
         let clock = world.clock();
-        let steady = clock.at(world.now);
+        let steady = clock.reading_at(world.now);
         let is_wall = matches!(which, libc::CLOCK_REALTIME | libc::CLOCK_REALTIME_COARSE);
-        if is_wall { steady + wall_ahead(clock) } else { steady }
+        if is_wall { steady + wall_offset(clock) } else { steady }
     });
-    let time =
-        libc::timespec { tv_sec: (shown / 1_000_000_000) as i64, tv_nsec: (shown % 1_000_000_000) as i64 };
+    let time = libc::timespec {
+        tv_sec: (reading / 1_000_000_000) as i64,
+        tv_nsec: (reading % 1_000_000_000) as i64,
+    };
     // SAFETY: the caller's.
     unsafe { into.write(time) };
     0

@@ -17,55 +17,55 @@ type Page = Option<Box<[u8; PAGE_BYTES]>>;
 
 /// What a flush has to wait for, or a power cut may undo.
 #[derive(Default)]
-struct Notes {
+struct UndoRecord {
     bytes: u64,
     pages: BTreeMap<usize, Page>,
 }
 
 /// A file's bytes.
 #[derive(Default)]
-pub struct Content {
+pub struct FileContent {
     /// Its length.
     pub bytes: u64,
     pages: Vec<Page>,
     /// The newest last. More than one while a flush runs.
-    notes: Vec<Notes>,
+    undo: Vec<UndoRecord>,
     /// How many of the notes, the oldest, belong to a flush that runs.
     in_flush: usize,
 }
 
-impl Content {
+impl FileContent {
     /// Reads; returns how much there was.
     pub fn read(&self, offset: u64, into: &mut [u8]) -> usize {
-        let there = self.bytes.saturating_sub(offset).min(into.len() as u64) as usize;
+        let available = self.bytes.saturating_sub(offset).min(into.len() as u64) as usize;
         let mut done = 0;
-        while done < there {
-            let (page, from) = place(offset + done as u64);
-            let piece = (PAGE_BYTES - from).min(there - done);
-            let into = &mut into[done..done + piece];
+        while done < available {
+            let (page, from) = page_and_offset(offset + done as u64);
+            let chunk = (PAGE_BYTES - from).min(available - done);
+            let into = &mut into[done..done + chunk];
             match self.pages.get(page) {
-                Some(Some(page)) => into.copy_from_slice(&page[from..from + piece]),
+                Some(Some(page)) => into.copy_from_slice(&page[from..from + chunk]),
                 _ => into.fill(0),
             }
-            done += piece;
+            done += chunk;
         }
-        there
+        available
     }
 
     /// Writes.
     pub fn write(&mut self, offset: u64, from: &[u8]) {
-        self.note();
+        self.begin_undo();
         let mut done = 0;
         while done < from.len() {
-            let (page, begin) = place(offset + done as u64);
-            let piece = (PAGE_BYTES - begin).min(from.len() - done);
-            let bytes = &from[done..done + piece];
-            done += piece;
-            if self.pages.get(page).is_none_or(Option::is_none) && *bytes == ZEROS[..piece] {
+            let (page, begin) = page_and_offset(offset + done as u64);
+            let chunk = (PAGE_BYTES - begin).min(from.len() - done);
+            let bytes = &from[done..done + chunk];
+            done += chunk;
+            if self.pages.get(page).is_none_or(Option::is_none) && *bytes == ZEROS[..chunk] {
                 continue;
             }
-            self.changing(page);
-            self.pages[page].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))[begin..begin + piece]
+            self.save_page(page);
+            self.pages[page].get_or_insert_with(|| Box::new([0; PAGE_BYTES]))[begin..begin + chunk]
                 .copy_from_slice(bytes);
         }
         self.bytes = self.bytes.max(offset + from.len() as u64);
@@ -73,15 +73,15 @@ impl Content {
 
     /// Makes it longer or shorter.
     pub fn resize(&mut self, bytes: u64) {
-        self.note();
+        self.begin_undo();
         if bytes < self.bytes {
-            let (first, from) = place(bytes);
+            let (first, from) = page_and_offset(bytes);
             for page in first..self.pages.len() {
                 if self.pages[page].is_some() {
-                    self.changing(page);
+                    self.save_page(page);
                     match &mut self.pages[page] {
-                        Some(kept) if page == first && from > 0 => kept[from..].fill(0),
-                        gone => *gone = None,
+                        Some(data) if page == first && from > 0 => data[from..].fill(0),
+                        slot => *slot = None,
                     }
                 }
             }
@@ -89,43 +89,43 @@ impl Content {
         self.bytes = bytes;
     }
 
-    fn note(&mut self) {
-        if self.notes.len() == self.in_flush {
-            self.notes.push(Notes { bytes: self.bytes, pages: BTreeMap::new() });
+    fn begin_undo(&mut self) {
+        if self.undo.len() == self.in_flush {
+            self.undo.push(UndoRecord { bytes: self.bytes, pages: BTreeMap::new() });
         }
     }
 
-    fn changing(&mut self, page: usize) {
+    fn save_page(&mut self, page: usize) {
         if self.pages.len() <= page {
             self.pages.resize_with(page + 1, || None);
         }
-        if let Some(notes) = self.notes.last_mut()
-            && !notes.pages.contains_key(&page)
+        if let Some(undo) = self.undo.last_mut()
+            && !undo.pages.contains_key(&page)
         {
-            notes.pages.insert(page, self.pages[page].clone());
+            undo.pages.insert(page, self.pages[page].clone());
         }
     }
 
     /// A flush begins: what is written from now on is not part of it. Returns whether there is anything to do.
-    pub fn flush_begins(&mut self) -> bool {
-        self.in_flush = self.notes.len();
+    pub fn begin_flush(&mut self) -> bool {
+        self.in_flush = self.undo.len();
         self.in_flush > 0
     }
 
     /// All flushes that had begun are done.
-    pub fn flush_ends(&mut self) {
-        self.notes.drain(..self.in_flush);
+    pub fn end_flush(&mut self) {
+        self.undo.drain(..self.in_flush);
         self.in_flush = 0;
     }
 
     /// What the power cut leaves.
     pub fn power_cut(&mut self, random: &mut Random) {
-        for notes in std::mem::take(&mut self.notes).into_iter().rev() {
+        for undo in std::mem::take(&mut self.undo).into_iter().rev() {
             // The longer file may be there with zeros in it, the shorter one never with more than it had.
-            if self.bytes < notes.bytes || random.once_in(2) {
-                self.bytes = notes.bytes;
+            if self.bytes < undo.bytes || random.once_in(2) {
+                self.bytes = undo.bytes;
             }
-            for (number, old) in notes.pages {
+            for (number, old) in undo.pages {
                 match random.below(8) {
                     0..3 => {}
                     3..7 => self.pages[number] = old,
@@ -134,11 +134,11 @@ impl Content {
             }
         }
         self.in_flush = 0;
-        let (first, from) = place(self.bytes);
+        let (first, from) = page_and_offset(self.bytes);
         for (page, content) in self.pages.iter_mut().enumerate().skip(first) {
             match content {
-                Some(kept) if page == first => kept[from..].fill(0),
-                gone => *gone = None,
+                Some(data) if page == first => data[from..].fill(0),
+                slot => *slot = None,
             }
         }
     }
@@ -158,7 +158,7 @@ fn tear(page: &mut Page, old: &Page, random: &mut Random) {
     }
 }
 
-fn place(offset: u64) -> (usize, usize) {
+fn page_and_offset(offset: u64) -> (usize, usize) {
     ((offset / PAGE_BYTES as u64) as usize, (offset % PAGE_BYTES as u64) as usize)
 }
 
@@ -166,7 +166,7 @@ fn place(offset: u64) -> (usize, usize) {
 mod tests {
     use super::*;
 
-    fn text(content: &Content) -> Vec<u8> {
+    fn text(content: &FileContent) -> Vec<u8> {
         let mut bytes = vec![9; content.bytes as usize + 3];
         let read = content.read(0, &mut bytes);
         bytes.truncate(read);
@@ -174,25 +174,25 @@ mod tests {
     }
 
     #[test]
-    fn what_was_flushed_survives_every_power_cut_and_what_was_not_some() {
-        let (mut lost, mut kept) = (0, 0);
+    fn only_flushed_data_is_sure_to_survive_power_cut() {
+        let (mut lost, mut data) = (0, 0);
         for seed in 0..64 {
-            let mut content = Content::default();
+            let mut content = FileContent::default();
             content.write(0, b"flushed");
-            assert!(content.flush_begins());
+            assert!(content.begin_flush());
             content.write(10_000, b"during the flush");
-            content.flush_ends();
+            content.end_flush();
             content.power_cut(&mut Random::new(seed));
             assert!(text(&content).starts_with(b"flushed"));
-            let is_there = text(&content).ends_with(b"during the flush");
-            (lost, kept) = (lost + usize::from(!is_there), kept + usize::from(is_there));
+            let survived = text(&content).ends_with(b"during the flush");
+            (lost, data) = (lost + usize::from(!survived), data + usize::from(survived));
         }
-        assert!(lost > 8 && kept > 8, "{lost} {kept}");
+        assert!(lost > 8 && data > 8, "{lost} {data}");
     }
 
     #[test]
-    fn a_shorter_file_has_zeros_behind_its_end() {
-        let mut content = Content::default();
+    fn truncated_file_reads_zeros_when_extended() {
+        let mut content = FileContent::default();
         content.write(4090, &[7; 20]);
         content.resize(4095);
         content.resize(9000);

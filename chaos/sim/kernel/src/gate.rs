@@ -62,7 +62,7 @@ struct KernelAction {
 }
 
 /// A system call that the real kernel does.
-pub fn real(number: libc::c_long, arguments: [usize; 6]) -> isize {
+pub fn real_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
     let [a, b, c, d, e, f] = arguments;
     // SAFETY: the gate is a plain system call; its callers pass what the call expects.
     unsafe { tenfour_sim_gate_call(number as usize, a, b, c, d, e, f) }
@@ -71,9 +71,9 @@ pub fn real(number: libc::c_long, arguments: [usize; 6]) -> isize {
 /// What a signal calls.
 pub type Handler = extern "C" fn(i32, *mut libc::siginfo_t, *mut libc::ucontext_t);
 
-/// From now on system calls of threads that called [`admit`] come to the simulation, unless the gate is open.
-pub fn begin() -> bool {
-    install(libc::SIGSYS, trapped)
+/// From now on system calls of threads that called [`register_thread`] come to the simulation, unless the gate is open.
+pub fn enable() -> bool {
+    install(libc::SIGSYS, on_sigsys)
 }
 
 /// Has a signal call this.
@@ -85,15 +85,15 @@ pub fn install(signal: i32, handler: Handler) -> bool {
         mask: 0,
     };
     let arguments = [signal as usize, (&raw const action).addr(), 0, 8, 0, 0];
-    real(libc::SYS_rt_sigaction, arguments) == 0
+    real_syscall(libc::SYS_rt_sigaction, arguments) == 0
 }
 
 /// Puts the calling thread under the gate.
-pub fn admit() -> bool {
-    let begin = tenfour_sim_gate_begin as *const () as usize;
-    let length = tenfour_sim_gate_end as *const () as usize - begin;
-    let arguments = [SET_DISPATCH as usize, DISPATCH_ON, begin, length, CLOSED.as_ptr().addr(), 0];
-    real(libc::SYS_prctl, arguments) == 0
+pub fn register_thread() -> bool {
+    let enable = tenfour_sim_gate_begin as *const () as usize;
+    let length = tenfour_sim_gate_end as *const () as usize - enable;
+    let arguments = [SET_DISPATCH as usize, DISPATCH_ON, enable, length, CLOSED.as_ptr().addr(), 0];
+    real_syscall(libc::SYS_prctl, arguments) == 0
 }
 
 /// Lets system calls through: the simulation itself runs.
@@ -112,20 +112,20 @@ pub fn is_closed() -> bool {
 }
 
 /// As libc's functions make a system call.
-fn called(number: libc::c_long, arguments: [usize; 6]) -> isize {
-    let answer = if is_closed() {
+fn libc_syscall(number: libc::c_long, arguments: [usize; 6]) -> isize {
+    let response = if is_closed() {
         open();
-        let answer = super::calls::answer(number as usize, arguments);
+        let response = super::syscalls::handle(number as usize, arguments);
         close();
-        answer
+        response
     } else {
-        real(number, arguments)
+        real_syscall(number, arguments)
     };
-    if answer >= 0 {
-        return answer;
+    if response >= 0 {
+        return response;
     }
     // SAFETY: every thread has its own.
-    unsafe { *libc::__errno_location() = -answer as i32 };
+    unsafe { *libc::__errno_location() = -response as i32 };
     -1
 }
 
@@ -140,34 +140,35 @@ extern "C" fn syscall(
     e: usize,
     f: usize,
 ) -> isize {
-    called(number, [a, b, c, d, e, f])
+    libc_syscall(number, [a, b, c, d, e, f])
 }
 
 /// In place of glibc's.
 #[unsafe(no_mangle)]
 extern "C" fn epoll_wait(set: i32, into: usize, most: i32, milliseconds: i32) -> i32 {
-    called(libc::SYS_epoll_wait, [set as usize, into, most as usize, milliseconds as usize, 0, 0]) as i32
+    libc_syscall(libc::SYS_epoll_wait, [set as usize, into, most as usize, milliseconds as usize, 0, 0])
+        as i32
 }
 
 /// In place of glibc's.
 #[unsafe(no_mangle)]
 extern "C" fn recv(from: i32, into: usize, bytes: usize, flags: i32) -> isize {
-    called(libc::SYS_recvfrom, [from as usize, into, bytes, flags as usize, 0, 0])
+    libc_syscall(libc::SYS_recvfrom, [from as usize, into, bytes, flags as usize, 0, 0])
 }
 
 /// In place of glibc's.
 #[unsafe(no_mangle)]
 extern "C" fn send(to: i32, from: usize, bytes: usize, flags: i32) -> isize {
-    called(libc::SYS_sendto, [to as usize, from, bytes, flags as usize, 0, 0])
+    libc_syscall(libc::SYS_sendto, [to as usize, from, bytes, flags as usize, 0, 0])
 }
 
 /// In place of glibc's.
 #[unsafe(no_mangle)]
 extern "C" fn write(to: i32, from: usize, bytes: usize) -> isize {
-    called(libc::SYS_write, [to as usize, from, bytes, 0, 0, 0])
+    libc_syscall(libc::SYS_write, [to as usize, from, bytes, 0, 0, 0])
 }
 
-extern "C" fn trapped(_signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
+extern "C" fn on_sigsys(_signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
     open();
     // SAFETY: the kernel passes the interrupted context, which is ours to change until we return.
     let registers = unsafe { &mut (*context).uc_mcontext.gregs };
@@ -180,7 +181,7 @@ extern "C" fn trapped(_signal: i32, _info: *mut libc::siginfo_t, context: *mut l
         at(libc::REG_R8),
         at(libc::REG_R9),
     ];
-    let answer = super::calls::answer(at(libc::REG_RAX), arguments);
-    registers[libc::REG_RAX as usize] = answer as i64;
+    let response = super::syscalls::handle(at(libc::REG_RAX), arguments);
+    registers[libc::REG_RAX as usize] = response as i64;
     close();
 }

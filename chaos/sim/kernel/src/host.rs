@@ -5,7 +5,7 @@ use std::time::Duration;
 const FIXED_ADDRESSES: libc::c_ulong = 0x0004_0000;
 
 /// Processes that are started from now on have their memory at the same addresses each time; false when the system refuses.
-pub fn fix_addresses() -> bool {
+pub fn disable_aslr() -> bool {
     // SAFETY: a plain system call that changes a flag of this process.
     unsafe {
         let before = libc::personality(0xffff_ffff);
@@ -18,7 +18,7 @@ pub struct Processors(Vec<usize>);
 
 impl Processors {
     /// Those of this process.
-    pub fn of_this_process() -> Self {
+    pub fn for_process() -> Self {
         // SAFETY: the set is numbers, and as long as it is said to be.
         let set = unsafe {
             let mut set: libc::cpu_set_t = std::mem::zeroed();
@@ -39,7 +39,7 @@ impl Processors {
     }
 
     /// What is started from now on runs on one of them alone: its threads take turns, and to wake one elsewhere takes longer.
-    pub fn choose(&self, slot: usize) {
+    pub fn pin(&self, slot: usize) {
         let Some(number) = self.0.get(slot % self.count()) else { return };
         // SAFETY: as above; where it fails, worlds are slower.
         unsafe {
@@ -51,7 +51,7 @@ impl Processors {
 }
 
 /// This process is ended when it has computed for so long, and allocates the same way whatever its threads do.
-pub fn limit(processor_time: Duration) {
+pub fn set_limits(processor_time: Duration) {
     let limit = libc::rlimit { rlim_cur: processor_time.as_secs(), rlim_max: processor_time.as_secs() };
     // SAFETY: plain calls with numbers.
     unsafe {

@@ -7,22 +7,22 @@
 #![cfg(target_arch = "x86_64")]
 #![allow(unsafe_code)] // System calls and their pointers: it stands where the kernel does.
 
-mod calls;
 mod clock;
 mod content;
 mod descriptors;
 mod disk;
-mod disk_calls;
+mod disk_syscalls;
 pub mod faults;
 mod gate;
-mod gone;
 pub mod host;
+mod keepalive;
+mod killed;
 mod network;
 mod random;
-mod silence;
-mod socket_calls;
+mod socket_syscalls;
 mod sockets;
 mod spin;
+mod syscalls;
 mod threads;
 mod trace;
 mod user;
@@ -32,17 +32,17 @@ pub use network::address_of;
 pub use random::Random;
 pub use world::Machine;
 
-use gate::real;
+use gate::real_syscall;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use world::{World, with};
 
 /// Processes that ended by themselves, and how.
-static ENDED: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
+static EXITED: std::sync::Mutex<Vec<(Machine, i32)>> = std::sync::Mutex::new(Vec::new());
 
 /// Turns this process into the world of a seed. The calling thread is the first one, on machine 0.
-pub fn begin(seed: u64) -> Result<(), &'static str> {
-    world::begin(World {
+pub fn init(seed: u64) -> Result<(), &'static str> {
+    world::init(World {
         now: 0,
         random: Random::new(seed),
         threads: threads::Threads::new(),
@@ -54,61 +54,61 @@ pub fn begin(seed: u64) -> Result<(), &'static str> {
         clocks: BTreeMap::new(),
         trace: trace::Trace::new(host::is_traced()),
     });
-    if !gate::begin() || !gate::admit() || !spin::watch() {
+    if !gate::enable() || !gate::register_thread() || !spin::start_sampling() {
         return Err("this kernel has no syscall user dispatch: Linux 5.11 or later on x86-64 is needed");
     }
-    threads::begin();
+    threads::activate();
     gate::close();
     Ok(())
 }
 
 /// Looks at the world from a simulated thread.
-fn enter<T>(work: impl FnOnce(&mut World) -> T) -> T {
+fn with_world<T>(work: impl FnOnce(&mut World) -> T) -> T {
     gate::open();
-    let answer = with(work);
+    let response = with(work);
     gate::close();
-    answer
+    response
 }
 
 /// Starts a process on a machine.
 pub fn start(machine: Machine, main: impl FnOnce() -> i32 + Send + 'static) {
-    enter(|world| world.threads.move_to(machine));
+    with_world(|world| world.threads.move_to(machine));
     let body = move || {
         let status = std::panic::catch_unwind(std::panic::AssertUnwindSafe(main)).unwrap_or(101);
         gate::open();
-        end_process(status);
+        exit_process(status);
     };
     let started = std::thread::Builder::new().name(format!("machine-{machine}")).spawn(body);
-    enter(|world| world.threads.move_to(0));
+    with_world(|world| world.threads.move_to(0));
     drop(started);
 }
 
 /// The process that runs ends by itself.
-fn end_process(status: i32) -> ! {
+fn exit_process(status: i32) -> ! {
     let machine = with(|world| world.machine());
-    if machine == gone::NOWHERE {
-        threads::vanish();
+    if machine == killed::DEAD_MACHINE {
+        threads::park_forever();
     }
     if machine == 0 {
         with(|world| world.trace.flush());
-        real(libc::SYS_exit_group, [status as usize, 0, 0, 0, 0, 0]);
+        real_syscall(libc::SYS_exit_group, [status as usize, 0, 0, 0, 0, 0]);
     }
-    ENDED.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push((machine, status));
+    EXITED.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push((machine, status));
     with(|world| world.end_processes(machine));
-    threads::vanish();
+    threads::park_forever();
 }
 
 /// The processes that ended by themselves since the last time, with their exit status.
-pub fn ended() -> Vec<(Machine, i32)> {
-    std::mem::take(&mut *ENDED.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
+pub fn take_exited() -> Vec<(Machine, i32)> {
+    std::mem::take(&mut *EXITED.lock().unwrap_or_else(std::sync::PoisonError::into_inner))
 }
 
 /// The simulation ends: what the calling thread does from now on is real, and no other thread runs any more. Returns how long it was,
 /// in simulated time, how many steps were taken, and their digest.
-pub fn leave() -> (Duration, u64, u64) {
+pub fn finish() -> (Duration, u64, u64) {
     gate::open();
-    spin::unwatch();
-    threads::leave();
+    spin::stop_sampling();
+    threads::deactivate();
     with(|world| {
         world.trace.flush();
         let (steps, digest) = world.trace.digest();
@@ -117,16 +117,16 @@ pub fn leave() -> (Duration, u64, u64) {
 }
 
 /// Adds a line to the trace.
-pub fn note(text: &str) {
-    enter(|world| world.trace.line(world.now, "simulation", format_args!("{text}")));
+pub fn trace_note(text: &str) {
+    with_world(|world| world.trace.line(world.now, "simulation", format_args!("{text}")));
 }
 
 /// What the simulation cannot do ends the run, and says so.
-fn give_up(why: &str) -> ! {
+fn abort(reason: &str) -> ! {
     gate::open();
-    let text = format!("tenfour-sim: {why}\n");
-    real(libc::SYS_write, [2, text.as_ptr().addr(), text.len(), 0, 0, 0]);
-    real(libc::SYS_exit_group, [3, 0, 0, 0, 0, 0]);
+    let text = format!("tenfour-sim: {reason}\n");
+    real_syscall(libc::SYS_write, [2, text.as_ptr().addr(), text.len(), 0, 0, 0]);
+    real_syscall(libc::SYS_exit_group, [3, 0, 0, 0, 0, 0]);
     loop {
         std::hint::spin_loop();
     }

@@ -13,8 +13,8 @@ const REMOTE_NS: (u64, u64) = (30_000, 200_000);
 const LATE_ONCE_IN: u64 = 200;
 const LATE_NS: (u64, u64) = (1_000_000, 20_000_000);
 /// Where segments are outdated, one in so many comes when its sender may have given up and sent it again.
-const OUTDATED_ONCE_IN: u64 = 30;
-const OUTDATED_NS: (u64, u64) = (200_000_000, 8_000_000_000);
+const DELAYED_ONCE_IN: u64 = 30;
+const DELAYED_NS: (u64, u64) = (200_000_000, 8_000_000_000);
 
 /// The links.
 #[derive(Default)]
@@ -26,7 +26,7 @@ pub struct Network {
     /// Segments to and from a machine take so much longer, nanoseconds.
     slow: BTreeMap<Machine, u64>,
     /// Some segments to and from these come seconds later, and hold up their connection.
-    outdated: BTreeSet<Machine>,
+    delayed: BTreeSet<Machine>,
     /// Machines whose links carry only so many bytes per second, in each direction.
     throttled: BTreeMap<Machine, u64>,
     /// Until when a throttled link is busy with earlier segments, by sender and receiver.
@@ -45,9 +45,8 @@ impl Network {
         if from == to {
             return random.between(LOCAL_NS.0, LOCAL_NS.1);
         }
-        if (self.outdated.contains(&from) || self.outdated.contains(&to)) && random.once_in(OUTDATED_ONCE_IN)
-        {
-            return random.between(OUTDATED_NS.0, OUTDATED_NS.1);
+        if (self.delayed.contains(&from) || self.delayed.contains(&to)) && random.once_in(DELAYED_ONCE_IN) {
+            return random.between(DELAYED_NS.0, DELAYED_NS.1);
         }
         let slow = self.slow.get(&from).max(self.slow.get(&to)).copied().unwrap_or(0);
         let (first, end) = if random.once_in(LATE_ONCE_IN) { LATE_NS } else { REMOTE_NS };
@@ -96,11 +95,11 @@ impl Network {
     }
 
     /// From now on some of what a machine sends and gets is outdated when it arrives, or none of it.
-    pub fn set_outdated(&mut self, machine: Machine, is_outdated: bool) {
-        if is_outdated {
-            self.outdated.insert(machine)
+    pub fn set_delayed(&mut self, machine: Machine, is_delayed: bool) {
+        if is_delayed {
+            self.delayed.insert(machine)
         } else {
-            self.outdated.remove(&machine)
+            self.delayed.remove(&machine)
         };
     }
 

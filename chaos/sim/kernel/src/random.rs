@@ -8,12 +8,12 @@ impl Random {
     /// The stream of a seed.
     pub fn new(seed: u64) -> Self {
         let mut random = Self(seed ^ 0x7465_6e66_6f75_7221);
-        random.draw();
+        random.next_u64();
         random
     }
 
     /// The next number.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut next = self.0;
         next = (next ^ (next >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -23,7 +23,7 @@ impl Random {
 
     /// Below `end`, which is not 0.
     pub fn below(&mut self, end: u64) -> u64 {
-        ((u128::from(self.draw()) * u128::from(end)) >> 64) as u64
+        ((u128::from(self.next_u64()) * u128::from(end)) >> 64) as u64
     }
 
     /// One of these.
@@ -38,8 +38,8 @@ impl Random {
 
     /// Fills memory.
     pub fn fill(&mut self, into: &mut [u8]) {
-        for piece in into.chunks_mut(8) {
-            piece.copy_from_slice(&self.draw().to_le_bytes()[..piece.len()]);
+        for chunk in into.chunks_mut(8) {
+            chunk.copy_from_slice(&self.next_u64().to_le_bytes()[..chunk.len()]);
         }
     }
 }
@@ -49,10 +49,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_has_its_own_numbers_and_always_the_same() {
+    fn sequence_is_determined_by_seed() {
         let of = |seed| {
             let mut random = Random::new(seed);
-            [random.draw(), random.draw()]
+            [random.next_u64(), random.next_u64()]
         };
         assert_eq!(of(1), of(1));
         assert_ne!(of(1), of(2));

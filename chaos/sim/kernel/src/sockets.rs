@@ -3,14 +3,14 @@
 //! Each direction of a stream is a queue of segments with their times of arrival. Order within a stream is kept, between streams it is
 //! not. While a link is cut, segments wait as they would be sent again; a peer that stays silent is given up.
 
-use super::descriptors::Kind;
+use super::descriptors::FileKind;
 use super::world::{Event, Machine, World};
 use std::collections::VecDeque;
 
 /// Bytes on their way and unread in one direction; a sender waits for more room.
 const WINDOW_BYTES: usize = 1 << 20;
 /// What was not delivered is sent again after this.
-const AGAIN_NS: u64 = 100_000_000;
+const RETRANSMIT_NS: u64 = 100_000_000;
 /// A request to connect is repeated so often, once a second.
 const CONNECT_TRIES: u32 = 20;
 
@@ -29,7 +29,7 @@ pub struct Listener {
 enum Segment {
     Data(Vec<u8>),
     /// The peer sends no more.
-    End,
+    Fin,
     /// The peer knows nothing of this connection.
     Reset,
     /// The connection is there.
@@ -54,14 +54,14 @@ pub struct Stream {
     pub(super) peer_machine: Machine,
     arrived: VecDeque<(Vec<u8>, usize)>,
     arrived_bytes: usize,
-    coming: VecDeque<Segment>,
-    pub(super) coming_bytes: usize,
+    in_flight: VecDeque<Segment>,
+    pub(super) in_flight_bytes: usize,
     last_arrival: u64,
     pub(super) is_connecting: bool,
     pub(super) is_broken: bool,
-    has_ended: bool,
-    sends_no_more: bool,
-    wants_room: bool,
+    received_fin: bool,
+    is_write_shutdown: bool,
+    wants_space: bool,
     /// When the peer's silence was noticed.
     pub(super) silent_since: Option<u64>,
 }
@@ -79,26 +79,26 @@ impl Stream {
             peer_machine: machine,
             arrived: VecDeque::new(),
             arrived_bytes: 0,
-            coming: VecDeque::new(),
-            coming_bytes: 0,
+            in_flight: VecDeque::new(),
+            in_flight_bytes: 0,
             last_arrival: 0,
             is_connecting: false,
             is_broken: false,
-            has_ended: false,
-            sends_no_more: false,
-            wants_room: false,
+            received_fin: false,
+            is_write_shutdown: false,
+            wants_space: false,
             silent_since: None,
         }
     }
 
     /// Its machine is off: it sends nothing more, not even an end.
-    pub fn fall_dead(&mut self) {
+    pub fn mark_dead(&mut self) {
         self.is_broken = true;
     }
 
     /// Bytes that were sent to it and not read yet.
-    pub fn held_bytes(&self) -> usize {
-        self.arrived_bytes + self.coming_bytes
+    pub fn unread_bytes(&self) -> usize {
+        self.arrived_bytes + self.in_flight_bytes
     }
 
     /// As `epoll` says it; `sent` bytes are not read by the peer yet.
@@ -110,14 +110,14 @@ impl Stream {
         if self.is_broken || self.error.is_some() {
             ready |= libc::EPOLLIN | libc::EPOLLOUT | libc::EPOLLERR | libc::EPOLLHUP | libc::EPOLLRDHUP;
         }
-        if self.arrived_bytes > 0 || self.has_ended {
+        if self.arrived_bytes > 0 || self.received_fin {
             ready |= libc::EPOLLIN;
         }
-        if self.has_ended {
+        if self.received_fin {
             ready |= libc::EPOLLRDHUP;
-            ready |= if self.sends_no_more { libc::EPOLLHUP } else { 0 };
+            ready |= if self.is_write_shutdown { libc::EPOLLHUP } else { 0 };
         }
-        if self.peer.is_none() && !self.has_ended {
+        if self.peer.is_none() && !self.received_fin {
             ready |= libc::EPOLLOUT | libc::EPOLLHUP;
         } else if sent < WINDOW_BYTES {
             ready |= libc::EPOLLOUT;
@@ -125,23 +125,23 @@ impl Stream {
         ready
     }
 
-    fn takes(&mut self, into: &mut [u8]) -> usize {
-        let mut taken = 0;
-        while taken < into.len() {
+    fn read(&mut self, into: &mut [u8]) -> usize {
+        let mut count = 0;
+        while count < into.len() {
             let Some((bytes, from)) = self.arrived.front_mut() else { break };
-            let piece = (bytes.len() - *from).min(into.len() - taken);
-            into[taken..taken + piece].copy_from_slice(&bytes[*from..*from + piece]);
-            taken += piece;
-            *from += piece;
+            let chunk = (bytes.len() - *from).min(into.len() - count);
+            into[count..count + chunk].copy_from_slice(&bytes[*from..*from + chunk]);
+            count += chunk;
+            *from += chunk;
             if *from == bytes.len() {
                 self.arrived.pop_front();
             }
         }
-        self.arrived_bytes -= taken;
-        taken
+        self.arrived_bytes -= count;
+        count
     }
 
-    fn shows(&self, into: &mut [u8]) -> usize {
+    fn peek(&self, into: &mut [u8]) -> usize {
         let arrived = self.arrived.iter().flat_map(|(bytes, from)| &bytes[*from..]);
         into.iter_mut().zip(arrived).map(|(to, byte)| *to = *byte).count()
     }
@@ -149,10 +149,10 @@ impl Stream {
 
 impl World {
     /// Two streams that are connected, both of one machine.
-    pub fn pair(&mut self) -> (usize, usize) {
+    pub fn socket_pair(&mut self) -> (usize, usize) {
         let machine = self.machine();
-        let one = self.descriptors.make(Kind::Stream(Stream::new(machine)));
-        let other = self.descriptors.make(Kind::Stream(Stream::new(machine)));
+        let one = self.descriptors.create(FileKind::Stream(Stream::new(machine)));
+        let other = self.descriptors.create(FileKind::Stream(Stream::new(machine)));
         for (stream, peer) in [(one, other), (other, one)] {
             if let Some(stream) = self.descriptors.stream(stream) {
                 stream.peer = Some(peer);
@@ -163,41 +163,41 @@ impl World {
 
     /// Sends as much as there is room for; an error is negative.
     pub fn send(&mut self, stream: usize, bytes: &mut dyn Iterator<Item = &[u8]>) -> isize {
-        let held = self.held_by_peer(stream);
+        let held = self.unread_by_peer(stream);
         let Some(sender) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK as isize };
         if let Some(error) = sender.error.take() {
             return -error as isize;
         }
-        if sender.is_broken || sender.sends_no_more {
+        if sender.is_broken || sender.is_write_shutdown {
             return -libc::EPIPE as isize;
         }
         if sender.is_connecting {
             return -libc::EAGAIN as isize;
         }
         let Some(peer) = sender.peer else { return -libc::ENOTCONN as isize };
-        let room = WINDOW_BYTES.saturating_sub(held);
-        if room == 0 {
-            sender.wants_room = true;
+        let space = WINDOW_BYTES.saturating_sub(held);
+        if space == 0 {
+            sender.wants_space = true;
             return -libc::EAGAIN as isize;
         }
         let mut data = Vec::new();
         for part in bytes {
-            let taken = part.len().min(room - data.len());
-            data.extend_from_slice(&part[..taken]);
+            let count = part.len().min(space - data.len());
+            data.extend_from_slice(&part[..count]);
         }
-        sender.wants_room = data.len() == room;
+        sender.wants_space = data.len() == space;
         let sent = data.len();
-        self.post(stream, peer, Segment::Data(data));
+        self.send_segment(stream, peer, Segment::Data(data));
         sent as isize
     }
 
-    fn held_by_peer(&mut self, stream: usize) -> usize {
+    fn unread_by_peer(&mut self, stream: usize) -> usize {
         let peer = self.descriptors.stream(stream).and_then(|stream| stream.peer);
-        peer.and_then(|peer| self.descriptors.stream(peer)).map_or(0, |peer| peer.held_bytes())
+        peer.and_then(|peer| self.descriptors.stream(peer)).map_or(0, |peer| peer.unread_bytes())
     }
 
     /// Reads what is there, and leaves it there if so wished; an error is negative.
-    pub fn receive(&mut self, stream: usize, into: &mut [u8], leaves: bool) -> isize {
+    pub fn receive(&mut self, stream: usize, into: &mut [u8], is_peek: bool) -> isize {
         let Some(receiver) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK as isize };
         if let Some(error) = receiver.error.take() {
             return -error as isize;
@@ -205,21 +205,21 @@ impl World {
         if into.is_empty() {
             return 0;
         }
-        let taken = if leaves { receiver.shows(into) } else { receiver.takes(into) };
-        if taken == 0 {
-            let is_over = receiver.has_ended || receiver.is_broken;
+        let count = if is_peek { receiver.peek(into) } else { receiver.read(into) };
+        if count == 0 {
+            let is_closed = receiver.received_fin || receiver.is_broken;
             let is_idle = receiver.peer.is_none() && !receiver.is_connecting;
-            return if is_over { 0 } else { -if is_idle { libc::ENOTCONN } else { libc::EAGAIN } as isize };
+            return if is_closed { 0 } else { -if is_idle { libc::ENOTCONN } else { libc::EAGAIN } as isize };
         }
-        let (held, peer) = (receiver.held_bytes(), receiver.peer);
+        let (held, peer) = (receiver.unread_bytes(), receiver.peer);
         if held < WINDOW_BYTES / 3 * 2
             && let Some(peer) = peer
             && let Some(sender) = self.descriptors.stream(peer)
-            && std::mem::take(&mut sender.wants_room)
+            && std::mem::take(&mut sender.wants_space)
         {
-            self.happened(peer);
+            self.notify_watchers(peer);
         }
-        taken as isize
+        count as isize
     }
 
     /// Whether nothing is left to read for now.
@@ -228,17 +228,17 @@ impl World {
     }
 
     /// `shutdown` of the sending side.
-    pub fn send_no_more(&mut self, stream: usize) -> i32 {
+    pub fn shutdown_write(&mut self, stream: usize) -> i32 {
         let Some(sender) = self.descriptors.stream(stream) else { return -libc::ENOTSOCK };
         let Some(peer) = sender.peer.filter(|_| !sender.is_broken) else { return -libc::ENOTCONN };
-        if !std::mem::replace(&mut sender.sends_no_more, true) {
-            self.post(stream, peer, Segment::End);
+        if !std::mem::replace(&mut sender.is_write_shutdown, true) {
+            self.send_segment(stream, peer, Segment::Fin);
         }
         0
     }
 
     /// Sends a segment from one end to the other.
-    fn post(&mut self, from: usize, to: usize, segment: Segment) {
+    fn send_segment(&mut self, from: usize, to: usize, segment: Segment) {
         let Some(machines) = self.descriptors.stream(from).map(|from| (from.machine, from.peer_machine))
         else {
             return;
@@ -260,34 +260,34 @@ impl World {
         let at = (now + delay).max(receiver.last_arrival);
         receiver.last_arrival = at;
         if let Segment::Data(data) = &segment {
-            receiver.coming_bytes += data.len();
+            receiver.in_flight_bytes += data.len();
         }
-        receiver.coming.push_back(segment);
-        self.at(at, Event::Arrive { stream: to });
+        receiver.in_flight.push_back(segment);
+        self.schedule(at, Event::Arrive { stream: to });
     }
 
-    pub(super) fn arrive(&mut self, stream: usize) {
+    pub(super) fn deliver(&mut self, stream: usize) {
         let now = self.now;
         let Some(receiver) = self.descriptors.stream(stream) else { return };
         let (machine, peer_machine, peer) = (receiver.machine, receiver.peer_machine, receiver.peer);
         if self.network.is_cut(peer_machine, machine) {
-            self.at(now + AGAIN_NS, Event::Arrive { stream });
+            self.schedule(now + RETRANSMIT_NS, Event::Arrive { stream });
             // Its sender hears nothing either, and gives up in time.
             if let Some(peer) = peer {
-                self.fall_silent(peer);
+                self.start_probing(peer);
             }
             return;
         }
         let Some(receiver) = self.descriptors.stream(stream) else { return };
-        match receiver.coming.pop_front() {
+        match receiver.in_flight.pop_front() {
             Some(Segment::Data(data)) => {
-                receiver.coming_bytes -= data.len();
+                receiver.in_flight_bytes -= data.len();
                 if !receiver.is_broken {
                     receiver.arrived_bytes += data.len();
                     receiver.arrived.push_back((data, 0));
                 }
             }
-            Some(Segment::End) => receiver.has_ended = true,
+            Some(Segment::Fin) => receiver.received_fin = true,
             Some(Segment::Reset) => {
                 receiver.error =
                     Some(if receiver.is_connecting { libc::ECONNREFUSED } else { libc::ECONNRESET });
@@ -297,24 +297,24 @@ impl World {
             Some(Segment::Connected) => receiver.is_connecting = false,
             None => return,
         }
-        self.happened(stream);
+        self.notify_watchers(stream);
     }
 
     /// One end of a connection loses it at once, the other after what is on its way.
     pub fn reset(&mut self, stream: usize, peer: usize) {
-        self.break_with(stream, libc::ECONNRESET);
-        self.post(stream, peer, Segment::Reset);
+        self.fail_stream(stream, libc::ECONNRESET);
+        self.send_segment(stream, peer, Segment::Reset);
     }
 
     /// The last holder closed it.
     pub(super) fn stream_closed(&mut self, stream: &Stream) {
         let Some(peer) = stream.peer.filter(|_| !stream.is_broken) else { return };
-        let is_cut_short = stream.arrived_bytes > 0 || stream.coming_bytes > 0;
-        if stream.sends_no_more && !is_cut_short {
+        let is_cut_short = stream.arrived_bytes > 0 || stream.in_flight_bytes > 0;
+        if stream.is_write_shutdown && !is_cut_short {
             return;
         }
         let delay = self.network.delay(&mut self.random, (stream.machine, stream.peer_machine));
-        self.enqueue(peer, if is_cut_short { Segment::Reset } else { Segment::End }, delay);
+        self.enqueue(peer, if is_cut_short { Segment::Reset } else { Segment::Fin }, delay);
     }
 
     /// Begins to listen.
@@ -325,7 +325,7 @@ impl World {
             return -libc::EADDRINUSE;
         }
         if let Some(found) = self.descriptors.get(open) {
-            found.kind = Kind::Listener(Listener { address, backlog: VecDeque::new() });
+            found.kind = FileKind::Listener(Listener { address, backlog: VecDeque::new() });
         }
         self.network.listeners.insert(address, open);
         0
@@ -334,7 +334,7 @@ impl World {
     pub(super) fn listener_closed(&mut self, listener: &Listener) {
         self.network.listeners.remove(&listener.address);
         for waiting in &listener.backlog {
-            self.let_go(*waiting);
+            self.release(*waiting);
         }
     }
 
@@ -351,11 +351,11 @@ impl World {
         stream.is_connecting = true;
         let delay = self.network.delay(&mut self.random, (machine, to));
         let now = self.now;
-        self.at(now + delay, Event::Connect { stream: open, tries: 0 });
+        self.schedule(now + delay, Event::Connect { stream: open, tries: 0 });
         -libc::EINPROGRESS
     }
 
-    pub(super) fn connect_arrives(&mut self, open: usize, tries: u32) {
+    pub(super) fn on_connect(&mut self, open: usize, tries: u32) {
         let now = self.now;
         let Some(caller) = self.descriptors.stream(open).filter(|caller| caller.is_connecting) else {
             return;
@@ -364,9 +364,9 @@ impl World {
         let (local, remote) = (caller.local, caller.remote);
         if self.network.is_cut(from, to) || self.network.is_cut(to, from) {
             if tries < CONNECT_TRIES {
-                self.at(now + 1_000_000_000, Event::Connect { stream: open, tries: tries + 1 });
+                self.schedule(now + 1_000_000_000, Event::Connect { stream: open, tries: tries + 1 });
             } else {
-                self.break_with(open, libc::ETIMEDOUT);
+                self.fail_stream(open, libc::ETIMEDOUT);
             }
             return;
         }
@@ -378,14 +378,15 @@ impl World {
         let mut answering = Stream::new(to);
         (answering.local, answering.remote) = (remote, local);
         (answering.peer, answering.peer_machine) = (Some(open), from);
-        let answering = self.descriptors.make(Kind::Stream(answering));
+        let answering = self.descriptors.create(FileKind::Stream(answering));
         if let Some(held) = self.descriptors.get(answering) {
-            held.holders = 1;
+            held.ref_count = 1;
         }
-        if let Some(Kind::Listener(listener)) = self.descriptors.get(listener).map(|open| &mut open.kind) {
+        if let Some(FileKind::Listener(listener)) = self.descriptors.get(listener).map(|open| &mut open.kind)
+        {
             listener.backlog.push_back(answering);
         }
-        self.happened(listener);
+        self.notify_watchers(listener);
         if let Some(caller) = self.descriptors.stream(open) {
             caller.peer = Some(answering);
         }
@@ -395,7 +396,7 @@ impl World {
     /// The next connection of a listener.
     pub fn accept(&mut self, open: usize) -> Result<usize, i32> {
         match self.descriptors.get(open).map(|open| &mut open.kind) {
-            Some(Kind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),
+            Some(FileKind::Listener(listener)) => listener.backlog.pop_front().ok_or(libc::EAGAIN),
             _ => Err(libc::EINVAL),
         }
     }

@@ -4,72 +4,72 @@
 //! it does nothing but wait, whenever the look came; so it gives way, and runs stay the same. A thread that computes has other registers
 //! each time, and is left alone.
 
-use super::gate::{self, real};
+use super::gate::{self, real_syscall};
 use super::threads;
 use super::world::try_with;
 
 /// How often the timer looks, microseconds of computing.
-const LOOK_US: i64 = 1_000;
+const SAMPLE_INTERVAL_US: i64 = 1_000;
 /// The registers, with the instruction's address and the flags, and a digest of the top of the stack, where loops have counters too.
 const REGISTERS: usize = 19;
 /// Bytes of the stack that are looked at, from below the red zone on.
 const RED_ZONE_BYTES: usize = 128;
 const STACK_BYTES: usize = 1024;
 /// So many looks at the same state are no chance.
-const REPEATED: u32 = 3;
+const REPEATS_MIN: u32 = 3;
 /// How long a thread that only waits is left out at first, nanoseconds of the world; twice as long each time, since each look at it costs
 /// real time.
-const LEFT_OUT_NS: u64 = 400_000;
-const DOUBLED_MAX: u32 = 3;
+const SUSPEND_NS: u64 = 400_000;
+const DOUBLINGS_MAX: u32 = 3;
 /// Loops of so many instructions are recognised for certain.
-const LOOKS_KEPT: usize = 12;
+const SAMPLES_KEPT: usize = 12;
 
 /// What a thread's registers were at the last looks.
 #[derive(Default)]
-pub struct Looks {
-    seen: [[i64; REGISTERS]; LOOKS_KEPT],
+pub struct SpinDetector {
+    seen: [[i64; REGISTERS]; SAMPLES_KEPT],
     count: usize,
     repeated: u32,
-    left_out: u32,
+    suspensions: u32,
 }
 
-impl Looks {
+impl SpinDetector {
     /// The thread called somebody: it does not only wait.
-    pub fn forget(&mut self) {
-        (self.count, self.repeated, self.left_out) = (0, 0, 0);
+    pub fn reset(&mut self) {
+        (self.count, self.repeated, self.suspensions) = (0, 0, 0);
     }
 
     /// When these were seen before: how long the thread is to be left out.
-    fn repeat(&mut self, registers: [i64; REGISTERS]) -> Option<u64> {
-        if self.seen[..self.count.min(LOOKS_KEPT)].contains(&registers) {
+    fn observe(&mut self, registers: [i64; REGISTERS]) -> Option<u64> {
+        if self.seen[..self.count.min(SAMPLES_KEPT)].contains(&registers) {
             self.repeated += 1;
-            if self.repeated < REPEATED {
+            if self.repeated < REPEATS_MIN {
                 return None;
             }
-            self.left_out += 1;
-            return Some(LEFT_OUT_NS << (self.left_out - 1).min(DOUBLED_MAX));
+            self.suspensions += 1;
+            return Some(SUSPEND_NS << (self.suspensions - 1).min(DOUBLINGS_MAX));
         }
-        self.seen[self.count % LOOKS_KEPT] = registers;
+        self.seen[self.count % SAMPLES_KEPT] = registers;
         self.count += 1;
         None
     }
 }
 
 /// Begins to look.
-pub fn watch() -> bool {
-    let every = libc::timeval { tv_sec: 0, tv_usec: LOOK_US };
+pub fn start_sampling() -> bool {
+    let every = libc::timeval { tv_sec: 0, tv_usec: SAMPLE_INTERVAL_US };
     let timer = libc::itimerval { it_interval: every, it_value: every };
     let arguments = [libc::ITIMER_VIRTUAL as usize, (&raw const timer).addr(), 0, 0, 0, 0];
-    gate::install(libc::SIGVTALRM, looked) && real(libc::SYS_setitimer, arguments) == 0
+    gate::install(libc::SIGVTALRM, on_sample) && real_syscall(libc::SYS_setitimer, arguments) == 0
 }
 
 /// Ends it.
-pub fn unwatch() {
+pub fn stop_sampling() {
     let timer: libc::itimerval = super::user::zeroed();
-    real(libc::SYS_setitimer, [libc::ITIMER_VIRTUAL as usize, (&raw const timer).addr(), 0, 0, 0, 0]);
+    real_syscall(libc::SYS_setitimer, [libc::ITIMER_VIRTUAL as usize, (&raw const timer).addr(), 0, 0, 0, 0]);
 }
 
-extern "C" fn looked(signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
+extern "C" fn on_sample(signal: i32, _info: *mut libc::siginfo_t, context: *mut libc::ucontext_t) {
     // The simulation itself runs, or a thread begins or ends.
     if !gate::is_closed() {
         return;
@@ -77,8 +77,8 @@ extern "C" fn looked(signal: i32, _info: *mut libc::siginfo_t, context: *mut lib
     // The signal is the process's: any thread may get it, also one that sleeps until it is its turn.
     let running = threads::running();
     if running != threads::thread_id() {
-        let process = real(libc::SYS_getpid, [0; 6]) as usize;
-        real(libc::SYS_tgkill, [process, running as usize, signal as usize, 0, 0, 0]);
+        let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
+        real_syscall(libc::SYS_tgkill, [process, running as usize, signal as usize, 0, 0, 0]);
         return;
     }
     let mut registers = [0; REGISTERS];
@@ -91,10 +91,10 @@ extern "C" fn looked(signal: i32, _info: *mut libc::siginfo_t, context: *mut lib
         (digest ^ word).wrapping_mul(0x0000_0100_0000_01b3).rotate_left(23)
     });
     // The interrupted thread may be inside the allocator: nothing is allocated before it is known to wait.
-    let waiting = try_with(|world| world.threads.looks().repeat(registers));
-    if let Some(left_out) = waiting.flatten() {
+    let waiting = try_with(|world| world.threads.spin_detector().observe(registers));
+    if let Some(suspensions) = waiting.flatten() {
         gate::open();
-        threads::pause(left_out);
+        threads::pause(suspensions);
         gate::close();
     }
 }
@@ -104,18 +104,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_thread_that_repeats_itself_waits() {
-        let mut looks = Looks::default();
+    fn only_repeating_state_counts_as_spinning() {
+        let mut detector = SpinDetector::default();
         let registers = |counter| {
             let mut registers = [7; REGISTERS];
             registers[3] = counter;
             registers
         };
-        assert!((0..100).all(|counter| looks.repeat(registers(counter)).is_none()));
-        assert_eq!([looks.repeat(registers(95)), looks.repeat(registers(95))], [None, None]);
-        assert_eq!(looks.repeat(registers(95)), Some(LEFT_OUT_NS));
-        assert_eq!(looks.repeat(registers(96)), Some(2 * LEFT_OUT_NS));
-        looks.forget();
-        assert_eq!(looks.repeat(registers(95)), None);
+        assert!((0..100).all(|counter| detector.observe(registers(counter)).is_none()));
+        assert_eq!([detector.observe(registers(95)), detector.observe(registers(95))], [None, None]);
+        assert_eq!(detector.observe(registers(95)), Some(SUSPEND_NS));
+        assert_eq!(detector.observe(registers(96)), Some(2 * SUSPEND_NS));
+        detector.reset();
+        assert_eq!(detector.observe(registers(95)), None);
     }
 }

@@ -3,9 +3,9 @@
 //! A thread gives its turn away where it would block, and now and then at a system call. It keeps it everywhere else, so code between
 //! two system calls runs undisturbed. Invariant: the turn is always with exactly one thread, also while one is born or ends.
 
-use super::gate::{self, real};
-use super::gone::NOWHERE;
-use super::spin::Looks;
+use super::gate::{self, real_syscall};
+use super::killed::DEAD_MACHINE;
+use super::spin::SpinDetector;
 use super::world::{Event, Machine, World, with};
 use std::collections::{BTreeMap, VecDeque};
 use std::ffi::c_void;
@@ -32,13 +32,13 @@ struct Thread {
     machine: Machine,
     state: State,
     /// Counts its waits, so that an old timeout ends none that came later.
-    wait: u64,
+    wait_id: u64,
     is_woken: bool,
     /// 1 when it is its turn.
     turn: &'static AtomicU32,
     /// Of the real thread; known once it has run.
     id: i32,
-    looks: Looks,
+    spin_detector: SpinDetector,
 }
 
 /// All threads.
@@ -47,7 +47,7 @@ pub struct Threads {
     ready: Vec<usize>,
     current: usize,
     /// A real thread that is about to be gone: memory that it holds is reused only afterwards, or runs would differ.
-    leaving: Option<i32>,
+    exiting: Option<i32>,
     /// Who waits for a word of memory to change, in order.
     sleepers: BTreeMap<usize, VecDeque<usize>>,
     /// Words that the kernel changes when a thread ends: `pthread_join` waits for them.
@@ -60,7 +60,7 @@ pub struct Threads {
 static RUNNING: AtomicI32 = AtomicI32::new(0);
 
 /// Whether threads and clocks are simulated yet.
-static IS_BEGUN: AtomicBool = AtomicBool::new(false);
+static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 
 impl Threads {
     /// The first thread, of the simulation itself.
@@ -69,7 +69,7 @@ impl Threads {
             all: Vec::with_capacity(4096),
             ready: Vec::with_capacity(4096),
             current: 0,
-            leaving: None,
+            exiting: None,
             sleepers: BTreeMap::new(),
             joined: Vec::new(),
             frozen: BTreeMap::new(),
@@ -86,11 +86,11 @@ impl Threads {
         self.all.push(Thread {
             machine,
             state: State::Ready,
-            wait: 0,
+            wait_id: 0,
             is_woken: false,
             turn,
             id,
-            looks: Looks::default(),
+            spin_detector: SpinDetector::default(),
         });
         turn
     }
@@ -101,8 +101,8 @@ impl Threads {
     }
 
     /// What was seen of the thread that runs.
-    pub fn looks(&mut self) -> &mut Looks {
-        &mut self.all[self.current].looks
+    pub fn spin_detector(&mut self) -> &mut SpinDetector {
+        &mut self.all[self.current].spin_detector
     }
 
     fn run(&mut self, next: usize) -> &'static AtomicU32 {
@@ -131,9 +131,9 @@ impl Threads {
     }
 
     /// Wakes up to `most` of those that wait for a word; returns how many.
-    pub fn wake_sleepers(&mut self, word: usize, most: usize) -> usize {
+    pub fn wake_sleepers(&mut self, word: usize, limit: usize) -> usize {
         let mut woken = 0;
-        while woken < most {
+        while woken < limit {
             let Some(thread) = self.sleepers.get_mut(&word).and_then(VecDeque::pop_front) else { break };
             self.wake(thread);
             woken += 1;
@@ -145,15 +145,15 @@ impl Threads {
     }
 
     /// The running thread is about to wait for a word, which is the kernel's to change or a thread's.
-    pub fn sleep_on(&mut self, word: usize, is_the_kernels: bool) {
+    pub fn sleep_on(&mut self, word: usize, is_join: bool) {
         self.sleepers.entry(word).or_default().push_back(self.current);
-        if is_the_kernels {
+        if is_join {
             self.joined.push(word);
         }
     }
 
     /// It waits no more.
-    pub fn sleep_no_more(&mut self, word: usize) {
+    pub fn stop_sleeping_on(&mut self, word: usize) {
         let current = self.current;
         if let Some(sleepers) = self.sleepers.get_mut(&word) {
             sleepers.retain(|sleeper| *sleeper != current);
@@ -161,7 +161,7 @@ impl Threads {
     }
 
     /// Wakes those who wait for the end of a thread that has ended.
-    fn tell_joiners(&mut self) {
+    fn wake_joiners(&mut self) {
         for word in std::mem::take(&mut self.joined) {
             if !self.sleepers.contains_key(&word) {
                 continue;
@@ -174,11 +174,11 @@ impl Threads {
         }
     }
 
-    /// The threads of that machine do nothing any more but let go of what all machines share: see [`super::gone`].
-    pub fn end_machine(&mut self, machine: Machine) {
+    /// The threads of that machine do nothing any more but let go of what all machines share: see [`super::killed`].
+    pub fn kill_machine(&mut self, machine: Machine) {
         self.freeze(machine, false);
         for thread in self.all.iter_mut().filter(|thread| thread.machine == machine) {
-            thread.machine = NOWHERE;
+            thread.machine = DEAD_MACHINE;
         }
     }
 
@@ -196,16 +196,16 @@ impl Threads {
 impl World {
     pub(super) fn time_out(&mut self, thread: usize, wait: u64) {
         let waiting = &mut self.threads.all[thread];
-        if waiting.state == State::Waiting && waiting.wait == wait {
+        if waiting.state == State::Waiting && waiting.wait_id == wait {
             waiting.state = State::Ready;
             self.threads.ready.push(thread);
         }
     }
 
     /// Who is next, when the running thread is not. Time passes when nobody can run.
-    fn choose(&mut self) -> usize {
+    fn pick_next(&mut self) -> usize {
         loop {
-            self.catch_up();
+            self.run_due_events();
             if !self.threads.ready.is_empty() {
                 let chosen = self.random.below(self.threads.ready.len() as u64) as usize;
                 let chosen = self.threads.ready.swap_remove(chosen);
@@ -216,7 +216,7 @@ impl World {
                 continue;
             }
             let Some(((time, _), _)) = self.events.first_key_value() else {
-                super::give_up("every thread waits, and nothing will ever happen");
+                super::abort("every thread waits, and nothing will ever happen");
             };
             self.now = *time;
         }
@@ -227,39 +227,39 @@ impl World {
 fn switch() {
     let (mine, next) = with(|world| {
         let me = world.threads.current;
-        let next = world.choose();
+        let next = world.pick_next();
         (world.threads.all[me].turn, (next != me).then(|| world.threads.run(next)))
     });
     if let Some(next) = next {
-        pass_on(next);
+        hand_over(next);
         await_turn(mine);
     }
 }
 
-fn pass_on(turn: &AtomicU32) {
+fn hand_over(turn: &AtomicU32) {
     turn.store(1, Ordering::Release);
     let wake = (libc::FUTEX_WAKE | libc::FUTEX_PRIVATE_FLAG) as usize;
-    real(libc::SYS_futex, [turn.as_ptr().addr(), wake, 1, 0, 0, 0]);
+    real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wake, 1, 0, 0, 0]);
 }
 
 /// Sleeps in earnest. Until it returns, nothing of the world may be touched.
 fn await_turn(turn: &AtomicU32) {
     while turn.swap(0, Ordering::Acquire) == 0 {
         let wait = (libc::FUTEX_WAIT | libc::FUTEX_PRIVATE_FLAG) as usize;
-        real(libc::SYS_futex, [turn.as_ptr().addr(), wait, 0, 0, 0, 0]);
+        real_syscall(libc::SYS_futex, [turn.as_ptr().addr(), wait, 0, 0, 0, 0]);
     }
-    bury();
+    reap();
 }
 
 /// Waits until a thread that ended is gone, and tells who joins it.
-fn bury() {
-    let Some(id) = with(|world| world.threads.leaving.take()) else { return };
-    let process = real(libc::SYS_getpid, [0; 6]) as usize;
-    while real(libc::SYS_tgkill, [process, id as usize, 0, 0, 0, 0]) == 0 {
-        real(libc::SYS_sched_yield, [0; 6]);
+fn reap() {
+    let Some(id) = with(|world| world.threads.exiting.take()) else { return };
+    let process = real_syscall(libc::SYS_getpid, [0; 6]) as usize;
+    while real_syscall(libc::SYS_tgkill, [process, id as usize, 0, 0, 0, 0]) == 0 {
+        real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
     // The real kernel has written a zero to the word that `pthread_join` waits for.
-    with(|world| world.threads.tell_joiners());
+    with(|world| world.threads.wake_joiners());
 }
 
 /// The running thread waits until it is woken, or until that time of the world; says whether it was woken.
@@ -269,10 +269,10 @@ pub fn wait(until: Option<u64>) -> bool {
         let thread = &mut world.threads.all[current];
         thread.state = State::Waiting;
         thread.is_woken = false;
-        thread.wait += 1;
-        let wait = thread.wait;
+        thread.wait_id += 1;
+        let wait = thread.wait_id;
         if let Some(until) = until {
-            world.at(until, Event::Timeout { thread: current, wait });
+            world.schedule(until, Event::Timeout { thread: current, wait });
         }
     });
     switch();
@@ -288,17 +288,17 @@ pub fn pause(nanoseconds: u64) {
 /// A system call takes its time, and another thread may be next.
 pub fn tick() {
     let is_interrupted = with(|world| {
-        world.threads.looks().forget();
+        world.threads.spin_detector().reset();
         world.now += CALL_NS;
         world.random.once_in(INTERRUPTED_ONCE_IN)
     });
     if is_interrupted {
-        stand_aside();
+        reschedule();
     }
 }
 
 /// `sched_yield`: others first. When there are none, the next event comes sooner.
-pub fn give_way() {
+pub fn yield_now() {
     with(|world| {
         world.now += YIELD_NS;
         if world.threads.ready.is_empty()
@@ -307,10 +307,10 @@ pub fn give_way() {
             world.now = world.now.max(*time);
         }
     });
-    stand_aside();
+    reschedule();
 }
 
-fn stand_aside() {
+fn reschedule() {
     with(|world| {
         let current = world.threads.current;
         world.threads.ready.push(current);
@@ -319,7 +319,7 @@ fn stand_aside() {
 }
 
 /// The running thread never runs again, but its stack and what it holds stay where they are.
-pub fn vanish() -> ! {
+pub fn park_forever() -> ! {
     with(|world| {
         let current = world.threads.current;
         world.threads.all[current].state = State::Dead;
@@ -330,33 +330,33 @@ pub fn vanish() -> ! {
 }
 
 /// The real end of a thread.
-pub fn end() -> ! {
+pub fn exit() -> ! {
     let next = with(|world| {
         let threads = &mut world.threads;
         threads.all[threads.current].state = State::Dead;
-        threads.leaving = Some(threads.all[threads.current].id);
-        let next = world.choose();
+        threads.exiting = Some(threads.all[threads.current].id);
+        let next = world.pick_next();
         world.threads.run(next)
     });
-    pass_on(next);
+    hand_over(next);
     loop {
-        real(libc::SYS_exit, [0; 6]);
+        real_syscall(libc::SYS_exit, [0; 6]);
     }
 }
 
 /// Threads and clocks are simulated from now on.
-pub fn begin() {
-    IS_BEGUN.store(true, Ordering::Relaxed);
+pub fn activate() {
+    IS_ACTIVE.store(true, Ordering::Relaxed);
 }
 
 /// They are not any more.
-pub fn leave() {
-    IS_BEGUN.store(false, Ordering::Relaxed);
+pub fn deactivate() {
+    IS_ACTIVE.store(false, Ordering::Relaxed);
 }
 
 /// Whether they are.
-pub fn is_begun() -> bool {
-    IS_BEGUN.load(Ordering::Relaxed)
+pub fn is_active() -> bool {
+    IS_ACTIVE.load(Ordering::Relaxed)
 }
 
 /// The real thread whose turn it is.
@@ -366,17 +366,17 @@ pub fn running() -> i32 {
 
 /// The real thread that asks.
 pub fn thread_id() -> i32 {
-    real(libc::SYS_gettid, [0; 6]) as i32
+    real_syscall(libc::SYS_gettid, [0; 6]) as i32
 }
 
 type Body = extern "C" fn(*mut c_void) -> *mut c_void;
 type Create = unsafe extern "C" fn(*mut u64, *const c_void, Body, *mut c_void) -> i32;
 
-struct Birth {
+struct SpawnInfo {
     body: Body,
     argument: *mut c_void,
     turn: &'static AtomicU32,
-    is_born: AtomicBool,
+    has_started: AtomicBool,
 }
 
 /// In place of glibc's: the thread is made by that, and begins when it is its turn.
@@ -395,39 +395,39 @@ unsafe extern "C" fn pthread_create(
     let create = unsafe {
         std::mem::transmute::<*mut c_void, Create>(libc::dlsym(libc::RTLD_NEXT, c"pthread_create".as_ptr()))
     };
-    if !is_begun() {
+    if !is_active() {
         // SAFETY: the caller's arguments, unchanged.
         return unsafe { create(thread, attributes, body, argument) };
     }
     let turn = with(|world| world.threads.add(world.machine(), 0));
-    let birth: &'static Birth =
-        Box::leak(Box::new(Birth { body, argument, turn, is_born: AtomicBool::new(false) }));
-    // SAFETY: as above; `live` takes what is passed to it.
-    let made = unsafe { create(thread, attributes, live, (&raw const *birth).cast_mut().cast()) };
-    if made != 0 {
-        super::give_up("the real system makes no more threads");
+    let spawn: &'static SpawnInfo =
+        Box::leak(Box::new(SpawnInfo { body, argument, turn, has_started: AtomicBool::new(false) }));
+    // SAFETY: as above; `thread_main` takes what is passed to it.
+    let code = unsafe { create(thread, attributes, thread_main, (&raw const *spawn).cast_mut().cast()) };
+    if code != 0 {
+        super::abort("the real system makes no more threads");
     }
     // Until it sleeps it runs beside us, inside glibc.
-    while !birth.is_born.load(Ordering::Acquire) {
-        real(libc::SYS_sched_yield, [0; 6]);
+    while !spawn.has_started.load(Ordering::Acquire) {
+        real_syscall(libc::SYS_sched_yield, [0; 6]);
     }
     gate::close();
     0
 }
 
-extern "C" fn live(birth: *mut c_void) -> *mut c_void {
+extern "C" fn thread_main(spawn: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` above passes one that is never freed.
-    let birth = unsafe { &*birth.cast::<Birth>() };
-    if !gate::admit() {
-        super::give_up("a thread was not admitted");
+    let spawn = unsafe { &*spawn.cast::<SpawnInfo>() };
+    if !gate::register_thread() {
+        super::abort("a thread was not admitted");
     }
-    birth.is_born.store(true, Ordering::Release);
-    await_turn(birth.turn);
+    spawn.has_started.store(true, Ordering::Release);
+    await_turn(spawn.turn);
     with(|world| {
         let (current, id) = (world.threads.current, thread_id());
         world.threads.all[current].id = id;
         RUNNING.store(id, Ordering::Relaxed);
     });
     gate::close();
-    (birth.body)(birth.argument)
+    (spawn.body)(spawn.argument)
 }

@@ -2,7 +2,7 @@
 //!
 //! Writing text neither allocates nor asks the simulated system for anything, so that a run with a trace is the run without.
 
-use super::gate::real;
+use super::gate::real_syscall;
 use std::fmt::Write;
 
 /// Where the text goes, when somebody wants it: standard input, which whoever starts this process opened for it. A name of its own
@@ -16,13 +16,13 @@ pub struct Trace {
     digest: u64,
     steps: u64,
     buffer: Vec<u8>,
-    is_wanted: bool,
+    is_enabled: bool,
 }
 
 impl Trace {
     /// An empty one.
-    pub fn new(is_wanted: bool) -> Self {
-        Self { digest: 0xcbf2_9ce4_8422_2325, steps: 0, buffer: Vec::with_capacity(BUFFER_BYTES), is_wanted }
+    pub fn new(is_enabled: bool) -> Self {
+        Self { digest: 0xcbf2_9ce4_8422_2325, steps: 0, buffer: Vec::with_capacity(BUFFER_BYTES), is_enabled }
     }
 
     /// Adds a step to the digest.
@@ -34,20 +34,20 @@ impl Trace {
     }
 
     /// Whether anybody reads the text.
-    pub fn is_wanted(&self) -> bool {
-        self.is_wanted
+    pub fn is_enabled(&self) -> bool {
+        self.is_enabled
     }
 
     /// Adds a line to the text.
-    pub fn line(&mut self, now: u64, who: &str, what: std::fmt::Arguments<'_>) {
-        if !self.is_wanted {
+    pub fn line(&mut self, now: u64, source: &str, message: std::fmt::Arguments<'_>) {
+        if !self.is_enabled {
             return;
         }
         if self.buffer.len() + LINE_BYTES_MAX > BUFFER_BYTES {
             self.flush();
         }
-        let mut line = Line { buffer: &mut self.buffer, left: LINE_BYTES_MAX - 1 };
-        let _ = write!(line, "{:4}.{:09} {who:<12} {what}", now / 1_000_000_000, now % 1_000_000_000);
+        let mut line = Line { buffer: &mut self.buffer, remaining: LINE_BYTES_MAX - 1 };
+        let _ = write!(line, "{:4}.{:09} {source:<12} {message}", now / 1_000_000_000, now % 1_000_000_000);
         self.buffer.push(b'\n');
     }
 
@@ -55,7 +55,8 @@ impl Trace {
     pub fn flush(&mut self) {
         let mut rest = self.buffer.as_slice();
         while !rest.is_empty() {
-            let written = real(libc::SYS_write, [TRACE_FILE, rest.as_ptr().addr(), rest.len(), 0, 0, 0]);
+            let written =
+                real_syscall(libc::SYS_write, [TRACE_FILE, rest.as_ptr().addr(), rest.len(), 0, 0, 0]);
             let Ok(written @ 1..) = usize::try_from(written) else { break };
             rest = &rest[written..];
         }
@@ -71,14 +72,14 @@ impl Trace {
 /// Cuts what is too long.
 struct Line<'a> {
     buffer: &'a mut Vec<u8>,
-    left: usize,
+    remaining: usize,
 }
 
 impl Write for Line<'_> {
     fn write_str(&mut self, text: &str) -> std::fmt::Result {
-        let taken = text.len().min(self.left);
-        self.buffer.extend_from_slice(&text.as_bytes()[..taken]);
-        self.left -= taken;
+        let count = text.len().min(self.remaining);
+        self.buffer.extend_from_slice(&text.as_bytes()[..count]);
+        self.remaining -= count;
         Ok(())
     }
 }

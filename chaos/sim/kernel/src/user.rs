@@ -24,7 +24,7 @@ pub fn bytes_mut(address: usize, length: usize) -> &'static mut [u8] {
 }
 
 /// A path.
-pub fn text(address: usize) -> &'static str {
+pub fn c_str(address: usize) -> &'static str {
     // SAFETY: see the head of this file.
     let text = unsafe { CStr::from_ptr(std::ptr::with_exposed_provenance(address)) };
     text.to_str().unwrap_or("?")
@@ -45,7 +45,7 @@ pub fn put<T>(address: usize, value: T) {
 }
 
 /// The parts of a vectored call: address and length.
-pub fn parts(address: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
+pub fn iovecs(address: usize, count: usize) -> impl Iterator<Item = (usize, usize)> {
     (0..count).filter_map(move |number| {
         let part: libc::iovec = get(address + number * size_of::<libc::iovec>())?;
         Some((part.iov_base.addr(), part.iov_len))

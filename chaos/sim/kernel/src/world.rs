@@ -56,7 +56,7 @@ pub enum Event {
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     /// Nanoseconds that the wall clock is ahead.
-    pub ahead: i64,
+    pub wall_offset: i64,
     /// Parts in 1024 of the world's time that pass on this machine; 1024 for a perfect clock.
     pub rate: u64,
     /// When the rate was set, and what the clock showed then.
@@ -65,54 +65,54 @@ pub struct Clock {
 
 impl Default for Clock {
     fn default() -> Self {
-        Self { ahead: 0, rate: 1024, since: (0, 0) }
+        Self { wall_offset: 0, rate: 1024, since: (0, 0) }
     }
 }
 
 impl Clock {
     /// What the machine's steady clock shows at a time of the world.
-    pub fn at(&self, now: u64) -> u64 {
+    pub fn reading_at(&self, now: u64) -> u64 {
         self.since.1 + (now - self.since.0) * self.rate / 1024
     }
 
     /// The time of the world at which the steady clock shows that.
-    pub fn when(&self, shown: u64) -> u64 {
-        self.since.0 + shown.saturating_sub(self.since.1).saturating_mul(1024).div_ceil(self.rate)
+    pub fn world_time_at(&self, reading: u64) -> u64 {
+        self.since.0 + reading.saturating_sub(self.since.1).saturating_mul(1024).div_ceil(self.rate)
     }
 }
 
-struct Place(UnsafeCell<Option<World>>);
+struct WorldCell(UnsafeCell<Option<World>>);
 
 // SAFETY: only the thread whose turn it is touches the world; `threads` hands the turn over.
-unsafe impl Sync for Place {}
+unsafe impl Sync for WorldCell {}
 
-static WORLD: Place = Place(UnsafeCell::new(None));
-static INSIDE: AtomicBool = AtomicBool::new(false);
+static WORLD: WorldCell = WorldCell(UnsafeCell::new(None));
+static BORROWED: AtomicBool = AtomicBool::new(false);
 
 /// Makes the world. Once a process.
-pub fn begin(world: World) {
+pub fn init(world: World) {
     // SAFETY: there is one thread yet.
     unsafe { *WORLD.0.get() = Some(world) };
 }
 
 /// Looks at the world, or changes it. Never blocks, and never calls itself.
 pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
-    assert!(!INSIDE.swap(true, Ordering::Relaxed), "the world is looked at twice");
-    // SAFETY: see `Place`; `INSIDE` says that no other borrow of this thread lives.
+    assert!(!BORROWED.swap(true, Ordering::Relaxed), "the world is looked at twice");
+    // SAFETY: see `WorldCell`; `BORROWED` says that no other borrow of this thread lives.
     let world = unsafe { &mut *WORLD.0.get() };
-    let answer = work(world.as_mut().expect("begun"));
-    INSIDE.store(false, Ordering::Relaxed);
-    answer
+    let response = work(world.as_mut().expect("begun"));
+    BORROWED.store(false, Ordering::Relaxed);
+    response
 }
 
 /// As [`with`], for who may have interrupted that: `None` then.
 pub fn try_with<T>(work: impl FnOnce(&mut World) -> T) -> Option<T> {
-    (!INSIDE.load(Ordering::Relaxed)).then(|| with(work))
+    (!BORROWED.load(Ordering::Relaxed)).then(|| with(work))
 }
 
 impl World {
     /// Something will happen.
-    pub fn at(&mut self, time: u64, event: Event) {
+    pub fn schedule(&mut self, time: u64, event: Event) {
         self.sequence += 1;
         self.events.insert((time.max(self.now), self.sequence), event);
     }
@@ -128,21 +128,21 @@ impl World {
     }
 
     /// Lets everything happen that is due.
-    pub fn catch_up(&mut self) {
+    pub fn run_due_events(&mut self) {
         while let Some(entry) = self.events.first_entry() {
             if entry.key().0 > self.now {
                 break;
             }
             let event = entry.remove();
-            self.happen(event);
+            self.handle_event(event);
         }
     }
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Timeout { thread, wait } => self.time_out(thread, wait),
-            Event::Arrive { stream } => self.arrive(stream),
-            Event::Connect { stream, tries } => self.connect_arrives(stream, tries),
+            Event::Arrive { stream } => self.deliver(stream),
+            Event::Connect { stream, tries } => self.on_connect(stream, tries),
             Event::Probe { stream } => self.probe(stream),
         }
     }

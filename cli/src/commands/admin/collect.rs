@@ -2,8 +2,8 @@
 
 use anyhow::{Result, bail};
 use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_metadata_client::api::cluster::{ClusterDone, Founding};
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
+use tenfour_metadata_client::api::cluster::{ClusterDone, StateMark};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse};
 
 /// Subcommands of `tenfour admin collect`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -19,21 +19,21 @@ pub enum CollectCommand {
 
 /// Does it.
 pub async fn run(command: CollectCommand) -> Result<()> {
-    let CollectCommand::Resume { which } = command;
-    let metadata = connect(&which.section()?).await?;
-    let ClusterAnswer::Founding(known) = metadata.cluster_query(ClusterQuery::Founding).await? else {
+    let CollectCommand::Resume { which: cluster } = command;
+    let metadata = connect(&cluster.section()?).await?;
+    let ClusterResponse::StateMark(known) = metadata.cluster_query(ClusterQuery::StateMark).await? else {
         bail!("the metadata service gave another answer than was asked for");
     };
-    let founding = Founding { mark: rand::random(), adopts_all: true };
-    let found = ClusterCommand::Found { replaces: known.map(|known| known.mark), founding };
+    let state_mark = StateMark { mark: rand::random(), adopts_all: true };
+    let found = ClusterCommand::SetStateMark { replaces: known.map(|known| known.mark), state_mark };
     match metadata.cluster(found).await? {
-        Ok(ClusterDone::Founding(now)) if now == founding => {
+        Ok(ClusterDone::StateMark(now)) if now == state_mark => {
             println!(
                 "the nodes take the metadata service as it is now for their own, and collect garbage again"
             );
             Ok(())
         }
         Ok(_) => bail!("somebody else changed it at the same time: look at `tenfour status`, and try again"),
-        Err(refusal) => bail!("refused: {refusal}"),
+        Err(error) => bail!("refused: {error}"),
     }
 }

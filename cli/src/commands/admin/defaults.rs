@@ -2,14 +2,14 @@
 
 use anyhow::{Result, bail};
 use tenfour_access::acl_request::Ownership;
-use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT};
+use tenfour_access::bucket_defaults::{BucketDefaults, DOCUMENT_NAME};
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::table;
 use tenfour_metadata_client::api::cluster::IdentityChange;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 
 /// Somebody else may change users or policies at the same moment, so often.
-const TRIES: usize = 10;
+const ATTEMPTS_MAX: usize = 10;
 
 /// On or off.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,34 +36,34 @@ pub struct DefaultsArguments {
 
 fn ownership(name: &str) -> Result<Ownership> {
     let text = "choose BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter";
-    Ownership::named(name).ok_or_else(|| anyhow::Error::msg(text))
+    Ownership::from_name(name).ok_or_else(|| anyhow::Error::msg(text))
 }
 
 /// Changes what is named, and shows all.
 pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let known = BucketDefaults::read(config.identities.documents.get(DOCUMENT));
+        let known = BucketDefaults::from_document(config.identities.documents.get(DOCUMENT_NAME));
         let block = arguments.public_access_block.map(|switch| switch == Switch::On);
-        let wanted = BucketDefaults {
+        let requested = BucketDefaults {
             object_ownership: arguments.object_ownership.unwrap_or(known.object_ownership),
             public_access_block: block.unwrap_or(known.public_access_block),
         };
-        if wanted != known {
-            let documents = vec![(DOCUMENT.to_owned(), Some(wanted.to_text()))];
+        if requested != known {
+            let documents = vec![(DOCUMENT_NAME.to_owned(), Some(requested.to_text()))];
             let revision = config.identities.revision;
             let change = IdentityChange { revision, documents, ..IdentityChange::default() };
             match metadata.cluster(ClusterCommand::ChangeIdentities { change }).await? {
                 Ok(_) => {}
-                Err(ClusterRefusal::IdentitiesChanged) => continue,
-                Err(refusal) => bail!("refused: {refusal}"),
+                Err(ClusterRejection::IdentitiesChanged) => continue,
+                Err(error) => bail!("refused: {error}"),
             }
         }
-        show(wanted);
+        show(requested);
         return Ok(());
     }
-    bail!("refused: {}", ClusterRefusal::IdentitiesChanged)
+    bail!("refused: {}", ClusterRejection::IdentitiesChanged)
 }
 
 fn show(defaults: BucketDefaults) {

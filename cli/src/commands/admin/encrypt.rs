@@ -45,7 +45,7 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
     let config = GatewayConfig {
         fabric: arguments.fabric,
         pool_bytes: POOL_BYTES,
-        keys: arguments.of.to_encrypt()?,
+        keys: arguments.of.keys_config()?,
         ..GatewayConfig::new(section.cluster_id()?, section.cluster_key()?, section.metadata.clone())
     };
     let bar = ProgressBar::new_spinner().with_style(ProgressStyle::with_template("{spinner} {msg}")?);
@@ -61,7 +61,7 @@ pub async fn run(arguments: EncryptArguments) -> Result<()> {
         None if latest.encrypted > 0 => "encryption is incomplete (run the command again)".to_owned(),
         None => "nothing was encrypted".to_owned(),
     })?;
-    println!("{}", told(&progress));
+    println!("{}", summary(&progress));
     match progress.failed {
         0 => Ok(()),
         failed => bail!("{failed} objects could not be encrypted"),
@@ -77,7 +77,7 @@ async fn rewrite(
     let config = gateway.metadata().refresh_config().await?;
     let root = root(&config).context("the cluster has no root user")?;
     let bucket = BucketName::new(&arguments.bucket)?;
-    let wants = Requester::new(&root.access_key, &root.secret_key).wants(bucket, None);
+    let access = Requester::new(&root.access_key, &root.secret_key).access_request(bucket, None);
     let scope = Scope {
         prefix: arguments.prefix.clone(),
         after: arguments.after.clone(),
@@ -87,13 +87,13 @@ async fn rewrite(
         if let Some(failure) = failure {
             bar.suspend(|| eprintln!("{} (version {}): {failure}", version.key, version.attributes.id));
         }
-        bar.set_message(told(progress));
+        bar.set_message(summary(progress));
         latest.clone_from(progress);
     };
-    Ok(gateway.encrypt_bucket(&wants, &scope, report).await?)
+    Ok(gateway.encrypt_bucket(&access, &scope, report).await?)
 }
 
-fn told(progress: &Progress) -> String {
+fn summary(progress: &Progress) -> String {
     let Progress { encrypted, bytes, skipped, .. } = progress;
     format!("{encrypted} objects encrypted ({}), {skipped} were already", ByteSize(*bytes))
 }
@@ -104,7 +104,7 @@ mod tests {
     use clap::{Command, Subcommand as _};
 
     #[test]
-    fn its_help_says_what_is_changed_and_what_stays() {
+    fn help_describes_what_changes_and_what_stays() {
         let mut admin = AdminCommand::augment_subcommands(Command::new("admin"));
         let help = admin.find_subcommand_mut("encrypt").unwrap().render_long_help().to_string();
         let help: Vec<&str> = help.split_whitespace().collect();

@@ -5,7 +5,7 @@ use serde_json::json;
 use tenfour_access::Decision;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::exit::CheckFailed;
-use tenfour_ops::explain::{Asked, check_key, explain};
+use tenfour_ops::explain::{ExplainQuery, check_key, explain};
 use tenfour_ops::requester::Verdict;
 
 /// Options of `tenfour admin explain`.
@@ -42,13 +42,13 @@ pub async fn run(arguments: ExplainArguments) -> Result<()> {
     let config = connect(&arguments.which.section()?).await?.refresh_config().await?;
     let ExplainArguments { user, action, resource, context, json, .. } = arguments;
     let Verdict { principal, action, resource, decision } =
-        explain(&config, &Asked { user, action, resource, context })?;
+        explain(&config, &ExplainQuery { user, action, resource, context })?;
     let Decision { is_allowed, reason } = &decision;
     if json {
-        let told = json!({
+        let output = json!({
             "allowed": is_allowed, "reason": reason, "principal": principal, "action": action, "resource": resource,
         });
-        println!("{told:#}");
+        println!("{output:#}");
     } else {
         println!("{decision}");
     }

@@ -11,7 +11,7 @@ use tenfour_daemon::table;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_report::cluster_status;
 use tenfour_report::gateways::{GatewayLease, leases};
-use tenfour_report::units::passed;
+use tenfour_report::units::format_elapsed;
 
 /// Subcommands of `tenfour admin gateway`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -36,28 +36,29 @@ pub enum GatewayCommand {
 }
 
 pub(super) async fn run(command: GatewayCommand) -> Result<()> {
-    let (GatewayCommand::List { which } | GatewayCommand::Forget { which, .. }) = &command;
-    let metadata = connect(&which.section()?).await?;
+    let (GatewayCommand::List { which: cluster } | GatewayCommand::Forget { which: cluster, .. }) = &command;
+    let metadata = connect(&cluster.section()?).await?;
     let status = cluster_status(&metadata).await?;
     let GatewayCommand::Forget { name, force, .. } = command else {
         let row = |lease: GatewayLease<'_>| {
-            let heard =
-                lease.silent.map_or("-".to_owned(), |silent| format!("{} ago", passed(silent.as_secs())));
-            vec![lease.name.to_owned(), heard]
+            let last_heard = lease
+                .silent
+                .map_or("-".to_owned(), |silent| format!("{} ago", format_elapsed(silent.as_secs())));
+            vec![lease.name.to_owned(), last_heard]
         };
         table::print(&["gateway", "last heard"], &leases(&status).map(row).collect::<Vec<_>>());
         return Ok(());
     };
-    let its: Vec<GatewayLease<'_>> = leases(&status).filter(|lease| lease.name == name).collect();
-    if its.is_empty() {
+    let matching: Vec<GatewayLease<'_>> = leases(&status).filter(|lease| lease.name == name).collect();
+    if matching.is_empty() {
         bail!(
             "no gateway of the name {name:?} holds anything back; `tenfour admin gateway list` shows those that may"
         );
     }
-    if !force && !its.iter().all(GatewayLease::is_silent) {
+    if !force && !matching.iter().all(GatewayLease::is_silent) {
         bail!("{name:?} was heard of a moment ago: stop it first, or say --force");
     }
-    for lease in its {
+    for lease in matching {
         change(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
     }
     println!("{name:?} is forgotten: what was deleted since its last word is let go");

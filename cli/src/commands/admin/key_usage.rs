@@ -46,7 +46,7 @@ struct Usage {
 }
 
 /// Of one bucket, by mode and key.
-type Counted = BTreeMap<(&'static str, Option<String>), Usage>;
+type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
 
 /// Counts and prints.
 pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
@@ -68,8 +68,8 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     let mut found = Vec::new();
     for bucket in buckets {
         bar.set_message(bucket.name.to_string());
-        let counted = count(&metadata, bucket, &bar).await;
-        found.extend(counted.with_context(|| format!("bucket {}", bucket.name))?.into_values());
+        let usage_by_key = count(&metadata, bucket, &bar).await;
+        found.extend(usage_by_key.with_context(|| format!("bucket {}", bucket.name))?.into_values());
     }
     bar.finish_and_clear();
     if let Some(id) = &arguments.id {
@@ -83,31 +83,31 @@ pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     Ok(())
 }
 
-async fn count(metadata: &Metadata, bucket: &Bucket, bar: &ProgressBar) -> Result<Counted> {
-    let (mut counted, mut after) = (Counted::new(), None);
+async fn count(metadata: &Metadata, bucket: &Bucket, bar: &ProgressBar) -> Result<UsageByKey> {
+    let (mut usage_by_key, mut after) = (UsageByKey::new(), None);
     loop {
         let request = VersionsRequest {
             bucket: bucket.id,
             prefix: String::new(),
             delimiter: None,
             after: after.take(),
-            most: LIST_KEYS_MAX as u32,
+            limit: LIST_KEYS_MAX as u32,
             with_tags: false,
         };
         let (_, page) = metadata.list_versions(request).await?;
         bar.inc(page.entries.len() as u64);
         for entry in page.entries {
             let VersionListEntry::Version(entry) = entry else { continue };
-            add(&mut counted, &bucket.name, &entry);
+            add(&mut usage_by_key, &bucket.name, &entry);
             after = Some((entry.key, Some(VersionRef::Id(entry.attributes.id))));
         }
-        if !page.more || after.is_none() {
-            return Ok(counted);
+        if !page.is_truncated || after.is_none() {
+            return Ok(usage_by_key);
         }
     }
 }
 
-fn add(counted: &mut Counted, bucket: &BucketName, entry: &VersionEntry) {
+fn add(usage_by_key: &mut UsageByKey, bucket: &BucketName, entry: &VersionEntry) {
     if entry.attributes.is_marker {
         return;
     }
@@ -120,7 +120,7 @@ fn add(counted: &mut Counted, bucket: &BucketName, entry: &VersionEntry) {
         },
     };
     let new = || Usage { bucket: bucket.to_string(), encryption, key: key.clone(), ..Usage::default() };
-    let usage = counted.entry((encryption, key.clone())).or_insert_with(new);
+    let usage = usage_by_key.entry((encryption, key.clone())).or_insert_with(new);
     usage.objects += u64::from(entry.is_latest);
     usage.noncurrent_versions += u64::from(!entry.is_latest);
     usage.bytes += entry.size;

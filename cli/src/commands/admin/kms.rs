@@ -10,10 +10,10 @@ use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::report::keys::buckets_of;
 use tenfour_daemon::table;
 use tenfour_kms::deletion::delete_after;
-use tenfour_kms::home::{Home as _, change};
-use tenfour_kms::keyring::{DEFAULT_KEY, Documents, KeyState, Keyring, NOT_YET, RingKey};
+use tenfour_kms::keyring::{DEFAULT_KEY, DELETION_TIME_UNSET, DocumentChanges, KeyState, Keyring, RingKey};
 use tenfour_kms::master::MasterKey;
 use tenfour_kms::service::Services;
+use tenfour_kms::store::{KeyringStore as _, change};
 use tenfour_kms::{KeyError, KeysConfig, now_s};
 use tenfour_metadata_client::Metadata;
 use tenfour_report::units::{Period, age};
@@ -134,7 +134,7 @@ impl KmsArguments {
     }
 
     /// What a gateway inside this process needs to encrypt objects.
-    pub(super) fn to_encrypt(&self) -> Result<KeysConfig> {
+    pub(super) fn keys_config(&self) -> Result<KeysConfig> {
         self.keys()?.config()
     }
 
@@ -142,7 +142,10 @@ impl KmsArguments {
         connect(&self.which.section()?).await
     }
 
-    async fn change(&self, decide: impl Fn(&Keyring) -> Result<Documents, KeyError> + Send) -> Result<()> {
+    async fn change(
+        &self,
+        decide: impl Fn(&Keyring) -> Result<DocumentChanges, KeyError> + Send,
+    ) -> Result<()> {
         change(&self.metadata().await?, decide).await.context("nothing was changed").map(drop)
     }
 
@@ -158,47 +161,47 @@ impl KmsArguments {
 /// Does it.
 pub(super) async fn run(command: KmsCommand) -> Result<()> {
     match command {
-        KmsCommand::List(of) => list(&of).await,
+        KmsCommand::List(kms) => list(&kms).await,
         KmsCommand::Usage(arguments) => key_usage::run(arguments).await,
-        KmsCommand::Status(of) => status(&of).await,
-        KmsCommand::Create { id, description, of } => {
-            let masters = of.keys()?.masters()?;
-            of.change(|ring| ring.create(&masters, &id, &description, now_s())).await
+        KmsCommand::Status(kms) => status(&kms).await,
+        KmsCommand::Create { id, description, of: kms } => {
+            let masters = kms.keys()?.master_keys()?;
+            kms.change(|ring| ring.create(&masters, &id, &description, now_s())).await
         }
-        KmsCommand::Rotate { id, of } => {
-            let masters = of.keys()?.masters()?;
-            of.change(|ring| ring.rotate(&masters, &id, now_s())).await
+        KmsCommand::Rotate { id, of: kms } => {
+            let masters = kms.keys()?.master_keys()?;
+            kms.change(|ring| ring.rotate(&masters, &id, now_s())).await
         }
-        KmsCommand::Disable { id, of } => of.set(&id, RingKey::disabled).await,
-        KmsCommand::Enable { id, of } => of.set(&id, RingKey::enabled).await,
-        KmsCommand::Restrict { id, of } => of.set(&id, |key| Ok(key.restricted(true))).await,
-        KmsCommand::Unrestrict { id, of } => of.set(&id, |key| Ok(key.restricted(false))).await,
-        KmsCommand::CancelDeletion { id, of } => {
-            of.set(&id, RingKey::kept).await?;
+        KmsCommand::Disable { id, of: kms } => kms.set(&id, RingKey::disabled).await,
+        KmsCommand::Enable { id, of: kms } => kms.set(&id, RingKey::enabled).await,
+        KmsCommand::Restrict { id, of: kms } => kms.set(&id, |key| Ok(key.restricted(true))).await,
+        KmsCommand::Unrestrict { id, of: kms } => kms.set(&id, |key| Ok(key.restricted(false))).await,
+        KmsCommand::CancelDeletion { id, of: kms } => {
+            kms.set(&id, RingKey::deletion_cancelled).await?;
             println!(
                 "the key {id} stays, and is disabled: `tenfour admin kms enable {id}` lets it be used again"
             );
             Ok(())
         }
-        KmsCommand::Delete { id, wait, confirm, of } => delete(&id, wait, confirm, &of).await,
-        KmsCommand::Reseal(of) => reseal(&of).await,
+        KmsCommand::Delete { id, wait, confirm, of: kms } => delete(&id, wait, confirm, &kms).await,
+        KmsCommand::Reseal(kms) => reseal(&kms).await,
     }
 }
 
-async fn list(of: &KmsArguments) -> Result<()> {
-    let metadata = of.metadata().await?;
+async fn list(kms: &KmsArguments) -> Result<()> {
+    let metadata = kms.metadata().await?;
     let config = metadata.refresh_config().await?;
-    let ring = Keyring::of(&config);
+    let ring = Keyring::from_config(&config);
     let time_s = metadata.time_s().await?.unwrap_or_default();
     let row = |key: &RingKey| {
         let state = match (key.state, key.delete_at_s) {
             (KeyState::Enabled, _) if key.restricted => "enabled, restricted".to_owned(),
             (KeyState::Enabled, _) => "enabled".to_owned(),
             (KeyState::Disabled, _) => "disabled".to_owned(),
-            (KeyState::PendingDeletion, Some(NOT_YET)) => "refused: delete it again".to_owned(),
+            (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) => "refused: delete it again".to_owned(),
             (KeyState::PendingDeletion, at) => {
                 let left = at.unwrap_or_default().saturating_sub(time_s);
-                format!("gone in {}", tenfour_report::units::passed(left))
+                format!("gone in {}", tenfour_report::units::format_elapsed(left))
             }
         };
         let rotated = key.versions.last().map_or(0, |version| version.created_s);
@@ -216,7 +219,7 @@ async fn list(of: &KmsArguments) -> Result<()> {
     let header =
         ["key", "state", "created", "key material of", "versions", "default of buckets", "description"];
     table::print(&header, &ring.keys().map(row).collect::<Vec<_>>());
-    for id in ring.unread() {
+    for id in ring.unreadable() {
         println!("  {id}: its document is of a newer version of tenfour, or damaged");
     }
     if ring.keys().next().is_none() {
@@ -225,37 +228,37 @@ async fn list(of: &KmsArguments) -> Result<()> {
     Ok(())
 }
 
-async fn status(of: &KmsArguments) -> Result<()> {
-    let keys = of.keys()?;
-    let masters = keys.masters()?;
-    let ring = Keyring::of(&*of.metadata().await?.refresh_config().await?);
-    let mut is_good = true;
+async fn status(kms: &KmsArguments) -> Result<()> {
+    let keys = kms.keys()?;
+    let masters = keys.master_keys()?;
+    let ring = Keyring::from_config(&*kms.metadata().await?.refresh_config().await?);
+    let mut is_healthy = true;
     let names: Vec<_> = masters.iter().map(MasterKey::name).collect();
     println!("master keys at hand: {}", if names.is_empty() { "none".to_owned() } else { names.join(", ") });
     for key in ring.keys() {
         match key.check(&masters) {
             Ok(()) => println!("key {}: can be opened", key.id),
             Err(error) => {
-                is_good = false;
+                is_healthy = false;
                 println!("key {}: {error}", key.id);
             }
         }
     }
-    for (service, answer) in Services::new(&services(&keys.kms)?)?.check().await {
-        match answer {
-            Ok(took) => println!("{service}: answers within {} ms", took.as_millis()),
+    for (service, response) in Services::new(&services(&keys.kms)?)?.check().await {
+        match response {
+            Ok(elapsed) => println!("{service}: answers within {} ms", elapsed.as_millis()),
             Err(error) => {
-                is_good = false;
+                is_healthy = false;
                 println!("{service}: {error}");
             }
         }
     }
-    if is_good { Ok(()) } else { Err(tenfour_daemon::exit::CheckFailed.into()) }
+    if is_healthy { Ok(()) } else { Err(tenfour_daemon::exit::CheckFailed.into()) }
 }
 
-async fn delete(id: &str, wait: Period, confirm: Option<String>, of: &KmsArguments) -> Result<()> {
-    let config = of.metadata().await?.refresh_config().await?;
-    let ring = Keyring::of(&config);
+async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArguments) -> Result<()> {
+    let config = kms.metadata().await?.refresh_config().await?;
+    let ring = Keyring::from_config(&config);
     let key = ring.find(id)?;
     let buckets = buckets_of(&config, id);
     eprintln!(
@@ -271,8 +274,8 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, of: &KmsArgumen
     if key.versions.len() > 1 {
         eprintln!("It was rotated: what was stored before is lost as well.");
     }
-    let repeated = match confirm {
-        Some(repeated) => repeated,
+    let confirmation = match confirm {
+        Some(confirmation) => confirmation,
         None => {
             eprint!("To delete it, type its id: ");
             let _ = stdout().flush();
@@ -281,10 +284,10 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, of: &KmsArgumen
             line.trim().to_owned()
         }
     };
-    if repeated != id {
-        bail!("{repeated:?} is not {id:?}: nothing was changed");
+    if confirmation != id {
+        bail!("{confirmation:?} is not {id:?}: nothing was changed");
     }
-    delete_after(&of.metadata().await?, id, wait.0).await.context("the key is not deleted")?;
+    delete_after(&kms.metadata().await?, id, wait.0).await.context("the key is not deleted")?;
     println!(
         "the key {id} is refused from now on, and deleted in {wait}; until then `tenfour admin kms cancel-deletion {id}` keeps it"
     );
@@ -292,10 +295,13 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, of: &KmsArgumen
 }
 
 /// Gateways that do not have the new master key could use no key any more, and nobody can ask them here.
-async fn reseal(of: &KmsArguments) -> Result<()> {
-    let masters = of.keys()?.masters()?;
-    let Some(by) = masters.iter().next_back() else { bail!("{}", KeyError::NoMasterKey) };
-    of.change(|ring| ring.reseal(&masters, by)).await?;
-    println!("all keys are sealed by the master key {}: no gateway needs another one any more", by.name());
+async fn reseal(kms: &KmsArguments) -> Result<()> {
+    let masters = kms.keys()?.master_keys()?;
+    let Some(new_master) = masters.iter().next_back() else { bail!("{}", KeyError::NoMasterKey) };
+    kms.change(|ring| ring.reseal(&masters, new_master)).await?;
+    println!(
+        "all keys are sealed by the master key {}: no gateway needs another one any more",
+        new_master.name()
+    );
     Ok(())
 }

@@ -7,29 +7,29 @@ use anyhow::{Result, bail};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
-use tenfour_daemon::config::{Shared, read_table};
+use tenfour_daemon::config::{SharedConfig, read_table};
 use tenfour_daemon::connect::{ClusterArguments, connect, connect_within};
-use tenfour_daemon::log::say;
+use tenfour_daemon::log::notice;
 use tenfour_metadata_client::api::ClusterCommand;
-use tenfour_metadata_client::api::cluster::ClusterRefusal;
-use tenfour_placement::{ClusterMap, group_count_to_ask_for};
+use tenfour_metadata_client::api::cluster::ClusterRejection;
+use tenfour_placement::{ClusterMap, recommended_group_count};
 use tenfour_report::sizing;
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// The cluster is founded, and its nodes are there, within this.
-const ALL_WITHIN: Duration = Duration::from_secs(600);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const REGISTRATION_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Lays so many, or as many as suit the number of targets. Where there are some already, a file for all hosts is content with them.
-pub async fn run(which: &ClusterArguments, count: Option<u32>) -> Result<()> {
-    let expected = which.config.as_deref().map(expected).transpose()?.unwrap_or_default();
-    let (section, end) = (which.section()?, Instant::now() + ALL_WITHIN.scaled());
+pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
+    let expected = cluster.config.as_deref().map(expected).transpose()?.unwrap_or_default();
+    let (section, end) = (cluster.section()?, Instant::now() + REGISTRATION_TIMEOUT.scaled());
     let metadata = match expected.is_empty() {
         true => connect(&section).await?,
-        false => connect_within(&section, ALL_WITHIN.scaled()).await?,
+        false => connect_within(&section, REGISTRATION_TIMEOUT.scaled()).await?,
     };
-    let mut told = Vec::new();
+    let mut last_reported = Vec::new();
     loop {
         let map = metadata.refresh_map().await?;
         let missing = missing(&expected, &map);
@@ -42,46 +42,46 @@ pub async fn run(which: &ClusterArguments, count: Option<u32>) -> Result<()> {
                 missing.join(", ")
             );
         }
-        if missing != told {
+        if missing != last_reported {
             eprintln!("waiting for {} of {} nodes: {}", missing.len(), expected.len(), missing.join(", "));
-            told = missing;
+            last_reported = missing;
         }
-        sleep(LOOK_EVERY.scaled()).await;
+        sleep(POLL_INTERVAL.scaled()).await;
     }
     let count = match count {
         Some(count) => count,
         None => {
             let level = metadata.refresh_level().await?.level;
-            group_count_to_ask_for(metadata.map().targets.len(), level) as u32
+            recommended_group_count(metadata.map().targets.len(), level) as u32
         }
     };
-    let laid = metadata.cluster(ClusterCommand::BuildGroups { count: Some(count) }).await?;
+    let result = metadata.cluster(ClusterCommand::BuildGroups { count: Some(count) }).await?;
     let map = metadata.refresh_map().await?;
     let (groups, targets, nodes) = (map.groups.len(), map.targets.len(), map.nodes.len());
-    match laid {
+    match result {
         Ok(_) => println!("{groups} placement groups over {targets} targets of {nodes} nodes"),
         // With a file for all hosts this may run again, as jobs do; without one, scripts go by the refusal.
-        Err(ClusterRefusal::GroupsExist) if !expected.is_empty() => {
+        Err(ClusterRejection::GroupsExist) if !expected.is_empty() => {
             println!("the placement groups are laid already: {groups}");
         }
-        Err(refusal) => bail!("refused: {refusal}"),
+        Err(error) => bail!("refused: {error}"),
     }
     // The groups exist by now, so a failed status query must not fail the command.
     let status = metadata.status().await.ok();
     let replicas = status.and_then(|status| status.groups().map(|group| group.voters.len()).min());
     sizing::warnings(map.planned_tolerance().unwrap_or_default(), replicas)
         .iter()
-        .for_each(|warning| say(warning));
+        .for_each(|warning| notice(warning));
     Ok(())
 }
 
 /// The nodes that a file names, with their hosts; none where it is not for all hosts.
 fn expected(path: &Path) -> Result<BTreeMap<NodeId, String>> {
     let table = read_table(path)?;
-    if !Shared::is_one(&table) {
+    if !SharedConfig::is_shared(&table) {
         return Ok(BTreeMap::new());
     }
-    Ok(Shared::read(table)?.nodes().map(|(id, host)| (NodeId(id), host.to_owned())).collect())
+    Ok(SharedConfig::read(table)?.nodes().map(|(id, host)| (NodeId(id), host.to_owned())).collect())
 }
 
 /// The hosts whose nodes have not registered.
@@ -96,9 +96,9 @@ mod tests {
     use tenfour_placement::{Node, NodeState};
 
     #[test]
-    fn the_nodes_of_a_file_for_all_hosts_are_waited_for_and_no_others() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cluster.toml");
+    fn waits_only_for_nodes_in_shared_config() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.toml");
         let text = "[cluster]\nid = \"00\"\n\
                     [[host]]\nname = \"meta\"\nid = 1\nmeta = true\n\
                     [[host]]\nname = \"store-{1...3}\"\nid = 4\nnode = true\n\

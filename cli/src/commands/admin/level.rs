@@ -2,7 +2,7 @@
 
 use anyhow::Result;
 use tenfour_daemon::connect::{ClusterArguments, connect};
-use tenfour_report::level::in_words;
+use tenfour_report::level::to_text;
 
 /// Options of `tenfour admin level`.
 #[derive(clap::Args, Clone, Debug)]
@@ -22,13 +22,13 @@ pub async fn run(arguments: LevelArguments) -> Result<()> {
         return Ok(());
     }
     let status = metadata.refresh_level().await?;
-    println!("the cluster is at {}", in_words(&status));
+    println!("the cluster is at {}", to_text(&status));
     if status.level < status.newest && status.behind.is_empty() {
         println!(
             "everybody speaks level {}: it is raised within a minute, or now with --raise",
             status.newest
         );
     }
-    status.behind.iter().for_each(|who| println!("  waiting: {who}"));
+    status.behind.iter().for_each(|process| println!("  waiting: {process}"));
     Ok(())
 }

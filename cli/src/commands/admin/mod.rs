@@ -171,28 +171,28 @@ pub async fn run(command: AdminCommand) -> Result<()> {
         AdminCommand::Gateway(command) => gateways::run(command).await,
         AdminCommand::Replica(command) => replicas::run(command).await,
         AdminCommand::Token(command) => token::run(command).await,
-        AdminCommand::Rebalance { slots, bandwidth, pause, resume, which } => {
-            let metadata = connect(&which.section()?).await?;
+        AdminCommand::Rebalance { slots, bandwidth, pause, resume, which: cluster } => {
+            let metadata = connect(&cluster.section()?).await?;
             let slots = if pause { Some(0) } else { slots };
-            rebalance::set_pace(&metadata, slots, bandwidth.map(|size| size.0), resume).await
+            rebalance::set_rate(&metadata, slots, bandwidth.map(|size| size.0), resume).await
         }
         AdminCommand::Kms(command) => kms::run(command).await,
         AdminCommand::Collect(command) => collect::run(command).await,
-        AdminCommand::LayGroups { which, count } => lay_groups::run(&which, count).await,
+        AdminCommand::LayGroups { which: cluster, count } => lay_groups::run(&cluster, count).await,
         AdminCommand::SplitGroup(arguments) => split_group::run(arguments).await,
         AdminCommand::MoveGroup(arguments) => move_group::run(arguments).await,
         AdminCommand::Level(arguments) => level::run(arguments).await,
-        AdminCommand::BackupMetadata { which, fabric } => back_up(&which.section()?, fabric).await,
+        AdminCommand::BackupMetadata { which: cluster, fabric } => back_up(&cluster.section()?, fabric).await,
         AdminCommand::RestoreMetadata(arguments) => restore::run(arguments).await,
-        AdminCommand::Scrub { which, no_wait } => scrub::run(&which.section()?, !no_wait).await,
-        AdminCommand::Verify { which, fabric } => verify::run(&which.section()?, fabric).await,
+        AdminCommand::Scrub { which: cluster, no_wait } => scrub::run(&cluster.section()?, !no_wait).await,
+        AdminCommand::Verify { which: cluster, fabric } => verify::run(&cluster.section()?, fabric).await,
     }
 }
 
 async fn change(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
     match metadata.cluster(command).await? {
         Ok(_) => Ok(()),
-        Err(refusal) => bail!("refused: {refusal}"),
+        Err(error) => bail!("refused: {error}"),
     }
 }
 

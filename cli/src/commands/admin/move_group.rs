@@ -9,10 +9,10 @@ use tenfour_daemon::table;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::Locations;
 use tenfour_metadata_client::{Metadata, MetadataStatus};
-use tenfour_report::locations::{self, in_words};
+use tenfour_report::locations::{self, to_text};
 use tenfour_types::{MetaGroupId, Scaled};
 
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// Options of `tenfour admin move-group`.
 #[derive(clap::Args, Clone, Debug)]
@@ -47,18 +47,18 @@ pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
         return Ok(());
     }
     if let Some(spread) = &arguments.spread {
-        change(&metadata, ClusterCommand::SpreadGroups { is_on: spread == "on" }).await?;
+        change(&metadata, ClusterCommand::SpreadGroups { is_enabled: spread == "on" }).await?;
     }
     let status = metadata.status().await?;
     let (Some(group), Some(from), Some(to)) = (arguments.group, arguments.from, arguments.to) else {
-        show(&status, locations::of(&metadata).await?.as_ref());
+        show(&status, locations::fetch(&metadata).await?.as_ref());
         return Ok(());
     };
     let group = MetaGroupId(group);
     check(&status, group, from, to)?;
     change(&metadata, ClusterCommand::MoveGroup { group, from, to }).await?;
     println!("metadata group {} moves from replica {from} to replica {to}", group.0);
-    if arguments.wait { complete(&metadata, group, to).await } else { Ok(()) }
+    if arguments.wait { wait_for_move(&metadata, group, to).await } else { Ok(()) }
 }
 
 /// Refuses what could not come to an end.
@@ -76,8 +76,8 @@ fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Res
     if known.voters.contains(&to) {
         bail!("replica {to} has metadata group {} already", group.0);
     }
-    let zero = status.group(MetaGroupId(0)).context("no metadata replica says who there is")?;
-    if !zero.voters.contains(&to) && !zero.learners.contains(&to) {
+    let group_zero = status.group(MetaGroupId(0)).context("no metadata replica says who there is")?;
+    if !group_zero.voters.contains(&to) && !group_zero.learners.contains(&to) {
         bail!(
             "there is no replica {to}: `tenfour admin replica add --learner` lets one in that has only the groups that move to it"
         );
@@ -104,23 +104,23 @@ fn show(status: &MetadataStatus, locations: Option<&Locations>) {
         true => println!("groups move by themselves to replicas that have fewer: --spread off changes that"),
         false => println!("no group moves by itself: --spread on changes that"),
     }
-    in_words(locations).iter().for_each(|moves| println!("{moves}"));
+    to_text(locations).iter().for_each(|moves| println!("{moves}"));
 }
 
 /// Waits until the group has moved.
-async fn complete(metadata: &Metadata, group: MetaGroupId, to: u64) -> Result<()> {
+async fn wait_for_move(metadata: &Metadata, group: MetaGroupId, to: u64) -> Result<()> {
     loop {
-        let locations = locations::of(metadata).await?.unwrap_or_default();
+        let locations = locations::fetch(metadata).await?.unwrap_or_default();
         if locations.current.is_none() {
-            return arrived(&locations, group, to);
+            return report_move(&locations, group, to);
         }
-        tokio::time::sleep(LOOK_EVERY.scaled()).await;
+        tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
 /// Says what came of a move that is over.
-fn arrived(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()> {
-    if !locations.may_have(group, to) {
+fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()> {
+    if !locations.may_host(group, to) {
         bail!(
             "metadata group {} has not moved to replica {to}: the move was cancelled, or refused for ten minutes: the log of the replica that leads group 0 says why",
             group.0
@@ -131,21 +131,21 @@ fn arrived(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()> {
 }
 
 /// Moves the groups away that a replica has, to those that have the fewest; groups for which there is no other replica stay.
-pub(super) async fn empty(metadata: &Metadata, replica: u64) -> Result<()> {
+pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
     loop {
         let status = metadata.status().await?;
-        let Some((group, to)) = away(&status, replica) else { return Ok(()) };
+        let Some((group, to)) = next_move(&status, replica) else { return Ok(()) };
         change(metadata, ClusterCommand::MoveGroup { group, from: replica, to }).await?;
         println!("metadata group {} moves from replica {replica} to replica {to}", group.0);
-        complete(metadata, group, to).await?;
+        wait_for_move(metadata, group, to).await?;
     }
 }
 
 /// The next group that a replica can give to another, and to which.
-fn away(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
+fn next_move(status: &MetadataStatus, replica: u64) -> Option<(MetaGroupId, u64)> {
     let groups: Vec<_> = status.groups().filter(|view| view.group.0 > 0).collect();
     let has = |host: u64| groups.iter().filter(|view| view.voters.contains(&host)).count();
-    let mut others: Vec<u64> = status.replicas.iter().map(|(_, there)| there.replica).collect();
+    let mut others: Vec<u64> = status.replicas.iter().map(|(_, info)| info.replica).collect();
     others.retain(|other| *other != replica);
     others.sort_by_key(|other| (has(*other), *other));
     groups
@@ -174,36 +174,37 @@ mod tests {
         let groups: Vec<_> = (0..).zip(groups).map(view).collect();
         let replica =
             |replica| (([127, 0, 0, 1], 9).into(), ReplicaStatus { replica, groups: groups.clone() });
-        MetadataStatus { replicas: (1..=5).map(replica).collect(), silent: Vec::new() }
+        MetadataStatus { replicas: (1..=5).map(replica).collect(), unreachable: Vec::new() }
     }
 
     #[test]
-    fn a_replica_gives_its_groups_to_those_that_have_the_fewest() {
-        assert_eq!(away(&status(&[&[1, 2, 3], &[1, 2, 4], &[2, 3, 4]]), 1), Some((MetaGroupId(1), 5)));
-        assert_eq!(away(&status(&[&[1, 2, 3], &[2, 3, 4]]), 1), None, "it has none");
-        assert_eq!(away(&status(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 1), None, "all others have it");
+    fn groups_move_to_least_loaded_replicas() {
+        assert_eq!(next_move(&status(&[&[1, 2, 3], &[1, 2, 4], &[2, 3, 4]]), 1), Some((MetaGroupId(1), 5)));
+        assert_eq!(next_move(&status(&[&[1, 2, 3], &[2, 3, 4]]), 1), None, "it has none");
+        assert_eq!(next_move(&status(&[&[1, 2, 3], &[1, 2, 3, 4, 5]]), 1), None, "all others have it");
     }
 
     #[test]
-    fn a_move_that_was_given_up_is_no_success() {
+    fn cancelled_move_is_an_error() {
         let location = Location { replicas: [1, 2, 3].into(), since: 7 };
         let groups = [(MetaGroupId(1), location)].into();
         let locations = Locations { groups, ..Locations::default() };
-        assert!(arrived(&locations, MetaGroupId(1), 3).is_ok());
-        let why = arrived(&locations, MetaGroupId(1), 4).unwrap_err().to_string();
-        assert!(why.contains("group 1 has not moved to replica 4"), "{why}");
+        assert!(report_move(&locations, MetaGroupId(1), 3).is_ok());
+        let reason = report_move(&locations, MetaGroupId(1), 4).unwrap_err().to_string();
+        assert!(reason.contains("group 1 has not moved to replica 4"), "{reason}");
     }
 
     #[test]
-    fn what_cannot_come_to_an_end_is_not_begun() {
+    fn impossible_moves_are_rejected() {
         let status = status(&[&[1, 2, 3], &[1, 2, 3]]);
-        let refused = |group, from, to| check(&status, MetaGroupId(group), from, to).unwrap_err().to_string();
+        let rejected =
+            |group, from, to| check(&status, MetaGroupId(group), from, to).unwrap_err().to_string();
         assert!(check(&status, MetaGroupId(1), 1, 4).is_ok());
-        assert!(refused(0, 1, 4).contains("on every replica"));
-        assert!(refused(7, 1, 4).contains("no metadata group 7"));
-        assert!(refused(1, 5, 4).contains("1, 2, 3 do"));
-        assert!(refused(1, 1, 2).contains("has metadata group 1 already"));
-        assert!(refused(1, 1, 8).contains("there is no replica 8"));
-        assert!(refused(1, 1, 9).contains("does not answer"));
+        assert!(rejected(0, 1, 4).contains("on every replica"));
+        assert!(rejected(7, 1, 4).contains("no metadata group 7"));
+        assert!(rejected(1, 5, 4).contains("1, 2, 3 do"));
+        assert!(rejected(1, 1, 2).contains("has metadata group 1 already"));
+        assert!(rejected(1, 1, 8).contains("there is no replica 8"));
+        assert!(rejected(1, 1, 9).contains("does not answer"));
     }
 }

@@ -9,24 +9,24 @@ use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::table;
 use tenfour_metadata_client::api::cluster::{BucketChange, IdentityChange, Quota};
 use tenfour_metadata_client::api::index::Usage;
-use tenfour_metadata_client::api::{Bucket, ClusterCommand, ClusterRefusal, Config};
-use tenfour_metadata_client::{Metadata, Room};
+use tenfour_metadata_client::api::{Bucket, ClusterCommand, ClusterRejection, Config};
+use tenfour_metadata_client::{Metadata, QuotaCheck};
 use tenfour_ops::requester::directory;
 use tenfour_report::units::ByteSize;
-use tenfour_report::usage::{self, Held};
+use tenfour_report::usage::{self, BucketUsageReport};
 use tenfour_types::{BucketName, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// Somebody else may change users or policies at the same moment, so often.
-const TRIES: usize = 10;
+const ATTEMPTS_MAX: usize = 10;
 /// A new cluster has counted what it holds within this, which is nothing.
-const COUNTED_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whose quota it is.
 #[derive(clap::Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
-pub struct Whose {
+pub struct QuotaSubject {
     /// That of a bucket.
     #[arg(long, value_name = "NAME", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
@@ -53,7 +53,7 @@ pub enum QuotaCommand {
     Set {
         /// Whose.
         #[command(flatten)]
-        whose: Whose,
+        whose: QuotaSubject,
         /// Bytes, such as 10TiB; none: as many as there are.
         #[arg(long, value_name = "SIZE")]
         bytes: Option<Limit<ByteSize>>,
@@ -71,7 +71,7 @@ pub enum QuotaCommand {
     Remove {
         /// Whose.
         #[command(flatten)]
-        whose: Whose,
+        whose: QuotaSubject,
         /// Which cluster.
         #[command(flatten)]
         which: ClusterArguments,
@@ -100,85 +100,89 @@ pub struct UsageArguments {
 
 pub(super) async fn run(command: QuotaCommand) -> Result<()> {
     match command {
-        QuotaCommand::Set { whose, bytes, objects, buckets, which } => {
+        QuotaCommand::Set { whose: subject, bytes, objects, buckets, which: cluster } => {
             ensure!(
                 bytes.is_some() || objects.is_some() || buckets.is_some(),
                 "say what is limited: --bytes, --objects, or --buckets of a user"
             );
-            let metadata = connect(&which.section()?).await?;
+            let metadata = connect(&cluster.section()?).await?;
             let change = |known: Quota| Quota {
                 bytes: bytes.map_or(known.bytes, |limit| limit.0.map(|size| size.0)),
                 objects: objects.map_or(known.objects, |limit| limit.0),
                 buckets: buckets.map_or(known.buckets, |limit| limit.0),
             };
-            change_quota(&metadata, &whose, change).await?;
-            show(&metadata, Some(&whose)).await
+            change_quota(&metadata, &subject, change).await?;
+            show(&metadata, Some(&subject)).await
         }
-        QuotaCommand::Remove { whose, which } => {
-            let metadata = connect(&which.section()?).await?;
-            change_quota(&metadata, &whose, |_| Quota::default()).await
+        QuotaCommand::Remove { whose: subject, which: cluster } => {
+            let metadata = connect(&cluster.section()?).await?;
+            change_quota(&metadata, &subject, |_| Quota::default()).await
         }
-        QuotaCommand::Show { which } => show(&connect(&which.section()?).await?, None).await,
+        QuotaCommand::Show { which: cluster } => show(&connect(&cluster.section()?).await?, None).await,
     }
 }
 
-async fn change_quota(metadata: &Metadata, whose: &Whose, change: impl Fn(Quota) -> Quota) -> Result<()> {
-    match (&whose.bucket, &whose.user) {
-        (Some(bucket), _) => change_of_bucket(metadata, bucket, change).await,
-        (None, Some(user)) => change_of_user(metadata, user, change).await,
+async fn change_quota(
+    metadata: &Metadata,
+    subject: &QuotaSubject,
+    change: impl Fn(Quota) -> Quota,
+) -> Result<()> {
+    match (&subject.bucket, &subject.user) {
+        (Some(bucket), _) => change_bucket_quota(metadata, bucket, change).await,
+        (None, Some(user)) => change_user_quota(metadata, user, change).await,
         (None, None) => bail!("say whose quota: --bucket or --user"),
     }
 }
 
 /// The limits are in force when the groups have been given their shares.
-async fn change_of_bucket(
+async fn change_bucket_quota(
     metadata: &Metadata,
     name: &BucketName,
     change: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
     let config = metadata.refresh_config().await?;
     let id = find(&config, name)?.id;
-    let quota = change(Quota::of(&config.settings_of(id)));
-    if !quota.is_none() {
-        held(metadata, &config, Some(name)).await?;
+    let quota = change(Quota::from_settings(&config.settings_of(id)));
+    if !quota.is_unlimited() {
+        fetch_usage(metadata, &config, Some(name)).await?;
     }
-    let text = (!quota.is_none()).then(|| quota.to_string());
-    let change = BucketChange::Document { name: Quota::OF_BUCKET.to_owned(), text };
+    let text = (!quota.is_unlimited()).then(|| quota.to_string());
+    let change = BucketChange::Document { name: Quota::BUCKET_DOCUMENT.to_owned(), text };
     super::change(metadata, ClusterCommand::ChangeBucket { bucket: id, change }).await?;
-    let dealt = metadata.deal_quota(id, quota, None).await;
-    match dealt.context("the quota is set, but not in force everywhere: give the command again")? {
-        Room::Has(_) | Room::Full(_) => Ok(()),
-        Room::NotCounted if quota.is_none() => Ok(()),
-        Room::NotCounted => bail!(NOT_COUNTED),
+    let distributed = metadata.allocate_quota(id, quota, None).await;
+    match distributed.context("the quota is set, but not in force everywhere: give the command again")? {
+        QuotaCheck::Available(_) | QuotaCheck::Full(_) => Ok(()),
+        QuotaCheck::NotCounted if quota.is_unlimited() => Ok(()),
+        QuotaCheck::NotCounted => bail!(NOT_COUNTED),
     }
 }
 
-async fn change_of_user(
+async fn change_user_quota(
     metadata: &Metadata,
     access_key: &str,
     change: impl Fn(Quota) -> Quota,
 ) -> Result<()> {
-    for _ in 0..TRIES {
+    for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let name = Quota::of_user(&owner_id(&config, access_key)?);
-        let known = config.identities.documents.get(&name).map(|text| Quota::read(text)).unwrap_or_default();
+        let name = Quota::user_document(&owner_id(&config, access_key)?);
+        let known = config.identities.documents.get(&name).map(|text| Quota::parse(text)).unwrap_or_default();
         let quota = change(known);
         if quota.bytes.is_some() || quota.objects.is_some() {
-            held(metadata, &config, None).await?;
+            fetch_usage(metadata, &config, None).await?;
         }
         if quota == known {
             return Ok(());
         }
-        let documents = vec![(name, (!quota.is_none()).then(|| quota.to_string()))];
+        let documents = vec![(name, (!quota.is_unlimited()).then(|| quota.to_string()))];
         let revision = config.identities.revision;
         let change = IdentityChange { revision, documents, ..IdentityChange::default() };
         match metadata.cluster(ClusterCommand::ChangeIdentities { change }).await? {
             Ok(_) => return Ok(()),
-            Err(ClusterRefusal::IdentitiesChanged) => {}
-            Err(refusal) => bail!("refused: {refusal}"),
+            Err(ClusterRejection::IdentitiesChanged) => {}
+            Err(error) => bail!("refused: {error}"),
         }
     }
-    bail!("refused: {}", ClusterRefusal::IdentitiesChanged)
+    bail!("refused: {}", ClusterRejection::IdentitiesChanged)
 }
 
 /// A user's quota is stored under its owner id, whichever of its access keys names it.
@@ -196,19 +200,23 @@ fn find<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
 const NOT_COUNTED: &str = "the cluster still counts what its buckets hold, as it does once after an upgrade: try again in a few minutes";
 
 /// What buckets hold, or one of them: waits for a new cluster.
-async fn held(metadata: &Metadata, config: &Arc<Config>, only: Option<&BucketName>) -> Result<Vec<Held>> {
-    let end = Instant::now() + COUNTED_WITHIN.scaled();
+async fn fetch_usage(
+    metadata: &Metadata,
+    config: &Arc<Config>,
+    only: Option<&BucketName>,
+) -> Result<Vec<BucketUsageReport>> {
+    let end = Instant::now() + USAGE_COUNT_TIMEOUT.scaled();
     loop {
-        if let Some(held) = usage::of_buckets(metadata, config, only).await? {
+        if let Some(held) = usage::fetch(metadata, config, only).await? {
             return Ok(held);
         }
         ensure!(Instant::now() < end, NOT_COUNTED);
-        sleep(LOOK_EVERY.scaled()).await;
+        sleep(POLL_INTERVAL.scaled()).await;
     }
 }
 
 /// What is in use, and what may be.
-fn of(used: String, limit: Option<String>) -> String {
+fn used_of_limit(used: String, limit: Option<String>) -> String {
     format!("{used} of {}", limit.unwrap_or_else(|| "any".to_owned()))
 }
 
@@ -217,31 +225,32 @@ fn row(name: String, used: Usage, quota: Quota) -> Vec<String> {
     let number = |number: u64| number.to_string();
     vec![
         name,
-        of(size(used.bytes), quota.bytes.map(size)),
-        of(number(used.objects), quota.objects.map(number)),
+        used_of_limit(size(used.bytes), quota.bytes.map(size)),
+        used_of_limit(number(used.objects), quota.objects.map(number)),
     ]
 }
 
-async fn show(metadata: &Metadata, whose: Option<&Whose>) -> Result<()> {
+async fn show(metadata: &Metadata, subject: Option<&QuotaSubject>) -> Result<()> {
     let config = metadata.refresh_config().await?;
-    let all = held(metadata, &config, None).await?;
+    let all = fetch_usage(metadata, &config, None).await?;
     let owner =
-        whose.and_then(|whose| whose.user.as_deref()).map(|key| owner_id(&config, key)).transpose()?;
-    let is_meant = |bucket: Option<&BucketName>, user: Option<&str>| {
-        whose.is_none_or(|whose| whose.bucket.as_ref() == bucket && owner.as_deref() == user)
+        subject.and_then(|subject| subject.user.as_deref()).map(|key| owner_id(&config, key)).transpose()?;
+    let is_selected = |bucket: Option<&BucketName>, user: Option<&str>| {
+        subject.is_none_or(|subject| subject.bucket.as_ref() == bucket && owner.as_deref() == user)
     };
     let mut rows = Vec::new();
-    for Held { bucket, used, quota } in all.iter().filter(|held| !held.quota.is_none()) {
-        if is_meant(Some(&bucket.name), None) {
+    for BucketUsageReport { bucket, used, quota } in all.iter().filter(|held| !held.quota.is_unlimited()) {
+        if is_selected(Some(&bucket.name), None) {
             rows.push([row(format!("bucket {}", bucket.name), *used, *quota), vec!["-".to_owned()]].concat());
         }
     }
-    let mut by_owner: BTreeMap<&str, Vec<&Held>> = BTreeMap::new();
+    let mut by_owner: BTreeMap<&str, Vec<&BucketUsageReport>> = BTreeMap::new();
     all.iter().for_each(|held| by_owner.entry(&held.bucket.owner).or_default().push(held));
-    for (key, quota) in Quota::of_users(&config.identities).filter(|(key, _)| is_meant(None, Some(key))) {
-        let own = by_owner.remove(key).unwrap_or_default();
-        let used = own.iter().fold(Usage::default(), |sum, held| sum.plus(held.used));
-        let buckets = of(own.len().to_string(), quota.buckets.map(|limit| limit.to_string()));
+    for (key, quota) in Quota::user_quotas(&config.identities).filter(|(key, _)| is_selected(None, Some(key)))
+    {
+        let owned = by_owner.remove(key).unwrap_or_default();
+        let used = owned.iter().fold(Usage::default(), |sum, held| sum.plus(held.used));
+        let buckets = used_of_limit(owned.len().to_string(), quota.buckets.map(|limit| limit.to_string()));
         rows.push([row(format!("user {key}"), used, quota), vec![buckets]].concat());
     }
     if rows.is_empty() {
@@ -261,7 +270,7 @@ pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
     }
     let size = |bytes: u64| if arguments.exact { bytes.to_string() } else { ByteSize(bytes).to_string() };
     let limit = |limit: Option<String>| limit.unwrap_or_else(|| "-".to_owned());
-    let row = |Held { bucket, used, quota }: Held| {
+    let row = |BucketUsageReport { bucket, used, quota }: BucketUsageReport| {
         vec![
             bucket.name.to_string(),
             used.objects.to_string(),
@@ -272,7 +281,7 @@ pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
         ]
     };
     let rows: Vec<_> =
-        held(&metadata, &config, arguments.bucket.as_ref()).await?.into_iter().map(row).collect();
+        fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?.into_iter().map(row).collect();
     table::print(&["bucket", "objects", "bytes", "most objects", "most bytes", "owner"], &rows);
     Ok(())
 }

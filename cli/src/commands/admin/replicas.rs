@@ -48,63 +48,66 @@ pub enum ReplicaCommand {
 }
 
 pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
-    let (ReplicaCommand::Add { which, .. }
-    | ReplicaCommand::Replace { which, .. }
-    | ReplicaCommand::Remove { which, .. }) = &command;
-    let metadata = connect(&which.section()?).await?;
+    let (ReplicaCommand::Add { which: cluster, .. }
+    | ReplicaCommand::Replace { which: cluster, .. }
+    | ReplicaCommand::Remove { which: cluster, .. }) = &command;
+    let metadata = connect(&cluster.section()?).await?;
     let status = metadata.status().await?;
     let voters = voters(&status)?;
     match command {
         ReplicaCommand::Add { address, learner: true, .. } => {
-            let new = metadata.replica_at(address.clone()).await.with_context(|| not_there(&address))?;
+            let new =
+                metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
             if voters.contains(&new) {
                 bail!("replica {new}, which answers at {address}, votes already");
             }
-            metadata.add_host(new, address).await.map_err(|error| repeatable(&error))?;
+            metadata.add_host(new, address).await.map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} is there for the groups that move to it: `tenfour admin move-group` shows them\n{CONFIGURE}"
+                "replica {new} is there for the groups that move to it: `tenfour admin move-group` shows them\n{CONFIGURATION_NOTE}"
             );
         }
         ReplicaCommand::Add { address, .. } => {
-            let new = metadata.replica_at(address.clone()).await.with_context(|| not_there(&address))?;
+            let new =
+                metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
             join(&metadata, &status, new, address).await?;
-            vote(&metadata, Some(new), None).await?;
-            println!("replica {new} votes\n{CONFIGURE}");
+            change_voters(&metadata, Some(new), None).await?;
+            println!("replica {new} votes\n{CONFIGURATION_NOTE}");
         }
         ReplicaCommand::Replace { old, address, .. } => {
-            let new = metadata.replica_at(address.clone()).await.with_context(|| not_there(&address))?;
+            let new =
+                metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
             // One that is lost since a restoration only learns. Or the command was cut off after the change, and is repeated.
             if !is_member(&status, old) && !voters.contains(&new) {
-                bail!("{}", unknown(old, &voters));
+                bail!("{}", unknown_replica_message(old, &voters));
             }
             let others = voters.iter().copied().filter(|voter| *voter != old);
             let changed: BTreeSet<u64> = others.chain([new]).collect();
             // A change that was cut off has left both voting, and one voter more.
-            if new == old || losses_of(changed.len()) < losses_of(voters.len()) {
+            if new == old || tolerated_losses(changed.len()) < tolerated_losses(voters.len()) {
                 bail!(
                     "replica {new}, which answers at {address}, votes already: give the address of a new one"
                 );
             }
-            nobody_else_joins(&metadata, &status, new)?;
+            check_no_other_learner(&metadata, &status, new)?;
             println!("replica {new} learns what the others know");
-            metadata.replace_replica(old, new, address).await.map_err(|error| repeatable(&error))?;
+            metadata.replace_replica(old, new, address).await.map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} votes in the place of {old}, which may be stopped in a minute\n{CONFIGURE}"
+                "replica {new} votes in the place of {old}, which may be stopped in a minute\n{CONFIGURATION_NOTE}"
             );
         }
         ReplicaCommand::Remove { replica, force, .. } => {
             if !is_member(&status, replica) {
-                bail!("{}", unknown(replica, &voters));
+                bail!("{}", unknown_replica_message(replica, &voters));
             }
-            nobody_else_joins(&metadata, &status, replica)?;
+            check_no_other_learner(&metadata, &status, replica)?;
             let status = match metadata.locations().await? {
                 None => status,
                 Some(_) => {
-                    move_group::empty(&metadata, replica).await?;
+                    move_group::evacuate(&metadata, replica).await?;
                     metadata.status().await?
                 }
             };
-            let (before, after) = (status.losses_survived(), survives_without(&status, replica));
+            let (before, after) = (status.tolerated_failures(), tolerance_without(&status, replica));
             if after.is_none() {
                 bail!("without replica {replica} there is no majority: start the others first");
             }
@@ -115,39 +118,39 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                     before.unwrap_or(0)
                 );
             }
-            vote(&metadata, None, Some(replica)).await?;
-            println!("replica {replica} is out, and may be stopped in a minute\n{CONFIGURE}");
+            change_voters(&metadata, None, Some(replica)).await?;
+            println!("replica {replica} is out, and may be stopped in a minute\n{CONFIGURATION_NOTE}");
         }
     }
     Ok(())
 }
 
-const CONFIGURE: &str = "all processes learn it within a minute, and note it beside their configuration files; where they may not write, correct \
+const CONFIGURATION_NOTE: &str = "all processes learn it within a minute, and note it beside their configuration files; where they may not write, correct \
      `metadata` there before they are started again";
 
 /// Has a replica learn everything.
 async fn join(metadata: &Metadata, status: &MetadataStatus, new: u64, address: HostPort) -> Result<()> {
-    nobody_else_joins(metadata, status, new)?;
+    check_no_other_learner(metadata, status, new)?;
     println!("replica {new} learns what the others know");
-    metadata.add_replica(new, address).await.map_err(|error| repeatable(&error))
+    metadata.add_replica(new, address).await.map_err(|error| with_retry_hint(&error))
 }
 
-async fn vote(metadata: &Metadata, joins: Option<u64>, leaves: Option<u64>) -> Result<()> {
-    metadata.change_voters(joins, leaves).await.map_err(|error| repeatable(&error))
+async fn change_voters(metadata: &Metadata, joins: Option<u64>, leaves: Option<u64>) -> Result<()> {
+    metadata.change_voters(joins, leaves).await.map_err(|error| with_retry_hint(&error))
 }
 
-fn repeatable(error: &MetadataError) -> anyhow::Error {
+fn with_retry_hint(error: &MetadataError) -> anyhow::Error {
     let help = if error.is_retryable() { "; nothing is lost: run the same command again" } else { "" };
     anyhow::anyhow!("{error}{help}")
 }
 
-fn not_there(address: &HostPort) -> String {
+fn no_replica_message(address: &HostPort) -> String {
     format!(
         "no metadata replica of this cluster answers at {address}: start it there first, with `tenfour meta --config FILE`, an empty folder and an `id` of its own"
     )
 }
 
-fn unknown(replica: u64, voters: &BTreeSet<u64>) -> String {
+fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
     let voters: Vec<String> = voters.iter().map(u64::to_string).collect();
     format!("there is no replica {replica}; these vote: {}", voters.join(", "))
 }
@@ -164,7 +167,7 @@ fn is_member(status: &MetadataStatus, replica: u64) -> bool {
 }
 
 /// At the first level a change of the voters leaves out whoever is joining meanwhile, such as one that lost its store.
-fn nobody_else_joins(metadata: &Metadata, status: &MetadataStatus, replica: u64) -> Result<()> {
+fn check_no_other_learner(metadata: &Metadata, status: &MetadataStatus, replica: u64) -> Result<()> {
     if metadata.level() > Level::FIRST {
         return Ok(());
     }
@@ -178,17 +181,17 @@ fn nobody_else_joins(metadata: &Metadata, status: &MetadataStatus, replica: u64)
 }
 
 /// How many of so many voters may be lost.
-fn losses_of(voters: usize) -> usize {
+fn tolerated_losses(voters: usize) -> usize {
     voters.saturating_sub(1) / 2
 }
 
 /// How many more may be lost when this one does not vote any more; `None`: fewer than a majority of the others is there.
-fn survives_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
+fn tolerance_without(status: &MetadataStatus, replica: u64) -> Option<usize> {
     let mut changed = status.clone();
     for group in changed.replicas.iter_mut().flat_map(|(_, replica)| &mut replica.groups) {
         group.voters.retain(|voter| *voter != replica);
     }
-    changed.losses_survived()
+    changed.tolerated_failures()
 }
 
 #[cfg(test)]
@@ -196,10 +199,10 @@ mod tests {
     use super::*;
     use tenfour_metadata_client::{GroupStatus, ReplicaStatus};
 
-    fn status(there: &[u64], voters: &[u64]) -> MetadataStatus {
+    fn status(responding: &[u64], voters: &[u64]) -> MetadataStatus {
         let group = GroupStatus {
             group: MetaGroupId(0),
-            leader: there.first().copied(),
+            leader: responding.first().copied(),
             term: 1,
             voters: voters.to_vec(),
             learners: Vec::new(),
@@ -210,17 +213,17 @@ mod tests {
         let replica = |replica: &u64| {
             (([127, 0, 0, 1], 9).into(), ReplicaStatus { replica: *replica, groups: vec![group.clone()] })
         };
-        MetadataStatus { replicas: there.iter().map(replica).collect(), silent: Vec::new() }
+        MetadataStatus { replicas: responding.iter().map(replica).collect(), unreachable: Vec::new() }
     }
 
     #[test]
-    fn what_the_others_survive_is_known_before_one_is_taken_out() {
+    fn tolerance_is_computed_before_removal() {
         let whole = status(&[1, 2, 3], &[1, 2, 3]);
-        assert_eq!(whole.losses_survived(), Some(1));
-        assert_eq!(survives_without(&whole, 3), Some(0));
+        assert_eq!(whole.tolerated_failures(), Some(1));
+        assert_eq!(tolerance_without(&whole, 3), Some(0));
         let one_dead = status(&[1, 2], &[1, 2, 3]);
-        assert_eq!(one_dead.losses_survived(), Some(0));
-        assert_eq!(survives_without(&one_dead, 3), Some(0), "the dead one may go");
-        assert_eq!(survives_without(&one_dead, 2), None, "not one that is needed");
+        assert_eq!(one_dead.tolerated_failures(), Some(0));
+        assert_eq!(tolerance_without(&one_dead, 3), Some(0), "the dead one may go");
+        assert_eq!(tolerance_without(&one_dead, 2), None, "not one that is needed");
     }
 }

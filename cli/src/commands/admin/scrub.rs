@@ -12,35 +12,39 @@ use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterStatus, ScrubProgress};
 use tenfour_placement::NodeState;
 use tenfour_report::cluster_status;
-use tenfour_report::scrub::{bad, sum};
+use tenfour_report::scrub::{bad_shards, sum};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// How often progress is looked at.
-const LOOK_EVERY: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Repair has so long for each bad shard that is left, before this command says that there are some.
-const MENDED_WITHIN: Duration = Duration::from_secs(60);
+const REPAIR_STALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Has everything read now, and waits for it if that is wanted.
 pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     let metadata = connect(section).await?;
     let before = sum(&cluster_status(&metadata).await?);
-    let wish = match metadata.cluster(ClusterCommand::Scrub).await? {
-        Ok(ClusterDone::Scrub(wish)) => wish,
+    let scrub_id = match metadata.cluster(ClusterCommand::Scrub).await? {
+        Ok(ClusterDone::Scrub(scrub_id)) => scrub_id,
         Ok(other) => bail!("the metadata service answered {other:?} to a scrub"),
-        Err(refusal) => bail!("refused: {refusal}"),
+        Err(error) => bail!("refused: {error}"),
     };
     if !wait {
         println!("every node reads its shards now; `tenfour status` shows how far it is");
         return Ok(());
     }
-    let read = all_read(&metadata, wish).await?;
-    let after = all_mended(&metadata, read).await?;
-    let (bad, whole) = (bad(&after).saturating_sub(bad(&before)), after.whole.saturating_sub(before.whole));
-    println!("{whole} shards are whole, {bad} were bad: {}", kinds(&before, &after));
-    let away = away(&cluster_status(&metadata).await?);
-    if !away.is_empty() {
-        println!("not read, for these nodes are away, and read when they are back: {}", away.join(", "));
+    let read = wait_for_scrub(&metadata, scrub_id).await?;
+    let after = wait_for_repair(&metadata, read).await?;
+    let (bad, intact) =
+        (bad_shards(&after).saturating_sub(bad_shards(&before)), after.whole.saturating_sub(before.whole));
+    println!("{intact} shards are whole, {bad} were bad: {}", describe_damage(&before, &after));
+    let unavailable = unavailable_nodes(&cluster_status(&metadata).await?);
+    if !unavailable.is_empty() {
+        println!(
+            "not read, for these nodes are away, and read when they are back: {}",
+            unavailable.join(", ")
+        );
     }
     match after.left {
         0 => Ok(()),
@@ -51,14 +55,15 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
 }
 
 /// Waits until every node that is up has read all its shards since the wish.
-async fn all_read(metadata: &Metadata, wish: u64) -> Result<ScrubProgress> {
+async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgress> {
     let style = ProgressStyle::with_template("{bar:40} {bytes} of {total_bytes} read, {msg}")?;
     let bar = ProgressBar::new(0).with_style(style);
     loop {
         let status = cluster_status(metadata).await?;
-        let is_through = |node: &NodeId| status.scrub.get(node).is_some_and(|told| told.fulfilled >= wish);
+        let is_done =
+            |node: &NodeId| status.scrub.get(node).is_some_and(|progress| progress.fulfilled >= scrub_id);
         let up = status.map.nodes.iter().filter(|(_, node)| node.state == NodeState::Up).map(|(id, _)| id);
-        let (through, left): (Vec<NodeId>, Vec<NodeId>) = up.copied().partition(is_through);
+        let (done, left): (Vec<NodeId>, Vec<NodeId>) = up.copied().partition(is_done);
         let all = sum(&status);
         if left.is_empty() {
             bar.finish_and_clear();
@@ -68,19 +73,19 @@ async fn all_read(metadata: &Metadata, wish: u64) -> Result<ScrubProgress> {
         bar.set_position(all.bytes_read);
         bar.set_message(format!(
             "{} nodes through, {} to go, {} bad shards",
-            through.len(),
+            done.len(),
             left.len(),
             all.left
         ));
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until repair has rebuilt what was found, for as long as it gets on.
-async fn all_mended(metadata: &Metadata, mut known: ScrubProgress) -> Result<ScrubProgress> {
+async fn wait_for_repair(metadata: &Metadata, mut known: ScrubProgress) -> Result<ScrubProgress> {
     let mut since = Instant::now();
-    while known.left > 0 && since.elapsed() < MENDED_WITHIN.scaled() {
-        sleep(LOOK_EVERY).await;
+    while known.left > 0 && since.elapsed() < REPAIR_STALL_TIMEOUT.scaled() {
+        sleep(POLL_INTERVAL).await;
         let now = sum(&cluster_status(metadata).await?);
         if now.left < known.left {
             since = Instant::now();
@@ -90,15 +95,15 @@ async fn all_mended(metadata: &Metadata, mut known: ScrubProgress) -> Result<Scr
     Ok(known)
 }
 
-fn away(status: &ClusterStatus) -> Vec<String> {
+fn unavailable_nodes(status: &ClusterStatus) -> Vec<String> {
     let away = status.map.nodes.iter().filter(|(_, node)| node.state == NodeState::Down);
     away.map(|(id, _)| id.to_string()).collect()
 }
 
-fn kinds(before: &ScrubProgress, after: &ScrubProgress) -> String {
-    let more = |of: fn(&ScrubProgress) -> u64| of(after).saturating_sub(of(before));
+fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {
+    let increase = |of: fn(&ScrubProgress) -> u64| of(after).saturating_sub(of(before));
     let (damaged, unreadable, missing) =
-        (more(|all| all.damaged), more(|all| all.unreadable), more(|all| all.missing));
+        (increase(|all| all.damaged), increase(|all| all.unreadable), increase(|all| all.missing));
     format!(
         "{damaged} damaged, {unreadable} unreadable, {missing} missing; {} are still to be rebuilt",
         after.left

@@ -9,10 +9,10 @@ use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::ClusterCommand;
 use tenfour_metadata_client::api::cluster::{ClusterDone, Splits};
-use tenfour_report::splitting::{self, in_words, objects};
+use tenfour_report::splitting::{self, objects, to_text};
 use tenfour_types::{MetaGroupId, Scaled};
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options of `tenfour admin split-group`.
 #[derive(clap::Args, Clone, Debug)]
@@ -45,7 +45,7 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
     if let Some(above) = arguments.above {
         change(&metadata, ClusterCommand::LimitGroups { objects: Some(above) }).await?;
     }
-    let (splits, objects) = (splitting::of(&metadata).await?, objects(&metadata).await?);
+    let (splits, objects) = (splitting::fetch(&metadata).await?, objects(&metadata).await?);
     let Some(group) = arguments.group.map(MetaGroupId) else {
         show(&metadata, &splits, &objects);
         return Ok(());
@@ -54,10 +54,10 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
         bail!("there is no metadata group {}: `tenfour admin split-group` shows which there are", group.0);
     }
     if !arguments.yes {
-        let has =
+        let size_note =
             objects.get(&group).map_or(String::new(), |objects| format!(", which has {objects} objects,"));
         println!(
-            "half of the keys of metadata group {}{has} would become those of a new group on the same replicas. Each replica copies the group first, for \
+            "half of the keys of metadata group {}{size_note} would become those of a new group on the same replicas. Each replica copies the group first, for \
              which its disk needs as much room again; clients notice nothing. There is no way back once the keys are divided. To begin, add --yes",
             group.0
         );
@@ -69,9 +69,9 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
             group.0, child.0
         ),
         Ok(_) => bail!("the metadata service gave another answer than was asked for"),
-        Err(refusal) => bail!("refused: {refusal}"),
+        Err(error) => bail!("refused: {error}"),
     }
-    if arguments.wait { complete(&metadata).await } else { Ok(()) }
+    if arguments.wait { wait_for_split(&metadata).await } else { Ok(()) }
 }
 
 fn show(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u64>) {
@@ -84,21 +84,21 @@ fn show(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u6
     let rows: Vec<_> = metadata.index_groups().iter().map(row).collect();
     table::print(&["group", "objects", "key slots"], &rows);
     match splits.objects_max {
-        Some(most) => println!("a group with more than {most} objects is split by itself"),
+        Some(limit) => println!("a group with more than {limit} objects is split by itself"),
         None => println!("no group is split by itself: --above OBJECTS changes that"),
     }
-    in_words(splits).iter().for_each(|split| println!("{split}"));
+    to_text(splits).iter().for_each(|split| println!("{split}"));
 }
 
 /// Waits until no group is split any more.
-async fn complete(metadata: &Metadata) -> Result<()> {
-    let mut told = String::new();
-    while let Some(now) = in_words(&splitting::of(metadata).await?) {
-        if now != told {
+async fn wait_for_split(metadata: &Metadata) -> Result<()> {
+    let mut last_reported = String::new();
+    while let Some(now) = to_text(&splitting::fetch(metadata).await?) {
+        if now != last_reported {
             eprintln!("{now}");
-            told = now;
+            last_reported = now;
         }
-        tokio::time::sleep(LOOK_EVERY.scaled()).await;
+        tokio::time::sleep(POLL_INTERVAL.scaled()).await;
     }
     println!("the split is complete");
     Ok(())

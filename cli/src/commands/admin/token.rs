@@ -4,12 +4,12 @@ use anyhow::{Context, Result, bail};
 use std::time::Duration;
 use tenfour_daemon::connect::{ClusterArguments, connect};
 use tenfour_daemon::joining::tokens::{self, ROLES, Token};
-use tenfour_daemon::joining::{Documents, change};
+use tenfour_daemon::joining::{Documents, update};
 use tenfour_daemon::table;
 use tenfour_metadata_client::JoinToken;
-use tenfour_report::units::{Period, age, now_ms, passed};
+use tenfour_report::units::{Period, age, format_elapsed, now_ms};
 
-const LASTS_DEFAULT: Period = Period(Duration::from_hours(1));
+const LIFETIME_DEFAULT: Period = Period(Duration::from_hours(1));
 /// Of an id, as it is shown.
 const ID_DIGITS: usize = 16;
 
@@ -19,7 +19,7 @@ pub enum TokenCommand {
     /// Make a token, and print it. It is a secret: whoever joins by it has the cluster's key.
     Create {
         /// How long it counts.
-        #[arg(long = "for", value_name = "TIME", default_value_t = LASTS_DEFAULT)]
+        #[arg(long = "for", value_name = "TIME", default_value_t = LIFETIME_DEFAULT)]
         lasts: Period,
         /// What machines that join by it may run: only those that run gateways are given the master key.
         #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES, default_values = ROLES)]
@@ -45,34 +45,34 @@ pub enum TokenCommand {
 }
 
 pub(super) async fn run(command: TokenCommand) -> Result<()> {
-    let (TokenCommand::Create { which, .. }
-    | TokenCommand::List { which }
-    | TokenCommand::Revoke { which, .. }) = &command;
-    let section = which.section()?;
+    let (TokenCommand::Create { which: cluster, .. }
+    | TokenCommand::List { which: cluster }
+    | TokenCommand::Revoke { which: cluster, .. }) = &command;
+    let section = cluster.section()?;
     let metadata = connect(&section).await?;
     match command {
         TokenCommand::Create { lasts, roles, .. } => {
             let (token, now) = (JoinToken::new(&section.cluster_key()?, rand::random()), now_ms());
             let until_ms = now.saturating_add(lasts.0.as_millis() as u64);
-            let made = Token { created_ms: now, until_ms, roles };
-            change(&metadata, |config| {
+            let created = Token { created_ms: now, until_ms, roles };
+            update(&metadata, |config| {
                 let expired = tokens::all(config).into_iter().filter(|(_, known)| known.until_ms <= now);
-                let gone = expired.map(|(id, _)| tokens::document(id, None));
-                gone.chain([tokens::document(token.id(), Some(&made))]).collect::<Result<Documents>>()
+                let removals = expired.map(|(id, _)| tokens::document(id, None));
+                removals.chain([tokens::document(token.id(), Some(&created))]).collect::<Result<Documents>>()
             })
             .await?;
             println!("{}", token.reveal());
-            let at = section.metadata.first().map(ToString::to_string).unwrap_or_default();
-            eprintln!("it counts for {lasts}; on the new machine: tenfour join {at} --token …");
+            let address = section.metadata.first().map(ToString::to_string).unwrap_or_default();
+            eprintln!("it counts for {lasts}; on the new machine: tenfour join {address} --token …");
         }
         TokenCommand::List { .. } => {
             let row = |(id, token): (u64, Token)| {
                 let left = match token.until_ms.checked_sub(now_ms()) {
-                    Some(left) if left > 0 => format!("in {}", passed(left / 1000)),
+                    Some(left) if left > 0 => format!("in {}", format_elapsed(left / 1000)),
                     _ => "expired".to_owned(),
                 };
-                let made = format!("{} ago", age(token.created_ms));
-                vec![format!("{id:016x}"), made, left, token.roles.join(" ")]
+                let created = format!("{} ago", age(token.created_ms));
+                vec![format!("{id:016x}"), created, left, token.roles.join(" ")]
             };
             let all = tokens::all(&*metadata.refresh_config().await?);
             table::print(&["token", "made", "expires", "for"], &all.into_iter().map(row).collect::<Vec<_>>());
@@ -81,7 +81,7 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
             let id = token.get(..ID_DIGITS).and_then(|id| u64::from_str_radix(id, 16).ok());
             let id =
                 id.context("a token's id has 16 hexadecimal digits: `tenfour admin token list` shows it")?;
-            change(&metadata, |config| {
+            update(&metadata, |config| {
                 if !tokens::all(config).contains_key(&id) {
                     bail!("there is no token {id:016x}: it was revoked, or has expired");
                 }

@@ -13,17 +13,17 @@ use tenfour_daemon::local::keys::{self, check_secret_key, root_credentials};
 use tenfour_daemon::table;
 use tenfour_metadata_client::Metadata;
 use tenfour_metadata_client::api::cluster::IdentityChange;
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal, Config, User};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection, Config, User};
 use tenfour_ops::dates::iso_date;
-use tenfour_ops::key_uses;
+use tenfour_ops::key_usage;
 use tenfour_ops::requester::directory;
 use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{MetaGroupId, ObjectKey};
 
 /// Questions for the last use of access keys that are on their way to an index group.
-const QUESTIONS_AT_ONCE: usize = 32;
+const QUERY_CONCURRENCY: usize = 32;
 /// So often a change is decided anew when somebody else changed users meanwhile.
-const ATTEMPTS: usize = 10;
+const ATTEMPTS_MAX: usize = 10;
 
 /// A secret key for a user.
 #[derive(clap::Args, Clone, Debug)]
@@ -101,14 +101,18 @@ pub enum UserCommand {
 
 pub(super) async fn run(command: UserCommand) -> Result<()> {
     match command {
-        UserCommand::Add { name, access_key, secret, which } => add(name, access_key, secret, &which).await,
-        UserCommand::List { which } => list(&which).await,
-        UserCommand::RotateSecret { access_key, secret, which } => {
-            rotate_secret(&access_key, secret, &which).await
+        UserCommand::Add { name, access_key, secret, which: cluster } => {
+            add(name, access_key, secret, &cluster).await
         }
-        UserCommand::Disable { access_key, which } => set_enabled(&which, &access_key, false).await,
-        UserCommand::Enable { access_key, which } => set_enabled(&which, &access_key, true).await,
-        UserCommand::Remove { access_key, which } => remove(&access_key, &which).await,
+        UserCommand::List { which: cluster } => list(&cluster).await,
+        UserCommand::RotateSecret { access_key, secret, which: cluster } => {
+            rotate_secret(&access_key, secret, &cluster).await
+        }
+        UserCommand::Disable { access_key, which: cluster } => {
+            set_enabled(&cluster, &access_key, false).await
+        }
+        UserCommand::Enable { access_key, which: cluster } => set_enabled(&cluster, &access_key, true).await,
+        UserCommand::Remove { access_key, which: cluster } => remove(&access_key, &cluster).await,
     }
 }
 
@@ -116,7 +120,7 @@ async fn add(
     name: String,
     access_key: Option<String>,
     secret: SecretArguments,
-    which: &ClusterArguments,
+    cluster: &ClusterArguments,
 ) -> Result<()> {
     if name.trim().is_empty() || printable(&name) != name {
         bail!(
@@ -124,16 +128,16 @@ async fn add(
             printable(&name)
         );
     }
-    let is_named = access_key.is_some();
+    let has_explicit_key = access_key.is_some();
     let access_key = access_key.unwrap_or_else(keys::access_key);
     let secret_key = secret.or_generated();
     root_credentials(Some(&access_key), Some(&secret_key))?;
     let user = User { access_key, secret_key, display_name: name, enabled: true, root: false };
-    let metadata = connect(&which.section()?).await?;
+    let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
-        may_add(config, &user, is_named)?;
+        check_can_add(config, &user, has_explicit_key)?;
         // Who has the name already keeps it where policies name users.
-        let namesake = directory(config).keep_user(&user.display_name);
+        let namesake = directory(config).persist_user(&user.display_name);
         let documents = namesake.map(|changes| changes.documents).unwrap_or_default();
         Ok(IdentityChange { documents, put_users: vec![user.clone()], ..IdentityChange::default() })
     })
@@ -142,9 +146,9 @@ async fn add(
     Ok(())
 }
 
-fn may_add(config: &Config, user: &User, is_named: bool) -> Result<()> {
+fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result<()> {
     let (name, access_key) = (&user.display_name, &user.access_key);
-    if let Some(known) = config.users.values().find(|user| !is_named && user.display_name == *name) {
+    if let Some(known) = config.users.values().find(|user| !has_explicit_key && user.display_name == *name) {
         bail!(
             "there is a user {name} already, with the access key {0}: `tenfour admin user rotate-secret {0}` gives it another secret key. For another \
              user of this name, with buckets of its own, choose an access key: `tenfour admin user add {name} --access-key KEY`",
@@ -167,10 +171,10 @@ fn may_add(config: &Config, user: &User, is_named: bool) -> Result<()> {
 
 /// Changes users as they are now. Where the cluster can have users of IAM, nothing is done that was decided before somebody else changed users:
 /// it is decided anew.
-async fn submit(metadata: &Metadata, decide: impl Fn(&Config) -> Result<IdentityChange>) -> Result<()> {
-    for _ in 0..ATTEMPTS {
+async fn submit(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<IdentityChange>) -> Result<()> {
+    for _ in 0..ATTEMPTS_MAX {
         let config = metadata.refresh_config().await?;
-        let decided = IdentityChange { revision: config.identities.revision, ..decide(&config)? };
+        let decided = IdentityChange { revision: config.identities.revision, ..build_change(&config)? };
         let all = ClusterCommand::ChangeIdentities { change: decided.clone() };
         if metadata.refresh_level().await?.level < CLUSTER_COMMANDS.level_of(&all) {
             let put = decided.put_users.into_iter().map(|user| ClusterCommand::PutUser { user });
@@ -183,15 +187,15 @@ async fn submit(metadata: &Metadata, decide: impl Fn(&Config) -> Result<Identity
         }
         match metadata.cluster(all).await? {
             Ok(_) => return Ok(()),
-            Err(ClusterRefusal::IdentitiesChanged) => {}
-            Err(refusal) => bail!("refused: {refusal}"),
+            Err(ClusterRejection::IdentitiesChanged) => {}
+            Err(error) => bail!("refused: {error}"),
         }
     }
     bail!("users, groups, roles or policies are being changed all the time: try again")
 }
 
-async fn list(which: &ClusterArguments) -> Result<()> {
-    let metadata = connect(&which.section()?).await?;
+async fn list(cluster: &ClusterArguments) -> Result<()> {
+    let metadata = connect(&cluster.section()?).await?;
     let config = metadata.refresh_config().await?;
     let used = last_uses(&metadata, &config).await;
     let owned = |key: &str| config.buckets_of(key).len().to_string();
@@ -226,7 +230,7 @@ async fn list(which: &ClusterArguments) -> Result<()> {
 async fn last_uses(metadata: &Metadata, config: &Config) -> BTreeMap<String, String> {
     let mut groups: BTreeMap<MetaGroupId, Vec<ObjectKey>> = BTreeMap::new();
     for key in config.users.keys().filter_map(|access_key| ObjectKey::new(access_key).ok()) {
-        groups.entry(metadata.group_of(key_uses::BUCKET, &key)).or_default().push(key);
+        groups.entry(metadata.group_of(key_usage::BUCKET, &key)).or_default().push(key);
     }
     let asking = groups.into_iter().map(|(group, keys)| last_uses_in(metadata, group, keys));
     join_all(asking).await.into_iter().flatten().collect()
@@ -238,13 +242,13 @@ async fn last_uses_in(
     group: MetaGroupId,
     keys: Vec<ObjectKey>,
 ) -> Vec<(String, String)> {
-    let ask = |key: ObjectKey| async move {
-        let answer = metadata.query(group, key_uses::question(&key)).await;
-        answer.map(|answer| (key, key_uses::read(answer.answer)))
+    let query_last_use = |key: ObjectKey| async move {
+        let response = metadata.query(group, key_usage::last_use_query(&key)).await;
+        response.map(|response| (key, key_usage::parse_last_use(response.response)))
     };
-    let mut answers = pin!(futures::stream::iter(keys).map(ask).buffered(QUESTIONS_AT_ONCE));
+    let mut responses = pin!(futures::stream::iter(keys).map(query_last_use).buffered(QUERY_CONCURRENCY));
     let mut found = Vec::new();
-    while let Some(Ok((key, used))) = answers.next().await {
+    while let Some(Ok((key, used))) = responses.next().await {
         if let Some(used) = used {
             // To the minute: it is no more exact than a quarter of an hour.
             let date = iso_date(used.at_ms / 60_000 * 60_000).replace(":00.000Z", "Z");
@@ -255,8 +259,8 @@ async fn last_uses_in(
 }
 
 /// Removes a user with all its access keys, and what IAM knows of it.
-async fn remove(access_key: &str, which: &ClusterArguments) -> Result<()> {
-    let metadata = connect(&which.section()?).await?;
+async fn remove(access_key: &str, cluster: &ClusterArguments) -> Result<()> {
+    let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
         if find(config, access_key)?.root {
             bail!("the root user cannot be removed");
@@ -264,24 +268,24 @@ async fn remove(access_key: &str, which: &ClusterArguments) -> Result<()> {
         let directory = directory(config);
         let holder = directory.holder_of(access_key).map(|user| user.entity.name.as_str());
         // An access key may be the name of another user, but for the case of its letters.
-        let is_its = |name: &&str| {
+        let belongs_to_user = |name: &&str| {
             directory.user(name).is_ok_and(|user| user.key_records().any(|key| key == access_key))
         };
-        let Some(name) = holder.filter(is_its) else {
+        let Some(name) = holder.filter(belongs_to_user) else {
             let removed_users = vec![access_key.to_owned()];
             return Ok(IdentityChange { removed_users, ..IdentityChange::default() });
         };
-        let Changes { documents, keys } = directory.forget_user(name)?;
+        let Changes { documents, keys } = directory.force_delete_user(name)?;
         let removed_users = keys.into_iter().map(|(access_key, _)| access_key).collect();
         Ok(IdentityChange { documents, removed_users, ..IdentityChange::default() })
     })
     .await
 }
 
-async fn rotate_secret(access_key: &str, secret: SecretArguments, which: &ClusterArguments) -> Result<()> {
+async fn rotate_secret(access_key: &str, secret: SecretArguments, cluster: &ClusterArguments) -> Result<()> {
     let secret_key = secret.or_generated();
     check_secret_key(&secret_key)?;
-    let metadata = connect(&which.section()?).await?;
+    let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
         let before = find(config, access_key)?;
         reject_retired(config, access_key)?;
@@ -296,15 +300,15 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, which: &Cluste
     .await?;
     let user = User { secret_key, ..find(&*metadata.refresh_config().await?, access_key)?.clone() };
     // Before it is printed: who reads that may stop early.
-    let kept = keep_with_cluster(which, &user);
+    let saved = save_root_credentials(cluster, &user);
     print_keys(&user);
-    kept.context("the secret key is changed, but not in the cluster's folder")
+    saved.context("the secret key is changed, but not in the cluster's folder")
 }
 
 /// The folder of a cluster that `tenfour up` runs holds the root user's keys: they stay right.
-fn keep_with_cluster(which: &ClusterArguments, user: &User) -> Result<()> {
-    let file = which.data.join("credentials");
-    if which.config.is_some() || config::read::<Credentials>(&file)?.access_key != user.access_key {
+fn save_root_credentials(cluster: &ClusterArguments, user: &User) -> Result<()> {
+    let file = cluster.data.join("credentials");
+    if cluster.config.is_some() || config::read::<Credentials>(&file)?.access_key != user.access_key {
         return Ok(());
     }
     let keys = Credentials { access_key: user.access_key.clone(), secret_key: user.secret_key.clone() };
@@ -321,8 +325,8 @@ fn print_keys(user: &User) {
 }
 
 /// Disables all access keys of a user. Takes one again: others may have been made inactive for a reason.
-async fn set_enabled(which: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
-    let metadata = connect(&which.section()?).await?;
+async fn set_enabled(cluster: &ClusterArguments, access_key: &str, enabled: bool) -> Result<()> {
+    let metadata = connect(&cluster.section()?).await?;
     submit(&metadata, |config| {
         if find(config, access_key)?.root && !enabled {
             bail!(
@@ -334,11 +338,11 @@ async fn set_enabled(which: &ClusterArguments, access_key: &str, enabled: bool) 
         }
         let directory = directory(config);
         let holder = directory.holder_of(access_key).filter(|_| !enabled);
-        let is_meant = |user: &&User| {
+        let is_affected = |user: &&User| {
             user.access_key == access_key
                 || holder.is_some_and(|holder| holder.keys.contains_key(&user.access_key))
         };
-        let users = config.users.values().filter(is_meant).cloned();
+        let users = config.users.values().filter(is_affected).cloned();
         let put_users = users.map(|user| User { enabled, ..user }).collect();
         Ok(IdentityChange { put_users, ..IdentityChange::default() })
     })

@@ -4,17 +4,17 @@ use anyhow::{Context, Result, bail};
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
-use tenfour_daemon::config::{NodeFile, Shared, note_replicas, read_cluster_section};
-use tenfour_daemon::files::{OfPath, folder_of, give_as, replace_private_text};
-use tenfour_daemon::joining::HandedOut;
+use tenfour_daemon::config::{NodeFile, SharedConfig, read_cluster_section, save_replicas};
+use tenfour_daemon::files::{PathContext, chown_like, parent_dir, replace_private_text};
+use tenfour_daemon::joining::JoinBundle;
 use tenfour_daemon::mounts::{is_mount_point, require_mounted};
-use tenfour_daemon::process::room_for;
+use tenfour_daemon::process::check_capacity;
 use tenfour_types::HostPort;
 
 /// The text of `cluster.toml` for a machine that has its files in another folder than the replica's host.
-pub fn moved(given: &HandedOut, into: &Path) -> String {
-    let (from, to) = (given.folder.display(), into.display());
-    let mut text = given.file.clone();
+pub fn relocated_config(bundle: &JoinBundle, config_dir: &Path) -> String {
+    let (from, to) = (bundle.folder.display(), config_dir.display());
+    let mut text = bundle.file.clone();
     for quote in ['"', '\''] {
         text = text.replace(&format!("{quote}{from}/"), &format!("{quote}{to}/"));
     }
@@ -22,22 +22,22 @@ pub fn moved(given: &HandedOut, into: &Path) -> String {
 }
 
 /// Refuses a folder in which something else would count, or would be lost.
-pub fn refuse_others(into: &Path, shared: &Shared, given: &HandedOut) -> Result<()> {
-    let (file, cluster) = (into.join("cluster.toml"), shared.section()?);
-    if file.try_exists().of(&file)?
+pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &JoinBundle) -> Result<()> {
+    let (file, cluster) = (config_dir.join("cluster.toml"), shared.section()?);
+    if file.try_exists().with_path(&file)?
         && read_cluster_section(&file).map_or(true, |known| known.id != cluster.id)
     {
         bail!("{} is of another cluster: move it away, or name another folder with --into", file.display());
     }
     for role in ["meta", "node", "gateway"] {
-        let own = into.join(format!("{role}.toml"));
-        if own.try_exists().of(&own)? {
-            bail!("{} would count for more than cluster.toml: move it away", own.display());
+        let role_file = config_dir.join(format!("{role}.toml"));
+        if role_file.try_exists().with_path(&role_file)? {
+            bail!("{} would count for more than cluster.toml: move it away", role_file.display());
         }
     }
     let keys = [
-        (Some(cluster.key_file), Some(&given.cluster_key)),
-        (shared.master_key_file(), given.master_key.as_ref()),
+        (Some(cluster.key_file), Some(&bundle.cluster_key)),
+        (shared.master_key_file(), bundle.master_key.as_ref()),
     ];
     for (file, key) in keys {
         let (Some(file), Some(key)) = (file, key) else { continue };
@@ -52,57 +52,57 @@ pub fn refuse_others(into: &Path, shared: &Shared, given: &HandedOut) -> Result<
 ///
 /// This usually runs as root, who can write into an unmounted mount point. So a directory is created only directly in a mounted file system or in
 /// `into`. Anywhere else the operator has to create it.
-pub fn make_disk_folders(node: &NodeFile, into: &Path) -> Result<()> {
+pub fn create_disk_dirs(node: &NodeFile, config_dir: &Path) -> Result<()> {
     let mut missing = Vec::new();
     for target in &node.targets {
-        let (folder, parent) = (&target.folder, folder_of(&target.folder));
-        require_mounted(folder)?;
-        room_for(folder, target.capacity)?;
-        if folder.try_exists().of(folder)? {
+        let (dir, parent) = (&target.folder, parent_dir(&target.folder));
+        require_mounted(dir)?;
+        check_capacity(dir, target.capacity)?;
+        if dir.try_exists().with_path(dir)? {
             continue;
         }
-        if parent != into && !is_mount_point(parent) {
+        if parent != config_dir && !is_mount_point(parent) {
             bail!(
                 "{} does not exist, and no disk is mounted at {}. Mount the disk, or create the directory if it is meant to be on that file system",
-                folder.display(),
+                dir.display(),
                 parent.display()
             );
         }
-        missing.push(folder);
+        missing.push(dir);
     }
-    for folder in missing {
-        DirBuilder::new().mode(0o700).create(folder).of(folder)?;
-        give_as(folder, into)?;
+    for dir in missing {
+        DirBuilder::new().mode(0o700).create(dir).with_path(dir)?;
+        chown_like(dir, config_dir)?;
     }
     Ok(())
 }
 
 /// Writes the file for all hosts, the keys, and where the metadata replicas are.
 pub fn write_files(
-    into: &Path,
+    config_dir: &Path,
     text: &str,
-    shared: &Shared,
-    given: &HandedOut,
+    shared: &SharedConfig,
+    bundle: &JoinBundle,
     replicas: &[HostPort],
 ) -> Result<PathBuf> {
-    let (cluster, file) = (shared.section()?, into.join("cluster.toml"));
-    write_key(&cluster.key_file, &given.cluster_key)?;
-    if let (Some(file), Some(key)) = (shared.master_key_file(), &given.master_key) {
+    let (cluster, file) = (shared.section()?, config_dir.join("cluster.toml"));
+    write_key(&cluster.key_file, &bundle.cluster_key)?;
+    if let (Some(file), Some(key)) = (shared.master_key_file(), &bundle.master_key) {
         write_key(&file, key)?;
     }
-    note_replicas(&file, &cluster.id, replicas)?;
+    save_replicas(&file, &cluster.id, replicas)?;
     // Last: once it is there, processes start by it.
     replace_private_text(&file, text)?;
     Ok(file)
 }
 
 fn write_key(file: &Path, key: &str) -> Result<()> {
-    make_folder(folder_of(file))?;
+    create_config_dir(parent_dir(file))?;
     replace_private_text(file, key)
 }
 
 /// Makes the folder for configuration where a package has not.
-pub fn make_folder(folder: &Path) -> Result<()> {
-    let made = DirBuilder::new().mode(0o700).recursive(true).create(folder);
-    made.with_context(|| format!("cannot create {}", folder.display()))
+pub fn create_config_dir(dir: &Path) -> Result<()> {
+    let created = DirBuilder::new().mode(0o700).recursive(true).create(dir);
+    created.with_context(|| format!("cannot create {}", dir.display()))
 }

@@ -3,26 +3,26 @@
 use anyhow::{Result, bail};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_metadata_client::{Metadata, MetadataError};
 
 /// Disks from this number on are numbered by the cluster.
-const FIRST_GIVEN: u32 = 1_000_000;
+const FIRST_ASSIGNED_ID: u32 = 1_000_000;
 /// In a file for all hosts, disks that are numbered by their folders have numbers from here on.
-const FIRST_BY_FOLDER: u32 = 1000;
+const FIRST_DIR_DERIVED_ID: u32 = 1000;
 
 /// The numbers that were used.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct UsedNumbers {
+pub struct UsedIds {
     nodes: BTreeSet<u32>,
     disks: BTreeSet<u32>,
     /// Whether those of nodes and disks are among them that were removed.
     is_complete: bool,
 }
 
-impl UsedNumbers {
+impl UsedIds {
     /// Those in the map, and those that were removed.
-    pub async fn of(metadata: &Metadata) -> Result<Self> {
+    pub async fn fetch(metadata: &Metadata) -> Result<Self> {
         let map = metadata.map();
         let mut used = Self {
             nodes: map.nodes.keys().map(|node| node.0).collect(),
@@ -30,7 +30,7 @@ impl UsedNumbers {
             is_complete: true,
         };
         match metadata.cluster_query(ClusterQuery::Removed).await {
-            Ok(ClusterAnswer::Removed { nodes, targets }) => {
+            Ok(ClusterResponse::Removed { nodes, targets }) => {
                 used.nodes.extend(nodes.iter().map(|node| node.0));
                 used.disks.extend(targets.iter().map(|target| target.0));
             }
@@ -49,15 +49,15 @@ impl UsedNumbers {
     /// None that a disk may get by its folder, as long as there are others.
     fn next_disk(&self) -> Option<u32> {
         let after = |below| self.disks.range(..below).next_back().map_or(1, |last| last + 1);
-        let next = match after(FIRST_BY_FOLDER) {
-            FIRST_BY_FOLDER => after(FIRST_GIVEN),
+        let next = match after(FIRST_DIR_DERIVED_ID) {
+            FIRST_DIR_DERIVED_ID => after(FIRST_ASSIGNED_ID),
             next => next,
         };
-        (self.is_complete && next < FIRST_GIVEN).then_some(next)
+        (self.is_complete && next < FIRST_ASSIGNED_ID).then_some(next)
     }
 
     /// For people; nothing while the cluster is upgraded.
-    pub fn in_words(&self) -> Option<String> {
+    pub fn to_text(&self) -> Option<String> {
         let (node, disk) = (self.next_node()?, self.next_disk()?);
         Some(format!("next free numbers: node {node}, disk {disk}"))
     }
@@ -75,17 +75,17 @@ mod tests {
     use super::*;
 
     fn next(disks: &[u32]) -> Option<u32> {
-        UsedNumbers { disks: disks.iter().copied().collect(), is_complete: true, ..UsedNumbers::default() }
+        UsedIds { disks: disks.iter().copied().collect(), is_complete: true, ..UsedIds::default() }
             .next_disk()
     }
 
     #[test]
-    fn a_new_disk_gets_a_number_that_none_had_and_that_no_folder_stands_for() {
+    fn next_disk_id_is_unused_and_not_directory_derived() {
         assert_eq!((next(&[]), next(&[1, 2, 9]), next(&[3, 1_000_004])), (Some(1), Some(10), Some(4)));
         assert_eq!(next(&[1001, 1002, 14_012]), Some(1), "numbered by their folders");
         assert_eq!(next(&[7, 999, 1000, 1001]), Some(1002));
         assert_eq!(next(&[999, 999_999]), None);
-        let upgrading = UsedNumbers { disks: [4].into(), ..UsedNumbers::default() };
-        assert_eq!((upgrading.in_words(), &upgrading.as_json()["next_disk"]), (None, &Value::Null));
+        let upgrading = UsedIds { disks: [4].into(), ..UsedIds::default() };
+        assert_eq!((upgrading.to_text(), &upgrading.as_json()["next_disk"]), (None, &Value::Null));
     }
 }

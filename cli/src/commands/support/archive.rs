@@ -13,7 +13,7 @@ pub(super) struct Archive {
 
 impl Archive {
     /// In an empty file; members are of this time, seconds since 1970.
-    pub(super) fn begin(file: File, time: u64) -> Self {
+    pub(super) fn new(file: File, time: u64) -> Self {
         Self { out: GzEncoder::new(file, Compression::default()), time }
     }
 
@@ -26,7 +26,7 @@ impl Archive {
     }
 
     /// Writes what is left; how many bytes the file has.
-    pub(super) fn end(mut self) -> io::Result<u64> {
+    pub(super) fn finish(mut self) -> io::Result<u64> {
         self.out.write_all(&[0; 2 * BLOCK_BYTES])?;
         let file = self.out.finish()?;
         file.sync_all()?;
@@ -41,19 +41,18 @@ mod tests {
 
     #[test]
     fn tar_reads_it() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("a.tar.gz");
-        let mut archive = Archive::begin(File::create(&path).unwrap(), 1_700_000_000);
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a.tar.gz");
+        let mut archive = Archive::new(File::create(&path).unwrap(), 1_700_000_000);
         let long = vec![b'x'; 70_000];
         for (name, bytes) in [("empty", &b""[..]), ("logs/one.log", b"one\n"), ("long", &long)] {
             archive.add(name, bytes).unwrap();
         }
         assert!(archive.add(&"n".repeat(101), b"").is_err());
-        assert_eq!(archive.end().unwrap(), path.metadata().unwrap().len());
-        let status =
-            Command::new("tar").arg("-xzf").arg(&path).arg("-C").arg(folder.path()).status().unwrap();
+        assert_eq!(archive.finish().unwrap(), path.metadata().unwrap().len());
+        let status = Command::new("tar").arg("-xzf").arg(&path).arg("-C").arg(dir.path()).status().unwrap();
         assert!(status.success());
-        let read = |name: &str| std::fs::read(folder.path().join(name)).unwrap();
+        let read = |name: &str| std::fs::read(dir.path().join(name)).unwrap();
         assert_eq!((read("empty"), read("logs/one.log"), read("long")), (vec![], b"one\n".to_vec(), long));
     }
 }

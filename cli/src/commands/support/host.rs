@@ -9,11 +9,11 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 /// How long threads are watched.
-const WATCHED_FOR: Duration = Duration::from_secs(5);
+const SAMPLE_DURATION: Duration = Duration::from_secs(5);
 /// So many of them are told of, the busiest first.
 const THREADS_MAX: usize = 200;
 /// What the kernel says of a host as a whole.
-const STATE: [&str; 8] = [
+const STATE_FILES: [&str; 8] = [
     "/proc/version",
     "/proc/uptime",
     "/proc/loadavg",
@@ -29,7 +29,7 @@ type Thread = (u32, u32, String, String);
 
 pub(super) fn state() -> String {
     let mut all = String::new();
-    for path in STATE {
+    for path in STATE_FILES {
         let text = fs::read_to_string(path).unwrap_or_else(|error| format!("{error}\n"));
         // A String takes everything.
         let _ = writeln!(all, "== {path}\n{text}");
@@ -40,7 +40,7 @@ pub(super) fn state() -> String {
 /// How much of a processor each thread of this program's processes uses.
 pub(super) async fn threads() -> Result<String> {
     let before = ticks();
-    sleep(WATCHED_FOR).await;
+    sleep(SAMPLE_DURATION).await;
     let after = ticks();
     if after.is_empty() {
         bail!("no process of tenfour runs on this host, or they are another user's");
@@ -48,7 +48,7 @@ pub(super) async fn threads() -> Result<String> {
     let per_second = rustix::param::clock_ticks_per_second() as f64;
     let used = |(thread, now): (Thread, u64)| {
         let ticks = now.saturating_sub(before.get(&thread).copied().unwrap_or(now));
-        (ticks as f64 / per_second / WATCHED_FOR.as_secs_f64() * 100.0, thread)
+        (ticks as f64 / per_second / SAMPLE_DURATION.as_secs_f64() * 100.0, thread)
     };
     let mut all: Vec<_> = after.into_iter().map(used).collect();
     all.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -61,11 +61,11 @@ pub(super) async fn threads() -> Result<String> {
 /// The time that each thread has had of a processor.
 fn ticks() -> BTreeMap<Thread, u64> {
     let mut all = BTreeMap::new();
-    for process in numbers(Path::new("/proc")) {
-        let folder = Path::new("/proc").join(process.to_string());
-        let Some(role) = role_of(&folder) else { continue };
-        for thread in numbers(&folder.join("task")) {
-            let stat = fs::read_to_string(folder.join("task").join(thread.to_string()).join("stat"));
+    for process in numeric_entries(Path::new("/proc")) {
+        let dir = Path::new("/proc").join(process.to_string());
+        let Some(role) = role_of(&dir) else { continue };
+        for thread in numeric_entries(&dir.join("task")) {
+            let stat = fs::read_to_string(dir.join("task").join(thread.to_string()).join("stat"));
             if let Some((name, ticks)) = stat.ok().as_deref().and_then(read_stat) {
                 all.insert((process, thread, role.clone(), name), ticks);
             }
@@ -74,8 +74,8 @@ fn ticks() -> BTreeMap<Thread, u64> {
     all
 }
 
-fn numbers(folder: &Path) -> Vec<u32> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn numeric_entries(dir: &Path) -> Vec<u32> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
@@ -84,8 +84,8 @@ fn role_of(process: &Path) -> Option<String> {
     let command = fs::read(process.join("cmdline")).ok()?;
     let command = String::from_utf8_lossy(&command).into_owned();
     let mut words = command.split('\0');
-    let is_ours = Path::new(words.next()?).file_name().is_some_and(|name| name == "tenfour");
-    words.next().filter(|role| is_ours && ["meta", "node", "gateway"].contains(role)).map(str::to_owned)
+    let is_tenfour = Path::new(words.next()?).file_name().is_some_and(|name| name == "tenfour");
+    words.next().filter(|role| is_tenfour && ["meta", "node", "gateway"].contains(role)).map(str::to_owned)
 }
 
 /// Name and ticks, of the user's time and the system's. The name stands in brackets, and may have some itself.
@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_time_of_a_thread_is_read_whatever_its_name() {
+    fn thread_stat_parses_with_any_name() {
         let text = "42 (read-t1) (x)) S 1 42 42 0 -1 4194560 10 0 0 0 7 5 0 0 20 0 1 0 99 1 2 3";
         assert_eq!(read_stat(text), Some(("read-t1) (x)".to_owned(), 12)));
         assert_eq!(read_stat("42 (x"), None);

@@ -17,9 +17,9 @@ use std::process::Stdio;
 use std::time::Duration;
 use tenfour_daemon::config;
 use tenfour_daemon::connect::ClusterArguments;
-use tenfour_daemon::exporter::page_of;
-use tenfour_daemon::files::OfPath;
-use tenfour_daemon::log::say;
+use tenfour_daemon::exporter::scrape_once;
+use tenfour_daemon::files::PathContext;
+use tenfour_daemon::log::notice;
 use tenfour_report::units::{ByteSize, now_ms};
 use tenfour_types::Scaled;
 use tokio::process::Command;
@@ -30,7 +30,7 @@ const LOG_BYTES_MAX: u64 = 8 << 20;
 /// So many logs, the newest first.
 const LOGS_MAX: usize = 200;
 /// A command has so long to tell what it knows.
-const COMMAND_WITHIN: Duration = Duration::from_secs(60);
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(60);
 /// Units whose journals are packed.
 const UNITS: &str = "tenfour*";
 /// The first member, which says what the others are.
@@ -48,25 +48,25 @@ pub struct SupportArguments {
 
 /// What is packed, and what could not be.
 #[derive(Default)]
-struct Pack {
+struct Bundle {
     members: Vec<Member>,
     missing: Vec<String>,
 }
 
 struct Member {
     name: String,
-    about: &'static str,
+    description: &'static str,
     bytes: Vec<u8>,
 }
 
-impl Pack {
-    fn add(&mut self, name: impl Into<String>, about: &'static str, bytes: impl Into<Vec<u8>>) {
-        self.members.push(Member { name: name.into(), about, bytes: bytes.into() });
+impl Bundle {
+    fn add(&mut self, name: impl Into<String>, description: &'static str, bytes: impl Into<Vec<u8>>) {
+        self.members.push(Member { name: name.into(), description, bytes: bytes.into() });
     }
 
-    fn add_if_there(&mut self, name: &str, about: &'static str, text: Result<String>) {
+    fn add_or_note_missing(&mut self, name: &str, description: &'static str, text: Result<String>) {
         match text {
-            Ok(text) => self.add(name, about, text),
+            Ok(text) => self.add(name, description, text),
             Err(error) => self.missing.push(format!("{name}: {error:#}")),
         }
     }
@@ -78,35 +78,35 @@ impl Pack {
                 "{:<40} {:>9}  {}\n",
                 member.name,
                 ByteSize(member.bytes.len() as u64).to_string(),
-                member.about
+                member.description
             )
         };
-        let missing = self.missing.iter().map(|why| format!("missing: {why}\n"));
+        let missing = self.missing.iter().map(|reason| format!("missing: {reason}\n"));
         self.members.iter().map(line).chain(missing).collect()
     }
 }
 
 /// Packs it, and says what is in it.
-pub async fn run(SupportArguments { which, output }: SupportArguments) -> Result<()> {
+pub async fn run(SupportArguments { which: cluster, output }: SupportArguments) -> Result<()> {
     let path = output.unwrap_or_else(|| format!("tenfour-support-{}.tar.gz", now_ms() / 1000).into());
     // Of all else it may be that nothing answers; this has to be right.
-    if which.config.is_none() && !which.data.join("cluster.toml").exists() {
+    if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
             "{} holds no cluster: name its folder with --data, or a configuration file with --config",
-            which.data.display()
+            cluster.data.display()
         );
     }
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
     let file = file.with_context(|| format!("cannot make {}", path.display()))?;
-    let packed = gather(&which).await;
+    let packed = gather(&cluster).await;
     let contents = packed.contents();
-    let mut archive = Archive::begin(file, now_ms() / 1000);
-    archive.add(CONTENTS, contents.as_bytes()).of(&path)?;
+    let mut archive = Archive::new(file, now_ms() / 1000);
+    archive.add(CONTENTS, contents.as_bytes()).with_path(&path)?;
     for member in &packed.members {
-        archive.add(&member.name, &member.bytes).of(&path)?;
+        archive.add(&member.name, &member.bytes).with_path(&path)?;
     }
-    let bytes = archive.end().of(&path)?;
-    say(&format!(
+    let bytes = archive.finish().with_path(&path)?;
+    notice(&format!(
         "{contents}\n{} ({}) is readable by you alone. Keys, passwords and objects are not in it; names of hosts, addresses and folders are, and in logs of \
          level debug those of buckets and objects: look through it before you pass it on.",
         path.display(),
@@ -115,40 +115,44 @@ pub async fn run(SupportArguments { which, output }: SupportArguments) -> Result
     Ok(())
 }
 
-async fn gather(which: &ClusterArguments) -> Pack {
-    let mut pack = Pack::default();
-    pack.add("version.txt", "the version of this program", concat!(env!("CARGO_PKG_VERSION"), "\n"));
-    for (name, about, arguments) in [
+async fn gather(cluster: &ClusterArguments) -> Bundle {
+    let mut bundle = Bundle::default();
+    bundle.add("version.txt", "the version of this program", concat!(env!("CARGO_PKG_VERSION"), "\n"));
+    for (name, description, arguments) in [
         ("status.txt", "how the cluster fares", &["status"][..]),
         ("status.json", "the same for programs", &["status", "--json"]),
         ("top.txt", "what it did in ten seconds, and what was slow", &["top", "--once", "--every", "10s"]),
     ] {
-        pack.add_if_there(name, about, told(which, arguments).await);
+        bundle.add_or_note_missing(name, description, run_subcommand(cluster, arguments).await);
     }
-    pack.add_if_there("metrics.txt", "what Prometheus would be told", page_of(which).await);
-    pack.add_if_there(
+    bundle.add_or_note_missing("metrics.txt", "what Prometheus would be told", scrape_once(cluster).await);
+    bundle.add_or_note_missing(
         "threads.txt",
         "which threads of this host's processes use the CPU",
         host::threads().await,
     );
-    pack.add("host.txt", "memory, load, disks and pressure of this host", host::state());
-    add_configuration(&mut pack, which);
-    match &which.config {
-        None => add_logs(&mut pack, &which.data.join("logs")),
+    bundle.add("host.txt", "memory, load, disks and pressure of this host", host::state());
+    add_configuration(&mut bundle, cluster);
+    match &cluster.config {
+        None => add_logs(&mut bundle, &cluster.data.join("logs")),
         Some(_) => {
-            pack.add_if_there("journal.txt", "what systemd's journal has of the last day", journal().await);
+            bundle.add_or_note_missing(
+                "journal.txt",
+                "what systemd's journal has of the last day",
+                journal().await,
+            );
         }
     }
-    pack
+    bundle
 }
 
 /// What another command of this program says of the same cluster.
-async fn told(which: &ClusterArguments, arguments: &[&str]) -> Result<String> {
+async fn run_subcommand(cluster: &ClusterArguments, arguments: &[&str]) -> Result<String> {
     let mut command = Command::new(std::env::current_exe().context("cannot find this program's own file")?);
     command.args(arguments);
-    match &which.config {
+    match &cluster.config {
         Some(file) => command.arg("--config").arg(file),
-        None => command.arg("--data").arg(&which.data),
+        None => command.arg("--data").arg(&cluster.data),
     };
     output(command).await
 }
@@ -169,25 +173,26 @@ async fn journal() -> Result<String> {
 /// What a command says, whatever came of it.
 async fn output(mut command: Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = timeout(COMMAND_WITHIN.scaled(), output).await.context("it takes too long")??;
-    let said = [output.stdout, output.stderr].concat();
-    Ok(String::from_utf8_lossy(&said).into_owned())
+    let output = timeout(COMMAND_TIMEOUT.scaled(), output).await.context("it takes too long")??;
+    let combined = [output.stdout, output.stderr].concat();
+    Ok(String::from_utf8_lossy(&combined).into_owned())
 }
 
 /// Configuration files: the one that was named and those beside it, or those of each process that `tenfour up` runs.
-fn add_configuration(pack: &mut Pack, which: &ClusterArguments) {
-    let beside = |folder: &Path| {
-        let entries = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
+fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
+    let toml_files_in = |dir: &Path| {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
         entries.filter(|path| path.extension().is_some_and(|end| end == "toml")).collect::<Vec<_>>()
     };
-    let mut files = match &which.config {
+    let mut files = match &cluster.config {
         Some(file) => {
-            beside(file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new(".")))
+            toml_files_in(file.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new(".")))
         }
         None => {
-            let processes = fs::read_dir(&which.data).into_iter().flatten().flatten();
-            let own = processes.map(|entry| entry.path().join("config.toml")).filter(|path| path.is_file());
-            beside(&which.data).into_iter().chain(own).collect()
+            let processes = fs::read_dir(&cluster.data).into_iter().flatten().flatten();
+            let process_files =
+                processes.map(|entry| entry.path().join("config.toml")).filter(|path| path.is_file());
+            toml_files_in(&cluster.data).into_iter().chain(process_files).collect()
         }
     };
     files.sort();
@@ -196,30 +201,30 @@ fn add_configuration(pack: &mut Pack, which: &ClusterArguments) {
         let name = process.or(path.file_name()).unwrap_or_default().to_string_lossy().into_owned();
         let text = config::read_table(&path).map(|table| redacted::redacted(table).to_string());
         let name = format!("configuration/{}.toml", name.trim_end_matches(".toml"));
-        pack.add_if_there(&name, "without secrets", text);
+        bundle.add_or_note_missing(&name, "without secrets", text);
     }
 }
 
-fn add_logs(pack: &mut Pack, folder: &Path) {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+fn add_logs(bundle: &mut Bundle, dir: &Path) {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut logs: Vec<_> =
         entries.filter_map(|entry| Some((entry.metadata().ok()?.modified().ok()?, entry.path()))).collect();
     logs.sort_by_key(|(modified, _)| std::cmp::Reverse(*modified));
     for (_, path) in logs.into_iter().take(LOGS_MAX) {
         let name = format!("logs/{}", path.file_name().unwrap_or_default().to_string_lossy());
-        match end_of(&path) {
-            Ok(bytes) => pack.add(name, "its newest 8 MiB", bytes),
-            Err(error) => pack.missing.push(format!("{name}: {error:#}")),
+        match read_tail(&path) {
+            Ok(bytes) => bundle.add(name, "its newest 8 MiB", bytes),
+            Err(error) => bundle.missing.push(format!("{name}: {error:#}")),
         }
     }
 }
 
-fn end_of(path: &Path) -> Result<Vec<u8>> {
-    let mut file = File::open(path).of(path)?;
-    let begin = file.metadata().of(path)?.len().saturating_sub(LOG_BYTES_MAX);
-    file.seek(SeekFrom::Start(begin)).of(path)?;
+fn read_tail(path: &Path) -> Result<Vec<u8>> {
+    let mut file = File::open(path).with_path(path)?;
+    let begin = file.metadata().with_path(path)?.len().saturating_sub(LOG_BYTES_MAX);
+    file.seek(SeekFrom::Start(begin)).with_path(path)?;
     let mut bytes = Vec::new();
-    file.take(LOG_BYTES_MAX).read_to_end(&mut bytes).of(path)?;
+    file.take(LOG_BYTES_MAX).read_to_end(&mut bytes).with_path(path)?;
     Ok(bytes)
 }
 
@@ -228,9 +233,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn configuration_is_packed_without_secrets_and_logs_with_their_ends() {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path();
+    fn bundle_has_redacted_config_and_log_tails() {
+        let dir = tempfile::tempdir().unwrap();
+        let data = dir.path();
         for (file, text) in [
             ("cluster.toml", "format = 1"),
             ("credentials", "secret_key = 'never'"),
@@ -241,18 +246,18 @@ mod tests {
             fs::create_dir_all(path.parent().unwrap()).unwrap();
             fs::write(path, text).unwrap();
         }
-        let which = ClusterArguments { data: data.to_owned(), config: None };
-        let mut pack = Pack::default();
-        add_configuration(&mut pack, &which);
-        add_logs(&mut pack, &data.join("logs"));
-        let names: Vec<_> = pack.members.iter().map(|member| member.name.as_str()).collect();
+        let cluster = ClusterArguments { data: data.to_owned(), config: None };
+        let mut bundle = Bundle::default();
+        add_configuration(&mut bundle, &cluster);
+        add_logs(&mut bundle, &data.join("logs"));
+        let names: Vec<_> = bundle.members.iter().map(|member| member.name.as_str()).collect();
         assert_eq!(
             names,
             ["configuration/cluster.toml", "configuration/gateway-1.toml", "logs/gateway-1.log"]
         );
         let all =
-            pack.members.iter().map(|member| String::from_utf8_lossy(&member.bytes)).collect::<String>();
+            bundle.members.iter().map(|member| String::from_utf8_lossy(&member.bytes)).collect::<String>();
         assert!(all.contains("region = \"r\"") && all.contains("ready") && !all.contains("never"), "{all}");
-        assert!(pack.contents().lines().count() == 3 && pack.contents().contains("without secrets"));
+        assert!(bundle.contents().lines().count() == 3 && bundle.contents().contains("without secrets"));
     }
 }

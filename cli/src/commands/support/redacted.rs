@@ -6,20 +6,22 @@ use toml::{Table, Value};
 /// What stands in place of a secret.
 const HIDDEN: &str = "HIDDEN";
 /// Names of options with a secret, if they say neither a file nor a size.
-const SECRET: [&str; 4] = ["secret", "password", "token", "access_key"];
+const SECRET_OPTIONS: [&str; 4] = ["secret", "password", "token", "access_key"];
 
 /// The same options, of URLs only where they lead to.
 pub(super) fn redacted(table: Table) -> Table {
-    table.into_iter().map(|(name, value)| (name.clone(), of(&name, value))).collect()
+    table.into_iter().map(|(name, value)| (name.clone(), redact_value(&name, value))).collect()
 }
 
-fn of(name: &str, value: Value) -> Value {
-    let is_secret = SECRET.iter().any(|secret| name.contains(secret)) && !name.ends_with("_file");
+fn redact_value(name: &str, value: Value) -> Value {
+    let is_secret = SECRET_OPTIONS.iter().any(|secret| name.contains(secret)) && !name.ends_with("_file");
     match value {
         Value::Table(table) => Value::Table(redacted(table)),
-        Value::Array(values) => Value::Array(values.into_iter().map(|value| of(name, value)).collect()),
+        Value::Array(values) => {
+            Value::Array(values.into_iter().map(|value| redact_value(name, value)).collect())
+        }
         Value::String(text) if is_secret && !is_size(&text) => Value::String(HIDDEN.to_owned()),
-        Value::String(text) => Value::String(places(&text)),
+        Value::String(text) => Value::String(redact_urls(&text)),
         other => other,
     }
 }
@@ -28,8 +30,8 @@ fn is_size(text: &str) -> bool {
     text.ends_with("iB") && text.parse::<ByteSize>().is_ok()
 }
 
-/// URLs with commas between them, each as [`place`] shows it. A password or a path may have commas too: only a URL begins behind one.
-fn places(text: &str) -> String {
+/// URLs with commas between them, each as [`redact_url`] shows it. A password or a path may have commas too: only a URL begins behind one.
+fn redact_urls(text: &str) -> String {
     let mut urls = Vec::<String>::new();
     for part in text.split(',') {
         match urls.last_mut() {
@@ -37,11 +39,11 @@ fn places(text: &str) -> String {
             _ => urls.push(part.to_owned()),
         }
     }
-    urls.iter().map(|url| place(url)).collect::<Vec<_>>().join(",")
+    urls.iter().map(|url| redact_url(url)).collect::<Vec<_>>().join(",")
 }
 
 /// A URL without user, path and query, each of which may be what lets somebody in. Other texts stay.
-fn place(text: &str) -> String {
+fn redact_url(text: &str) -> String {
     let Some((scheme, rest)) = text.split_once("://") else { return text.to_owned() };
     let (authority, path) = rest.find(['/', '?', '#']).map_or((rest, ""), |at| rest.split_at(at));
     let host = authority.rsplit_once('@').map_or(authority, |(_, host)| host);
@@ -55,8 +57,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn urls_say_where_they_lead_and_nothing_else() {
-        for (url, shown) in [
+    fn urls_keep_only_scheme_and_host() {
+        for (url, expected) in [
             ("https://hooks.lan/services/T0/abc?key=1", "https://hooks.lan/HIDDEN"),
             ("nats://user:pass@a:4222,nats://b:4222", "nats://HIDDEN@a:4222,nats://b:4222"),
             ("nats://user:pa,ss@a:4222,nats://b:4222", "nats://HIDDEN@a:4222,nats://b:4222"),
@@ -65,12 +67,12 @@ mod tests {
             ("http://h?token=1", "http://h/HIDDEN"),
             ("/etc/tenfour/cluster.key", "/etc/tenfour/cluster.key"),
         ] {
-            assert_eq!(places(url), shown);
+            assert_eq!(redact_urls(url), expected);
         }
     }
 
     #[test]
-    fn options_with_secrets_are_hidden_and_others_stay() {
+    fn only_secret_options_are_redacted() {
         let text = "secret_key = 'aiB'\nrdma_token_memory = '64MiB'\n[audit]\ntoken_file = '/t'\nwebhook = 'https://h/x'\n\
                     [[kms]]\nvault_token = ['b']\nkeys = ['k']";
         let shown = redacted(text.parse().unwrap());

@@ -4,7 +4,7 @@
 //! Nodes and replicas tell of themselves, wherever this runs. Gateways are asked at their sockets, so only those of this machine are shown.
 
 mod rates;
-mod shown;
+mod render;
 
 use anyhow::{Result, bail};
 use rates::{Rates, Sample};
@@ -19,9 +19,9 @@ use tenfour_report::units::Period;
 use tokio::time::{Instant, sleep};
 
 /// Nodes tell of their disks twice a second.
-const EVERY_MIN: Duration = Duration::from_secs(1);
+const INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Forgets what the terminal shows, and begins at its upper left.
-const CLEAR: &str = "\x1b[2J\x1b[3J\x1b[H";
+const CLEAR_SCREEN: &str = "\x1b[2J\x1b[3J\x1b[H";
 
 /// Options of `tenfour top`.
 #[derive(clap::Args, Clone, Debug)]
@@ -41,23 +41,23 @@ pub struct TopArguments {
 
 /// Shows one picture after the other until it is interrupted.
 pub async fn run(arguments: TopArguments) -> Result<()> {
-    let TopArguments { which, every, once, json } = arguments;
-    if every.0 < EVERY_MIN {
+    let TopArguments { which: cluster, every, once, json } = arguments;
+    if every.0 < INTERVAL_MIN {
         bail!("--every {every}: it is 1s or more, since nodes tell of their disks every half second");
     }
-    let metadata = connect(&which.section()?).await?;
-    let mut before = sample(&metadata, &which).await?;
+    let metadata = connect(&cluster.section()?).await?;
+    let mut before = sample(&metadata, &cluster).await?;
     loop {
         sleep(every.0).await;
-        let after = sample(&metadata, &which).await?;
+        let after = sample(&metadata, &cluster).await?;
         let rates = Rates::between(&before, &after);
         if json {
             println!("{}", serde_json::to_string(&rates)?);
         } else {
             if !once {
-                print!("{CLEAR}");
+                print!("{CLEAR_SCREEN}");
             }
-            shown::print(&rates);
+            render::print(&rates);
         }
         if once {
             return Ok(());
@@ -66,12 +66,12 @@ pub async fn run(arguments: TopArguments) -> Result<()> {
     }
 }
 
-async fn sample(metadata: &Metadata, which: &ClusterArguments) -> Result<Sample> {
+async fn sample(metadata: &Metadata, cluster: &ClusterArguments) -> Result<Sample> {
     let status = cluster_status(metadata).await?;
     let disks = status.figures.into_iter().flat_map(|(node, disks)| {
         disks.into_iter().map(move |disk| ((node, disk.target), disk)).collect::<Vec<_>>()
     });
     let gateways: BTreeMap<_, _> =
-        counters::figures(&gateway_sockets(which).unwrap_or_default()).await.into_iter().collect();
-    Ok(Sample { at: Instant::now(), gateways, disks: disks.collect(), replicas: metadata.figures().await })
+        counters::request_metrics(&gateway_sockets(cluster).unwrap_or_default()).await.into_iter().collect();
+    Ok(Sample { at: Instant::now(), gateways, disks: disks.collect(), replicas: metadata.metrics().await })
 }

@@ -2,24 +2,24 @@
 
 use serde::Serialize;
 use std::collections::BTreeMap;
-use tenfour_ops::counters::{OperationFigures, RequestFigures, SlowRequest};
-use tenfour_types::figures::{DiskFigures, ReplicaFigures, Times};
+use tenfour_ops::counters::{OperationMetrics, RequestMetrics, SlowRequest};
+use tenfour_types::metrics::{DiskMetrics, HistogramSnapshot, ReplicaMetrics};
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::Instant;
 
 /// So many of the slowest requests are shown.
 const REQUESTS_MAX: usize = 10;
 /// A disk or replica is slow that takes so many times as long as most others …
-const SLOW_TIMES: f64 = 4.0;
+const SLOW_FACTOR: f64 = 4.0;
 /// … and so much longer, seconds: below that nobody feels it.
-const SLOW_SECONDS: f64 = 0.01;
+const SLOW_MARGIN_SECONDS: f64 = 0.01;
 
 /// A look at a cluster.
 pub(super) struct Sample {
     pub(super) at: Instant,
-    pub(super) gateways: BTreeMap<String, RequestFigures>,
-    pub(super) disks: BTreeMap<(NodeId, TargetId), DiskFigures>,
-    pub(super) replicas: BTreeMap<u64, ReplicaFigures>,
+    pub(super) gateways: BTreeMap<String, RequestMetrics>,
+    pub(super) disks: BTreeMap<(NodeId, TargetId), DiskMetrics>,
+    pub(super) replicas: BTreeMap<u64, ReplicaMetrics>,
 }
 
 /// What happened between two of them.
@@ -87,7 +87,7 @@ pub(super) struct ReplicaRate {
 impl Rates {
     pub(super) fn between(before: &Sample, after: &Sample) -> Self {
         let seconds = after.at.duration_since(before.at).as_secs_f64().max(0.001);
-        let requests = after.gateways.values().flat_map(|figures| figures.slowest.iter().cloned());
+        let requests = after.gateways.values().flat_map(|metrics| metrics.slowest.iter().cloned());
         let mut slowest_requests: Vec<_> = requests.collect();
         slowest_requests.sort_by(|a, b| b.seconds.total_cmp(&a.seconds));
         slowest_requests.truncate(REQUESTS_MAX);
@@ -103,22 +103,22 @@ impl Rates {
 }
 
 fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRate> {
-    let mut all = BTreeMap::<String, OperationFigures>::new();
-    for (gateway, figures) in &after.gateways {
+    let mut all = BTreeMap::<String, OperationMetrics>::new();
+    for (gateway, metrics) in &after.gateways {
         // Of one that did not answer before, it is not known what happened meanwhile.
         let Some(old) = before.gateways.get(gateway) else { continue };
         let mut old = old.by_operation();
-        for (operation, new) in figures.by_operation() {
+        for (operation, new) in metrics.by_operation() {
             let old = old.remove(&operation).unwrap_or_default();
             let sum = all.entry(operation).or_default();
             sum.times.add(&new.times.since(&old.times));
             sum.first_byte.add(&new.first_byte.since(&old.first_byte));
-            sum.errors += grown(old.errors, new.errors);
-            sum.received += grown(old.received, new.received);
-            sum.sent += grown(old.sent, new.sent);
+            sum.errors += counter_delta(old.errors, new.errors);
+            sum.received += counter_delta(old.received, new.received);
+            sum.sent += counter_delta(old.sent, new.sent);
         }
     }
-    let rate = |(operation, sum): (String, OperationFigures)| OperationRate {
+    let rate = |(operation, sum): (String, OperationMetrics)| OperationRate {
         operation,
         per_second: sum.times.count() as f64 / seconds,
         errors_per_second: sum.errors as f64 / seconds,
@@ -134,21 +134,21 @@ fn operations(before: &Sample, after: &Sample, seconds: f64) -> Vec<OperationRat
 }
 
 /// A gateway that was started again has begun anew.
-fn grown(before: u64, after: u64) -> u64 {
+fn counter_delta(before: u64, after: u64) -> u64 {
     after.checked_sub(before).unwrap_or(after)
 }
 
 /// How long something took on average meanwhile, or ever.
-fn mean(before: Option<&Times>, after: &Times) -> Option<f64> {
+fn mean(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot) -> Option<f64> {
     before.and_then(|before| after.since(before).mean()).or_else(|| after.mean())
 }
 
-fn per_second(before: Option<&Times>, after: &Times, seconds: f64) -> f64 {
+fn per_second(before: Option<&HistogramSnapshot>, after: &HistogramSnapshot, seconds: f64) -> f64 {
     before.map_or(0, |before| after.since(before).count()) as f64 / seconds
 }
 
 fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
-    let rate = |(place, disk): (&(NodeId, TargetId), &DiskFigures)| {
+    let rate = |(place, disk): (&(NodeId, TargetId), &DiskMetrics)| {
         let old = before.disks.get(place);
         let (writes, flushes, reads) =
             (old.map(|old| &old.writes), old.map(|old| &old.flushes), old.map(|old| &old.reads));
@@ -173,73 +173,73 @@ fn disks(before: &Sample, after: &Sample, seconds: f64) -> Vec<DiskRate> {
         writing.max(disk.read_seconds.unwrap_or(0.0)).max(disk.busy_seconds)
     };
     rates.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
-    let limit = slow_from(&rates.iter().map(slowness).collect::<Vec<_>>());
+    let limit = slow_threshold(&rates.iter().map(slowness).collect::<Vec<_>>());
     rates.iter_mut().for_each(|disk| disk.is_slow = slowness(disk) > limit);
     rates
 }
 
 fn replicas(before: &Sample, after: &Sample, seconds: f64) -> Vec<ReplicaRate> {
-    let commits = |figures: &ReplicaFigures| {
-        let mut sum = Times::default();
-        figures.commits.iter().for_each(|(_, times)| sum.add(times));
+    let commits = |metrics: &ReplicaMetrics| {
+        let mut sum = HistogramSnapshot::default();
+        metrics.commits.iter().for_each(|(_, times)| sum.add(times));
         sum
     };
-    let rate = |(id, figures): (&u64, &ReplicaFigures)| {
+    let rate = |(id, metrics): (&u64, &ReplicaMetrics)| {
         let old = before.replicas.get(id);
         let flushes = old.map(|old| &old.flushes);
         ReplicaRate {
             replica: *id,
-            flushes_per_second: per_second(flushes, &figures.flushes, seconds),
-            flush_seconds: mean(flushes, &figures.flushes),
-            commit_seconds: mean(old.map(commits).as_ref(), &commits(figures)),
+            flushes_per_second: per_second(flushes, &metrics.flushes, seconds),
+            flush_seconds: mean(flushes, &metrics.flushes),
+            commit_seconds: mean(old.map(commits).as_ref(), &commits(metrics)),
             is_slow: false,
         }
     };
     let mut rates: Vec<_> = after.replicas.iter().map(rate).collect();
     let slowness = |replica: &ReplicaRate| replica.flush_seconds.unwrap_or(0.0);
     rates.sort_by(|a, b| slowness(b).total_cmp(&slowness(a)));
-    let limit = slow_from(&rates.iter().map(slowness).collect::<Vec<_>>());
+    let limit = slow_threshold(&rates.iter().map(slowness).collect::<Vec<_>>());
     rates.iter_mut().for_each(|replica| replica.is_slow = slowness(replica) > limit);
     rates
 }
 
 /// Who takes longer than this is slow; all of them, slowest first.
-fn slow_from(all: &[f64]) -> f64 {
-    let usual = all.get(all.len() / 2).copied().unwrap_or(0.0);
-    if all.len() < 2 { f64::INFINITY } else { (usual * SLOW_TIMES).max(usual + SLOW_SECONDS) }
+fn slow_threshold(all: &[f64]) -> f64 {
+    let median = all.get(all.len() / 2).copied().unwrap_or(0.0);
+    if all.len() < 2 { f64::INFINITY } else { (median * SLOW_FACTOR).max(median + SLOW_MARGIN_SECONDS) }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use std::time::Duration;
-    use tenfour_ops::counters::{Carrier, Ended, Operation, Requests};
-    use tenfour_types::figures::Histogram;
+    use tenfour_ops::counters::{CompletedRequest, Operation, RequestCounters, RequestTransport};
+    use tenfour_types::metrics::Histogram;
 
-    fn times(count: usize, ms: u64) -> Times {
+    fn times(count: usize, ms: u64) -> HistogramSnapshot {
         let histogram = Histogram::default();
         (0..count).for_each(|_| histogram.record(Duration::from_millis(ms)));
-        histogram.times()
+        histogram.snapshot()
     }
 
-    fn sample(seconds: u64, begin: Instant, disks: &[(u32, Times)]) -> Sample {
-        let figures = |(id, flushes): &(u32, Times)| {
+    fn sample(seconds: u64, begin: Instant, disks: &[(u32, HistogramSnapshot)]) -> Sample {
+        let metrics = |(id, flushes): &(u32, HistogramSnapshot)| {
             let target = TargetId(*id * 10);
             (
                 (NodeId(*id), target),
-                DiskFigures { target, flushes: flushes.clone(), ..DiskFigures::default() },
+                DiskMetrics { target, flushes: flushes.clone(), ..DiskMetrics::default() },
             )
         };
         Sample {
             at: begin + Duration::from_secs(seconds),
             gateways: BTreeMap::new(),
-            disks: disks.iter().map(figures).collect(),
+            disks: disks.iter().map(metrics).collect(),
             replicas: BTreeMap::new(),
         }
     }
 
     #[test]
-    fn the_disk_that_is_slow_now_is_named_first() {
+    fn currently_slow_disk_is_listed_first() {
         let begin = Instant::now();
         let before: Vec<_> = (1..=14).map(|id| (id, times(100, 3))).collect();
         let mut after: Vec<_> = (1..=14).map(|id| (id, times(110, 3))).collect();
@@ -256,37 +256,38 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_hangs_is_slow_before_it_has_ended_anything() {
+    fn hung_disk_is_slow_before_any_operation_completes() {
         let begin = Instant::now();
-        let mut hangs = sample(1, begin, &[(1, times(9, 1)), (2, times(9, 1)), (3, Times::default())]);
+        let mut hangs =
+            sample(1, begin, &[(1, times(9, 1)), (2, times(9, 1)), (3, HistogramSnapshot::default())]);
         hangs.disks.get_mut(&(NodeId(3), TargetId(30))).unwrap().busy_ms = 4000;
         let rates = Rates::between(&sample(0, begin, &[]), &hangs);
         assert_eq!((rates.disks[0].node, rates.disks[0].is_slow), (3, true));
     }
 
     #[test]
-    fn rates_are_of_all_gateways_and_of_the_time_between_the_looks() {
-        let (begin, requests) = (Instant::now(), Requests::default());
-        let get = Ended {
+    fn rates_sum_gateways_over_the_sample_interval() {
+        let (begin, requests) = (Instant::now(), RequestCounters::default());
+        let get = CompletedRequest {
             operation: Operation::GetObject,
-            carrier: Carrier::Http,
+            transport: RequestTransport::Http,
             status: Some(200),
             error: None,
             first_byte: Some(Duration::from_millis(2)),
-            took: Duration::from_millis(20),
+            duration: Duration::from_millis(20),
             received: 0,
             sent: 1000,
             bucket: None,
         };
-        let look = |seconds| {
-            let gateways = ["a", "b"].map(|name| (name.to_owned(), requests.figures())).into();
+        let sample_at = |seconds| {
+            let gateways = ["a", "b"].map(|name| (name.to_owned(), requests.metrics())).into();
             Sample { gateways, ..sample(seconds, begin, &[]) }
         };
-        requests.ended(&get, SlowRequest::default);
-        let before = look(0);
-        (0..10).for_each(|_| requests.ended(&get, SlowRequest::default));
-        requests.ended(&Ended { status: Some(500), ..get }, SlowRequest::default);
-        let rates = Rates::between(&before, &look(2));
+        requests.record(&get, SlowRequest::default);
+        let before = sample_at(0);
+        (0..10).for_each(|_| requests.record(&get, SlowRequest::default));
+        requests.record(&CompletedRequest { status: Some(500), ..get }, SlowRequest::default);
+        let rates = Rates::between(&before, &sample_at(2));
         let [gets] = &rates.operations[..] else { panic!("{rates:?}") };
         assert_eq!(
             (gets.per_second, gets.errors_per_second, gets.sent_bytes_per_second),
@@ -294,6 +295,6 @@ mod tests {
         );
         assert!(gets.first_byte_p99_seconds.unwrap() <= 0.0025);
         assert_eq!(rates.slowest_requests.len(), REQUESTS_MAX);
-        assert!(Rates::between(&sample(0, begin, &[]), &look(2)).operations.is_empty());
+        assert!(Rates::between(&sample(0, begin, &[]), &sample_at(2)).operations.is_empty());
     }
 }

@@ -1,7 +1,7 @@
 //! The text, the JSON, the check and the metrics agree on the health of one host with five disks, and follow the loss of a disk.
 
 use super::{is_full, target, wait_until};
-use crate::common::{Process, TestFolder, Up, block_on, fetched, program, soon};
+use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, http_get, program};
 use serde_json::json;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -28,15 +28,15 @@ fn eventually_contains(expected: &[&str], output: impl Fn() -> String) {
 
 #[test]
 fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild() {
-    let place = TestFolder::new();
-    let up = Up::start(&place, 1, &["--nodes", "1"]);
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &["--nodes", "1"]);
     let run = |arguments: &[&str]| {
-        let output = Command::new(program()).args(arguments).arg("--data").arg(&up.folder).output();
+        let output = Command::new(program()).args(arguments).arg("--data").arg(&up.dir).output();
         String::from_utf8_lossy(&output.expect("it runs").stdout).into_owned()
     };
     // `up` gives each node one disk, so node 1 hands over to a node that this test configures.
     let disk = |id: u32| place.path().join(format!("disk-{id}"));
-    let mut file: NodeFile = config::read(&up.folder.join("node-01/config.toml")).expect("a node's file");
+    let mut file: NodeFile = config::read(&up.dir.join("node-01/config.toml")).expect("a node's file");
     (file.id, file.listen) = (2, vec![format!("127.0.0.1:{}", crate::common::free_ports(1))]);
     file.targets = (21..=25).map(|id| target(id, &disk(id), 256 << 20)).collect();
     (21..=25).for_each(|id| std::fs::create_dir(disk(id)).expect("a mount point"));
@@ -55,12 +55,12 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
     wait_until(&up, "node 1 is empty", |status| is_full(status) && status["nodes"][0]["state"] == "empty");
     let (client, body) = (up.client(0, "health"), Pattern::new(1, 1 << 20));
     block_on(async {
-        soon(async || client.create_bucket().await).await;
-        soon(async || client.put("object", body).await).await;
+        eventually(async || client.create_bucket().await).await;
+        eventually(async || client.put("object", body).await).await;
     });
 
     let mut exporter = Command::new(program());
-    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.folder).stdout(Stdio::piped());
+    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
     let mut exporter = Process(exporter.spawn().expect("it starts"));
     let mut lines = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
     let url = lines.next().expect("a line").expect("text");
@@ -80,7 +80,7 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
         });
         let metrics =
             [format!("tenfour_health_state {gauge}.0"), format!("tenfour_disks_that_may_be_lost {disks}.0")];
-        eventually_contains(&[&metrics[0], &metrics[1]], || fetched(address, "/metrics"));
+        eventually_contains(&[&metrics[0], &metrics[1]], || http_get(address, "/metrics"));
         status
     };
     all_report("ok", 0, 1, 0);
@@ -94,7 +94,7 @@ fn all_outputs_report_an_unmounted_disk_and_keep_reporting_it_after_the_rebuild(
 
     // What the node would do after ten minutes.
     block_on(async {
-        let metadata = connect(&cluster_section_of(&up.folder).expect("its plan")).await.expect("metadata");
+        let metadata = connect(&cluster_section_of(&up.dir).expect("its plan")).await.expect("metadata");
         let lost = metadata.cluster(ClusterCommand::PoisonTarget { target: TargetId(21) }).await;
         lost.expect("metadata").expect("accepted");
     });

@@ -1,7 +1,7 @@
 //! Recovery of clusters that have changed since their files were written, and the readiness of restarted processes. Part of the `restore` tests.
 
-use super::{Hosts, body, said};
-use crate::common::{Process, TestFolder, Up, block_on, fetched, program, soon};
+use super::{Hosts, body, output_text};
+use crate::common::{Process, TestCluster, TestDirectory, block_on, eventually, http_get, program};
 use std::fs;
 use std::net::TcpStream;
 use std::path::PathBuf;
@@ -32,7 +32,7 @@ fn ready_address(role: &str, host: u32) -> String {
 fn readiness(role: &str, host: u32) -> Option<u16> {
     let address = ready_address(role, host);
     TcpStream::connect(&address).ok()?;
-    fetched(&address, "/-/ready").split(' ').nth(1)?.parse().ok()
+    http_get(&address, "/-/ready").split(' ').nth(1)?.parse().ok()
 }
 
 fn wait_until_ready(role: &str, host: u32) {
@@ -42,7 +42,11 @@ fn wait_until_ready(role: &str, host: u32) {
 impl Hosts {
     /// Hosts 1 to 3 share the original file. Each host that joined has a directory of its own.
     fn etc(&self, host: u32) -> PathBuf {
-        if host <= 3 { self.place.path().to_owned() } else { self.place.path().join(format!("etc-{host}")) }
+        if host <= 3 {
+            self.test_dir.path().to_owned()
+        } else {
+            self.test_dir.path().join(format!("etc-{host}"))
+        }
     }
 
     fn start_probed(&self, role: &str, host: u32) -> Process {
@@ -88,7 +92,7 @@ impl Hosts {
         self.wait_for("gateway", 3, "tenfour: ready");
         let client = S3::new("http://127.79.0.3:9000", "us-east-1", "kept", "root", "a-secret-of-root")
             .expect("a client");
-        block_on(soon(async || client.create_bucket().await));
+        block_on(eventually(async || client.create_bucket().await));
         (gateway, client)
     }
 }
@@ -96,11 +100,11 @@ impl Hosts {
 #[test]
 fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written() {
     let hosts = Hosts::new();
-    let root = hosts.place.path();
+    let root = hosts.test_dir.path();
     let mut metas = hosts.start_ready("meta", &[1, 2, 3]);
     for host in [4, 5] {
         let joined = hosts.join(host, &["--disks", &format!("{}/disk-{{1...2}}", hosts.etc(host).display())]);
-        assert!(joined.status.success(), "{}", said(&joined));
+        assert!(joined.status.success(), "{}", output_text(&joined));
     }
     // The three nodes in the original file hold at most nine shards of a stripe.
     let nodes = hosts.start_ready("node", &[1, 2, 3, 4, 5]);
@@ -110,11 +114,11 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     });
     drop(metas.remove(1));
     let joined = hosts.join(6, &["--replace", "host-2"]);
-    assert!(joined.status.success(), "{}", said(&joined));
+    assert!(joined.status.success(), "{}", output_text(&joined));
     // With `replace_lost` it starts under the next free id, 7, which no file names.
     metas.extend(hosts.start_ready("meta", &[6]));
     let (gateway, client) = hosts.serve();
-    block_on(soon(async || client.put("old", body(3)).await));
+    block_on(eventually(async || client.put("old", body(3)).await));
     hosts.succeed(&["backup-metadata"]);
     let disks: Vec<PathBuf> = (1..=5)
         .map(|host| if host <= 3 { root.join(host.to_string()) } else { hosts.etc(host) })
@@ -159,27 +163,27 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     metas.extend(hosts.start_ready("meta", &[6]));
     wait_until("three replicas vote", || {
         let status = hosts.command(&["status"]).output().expect("it runs");
-        let text = said(&status);
+        let text = output_text(&status);
         text.lines().filter(|line| line.contains("meta-") && line.contains("3 of 3")).count() == 3
             && !text.contains("no answer")
     });
     let _gateway = hosts.start("gateway", 3, SCALE);
     hosts.wait_for("gateway", 3, "tenfour: ready");
-    assert_eq!(block_on(soon(async || client.get_bytes("old", None).await)), body(3));
+    assert_eq!(block_on(eventually(async || client.get_bytes("old", None).await)), body(3));
 }
 
 #[test]
 fn join_rejects_unmounted_mount_points() {
     let hosts = Hosts::new();
     let _metas = hosts.start_ready("meta", &[1, 2, 3]);
-    let mnt = hosts.place.path().join("mnt");
+    let mnt = hosts.test_dir.path().join("mnt");
     fs::create_dir_all(mnt.join("disk-1")).expect("a mount point");
     let disks = format!("{}/disk-{{1...2}}/tenfour", mnt.display());
     let rejected = hosts.join(4, &["--disks", &disks]);
     assert!(
-        !rejected.status.success() && said(&rejected).contains("no disk is mounted"),
+        !rejected.status.success() && output_text(&rejected).contains("no disk is mounted"),
         "{}",
-        said(&rejected)
+        output_text(&rejected)
     );
     assert!(!mnt.join("disk-1/tenfour").exists() && !mnt.join("disk-2").exists());
     assert!(!hosts.etc(4).join("cluster.toml").exists());
@@ -188,7 +192,11 @@ fn join_rejects_unmounted_mount_points() {
         fs::create_dir_all(mnt.join(disk).join("tenfour")).expect("created on purpose");
     }
     let joined = hosts.join(5, &["--disks", &disks]);
-    assert!(said(&joined).contains("host-5 is host 4 of"), "the rejected host took no id: {}", said(&joined));
+    assert!(
+        output_text(&joined).contains("host-5 is host 4 of"),
+        "the rejected host took no id: {}",
+        output_text(&joined)
+    );
 }
 
 #[test]
@@ -196,20 +204,20 @@ fn restarted_processes_are_ready_only_when_caught_up() {
     let hosts = Hosts::new();
     let mut metas = hosts.start_ready("meta", &[1, 2, 3]);
     let joined = hosts.join(4, &["--disks", &format!("{}/disk-{{1...2}}", hosts.etc(4).display())]);
-    assert!(joined.status.success(), "{}", said(&joined));
+    assert!(joined.status.success(), "{}", output_text(&joined));
     let mut nodes = hosts.start_ready("node", &[1, 2, 3, 4]);
     let (_gateway, client) = hosts.serve();
 
     drop((nodes.pop(), metas.pop()));
     for key in 6..12 {
-        block_on(soon(async || client.put(&key.to_string(), body(key)).await));
+        block_on(eventually(async || client.put(&key.to_string(), body(key)).await));
     }
     metas.extend(hosts.start_ready("meta", &[3]));
     nodes.extend(hosts.start_ready("node", &[4]));
     // A rolling restart now stops the next node and replica.
     drop((nodes.remove(0), metas.remove(0)));
     for key in 6..12 {
-        assert_eq!(block_on(soon(async || client.get_bytes(&key.to_string(), None).await)), body(key));
+        assert_eq!(block_on(eventually(async || client.get_bytes(&key.to_string(), None).await)), body(key));
     }
 
     drop(metas.remove(0));
@@ -218,20 +226,20 @@ fn restarted_processes_are_ready_only_when_caught_up() {
 
 #[test]
 fn moved_directory_starts_and_decrypts() {
-    let (first, between) = (TestFolder::new(), tempfile::tempdir().expect("a temporary directory"));
-    let up = Up::start(&first, 1, &["--nodes", "1", "--encrypt"]);
+    let (first, between) = (TestDirectory::new(), tempfile::tempdir().expect("a temporary directory"));
+    let up = TestCluster::start(&first, 1, &["--nodes", "1", "--encrypt"]);
     let client = up.client(0, "kept");
     block_on(async {
-        soon(async || client.create_bucket().await).await;
-        soon(async || client.put("secret", body(2)).await).await;
+        eventually(async || client.create_bucket().await).await;
+        eventually(async || client.put("secret", body(2)).await).await;
     });
     up.stop();
     fs::rename(first.path().join("data"), between.path().join("data")).expect("moved");
     drop(first);
 
-    let second = TestFolder::new();
+    let second = TestDirectory::new();
     fs::rename(between.path().join("data"), second.path().join("data")).expect("moved");
-    let up = Up::start(&second, 1, &[]);
+    let up = TestCluster::start(&second, 1, &[]);
     let client = up.client(0, "kept");
-    assert_eq!(block_on(soon(async || client.get_bytes("secret", None).await)), body(2));
+    assert_eq!(block_on(eventually(async || client.get_bytes("secret", None).await)), body(2));
 }

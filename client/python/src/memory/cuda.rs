@@ -77,8 +77,8 @@ unsafe impl CudaMemory for CudaArray {
 
 impl CudaArray {
     /// That of an array on a device in one piece, or of a capsule of DLPack; `None` of anything else.
-    pub fn of(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
-        if let Some(tensor) = Self::in_capsule(object)? {
+    pub fn from_object(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
+        if let Some(tensor) = Self::from_capsule(object)? {
             return Ok(Some(tensor));
         }
         if let Some(device) = object.getattr_opt("__dlpack_device__")? {
@@ -86,20 +86,22 @@ impl CudaArray {
             if !CUDA.contains(&kind) {
                 return Ok(None);
             }
-            let capsule = exported(object)?;
-            return match Self::in_capsule(&capsule)? {
+            let capsule = export_dlpack(object)?;
+            return match Self::from_capsule(&capsule)? {
                 Some(tensor) => Ok(Some(tensor)),
                 None => Err(PyTypeError::new_err("__dlpack__ has made no capsule of DLPack")),
             };
         }
         match object.getattr_opt("__cuda_array_interface__")? {
-            Some(interface) => Self::by_interface(object, &interface.cast_into::<PyDict>()?).map(Some),
+            Some(interface) => {
+                Self::from_array_interface(object, &interface.cast_into::<PyDict>()?).map(Some)
+            }
             None => Ok(None),
         }
     }
 
     /// What a capsule of DLPack describes.
-    fn in_capsule(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
+    fn from_capsule(object: &Bound<'_, PyAny>) -> PyResult<Option<Self>> {
         let pointer = |name: &CStr| {
             // SAFETY: a live object, which is asked whether it is a capsule of that name before it is asked what it holds.
             unsafe {
@@ -133,7 +135,7 @@ impl CudaArray {
         let bits = usize::from(tensor.bits) * usize::from(tensor.lanes);
         Ok(Some(Self {
             address: tensor.data + tensor.byte_offset,
-            bytes: (elements(&shape, strides.as_deref(), 1)? * bits).div_ceil(8),
+            bytes: (element_count(&shape, strides.as_deref(), 1)? * bits).div_ceil(8),
             is_writable,
             filled_by: Some(DEFAULT_STREAM),
             _owner: Owner(Some(object.clone().unbind())),
@@ -141,58 +143,58 @@ impl CudaArray {
     }
 
     /// See "CUDA Array Interface" in Numba's documentation, up to version 3.
-    fn by_interface(object: &Bound<'_, PyAny>, interface: &Bound<'_, PyDict>) -> PyResult<Self> {
-        let needed = |name: &str| {
+    fn from_array_interface(object: &Bound<'_, PyAny>, interface: &Bound<'_, PyDict>) -> PyResult<Self> {
+        let required = |name: &str| {
             let missing = || PyTypeError::new_err(format!("__cuda_array_interface__ has no {name}"));
             interface.get_item(name)?.ok_or_else(missing)
         };
-        let given = |name: &str| PyResult::Ok(interface.get_item(name)?.filter(|item| !item.is_none()));
-        if given("mask")?.is_some() {
+        let optional = |name: &str| PyResult::Ok(interface.get_item(name)?.filter(|item| !item.is_none()));
+        if optional("mask")?.is_some() {
             return Err(PyTypeError::new_err("a masked array is two arrays: store its data and its mask"));
         }
-        let (address, is_read_only) = needed("data")?.extract::<(u64, bool)>()?;
-        let kind = needed("typestr")?.extract::<String>()?;
+        let (address, is_read_only) = required("data")?.extract::<(u64, bool)>()?;
+        let kind = required("typestr")?.extract::<String>()?;
         let size = kind.get(2..).and_then(|size| size.parse::<usize>().ok());
         let size = size.ok_or_else(|| PyTypeError::new_err(format!("elements of {kind:?} have no size")))?;
-        let shape = needed("shape")?.extract::<Vec<i64>>()?;
-        let strides = given("strides")?.map(|strides| strides.extract::<Vec<i64>>()).transpose()?;
-        let says_stream = needed("version")?.extract::<u32>()? >= 3;
-        let stream = given("stream")?.map(|stream| stream.extract::<u64>()).transpose()?;
+        let shape = required("shape")?.extract::<Vec<i64>>()?;
+        let strides = optional("strides")?.map(|strides| strides.extract::<Vec<i64>>()).transpose()?;
+        let has_stream = required("version")?.extract::<u32>()? >= 3;
+        let stream = optional("stream")?.map(|stream| stream.extract::<u64>()).transpose()?;
         Ok(Self {
             address,
-            bytes: elements(&shape, strides.as_deref(), size as i64)? * size,
+            bytes: element_count(&shape, strides.as_deref(), size as i64)? * size,
             is_writable: !is_read_only,
-            filled_by: if says_stream { stream } else { Some(DEFAULT_STREAM) },
+            filled_by: if has_stream { stream } else { Some(DEFAULT_STREAM) },
             _owner: Owner(Some(object.clone().unbind())),
         })
     }
 }
 
 /// A capsule of an array, which is ready when the default stream has come so far.
-fn exported<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
     let py = object.py();
-    let named = [("stream", DEFAULT_STREAM)].into_py_dict(py)?;
-    named.set_item("max_version", (1, 0))?;
-    match object.call_method("__dlpack__", (), Some(&named)) {
+    let kwargs = [("stream", DEFAULT_STREAM)].into_py_dict(py)?;
+    kwargs.set_item("max_version", (1, 0))?;
+    match object.call_method("__dlpack__", (), Some(&kwargs)) {
         // It is older than this argument.
         Err(error) if error.is_instance_of::<PyTypeError>(py) => {
-            named.del_item("max_version")?;
-            object.call_method("__dlpack__", (), Some(&named))
+            kwargs.del_item("max_version")?;
+            object.call_method("__dlpack__", (), Some(&kwargs))
         }
         exported => exported,
     }
 }
 
 /// How many elements an array has, which must lie in one piece, in C or Fortran order. `unit` is what strides count an element as.
-fn elements(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<usize> {
+fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<usize> {
     let count = shape.iter().try_fold(1_i64, |count, length| count.checked_mul(*length));
     let count = count.and_then(|count| usize::try_from(count).ok());
     let count = count.ok_or_else(|| PyTypeError::new_err(format!("{shape:?} is no shape")))?;
-    let is_in_one_piece = strides.is_none_or(|strides| {
+    let is_contiguous = strides.is_none_or(|strides| {
         let pairs = || shape.iter().zip(strides);
         is_dense(pairs().rev(), unit) || is_dense(pairs(), unit)
     });
-    if count > 0 && !is_in_one_piece {
+    if count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
             "the memory is not in one piece: make a contiguous copy (tensor.contiguous(), cupy.ascontiguousarray(array))",
         ));

@@ -7,27 +7,30 @@ use http::StatusCode;
 use tenfour_types::native::{Refusal, Retry};
 
 /// What an HTTP error says.
-pub(super) fn failed(error: ClientError, changes: bool) -> Failure {
+pub(super) fn to_failure(error: ClientError, is_mutation: bool) -> Failure {
     match error {
-        ClientError::Status { status: StatusCode::NOT_MODIFIED, .. } => Failure::before(Error::NotModified),
+        ClientError::Status { status: StatusCode::NOT_MODIFIED, .. } => {
+            Failure::not_applied(Error::NotModified)
+        }
         ClientError::Status { status, text } => {
-            let told = text_of(&text, "Code");
-            let is_of_s3 = told.is_some();
+            let reported_code = text_of(&text, "Code");
+            let is_of_s3 = reported_code.is_some();
             let message = text_of(&text, "Message").unwrap_or_else(|| status.to_string());
-            let mut refusal = refusal(told.unwrap_or_else(|| code_of(status).to_owned()), message);
+            let mut denial =
+                rejection(reported_code.unwrap_or_else(|| code_for_status(status).to_owned()), message);
             // A gateway that says so did nothing. Something between may have lost it in the middle of the request.
             if status == StatusCode::SERVICE_UNAVAILABLE && !is_of_s3 {
-                refusal.retry = Retry::OutcomeUnknown;
+                denial.retry = Retry::OutcomeUnknown;
             }
-            refusal.into()
+            denial.into()
         }
         ClientError::Unreachable(_) => Failure::broken(false),
-        ClientError::Connection(_) | ClientError::TimedOut => Failure::broken(changes),
-        other => Failure::before(Error::Http(other)),
+        ClientError::Connection(_) | ClientError::TimedOut => Failure::broken(is_mutation),
+        other => Failure::not_applied(Error::Http(other)),
     }
 }
 
-pub(super) fn refusal(code: String, message: String) -> Refusal {
+pub(super) fn rejection(code: String, message: String) -> Refusal {
     let retry = match code.as_str() {
         "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => Retry::Later,
         "InternalError" => Retry::OutcomeUnknown,
@@ -37,7 +40,7 @@ pub(super) fn refusal(code: String, message: String) -> Refusal {
 }
 
 /// The code of an answer that says none: to a HEAD, or of something between the gateway and here.
-fn code_of(status: StatusCode) -> &'static str {
+fn code_for_status(status: StatusCode) -> &'static str {
     match status.as_u16() {
         401 | 403 => "AccessDenied",
         404 => "NoSuchKey",
@@ -56,8 +59,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_that_says_slow_down_can_be_tried_again() {
-        let failure = failed(
+    fn slow_down_is_retryable() {
+        let failure = to_failure(
             ClientError::Status {
                 status: StatusCode::SERVICE_UNAVAILABLE,
                 text: "<Code>SlowDown</Code><Message>m</Message>".into(),
@@ -68,9 +71,9 @@ mod tests {
     }
 
     #[test]
-    fn what_fails_says_what_is_known_of_the_outcome() {
+    fn failures_report_whether_outcome_is_known() {
         let outcome = |error: ClientError| {
-            let failure = failed(error, true);
+            let failure = to_failure(error, true);
             (failure.may_have_happened, failure.error.is_retryable())
         };
         let status = |code: u16| {

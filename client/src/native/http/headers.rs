@@ -10,7 +10,7 @@ use tenfour_types::native::{Conditions, IfRange, ObjectInfo, Precondition, Range
 use tenfour_types::{Checksum, ChecksumKind, ETag, Headers, NameError};
 
 /// Headers, by name.
-pub(super) type Named = Vec<(String, String)>;
+pub(super) type HeaderList = Vec<(String, String)>;
 
 pub(super) const KINDS: [ChecksumKind; 5] = [
     ChecksumKind::Crc32,
@@ -30,7 +30,7 @@ const STANDARD_HEADERS: [&str; 6] = [
 ];
 
 /// Headers that say which version an object is, and what belongs to it.
-const OF_VERSIONS: [&str; 10] = [
+const VERSION_HEADERS: [&str; 10] = [
     "x-amz-version-id",
     "x-amz-storage-class",
     "x-amz-tagging-count",
@@ -44,7 +44,7 @@ const OF_VERSIONS: [&str; 10] = [
 ];
 /// Headers that become a version's tags, lock and storage class, or say how it is to be encrypted. Keys of clients (SSE-C) are not among them: what
 /// this client says over HTTP can be read on the way.
-const ATTRIBUTES: [&str; 9] = [
+const ATTRIBUTE_HEADERS: [&str; 9] = [
     "x-amz-tagging",
     "x-amz-storage-class",
     "x-amz-object-lock-mode",
@@ -82,9 +82,9 @@ fn quoted(tags: &[ETag]) -> String {
     tags.iter().map(|tag| format!("\"{tag}\"")).collect::<Vec<_>>().join(", ")
 }
 
-pub(super) fn precondition(given: &Precondition) -> Option<(String, String)> {
+pub(super) fn precondition(condition: &Precondition) -> Option<(String, String)> {
     let header = |name: &str, value: String| Some((name.to_owned(), value));
-    match given {
+    match condition {
         Precondition::None => None,
         Precondition::Absent => header("if-none-match", "*".to_owned()),
         Precondition::Present => header("if-match", "*".to_owned()),
@@ -97,7 +97,7 @@ pub(super) const CHECKSUM_MODE: &str = "x-amz-checksum-mode";
 
 /// Range and conditions, and the wish for checksums. A range that ends before it begins HTTP answers with the whole object; it is refused
 /// here, as a gateway does natively.
-pub(super) fn conditions(options: &GetOptions) -> Result<Named, Failure> {
+pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
     let Conditions { matches, none_matches, modified_since, unmodified_since } = &options.conditions;
     let tag = |tag: &Tag| match tag {
         Tag::Any => "*".to_owned(),
@@ -107,7 +107,7 @@ pub(super) fn conditions(options: &GetOptions) -> Result<Named, Failure> {
         Range::All | Range::Part(_) => None,
         Range::From(first, None) => Some(format!("bytes={first}-")),
         Range::From(first, Some(end)) if first < end => Some(format!("bytes={first}-{}", end - 1)),
-        Range::From(..) => return Err(refused("InvalidArgument", "The range ends before it begins.")),
+        Range::From(..) => return Err(rejected("InvalidArgument", "The range ends before it begins.")),
         Range::Last(bytes) => Some(format!("bytes=-{bytes}")),
     };
     let if_range = options.if_range.map(|known| match known {
@@ -127,57 +127,58 @@ pub(super) fn conditions(options: &GetOptions) -> Result<Named, Failure> {
 }
 
 /// What this client refuses over HTTP as a gateway refuses it natively.
-fn refused(code: &str, message: impl Into<String>) -> Failure {
+fn rejected(code: &str, message: impl Into<String>) -> Failure {
     Refusal { code: code.to_owned(), message: message.into(), retry: Retry::Never }.into()
 }
 
-pub(super) fn unnameable(error: NameError) -> Failure {
+pub(super) fn invalid_name(error: NameError) -> Failure {
     let code = match error {
         NameError::Bucket => "InvalidBucketName",
         NameError::Key => "KeyTooLongError",
     };
-    refused(code, error.to_string())
+    rejected(code, error.to_string())
 }
 
 /// Whether an object keeps a header of this lower-case name beside its bytes.
-fn is_kept(name: &str) -> bool {
+fn is_stored_header(name: &str) -> bool {
     name.starts_with("x-amz-meta-") || STANDARD_HEADERS.contains(&name)
 }
 
 /// Headers that an object is to keep, and that HTTP can say.
-pub(super) fn kept(headers: &Headers) -> Result<Named, Failure> {
+pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
     let is_name = |name: &str| HeaderName::from_lowercase(name.as_bytes()).is_ok();
     for (name, value) in &headers.0 {
-        if !(is_kept(name) || ATTRIBUTES.contains(&name.as_str())) || !is_name(name) {
-            let told = format!(
+        if !(is_stored_header(name) || ATTRIBUTE_HEADERS.contains(&name.as_str())) || !is_name(name) {
+            let message = format!(
                 "An object does not keep the header {name:?}: send lower-case x-amz-meta-* or a standard one."
             );
-            return Err(refused("InvalidArgument", told));
+            return Err(rejected("InvalidArgument", message));
         }
         if value.bytes().any(|byte| byte < 32 || byte == 127) {
-            return Err(refused("InvalidArgument", format!("The header {name} has control characters.")));
+            return Err(rejected("InvalidArgument", format!("The header {name} has control characters.")));
         }
     }
     Ok(headers.0.clone())
 }
 
 /// What a GET or HEAD says of its object, and the range that it brings.
-pub(super) fn object(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
+pub(super) fn parse_object_info(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Failure> {
     let value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let length: u64 = value("content-length").and_then(|text| text.parse().ok()).ok_or_else(unexpected)?;
     let (range, size) = match value("content-range") {
         None => ((0, length), length),
         Some(text) => content_range(text).ok_or_else(unexpected)?,
     };
-    let is_told = |name: &str| is_kept(name) || OF_VERSIONS.contains(&name);
-    let kept = headers.iter().filter(|(name, _)| is_told(name.as_str()));
-    let text = |value: &[u8]| unworded(value).unwrap_or_else(|| String::from_utf8_lossy(value).into_owned());
-    let kept = kept.map(|(name, value)| (name.to_string(), text(value.as_bytes())));
+    let is_reported = |name: &str| is_stored_header(name) || VERSION_HEADERS.contains(&name);
+    let stored_headers = headers.iter().filter(|(name, _)| is_reported(name.as_str()));
+    let text =
+        |value: &[u8]| decode_rfc2047(value).unwrap_or_else(|| String::from_utf8_lossy(value).into_owned());
+    let stored_headers = stored_headers.map(|(name, value)| (name.to_string(), text(value.as_bytes())));
     let object = ObjectInfo {
         size,
         etag: etag(headers).ok_or_else(unexpected)?,
         modified_ms: value("last-modified").and_then(http_date_ms).unwrap_or(0),
-        headers: Headers(kept.collect()),
+        headers: Headers(stored_headers.collect()),
         checksums: checksums(headers),
         parts: value("x-amz-mp-parts-count").and_then(|text| text.parse().ok()),
     };
@@ -185,7 +186,7 @@ pub(super) fn object(headers: &HeaderMap) -> Result<(ObjectInfo, (u64, u64)), Fa
 }
 
 /// The text of metadata beyond ASCII, which S3 answers as one word (RFC 2047): `=?UTF-8?B?w6Q=?=`.
-fn unworded(value: &[u8]) -> Option<String> {
+fn decode_rfc2047(value: &[u8]) -> Option<String> {
     let encoded = value.strip_prefix(b"=?UTF-8?B?")?.strip_suffix(b"?=")?;
     String::from_utf8(STANDARD.decode(encoded).ok()?).ok()
 }
@@ -237,7 +238,7 @@ const MONTHS: [&str; 12] =
 /// Seconds since 1970 as HTTP writes them.
 fn http_date(seconds: i64) -> String {
     let (day, second) = (seconds.div_euclid(86_400), seconds.rem_euclid(86_400));
-    let date = tenfour_types::native::login::date_of(day);
+    let date = tenfour_types::native::login::format_date(day);
     let field = |range: std::ops::Range<usize>| date.get(range).unwrap_or_default();
     let month = field(4..6).parse::<usize>().ok().and_then(|month| MONTHS.get(month.wrapping_sub(1)));
     let weekday = DAYS.get(usize::try_from(day.rem_euclid(7)).unwrap_or(0));
@@ -274,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_are_read_and_written() {
+    fn dates_round_trip() {
         assert_eq!(http_date_ms("Sun, 06 Nov 1994 08:49:37 GMT"), Some(784_111_777_000));
         assert_eq!(http_date(784_111_777), "Sun, 06 Nov 1994 08:49:37 GMT");
         assert_eq!(iso_ms("1994-11-06T08:49:37.250Z"), Some(784_111_777_250));
@@ -282,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn what_answers_say_is_read() {
+    fn response_headers_are_parsed() {
         assert_eq!(content_range("bytes 2-4/10"), Some(((2, 5), 10)));
         assert_eq!(content_range("bytes */10"), None);
         let etag = parse_etag(&format!("\"{}-3\"", "0a".repeat(16))).unwrap();
@@ -291,10 +292,10 @@ mod tests {
     }
 
     #[test]
-    fn metadata_is_text_again() {
-        assert_eq!(unworded(b"=?UTF-8?B?w6Q=?=").as_deref(), Some("ä"));
+    fn rfc2047_metadata_is_decoded() {
+        assert_eq!(decode_rfc2047(b"=?UTF-8?B?w6Q=?=").as_deref(), Some("ä"));
         for other in ["ä", "a", "=?UTF-8?B?w6?=", "=?UTF-8?Q?a?="] {
-            assert_eq!(unworded(other.as_bytes()), None, "{other}");
+            assert_eq!(decode_rfc2047(other.as_bytes()), None, "{other}");
         }
     }
 
@@ -304,13 +305,14 @@ mod tests {
     }
 
     #[test]
-    fn what_http_cannot_say_is_refused_as_natively() {
+    fn unrepresentable_requests_are_rejected() {
         let code = |failure: Failure| failure.error.code().unwrap_or_default().to_owned();
         for (first, end) in [(0, 0), (5, 5), (5, 2)] {
             let options = GetOptions { range: Range::From(first, Some(end)), ..GetOptions::default() };
             assert_eq!(code(conditions(&options).unwrap_err()), "InvalidArgument");
         }
-        let header = |name: &str, value: &str| kept(&Headers(vec![(name.to_owned(), value.to_owned())]));
+        let header =
+            |name: &str, value: &str| stored_headers(&Headers(vec![(name.to_owned(), value.to_owned())]));
         for (name, value) in [
             ("x-amz-meta-a b", "v"),
             ("x-amz-meta-ä", "v"),
@@ -321,6 +323,6 @@ mod tests {
             assert_eq!(code(header(name, value).unwrap_err()), "InvalidArgument", "{name:?} {value:?}");
         }
         assert!(header("x-amz-meta-a", "ä, and more").is_ok());
-        assert_eq!(code(unnameable(NameError::Bucket)), "InvalidBucketName");
+        assert_eq!(code(invalid_name(NameError::Bucket)), "InvalidBucketName");
     }
 }

@@ -65,7 +65,7 @@ pub(super) fn versions(xml: &str) -> Option<(Vec<VersionEntry>, Option<String>)>
 }
 
 /// The body of CompleteMultipartUpload.
-pub(super) fn complete(parts: &[NamedPart]) -> String {
+pub(super) fn complete_upload_body(parts: &[NamedPart]) -> String {
     let mut xml = "<CompleteMultipartUpload>".to_owned();
     for NamedPart { number, etag, checksum } in parts {
         let checksum = checksum.as_ref().map(|checksum| {
@@ -112,7 +112,7 @@ mod tests {
              </DeleteMarker><CommonPrefixes><Prefix>a/</Prefix></CommonPrefixes></ListVersionsResult>"
         );
         let (entries, next) = versions(&xml).unwrap();
-        let shown: Vec<_> = entries
+        let summary: Vec<_> = entries
             .iter()
             .map(|entry| match entry {
                 VersionEntry::Version { key, version, is_marker, size, .. } => {
@@ -121,15 +121,15 @@ mod tests {
                 VersionEntry::CommonPrefix(prefix) => (prefix.as_str(), "", false, 0),
             })
             .collect();
-        assert_eq!(shown, [("a b", "2", true, 0), ("a b", "1", false, 3), ("a/", "", false, 0)]);
+        assert_eq!(summary, [("a b", "2", true, 0), ("a b", "1", false, 3), ("a/", "", false, 0)]);
         assert_eq!(next.as_deref(), Some("7 b+"));
         assert!(versions("<Error/>").is_none());
     }
 
     #[test]
-    fn parts_are_named() {
+    fn completion_body_lists_parts() {
         let part = NamedPart { number: 3, etag: ETag { md5: [0xab; 16], parts: None }, checksum: None };
-        let xml = complete(&[part]);
+        let xml = complete_upload_body(&[part]);
         assert!(xml.contains("<PartNumber>3</PartNumber><ETag>\"abababab"), "{xml}");
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Invariant: a request that was not sent leaves nothing behind: neither in the link's table nor of what was granted for it.
 
-use super::{Event, Link, Reply, RequestGrants, TakenSlot};
+use super::{Event, Link, Reply, RequestGrants, SlotGuard};
 use crate::native::error::{Error, Failure};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,7 +32,7 @@ impl Call {
     /// Sends the request.
     pub(in crate::native) async fn send(&mut self, request: Request) -> Result<(), Failure> {
         let message = self.message(request);
-        self.link.send(&message).await.map_err(|error| self.not_sent(error))?;
+        self.link.send(&message).await.map_err(|error| self.send_failure(error))?;
         self.sent = true;
         Ok(())
     }
@@ -41,25 +41,25 @@ impl Call {
     pub(in crate::native) async fn send_in_slot(
         &mut self,
         into: Buffer,
-        slot: TakenSlot<'_>,
+        slot: SlotGuard<'_>,
         message: &[u8],
         content: &[u8],
     ) -> Result<(), Failure> {
         let written = self.link.write_slot(into, slot, message, content).await;
-        written.map_err(|error| self.not_sent(error))?;
+        written.map_err(|error| self.send_failure(error))?;
         self.sent = true;
         Ok(())
     }
 
     /// What was granted for a request that was not sent: nobody will use it.
-    pub(in crate::native) async fn take_back(mut self) -> RequestGrants {
+    pub(in crate::native) async fn reclaim_grants(mut self) -> RequestGrants {
         let pending = self.link.core.state().pending.remove(&self.id);
         match pending {
-            Some(pending) => pending.held,
+            Some(pending) => pending.grants,
             // The receiving side hands over what it found in the table.
             None => loop {
                 match self.events.recv().await {
-                    Some(Event::Reply(reply)) => break reply.held,
+                    Some(Event::Reply(reply)) => break reply.grants,
                     Some(Event::Broken(held)) => break held,
                     Some(Event::WriteHere(..) | Event::Entries(_) | Event::Versions(_)) => {}
                     None => break RequestGrants::default(),
@@ -69,7 +69,7 @@ impl Call {
     }
 
     /// Sends what follows the request.
-    pub(in crate::native) async fn follow(&self, message: &ToGateway) -> Result<(), OperationError> {
+    pub(in crate::native) async fn send_followup(&self, message: &ToGateway) -> Result<(), OperationError> {
         self.link.send(message).await
     }
 
@@ -84,7 +84,7 @@ impl Call {
     }
 
     /// What the gateway says next. An answer that does not come in time ends the connection: nothing else is known to work.
-    pub(in crate::native) async fn next(&mut self, deadline: Duration) -> Event {
+    pub(in crate::native) async fn next_event(&mut self, deadline: Duration) -> Event {
         match timeout(deadline.scaled(), self.events.recv()).await {
             Ok(Some(event)) => event,
             Ok(None) => Event::Broken(RequestGrants::default()),
@@ -98,7 +98,7 @@ impl Call {
     /// The next thing said, which must be the answer.
     pub(in crate::native) async fn reply(&mut self, deadline: Duration) -> Result<Reply, RequestGrants> {
         loop {
-            match self.next(deadline).await {
+            match self.next_event(deadline).await {
                 Event::Reply(reply) => return Ok(*reply),
                 Event::Broken(held) => return Err(held),
                 // Not what was asked for; the answer will come all the same.
@@ -107,13 +107,13 @@ impl Call {
         }
     }
 
-    fn not_sent(&self, error: OperationError) -> Failure {
+    fn send_failure(&self, error: OperationError) -> Failure {
         match error {
-            OperationError::MessageTooLong => {
-                Failure::before(Error::Buffer("the request's names and headers are longer than a message"))
-            }
+            OperationError::MessageTooLong => Failure::not_applied(Error::Buffer(
+                "the request's names and headers are longer than a message",
+            )),
             OperationError::LocalProtection => {
-                Failure::before(Error::Buffer("the buffer is of another client's memory"))
+                Failure::not_applied(Error::Buffer("the buffer is of another client's memory"))
             }
             _ => Failure::broken(false),
         }
@@ -123,9 +123,9 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         if !self.sent {
-            let gone = self.link.core.state().pending.remove(&self.id);
+            let removed = self.link.core.state().pending.remove(&self.id);
             // A device takes its time to let go: not under the lock.
-            drop(gone);
+            drop(removed);
         }
     }
 }

@@ -5,18 +5,21 @@ use crate::native::config::ClientConfig;
 use crate::native::error::Error;
 use tenfour_rdma::Connection;
 use tenfour_types::WireEncryption;
-use tenfour_types::native::login::Carrier;
+use tenfour_types::native::login::TransportBinding;
 use tenfour_types::native::{CustomerKey, Greeting};
 
 /// That of a client which may encrypt.
 pub(super) fn greeting(nonce: [u8; 32], config: &ClientConfig) -> Greeting {
-    Greeting::new(nonce).encrypting(config.encryption != WireEncryption::Never)
+    Greeting::new(nonce).with_encryption(config.encryption != WireEncryption::Never)
 }
 
 /// What the proofs of the login cover of the connection.
-pub(super) fn carrier(connection: &Connection, theirs: &Greeting) -> Result<Carrier, Error> {
+pub(super) fn transport_binding(
+    connection: &Connection,
+    peer_greeting: &Greeting,
+) -> Result<TransportBinding, Error> {
     let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
-    let carrier = Carrier::new(&name, binding, connection.wanted_encryption(), theirs);
+    let carrier = TransportBinding::new(&name, binding, connection.wanted_encryption(), peer_greeting);
     carrier.ok_or(Error::Untrusted("somebody between it and this client keeps them from encrypting"))
 }
 

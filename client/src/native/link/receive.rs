@@ -4,19 +4,19 @@ use super::{Core, Event, Pending, Reply, open};
 use crate::native::error::Error;
 use std::sync::Arc;
 use tenfour_rdma::Received;
-use tenfour_types::native::{GATEWAY_STOPS, Opener, ToClient};
+use tenfour_types::native::{Opener, SHUTTING_DOWN_MESSAGE, ToClient};
 use tokio::time::Instant;
 
 /// Runs until the connection ends; then every request that waits is told.
 pub(super) async fn run(core: Arc<Core>, mut opener: Opener) {
     let end = receive(&core, &mut opener).await;
-    if let Error::Untrusted(why) = end {
-        tracing::warn!(connection = core.connection.id(), why, "closing a connection to a gateway");
+    if let Error::Untrusted(reason) = end {
+        tracing::warn!(connection = core.connection.id(), why = reason, "closing a connection to a gateway");
     }
     core.state().dead = true;
     core.connection.close().await;
     let pending = std::mem::take(&mut core.state().pending);
-    for (_, Pending { events, held, .. }) in pending {
+    for (_, Pending { events, grants: held, .. }) in pending {
         // Nobody waits: what was granted is dropped with the event.
         drop(events.send(Event::Broken(held)));
     }
@@ -35,30 +35,32 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
         };
         match message {
             ToClient::Welcome(_) => return Error::Untrusted("it says welcome twice"),
-            ToClient::Closing(refusal) => return Error::Refused(refusal),
-            ToClient::WriteHere { id, chunk, remote } => tell(core, id, Event::WriteHere(chunk, remote)),
-            ToClient::Entries { id, entries } => tell(core, id, Event::Entries(entries)),
-            ToClient::Versions { id, entries } => tell(core, id, Event::Versions(entries)),
+            ToClient::Closing(rejection) => return Error::Refused(rejection),
+            ToClient::WriteHere { id, chunk, remote } => dispatch(core, id, Event::WriteHere(chunk, remote)),
+            ToClient::Entries { id, entries } => dispatch(core, id, Event::Entries(entries)),
+            ToClient::Versions { id, entries } => dispatch(core, id, Event::Versions(entries)),
             ToClient::Reply { id, slot, fabric, result } => {
                 let mut state = core.state();
                 state.slots.extend(slot);
-                state.stops |= matches!(&result, Err(refusal) if refusal.message == GATEWAY_STOPS);
-                let is_unavailable = matches!(&result, Err(refusal) if refusal.code == "ServiceUnavailable");
-                state.in_trouble_since =
-                    is_unavailable.then(|| state.in_trouble_since.unwrap_or_else(Instant::now));
-                let Some(Pending { events, held, .. }) = state.pending.remove(&id) else {
+                state.is_stopping |=
+                    matches!(&result, Err(rejection) if rejection.message == SHUTTING_DOWN_MESSAGE);
+                let is_unavailable =
+                    matches!(&result, Err(rejection) if rejection.code == "ServiceUnavailable");
+                state.failing_since =
+                    is_unavailable.then(|| state.failing_since.unwrap_or_else(Instant::now));
+                let Some(Pending { events, grants: held, .. }) = state.pending.remove(&id) else {
                     return Error::Untrusted("it answers what was not asked");
                 };
                 drop(state);
                 // Nobody waits: what was granted is dropped with the event.
-                drop(events.send(Event::Reply(Box::new(Reply { fabric, result, held }))));
+                drop(events.send(Event::Reply(Box::new(Reply { fabric, result, grants: held }))));
             }
         }
     }
 }
 
 /// Tells a request something; one that nobody waits for is not told.
-fn tell(core: &Core, id: u32, event: Event) {
+fn dispatch(core: &Core, id: u32, event: Event) {
     if let Some(pending) = core.state().pending.get(&id) {
         drop(pending.events.send(event));
     }

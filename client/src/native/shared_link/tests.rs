@@ -5,12 +5,12 @@ use crate::native::{GetOptions, ListOptions, WireEncryption};
 use std::sync::atomic::{AtomicU32, Ordering};
 use tokio::net::TcpListener;
 
-const TRIES: u32 = 3;
+const ATTEMPTS: u32 = 3;
 /// Longer than any test takes.
 const LONG: Duration = Duration::from_secs(24 * 3600);
 
 /// Where it is, and how many connections were made to it.
-async fn unfriendly() -> (Endpoint, Arc<AtomicU32>) {
+async fn disconnecting_gateway() -> (Endpoint, Arc<AtomicU32>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let at = Endpoint::Tcp(listener.local_addr().unwrap());
     let count = Arc::new(AtomicU32::new(0));
@@ -27,7 +27,7 @@ async fn unfriendly() -> (Endpoint, Arc<AtomicU32>) {
 fn config(endpoints: Vec<Endpoint>) -> ClientConfig {
     let mut config = ClientConfig::new("user", "secret");
     config.endpoints = endpoints;
-    (config.retry.attempts_max, config.retry.pause) = (TRIES, Duration::from_millis(1));
+    (config.retry.attempts_max, config.retry.pause) = (ATTEMPTS, Duration::from_millis(1));
     config.retry.patience = Duration::ZERO;
     config
 }
@@ -44,32 +44,32 @@ async fn client(endpoints: Vec<Endpoint>) -> Client {
 }
 
 #[tokio::test]
-async fn everything_that_needs_a_connection_tries_to_make_one_as_often_as_was_promised() {
-    let (at, count) = unfriendly().await;
+async fn every_call_makes_configured_connect_attempts() {
+    let (at, count) = disconnecting_gateway().await;
     // This machine or build may have no device; that is not the reason to give up.
     let endpoints = vec![at.clone(), "verbs:127.0.0.1:9".parse().unwrap()];
     let error = Client::connect(config(endpoints.clone())).await.err().unwrap();
     assert!(error.to_string().contains(&at.to_string()), "{error}");
-    assert_eq!((error.is_retryable(), count.swap(0, Ordering::Relaxed)), (true, TRIES), "{error}");
+    assert_eq!((error.is_retryable(), count.swap(0, Ordering::Relaxed)), (true, ATTEMPTS), "{error}");
     let client = client(endpoints).await;
     let error = client.transport().await.unwrap_err();
-    assert_eq!((error.is_retryable(), count.swap(0, Ordering::Relaxed)), (true, TRIES), "{error}");
+    assert_eq!((error.is_retryable(), count.swap(0, Ordering::Relaxed)), (true, ATTEMPTS), "{error}");
     let error = client.list_each("bucket", &ListOptions::default(), &mut drop).await.unwrap_err();
-    assert_eq!((error.is_retryable(), count.load(Ordering::Relaxed)), (true, TRIES), "{error}");
+    assert_eq!((error.is_retryable(), count.load(Ordering::Relaxed)), (true, ATTEMPTS), "{error}");
 }
 
 #[tokio::test]
-async fn who_demands_encryption_gets_no_plain_http() {
+async fn required_encryption_rejects_plain_http() {
     let mut config = config(Vec::new());
     config.encryption = WireEncryption::Always;
     config.fallback_http = Some("http://127.0.0.1:1".to_owned());
     let error = Client::connect(config).await.err().unwrap();
-    assert!(matches!(&error, Error::Config(told) if told.contains("plain text")), "{error}");
+    assert!(matches!(&error, Error::Config(reported) if reported.contains("plain text")), "{error}");
 }
 
 #[tokio::test]
-async fn one_connection_is_made_for_all_who_wait() {
-    let (at, count) = unfriendly().await;
+async fn concurrent_calls_share_one_connect() {
+    let (at, count) = disconnecting_gateway().await;
     let mut client = client(vec![at]).await;
     let retry = &mut Arc::get_mut(&mut client.inner).unwrap().config.retry;
     (retry.attempts_max, retry.patience) = (1, LONG);
@@ -83,13 +83,13 @@ async fn one_connection_is_made_for_all_who_wait() {
 }
 
 #[tokio::test]
-async fn a_gateway_that_is_away_is_waited_for() {
-    let (at, count) = unfriendly().await;
+async fn waits_for_unavailable_gateway() {
+    let (at, count) = disconnecting_gateway().await;
     let mut client = client(vec![at]).await;
     Arc::get_mut(&mut client.inner).unwrap().config.retry.patience = LONG;
     let options = GetOptions::default();
     let tried = async {
-        while count.load(Ordering::Relaxed) <= 3 * TRIES {
+        while count.load(Ordering::Relaxed) <= 3 * ATTEMPTS {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     };

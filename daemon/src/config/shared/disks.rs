@@ -1,6 +1,6 @@
 //! `disks`, `capacity` and `disk_ids` of a node, as targets.
 
-use super::ranges::expanded;
+use super::ranges::expand;
 use anyhow::{Context, Result, bail};
 use std::collections::{BTreeMap, BTreeSet};
 use toml::{Table, Value};
@@ -11,33 +11,33 @@ pub(super) const DISKS_PER_NODE: u32 = 1000;
 /// Puts the disks of a node among its targets.
 ///
 /// A disk keeps its id for life, whatever becomes of others: it is that of the number in its folder's name, or one that `disk_ids` says.
-pub(super) fn put_disks(part: &mut Table, node: u32) -> Result<()> {
+pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
     let (disks, capacity, ids) = (part.remove("disks"), part.remove("capacity"), part.remove("disk_ids"));
     let Some(disks) = disks else { return Ok(()) };
     let disks: Vec<String> = disks.try_into().context("`disks` is a list of folders")?;
-    let folders = disks.iter().map(|folder| expanded(folder)).collect::<Result<Vec<_>>>()?.concat();
+    let dirs = disks.iter().map(|dir| expand(dir)).collect::<Result<Vec<_>>>()?.concat();
     let capacity = capacity.context("`disks` needs a `capacity`, which each of them may fill")?;
     let ids = ids.map(|ids| ids.try_into().context("`disk_ids` has an id for each folder")).transpose()?;
     let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
     let (mut targets, mut known) = (Vec::new(), BTreeSet::new());
-    for folder in &folders {
-        let by_number = || number_of(folder).map(|number| node * DISKS_PER_NODE + number);
-        let id = ids.remove(folder).or_else(by_number);
+    for dir in &dirs {
+        let by_number = || number_of(dir).map(|number| node * DISKS_PER_NODE + number);
+        let id = ids.remove(dir).or_else(by_number);
         let Some(id) = id.filter(|id| known.insert(*id)) else {
             bail!(
-                "the disk {folder:?} has no number of its own in its name: give it an id that no disk of the cluster ever had, such as \
-                 disk_ids = {{ {folder:?} = {} }}",
+                "the disk {dir:?} has no number of its own in its name: give it an id that no disk of the cluster ever had, such as \
+                 disk_ids = {{ {dir:?} = {} }}",
                 node * DISKS_PER_NODE + 1
             );
         };
         let mut target = Table::new();
         target.insert("id".to_owned(), Value::Integer(id.into()));
-        target.insert("folder".to_owned(), Value::String(folder.clone()));
+        target.insert("folder".to_owned(), Value::String(dir.clone()));
         target.insert("capacity".to_owned(), capacity.clone());
         targets.push(Value::Table(target));
     }
-    if let Some(folder) = ids.keys().next() {
-        bail!("`disk_ids` names {folder:?}, which is not among the disks of node {node}");
+    if let Some(dir) = ids.keys().next() {
+        bail!("`disk_ids` names {dir:?}, which is not among the disks of node {node}");
     }
     match part.entry("target").or_insert_with(|| Value::Array(Vec::new())) {
         Value::Array(known) => known.extend(targets),
@@ -47,8 +47,8 @@ pub(super) fn put_disks(part: &mut Table, node: u32) -> Result<()> {
 }
 
 /// The last number in a folder's name, if a disk's id has room for it.
-fn number_of(folder: &str) -> Option<u32> {
-    let digits = folder.trim_end_matches(|letter: char| !letter.is_ascii_digit());
+fn number_of(dir: &str) -> Option<u32> {
+    let digits = dir.trim_end_matches(|letter: char| !letter.is_ascii_digit());
     let begin = digits.rfind(|letter: char| !letter.is_ascii_digit()).map_or(0, |at| at + 1);
     let number = digits.get(begin..)?.parse().ok()?;
     (1..DISKS_PER_NODE).contains(&number).then_some(number)
@@ -60,13 +60,13 @@ mod tests {
 
     fn ids(text: &str) -> Result<Vec<i64>> {
         let mut part: Table = format!("capacity = \"1TiB\"\n{text}").parse()?;
-        put_disks(&mut part, 7)?;
+        expand_disks(&mut part, 7)?;
         let targets = part["target"].as_array().context("targets")?;
         Ok(targets.iter().filter_map(|target| target.get("id")?.as_integer()).collect())
     }
 
     #[test]
-    fn a_disk_keeps_its_id_when_others_come_and_go() {
+    fn disk_id_is_stable_when_others_change() {
         let all = ids("disks = ['/mnt/disk-{1...4}/tenfour']").unwrap();
         assert_eq!(all, [7001, 7002, 7003, 7004]);
         let without = ids("disks = ['/mnt/disk-{1...2}/tenfour', '/mnt/disk-4/tenfour']").unwrap();

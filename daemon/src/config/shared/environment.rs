@@ -25,13 +25,13 @@ pub(super) fn apply(
                 "{PREFIX}{name} in the environment names no option: write {PREFIX}GATEWAY__POOL, or {PREFIX}CLUSTER__ID"
             ),
         };
-        set(table, path, value(&text)).with_context(|| format!("{PREFIX}{name} in the environment"))?;
+        set(table, path, parse_value(&text)).with_context(|| format!("{PREFIX}{name} in the environment"))?;
     }
     Ok(())
 }
 
 /// As in a file: a number, a truth value or a list, if it reads like one; else a text, with or without quotation marks.
-fn value(text: &str) -> Value {
+fn parse_value(text: &str) -> Value {
     let read = format!("value = {text}").parse::<Table>().ok().and_then(|mut table| table.remove("value"));
     read.unwrap_or_else(|| Value::String(text.to_owned()))
 }
@@ -54,15 +54,15 @@ fn set(table: &mut Table, path: &[String], value: Value) -> Result<()> {
 mod tests {
     use super::*;
 
-    fn applied(given: &[(&str, &str)]) -> Result<String> {
+    fn applied(variables: &[(&str, &str)]) -> Result<String> {
         let mut table: Table = "pool = \"1GiB\"\ndrain = \"5s\"".parse()?;
-        let given = given.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
-        apply(&mut table, "gateway", given)?;
+        let variables = variables.iter().map(|(name, text)| ((*name).to_owned(), (*text).to_owned()));
+        apply(&mut table, "gateway", variables)?;
         Ok(table.to_string())
     }
 
     #[test]
-    fn variables_are_options() {
+    fn environment_variables_set_options() {
         let text = applied(&[
             ("TENFOUR__GATEWAY__POOL", "512MiB"),
             ("TENFOUR__GATEWAY__CONNECTIONS_MAX", "64"),

@@ -6,10 +6,10 @@ mod disks;
 mod environment;
 mod ranges;
 
-use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, without_mark};
+use super::{ClusterSection, GatewayFile, MetaFile, NodeFile, strip_bom};
 use anyhow::{Context, Result, bail};
-use disks::{DISKS_PER_NODE, put_disks};
-pub use ranges::expanded;
+use disks::{DISKS_PER_NODE, expand_disks};
+pub use ranges::expand;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,28 +72,28 @@ struct HostSection {
     /// The id of a host that is gone for good: this one came in its place.
     replaces: Option<u32>,
     #[serde(default)]
-    meta: Part,
+    meta: RoleSetting,
     #[serde(default)]
-    node: Part,
+    node: RoleSetting,
     #[serde(default)]
-    gateway: Part,
+    gateway: RoleSetting,
 }
 
 /// Whether a host runs a process, or with which options of its own.
 #[derive(Deserialize, Clone)]
 #[serde(untagged)]
-enum Part {
+enum RoleSetting {
     Runs(bool),
     With(Table),
 }
 
-impl Default for Part {
+impl Default for RoleSetting {
     fn default() -> Self {
         Self::Runs(false)
     }
 }
 
-impl Part {
+impl RoleSetting {
     fn options(&self) -> Option<Table> {
         match self {
             Self::Runs(false) => None,
@@ -113,42 +113,42 @@ pub struct Host {
     rack: Option<String>,
     replaces: Option<u32>,
     /// Its processes, with their options.
-    parts: BTreeMap<&'static str, Table>,
+    role_options: BTreeMap<&'static str, Table>,
 }
 
 impl Host {
     /// What runs there.
     pub fn roles(&self) -> impl Iterator<Item = &'static str> {
-        self.parts.keys().copied()
+        self.role_options.keys().copied()
     }
 
     /// The number of its metadata replica, if it runs one.
     pub fn replica(&self) -> Option<u64> {
-        let own = self.parts.get("meta")?.get("id").and_then(Value::as_integer);
-        Some(own.and_then(|id| id.try_into().ok()).unwrap_or_else(|| self.id.into()))
+        let explicit_id = self.role_options.get("meta")?.get("id").and_then(Value::as_integer);
+        Some(explicit_id.and_then(|id| id.try_into().ok()).unwrap_or_else(|| self.id.into()))
     }
 
     /// Where others reach a process: at the host's address, whichever it listens at, and at this port.
-    pub fn place(&self, port: u16) -> String {
-        let own =
+    pub fn endpoint(&self, port: u16) -> String {
+        let explicit_id =
             if self.address.contains(':') { format!("[{}]", self.address) } else { self.address.clone() };
-        format!("{own}:{port}")
+        format!("{explicit_id}:{port}")
     }
 }
 
 /// A file for all hosts, checked.
-pub struct Shared {
+pub struct SharedConfig {
     cluster: Table,
     options: BTreeMap<&'static str, Table>,
     /// All hosts, in the order of the file.
     pub hosts: Vec<Host>,
     /// Those in whose places others came.
-    gone: Vec<Host>,
+    replaced_hosts: Vec<Host>,
 }
 
-impl Shared {
+impl SharedConfig {
     /// Whether a file is one for all hosts: it names some.
-    pub fn is_one(table: &Table) -> bool {
+    pub fn is_shared(table: &Table) -> bool {
         table.contains_key("host")
     }
 
@@ -166,14 +166,15 @@ impl Shared {
             }
         }
         let replaced: BTreeSet<u32> = hosts.iter().filter_map(|host| host.replaces).collect();
-        let (gone, hosts): (Vec<_>, Vec<_>) = hosts.into_iter().partition(|host| replaced.contains(&host.id));
+        let (replaced_hosts, hosts): (Vec<_>, Vec<_>) =
+            hosts.into_iter().partition(|host| replaced.contains(&host.id));
         for host in &hosts {
             if !names.insert(&host.name) {
                 bail!("two hosts are called {:?}", host.name);
             }
         }
         let options = BTreeMap::from([("meta", meta), ("node", node), ("gateway", gateway)]);
-        let shared = Self { cluster, options, hosts, gone };
+        let shared = Self { cluster, options, hosts, replaced_hosts };
         if shared.replicas().next().is_none() && !shared.cluster.contains_key("metadata") {
             bail!("no host has `meta = true`: three or five keep the metadata");
         }
@@ -182,34 +183,34 @@ impl Shared {
 
     /// The ids of all hosts, also of those that are gone: none is given again.
     pub fn ids(&self) -> impl Iterator<Item = u32> {
-        self.hosts.iter().chain(&self.gone).map(|host| host.id)
+        self.hosts.iter().chain(&self.replaced_hosts).map(|host| host.id)
     }
 
     /// The numbers of all nodes, with the names of their hosts.
     pub fn nodes(&self) -> impl Iterator<Item = (u32, &str)> {
         self.hosts.iter().filter_map(|host| {
-            let own = host.parts.get("node")?.get("id").and_then(Value::as_integer);
-            Some((own.and_then(|id| id.try_into().ok()).unwrap_or(host.id), host.name.as_str()))
+            let explicit_id = host.role_options.get("node")?.get("id").and_then(Value::as_integer);
+            Some((explicit_id.and_then(|id| id.try_into().ok()).unwrap_or(host.id), host.name.as_str()))
         })
     }
 
     fn replicas(&self) -> impl Iterator<Item = &Host> {
-        self.hosts.iter().filter(|host| host.parts.contains_key("meta"))
+        self.hosts.iter().filter(|host| host.role_options.contains_key("meta"))
     }
 
     /// Where others reach a metadata replica.
     pub fn replica(&self, host: &Host) -> String {
         let listen = |options: &Table| options.get("listen").and_then(Value::as_str).map(str::to_owned);
-        let own = host.parts.get("meta").and_then(listen);
-        let listen = own.or_else(|| self.options.get("meta").and_then(listen));
+        let explicit_id = host.role_options.get("meta").and_then(listen);
+        let listen = explicit_id.or_else(|| self.options.get("meta").and_then(listen));
         let port = listen.and_then(|listen| listen.rsplit_once(':')?.1.parse().ok());
-        host.place(port.unwrap_or(META_PORT))
+        host.endpoint(port.unwrap_or(META_PORT))
     }
 
     /// The file with the gateways' master keys, where it names one.
     pub fn master_key_file(&self) -> Option<PathBuf> {
-        let own = self.hosts.iter().filter_map(|host| host.parts.get("gateway"));
-        let mut all = self.options.get("gateway").into_iter().chain(own);
+        let explicit_id = self.hosts.iter().filter_map(|host| host.role_options.get("gateway"));
+        let mut all = self.options.get("gateway").into_iter().chain(explicit_id);
         all.find_map(|options| Some(options.get("master_key_file")?.as_str()?.into()))
     }
 
@@ -221,8 +222,8 @@ impl Shared {
     /// The section that the files of all processes have.
     fn cluster(&self) -> Table {
         let mut cluster = self.cluster.clone();
-        let places = || self.replicas().map(|host| Value::String(self.replica(host))).collect();
-        cluster.entry("metadata").or_insert_with(|| Value::Array(places()));
+        let addresses = || self.replicas().map(|host| Value::String(self.replica(host))).collect();
+        cluster.entry("metadata").or_insert_with(|| Value::Array(addresses()));
         cluster
     }
 
@@ -241,12 +242,12 @@ impl Shared {
     }
 
     /// The options of a process of a host, as its own file would have them.
-    pub fn part(&self, host: &Host, role: &'static str) -> Result<Table> {
-        let Some(own) = host.parts.get(role) else {
-            return Err(NotHere { host: host.name.clone(), role }.into());
+    pub fn process_config(&self, host: &Host, role: &'static str) -> Result<Table> {
+        let Some(explicit_id) = host.role_options.get(role) else {
+            return Err(RoleNotOnHost { host: host.name.clone(), role }.into());
         };
         let mut part = self.options.get(role).cloned().unwrap_or_default();
-        part.extend(own.clone());
+        part.extend(explicit_id.clone());
         let mut add = |name: &str, value: Value| {
             part.entry(name).or_insert(value);
         };
@@ -258,27 +259,27 @@ impl Shared {
                     (peer.replica().unwrap_or_default().to_string(), Value::String(self.replica(peer)))
                 });
                 add("peers", Value::Table(peers.collect()));
-                if let Some(gone) = host.replaces {
-                    let known = self.gone.iter().find(|host| host.id == gone);
-                    let replica = known.map_or(Some(gone.into()), Host::replica);
+                if let Some(replaced_hosts) = host.replaces {
+                    let known = self.replaced_hosts.iter().find(|host| host.id == replaced_hosts);
+                    let replica = known.map_or(Some(replaced_hosts.into()), Host::replica);
                     let replica = replica.and_then(|replica| i64::try_from(replica).ok());
                     replica.into_iter().for_each(|replica| add("replaces", Value::Integer(replica)));
                 }
                 // Once there is a cluster, this counts no more. A replica with an id of its own took the place of another.
-                let first = self.replicas().chain(&self.gone).map(|host| host.id).min();
-                add("bootstrap", Value::Boolean(first == Some(host.id) && !own.contains_key("id")));
+                let first = self.replicas().chain(&self.replaced_hosts).map(|host| host.id).min();
+                add("bootstrap", Value::Boolean(first == Some(host.id) && !explicit_id.contains_key("id")));
             }
             "node" => {
                 add("id", Value::Integer(host.id.into()));
-                let mut listen = vec![Value::String(host.place(NODE_PORT))];
-                if host.parts.contains_key("gateway") {
+                let mut listen = vec![Value::String(host.endpoint(NODE_PORT))];
+                if host.role_options.contains_key("gateway") {
                     listen.insert(0, Value::String(NODE_SOCKET.to_owned()));
                 }
                 add("listen", Value::Array(listen));
                 host.rack.iter().for_each(|rack| add("rack", Value::String(rack.clone())));
-                put_disks(&mut part, host.id)?;
+                expand_disks(&mut part, host.id)?;
             }
-            _ => add("listen", Value::String(host.place(GATEWAY_PORT))),
+            _ => add("listen", Value::String(host.endpoint(GATEWAY_PORT))),
         }
         part.insert("cluster".to_owned(), Value::Table(self.cluster()));
         Ok(part)
@@ -287,9 +288,9 @@ impl Shared {
 
 impl HostSection {
     fn hosts(self) -> Result<Vec<Host>> {
-        let names = expanded(&self.name)?;
+        let names = expand(&self.name)?;
         let addresses = match &self.address {
-            Some(address) => expanded(address)?,
+            Some(address) => expand(address)?,
             None => names.clone(),
         };
         if addresses.len() != names.len() {
@@ -315,7 +316,7 @@ impl HostSection {
             address,
             rack: self.rack.clone(),
             replaces: self.replaces,
-            parts: parts.clone(),
+            role_options: parts.clone(),
         };
         if self.id == 0 || self.id as usize + names.len() > DISKS_PER_NODE as usize {
             bail!("{:?}: ids of hosts are from 1 to {}", self.name, DISKS_PER_NODE - 1);
@@ -326,14 +327,14 @@ impl HostSection {
 
 /// The host does not run this process: there is nothing wrong, and nothing to start again.
 #[derive(Clone, Debug)]
-pub struct NotHere {
+pub struct RoleNotOnHost {
     host: String,
     role: &'static str,
 }
 
-impl std::error::Error for NotHere {}
+impl std::error::Error for RoleNotOnHost {}
 
-impl fmt::Display for NotHere {
+impl fmt::Display for RoleNotOnHost {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { host, role } = self;
         write!(out, "{host} does not run `tenfour {role}`: its section has no `{role} = true`")
@@ -342,31 +343,32 @@ impl fmt::Display for NotHere {
 
 /// A process was told no file, and none is where one is looked for.
 #[derive(Clone, Copy, Debug)]
-pub struct NoFile;
+pub struct NoConfigFile;
 
-impl std::error::Error for NoFile {}
+impl std::error::Error for NoConfigFile {}
 
-impl fmt::Display for NoFile {
+impl fmt::Display for NoConfigFile {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(out, "name the configuration file with --config: there is no {SHARED_FILE}")
     }
 }
 
 /// The file of a process that is told none: its own, if there is one, else that for all hosts.
-pub fn file_of(role: &str) -> Result<PathBuf, NoFile> {
+pub fn default_config_path(role: &str) -> Result<PathBuf, NoConfigFile> {
     let shared = Path::new(SHARED_FILE);
-    let own = shared.with_file_name(format!("{role}.toml"));
-    [own, shared.to_owned()].into_iter().find(|file| file.exists()).ok_or(NoFile)
+    let explicit_id = shared.with_file_name(format!("{role}.toml"));
+    [explicit_id, shared.to_owned()].into_iter().find(|file| file.exists()).ok_or(NoConfigFile)
 }
 
 /// The configuration of a process: from its own file, or from one for all hosts, and from the environment.
-pub fn read_part<T: ProcessFile>(path: &Path, host: Option<&str>) -> Result<T> {
+pub fn read_process_config<T: ProcessFile>(path: &Path, host: Option<&str>) -> Result<T> {
     let table = read_table(path)?;
     let shown = path.display();
-    let mut part = if Shared::is_one(&table) {
-        let shared = Shared::read(table).with_context(|| format!("{shown} is not a valid configuration"))?;
-        let part = shared.host(&host.map_or_else(own_name, str::to_owned));
-        part.and_then(|host| shared.part(host, T::ROLE)).with_context(|| shown.to_string())?
+    let mut part = if SharedConfig::is_shared(&table) {
+        let shared =
+            SharedConfig::read(table).with_context(|| format!("{shown} is not a valid configuration"))?;
+        let part = shared.host(&host.map_or_else(hostname, str::to_owned));
+        part.and_then(|host| shared.process_config(host, T::ROLE)).with_context(|| shown.to_string())?
     } else {
         table
     };
@@ -379,8 +381,8 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
     let mut table = read_table(path)?;
     let shown = path.display();
     let context = || format!("{shown} is not a valid configuration");
-    if Shared::is_one(&table) {
-        let cluster = Shared::read(table).with_context(context)?.cluster();
+    if SharedConfig::is_shared(&table) {
+        let cluster = SharedConfig::read(table).with_context(context)?.cluster();
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
     }
     environment::apply(&mut table, "", std::env::vars())?;
@@ -389,14 +391,14 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
 }
 
 /// What `hostname` says.
-pub fn own_name() -> String {
+pub fn hostname() -> String {
     rustix::system::uname().nodename().to_string_lossy().into_owned()
 }
 
 /// Any file of these.
 pub fn read_table(path: &Path) -> Result<Table> {
     let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
-    without_mark(&text).parse().with_context(|| format!("{} is not a valid configuration", path.display()))
+    strip_bom(&text).parse().with_context(|| format!("{} is not a valid configuration", path.display()))
 }
 
 #[cfg(test)]
@@ -435,12 +437,12 @@ gateway = { region = "us-1" }
 "#;
 
     fn part<T: ProcessFile>(host: &str) -> Result<T> {
-        let shared = Shared::read(FILE.parse().unwrap())?;
-        Ok(shared.part(shared.host(host)?, T::ROLE)?.try_into()?)
+        let shared = SharedConfig::read(FILE.parse().unwrap())?;
+        Ok(shared.process_config(shared.host(host)?, T::ROLE)?.try_into()?)
     }
 
     #[test]
-    fn each_process_finds_its_part() {
+    fn each_process_gets_its_config() {
         let meta: MetaFile = part("storage-2").unwrap();
         assert_eq!((meta.id, meta.listen.to_string(), meta.bootstrap), (2, "10.0.0.2:9101".into(), false));
         assert_eq!(meta.peers["3"].to_string(), "10.0.0.3:9101");
@@ -458,12 +460,13 @@ gateway = { region = "us-1" }
     }
 
     #[test]
-    fn a_host_that_came_in_the_place_of_another_may_have_its_name() {
+    fn replacement_host_may_reuse_name() {
         let new =
             "[[host]]\nname = \"storage-1\"\nid = 21\naddress = \"10.0.1.1\"\nreplaces = 1\nmeta = true\n";
-        let shared = Shared::read(format!("{FILE}\n{new}").parse().unwrap()).unwrap();
+        let shared = SharedConfig::read(format!("{FILE}\n{new}").parse().unwrap()).unwrap();
         assert_eq!((shared.hosts.len(), shared.ids().max()), (4, Some(21)));
-        let meta = |host| shared.part(shared.host(host).unwrap(), "meta").unwrap().try_into::<MetaFile>();
+        let meta =
+            |host| shared.process_config(shared.host(host).unwrap(), "meta").unwrap().try_into::<MetaFile>();
         let replica = meta("storage-1").unwrap();
         assert_eq!((replica.id, replica.replaces, replica.bootstrap), (21, Some(1), false));
         let peers: Vec<_> = replica.peers.into_iter().map(|(id, at)| format!("{id} {at}")).collect();
@@ -472,18 +475,18 @@ gateway = { region = "us-1" }
         assert!(!other.bootstrap && other.replaces.is_none(), "who founded the cluster is gone");
         let section = shared.section().unwrap();
         assert!(section.metadata.iter().all(|at| at.to_string() != "10.0.0.1:9101"), "{section:?}");
-        assert!(shared.part(shared.host("storage-1").unwrap(), "node").is_err());
+        assert!(shared.process_config(shared.host("storage-1").unwrap(), "node").is_err());
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
+    fn errors_name_the_problem() {
         let error = |from: &str, to: &str| {
             let text = FILE.replacen(from, to, 1);
             assert_ne!(text, FILE);
-            let read = text.parse::<Table>().map_err(Into::into).and_then(Shared::read);
+            let read = text.parse::<Table>().map_err(Into::into).and_then(SharedConfig::read);
             let parts = read.and_then(|shared| {
                 let host = shared.host("edge")?;
-                shared.part(host, "node").and_then(|part| Ok(part.try_into::<NodeFile>()?))
+                shared.process_config(host, "node").and_then(|part| Ok(part.try_into::<NodeFile>()?))
             });
             format!("{:#}", parts.err().unwrap())
         };
@@ -497,6 +500,6 @@ gateway = { region = "us-1" }
         assert!(error("meta = true\n", "").contains("no host has `meta = true`"));
         let unknown = part::<NodeFile>("other").err().unwrap().to_string();
         assert!(unknown.contains("--host") && unknown.contains("edge.lan"), "{unknown}");
-        assert!(part::<GatewayFile>("storage-1").err().unwrap().is::<NotHere>());
+        assert!(part::<GatewayFile>("storage-1").err().unwrap().is::<RoleNotOnHost>());
     }
 }

@@ -6,7 +6,7 @@ use anyhow::{Context, Result, bail};
 const NAMES_MAX: usize = 10_000;
 
 /// All that a text stands for, in order: itself, if there is no range in it. Numbers that begin with 0 keep their length.
-pub fn expanded(text: &str) -> Result<Vec<String>> {
+pub fn expand(text: &str) -> Result<Vec<String>> {
     let Some((before, rest)) = text.split_once('{') else { return Ok(vec![text.to_owned()]) };
     let (range, after) =
         rest.split_once('}').with_context(|| format!("{text:?}: a `{{` without its `}}`"))?;
@@ -22,7 +22,7 @@ pub fn expanded(text: &str) -> Result<Vec<String>> {
     }
     let mut names = Vec::new();
     for number in first..=last {
-        for rest in expanded(after)? {
+        for rest in expand(after)? {
             names.push(format!("{before}{number:0width$}{rest}"));
         }
         if names.len() > NAMES_MAX {
@@ -37,14 +37,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_are_written_out() {
-        let all = |text| expanded(text).unwrap();
+    fn ranges_are_expanded() {
+        let all = |text| expand(text).unwrap();
         assert_eq!(all("storage"), ["storage"]);
         assert_eq!(all("s-{9...11}.lan"), ["s-9.lan", "s-10.lan", "s-11.lan"]);
         assert_eq!(all("/mnt/{08...10}/t"), ["/mnt/08/t", "/mnt/09/t", "/mnt/10/t"]);
         assert_eq!(all("r{1...2}-{1...2}"), ["r1-1", "r1-2", "r2-1", "r2-2"]);
         for wrong in ["a{1...", "a{1..3}", "a{3...1}", "a{x...3}", "a{1...10001}", "a{1...200}{1...200}"] {
-            assert!(expanded(wrong).unwrap_err().to_string().contains(wrong), "{wrong}");
+            assert!(expand(wrong).unwrap_err().to_string().contains(wrong), "{wrong}");
         }
     }
 }

@@ -14,22 +14,22 @@
 //!   logs              one file a process
 //! ```
 
-mod founding;
+mod create;
 mod plan;
 
-pub use plan::{add_nodes, node_folder, remove_node};
+pub use plan::{add_nodes, node_dir, remove_node};
 
 use crate::config::{
     self, AuditSection, ClusterSection, Credentials, EventsSection, GatewayFile, KmsSection, MetaFile,
     NodeFile, Plan, TargetSection, defaults,
 };
 use crate::connect::cluster_section;
-use crate::files::OfPath;
+use crate::files::PathContext;
 use crate::local::addresses::{free_addresses_on, round_robin};
-use crate::local::console::{Claim, ConsoleWish};
+use crate::local::console::{ConsoleListen, PortClaim};
 use crate::local::fabric::FabricArguments;
 use crate::local::keys;
-use crate::local::lost_metadata::full_nodes;
+use crate::local::lost_metadata::initialised_nodes;
 use crate::local::rdma_endpoints::{RdmaEndpoints, rdma_endpoints};
 use crate::mounts::require_declared_mounts;
 use anyhow::{Context, Result, bail};
@@ -39,7 +39,7 @@ use std::fs::{self, File};
 use std::io::ErrorKind;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use tenfour_metadata_client::folder::create_private;
+use tenfour_metadata_client::dir::create_private;
 use tenfour_rdma::{Fabric, Provider};
 use tenfour_report::units::{ByteSize, Period};
 use tenfour_s3::TlsFiles;
@@ -56,7 +56,7 @@ pub struct ClusterOptions {
     /// Where S3 is served (the first gateway; the others on the ports after it).
     pub s3: SocketAddr,
     /// Where the console is served, by the first gateway.
-    pub console: ConsoleWish,
+    pub console: ConsoleListen,
     /// Where S3 is served over RDMA, if it is (the first gateway; the others on the ports after it).
     pub rdma: Option<SocketAddr>,
     /// The files for TLS, if S3 is served over it.
@@ -109,7 +109,7 @@ pub struct Layout {
     pub plan: Plan,
     /// The root user's keys.
     pub credentials: Credentials,
-    console: Option<(SocketAddr, Option<Claim>)>,
+    console: Option<(SocketAddr, Option<PortClaim>)>,
     options: ClusterOptions,
     master_key_file: Option<PathBuf>,
     _lock: File,
@@ -127,7 +127,7 @@ impl Layout {
             require_declared_mounts(root)?;
         }
         fs::create_dir_all(root).with_context(|| format!("cannot create {}", root.display()))?;
-        let root = root.canonicalize().of(root)?;
+        let root = root.canonicalize().with_path(root)?;
         let lock = lock(&root)?;
         let plan_file = root.join("cluster.toml");
         let plan = if plan_file.exists() {
@@ -135,13 +135,13 @@ impl Layout {
             plan::check_options(&plan, &options, &root)?;
             plan
         } else {
-            founding::found(&root, &options)?
+            create::create_cluster(&root, &options)?
         };
         let credentials = config::read(&root.join("credentials"))?;
         let master_key_file = keys::master_key_file(&root, options.master_key_file.as_deref())?;
         let mut layout =
             Self { root, plan, credentials, console: None, options, master_key_file, _lock: lock };
-        layout.console = layout.options.console.address(&layout.clients_addresses()?);
+        layout.console = layout.options.console.address(&layout.reserved_addresses()?);
         layout.write_configurations()?;
         Ok(layout)
     }
@@ -177,11 +177,11 @@ impl Layout {
     }
     /// Where S3 is served over RDMA, in the order of the gateways; nowhere when that is not wanted.
     pub fn rdma(&self) -> Result<Vec<RdmaEndpoints>> {
-        Ok(rdma_endpoints(self.options.rdma, &self.gateways(), &socket_folder(&self.root, &self.plan)?))
+        Ok(rdma_endpoints(self.options.rdma, &self.gateways(), &create_socket_dir(&self.root, &self.plan)?))
     }
     /// All that the cluster listens at for its clients, and for itself at ports that stay.
-    fn clients_addresses(&self) -> Result<Vec<SocketAddr>> {
-        let rdma = self.rdma()?.into_iter().map(|place| place.address);
+    fn reserved_addresses(&self) -> Result<Vec<SocketAddr>> {
+        let rdma = self.rdma()?.into_iter().map(|endpoint| endpoint.address);
         Ok(self.s3_addresses().into_iter().chain(rdma).chain(self.plan.metadata.iter().copied()).collect())
     }
     /// The configuration file of a process.
@@ -198,29 +198,29 @@ impl Layout {
     }
 
     fn write_configurations(&self) -> Result<()> {
-        let sockets = socket_folder(&self.root, &self.plan)?;
+        let sockets = create_socket_dir(&self.root, &self.plan)?;
         let logs = self.root.join("logs");
-        fs::create_dir_all(&logs).of(&logs)?;
+        fs::create_dir_all(&logs).with_path(&logs)?;
         for (number, name) in (1u64..).zip(self.metas()) {
             let file = self.meta_file(number);
             if file.bootstrap {
-                self.forget_founding(&name, &file.folder)?;
+                self.remove_bootstrap_markers(&name, &file.folder)?;
             }
             self.write(&name, &file)?;
         }
         self.write_nodes(&self.plan.node_numbers(), &sockets)?;
         let mut rdma = self.rdma()?.into_iter();
         for (address, name) in self.s3_addresses().into_iter().zip(self.gateways()) {
-            let places = rdma.next().map(|place| place.listed()).unwrap_or_default();
+            let endpoints = rdma.next().map(|endpoint| endpoint.to_config()).unwrap_or_default();
             let mut file = self.gateway_file(&name, address, &sockets);
-            file.rdma_listen = places;
+            file.rdma_listen = endpoints;
             self.write(&name, &file)?;
         }
         Ok(())
     }
 
     fn write_nodes(&self, numbers: &[u32], sockets: &Path) -> Result<()> {
-        for (number, listen) in numbers.iter().zip(self.node_places(numbers, sockets)?) {
+        for (number, listen) in numbers.iter().zip(self.node_endpoints(numbers, sockets)?) {
             self.write(&node_name(*number), &self.node_file(*number, listen))?;
         }
         Ok(())
@@ -240,9 +240,9 @@ impl Layout {
             id: number,
             listen: peers.get(&number).cloned().unwrap_or_else(|| (Ipv4Addr::LOCALHOST, 0).into()),
             peers: peers.into_iter().map(|(number, address)| (number.to_string(), address)).collect(),
-            folder: meta_folder(&self.root, number),
+            folder: meta_dir(&self.root, number),
             index_groups: defaults::index_groups(),
-            bootstrap: number == 1 && full_nodes(&self.root, &self.nodes()) == 0,
+            bootstrap: number == 1 && initialised_nodes(&self.root, &self.nodes()) == 0,
             replace_lost: true,
             replaces: None,
             node_suspect_after_ms: None,
@@ -258,12 +258,12 @@ impl Layout {
     }
 
     /// Where each node's shard service listens: a socket's path, an address, or both.
-    fn node_places(&self, nodes: &[u32], sockets: &Path) -> Result<Vec<Vec<String>>> {
+    fn node_endpoints(&self, nodes: &[u32], sockets: &Path) -> Result<Vec<Vec<String>>> {
         let fabric = self.options.fabric.fabric;
-        let mut places = vec![Vec::new(); nodes.len()];
+        let mut endpoints = vec![Vec::new(); nodes.len()];
         if matches!(fabric, Fabric::Auto | Fabric::Only(Provider::Shm)) {
-            for (places, number) in places.iter_mut().zip(nodes) {
-                places.push(sockets.join(node_name(*number)).with_extension("sock").display().to_string());
+            for (endpoints, number) in endpoints.iter_mut().zip(nodes) {
+                endpoints.push(sockets.join(node_name(*number)).with_extension("sock").display().to_string());
             }
         }
         if fabric != Fabric::Only(Provider::Shm) {
@@ -274,12 +274,12 @@ impl Layout {
             );
             let hosts: Vec<_> =
                 nodes.iter().filter_map(|number| all.get(*number as usize - 1).copied()).collect();
-            let taken = [&self.plan.metadata[..], &self.s3_addresses()].concat();
-            for (places, address) in places.iter_mut().zip(free_addresses_on(&hosts, &taken)?) {
-                places.push(address.to_string());
+            let reserved = [&self.plan.metadata[..], &self.s3_addresses()].concat();
+            for (endpoints, address) in endpoints.iter_mut().zip(free_addresses_on(&hosts, &reserved)?) {
+                endpoints.push(address.to_string());
             }
         }
-        Ok(places)
+        Ok(endpoints)
     }
 
     fn node_file(&self, number: u32, listen: Vec<String>) -> NodeFile {
@@ -291,7 +291,7 @@ impl Layout {
             listen,
             targets: vec![TargetSection {
                 id: number,
-                folder: target_folder(&self.root, number),
+                folder: target_dir(&self.root, number),
                 capacity: self.plan.node_capacity,
                 replace_lost: true,
             }],
@@ -369,21 +369,21 @@ fn node_name(number: u32) -> String {
     format!("node-{number:02}")
 }
 
-pub(crate) fn meta_folder(root: &Path, number: u64) -> PathBuf {
+pub(crate) fn meta_dir(root: &Path, number: u64) -> PathBuf {
     root.join(format!("meta-{number}")).join("data")
 }
 
-pub(crate) fn target_folder(root: &Path, number: u32) -> PathBuf {
-    node_folder(root, number).join("target")
+pub(crate) fn target_dir(root: &Path, number: u32) -> PathBuf {
+    node_dir(root, number).join("target")
 }
 
 /// Where the gateways of the cluster in this folder show their counters.
 pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
     let plan = config::read(&root.join("cluster.toml"))?;
-    let sockets = socket_path(&root.canonicalize().of(root)?, &plan);
+    let sockets = socket_dir(&root.canonicalize().with_path(root)?, &plan);
     let entries = match fs::read_dir(&sockets) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries.of(&sockets)?,
+        entries => entries.with_path(&sockets)?,
     };
     let paths = entries.filter_map(|entry| Some(entry.ok()?.path()));
     Ok(paths.filter(|path| path.extension().is_some_and(|extension| extension == "counters")).collect())
@@ -392,7 +392,7 @@ pub fn counter_sockets(root: &Path) -> Result<Vec<PathBuf>> {
 /// Locks the cluster's directory against other processes until the returned file is dropped.
 pub fn lock(root: &Path) -> Result<File> {
     let path = root.join("lock");
-    let file = File::options().create(true).truncate(false).write(true).open(&path).of(&path)?;
+    let file = File::options().create(true).truncate(false).write(true).open(&path).with_path(&path)?;
     if file.try_lock().is_err() {
         bail!(
             "a cluster is running in {} already; stop it first, or name another folder with --data",
@@ -403,7 +403,7 @@ pub fn lock(root: &Path) -> Result<File> {
 }
 
 /// Where the fabric's sockets lie: in the cluster's folder, or under the system's temporary folder when its path is too long.
-fn socket_path(root: &Path, plan: &Plan) -> PathBuf {
+fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
     let inside = root.join("run");
     if inside.join("node-00.sock").as_os_str().len() <= SOCKET_PATH_BYTES_MAX {
         inside
@@ -413,8 +413,8 @@ fn socket_path(root: &Path, plan: &Plan) -> PathBuf {
 }
 
 /// The same, created: for who runs the cluster.
-fn socket_folder(root: &Path, plan: &Plan) -> Result<PathBuf> {
-    let folder = socket_path(root, plan);
-    create_private(&folder).context("cannot create the folder of the cluster's sockets")?;
-    Ok(folder)
+fn create_socket_dir(root: &Path, plan: &Plan) -> Result<PathBuf> {
+    let dir = socket_dir(root, plan);
+    create_private(&dir).context("cannot create the folder of the cluster's sockets")?;
+    Ok(dir)
 }

@@ -3,11 +3,11 @@
 //!
 //! Invariant: numbers of nodes only go up. One that was removed is never used again, and its folder is left to the operator.
 
-use super::{ClusterOptions, Layout, node_name, socket_folder};
+use super::{ClusterOptions, Layout, create_socket_dir, node_name};
 use crate::config::{self, Credentials, MetaFile, Plan};
-use crate::files::OfPath;
-use crate::log::say;
-use crate::process::meta::founding_notes;
+use crate::files::PathContext;
+use crate::log::notice;
+use crate::process::meta::bootstrap_markers;
 use anyhow::{Context, Result, bail};
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -18,17 +18,17 @@ pub(super) const NODES_MAX: u32 = 64;
 
 impl Layout {
     /// The cluster has begun: no replica begins another, not even one that lost its store together with all others.
-    pub fn begun(&self) -> Result<()> {
+    pub fn mark_bootstrapped(&self) -> Result<()> {
         self.write("meta-1", &MetaFile { bootstrap: false, ..self.meta_file(1) })
     }
 
     /// No node holds anything, so that the cluster may begin, also after its folders were emptied to begin it afresh: what says that it was founded
     /// before goes. A replica that has its store notes it again.
-    pub(super) fn forget_founding(&self, replica: &str, folder: &Path) -> Result<()> {
-        for note in founding_notes(&self.config_file(replica), folder) {
-            match fs::remove_file(&note) {
+    pub(super) fn remove_bootstrap_markers(&self, replica: &str, dir: &Path) -> Result<()> {
+        for marker in bootstrap_markers(&self.config_file(replica), dir) {
+            match fs::remove_file(&marker) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("cannot remove {}", note.display()));
+                    return Err(error).with_context(|| format!("cannot remove {}", marker.display()));
                 }
                 _ => {}
             }
@@ -37,13 +37,13 @@ impl Layout {
     }
 
     /// Reads the plan again, and writes the configurations of nodes that came.
-    pub fn follow(&mut self) -> Result<()> {
+    pub fn reload_plan(&mut self) -> Result<()> {
         let plan: Plan = config::read(&self.root.join("cluster.toml"))?;
         let known = self.plan.node_numbers();
-        let came: Vec<u32> =
+        let added: Vec<u32> =
             plan.node_numbers().into_iter().filter(|number| !known.contains(number)).collect();
-        if !came.is_empty() {
-            self.write_nodes(&came, &socket_folder(&self.root, &self.plan)?)?;
+        if !added.is_empty() {
+            self.write_nodes(&added, &create_socket_dir(&self.root, &self.plan)?)?;
         }
         (self.plan.nodes, self.plan.removed) = (plan.nodes, plan.removed);
         Ok(())
@@ -56,10 +56,10 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
     if plan.format != 1 {
         bail!("{shown}: format {} was written by a newer tenfour; use that one", plan.format);
     }
-    let there = plan.node_numbers().len();
-    if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != there) {
+    let existing = plan.node_numbers().len();
+    if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != existing) {
         bail!(
-            "{shown} holds a cluster of {there} nodes; leave out --nodes {nodes} (`tenfour admin node add` adds some to it), \
+            "{shown} holds a cluster of {existing} nodes; leave out --nodes {nodes} (`tenfour admin node add` adds some to it), \
              or name another folder with --data"
         );
     }
@@ -69,14 +69,14 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
             plan.region
         );
     }
-    let there: Credentials = config::read(&root.join("credentials"))?;
+    let existing: Credentials = config::read(&root.join("credentials"))?;
     match &options.credentials {
-        Some(wished) if wished.access_key != there.access_key => bail!(
+        Some(requested) if requested.access_key != existing.access_key => bail!(
             "{shown} holds a cluster whose root user has another access key than TENFOUR_ACCESS_KEY; \
              unset that and TENFOUR_SECRET_KEY, or name another folder with --data"
         ),
-        Some(wished) if wished.secret_key != there.secret_key => {
-            say(&format!(
+        Some(requested) if requested.secret_key != existing.secret_key => {
+            notice(&format!(
                 "TENFOUR_SECRET_KEY is out of date: the root user's secret key is the one in {shown}/credentials"
             ));
         }
@@ -87,10 +87,12 @@ pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) 
 
 /// Adds nodes to the plan of the cluster in this folder; their numbers.
 pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
-    change(root, |plan| {
-        let there = plan.node_numbers().len() as u32;
-        if count == 0 || there.saturating_add(count) > NODES_MAX {
-            bail!("{there} nodes and {count} more: up to {NODES_MAX} node processes can share one machine");
+    update_plan(root, |plan| {
+        let existing = plan.node_numbers().len() as u32;
+        if count == 0 || existing.saturating_add(count) > NODES_MAX {
+            bail!(
+                "{existing} nodes and {count} more: up to {NODES_MAX} node processes can share one machine"
+            );
         }
         let first = plan.nodes + 1;
         plan.nodes += count;
@@ -100,20 +102,20 @@ pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
 
 /// Takes a node off the plan, so that its process is stopped; whether it was on it.
 pub fn remove_node(root: &Path, number: u32) -> Result<bool> {
-    change(root, |plan| {
-        let was_there = plan.node_numbers().contains(&number);
-        if was_there {
+    update_plan(root, |plan| {
+        let was_listed = plan.node_numbers().contains(&number);
+        if was_listed {
             plan.removed.push(number);
         }
-        Ok(was_there)
+        Ok(was_listed)
     })
 }
 
 /// One change at a time, whoever makes it.
-fn change<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
+fn update_plan<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
     let path = root.join("cluster.toml");
-    let folder = File::open(root).with_context(|| format!("cannot change the plan in {}", root.display()))?;
-    folder.lock().of(root)?;
+    let dir = File::open(root).with_context(|| format!("cannot change the plan in {}", root.display()))?;
+    dir.lock().with_path(root)?;
     let mut plan: Plan = config::read(&path)?;
     let outcome = change(&mut plan)?;
     config::write_private(&path, &plan)?;
@@ -121,14 +123,14 @@ fn change<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> Result
 }
 
 /// The folder of a node.
-pub fn node_folder(root: &Path, number: u32) -> std::path::PathBuf {
+pub fn node_dir(root: &Path, number: u32) -> std::path::PathBuf {
     root.join(node_name(number))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::local::layout::{counter_sockets, socket_path};
+    use crate::local::layout::{counter_sockets, socket_dir};
     use std::os::unix::fs::{MetadataExt, chown, symlink};
     use tenfour_report::units::ByteSize;
 
@@ -145,34 +147,34 @@ mod tests {
     }
 
     #[test]
-    fn who_only_looks_for_counters_makes_no_folder() {
-        let folder = tempfile::tempdir().unwrap();
-        let root = folder.path().join("long".repeat(30));
+    fn listing_counter_sockets_creates_no_directory() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path().join("long".repeat(30));
         std::fs::create_dir(&root).unwrap();
         let plan = plan(rand::random());
         config::write_private(&root.join("cluster.toml"), &plan).unwrap();
         assert!(counter_sockets(&root).unwrap().is_empty());
-        assert!(!socket_path(&root, &plan).exists());
+        assert!(!socket_dir(&root, &plan).exists());
     }
 
     /// As by `sudo tenfour admin node add`.
     #[test]
-    fn what_the_superuser_changes_stays_the_clusters_own() {
+    fn files_changed_by_root_keep_their_owner() {
         if !rustix::process::geteuid().is_root() {
             return eprintln!("SKIPPED: only the superuser can give files away");
         }
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cluster.toml");
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("cluster.toml");
         config::write_private(&file, &plan(0)).unwrap();
         chown(&file, Some(65_534), Some(65_534)).unwrap();
         // Links that the cluster's user left where files are written lead nowhere.
-        let theirs = folder.path().join("the superuser's");
+        let theirs = dir.path().join("the superuser's");
         std::fs::write(&theirs, "secret").unwrap();
         for name in ["cluster.new", "plan.lock"] {
-            symlink(&theirs, folder.path().join(name)).unwrap();
+            symlink(&theirs, dir.path().join(name)).unwrap();
         }
-        assert_eq!(add_nodes(folder.path(), 1).unwrap(), [4]);
-        assert!(remove_node(folder.path(), 2).unwrap());
+        assert_eq!(add_nodes(dir.path(), 1).unwrap(), [4]);
+        assert!(remove_node(dir.path(), 2).unwrap());
         let found = file.metadata().unwrap();
         assert_eq!((found.uid(), found.gid()), (65_534, 65_534));
         assert_eq!(theirs.metadata().unwrap().uid(), 0);

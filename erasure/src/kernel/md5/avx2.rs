@@ -118,23 +118,23 @@ impl Words for W {
 
     #[inline(always)]
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
-        let mut taken = [0_u32; 8];
+        let mut words = [0_u32; 8];
         let mut lane = 0;
         while lane < 8 {
-            taken[lane] = chains[lane][word];
+            words[lane] = chains[lane][word];
             lane += 1;
         }
         // SAFETY: the instruction set exists; the array is 32 bytes.
-        Self(unsafe { _mm256_loadu_si256(taken.as_ptr().cast()) })
+        Self(unsafe { _mm256_loadu_si256(words.as_ptr().cast()) })
     }
 
     #[inline(always)]
     unsafe fn put(self, chains: &mut [Chain; LANES_MAX], word: usize) {
         // SAFETY: both are 32 bytes, and any bits are words.
-        let taken: [u32; 8] = unsafe { std::mem::transmute(self.0) };
+        let words: [u32; 8] = unsafe { std::mem::transmute(self.0) };
         let mut lane = 0;
         while lane < 8 {
-            chains[lane][word] = taken[lane];
+            chains[lane][word] = words[lane];
             lane += 1;
         }
     }

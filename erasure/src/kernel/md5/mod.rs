@@ -21,7 +21,7 @@ use crate::checksum::{crc64, crc64_combine};
 
 #[cfg(target_arch = "aarch64")]
 pub(crate) use neon::Neon;
-pub(crate) use portable::{Portable4, one};
+pub(crate) use portable::{Portable4, compress};
 #[cfg(target_arch = "x86_64")]
 pub(crate) use {avx2::Avx2, avx512::Avx512};
 
@@ -259,7 +259,7 @@ macro_rules! four_steps {
 }
 
 /// What word a step takes, in each of the four rounds.
-const fn straight(at: usize) -> usize {
+const fn identity(at: usize) -> usize {
     at % 16
 }
 const fn by_5(at: usize) -> usize {
@@ -285,7 +285,7 @@ unsafe fn advance<W: Words>(chains: &mut [Chain; LANES_MAX], inputs: &[*const u8
         while block < blocks {
             let words = W::block(inputs, block * BLOCK_BYTES);
             let before = chain;
-            four_steps!(add_f, chain, words, 0, straight, 0: 7, 3: 12, 2: 17, 1: 22);
+            four_steps!(add_f, chain, words, 0, identity, 0: 7, 3: 12, 2: 17, 1: 22);
             four_steps!(add_g, chain, words, 16, by_5, 0: 5, 3: 9, 2: 14, 1: 20);
             four_steps!(add_h, chain, words, 32, by_3, 0: 4, 3: 11, 2: 16, 1: 23);
             four_steps!(add_i, chain, words, 48, by_7, 0: 6, 3: 10, 2: 15, 1: 21);
@@ -305,14 +305,14 @@ unsafe fn advance<W: Words>(chains: &mut [Chain; LANES_MAX], inputs: &[*const u8
     }
 }
 
-/// Compresses the whole blocks of one stream, as [`one`] does: the CRC-64/NVME of what came before, of which it is `before`, and these.
-pub(crate) fn one_summed(chain: &mut Chain, blocks: &[u8], before: u64) -> u64 {
+/// Compresses the whole blocks of one stream, as [`compress`] does: the CRC-64/NVME of what came before, of which it is `before`, and these.
+pub(crate) fn compress_with_crc(chain: &mut Chain, blocks: &[u8], before: u64) -> u64 {
     #[cfg(target_arch = "x86_64")]
     if !blocks.is_empty() && is_x86_feature_detected!("pclmulqdq") {
         // SAFETY: the instructions exist.
-        return unsafe { summed::one(chain, blocks, before) };
+        return unsafe { summed::compress(chain, blocks, before) };
     }
-    one(chain, blocks);
+    compress(chain, blocks);
     crc64_combine(before, crc64(blocks), blocks.len() as u64)
 }
 
@@ -330,14 +330,15 @@ fn with_all_lanes(
     assert!(first.len().is_multiple_of(BLOCK_BYTES), "not whole blocks");
     let mut all = [Chain::default(); LANES_MAX];
     let mut pointers = [first.as_ptr(); LANES_MAX];
-    for ((chain, pointer), (given, input)) in all.iter_mut().zip(&mut pointers).zip(chains.iter().zip(inputs))
+    for ((chain, pointer), (source_chain, input)) in
+        all.iter_mut().zip(&mut pointers).zip(chains.iter().zip(inputs))
     {
-        *chain = *given;
+        *chain = *source_chain;
         *pointer = input.as_ptr();
     }
     advance(&mut all, &pointers, first.len() / BLOCK_BYTES);
-    for (given, chain) in chains.iter_mut().zip(all) {
-        *given = chain;
+    for (source_chain, chain) in chains.iter_mut().zip(all) {
+        *source_chain = chain;
     }
 }
 

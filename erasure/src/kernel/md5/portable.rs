@@ -14,7 +14,7 @@ pub(super) struct Lanes<const N: usize>([u32; N]);
 
 impl<const N: usize> Lanes<N> {
     #[inline(always)]
-    fn with(self, other: Self, operation: impl Fn(u32, u32) -> u32) -> Self {
+    fn zip_with(self, other: Self, operation: impl Fn(u32, u32) -> u32) -> Self {
         let mut result = self.0;
         let mut lane = 0;
         while lane < N {
@@ -26,30 +26,30 @@ impl<const N: usize> Lanes<N> {
 
     #[inline(always)]
     fn and(self, other: Self) -> Self {
-        self.with(other, |a, b| a & b)
+        self.zip_with(other, |a, b| a & b)
     }
 
     #[inline(always)]
     fn xor(self, other: Self) -> Self {
-        self.with(other, |a, b| a ^ b)
+        self.zip_with(other, |a, b| a ^ b)
     }
 
     /// `!self & other`.
     #[inline(always)]
     fn and_not(self, other: Self) -> Self {
-        self.with(other, |a, b| !a & b)
+        self.zip_with(other, |a, b| !a & b)
     }
 
     /// `self | !other`.
     #[inline(always)]
     fn or_not(self, other: Self) -> Self {
-        self.with(other, |a, b| a | !b)
+        self.zip_with(other, |a, b| a | !b)
     }
 
     /// The same, computed before anything is added to it. Of one stream, each step waits for the one before: the compiler would else add in another
     /// order, in which more of a step has to wait.
     #[inline(always)]
-    fn settled(self) -> Self {
+    fn opaque(self) -> Self {
         #[cfg(all(target_arch = "x86_64", not(miri)))]
         if N == 1 {
             let mut word = self.0[0];
@@ -73,37 +73,37 @@ impl<const N: usize> Words for Lanes<N> {
 
     #[inline(always)]
     unsafe fn add(self, other: Self) -> Self {
-        self.with(other, u32::wrapping_add)
+        self.zip_with(other, u32::wrapping_add)
     }
 
     #[inline(always)]
     unsafe fn rotate<const LEFT: i32, const RIGHT: i32>(self) -> Self {
-        self.with(self, |word, _| word.rotate_left(LEFT.cast_unsigned()))
+        self.zip_with(self, |word, _| word.rotate_left(LEFT.cast_unsigned()))
     }
 
     #[inline(always)]
     unsafe fn add_f(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: no instruction that not every processor has.
-        unsafe { self.settled().add(c.xor(d).and(b).xor(d)) }
+        unsafe { self.opaque().add(c.xor(d).and(b).xor(d)) }
     }
 
     #[inline(always)]
     unsafe fn add_g(self, b: Self, c: Self, d: Self) -> Self {
         // The two halves have no bit in common, so they can be added one after the other: only the second waits for `b`.
         // SAFETY: no instruction that not every processor has.
-        unsafe { self.add(d.and_not(c)).settled().add(d.and(b)) }
+        unsafe { self.add(d.and_not(c)).opaque().add(d.and(b)) }
     }
 
     #[inline(always)]
     unsafe fn add_h(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: no instruction that not every processor has.
-        unsafe { self.settled().add(c.xor(d).xor(b)) }
+        unsafe { self.opaque().add(c.xor(d).xor(b)) }
     }
 
     #[inline(always)]
     unsafe fn add_i(self, b: Self, c: Self, d: Self) -> Self {
         // SAFETY: no instruction that not every processor has.
-        unsafe { self.settled().add(c.xor(b.or_not(d))) }
+        unsafe { self.opaque().add(c.xor(b.or_not(d))) }
     }
 
     #[inline(always)]
@@ -125,13 +125,13 @@ impl<const N: usize> Words for Lanes<N> {
 
     #[inline(always)]
     unsafe fn take(chains: &[Chain; LANES_MAX], word: usize) -> Self {
-        let mut taken = [0; N];
+        let mut words = [0; N];
         let mut lane = 0;
         while lane < N {
-            taken[lane] = chains[lane][word];
+            words[lane] = chains[lane][word];
             lane += 1;
         }
-        Self(taken)
+        Self(words)
     }
 
     #[inline(always)]
@@ -147,7 +147,7 @@ impl<const N: usize> Words for Lanes<N> {
 kernel!(Portable4, "portable", W, W, least 3);
 
 /// Compresses the whole blocks of one stream; what is left over is not looked at.
-pub(crate) fn one(chain: &mut Chain, input: &[u8]) {
+pub(crate) fn compress(chain: &mut Chain, input: &[u8]) {
     let mut chains = [*chain; LANES_MAX];
     let inputs = [input.as_ptr(); LANES_MAX];
     // SAFETY: no instruction that not every processor has; so many whole blocks are in the slice.

@@ -7,7 +7,7 @@ use std::arch::x86_64::{
 
 use super::portable::Lanes;
 use super::{BLOCK_BYTES, Chain, LANES_MAX, advance};
-use crate::kernel::x86::crc64::{moves, remainder};
+use crate::kernel::x86::crc64::{fold_constants, remainder};
 
 /// What is folded at once, bytes.
 const FOLD_BYTES: usize = size_of::<__m128i>();
@@ -17,10 +17,10 @@ const FOLD_BYTES: usize = size_of::<__m128i>();
 /// # Safety
 /// PCLMULQDQ exists.
 #[target_feature(enable = "pclmulqdq")]
-pub(super) unsafe fn one(chain: &mut Chain, input: &[u8], before: u64) -> u64 {
-    const MOVES: [i64; 2] = moves(128);
+pub(super) unsafe fn compress(chain: &mut Chain, input: &[u8], before: u64) -> u64 {
+    const FOLD_CONSTANTS: [i64; 2] = fold_constants(128);
     let mut chains = [*chain; LANES_MAX];
-    let moves = _mm_set_epi64x(MOVES[1], MOVES[0]);
+    let moves = _mm_set_epi64x(FOLD_CONSTANTS[1], FOLD_CONSTANTS[0]);
     // What came before is added to the first bytes.
     let (mut folded, mut carried) = (_mm_setzero_si128(), _mm_set_epi64x(0, (!before).cast_signed()));
     for block in input.chunks_exact(BLOCK_BYTES) {

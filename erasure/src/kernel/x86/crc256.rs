@@ -5,7 +5,7 @@ use std::arch::x86_64::{
     _mm256_set_epi64x, _mm256_setzero_si256, _mm256_xor_si256,
 };
 
-use crate::kernel::vector::{Sum, Vector};
+use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64;
 
 /// Whether the instructions exist, where AVX2 does.
@@ -22,17 +22,17 @@ pub(super) trait Register: Vector {
 /// What is folded, and by what.
 #[derive(Clone, Copy)]
 pub(super) struct Folded {
-    moves: __m256i,
+    fold_constants: __m256i,
 }
 
-impl<V: Register> Sum<V> for Folded {
+impl<V: Register> Checksum<V> for Folded {
     type State = __m256i;
 
     #[inline(always)]
     unsafe fn new() -> Self {
-        const MOVES: [i64; 2] = crc64::moves(256);
+        const FOLD_CONSTANTS: [i64; 2] = crc64::fold_constants(256);
         // SAFETY: the instruction set exists.
-        Self { moves: unsafe { lanes([MOVES; 2]) } }
+        Self { fold_constants: unsafe { lanes([FOLD_CONSTANTS; 2]) } }
     }
 
     #[inline(always)]
@@ -45,15 +45,15 @@ impl<V: Register> Sum<V> for Folded {
     #[inline(always)]
     unsafe fn fold(self, state: __m256i, next: V) -> __m256i {
         // SAFETY: the instruction set exists.
-        unsafe { moved(state, self.moves, next.register()) }
+        unsafe { fold_step(state, self.fold_constants, next.register()) }
     }
 
     #[inline(always)]
     unsafe fn finish(self, state: __m256i) -> u64 {
-        const ENDS: [[i64; 2]; 2] = [crc64::moves(128), crc64::moves(0)];
+        const FINAL_CONSTANTS: [[i64; 2]; 2] = [crc64::fold_constants(128), crc64::fold_constants(0)];
         // SAFETY: the instruction set exists; PCLMULQDQ and SSE2 come with it.
         unsafe {
-            let ends = moved(state, lanes(ENDS), _mm256_setzero_si256());
+            let ends = fold_step(state, lanes(FINAL_CONSTANTS), _mm256_setzero_si256());
             crc64::remainder(_mm_xor_si128(_mm256_castsi256_si128(ends), _mm256_extracti128_si256::<1>(ends)))
         }
     }
@@ -72,11 +72,11 @@ unsafe fn lanes([[a, b], [c, d]]: [[i64; 2]; 2]) -> __m256i {
 /// # Safety
 /// AVX2 and VPCLMULQDQ exist.
 #[inline(always)]
-unsafe fn moved(folded: __m256i, moves: __m256i, next: __m256i) -> __m256i {
+unsafe fn fold_step(folded: __m256i, fold_constants: __m256i, next: __m256i) -> __m256i {
     // SAFETY: as the caller promises.
     unsafe {
-        let first = _mm256_clmulepi64_epi128::<0x00>(folded, moves);
-        let second = _mm256_clmulepi64_epi128::<0x11>(folded, moves);
+        let first = _mm256_clmulepi64_epi128::<0x00>(folded, fold_constants);
+        let second = _mm256_clmulepi64_epi128::<0x11>(folded, fold_constants);
         _mm256_xor_si256(_mm256_xor_si256(first, second), next)
     }
 }

@@ -6,7 +6,7 @@ use std::arch::x86_64::{
     _mm512_setzero_si512, _mm512_ternarylogic_epi64,
 };
 
-use crate::kernel::vector::{Sum, Vector};
+use crate::kernel::vector::{Checksum, Vector};
 use crate::kernel::x86::crc64;
 
 /// A vector that is one register of 512 bits.
@@ -18,17 +18,17 @@ pub(in crate::kernel) trait Register: Vector {
 /// What is folded, and by what.
 #[derive(Clone, Copy)]
 pub(in crate::kernel) struct Folded {
-    moves: __m512i,
+    fold_constants: __m512i,
 }
 
-impl<V: Register> Sum<V> for Folded {
+impl<V: Register> Checksum<V> for Folded {
     type State = __m512i;
 
     #[inline(always)]
     unsafe fn new() -> Self {
-        const MOVES: [i64; 2] = crc64::moves(512);
+        const FOLD_CONSTANTS: [i64; 2] = crc64::fold_constants(512);
         // SAFETY: the instruction set exists.
-        Self { moves: unsafe { lanes([MOVES; 4]) } }
+        Self { fold_constants: unsafe { lanes([FOLD_CONSTANTS; 4]) } }
     }
 
     #[inline(always)]
@@ -41,15 +41,21 @@ impl<V: Register> Sum<V> for Folded {
     #[inline(always)]
     unsafe fn fold(self, state: __m512i, next: V) -> __m512i {
         // SAFETY: the instruction set exists.
-        unsafe { moved(state, self.moves, next.register()) }
+        unsafe { fold_step(state, self.fold_constants, next.register()) }
     }
 
     #[inline(always)]
     unsafe fn finish(self, state: __m512i) -> u64 {
-        const ENDS: [[i64; 2]; 4] =
-            [crc64::moves(384), crc64::moves(256), crc64::moves(128), crc64::moves(0)];
+        const FINAL_CONSTANTS: [[i64; 2]; 4] = [
+            crc64::fold_constants(384),
+            crc64::fold_constants(256),
+            crc64::fold_constants(128),
+            crc64::fold_constants(0),
+        ];
         // SAFETY: the instruction set exists; PCLMULQDQ and SSE2 come with it.
-        unsafe { crc64::remainder(narrowed(moved(state, lanes(ENDS), _mm512_setzero_si512()))) }
+        unsafe {
+            crc64::remainder(xor_lanes(fold_step(state, lanes(FINAL_CONSTANTS), _mm512_setzero_si512())))
+        }
     }
 }
 
@@ -66,11 +72,15 @@ pub(in crate::kernel) unsafe fn lanes([[a, b], [c, d], [e, f], [g, h]]: [[i64; 2
 /// # Safety
 /// AVX-512F and VPCLMULQDQ exist.
 #[inline(always)]
-pub(in crate::kernel) unsafe fn moved(folded: __m512i, moves: __m512i, next: __m512i) -> __m512i {
+pub(in crate::kernel) unsafe fn fold_step(
+    folded: __m512i,
+    fold_constants: __m512i,
+    next: __m512i,
+) -> __m512i {
     // SAFETY: as the caller promises; 0x96 is the exclusive or of three.
     unsafe {
-        let first = _mm512_clmulepi64_epi128::<0x00>(folded, moves);
-        let second = _mm512_clmulepi64_epi128::<0x11>(folded, moves);
+        let first = _mm512_clmulepi64_epi128::<0x00>(folded, fold_constants);
+        let second = _mm512_clmulepi64_epi128::<0x11>(folded, fold_constants);
         _mm512_ternarylogic_epi64::<0x96>(first, second, next)
     }
 }
@@ -80,7 +90,7 @@ pub(in crate::kernel) unsafe fn moved(folded: __m512i, moves: __m512i, next: __m
 /// # Safety
 /// AVX-512F exists.
 #[inline(always)]
-pub(in crate::kernel) unsafe fn narrowed(lanes: __m512i) -> __m128i {
+pub(in crate::kernel) unsafe fn xor_lanes(lanes: __m512i) -> __m128i {
     // SAFETY: as the caller promises.
     unsafe {
         let halves = _mm256_xor_si256(_mm512_castsi512_si256(lanes), _mm512_extracti64x4_epi64::<1>(lanes));

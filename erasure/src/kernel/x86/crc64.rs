@@ -29,7 +29,7 @@ const fn shifted(mut value: u64, power: i32) -> u64 {
 const ONE: u64 = 1 << 63;
 
 /// What moves the first and the second half of 128 bits on by so many bits.
-pub(in crate::kernel) const fn moves(bits: i32) -> [i64; 2] {
+pub(in crate::kernel) const fn fold_constants(bits: i32) -> [i64; 2] {
     [shifted(ONE, bits + 64 - 1).cast_signed(), shifted(ONE, bits - 1).cast_signed()]
 }
 
@@ -64,7 +64,7 @@ const fn quotient() -> u64 {
 pub(in crate::kernel) unsafe fn remainder(folded: __m128i) -> u64 {
     // SAFETY: as the caller promises; every x86-64 processor has SSE2.
     unsafe {
-        let [first, second] = halves_of(folded);
+        let [first, second] = split_halves(folded);
         let [carried, low] = carryless(first, const { shifted(ONE, 2 * 64 - 1) });
         let high = carried ^ second;
         let quotient = high ^ (carryless(high, QUOTIENT)[0] << 1);
@@ -80,17 +80,17 @@ unsafe fn carryless(a: u64, b: u64) -> [u64; 2] {
     // SAFETY: as the caller promises.
     unsafe {
         let [a, b] = [_mm_cvtsi64_si128(a.cast_signed()), _mm_cvtsi64_si128(b.cast_signed())];
-        halves_of(_mm_clmulepi64_si128::<0>(a, b))
+        split_halves(_mm_clmulepi64_si128::<0>(a, b))
     }
 }
 
 /// # Safety
 /// SSE2 exists.
 #[inline(always)]
-pub(in crate::kernel) unsafe fn halves_of(both: __m128i) -> [u64; 2] {
+pub(in crate::kernel) unsafe fn split_halves(value: __m128i) -> [u64; 2] {
     // SAFETY: as the caller promises.
     unsafe {
-        let second = _mm_cvtsi128_si64(_mm_unpackhi_epi64(both, both));
-        [_mm_cvtsi128_si64(both).cast_unsigned(), second.cast_unsigned()]
+        let second = _mm_cvtsi128_si64(_mm_unpackhi_epi64(value, value));
+        [_mm_cvtsi128_si64(value).cast_unsigned(), second.cast_unsigned()]
     }
 }

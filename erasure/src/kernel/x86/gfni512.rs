@@ -97,7 +97,7 @@ mod tests {
     use crate::kernel::Kernel;
 
     #[test]
-    fn folded_sums_are_those_of_a_second_pass() {
+    fn folded_crcs_match_a_separate_pass() {
         let Some(Gfni512 { carryless }) = Gfni512::detect() else { return };
         for lines in [1, 2, 3, 61, 256] {
             let data: [Vec<u8>; 10] = std::array::from_fn(|shard| {

@@ -12,95 +12,95 @@ use tenfour_metadata_client::MetadataError;
 use tenfour_metadata_client::api::backup::BACKUP_HOLDER;
 use tenfour_metadata_client::api::cluster::ClusterDone;
 use tenfour_metadata_client::api::{
-    BackupInfo, ClusterAnswer, ClusterCommand, ClusterQuery, Envelope, IndexCommand, Watermark,
+    BackupInfo, ClusterCommand, ClusterQuery, ClusterResponse, Envelope, IndexCommand, Watermark,
 };
 use tenfour_types::{ConfigVersion, LeaseId, MetaGroupId};
 
 /// The lease, as one gateway knows it.
 #[derive(Default)]
-pub(super) struct Hold {
+pub(super) struct BackupHold {
     lease: Option<LeaseId>,
     /// The backup from which on it holds.
-    moved_to: u64,
+    backup_number: u64,
 }
 
-impl Hold {
+impl BackupHold {
     /// Shows that the lease lives, and lets go what was replaced before this backup.
-    pub(super) async fn follow(
+    pub(super) async fn advance(
         &mut self,
         gateway: &Gateway,
         newest: &BackupInfo,
     ) -> Result<(), MetadataError> {
-        let Some(lease) = self.living(gateway).await? else { return Ok(()) };
-        if self.moved_to != newest.number {
+        let Some(lease) = self.live_lease(gateway).await? else { return Ok(()) };
+        if self.backup_number != newest.number {
             let index_groups = newest.applied.iter().filter(|(group, _)| *group != MetaGroupId(0));
             for (group, applied) in index_groups {
-                move_on(gateway, lease, *group, *applied).await?;
+                release_before(gateway, lease, *group, *applied).await?;
             }
-            self.moved_to = newest.number;
+            self.backup_number = newest.number;
         }
         Ok(())
     }
 
     /// Lets go everything that is held for the backup; whether there was a lease.
-    pub(super) async fn give_up(&mut self, gateway: &Gateway) -> Result<bool, MetadataError> {
-        let Some(lease) = self.living(gateway).await? else { return Ok(false) };
+    pub(super) async fn release(&mut self, gateway: &Gateway) -> Result<bool, MetadataError> {
+        let Some(lease) = self.live_lease(gateway).await? else { return Ok(false) };
         let ended = gateway.metadata().cluster(ClusterCommand::EndLease { lease }).await?;
         *self = Self::default();
-        ended.map(|_| true).map_err(|refusal| MetadataError::Refused(refusal.to_string()))
+        ended.map(|_| true).map_err(|error| MetadataError::Rejected(error.to_string()))
     }
 
-    async fn living(&mut self, gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
+    async fn live_lease(&mut self, gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
         if let Some(lease) = self.lease
-            && lives(gateway, lease).await?
+            && is_alive(gateway, lease).await?
         {
             return Ok(Some(lease));
         }
-        *self = Self { lease: lease_of_backups(gateway).await?, moved_to: 0 };
+        *self = Self { lease: find_backup_lease(gateway).await?, backup_number: 0 };
         Ok(self.lease)
     }
 }
 
 /// Before a backup's cut: from now on what is replaced is held. If two backups begin at the same time and find no lease, the later lease ends the
 /// earlier, and a little may be let go that the earlier backup names; the next one has all it names.
-pub(super) async fn begin(gateway: &Gateway) -> Result<(), MetadataError> {
-    if let Some(lease) = lease_of_backups(gateway).await?
-        && lives(gateway, lease).await?
+pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
+    if let Some(lease) = find_backup_lease(gateway).await?
+        && is_alive(gateway, lease).await?
     {
         return Ok(());
     }
     let command = ClusterCommand::GrantLease { holder: BACKUP_HOLDER.to_owned() };
     match gateway.metadata().cluster(command).await? {
         Ok(ClusterDone::Lease(_)) => Ok(()),
-        other => Err(MetadataError::Refused(format!("no lease for the backup: {other:?}"))),
+        other => Err(MetadataError::Rejected(format!("no lease for the backup: {other:?}"))),
     }
 }
 
 /// Asking is a sign of life.
-async fn lives(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
-    let answer = gateway.metadata().cluster_query(ClusterQuery::LeaseLives { lease }).await?;
-    Ok(answer == ClusterAnswer::LeaseLives(true))
+async fn is_alive(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataError> {
+    let response = gateway.metadata().cluster_query(ClusterQuery::LeaseAlive { lease }).await?;
+    Ok(response == ClusterResponse::LeaseAlive(true))
 }
 
-async fn lease_of_backups(gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
+async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
     match gateway.metadata().cluster_query(ClusterQuery::Status).await? {
-        ClusterAnswer::Status(status) => Ok(status.lease_of_backups()),
-        _ => Err(MetadataError::Refused("its answer is not readable".to_owned())),
+        ClusterResponse::Status(status) => Ok(status.backup_lease()),
+        _ => Err(MetadataError::Rejected("its answer is not readable".to_owned())),
     }
 }
 
 /// The group lets go what was replaced before that log index. Repeating it does no harm, nor does an older word that comes late.
-async fn move_on(
+async fn release_before(
     gateway: &Gateway,
     lease: LeaseId,
     group: MetaGroupId,
     reads_below: u64,
 ) -> Result<(), MetadataError> {
-    let own = gateway.lease().command();
+    let command_id = gateway.lease().command();
     let watermark = Watermark { reads_below, ..Watermark::default() };
     let command = IndexCommand::Watermark { lease, watermark };
-    let envelope = Envelope { id: own.id(), config: ConfigVersion(u64::MAX), command };
+    let envelope = Envelope { id: command_id.id(), config: ConfigVersion(u64::MAX), command };
     let moved = gateway.metadata().commit(group, envelope).await;
-    own.decided();
-    moved?.map(drop).map_err(|refusal| MetadataError::Refused(refusal.to_string()))
+    command_id.decided();
+    moved?.map(drop).map_err(|error| MetadataError::Rejected(error.to_string()))
 }

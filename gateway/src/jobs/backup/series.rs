@@ -2,12 +2,12 @@
 //!
 //! A full backup is paced, so that clients do not notice it. Increments go on meanwhile, and those that were cut after it follow on it once it is whole.
 
-use super::reached;
+use super::backup_positions;
 use crate::gateway::Gateway;
 use std::time::Duration;
 use tenfour_metadata_client::api::backup::{BackupInfo, BackupSeries, FullBackup};
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
-use tenfour_metadata_client::{MetadataError, Reached};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_metadata_client::{LogPositions, MetadataError};
 use tenfour_placement::NodeState;
 use tenfour_types::TargetId;
 use tenfour_types::level::INCREMENTAL_BACKUPS;
@@ -15,15 +15,15 @@ use tenfour_types::level::INCREMENTAL_BACKUPS;
 /// Increments that follow on a full backup, at most: each is read by a restoration, and one that is damaged spoils those behind it.
 const INCREMENTS_MAX: usize = 144;
 /// When the increments together have grown to this part of the full backup, the next one is cheaper to restore.
-const INCREMENTS_SHARE: u64 = 2;
+const INCREMENTS_SIZE_DIVISOR: u64 = 2;
 /// But not before they have grown to this, bytes.
-const INCREMENTS_BYTES: u64 = 64 << 20;
-/// A full backup is stored in about this time, if that is not slower than `PACE_MIN`.
-const FULL_TIME: Duration = Duration::from_hours(3);
+const INCREMENTS_BYTES_MIN: u64 = 64 << 20;
+/// A full backup is stored in about this time, if that is not slower than `RATE_MIN`.
+const FULL_TARGET_DURATION: Duration = Duration::from_hours(3);
 /// Bytes a second.
-const PACE_MIN: u64 = 8 << 20;
+const RATE_MIN: u64 = 8 << 20;
 /// The same where no increment can be taken before it is whole.
-const PACE_URGENT: u64 = 64 << 20;
+const RATE_URGENT: u64 = 64 << 20;
 
 /// What the cluster knows of its backups.
 pub(super) struct Series {
@@ -31,34 +31,34 @@ pub(super) struct Series {
     /// Whether there may be increments: from level 3 on.
     pub(super) is_incremental: bool,
     /// For how long it stays possible to go back to a backup, as far as its number allows.
-    pub(super) kept: Duration,
+    pub(super) retention: Duration,
 }
 
 impl Series {
-    pub(super) async fn read(gateway: &Gateway, kept: Duration) -> Result<Self, MetadataError> {
+    pub(super) async fn read(gateway: &Gateway, retention: Duration) -> Result<Self, MetadataError> {
         if gateway.metadata().level() < INCREMENTAL_BACKUPS {
             let known = BackupSeries { backups: gateway.backups().await?, ..BackupSeries::default() };
-            return Ok(Self { known, is_incremental: false, kept });
+            return Ok(Self { known, is_incremental: false, retention });
         }
         match gateway.metadata().cluster_query(ClusterQuery::BackupSeries).await? {
-            ClusterAnswer::BackupSeries(known) => Ok(Self { known, is_incremental: true, kept }),
-            _ => Err(MetadataError::Refused("its answer is not readable".to_owned())),
+            ClusterResponse::BackupSeries(known) => Ok(Self { known, is_incremental: true, retention }),
+            _ => Err(MetadataError::Rejected("its answer is not readable".to_owned())),
         }
     }
 
     /// The newest backup and how far it goes in each index group, when an increment can follow on it.
-    pub(super) fn to_follow(&self) -> Option<(&BackupInfo, Reached)> {
+    pub(super) fn increment_base(&self) -> Option<(&BackupInfo, LogPositions)> {
         let newest = self.known.backups.newest().filter(|_| self.known.full.series != 0)?;
-        Some((newest, reached(newest))).filter(|(_, reached)| !reached.is_empty())
+        Some((newest, backup_positions(newest))).filter(|(_, reached)| !reached.is_empty())
     }
 
     /// Whether the increments have become too many, or shards of the full backup were lost: nothing repairs those.
-    pub(super) fn wants_full(&self, lost: &[TargetId]) -> bool {
+    pub(super) fn needs_full(&self, lost: &[TargetId]) -> bool {
         let Some(full) = self.newest_full() else { return true };
         let later = self.known.backups.kept.iter().filter(|kept| kept.number > full.number);
         let (count, bytes) = later.fold((0, 0), |(count, bytes), kept| (count + 1, bytes + kept.bytes));
         count >= INCREMENTS_MAX
-            || bytes > (full.bytes / INCREMENTS_SHARE).max(INCREMENTS_BYTES)
+            || bytes > (full.bytes / INCREMENTS_SIZE_DIVISOR).max(INCREMENTS_BYTES_MIN)
             || lost.iter().any(|target| !full.lost.contains(target))
     }
 
@@ -67,27 +67,27 @@ impl Series {
     }
 
     /// How fast a full backup is stored, bytes a second, depending on whether increments are taken meanwhile.
-    pub(super) fn pace(&self, can_follow: bool) -> u64 {
+    pub(super) fn rate_limit(&self, can_increment: bool) -> u64 {
         match self.newest_full() {
-            Some(full) if can_follow => (full.bytes / FULL_TIME.as_secs()).max(PACE_MIN),
-            _ => PACE_URGENT,
+            Some(full) if can_increment => (full.bytes / FULL_TARGET_DURATION.as_secs()).max(RATE_MIN),
+            _ => RATE_URGENT,
         }
     }
 
     /// How long another gateway is given for one. Before the first of a series, the largest backup that there is tells how long they take.
-    pub(super) fn patience(&self, can_follow: bool) -> Duration {
+    pub(super) fn timeout(&self, can_increment: bool) -> Duration {
         let largest = || self.known.backups.kept.iter().map(|kept| kept.bytes).max().unwrap_or(0);
         let bytes = self.newest_full().map_or_else(largest, |full| full.bytes);
-        Duration::from_secs(2 * bytes / self.pace(can_follow))
+        Duration::from_secs(2 * bytes / self.rate_limit(can_increment))
     }
 }
 
 /// The targets that are out of service for good, those among them that are no longer in the map: what they held of backups is lost.
 pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, MetadataError> {
-    let ClusterAnswer::Removed { targets: mut lost, .. } =
+    let ClusterResponse::Removed { targets: mut lost, .. } =
         gateway.metadata().cluster_query(ClusterQuery::Removed).await?
     else {
-        return Err(MetadataError::Refused("its answer is not readable".to_owned()));
+        return Err(MetadataError::Rejected("its answer is not readable".to_owned()));
     };
     let map = gateway.metadata().map();
     let is_out = |id: &TargetId| {
@@ -112,31 +112,31 @@ mod tests {
         let kept = (1..).zip([full_bytes].into_iter().chain(increments.iter().copied())).map(info).collect();
         let full =
             FullBackup { number: 1, after: 0, taken_ms: 1, bytes: full_bytes, lost: vec![TargetId(4)] };
-        let full = FullBackups { begun: 1, begun_after: 0, series: 7, kept: vec![full] };
-        let known = BackupSeries { backups: Backups { begun: 9, kept }, full };
-        Series { known, is_incremental: true, kept: Duration::ZERO }
+        let full = FullBackups { last_started: 1, started_after: 0, series: 7, kept: vec![full] };
+        let known = BackupSeries { backups: Backups { last_started: 9, kept }, full };
+        Series { known, is_incremental: true, retention: Duration::ZERO }
     }
 
     #[test]
-    fn a_full_backup_is_due_after_many_increments_and_after_a_loss() {
+    fn full_backup_is_due_after_many_increments_or_disk_loss() {
         let lost = [TargetId(4)];
-        assert!(!series(1 << 40, &[1 << 30; 100]).wants_full(&lost));
-        assert!(!series(1 << 20, &[1 << 20; 20]).wants_full(&lost), "small ones are no burden");
-        assert!(series(1 << 40, &[1; 144]).wants_full(&lost));
-        assert!(series(1 << 30, &[1 << 28; 3]).wants_full(&lost));
-        assert!(series(1 << 40, &[]).wants_full(&[TargetId(4), TargetId(5)]));
+        assert!(!series(1 << 40, &[1 << 30; 100]).needs_full(&lost));
+        assert!(!series(1 << 20, &[1 << 20; 20]).needs_full(&lost), "small ones are no burden");
+        assert!(series(1 << 40, &[1; 144]).needs_full(&lost));
+        assert!(series(1 << 30, &[1 << 28; 3]).needs_full(&lost));
+        assert!(series(1 << 40, &[]).needs_full(&[TargetId(4), TargetId(5)]));
     }
 
     #[test]
-    fn an_increment_follows_on_the_newest_backup_of_the_same_series() {
+    fn increment_builds_on_newest_backup_of_same_series() {
         let mut series = series(60 << 30, &[9]);
-        let (newest, reached) = series.to_follow().unwrap();
-        assert_eq!((newest.number, reached), (2, Reached::from([(MetaGroupId(1), 30)])));
-        assert_eq!((series.pace(true), series.patience(true).as_secs() / 3600), (PACE_MIN, 4));
+        let (newest, reached) = series.increment_base().unwrap();
+        assert_eq!((newest.number, reached), (2, LogPositions::from([(MetaGroupId(1), 30)])));
+        assert_eq!((series.rate_limit(true), series.timeout(true).as_secs() / 3600), (RATE_MIN, 4));
         series.known.full.series = 0;
-        assert!(series.to_follow().is_none() && series.patience(false).as_secs() < 3600);
-        let patience = series.patience(false);
+        assert!(series.increment_base().is_none() && series.timeout(false).as_secs() < 3600);
+        let timeout = series.timeout(false);
         series.known.full.kept.clear();
-        assert_eq!(series.patience(false), patience, "those from before level 3 are as large");
+        assert_eq!(series.timeout(false), timeout, "those from before level 3 are as large");
     }
 }

@@ -1,6 +1,6 @@
 //! Whose turn it is to deliver a backlog, and when: the first gateway at once, the others when it does not move.
 
-use super::refusals::Refusals;
+use super::rejections::RejectedEvents;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::Backlog;
@@ -8,15 +8,15 @@ use tenfour_types::Scaled as _;
 use tokio::time::Instant;
 
 /// A backlog that does not move for so long is the next gateway's too: the first one may not know its target.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TAKEOVER_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failure it is tried again after so long, at least and at most.
-const REST: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(60));
 /// A backlog whose target nobody knows any more is kept for so long.
 const ABANDONED_AFTER: Duration = Duration::from_secs(3600);
 
 /// What is to be done with a backlog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Turn {
+pub(super) enum BacklogAction {
     Wait,
     Deliver,
     /// Dropped, if its target is gone from everywhere.
@@ -24,67 +24,70 @@ pub(super) enum Turn {
 }
 
 /// What this gateway has seen of a backlog.
-pub(super) struct Pace {
+pub(super) struct BacklogState {
     /// How far it is delivered, and since when.
-    below: u64,
+    delivered_below: u64,
     since: Instant,
     /// Whether this gateway has delivered it so far.
-    is_mine: bool,
+    is_owner: bool,
     /// A page of it is being delivered.
     pub(super) is_running: bool,
     /// Events after one that failed that were delivered all the same.
-    pub(super) beyond: BTreeSet<u64>,
+    pub(super) delivered_ahead: BTreeSet<u64>,
     /// Events that the target refused.
-    pub(super) refusals: Refusals,
-    rest: Duration,
-    rests_until: Instant,
+    pub(super) rejections: RejectedEvents,
+    backoff: Duration,
+    retry_at: Instant,
 }
 
-impl Pace {
+impl BacklogState {
     pub(super) fn new(backlog: &Backlog, now: Instant) -> Self {
         Self {
-            below: backlog.delivered_below,
+            delivered_below: backlog.delivered_below,
             since: now,
-            is_mine: false,
+            is_owner: false,
             is_running: false,
-            beyond: BTreeSet::new(),
-            refusals: Refusals::default(),
-            rest: Duration::ZERO,
-            rests_until: now,
+            delivered_ahead: BTreeSet::new(),
+            rejections: RejectedEvents::default(),
+            backoff: Duration::ZERO,
+            retry_at: now,
         }
     }
 
     /// Somebody else may have moved it.
-    pub(super) fn saw(&mut self, backlog: &Backlog, now: Instant) {
-        if !self.is_running && backlog.delivered_below > self.below {
-            (self.below, self.since, self.is_mine) = (backlog.delivered_below, now, false);
-            self.beyond.clear();
-            self.refusals.forget(backlog.delivered_below);
+    pub(super) fn observe(&mut self, backlog: &Backlog, now: Instant) {
+        if !self.is_running && backlog.delivered_below > self.delivered_below {
+            (self.delivered_below, self.since, self.is_owner) = (backlog.delivered_below, now, false);
+            self.delivered_ahead.clear();
+            self.rejections.trim_below(backlog.delivered_below);
         }
     }
 
     /// This gateway has worked on it.
-    pub(super) fn worked(&mut self, below: u64, has_failed: bool, now: Instant) {
+    pub(super) fn record_attempt(&mut self, delivered_below: u64, has_failed: bool, now: Instant) {
         self.is_running = false;
-        if below > self.below {
-            (self.below, self.since, self.is_mine) = (below, now, true);
-            self.rest = Duration::ZERO;
+        if delivered_below > self.delivered_below {
+            (self.delivered_below, self.since, self.is_owner) = (delivered_below, now, true);
+            self.backoff = Duration::ZERO;
         }
-        self.rest =
-            if has_failed { (self.rest * 2).clamp(REST.0.scaled(), REST.1.scaled()) } else { Duration::ZERO };
-        self.rests_until = now + self.rest;
+        self.backoff = if has_failed {
+            (self.backoff * 2).clamp(BACKOFF_RANGE.0.scaled(), BACKOFF_RANGE.1.scaled())
+        } else {
+            Duration::ZERO
+        };
+        self.retry_at = now + self.backoff;
     }
 
-    pub(super) fn turn(&self, rank: u32, is_known: bool, now: Instant) -> Turn {
+    pub(super) fn next_action(&self, rank: u32, is_known: bool, now: Instant) -> BacklogAction {
         let unmoved = now - self.since;
-        if self.is_running || now < self.rests_until {
-            Turn::Wait
+        if self.is_running || now < self.retry_at {
+            BacklogAction::Wait
         } else if !is_known {
-            if unmoved > ABANDONED_AFTER.scaled() { Turn::Abandoned } else { Turn::Wait }
-        } else if rank == 0 || self.is_mine || unmoved > PATIENCE.scaled() * rank {
-            Turn::Deliver
+            if unmoved > ABANDONED_AFTER.scaled() { BacklogAction::Abandoned } else { BacklogAction::Wait }
+        } else if rank == 0 || self.is_owner || unmoved > TAKEOVER_TIMEOUT.scaled() * rank {
+            BacklogAction::Deliver
         } else {
-            Turn::Wait
+            BacklogAction::Wait
         }
     }
 }
@@ -98,40 +101,52 @@ mod tests {
     }
 
     #[test]
-    fn the_next_gateway_steps_in_when_nothing_moves_and_out_when_another_moves_it() {
-        let begun = Instant::now();
-        let later = |seconds| begun + Duration::from_secs(seconds);
-        let mut pace = Pace::new(&backlog(5), begun);
-        assert_eq!([0, 1].map(|rank| pace.turn(rank, true, later(1))), [Turn::Deliver, Turn::Wait]);
-        assert_eq!([1, 2].map(|rank| pace.turn(rank, true, later(61))), [Turn::Deliver, Turn::Wait]);
-        pace.is_running = true;
-        assert_eq!(pace.turn(1, true, later(61)), Turn::Wait);
-        pace.worked(9, false, later(62));
-        pace.saw(&backlog(9), later(62));
-        assert_eq!(pace.turn(1, true, later(62)), Turn::Deliver, "it goes on");
-        pace.saw(&backlog(12), later(63));
-        assert_eq!(pace.turn(1, true, later(63)), Turn::Wait, "another does it");
+    fn next_gateway_takes_over_only_while_backlog_is_stalled() {
+        let started = Instant::now();
+        let later = |seconds| started + Duration::from_secs(seconds);
+        let mut state = BacklogState::new(&backlog(5), started);
+        assert_eq!(
+            [0, 1].map(|rank| state.next_action(rank, true, later(1))),
+            [BacklogAction::Deliver, BacklogAction::Wait]
+        );
+        assert_eq!(
+            [1, 2].map(|rank| state.next_action(rank, true, later(61))),
+            [BacklogAction::Deliver, BacklogAction::Wait]
+        );
+        state.is_running = true;
+        assert_eq!(state.next_action(1, true, later(61)), BacklogAction::Wait);
+        state.record_attempt(9, false, later(62));
+        state.observe(&backlog(9), later(62));
+        assert_eq!(state.next_action(1, true, later(62)), BacklogAction::Deliver, "it goes on");
+        state.observe(&backlog(12), later(63));
+        assert_eq!(state.next_action(1, true, later(63)), BacklogAction::Wait, "another does it");
     }
 
     #[test]
-    fn a_target_that_fails_is_tried_less_and_less_until_it_takes_something() {
+    fn failing_target_is_retried_with_backoff() {
         let mut now = Instant::now();
-        let mut pace = Pace::new(&backlog(5), now);
+        let mut state = BacklogState::new(&backlog(5), now);
         for seconds in [1, 2, 4, 8, 16, 32, 60, 60] {
-            pace.worked(5, true, now);
-            assert_eq!(pace.turn(0, true, now + Duration::from_millis(seconds * 1000 - 1)), Turn::Wait);
+            state.record_attempt(5, true, now);
+            assert_eq!(
+                state.next_action(0, true, now + Duration::from_millis(seconds * 1000 - 1)),
+                BacklogAction::Wait
+            );
             now += Duration::from_secs(seconds);
-            assert_eq!(pace.turn(0, true, now), Turn::Deliver);
+            assert_eq!(state.next_action(0, true, now), BacklogAction::Deliver);
         }
-        pace.worked(6, true, now);
-        assert_eq!(pace.turn(0, true, now + Duration::from_secs(1)), Turn::Deliver);
+        state.record_attempt(6, true, now);
+        assert_eq!(state.next_action(0, true, now + Duration::from_secs(1)), BacklogAction::Deliver);
     }
 
     #[test]
-    fn events_for_a_target_that_is_not_known_here_wait_for_an_hour() {
-        let begun = Instant::now();
-        let pace = Pace::new(&backlog(5), begun);
-        assert_eq!(pace.turn(0, false, begun + Duration::from_secs(3600)), Turn::Wait);
-        assert_eq!(pace.turn(0, false, begun + Duration::from_secs(3601)), Turn::Abandoned);
+    fn events_for_unknown_target_are_kept_for_an_hour() {
+        let started = Instant::now();
+        let state = BacklogState::new(&backlog(5), started);
+        assert_eq!(state.next_action(0, false, started + Duration::from_secs(3600)), BacklogAction::Wait);
+        assert_eq!(
+            state.next_action(0, false, started + Duration::from_secs(3601)),
+            BacklogAction::Abandoned
+        );
     }
 }

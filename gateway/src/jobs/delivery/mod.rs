@@ -7,23 +7,23 @@
 
 mod backlog;
 mod record;
-mod refusals;
+mod rejections;
 
 use crate::gateway::Gateway;
-use backlog::{Pace, Turn};
+use backlog::{BacklogAction, BacklogState};
 use futures::future::join_all;
-use refusals::Refusals;
+use rejections::RejectedEvents;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tenfour_metadata_client::api::index::{Backlog, Event, EventPage};
 use tenfour_metadata_client::api::{
-    ClusterAnswer, ClusterQuery, Envelope, IndexAnswer, IndexCommand, IndexQuery,
+    ClusterQuery, ClusterResponse, Envelope, IndexCommand, IndexQuery, IndexResponse,
 };
 use tenfour_metadata_client::{Metadata, MetadataError};
 use tenfour_ops::counters::Counters;
-use tenfour_ops::notification::{DOCUMENT, Rule, Rules, parse_arn};
+use tenfour_ops::notification::{DOCUMENT, NotificationRules, Rule, parse_arn};
 use tenfour_outbound::events::{EventTargets, SendError};
 use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId, Scaled as _};
 use tokio::task::{JoinHandle, JoinSet};
@@ -31,17 +31,17 @@ use tokio::time::{Instant, sleep};
 use xxhash_rust::xxh3::xxh3_64;
 
 /// The pause between two looks at the outboxes, while buckets have notification configurations.
-const LOOK: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// And while none has.
-const IDLE_LOOK: Duration = Duration::from_secs(60);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Changes of buckets are noticed within this, and only looked up in what is cached.
-const CONFIG_LOOK: Duration = Duration::from_secs(1);
+const CONFIG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Who lives is asked so often, while something waits.
-const LIVING_FOR: Duration = Duration::from_secs(10);
+const LIVE_GATEWAYS_TTL: Duration = Duration::from_secs(10);
 /// A gateway that was silent for so long is not counted on.
-const SILENT_AFTER: Duration = Duration::from_secs(45);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
 /// Events that are read at once.
-const PAGE: u32 = 500;
+const PAGE_SIZE: u32 = 500;
 /// Messages that a target gets at once out of one backlog, of different keys.
 const LANES: usize = 16;
 
@@ -59,35 +59,35 @@ impl Gateway {
     pub fn deliver_events(&self) -> EventDelivery {
         let delivery = Delivery {
             gateway: self.clone(),
-            paces: HashMap::new(),
+            backlogs: HashMap::new(),
             jobs: JoinSet::new(),
-            living: (None, Vec::new()),
+            live_gateways: (None, Vec::new()),
         };
         EventDelivery(tokio::spawn(delivery.run()))
     }
 }
 
 /// A backlog: that of a target in a group.
-type Name = (MetaGroupId, String);
+type BacklogId = (MetaGroupId, String);
 
 struct Delivery {
     gateway: Gateway,
     /// Of the backlogs in which something waits.
-    paces: HashMap<Name, Pace>,
+    backlogs: HashMap<BacklogId, BacklogState>,
     /// Pages that are being delivered, one of a backlog at most.
-    jobs: JoinSet<(Name, Delivered)>,
+    jobs: JoinSet<(BacklogId, PageOutcome)>,
     /// The leases of the gateways that live, and when they were asked for.
-    living: (Option<Instant>, Vec<LeaseId>),
+    live_gateways: (Option<Instant>, Vec<LeaseId>),
 }
 
 /// What came of a page.
-struct Delivered {
+struct PageOutcome {
     /// All events below this number are delivered.
     below: u64,
     /// Those of later ones that are, too.
-    beyond: BTreeSet<u64>,
+    delivered_ahead: BTreeSet<u64>,
     /// What is known of those that the target refuses.
-    refusals: Refusals,
+    rejections: RejectedEvents,
     /// Why one was not.
     failed: bool,
     /// Whether there was a full page.
@@ -97,18 +97,19 @@ struct Delivered {
 impl Delivery {
     async fn run(mut self) {
         loop {
-            let next = Instant::now() + if self.is_wanted() { LOOK } else { IDLE_LOOK }.scaled();
-            if let Err(error) = self.look().await {
+            let next = Instant::now()
+                + if self.has_notification_rules() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL }.scaled();
+            if let Err(error) = self.poll().await {
                 tracing::debug!(%error, "the outboxes were not read");
             }
             while Instant::now() < next {
                 tokio::select! {
                     Some(done) = self.jobs.join_next() => {
                         // There may be more of a full page.
-                        if self.note(done.ok()) { break }
+                        if self.record_outcome(done.ok()) { break }
                     }
-                    () = sleep(CONFIG_LOOK.scaled().min(next - Instant::now())) => {
-                        if self.is_wanted() && next - Instant::now() > LOOK.scaled() { break }
+                    () = sleep(CONFIG_POLL_INTERVAL.scaled().min(next - Instant::now())) => {
+                        if self.has_notification_rules() && next - Instant::now() > POLL_INTERVAL.scaled() { break }
                     }
                 }
             }
@@ -116,35 +117,35 @@ impl Delivery {
     }
 
     /// Whether there can be events.
-    fn is_wanted(&self) -> bool {
+    fn has_notification_rules(&self) -> bool {
         let config = self.gateway.metadata().config();
-        !self.paces.is_empty() || !config.buckets_with(DOCUMENT).is_empty()
+        !self.backlogs.is_empty() || !config.buckets_with(DOCUMENT).is_empty()
     }
 
     /// Notes what came of a page; says whether there may be another at once.
-    fn note(&mut self, done: Option<(Name, Delivered)>) -> bool {
+    fn record_outcome(&mut self, done: Option<(BacklogId, PageOutcome)>) -> bool {
         let Some((name, delivered)) = done else {
             // It panicked, and nobody knows of which backlog it was.
-            self.paces.clear();
+            self.backlogs.clear();
             return false;
         };
-        let goes_on = delivered.is_full && !delivered.failed;
-        if let Some(pace) = self.paces.get_mut(&name) {
-            pace.worked(delivered.below, delivered.failed, Instant::now());
-            (pace.beyond, pace.refusals) = (delivered.beyond, delivered.refusals);
+        let has_more = delivered.is_full && !delivered.failed;
+        if let Some(state) = self.backlogs.get_mut(&name) {
+            state.record_attempt(delivered.below, delivered.failed, Instant::now());
+            (state.delivered_ahead, state.rejections) = (delivered.delivered_ahead, delivered.rejections);
         }
-        goes_on
+        has_more
     }
 
-    async fn look(&mut self) -> Result<(), MetadataError> {
+    async fn poll(&mut self) -> Result<(), MetadataError> {
         let metadata = self.gateway.metadata().clone();
-        let looks = metadata.index_groups().into_iter().map(async |group| {
+        let polls = metadata.index_groups().into_iter().map(async |group| {
             let page = page(&metadata, group, "", 0).await?;
             Ok::<_, MetadataError>((group, page.backlogs))
         });
         let (mut waiting, mut failed) = (BTreeMap::new(), None);
-        for looked in join_all(looks).await {
-            match looked {
+        for result in join_all(polls).await {
+            match result {
                 Ok((group, backlogs)) => {
                     let full = backlogs.into_iter().filter(|(_, backlog)| backlog.waiting > 0);
                     waiting.extend(full.map(|(target, backlog)| ((group, target), backlog)));
@@ -153,63 +154,63 @@ impl Delivery {
             }
         }
         if failed.is_none() {
-            self.paces.retain(|name, pace| pace.is_running || waiting.contains_key(name));
+            self.backlogs.retain(|name, state| state.is_running || waiting.contains_key(name));
         }
         if !waiting.is_empty() {
-            self.learn_who_lives().await?;
+            self.refresh_live_gateways().await?;
         }
         for (name, backlog) in waiting {
-            self.work_on(name, backlog);
+            self.start_delivery(name, backlog);
         }
         failed.map_or(Ok(()), Err)
     }
 
-    async fn learn_who_lives(&mut self) -> Result<(), MetadataError> {
+    async fn refresh_live_gateways(&mut self) -> Result<(), MetadataError> {
         let now = Instant::now();
-        if self.living.0.is_some_and(|asked| now - asked < LIVING_FOR.scaled()) {
+        if self.live_gateways.0.is_some_and(|fetched_at| now - fetched_at < LIVE_GATEWAYS_TTL.scaled()) {
             return Ok(());
         }
-        if let ClusterAnswer::Status(status) =
+        if let ClusterResponse::Status(status) =
             self.gateway.metadata().cluster_query(ClusterQuery::Status).await?
         {
-            let is_heard = |lease: &LeaseId| {
+            let is_alive = |lease: &LeaseId| {
                 let silent = status.holders_silent_ms.get(lease).copied();
-                silent.is_none_or(|silent| Duration::from_millis(silent) < SILENT_AFTER.scaled())
+                silent.is_none_or(|silent| Duration::from_millis(silent) < LIVENESS_TIMEOUT.scaled())
             };
-            let living = status.gateways().map(|(lease, _)| lease).filter(is_heard).collect();
-            self.living = (Some(now), living);
+            let live_gateways = status.gateways().map(|(lease, _)| lease).filter(is_alive).collect();
+            self.live_gateways = (Some(now), live_gateways);
         }
         Ok(())
     }
 
     /// Begins to deliver a page of a backlog, if it is this gateway's turn.
-    fn work_on(&mut self, name: Name, backlog: Backlog) {
+    fn start_delivery(&mut self, name: BacklogId, backlog: Backlog) {
         let now = Instant::now();
-        let pace = self.paces.entry(name.clone()).or_insert_with(|| Pace::new(&backlog, now));
-        pace.saw(&backlog, now);
-        let rank = rank(&self.living.1, self.gateway.lease().id(), &name);
+        let state = self.backlogs.entry(name.clone()).or_insert_with(|| BacklogState::new(&backlog, now));
+        state.observe(&backlog, now);
+        let rank = rank(&self.live_gateways.1, self.gateway.lease().id(), &name);
         let is_known = self.gateway.shared.events.has(&name.1);
-        let turn = pace.turn(rank, is_known, now);
-        let is_abandoned = turn == Turn::Abandoned && !is_named(&self.gateway, &name.1);
-        if turn != Turn::Deliver && !is_abandoned {
+        let action = state.next_action(rank, is_known, now);
+        let is_abandoned = action == BacklogAction::Abandoned && !has_rule_for(&self.gateway, &name.1);
+        if action != BacklogAction::Deliver && !is_abandoned {
             return;
         }
-        pace.is_running = true;
-        let (gateway, beyond) = (self.gateway.clone(), std::mem::take(&mut pace.beyond));
-        let refusals = std::mem::take(&mut pace.refusals);
+        state.is_running = true;
+        let (gateway, delivered_ahead) = (self.gateway.clone(), std::mem::take(&mut state.delivered_ahead));
+        let rejections = std::mem::take(&mut state.rejections);
         self.jobs.spawn(async move {
             let worker = Worker { gateway: &gateway, group: name.0, target: &name.1 };
             let delivered = if is_abandoned {
                 worker.abandon(&backlog).await
             } else {
-                worker.deliver(&backlog, beyond, refusals).await
+                worker.deliver(&backlog, delivered_ahead, rejections).await
             };
             let delivered = delivered.unwrap_or_else(|error| {
                 tracing::debug!(%error, target = name.1, "events were not read, or not forgotten");
-                Delivered {
+                PageOutcome {
                     below: backlog.delivered_below,
-                    beyond: BTreeSet::new(),
-                    refusals: Refusals::default(),
+                    delivered_ahead: BTreeSet::new(),
+                    rejections: RejectedEvents::default(),
                     failed: true,
                     is_full: false,
                 }
@@ -220,31 +221,33 @@ impl Delivery {
 }
 
 /// Which of the living gateways this is for a backlog; the first one delivers it.
-fn rank(living: &[LeaseId], mine: LeaseId, (group, target): &Name) -> u32 {
+fn rank(live_gateways: &[LeaseId], own_lease: LeaseId, (group, target): &BacklogId) -> u32 {
     let weight = |lease: LeaseId| xxh3_64(format!("{} {} {target}", lease.0, group.0).as_bytes());
-    let before = living.iter().filter(|lease| **lease != mine && weight(**lease) < weight(mine));
+    let before =
+        live_gateways.iter().filter(|lease| **lease != own_lease && weight(**lease) < weight(own_lease));
     u32::try_from(before.count()).unwrap_or(u32::MAX)
 }
 
 /// Whether any bucket has a rule for a target.
-fn is_named(gateway: &Gateway, target: &str) -> bool {
+fn has_rule_for(gateway: &Gateway, target: &str) -> bool {
     let config = gateway.metadata().config();
-    let is_it = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
+    let matches_target = |rule: &Rule| parse_arn(&rule.arn).is_some_and(|(name, _)| name == target);
     let buckets = config.buckets_with(DOCUMENT);
-    let mut rules = buckets.keys().filter_map(|bucket| Rules::of(config.settings.get(bucket)?));
-    rules.any(|rules| rules.0.iter().any(is_it))
+    let mut rules =
+        buckets.keys().filter_map(|bucket| NotificationRules::for_bucket(config.settings.get(bucket)?));
+    rules.any(|rules| rules.0.iter().any(matches_target))
 }
 
 async fn page(
     metadata: &Metadata,
     group: MetaGroupId,
     target: &str,
-    most: u32,
+    limit: u32,
 ) -> Result<EventPage, MetadataError> {
-    let query = IndexQuery::Events { target: target.to_owned(), most };
-    match metadata.query(group, query).await?.answer {
-        IndexAnswer::Events(page) => Ok(page),
-        _ => Err(MetadataError::Refused("its answer is not that to a question for events".to_owned())),
+    let query = IndexQuery::Events { target: target.to_owned(), limit };
+    match metadata.query(group, query).await?.response {
+        IndexResponse::Events(page) => Ok(page),
+        _ => Err(MetadataError::Rejected("its answer is not that to a question for events".to_owned())),
     }
 }
 
@@ -257,10 +260,10 @@ struct Worker<'a> {
 
 /// What came of the events of one lane.
 #[derive(Default)]
-struct Sent {
-    taken: Vec<u64>,
+struct LaneOutcome {
+    accepted: Vec<u64>,
     /// The target does not want these.
-    refused: Vec<u64>,
+    rejected: Vec<u64>,
     /// Why these were not taken: what is refused, and the last one.
     failed: Vec<(u64, SendError)>,
 }
@@ -269,63 +272,64 @@ impl Worker<'_> {
     async fn deliver(
         &self,
         backlog: &Backlog,
-        mut beyond: BTreeSet<u64>,
-        mut refusals: Refusals,
-    ) -> Result<Delivered, MetadataError> {
-        let EventPage { events, .. } = page(self.gateway.metadata(), self.group, self.target, PAGE).await?;
+        mut delivered_ahead: BTreeSet<u64>,
+        mut rejections: RejectedEvents,
+    ) -> Result<PageOutcome, MetadataError> {
+        let EventPage { events, .. } =
+            page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
         let mut lanes: Vec<Vec<&Event>> = vec![Vec::new(); LANES];
-        for event in events.iter().filter(|event| !beyond.contains(&event.number)) {
+        for event in events.iter().filter(|event| !delivered_ahead.contains(&event.number)) {
             let at = xxh3_64(event.key.as_str().as_bytes()) as usize % LANES;
             lanes.get_mut(at).into_iter().for_each(|lane| lane.push(event));
         }
-        let sent = join_all(lanes.into_iter().map(|lane| self.send(lane, &refusals))).await;
-        let has_taken = sent.iter().any(|lane| !lane.taken.is_empty());
-        let refused: Vec<u64> = sent.iter().flat_map(|lane| &lane.refused).copied().collect();
-        let given_up = refusals.note(&refused, has_taken, Instant::now());
+        let sent = join_all(lanes.into_iter().map(|lane| self.send(lane, &rejections))).await;
+        let any_accepted = sent.iter().any(|lane| !lane.accepted.is_empty());
+        let rejected: Vec<u64> = sent.iter().flat_map(|lane| &lane.rejected).copied().collect();
+        let newly_dropped = rejections.record(&rejected, any_accepted, Instant::now());
         let mut failed = BTreeMap::new();
         for lane in sent {
-            beyond.extend(lane.taken);
+            delivered_ahead.extend(lane.accepted);
             failed.extend(lane.failed);
         }
-        for number in given_up {
+        for number in newly_dropped {
             if let Some(error) = failed.remove(&number) {
                 tracing::warn!(target = self.target, %error, "an event is dropped: its target refuses it, and takes others");
             }
-            beyond.insert(number);
+            delivered_ahead.insert(number);
         }
         let undelivered = failed.into_iter().next();
         let end = events.last().map_or(backlog.delivered_below, |last| last.number + 1);
         let below = undelivered.as_ref().map_or(end, |(number, _)| *number);
-        let why = undelivered.as_ref().map(|(_, error)| error.to_string()).unwrap_or_default();
-        if below > backlog.delivered_below || why != backlog.error {
-            self.forget(below, why, refusals.dropped_below(below)).await?;
-            refusals.forget(below);
+        let reason = undelivered.as_ref().map(|(_, error)| error.to_string()).unwrap_or_default();
+        if below > backlog.delivered_below || reason != backlog.error {
+            self.trim_backlog(below, reason, rejections.dropped_below(below)).await?;
+            rejections.trim_below(below);
         }
-        let is_full = events.len() == PAGE as usize;
-        let beyond = beyond.split_off(&below);
-        Ok(Delivered { below, beyond, refusals, failed: undelivered.is_some(), is_full })
+        let is_full = events.len() == PAGE_SIZE as usize;
+        let delivered_ahead = delivered_ahead.split_off(&below);
+        Ok(PageOutcome { below, delivered_ahead, rejections, failed: undelivered.is_some(), is_full })
     }
 
     /// Sends events one after the other, until one fails.
-    async fn send(&self, events: Vec<&Event>, refusals: &Refusals) -> Sent {
+    async fn send(&self, events: Vec<&Event>, rejections: &RejectedEvents) -> LaneOutcome {
         let (targets, counters): (&EventTargets, &Arc<Counters>) =
             (&self.gateway.shared.events, &self.gateway.shared.counters);
-        let mut sent = Sent::default();
+        let mut sent = LaneOutcome::default();
         for event in events {
-            let key = format!("{}/{}", event.notice.bucket, event.key.as_str());
+            let key = format!("{}/{}", event.notification.bucket, event.key.as_str());
             let message = record::message(event, targets.region());
             let Err(error) = targets.send(self.target, &key, message).await else {
                 counters.events_delivered.fetch_add(1, Ordering::Relaxed);
-                sent.taken.push(event.number);
+                sent.accepted.push(event.number);
                 continue;
             };
             counters.events_failed.fetch_add(1, Ordering::Relaxed);
-            let is_refused = error.is_refusal();
+            let is_rejected = error.is_rejection();
             sent.failed.push((event.number, error));
-            if is_refused {
-                sent.refused.push(event.number);
+            if is_rejected {
+                sent.rejected.push(event.number);
             }
-            if !is_refused || !refusals.is_old(event.number, Instant::now()) {
+            if !is_rejected || !rejections.is_overdue(event.number, Instant::now()) {
                 break;
             }
         }
@@ -333,25 +337,32 @@ impl Worker<'_> {
     }
 
     /// Drops events for a target that is gone.
-    async fn abandon(&self, backlog: &Backlog) -> Result<Delivered, MetadataError> {
-        let EventPage { events, .. } = page(self.gateway.metadata(), self.group, self.target, PAGE).await?;
+    async fn abandon(&self, backlog: &Backlog) -> Result<PageOutcome, MetadataError> {
+        let EventPage { events, .. } =
+            page(self.gateway.metadata(), self.group, self.target, PAGE_SIZE).await?;
         let below = events.last().map_or(backlog.delivered_below, |last| last.number + 1);
         tracing::warn!(
             target = self.target,
             events = events.len(),
             "events are dropped: neither this gateway nor any bucket knows their target any more"
         );
-        self.forget(below, String::new(), events.iter().map(|event| event.number).collect()).await?;
-        let (is_full, beyond) = (events.len() == PAGE as usize, BTreeSet::new());
-        Ok(Delivered { below, beyond, refusals: Refusals::default(), failed: false, is_full })
+        self.trim_backlog(below, String::new(), events.iter().map(|event| event.number).collect()).await?;
+        let (is_full, delivered_ahead) = (events.len() == PAGE_SIZE as usize, BTreeSet::new());
+        Ok(PageOutcome {
+            below,
+            delivered_ahead,
+            rejections: RejectedEvents::default(),
+            failed: false,
+            is_full,
+        })
     }
 
-    async fn forget(&self, below: u64, error: String, dropped: Vec<u64>) -> Result<(), MetadataError> {
+    async fn trim_backlog(&self, below: u64, error: String, dropped: Vec<u64>) -> Result<(), MetadataError> {
         let command = IndexCommand::ForgetEvents { target: self.target.to_owned(), below, error, dropped };
         let id = CommandId { lease: LeaseId(0), sequence: 0 };
         let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
         let done = self.gateway.metadata().commit(self.group, envelope).await?;
-        done.map(drop).map_err(|refusal| MetadataError::Refused(refusal.to_string()))
+        done.map(drop).map_err(|rejection| MetadataError::Rejected(rejection.to_string()))
     }
 }
 
@@ -360,14 +371,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_backlog_has_one_gateway_that_is_the_first_for_it() {
-        let living = [3, 9, 12].map(LeaseId);
+    fn each_backlog_has_one_primary_gateway() {
+        let live_gateways = [3, 9, 12].map(LeaseId);
         let mut firsts = BTreeSet::new();
         for group in 1..30 {
             let name = (MetaGroupId(group), "audit".to_owned());
-            let ranks = living.map(|lease| rank(&living, lease, &name));
+            let ranks = live_gateways.map(|lease| rank(&live_gateways, lease, &name));
             assert_eq!(BTreeSet::from(ranks), BTreeSet::from([0, 1, 2]));
-            firsts.extend(living.iter().zip(ranks).filter(|(_, rank)| *rank == 0).map(|(lease, _)| *lease));
+            firsts.extend(
+                live_gateways.iter().zip(ranks).filter(|(_, rank)| *rank == 0).map(|(lease, _)| *lease),
+            );
         }
         assert_eq!(firsts.len(), 3, "all have some");
     }

@@ -8,11 +8,11 @@ use tenfour_ops::notification;
 
 /// One message. Its `sequencer` tells which of two events of one key came later: the greater, as text.
 pub(super) fn message(event: &Event, region: &str) -> Bytes {
-    let notice = &event.notice;
+    let notice = &event.notification;
     let name = notification::name(notice.kind).trim_start_matches("s3:");
     let mut object = Map::new();
     object.insert("key".into(), encode(event.key.as_str()).into());
-    if let Some(etag) = event.etag.filter(|_| is_there(notice.kind)) {
+    if let Some(etag) = event.etag.filter(|_| object_remains(notice.kind)) {
         object.insert("size".into(), event.size.into());
         object.insert("eTag".into(), etag.to_string().into());
     }
@@ -50,7 +50,7 @@ pub(super) fn message(event: &Event, region: &str) -> Bytes {
 }
 
 /// Whether the version is still there afterwards.
-const fn is_there(kind: EventKind) -> bool {
+const fn object_remains(kind: EventKind) -> bool {
     matches!(
         kind,
         EventKind::Put
@@ -83,11 +83,11 @@ fn encode(key: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata_client::api::index::Notice;
+    use tenfour_metadata_client::api::index::EventNotification;
     use tenfour_types::{BucketId, ETag, ObjectKey, VersionId};
 
-    fn told(kind: EventKind) -> Value {
-        let notice = Notice {
+    fn event_json(kind: EventKind) -> Value {
+        let notice = EventNotification {
             kind,
             user: "AKIA".into(),
             address: "10.0.0.9".into(),
@@ -105,14 +105,14 @@ mod tests {
             version: VersionId { order: 7, nonce: 1 },
             size: 12,
             etag: Some(ETag { md5: [0xab; 16], parts: Some(2) }),
-            notice,
+            notification: notice,
         };
         serde_json::from_slice(&message(&event, "eu-north-1")).unwrap()
     }
 
     #[test]
-    fn an_event_is_told_as_by_s3() {
-        let record = &told(EventKind::Complete)["Records"][0];
+    fn event_matches_s3_format() {
+        let record = &event_json(EventKind::Complete)["Records"][0];
         assert_eq!(record["eventName"], "ObjectCreated:CompleteMultipartUpload");
         assert_eq!(record["eventVersion"], "2.1");
         assert_eq!(record["eventTime"], "2023-11-14T22:13:20.123Z");
@@ -129,11 +129,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_has_no_size() {
-        let record = &told(EventKind::Deleted)["Records"][0];
+    fn removal_event_has_no_size() {
+        let record = &event_json(EventKind::Deleted)["Records"][0];
         assert_eq!(record["eventName"], "ObjectRemoved:Delete");
         assert!(record["s3"]["object"].get("size").is_none() && record["s3"]["object"].get("eTag").is_none());
-        let expired = &told(EventKind::Expired)["Records"][0];
+        let expired = &event_json(EventKind::Expired)["Records"][0];
         assert_eq!(expired["eventVersion"], "2.3");
         assert_eq!(expired["requestParameters"]["sourceIPAddress"], "s3.amazonaws.com");
     }

@@ -1,11 +1,11 @@
 //! Removes what has expired, if it still is that.
 
-use super::{Keeper, Stop};
+use super::{LifecycleScanner, RoundError};
 use crate::commit::CommitError;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use tenfour_metadata_client::api::cluster::BucketSettings;
-use tenfour_metadata_client::api::index::{Conditions, EventKind, IndexDone, NewVersion, Notice};
+use tenfour_metadata_client::api::index::{Conditions, EventKind, EventNotification, IndexDone, NewVersion};
 use tenfour_metadata_client::api::{Bucket, Config, IndexCommand, Precondition, UploadView};
 use tenfour_ops::counters::Counters;
 use tenfour_ops::lifecycle::{DOCUMENT, Expired, Lifecycle};
@@ -14,13 +14,13 @@ use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{Attributes, ObjectKey, VersionRef};
 
 /// A bucket with its rules. Nothing is removed by them any more once it was acknowledged that they have changed.
-pub(super) struct Ruled {
+pub(super) struct BucketWithRules {
     pub(super) bucket: Bucket,
     pub(super) settings: Arc<BucketSettings>,
     pub(super) rules: Arc<Lifecycle>,
 }
 
-impl Authorise for Ruled {
+impl Authorise for BucketWithRules {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let bucket = config.buckets.get(&self.bucket.name).filter(|bucket| bucket.id == self.bucket.id);
         let bucket = bucket.ok_or(AccessError::NoSuchBucket)?;
@@ -64,16 +64,16 @@ impl Removal {
             }
             Self::Version(Expired::Object(entry)) => (entry, true, Conditions::default()),
             Self::Version(Expired::Version(entry)) => {
-                (entry, false, Conditions { is_replaced: true, ..Conditions::default() })
+                (entry, false, Conditions { is_noncurrent: true, ..Conditions::default() })
             }
             Self::Version(Expired::Marker(entry)) => {
-                (entry, false, Conditions { is_alone: true, ..Conditions::default() })
+                (entry, false, Conditions { is_only_version: true, ..Conditions::default() })
             }
         };
         let is_anything = is_object && is_planted(Bug::ExpireByName);
         let object = if is_anything { Precondition::None } else { Precondition::Version(entry.version) };
         // Without its tags it may be an object that no rule is for.
-        let tags = rules.goes_by_tags().then(|| entry.attributes.tags.clone());
+        let tags = rules.uses_tags().then(|| entry.attributes.tags.clone());
         // Whether it leaves a marker is for the group to say; the bucket's rules know the two apart.
         let leaves_marker = is_object && bucket.has_versions();
         let kind = if leaves_marker { EventKind::ExpiredMarkerCreated } else { EventKind::Expired };
@@ -82,7 +82,7 @@ impl Removal {
             versioning: bucket.settings.versioning,
             nonce: rand::random(),
             attributes: Attributes::default(),
-            notice: notice.map(|notice| Notice { kind: EventKind::Expired, ..notice }),
+            notification: notice.map(|notice| EventNotification { kind: EventKind::Expired, ..notice }),
             is_retained_by_default: false,
         };
         IndexCommand::DeleteVersion {
@@ -97,24 +97,29 @@ impl Removal {
     }
 }
 
-impl Keeper {
+impl LifecycleScanner {
     /// Removes it, and says whether it was still there as it had expired.
-    pub(super) async fn remove(&self, ruled: &Ruled, removal: Removal, now_ms: u64) -> Result<bool, Stop> {
+    pub(super) async fn remove(
+        &self,
+        target: &BucketWithRules,
+        removal: Removal,
+        now_ms: u64,
+    ) -> Result<bool, RoundError> {
         let Ok(key) = ObjectKey::new(removal.key()) else { return Ok(false) };
-        let command = |bucket: &OpenBucket, _| removal.command(&ruled.rules, bucket, key.clone(), now_ms);
-        match self.gateway.commit(ruled, &key, command).await {
+        let command = |bucket: &OpenBucket, _| removal.command(&target.rules, bucket, key.clone(), now_ms);
+        match self.gateway.commit(target, &key, command).await {
             Ok(IndexDone::VersionDeleted { id: None, .. }) => Ok(false),
             Ok(_) => {
                 tenfour_ops::counters::count(removal.counter(self.gateway.counters()));
                 Ok(true)
             }
             // It was replaced meanwhile, or it is locked, or its bucket is being removed.
-            Err(CommitError::Refused(refusal)) => {
-                tracing::debug!(key = key.as_str(), %refusal, "what had expired stays");
+            Err(CommitError::Rejected(rejection)) => {
+                tracing::debug!(key = key.as_str(), refusal = %rejection, "what had expired stays");
                 Ok(false)
             }
-            Err(CommitError::Access(_)) => Err(Stop::Changed),
-            Err(error) => Err(Stop::Commit(error.to_string())),
+            Err(CommitError::Access(_)) => Err(RoundError::RulesChanged),
+            Err(error) => Err(RoundError::Commit(error.to_string())),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_the_newest_backup_names_outlives_every_gateway_until_the_next_one() {
+async fn data_in_newest_backup_is_retained_until_next_backup() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     put(&gateway, "a", pattern(1, 200_000)).await.unwrap();
@@ -20,10 +20,10 @@ async fn what_the_newest_backup_names_outlives_every_gateway_until_the_next_one(
     put(&gateway, "c", pattern(4, 200_000)).await.unwrap();
     assert_eq!(cluster.stripes().await.len(), 4, "what was replaced after the backup is still there");
 
-    let backups = gateway.keep_backups(Duration::from_secs(1), Duration::ZERO);
-    let began = Instant::now();
+    let backups = gateway.schedule_backups(Duration::from_secs(1), Duration::ZERO);
+    let started = Instant::now();
     while cluster.stripes().await.len() > 3 {
-        assert!(began.elapsed() < Duration::from_secs(30), "it is let go after the next backup");
+        assert!(started.elapsed() < Duration::from_secs(30), "it is let go after the next backup");
         sleep(Duration::from_millis(100)).await;
     }
     drop(backups);
@@ -31,7 +31,7 @@ async fn what_the_newest_backup_names_outlives_every_gateway_until_the_next_one(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_operator_gets_a_backup_also_when_nobody_knows_what_has_changed() {
+async fn manual_backup_succeeds_without_change_log() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     put(&gateway, "a", pattern(1, 2000)).await.unwrap();

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 /// What a stand-in does with who wants a shard.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Manner {
+enum Behaviour {
     /// Asks it to come back.
     Busy,
     /// Says nothing, though it lives.
@@ -22,39 +22,39 @@ enum Manner {
 }
 
 /// It listens where a node was.
-struct StandIn {
+struct MockNode {
     task: JoinHandle<()>,
     socket: PathBuf,
-    asked: Arc<AtomicUsize>,
+    fetch_count: Arc<AtomicUsize>,
 }
 
-impl StandIn {
-    async fn start(cluster: &Cluster, id: u32, manner: Manner) -> Self {
+impl MockNode {
+    async fn start(cluster: &Cluster, id: u32, behaviour: Behaviour) -> Self {
         let domain = Domain::open(DomainConfig::new(Provider::Shm, "stand-in", key(), 1 << 20)).unwrap();
         let socket = cluster.socket(id);
         // Who listened there may not have let go of it yet.
         let _ = std::fs::remove_file(&socket);
         let mut listener = domain.listen(&Endpoint::Shm(socket.clone())).await.unwrap();
-        let asked = Arc::<AtomicUsize>::default();
-        let counted = Arc::clone(&asked);
+        let fetch_count = Arc::<AtomicUsize>::default();
+        let counted = Arc::clone(&fetch_count);
         let task = tokio::spawn(async move {
             let (_domain, mut connections) = (domain, JoinSet::new());
             while let Ok(incoming) = listener.accept().await {
                 let hello = incoming.private_data().to_vec();
                 if let Ok(connection) = incoming.accept(hello).await {
-                    connections.spawn(serve(connection, manner, Arc::clone(&counted)));
+                    connections.spawn(serve(connection, behaviour, Arc::clone(&counted)));
                 }
             }
         });
-        Self { task, socket, asked }
+        Self { task, socket, fetch_count }
     }
 
     /// For a shard, so many times.
-    fn asked(&self) -> usize {
-        self.asked.load(Ordering::Relaxed)
+    fn fetch_count(&self) -> usize {
+        self.fetch_count.load(Ordering::Relaxed)
     }
 
-    async fn end(self) {
+    async fn stop(self) {
         self.task.abort();
         let _ = self.task.await;
         // The listener takes it away, if it has come to that.
@@ -62,26 +62,26 @@ impl StandIn {
     }
 }
 
-async fn tell(connection: &Connection, message: FromNode) {
+async fn send_message(connection: &Connection, message: FromNode) {
     let _ = connection.send(Bytes::from(message.to_bytes())).await;
 }
 
-async fn serve(connection: Connection, manner: Manner, asked: Arc<AtomicUsize>) {
+async fn serve(connection: Connection, behaviour: Behaviour, fetch_count: Arc<AtomicUsize>) {
     let slots = vec![Remote { address: 0, bytes: 1, key: 1 }; 2];
-    tell(&connection, FromNode::Slots { slots, epoch: Epoch(1) }).await;
+    send_message(&connection, FromNode::Slots { slots, epoch: Epoch(1) }).await;
     while let Ok(received) = connection.recv().await {
         let Received::Message(message) = received else { continue };
         match ToNode::from_bytes(&message).unwrap() {
             ToNode::Status { request } => {
-                tell(&connection, FromNode::Status { request, targets: Vec::new() }).await;
+                send_message(&connection, FromNode::Status { request, targets: Vec::new() }).await;
             }
             ToNode::Fetch { request, .. }
-            | ToNode::FetchBy { request, .. }
+            | ToNode::FetchAtEpoch { request, .. }
             | ToNode::FetchUnverified { request, .. } => {
-                asked.fetch_add(1, Ordering::Relaxed);
-                if manner == Manner::Busy {
+                fetch_count.fetch_add(1, Ordering::Relaxed);
+                if behaviour == Behaviour::Busy {
                     let result = Err(ShardError::Overloaded);
-                    tell(&connection, FromNode::Fetched { request, result }).await;
+                    send_message(&connection, FromNode::Fetched { request, result }).await;
                 }
             }
             _ => {}
@@ -90,8 +90,7 @@ async fn serve(connection: Connection, manner: Manner, asked: Arc<AtomicUsize>) 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn while_late_shards_are_waited_for_busy_nodes_are_asked_again_after_pauses_and_read_from_when_they_can()
- {
+async fn busy_nodes_are_retried_with_backoff_while_waiting_for_late_shards() {
     let pause = Duration::from_millis(320).scaled();
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
@@ -103,28 +102,29 @@ async fn while_late_shards_are_waited_for_busy_nodes_are_asked_again_after_pause
     let (mut busy, mut silent) = (Vec::new(), Vec::new());
     for id in 0..8 {
         cluster.stop_node(id).await;
-        let (manner, all) = if id < 4 { (Manner::Busy, &mut busy) } else { (Manner::Silent, &mut silent) };
-        all.push(StandIn::start(&cluster, id, manner).await);
+        let (behaviour, all) =
+            if id < 4 { (Behaviour::Busy, &mut busy) } else { (Behaviour::Silent, &mut silent) };
+        all.push(MockNode::start(&cluster, id, behaviour).await);
     }
     while gateway.connected_nodes() < 14 {
         sleep(Duration::from_millis(20)).await;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let reading = tokio::spawn(async move { assert_same(&gateway, "object", &body).await });
     // Six nodes have their shards: the read can do nothing without one kind of the others.
-    while busy.iter().any(|node| node.asked() < 6) {
+    while busy.iter().any(|node| node.fetch_count() < 6) {
         assert!(
-            !reading.is_finished() && begun.elapsed() < Duration::from_secs(120),
+            !reading.is_finished() && started.elapsed() < Duration::from_secs(120),
             "they are not asked again"
         );
         sleep(Duration::from_millis(10)).await;
     }
-    let most = busy.iter().map(StandIn::asked).max().unwrap();
-    let pauses = begun.elapsed().as_millis() / pause.as_millis();
-    assert!(most as u128 <= pauses + 5, "asked {most} times in {pauses} pauses");
+    let max_fetches = busy.iter().map(MockNode::fetch_count).max().unwrap();
+    let pauses = started.elapsed().as_millis() / pause.as_millis();
+    assert!(max_fetches as u128 <= pauses + 5, "asked {max_fetches} times in {pauses} pauses");
     // They can be read from again; the others never answer.
     for (id, node) in (0..).zip(busy) {
-        node.end().await;
+        node.stop().await;
         cluster.start_node(id).await;
     }
     reading.await.unwrap();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
-use tenfour_ops::transfer::{OpenBucket, ReadError, Wanted};
+use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange};
 use tenfour_types::ObjectKey;
 
 async fn caching_gateway(cluster: &Cluster) -> Gateway {
@@ -31,7 +31,7 @@ async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
         for _ in 0..4 {
             assert_same(&one, "hot", &body).await;
             assert_same(&other, "hot", &body).await;
-            assert!(read(&one, "hot", Wanted::From(4000, Some(4100))).await.unwrap() == body[4000..4100]);
+            assert!(read(&one, "hot", ReadRange::From(4000, Some(4100))).await.unwrap() == body[4000..4100]);
         }
         assert!(hits(&one) >= before.0 + 2 + 2 && hits(&other) == before.1 + 2, "it was hot each time");
     }
@@ -41,11 +41,11 @@ async fn a_version_that_was_replaced_is_never_read_from_the_cache() {
         precondition: Precondition::None,
     };
     other.commit(&Root, &key, delete).await.unwrap();
-    assert!(matches!(read(&one, "hot", Wanted::All).await, Err(ReadError::NoSuchKey)));
+    assert!(matches!(read(&one, "hot", ReadRange::All).await, Err(ReadError::NoSuchKey)));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn hot_bytes_are_read_without_any_node_and_the_answer_says_so() {
+async fn cache_hit_needs_no_node_and_is_reported() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = caching_gateway(&cluster).await;
     let sizes = [1, 4096, 100_000, 1 << 20];
@@ -54,17 +54,17 @@ async fn hot_bytes_are_read_without_any_node_and_the_answer_says_so() {
     }
     let large = pattern(9, 12 << 20);
     gateway
-        .put(&Root, object("large"), &mut crate::support::harness::Body::new(large.clone()))
+        .try_update(&Root, object("large"), &mut crate::support::harness::Body::new(large.clone()))
         .await
         .unwrap();
     // Over the seam of its two stripes.
-    let seam = (10 << 20) - 5000..(10 << 20) + 7000;
-    let wanted = Wanted::From(seam.start as u64, Some(seam.end as u64));
+    let boundary = (10 << 20) - 5000..(10 << 20) + 7000;
+    let requested = ReadRange::From(boundary.start as u64, Some(boundary.end as u64));
     for _ in 0..2 {
         for bytes in sizes {
             assert_same(&gateway, &bytes.to_string(), &pattern(bytes as u64, bytes)).await;
         }
-        assert!(read(&gateway, "large", wanted).await.unwrap() == large[seam.clone()]);
+        assert!(read(&gateway, "large", requested).await.unwrap() == large[boundary.clone()]);
     }
     assert_eq!(hits(&gateway), 0);
     for id in 0..14 {
@@ -73,17 +73,17 @@ async fn hot_bytes_are_read_without_any_node_and_the_answer_says_so() {
     for bytes in sizes {
         let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
         assert_same(&gateway, &key, &body).await;
-        let last = read(&gateway, &key, Wanted::Last(1000)).await.unwrap();
+        let last = read(&gateway, &key, ReadRange::Last(1000)).await.unwrap();
         assert!(last == body[bytes.saturating_sub(1000)..]);
-        let reading = gateway.get(&Root, &ObjectKey::new(&key).unwrap(), Wanted::All).await.unwrap();
+        let reading = gateway.get(&Root, &ObjectKey::new(&key).unwrap(), ReadRange::All).await.unwrap();
         assert_eq!(reading.transports.to_string(), "cache");
     }
-    assert!(read(&gateway, "large", wanted).await.unwrap() == large[seam]);
+    assert!(read(&gateway, "large", requested).await.unwrap() == large[boundary]);
     assert_eq!(hits(&gateway), 4 * 3 + 2);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_who_read_a_hot_object_share_the_work_and_none_gets_an_old_version() {
+async fn concurrent_readers_share_work_and_never_see_old_version() {
     const READERS: usize = 200;
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
@@ -95,7 +95,7 @@ async fn many_who_read_a_hot_object_share_the_work_and_none_gets_an_old_version(
         tokio::spawn(async move {
             for _ in 0..10 {
                 let before = acknowledged.load(Ordering::SeqCst);
-                let found = read(&gateway, "hot", Wanted::All).await.unwrap();
+                let found = read(&gateway, "hot", ReadRange::All).await.unwrap();
                 let version = (before..100).find(|version| found == pattern(*version, 40_000));
                 assert!(version.is_some(), "an answer from before version {before}, or of several versions");
             }

@@ -10,8 +10,8 @@ use tenfour_encryption::{DataKey, PLAIN_BYTES, stored_bytes};
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_ops::transfer::{
-    Destination, Digested, OpenBucket, ReadError, Sink as _, Source, SourceError, Stored, Summary, Wanted,
-    WriteError,
+    ComputedDigests, Destination, OpenBucket, ReadError, ReadRange, Sink as _, Source, SourceError, Stored,
+    Summary, WriteError,
 };
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{
@@ -23,10 +23,10 @@ const MIB: usize = 1 << 20;
 const STRIPE_BYTES: usize = STRIPE_DATA_BYTES_MAX / (64 << 10) * PLAIN_BYTES;
 
 /// A client whose bytes are to be encrypted, and where nodes can look.
-struct Encrypted(Body, DataKey, Range<usize>);
+struct EncryptedBody(Body, DataKey, Range<usize>);
 
 #[async_trait::async_trait]
-impl Source for Encrypted {
+impl Source for EncryptedBody {
     fn size(&self) -> u64 {
         self.0.size()
     }
@@ -44,7 +44,7 @@ impl Source for Encrypted {
         Some(&self.1)
     }
 
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
         self.0.finish(digested).await
     }
 }
@@ -74,7 +74,7 @@ impl Upload {
     async fn part(&self, number: u32, body: Body) -> Result<Stored, WriteError> {
         let to = Destination::Part { key: self.key.clone(), upload: self.id, number };
         let pool = self.gateway.pool().addresses();
-        self.gateway.put(&Root, to, &mut Encrypted(body, self.data_key.clone(), pool)).await
+        self.gateway.try_update(&Root, to, &mut EncryptedBody(body, self.data_key.clone(), pool)).await
     }
 
     async fn complete(self, parts: Vec<PartRef>) {
@@ -121,9 +121,9 @@ async fn read(
     gateway: &Gateway,
     key: &str,
     data_key: Option<&DataKey>,
-    wanted: Wanted,
+    requested: ReadRange,
 ) -> Result<Vec<u8>, ReadError> {
-    let mut reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), wanted).await?;
+    let mut reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), requested).await?;
     if let Some(data_key) = data_key {
         reading.body.unlock(data_key.clone());
     }
@@ -136,13 +136,13 @@ async fn read(
 }
 
 async fn assert_same(gateway: &Gateway, key: &str, data_key: &DataKey, body: &[u8]) {
-    let found = read(gateway, key, Some(data_key), Wanted::All).await;
+    let found = read(gateway, key, Some(data_key), ReadRange::All).await;
     let found = found.unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(found == body, "{key}: {} bytes read back as {} others", body.len(), found.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_of_every_size_and_every_range_around_the_borders_read_back() {
+async fn all_sizes_and_boundary_ranges_read_back() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
@@ -168,8 +168,8 @@ async fn objects_of_every_size_and_every_range_around_the_borders_read_back() {
                     [(border.saturating_sub(1), border), (border, border + 1), (border / 2, border + 9)]
                 {
                     let (first, end) = (first.min(bytes - 1), end.clamp(first.min(bytes - 1) + 1, *bytes));
-                    let wanted = Wanted::From(first as u64, Some(end as u64));
-                    let found = read(&gateway, &key, Some(&data_key), wanted).await.unwrap();
+                    let requested = ReadRange::From(first as u64, Some(end as u64));
+                    let found = read(&gateway, &key, Some(&data_key), requested).await.unwrap();
                     assert!(found == body[first..end], "{first}..{end} of {bytes}");
                 }
             }
@@ -183,7 +183,7 @@ async fn objects_of_every_size_and_every_range_around_the_borders_read_back() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn parts_have_one_key_and_each_can_be_read_alone_and_sent_again() {
+async fn parts_share_one_key_and_can_be_read_and_reuploaded() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
@@ -200,18 +200,18 @@ async fn parts_have_one_key_and_each_can_be_read_alone_and_sent_again() {
     let whole = bodies.concat();
     assert_same(&gateway, "object", &data_key, &whole).await;
     for (number, body) in (1..).zip(&bodies) {
-        let part = read(&gateway, "object", Some(&data_key), Wanted::Part(number)).await.unwrap();
+        let part = read(&gateway, "object", Some(&data_key), ReadRange::Part(number)).await.unwrap();
         assert!(part == *body, "part {number}");
     }
-    for seam in [bodies[0].len(), bodies[0].len() + bodies[1].len()] {
-        let wanted = Wanted::From(seam as u64 - 3, Some(seam as u64 + 3));
-        let found = read(&gateway, "object", Some(&data_key), wanted).await.unwrap();
-        assert!(found == whole[seam - 3..seam + 3]);
+    for boundary in [bodies[0].len(), bodies[0].len() + bodies[1].len()] {
+        let requested = ReadRange::From(boundary as u64 - 3, Some(boundary as u64 + 3));
+        let found = read(&gateway, "object", Some(&data_key), requested).await.unwrap();
+        assert!(found == whole[boundary - 3..boundary + 3]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_is_read_without_the_key_with_another_or_of_what_is_plain() {
+async fn read_fails_with_missing_wrong_or_unneeded_key() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let data_key = DataKey::random();
@@ -219,16 +219,16 @@ async fn nothing_is_read_without_the_key_with_another_or_of_what_is_plain() {
     for bytes in sizes {
         store(&gateway, &bytes.to_string(), &data_key, &[pattern(1, bytes)]).await;
         for key in [None, Some(&DataKey::random())] {
-            for wanted in [Wanted::All, Wanted::Last(1)] {
-                let refused = read(&gateway, &bytes.to_string(), key, wanted).await;
-                assert!(matches!(refused, Err(ReadError::Encrypted(_))), "{refused:?}");
+            for requested in [ReadRange::All, ReadRange::Last(1)] {
+                let rejected = read(&gateway, &bytes.to_string(), key, requested).await;
+                assert!(matches!(rejected, Err(ReadError::Encrypted(_))), "{rejected:?}");
             }
         }
     }
     assert_eq!(gateway.counters().damaged_packages.load(Ordering::Relaxed), 8);
-    assert!(read(&gateway, "100", None, Wanted::Head).await.unwrap().is_empty());
+    assert!(read(&gateway, "100", None, ReadRange::Head).await.unwrap().is_empty());
     put(&gateway, "plain", pattern(2, 100)).await.unwrap();
-    assert_eq!(read(&gateway, "plain", Some(&data_key), Wanted::All).await.unwrap(), pattern(2, 100));
+    assert_eq!(read(&gateway, "plain", Some(&data_key), ReadRange::All).await.unwrap(), pattern(2, 100));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -253,20 +253,20 @@ async fn small_objects_of_different_keys_share_stripes_with_plain_ones() {
     assert!(gateway.counters().shared_stripes.load(Ordering::Relaxed) > 0);
     for object in objects {
         let (key, body, data_key) = object.unwrap();
-        assert!(read(&gateway, &key, data_key.as_ref(), Wanted::All).await.unwrap() == body, "{key}");
+        assert!(read(&gateway, &key, data_key.as_ref(), ReadRange::All).await.unwrap() == body, "{key}");
         let (from, end) = (body.len() / 3, body.len() / 2 + 1);
-        let range = Wanted::From(from as u64, Some(end as u64));
+        let range = ReadRange::From(from as u64, Some(end as u64));
         assert!(read(&gateway, &key, data_key.as_ref(), range).await.unwrap() == body[from..end], "{key}");
     }
 }
 
 /// Where it lies on the nodes' disks.
-fn finds(cluster: &Cluster, text: &[u8]) -> usize {
+fn count_on_disk(cluster: &Cluster, text: &[u8]) -> usize {
     let mut found = 0;
     for disk in cluster.disks.values() {
         for name in disk.names() {
             disk.damage(&name, |bytes| {
-                found += bytes.windows(text.len()).filter(|piece| *piece == text).count();
+                found += bytes.windows(text.len()).filter(|chunk| *chunk == text).count();
             });
         }
     }
@@ -289,8 +289,8 @@ async fn the_nodes_files_hold_no_plain_text() {
     }
     let slow = Upload::begin(&gateway, "never completed", &data_key).await;
     slow.part(1, Body::new(longer)).await.unwrap();
-    assert!(finds(&cluster, known) > 11 * MIB / known.len(), "what is not encrypted is found");
-    assert_eq!(finds(&cluster, secret), 0);
+    assert!(count_on_disk(&cluster, known) > 11 * MIB / known.len(), "what is not encrypted is found");
+    assert_eq!(count_on_disk(&cluster, secret), 0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -298,7 +298,7 @@ async fn slow_uploads_have_shorter_stripes_and_leave_memory_for_others() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
-    config.memory_wait = Duration::from_secs(6);
+    config.memory_timeout = Duration::from_secs(6);
     let gateway = cluster.gateway_with(config).await;
     let data_key = DataKey::random();
     let slow = (0..2).map(|number| {
@@ -330,29 +330,29 @@ async fn readers_that_pause_leave_memory_for_others_and_finish() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.pool_bytes = 36 * MIB;
-    config.memory_wait = Duration::from_secs(60);
+    config.memory_timeout = Duration::from_secs(60);
     let gateway = cluster.gateway_with(config).await;
     let (data_key, body) = (DataKey::random(), pattern(1, 25 * MIB));
     store(&gateway, "object", &data_key, std::slice::from_ref(&body)).await;
     let key = ObjectKey::new("object").unwrap();
     let mut pausing = Vec::new();
     for _ in 0..5 {
-        let mut reader = gateway.get(&Root, &key, Wanted::From(5, None)).await.unwrap().body;
+        let mut reader = gateway.get(&Root, &key, ReadRange::From(5, None)).await.unwrap().body;
         reader.unlock(data_key.clone());
         let first = reader.next().await.unwrap().unwrap();
         pausing.push((reader, vec![first]));
     }
     round_trip(&gateway, "other", 2, 12 * MIB).await;
-    for (mut reader, mut taken) in pausing {
+    for (mut reader, mut received) in pausing {
         while let Some(bytes) = reader.next().await {
-            taken.push(bytes.unwrap());
+            received.push(bytes.unwrap());
         }
-        assert!(taken.concat() == body[5..]);
+        assert!(received.concat() == body[5..]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_cache_holds_what_the_stripes_hold() {
+async fn cache_holds_ciphertext() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway =
         cluster.gateway_with(GatewayConfig { cache_bytes: 16 << 20, ..cluster.gateway_config() }).await;
@@ -370,9 +370,9 @@ async fn the_cache_holds_what_the_stripes_hold() {
     for bytes in sizes {
         let (key, body) = (bytes.to_string(), pattern(bytes as u64, bytes));
         assert_same(&gateway, &key, &data_key, &body).await;
-        let last = read(&gateway, &key, Some(&data_key), Wanted::Last(1000)).await.unwrap();
+        let last = read(&gateway, &key, Some(&data_key), ReadRange::Last(1000)).await.unwrap();
         assert!(last == body[bytes.saturating_sub(1000)..]);
-        let refused = read(&gateway, &key, None, Wanted::All).await;
-        assert!(matches!(refused, Err(ReadError::Encrypted(_))), "a hit is cipher text: {refused:?}");
+        let rejected = read(&gateway, &key, None, ReadRange::All).await;
+        assert!(matches!(rejected, Err(ReadError::Encrypted(_))), "a hit is cipher text: {rejected:?}");
     }
 }

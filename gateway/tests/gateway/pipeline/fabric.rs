@@ -3,7 +3,7 @@
 use crate::support::harness::{Cluster, Root, assert_same, pattern, put};
 use std::time::{Duration, Instant};
 use tenfour_gateway::{Gateway, StartError};
-use tenfour_ops::transfer::Wanted;
+use tenfour_ops::transfer::ReadRange;
 use tenfour_rdma::{Fabric, Provider};
 use tenfour_types::ObjectKey;
 
@@ -13,7 +13,7 @@ const BODY_BYTES: usize = 3 << 20;
 async fn transports(gateway: &Gateway, key: &str) -> (String, String) {
     let body = pattern(7, BODY_BYTES);
     let stored = put(gateway, key, body.clone()).await.unwrap();
-    let reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), Wanted::All).await.unwrap();
+    let reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), ReadRange::All).await.unwrap();
     let read = reading.transports.to_string();
     drop(reading);
     assert_same(gateway, key, &body).await;
@@ -23,12 +23,12 @@ async fn transports(gateway: &Gateway, key: &str) -> (String, String) {
 async fn start(cluster: &Cluster, fabric: Fabric) -> Result<Gateway, StartError> {
     let mut config = cluster.gateway_config();
     config.fabric = fabric;
-    config.better_fabric_every = Duration::from_millis(200);
+    config.fabric_upgrade_interval = Duration::from_millis(200);
     Gateway::start(config).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_node_is_reached_by_the_best_way_to_it() {
+async fn each_node_uses_best_available_transport() {
     let cluster = Cluster::start_hybrid(14, |id, mut endpoints| {
         let path = endpoints[0].split_once(":/").unwrap().1.to_owned();
         match id {
@@ -47,7 +47,7 @@ async fn every_node_is_reached_by_the_best_way_to_it() {
     assert_eq!(stored, "shm,tcp");
     let counters = auto.counters();
     let carried =
-        |provider| counters.traffic.of(provider).stored_shards.load(std::sync::atomic::Ordering::Relaxed);
+        |provider| counters.traffic.get(provider).stored_shards.load(std::sync::atomic::Ordering::Relaxed);
     assert_eq!((carried(Provider::Shm), carried(Provider::Tcp)), (12, 2));
     let all = counters.all();
     assert!(all.contains(&("tcp_stored_shards".to_owned(), 2)), "{all:?}");
@@ -63,7 +63,7 @@ async fn every_node_is_reached_by_the_best_way_to_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_better_way_that_comes_back_is_taken_again() {
+async fn recovered_better_transport_is_used_again() {
     let cluster = Cluster::start_hybrid(14, |_, endpoints| endpoints).await;
     let hidden = cluster.socket(5).with_extension("hidden");
     std::fs::rename(cluster.socket(5), &hidden).unwrap();
@@ -84,13 +84,13 @@ async fn a_better_way_that_comes_back_is_taken_again() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_named_and_cannot_be_had_is_an_error_that_says_so() {
+async fn unavailable_configured_transport_is_an_error() {
     let cluster = Cluster::start(1, 1).await;
-    let refused = start(&cluster, Fabric::Only(Provider::Tcp)).await.err().unwrap();
-    assert!(matches!(refused, StartError::NotOffered { named: Provider::Tcp, .. }), "{refused}");
-    assert!(refused.to_string().contains("registered: shm"), "{refused}");
+    let rejected = start(&cluster, Fabric::Only(Provider::Tcp)).await.err().unwrap();
+    assert!(matches!(rejected, StartError::NotOffered { requested: Provider::Tcp, .. }), "{rejected}");
+    assert!(rejected.to_string().contains("registered: shm"), "{rejected}");
     if Provider::Verbs.available().is_err() {
-        let refused = start(&cluster, Fabric::Only(Provider::Verbs)).await.err().unwrap();
-        assert!(refused.to_string().starts_with("fabric = verbs: "), "{refused}");
+        let rejected = start(&cluster, Fabric::Only(Provider::Verbs)).await.err().unwrap();
+        assert!(rejected.to_string().starts_with("fabric = verbs: "), "{rejected}");
     }
 }

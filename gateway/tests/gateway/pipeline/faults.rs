@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_erasure::{BlockSums, Codec, CodecError, best, block_sums};
 use tenfour_gateway::Gateway;
-use tenfour_metadata_client::api::index::{SEGMENTS_MAX, StripeFate};
-use tenfour_metadata_client::api::{ClusterCommand, IndexAnswer, IndexCommand, IndexQuery, Precondition};
+use tenfour_metadata_client::api::index::{SEGMENTS_MAX, StripeState};
+use tenfour_metadata_client::api::{ClusterCommand, IndexCommand, IndexQuery, IndexResponse, Precondition};
 use tenfour_node::disk::Faults;
-use tenfour_ops::transfer::{OpenBucket, ReadError, Sink as _, Wanted, WriteError};
+use tenfour_ops::transfer::{OpenBucket, ReadError, ReadRange, Sink as _, WriteError};
 use tenfour_placement::NodeState;
 use tenfour_types::level::VERIFY_AT_READER;
 use tenfour_types::limits::SLOTS_PER_PEER;
@@ -36,17 +36,18 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
     for id in [0, 3, 7, 13] {
         cluster.stop_node(id).await;
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     for (key, body) in &bodies {
         assert_same(&gateway, key, body).await;
         let (middle, size) = (body.len() as u64 / 2, body.len() as u64);
-        let part = read(&gateway, key, Wanted::From(middle, Some(size.min(middle + 70_000)))).await.unwrap();
+        let part =
+            read(&gateway, key, ReadRange::From(middle, Some(size.min(middle + 70_000)))).await.unwrap();
         assert!(part == body[middle as usize..(size.min(middle + 70_000)) as usize], "{key}");
     }
     for (seed, bytes) in [0, 1, 4096, 12 * MIB].into_iter().enumerate() {
         round_trip(&gateway, &format!("new-{bytes}"), 100 + seed as u64, bytes).await;
     }
-    assert!(begun.elapsed() < Duration::from_secs(8), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(8), "{:?}", started.elapsed());
     assert!(gateway.counters().reconstructions.load(Ordering::Relaxed) > 0);
     let rows = cluster.stripes().await;
     let whole = gateway.verify(&rows).await;
@@ -55,8 +56,8 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
     assert!(new.iter().all(|(row, whole)| row.overrides.len() == 4 && **whole == 14), "{whole:?}");
     // A fifth one: what has a shard on it cannot all be read any more, and says so.
     cluster.stop_node(5).await;
-    let refused = read(&gateway, "object-1048576", Wanted::All).await;
-    assert!(matches!(refused, Err(ReadError::Unavailable(_))), "{:?}", refused.map(|bytes| bytes.len()));
+    let rejected = read(&gateway, "object-1048576", ReadRange::All).await;
+    assert!(matches!(rejected, Err(ReadError::Unavailable(_))), "{:?}", rejected.map(|bytes| bytes.len()));
     // They return.
     for id in [0, 3, 5, 7, 13] {
         cluster.start_node(id).await;
@@ -75,7 +76,7 @@ async fn with_four_nodes_dead_everything_is_read_and_written_at_full_width() {
 
 /// A fault that passed: their disks hold all that they held, and nobody else does.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_more_poisoned_disks_than_a_stripe_can_lose_still_give_is_read() {
+async fn poisoned_disks_are_read_when_too_many_to_avoid() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     for seed in 0..5 {
@@ -84,19 +85,19 @@ async fn what_more_poisoned_disks_than_a_stripe_can_lose_still_give_is_read() {
     for target in 0..5 {
         cluster.command(ClusterCommand::PoisonTarget { target: TargetId(target) }).await;
     }
-    cluster.nodes_follow().await;
+    cluster.sync_nodes_to_map().await;
     for seed in 0..5 {
         assert_same(&gateway, &format!("object-{seed}"), &pattern(seed, MIB)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shard_that_has_yet_to_move_is_read_where_it_is_without_a_wait() {
+async fn unmoved_shard_is_read_from_old_location_without_delay() {
     let cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for state in [NodeState::Out, NodeState::Up] {
         cluster.command(ClusterCommand::SetNodeState { node: NodeId(14), state }).await;
-        cluster.nodes_follow().await;
+        cluster.sync_nodes_to_map().await;
         gateway.metadata().refresh_map().await.unwrap();
         if state == NodeState::Out {
             for seed in 0..12 {
@@ -110,15 +111,15 @@ async fn a_shard_that_has_yet_to_move_is_read_where_it_is_without_a_wait() {
         data.any(|index| map.home(row, index) == Some(TargetId(14)))
     };
     assert!(rows.iter().any(moves), "no data shard is to move");
-    let begun = Instant::now();
+    let started = Instant::now();
     for seed in 0..12 {
         assert_same(&gateway, &format!("object-{seed}"), &pattern(seed, 100_000)).await;
     }
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(10), "{:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_dies_while_it_is_written_to_is_replaced() {
+async fn node_dying_during_write_gets_a_substitute() {
     let mut cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway().await;
     cluster.slow_disk(4, Duration::from_secs(30));
@@ -137,7 +138,7 @@ async fn a_node_that_dies_while_it_is_written_to_is_replaced() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_slow_node_is_written_around_and_costs_one_delay() {
+async fn slow_node_costs_one_hedge_delay() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.hedge_min = Duration::from_millis(75);
@@ -146,9 +147,9 @@ async fn a_slow_node_is_written_around_and_costs_one_delay() {
     tokio::time::sleep(Duration::from_millis(300)).await;
     // Far longer than 25 MiB take on a busy machine, so that waiting for it even once would tell.
     cluster.slow_disk(6, Duration::from_secs(6));
-    let begun = Instant::now();
+    let started = Instant::now();
     put(&gateway, "object", pattern(2, 25 * MIB)).await.unwrap();
-    let took = begun.elapsed();
+    let took = started.elapsed();
     assert!(took < Duration::from_secs(5), "{took:?}");
     assert!(gateway.counters().write_hedges.load(Ordering::Relaxed) >= 1);
     assert_same(&gateway, "object", &pattern(2, 25 * MIB)).await;
@@ -185,11 +186,11 @@ async fn a_gateway_with_one_slot_at_nodes_of_two_disks_uses_both() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_gateway_that_got_few_slots_gets_more_when_others_have_gone() {
+async fn gateway_gets_more_slots_after_others_leave() {
     let cluster = Cluster::start(14, 1).await;
     let others = [cluster.gateway().await, cluster.gateway().await];
     let mut config = cluster.gateway_config();
-    config.better_fabric_every = Duration::from_millis(200);
+    config.fabric_upgrade_interval = Duration::from_millis(200);
     let gateway = cluster.gateway_with(config).await;
     assert_eq!(gateway.free_credits(), 14);
     for other in others {
@@ -206,7 +207,7 @@ async fn a_gateway_that_got_few_slots_gets_more_when_others_have_gone() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_disk_that_hangs_takes_no_other_of_its_node_along() {
+async fn hung_disk_does_not_affect_sibling_disks() {
     let cluster = Cluster::start_with_two_disks_each(14).await;
     let mut config = cluster.gateway_config();
     config.hedge_min = Duration::from_millis(75);
@@ -218,7 +219,7 @@ async fn a_disk_that_hangs_takes_no_other_of_its_node_along() {
     // Whether the shard that belongs to a target is there, if there is one.
     let is_at_home = |row: &StripeRow, target| {
         let index = ShardIndex::all().find(|index| map.home(row, *index) == Some(TargetId(target)))?;
-        Some(row.override_of(index).is_none())
+        Some(row.override_for(index).is_none())
     };
     let mut seed = 2;
     while !cluster.stripes().await.iter().any(|row| is_at_home(row, 4) == Some(false)) {
@@ -239,7 +240,7 @@ async fn a_disk_that_hangs_takes_no_other_of_its_node_along() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn four_nodes_that_hang_under_load_stop_nobody() {
+async fn four_hung_nodes_do_not_block_requests() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.hedge_min = Duration::from_millis(75);
@@ -252,7 +253,7 @@ async fn four_nodes_that_hang_under_load_stop_nobody() {
     for id in [1, 4, 6, 12] {
         cluster.slow_disk(id, hang);
     }
-    let begun = Instant::now();
+    let started = Instant::now();
     let putting: Vec<_> = (0..32_u64)
         .map(|number| {
             let gateway = gateway.clone();
@@ -265,13 +266,13 @@ async fn four_nodes_that_hang_under_load_stop_nobody() {
     for put in putting {
         put.await.unwrap();
     }
-    assert!(begun.elapsed() < hang, "{:?}, {:?}", begun.elapsed(), gateway.counters());
+    assert!(started.elapsed() < hang, "{:?}, {:?}", started.elapsed(), gateway.counters());
     let rows = cluster.stripes().await;
     assert!(rows.iter().filter(|row| row.data_bytes == 5000).all(|row| row.overrides.len() >= 4));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_full_target_is_passed_over_and_when_all_are_full_the_client_is_told() {
+async fn full_disk_is_skipped_and_all_full_is_an_error() {
     let cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
@@ -290,20 +291,20 @@ async fn a_full_target_is_passed_over_and_when_all_are_full_the_client_is_told()
     for disk in cluster.disks.values() {
         disk.set_faults(full);
     }
-    let refused = loop {
+    let rejected = loop {
         match put(&gateway, "too much", pattern(seed, 10 * MIB)).await {
             Ok(_) => seed += 1,
             Err(error) => break error,
         }
         assert!(seed < 120, "the cluster never filled up");
     };
-    assert!(matches!(refused, WriteError::Full(_)), "{refused}");
+    assert!(matches!(rejected, WriteError::Full(_)), "{rejected}");
     // What was stored is still read.
     assert_same(&gateway, "first", &pattern(1, 100_000)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_flush_is_no_durable_shard() {
+async fn failed_flush_does_not_count_as_durable() {
     let cluster = Cluster::start(15, 1).await;
     let gateway = cluster.gateway().await;
     round_trip(&gateway, "first", 1, 100_000).await;
@@ -347,7 +348,7 @@ async fn damaged_shards_are_read_around_and_counted() {
 
 /// The nodes do not verify what a gateway fetches, and repair it all the same.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damage_that_a_read_meets_is_known_to_its_nodes_and_rebuilt() {
+async fn damage_found_by_reads_is_reported_and_repaired() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     assert!(gateway.metadata().level() >= VERIFY_AT_READER);
@@ -358,10 +359,10 @@ async fn damage_that_a_read_meets_is_known_to_its_nodes_and_rebuilt() {
         let targets = cluster.nodes.iter().filter_map(|(id, node)| node.target(TargetId(*id)));
         targets.map(|target| target.damaged().len()).sum()
     };
-    let soon = async |what: &str, holds: &dyn Fn() -> bool| {
-        let begun = Instant::now();
-        while !holds() {
-            assert!(begun.elapsed() < Duration::from_secs(30), "{what}: {} known", known());
+    let eventually = async |what: &str, condition: &dyn Fn() -> bool| {
+        let started = Instant::now();
+        while !condition() {
+            assert!(started.elapsed() < Duration::from_secs(30), "{what}: {} known", known());
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
@@ -369,21 +370,21 @@ async fn damage_that_a_read_meets_is_known_to_its_nodes_and_rebuilt() {
     assert_same(&gateway, "object", &body).await;
     let met = gateway.counters().bad_shards.load(Ordering::Relaxed);
     assert!(met > 0);
-    soon("every one is noticed", &|| known() as u64 == met).await;
-    cluster.nodes_follow().await;
+    eventually("every one is noticed", &|| known() as u64 == met).await;
+    cluster.sync_nodes_to_map().await;
     let repairs: Vec<_> =
         cluster.nodes.values().map(|node| node.repair(gateway.metadata().clone())).collect();
-    soon("all are rebuilt", &|| known() == 0).await;
+    eventually("all are rebuilt", &|| known() == 0).await;
     // Each is counted when it is stored.
     let rebuilt = || -> u64 { repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum() };
-    soon("each is counted", &|| rebuilt() >= met).await;
+    eventually("each is counted", &|| rebuilt() >= met).await;
     let reconstructions = gateway.counters().reconstructions.load(Ordering::Relaxed);
     assert_same(&gateway, "object", &body).await;
     assert_eq!(gateway.counters().reconstructions.load(Ordering::Relaxed), reconstructions);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn damaged_shards_are_read_around_also_when_the_client_took_its_time() {
+async fn damaged_shards_are_read_around_for_slow_client() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.read_deadline = Duration::from_secs(4);
@@ -391,7 +392,7 @@ async fn damaged_shards_are_read_around_also_when_the_client_took_its_time() {
     let body = pattern(1, 20 * MIB);
     put(&gateway, "object", body.clone()).await.unwrap();
     damage_four_disks(&cluster);
-    let mut reading = gateway.get(&Root, &ObjectKey::new("object").unwrap(), Wanted::All).await.unwrap();
+    let mut reading = gateway.get(&Root, &ObjectKey::new("object").unwrap(), ReadRange::All).await.unwrap();
     let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
     // The second stripe was begun with that.
     tokio::time::sleep(Duration::from_secs(4)).await;
@@ -402,7 +403,7 @@ async fn damaged_shards_are_read_around_also_when_the_client_took_its_time() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_hangs_up_takes_no_time_from_the_reader_whose_stripe_it_waited_for() {
+async fn cancelled_reader_does_not_consume_shared_read_deadline() {
     let cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
     config.read_deadline = Duration::from_secs(4);
@@ -413,8 +414,8 @@ async fn who_hangs_up_takes_no_time_from_the_reader_whose_stripe_it_waited_for()
     // The second stripe is on its way for a while, and so is what replaces its damaged shards.
     let slow = Faults { read_delay: Duration::from_millis(300), ..Faults::default() };
     cluster.disks.values().for_each(|disk| disk.set_faults(slow));
-    let mut other = gateway.get(&Root, &key, Wanted::From(10 * MIB as u64, None)).await.unwrap();
-    let mut reading = gateway.get(&Root, &key, Wanted::All).await.unwrap();
+    let mut other = gateway.get(&Root, &key, ReadRange::From(10 * MIB as u64, None)).await.unwrap();
+    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
     assert!(other.body.next().now_or_never().is_none());
     assert_eq!(gateway.counters().shared_reads.load(Ordering::Relaxed), 1);
@@ -427,7 +428,7 @@ async fn who_hangs_up_takes_no_time_from_the_reader_whose_stripe_it_waited_for()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_was_read_is_handed_out_though_metadata_does_not_say_where_the_rest_is() {
+async fn fetched_data_is_delivered_while_metadata_is_down() {
     const BYTES: usize = 100;
     let mut cluster = Cluster::start(14, 1).await;
     let mut config = cluster.gateway_config();
@@ -454,7 +455,7 @@ async fn what_was_read_is_handed_out_though_metadata_does_not_say_where_the_rest
         IndexCommand::PutObject { bucket, key, precondition, manifest, stripes: vec![row.clone()] }
     };
     gateway.commit(&Root, &key, replace).await.unwrap();
-    let mut reading = gateway.get(&Root, &key, Wanted::All).await.unwrap();
+    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
     cluster.stop_metadata().await;
     let mut found = Vec::new();
     let broken = loop {
@@ -469,7 +470,7 @@ async fn what_was_read_is_handed_out_though_metadata_does_not_say_where_the_rest
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_range_over_two_shards_is_computed_when_the_second_is_late() {
+async fn two_shard_range_is_reconstructed_when_second_is_late() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = pattern(1, 10 * MIB);
@@ -478,13 +479,13 @@ async fn a_range_over_two_shards_is_computed_when_the_second_is_late() {
     let second = gateway.metadata().map().row(group).unwrap().slot(ShardIndex::new(1).unwrap()).target;
     let slow = Faults { read_delay: Duration::from_secs(6), ..Faults::default() };
     cluster.disks[&second.0].set_faults(slow);
-    let seam = Wanted::From(MIB as u64 - 10, Some(MIB as u64 + 10));
-    assert!(read(&gateway, "object", seam).await.unwrap() == body[MIB - 10..MIB + 10]);
+    let boundary = ReadRange::From(MIB as u64 - 10, Some(MIB as u64 + 10));
+    assert!(read(&gateway, "object", boundary).await.unwrap() == body[MIB - 10..MIB + 10]);
     assert_eq!(gateway.counters().reconstructions.load(Ordering::Relaxed), 1, "the slow one was waited for");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn late_shards_are_waited_for_when_the_stripe_cannot_do_without_them() {
+async fn late_shards_are_awaited_when_required() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = pattern(1, 3 * MIB);
@@ -495,16 +496,16 @@ async fn late_shards_are_waited_for_when_the_stripe_cannot_do_without_them() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_hangs_up_before_a_refusal_leaves_only_garbage() {
+async fn disconnect_before_rejection_leaves_only_garbage() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     put(&gateway, "object", pattern(1, 100_000)).await.unwrap();
     let first = cluster.stripes().await[0].id;
-    let commits = || gateway.counters().commit.times.load(Ordering::Relaxed);
+    let commits = || gateway.counters().commit.count.load(Ordering::Relaxed);
     let before = commits();
     let mut body = Body::new(pattern(2, 100_000));
     body.pause = Some(Duration::from_millis(1));
-    let mut putting = Box::pin(gateway.put(&Root, object("object"), &mut body));
+    let mut putting = Box::pin(gateway.try_update(&Root, object("object"), &mut body));
     assert!((&mut putting).now_or_never().is_none());
     // It was authorised before this, so that its commit is refused.
     let name = BucketName::new("another").unwrap();
@@ -516,9 +517,9 @@ async fn who_hangs_up_before_a_refusal_leaves_only_garbage() {
     drop(putting);
     let stripe = StripeId { counter: first.counter + 1, ..first };
     let is_gone = async || {
-        let query = IndexQuery::Fates { stripes: vec![stripe] };
-        let answer = gateway.metadata().query(stripe.meta_group, query).await.unwrap().answer;
-        answer == IndexAnswer::Fates(vec![StripeFate::Gone])
+        let query = IndexQuery::StripeStates { stripes: vec![stripe] };
+        let response = gateway.metadata().query(stripe.meta_group, query).await.unwrap().response;
+        response == IndexResponse::StripeStates(vec![StripeState::Garbage])
     };
     let collected = async {
         while !is_gone().await {
@@ -530,12 +531,12 @@ async fn who_hangs_up_before_a_refusal_leaves_only_garbage() {
 
 /// Flips a bit: of one parity shard, before that is summed, and of what it rebuilds.
 #[derive(Default, Debug)]
-struct Erring {
+struct FaultyCodec {
     parity: usize,
     in_rebuilt: AtomicBool,
 }
 
-impl Codec for Erring {
+impl Codec for FaultyCodec {
     fn name(&self) -> &'static str {
         "erring"
     }
@@ -575,9 +576,12 @@ impl Codec for Erring {
 }
 
 /// An object of one stripe that was stored by an erring codec, and whose first data shards are lost.
-async fn stored_by_erring(parity: usize, lost: usize) -> (Cluster, Gateway, Arc<Erring>, Vec<u8>) {
+async fn store_with_faulty_codec(
+    parity: usize,
+    lost: usize,
+) -> (Cluster, Gateway, Arc<FaultyCodec>, Vec<u8>) {
     let mut cluster = Cluster::start(14, 1).await;
-    let codec = Arc::new(Erring { parity, ..Erring::default() });
+    let codec = Arc::new(FaultyCodec { parity, ..FaultyCodec::default() });
     let mut config = cluster.gateway_config();
     config.codec = codec.clone();
     let gateway = cluster.gateway_with(config).await;
@@ -592,19 +596,19 @@ async fn stored_by_erring(parity: usize, lost: usize) -> (Cluster, Gateway, Arc<
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn computed_bytes_that_are_wrong_are_never_sent() {
-    let (_cluster, gateway, codec, body) = stored_by_erring(0, 1).await;
+async fn wrong_reconstruction_is_never_sent() {
+    let (_cluster, gateway, codec, body) = store_with_faulty_codec(0, 1).await;
     // By way of another parity shard.
     assert_same(&gateway, "object", &body).await;
     codec.in_rebuilt.store(true, Ordering::Relaxed);
-    let refused = read(&gateway, "object", Wanted::All).await;
-    assert!(matches!(refused, Err(ReadError::Unavailable(_))), "{:?}", refused.map(|bytes| bytes.len()));
+    let rejected = read(&gateway, "object", ReadRange::All).await;
+    assert!(matches!(rejected, Err(ReadError::Unavailable(_))), "{:?}", rejected.map(|bytes| bytes.len()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn ten_good_shards_are_found_whichever_parity_was_wrong_when_it_was_stored() {
+async fn read_succeeds_with_any_one_bad_parity_shard() {
     for parity in 0..4 {
-        let (_cluster, gateway, _codec, body) = stored_by_erring(parity, 3).await;
+        let (_cluster, gateway, _codec, body) = store_with_faulty_codec(parity, 3).await;
         assert_same(&gateway, "object", &body).await;
     }
 }

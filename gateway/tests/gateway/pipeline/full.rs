@@ -18,7 +18,7 @@ async fn store_until(
     cluster: &Cluster,
     gateway: &Gateway,
     stored: &mut Vec<String>,
-    away: usize,
+    displaced: usize,
 ) -> Option<WriteError> {
     for _ in 0..80 {
         let key = format!("object-{}", stored.len());
@@ -26,7 +26,7 @@ async fn store_until(
             Ok(_) => stored.push(key),
             Err(error) => return Some(error),
         }
-        if cluster.stripes().await.iter().any(|row| row.overrides.len() >= away) {
+        if cluster.stripes().await.iter().any(|row| row.overrides.len() >= displaced) {
             return None;
         }
     }
@@ -34,53 +34,53 @@ async fn store_until(
 }
 
 /// How many nodes may be lost of the stripe that survives the least.
-async fn survives(cluster: &Cluster) -> Option<usize> {
-    let map = cluster.nodes_follow().await;
+async fn min_node_tolerance(cluster: &Cluster) -> Option<usize> {
+    let map = cluster.sync_nodes_to_map().await;
     cluster.stripes().await.iter().map(|row| map.redundancy(row).survives).min().flatten()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_acknowledged_survives_two_nodes_however_many_disks_are_full() {
+async fn acknowledged_objects_survive_two_nodes_despite_full_disks() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let mut stored = Vec::new();
     // Numbered from 0: seven nodes have room.
     fill(&cluster, 0..=6);
     assert!(store_until(&cluster, &gateway, &mut stored, 7).await.is_none());
-    assert_eq!(survives(&cluster).await, Some(2));
+    assert_eq!(min_node_tolerance(&cluster).await, Some(2));
 
     fill(&cluster, 7..=7);
-    let refused = store_until(&cluster, &gateway, &mut stored, 15).await.expect("six nodes are too few");
-    let text = refused.to_string();
-    assert!(matches!(refused, WriteError::Full(_)), "{text}");
+    let rejected = store_until(&cluster, &gateway, &mut stored, 15).await.expect("six nodes are too few");
+    let text = rejected.to_string();
+    assert!(matches!(rejected, WriteError::Full(_)), "{text}");
     assert!(text.contains("would not survive the loss of 2 nodes") && text.contains("t7 of n7"), "{text}");
     assert!(!text.contains("t9 of n9"), "{text}");
     // Small objects and those of several stripes go the same way.
     for bytes in [5000, 25 * MIB] {
-        let refused = put(&gateway, "another", pattern(1, bytes)).await;
-        assert!(matches!(refused, Err(WriteError::Full(_))), "{refused:?}");
+        let rejected = put(&gateway, "another", pattern(1, bytes)).await;
+        assert!(matches!(rejected, Err(WriteError::Full(_))), "{rejected:?}");
     }
-    assert_eq!(survives(&cluster).await, Some(2));
+    assert_eq!(min_node_tolerance(&cluster).await, Some(2));
     for (number, key) in (0..).zip(&stored) {
         assert_same(&gateway, key, &pattern(number, 10 * MIB)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_are_away_are_no_reason_to_refuse() {
+async fn down_nodes_do_not_cause_rejection() {
     let mut cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for id in 5..14 {
         cluster.stop_node(id).await;
     }
     put(&gateway, "on five nodes", pattern(1, MIB)).await.unwrap();
-    assert_eq!(survives(&cluster).await, Some(1));
+    assert_eq!(min_node_tolerance(&cluster).await, Some(1));
     // Five nodes survive the loss of one, and so do four.
     fill(&cluster, 0..=0);
     let mut stored = Vec::new();
     assert!(store_until(&cluster, &gateway, &mut stored, 10).await.is_none());
-    assert_eq!(survives(&cluster).await, Some(1));
+    assert_eq!(min_node_tolerance(&cluster).await, Some(1));
     fill(&cluster, 1..=1);
-    let refused = store_until(&cluster, &gateway, &mut stored, 15).await.expect("three nodes are too few");
-    assert!(refused.to_string().contains("the loss of a node"), "{refused}");
+    let rejected = store_until(&cluster, &gateway, &mut stored, 15).await.expect("three nodes are too few");
+    assert!(rejected.to_string().contains("the loss of a node"), "{rejected}");
 }

@@ -38,7 +38,7 @@ async fn keeps_tolerance_or_rejects(cluster: Cluster, full: [u32; 2], expected: 
     assert!(first.is_none(), "{first:?}");
     let second = fill_and_store(&cluster, &gateway, full[1], &mut stored).await;
     assert!(matches!(second, Some(WriteError::Full(_))), "{second:?}");
-    let map = cluster.nodes_follow().await;
+    let map = cluster.sync_nodes_to_map().await;
     for row in cluster.stripes().await {
         assert_eq!(map.stripe_tolerance(&row), Some(expected), "{:?}", row.overrides);
     }

@@ -17,7 +17,7 @@ const BODY_BYTES: usize = 3 << 20;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
-    Works,
+    Up,
     /// Connections break, and there are no new ones.
     Cut,
     /// Nothing comes through, and nobody is told.
@@ -33,20 +33,20 @@ struct Rail {
 
 impl Rail {
     fn new(address: &'static str) -> Self {
-        Self { address, state: watch::Sender::new(State::Works), connections: Arc::default() }
+        Self { address, state: watch::Sender::new(State::Up), connections: Arc::default() }
     }
 
     /// Where a node is reached by it.
-    fn lead_to(&self, node: SocketAddr) -> String {
+    fn proxy_to(&self, node: SocketAddr) -> String {
         let listener = std::net::TcpListener::bind((self.address, 0)).unwrap();
         listener.set_nonblocking(true).unwrap();
         let at = Endpoint::Tcp(listener.local_addr().unwrap()).to_string();
         let listener = TcpListener::from_std(listener).unwrap();
         let (state, connections) = (self.state.subscribe(), self.connections.clone());
         tokio::spawn(async move {
-            while let Ok((near, _)) = listener.accept().await {
+            while let Ok((downstream, _)) = listener.accept().await {
                 if *state.borrow() != State::Cut {
-                    tokio::spawn(carry(near, node, state.clone(), connections.clone()));
+                    tokio::spawn(relay(downstream, node, state.clone(), connections.clone()));
                 }
             }
         });
@@ -58,27 +58,27 @@ impl Rail {
     }
 }
 
-async fn carry(
-    mut near: TcpStream,
+async fn relay(
+    mut downstream: TcpStream,
     node: SocketAddr,
     mut state: watch::Receiver<State>,
     connections: Arc<AtomicUsize>,
 ) {
-    let Ok(mut far) = TcpStream::connect(node).await else { return };
+    let Ok(mut upstream) = TcpStream::connect(node).await else { return };
     connections.fetch_add(1, Ordering::Relaxed);
     tokio::select! {
         biased;
-        _ = state.wait_for(|state| *state != State::Works) => {}
-        _ = copy_bidirectional(&mut near, &mut far) => {}
+        _ = state.wait_for(|state| *state != State::Up) => {}
+        _ = copy_bidirectional(&mut downstream, &mut upstream) => {}
     }
     // Both ends stay open as long as nobody is to notice.
     let _ = state.wait_for(|state| *state != State::Silent).await;
     connections.fetch_sub(1, Ordering::Relaxed);
 }
 
-async fn eventually(what: &str, is_so: impl Fn() -> bool) {
+async fn eventually(what: &str, condition: impl Fn() -> bool) {
     let waiting = async {
-        while !is_so() {
+        while !condition() {
             sleep(Duration::from_millis(10)).await;
         }
     };
@@ -94,16 +94,16 @@ async fn requests(gateway: &Gateway, client: u64, served: &AtomicUsize) {
     }
 }
 
-async fn one_link_takes_over_when_the_other(fails: State) {
+async fn assert_failover(failure: State) {
     let rails = [Rail::new("127.0.0.2"), Rail::new("127.0.0.3")];
     let cluster = Cluster::start_hybrid(NODES, |_, endpoints| {
         let Ok(Endpoint::Tcp(node)) = endpoints[1].parse() else { panic!("{endpoints:?}") };
-        rails.iter().map(|rail| rail.lead_to(node)).collect()
+        rails.iter().map(|rail| rail.proxy_to(node)).collect()
     })
     .await;
     let mut config = cluster.gateway_config();
     config.fabric = Fabric::Only(Provider::Tcp);
-    config.better_fabric_every = Duration::from_millis(300);
+    config.fabric_upgrade_interval = Duration::from_millis(300);
     config.node_down_after = Duration::from_secs(2);
     // Only the gateway itself can notice in time that nothing comes any more.
     config.tunables.operation_timeout = Duration::from_secs(600);
@@ -113,17 +113,17 @@ async fn one_link_takes_over_when_the_other(fails: State) {
 
     let served = AtomicUsize::new(0);
     let story = async {
-        let serves_more = async |many: usize| {
+        let wait_for_requests = async |count: usize| {
             let before = served.load(Ordering::Relaxed);
-            eventually("requests are served", || served.load(Ordering::Relaxed) >= before + many).await;
+            eventually("requests are served", || served.load(Ordering::Relaxed) >= before + count).await;
         };
-        serves_more(2).await;
-        rails[0].state.send_replace(fails);
+        wait_for_requests(2).await;
+        rails[0].state.send_replace(failure);
         eventually("the other link has all", || connections()[1] >= 14).await;
-        serves_more(4).await;
-        rails[0].state.send_replace(State::Works);
+        wait_for_requests(4).await;
+        rails[0].state.send_replace(State::Up);
         eventually("both links are used again", || connections() == [7, 7]).await;
-        serves_more(2).await;
+        wait_for_requests(2).await;
     };
     tokio::select! {
         () = story => {}
@@ -135,10 +135,10 @@ async fn one_link_takes_over_when_the_other(fails: State) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_one_of_two_links_is_cut() {
-    one_link_takes_over_when_the_other(State::Cut).await;
+    assert_failover(State::Cut).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_one_of_two_links_goes_silent() {
-    one_link_takes_over_when_the_other(State::Silent).await;
+    assert_failover(State::Silent).await;
 }

@@ -7,11 +7,11 @@ use std::time::Duration;
 use tenfour_encryption::DataKey;
 use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_kms::master::MasterKeys;
-use tenfour_kms::{Asked, KeysConfig};
+use tenfour_kms::{EncryptionRequest, KeysConfig};
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
-use tenfour_ops::encryption::{Encrypting, Sought, unlock};
-use tenfour_ops::requester::{Requester, Wants};
-use tenfour_ops::transfer::{Destination, OpenBucket, Wanted};
+use tenfour_ops::encryption::{ReadScope, WriteEncryption, unlock};
+use tenfour_ops::requester::{AccessRequest, Requester};
+use tenfour_ops::transfer::{Destination, OpenBucket, ReadRange};
 use tenfour_rdma::Provider;
 use tenfour_types::{BucketName, Headers, ObjectKey};
 use tokio::time::timeout;
@@ -27,7 +27,7 @@ async fn repack(gateway: &Gateway) -> usize {
     moved
 }
 
-async fn until_there_are(cluster: &Cluster, stripes: usize) {
+async fn wait_for_stripe_count(cluster: &Cluster, stripes: usize) {
     let waited = async {
         while cluster.stripes().await.len() != stripes {
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -37,8 +37,8 @@ async fn until_there_are(cluster: &Cluster, stripes: usize) {
 }
 
 /// Shards that are asked for when all of these are read.
-async fn shards_asked(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
-    let fetched = || gateway.counters().traffic.of(Provider::Shm).fetched_shards.load(Ordering::Relaxed);
+async fn shards_fetched(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
+    let fetched = || gateway.counters().traffic.get(Provider::Shm).fetched_shards.load(Ordering::Relaxed);
     let before = fetched();
     for (key, image) in images {
         assert_same(gateway, key, image).await;
@@ -47,7 +47,7 @@ async fn shards_asked(gateway: &Gateway, images: &[(String, Vec<u8>)]) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn images_that_came_alone_are_read_from_one_node_each_afterwards() {
+async fn repacked_lone_objects_are_read_from_one_node() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let images: Vec<_> =
@@ -55,30 +55,31 @@ async fn images_that_came_alone_are_read_from_one_node_each_afterwards() {
     for (key, image) in &images {
         put(&gateway, key, image.clone()).await.unwrap();
     }
-    assert_eq!(shards_asked(&gateway, &images).await, 360);
+    assert_eq!(shards_fetched(&gateway, &images).await, 360);
     let version =
-        gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), Wanted::Head).await.unwrap().manifest;
+        gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head).await.unwrap().manifest;
 
     let moved = repack(&gateway).await;
     assert!(moved >= 20 && moved.is_multiple_of(10), "{moved} of 36: ten in a stripe, by metadata group");
-    until_there_are(&cluster, 36 - moved + moved / 10).await;
-    assert_eq!(shards_asked(&gateway, &images).await as usize, moved + 10 * (36 - moved));
-    let same = gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), Wanted::Head).await.unwrap().manifest;
+    wait_for_stripe_count(&cluster, 36 - moved + moved / 10).await;
+    assert_eq!(shards_fetched(&gateway, &images).await as usize, moved + 10 * (36 - moved));
+    let same =
+        gateway.get(&Root, &ObjectKey::new("image-7").unwrap(), ReadRange::Head).await.unwrap().manifest;
     assert_eq!(same, version, "nothing else of it has changed");
     assert_eq!(repack(&gateway).await, 0, "once is enough");
 }
 
 /// The administrator's wish.
-fn wants() -> Wants {
-    Requester::new("root", "secret").wants(BucketName::new("bucket").unwrap(), None)
+fn root_access() -> AccessRequest {
+    Requester::new("root", "secret").access_request(BucketName::new("bucket").unwrap(), None)
 }
 
 /// Stores it in plain text, or encrypted by the cluster's key.
 async fn store(gateway: &Gateway, key: &ObjectKey, image: &[u8], is_encrypted: bool) {
-    let asked = is_encrypted.then_some(Asked::S3);
-    let encrypting = Encrypting::new(gateway, &wants(), asked).await.unwrap();
+    let encryption_request = is_encrypted.then_some(EncryptionRequest::S3);
+    let encrypting = WriteEncryption::new(gateway, &root_access(), encryption_request).await.unwrap();
     let mut headers = Headers::default();
-    encrypting.mark(&mut headers);
+    encrypting.add_to_headers(&mut headers);
     let to = Destination::Object { key: key.clone(), headers, precondition: Precondition::None };
     encrypting.store(gateway, &Root, to, &mut Body::new(image.to_vec())).await.unwrap();
 }
@@ -93,9 +94,9 @@ async fn delete(gateway: &Gateway, key: &ObjectKey) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_left_of_stripes_lets_their_space_go_also_when_it_is_encrypted() {
+async fn repacking_frees_sparse_stripes_including_encrypted() {
     let cluster = Cluster::start(14, 1).await;
-    let masters = MasterKeys::one(&DataKey::random());
+    let masters = MasterKeys::single(&DataKey::random());
     let config =
         GatewayConfig { keys: KeysConfig { masters, ..KeysConfig::default() }, ..cluster.gateway_config() };
     let gateway = cluster.gateway_with(config).await;
@@ -110,23 +111,23 @@ async fn what_is_left_of_stripes_lets_their_space_go_also_when_it_is_encrypted()
     for ten in all.chunks(10) {
         join_all(ten.iter().map(|(number, (key, image))| store(&gateway, key, image, number % 2 == 0))).await;
     }
-    let (left, gone): (Vec<_>, Vec<_>) = all.into_iter().partition(|(number, _)| number % 10 < 2);
-    for (_, (key, _)) in gone {
+    let (survivors, deleted): (Vec<_>, Vec<_>) = all.into_iter().partition(|(number, _)| number % 10 < 2);
+    for (_, (key, _)) in deleted {
         delete(&gateway, key).await;
     }
     let live = async || -> usize { cluster.stripes().await.iter().map(|row| row.live_bytes as usize).sum() };
-    let let_go = async {
-        while live().await != left.len() * IMAGE_BYTES {
+    let reclaimed = async {
+        while live().await != survivors.len() * IMAGE_BYTES {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    timeout(Duration::from_secs(60), let_go).await.expect("what was deleted is let go");
+    timeout(Duration::from_secs(60), reclaimed).await.expect("what was deleted is let go");
 
     assert_eq!(repack(&gateway).await, 20);
-    until_there_are(&cluster, 2).await;
-    for (_, (key, image)) in left {
-        let mut reading = gateway.get(&Root, key, Wanted::All).await.unwrap().boxed();
-        unlock(&gateway, &wants(), &mut reading, None, Sought::Bytes).await.unwrap();
+    wait_for_stripe_count(&cluster, 2).await;
+    for (_, (key, image)) in survivors {
+        let mut reading = gateway.get(&Root, key, ReadRange::All).await.unwrap().boxed();
+        unlock(&gateway, &root_access(), &mut reading, None, ReadScope::Bytes).await.unwrap();
         let mut found = Vec::new();
         while let Some(bytes) = reading.body.next().await {
             found.extend_from_slice(&bytes.unwrap());
@@ -136,9 +137,9 @@ async fn what_is_left_of_stripes_lets_their_space_go_also_when_it_is_encrypted()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_object_that_cannot_be_read_keeps_no_other_from_being_stored_again() {
+async fn unreadable_object_does_not_block_repacking() {
     let cluster = Cluster::start(14, 1).await;
-    let masters = MasterKeys::one(&DataKey::random());
+    let masters = MasterKeys::single(&DataKey::random());
     let config =
         GatewayConfig { keys: KeysConfig { masters, ..KeysConfig::default() }, ..cluster.gateway_config() };
     let gateway = cluster.gateway_with(config).await;
@@ -155,8 +156,8 @@ async fn an_object_that_cannot_be_read_keeps_no_other_from_being_stored_again() 
     let without_key = cluster.gateway_with(cluster.gateway_config()).await;
     assert_eq!(repack(&without_key).await, 10);
     for (key, image) in keys.iter().zip(&images) {
-        let mut reading = gateway.get(&Root, key, Wanted::All).await.unwrap().boxed();
-        unlock(&gateway, &wants(), &mut reading, None, Sought::Bytes).await.unwrap();
+        let mut reading = gateway.get(&Root, key, ReadRange::All).await.unwrap().boxed();
+        unlock(&gateway, &root_access(), &mut reading, None, ReadScope::Bytes).await.unwrap();
         let mut found = Vec::new();
         while let Some(bytes) = reading.body.next().await {
             found.extend_from_slice(&bytes.unwrap());

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use tenfour_gateway::Gateway;
 use tenfour_metadata_client::api::{IndexCommand, Precondition};
 use tenfour_node::Node;
-use tenfour_ops::transfer::{Destination, OpenBucket, ReadError, SourceError, Wanted, WriteError};
+use tenfour_ops::transfer::{Destination, OpenBucket, ReadError, ReadRange, SourceError, WriteError};
 use tenfour_rdma::Provider;
 use tenfour_types::ObjectKey;
 use tokio::time::timeout;
@@ -19,7 +19,9 @@ const IMAGE_BYTES: usize = 100 << 10;
 async fn put_all(gateway: &Gateway, objects: &[(String, Vec<u8>)]) {
     let putting = objects.iter().map(|(key, body)| {
         let (gateway, key, body) = (gateway.clone(), key.clone(), body.clone());
-        tokio::spawn(async move { gateway.put(&Root, object(&key), &mut Body::new(body)).await.unwrap() })
+        tokio::spawn(
+            async move { gateway.try_update(&Root, object(&key), &mut Body::new(body)).await.unwrap() },
+        )
     });
     for put in join_all(putting).await {
         put.unwrap();
@@ -37,7 +39,7 @@ fn used_bytes(cluster: &Cluster) -> usize {
 
 /// Shards that were asked of nodes, and their bytes.
 fn fetched(gateway: &Gateway) -> (u64, u64) {
-    let traffic = gateway.counters().traffic.of(Provider::Shm);
+    let traffic = gateway.counters().traffic.get(Provider::Shm);
     (traffic.fetched_shards.load(Ordering::Relaxed), traffic.fetched_bytes.load(Ordering::Relaxed))
 }
 
@@ -52,7 +54,7 @@ async fn delete(gateway: &Gateway, key: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn objects_that_come_together_share_stripes_and_each_is_its_own() {
+async fn concurrent_objects_share_stripes_and_stay_independent() {
     let mut cluster = Cluster::start(14, 1).await;
     let (gateway, other) = (cluster.gateway().await, cluster.gateway().await);
     let objects: Vec<(String, Vec<u8>)> = (0..96)
@@ -67,7 +69,7 @@ async fn objects_that_come_together_share_stripes_and_each_is_its_own() {
     for (key, body) in &objects {
         assert_same(&other, key, body).await;
         let (from, end) = (body.len() / 3, body.len() / 2 + 1);
-        let range = Wanted::From(from as u64, Some(end as u64));
+        let range = ReadRange::From(from as u64, Some(end as u64));
         assert!(read(&gateway, key, range).await.unwrap() == body[from..end], "{key}");
     }
     // Without four nodes each is computed from the others' shards.
@@ -80,7 +82,7 @@ async fn objects_that_come_together_share_stripes_and_each_is_its_own() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_is_refused_slow_wrong_or_gone_holds_up_nobody_else() {
+async fn failing_or_slow_clients_do_not_block_others() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let slow = tokio::spawn({
@@ -88,47 +90,47 @@ async fn who_is_refused_slow_wrong_or_gone_holds_up_nobody_else() {
         async move {
             let mut body = Body::new(pattern(1, 4096));
             body.pause = Some(Duration::from_secs(20));
-            gateway.put(&Root, object("slow"), &mut body).await
+            gateway.try_update(&Root, object("slow"), &mut body).await
         }
     });
-    let begun = Instant::now();
+    let started = Instant::now();
     let objects: Vec<(String, Vec<u8>)> =
         (0..40).map(|number| (format!("object-{number}"), pattern(number, 4096))).collect();
-    let if_there = Destination::Object {
+    let if_exists = Destination::Object {
         key: ObjectKey::new("refused").unwrap(),
         headers: tenfour_types::Headers::default(),
         precondition: Precondition::Present,
     };
-    let (mut refused, mut cut) = (Body::new(pattern(2, 4096)), Body::new(pattern(3, 4096)).cut(1));
+    let (mut rejected, mut cut) = (Body::new(pattern(2, 4096)), Body::new(pattern(3, 4096)).truncated(1));
     let mut wrong = Body::new(pattern(4, 4096));
     wrong.md5 = Some([0; 16]);
-    let mut gone = Body::new(pattern(5, 4096));
-    let ((), refused, cut, wrong, _) = tokio::join!(
+    let mut disconnected = Body::new(pattern(5, 4096));
+    let ((), rejected, cut, wrong, _) = tokio::join!(
         put_all(&gateway, &objects),
-        gateway.put(&Root, if_there, &mut refused),
-        gateway.put(&Root, object("cut"), &mut cut),
-        gateway.put(&Root, object("wrong"), &mut wrong),
-        timeout(Duration::from_micros(300), gateway.put(&Root, object("gone"), &mut gone)),
+        gateway.try_update(&Root, if_exists, &mut rejected),
+        gateway.try_update(&Root, object("cut"), &mut cut),
+        gateway.try_update(&Root, object("wrong"), &mut wrong),
+        timeout(Duration::from_micros(300), gateway.try_update(&Root, object("gone"), &mut disconnected)),
     );
-    assert!(matches!(refused, Err(WriteError::NoSuchKey)), "{refused:?}");
+    assert!(matches!(rejected, Err(WriteError::NoSuchKey)), "{rejected:?}");
     assert!(matches!(cut, Err(WriteError::Source(SourceError::Truncated))), "{cut:?}");
     assert!(matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))), "{wrong:?}");
-    assert!(begun.elapsed() < Duration::from_secs(15), "{:?}", begun.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
     assert!(!slow.is_finished());
     slow.abort();
     for (key, body) in &objects {
         assert_same(&gateway, key, body).await;
     }
     for key in ["refused", "cut", "wrong", "slow"] {
-        assert!(matches!(read(&gateway, key, Wanted::All).await, Err(ReadError::NoSuchKey)), "{key}");
+        assert!(matches!(read(&gateway, key, ReadRange::All).await, Err(ReadError::NoSuchKey)), "{key}");
     }
     // Who hung up may have been committed before.
-    let gone = read(&gateway, "gone", Wanted::All).await.map_or(0, |bytes| bytes.len());
-    assert_eq!(live_bytes(&cluster).await, 40 * 4096 + gone);
+    let disconnected = read(&gateway, "gone", ReadRange::All).await.map_or(0, |bytes| bytes.len());
+    assert_eq!(live_bytes(&cluster).await, 40 * 4096 + disconnected);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn images_that_come_together_take_little_disk_and_their_gets_few_nodes() {
+async fn packed_objects_use_little_disk_and_few_nodes() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     let images: Vec<(String, Vec<u8>)> =
@@ -141,11 +143,11 @@ async fn images_that_come_together_take_little_disk_and_their_gets_few_nodes() {
     for (key, image) in &images {
         assert_same(&gateway, key, image).await;
     }
-    let asked = fetched(&gateway).0 - before.0;
-    assert!(asked < 4 * images.len() as u64, "{asked} shards for {} images", images.len());
+    let fetches = fetched(&gateway).0 - before.0;
+    assert!(fetches < 4 * images.len() as u64, "{fetches} shards for {} images", images.len());
 
     let (before, (key, image)) = (fetched(&gateway), &images[40]);
-    let byte = Wanted::From(50_000, Some(50_001));
+    let byte = ReadRange::From(50_000, Some(50_001));
     assert!(read(&gateway, key, byte).await.unwrap() == image[50_000..50_001]);
     let after = fetched(&gateway);
     assert!(after.0 - before.0 == 1 && after.1 - before.1 <= 16 << 10, "one block: {before:?} {after:?}");
@@ -160,16 +162,16 @@ async fn images_that_come_together_take_little_disk_and_their_gets_few_nodes() {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let soon = Duration::from_secs(60);
-    timeout(soon, rows(1)).await.expect("one stripe is left");
+    let limit = Duration::from_secs(60);
+    timeout(limit, rows(1)).await.expect("one stripe is left");
     assert_eq!(live_bytes(&cluster).await, IMAGE_BYTES);
     assert_same(&gateway, &last.0, &last.1).await;
     delete(&gateway, &last.0).await;
-    timeout(soon, rows(0)).await.expect("none is left");
+    timeout(limit, rows(0)).await.expect("none is left");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_comes_alone_is_cut_over_ten_nodes_whatever_its_length() {
+async fn lone_object_is_split_over_ten_nodes() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway_that_never_hedges().await;
     for bytes in [65_536, 65_537, IMAGE_BYTES, 262_144, 262_145] {
@@ -184,7 +186,7 @@ async fn who_comes_alone_is_cut_over_ten_nodes_whatever_its_length() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn slow_clients_with_long_objects_leave_room_for_short_ones() {
+async fn slow_large_uploads_leave_memory_for_small_ones() {
     let cluster = Cluster::start(14, 1).await;
     let gateway = cluster.gateway().await;
     let body = Bytes::from(pattern(1, 262_144));
@@ -193,17 +195,17 @@ async fn slow_clients_with_long_objects_leave_room_for_short_ones() {
         .map(|number| {
             let (gateway, mut body) = (gateway.clone(), Body::new(body.clone()));
             body.pause = Some(Duration::from_secs(600));
-            tokio::spawn(
-                async move { gateway.put(&Root, object(&format!("slow-{number}")), &mut body).await },
-            )
+            tokio::spawn(async move {
+                gateway.try_update(&Root, object(&format!("slow-{number}")), &mut body).await
+            })
         })
         .collect();
     tokio::time::sleep(Duration::from_millis(300)).await;
     // Less than a request waits for memory before it is refused.
-    let soon = Duration::from_secs(10);
+    let limit = Duration::from_secs(10);
     for bytes in [4096, 65_536, 262_144] {
         let quick = put(&gateway, "quick", pattern(2, bytes));
-        timeout(soon, quick).await.unwrap_or_else(|_| panic!("{bytes} bytes wait")).unwrap();
+        timeout(limit, quick).await.unwrap_or_else(|_| panic!("{bytes} bytes wait")).unwrap();
     }
     assert!(slow.iter().all(|slow| !slow.is_finished()));
     slow.iter().for_each(tokio::task::JoinHandle::abort);

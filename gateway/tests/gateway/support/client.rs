@@ -29,16 +29,16 @@ pub struct Call {
     /// What it is signed for.
     pub service: &'static str,
     /// The header that has the date.
-    pub dated: &'static str,
+    pub date_header: &'static str,
 }
 
-pub struct Answer {
+pub struct TestResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub body: Result<Bytes, String>,
 }
 
-impl Answer {
+impl TestResponse {
     pub fn text(&self) -> String {
         String::from_utf8_lossy(self.body.as_ref().unwrap()).into_owned()
     }
@@ -63,7 +63,7 @@ impl Call {
             user: (user.0.to_owned(), user.1.to_owned()),
             region: "us-east-1".to_owned(),
             service: "s3",
-            dated: "x-amz-date",
+            date_header: "x-amz-date",
         }
     }
 
@@ -100,21 +100,21 @@ impl Call {
     }
 
     /// With the date in this header.
-    pub fn dated(mut self, name: &'static str) -> Self {
-        self.dated = name;
+    pub fn date_header(mut self, name: &'static str) -> Self {
+        self.date_header = name;
         self
     }
 
     /// The request, signed.
     pub fn request(&self, address: SocketAddr) -> Request<Full<Bytes>> {
-        let (stamp, scope) = dated(OffsetDateTime::now_utc());
+        let (timestamp, scope) = timestamp_and_scope(OffsetDateTime::now_utc());
         let scope = scope.replace("us-east-1/s3", &format!("{}/{}", self.region, self.service));
         let mut headers = self.headers.clone();
         // Of the test's choice, if it has one.
         if !headers.iter().any(|(name, _)| name == "host") {
             headers.push(("host".into(), address.to_string()));
         }
-        headers.push((self.dated.into(), stamp.clone()));
+        headers.push((self.date_header.into(), timestamp.clone()));
         headers.push(("x-amz-content-sha256".into(), self.payload.clone()));
         headers.sort();
         let names: Vec<&str> = headers.iter().map(|(name, _)| name.as_str()).collect();
@@ -130,7 +130,7 @@ impl Call {
         let canonical =
             format!("{}\n{path}\n{}\n{lines}\n{names}\n{}", self.method, pairs.join("&"), self.payload);
         let text = format!(
-            "AWS4-HMAC-SHA256\n{stamp}\n{scope}\n{}",
+            "AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}",
             hex::encode(digest(&SHA256, canonical.as_bytes()))
         );
         let signature = sign(&self.user.1, &scope, &text);
@@ -156,7 +156,7 @@ impl Call {
         text + "\r\n"
     }
 
-    pub async fn send(&self, address: SocketAddr) -> Answer {
+    pub async fn send(&self, address: SocketAddr) -> TestResponse {
         send(address, self.request(address)).await
     }
 }
@@ -168,13 +168,13 @@ pub fn form(
     signed: OffsetDateTime,
     until: OffsetDateTime,
 ) -> Request<Full<Bytes>> {
-    let (stamp, scope) = dated(signed);
+    let (timestamp, scope) = timestamp_and_scope(signed);
     let credential = format!("{}/{scope}", user.0);
     let fields = [
         ("key", "k"),
         ("x-amz-algorithm", "AWS4-HMAC-SHA256"),
         ("x-amz-credential", &credential),
-        ("x-amz-date", &stamp),
+        ("x-amz-date", &timestamp),
     ];
     let conditions = fields.map(|(name, value)| format!("{{\"{name}\":\"{value}\"}}")).join(",");
     let until = until.format(&Rfc3339).unwrap();
@@ -192,10 +192,10 @@ pub fn form(
 }
 
 /// A time, and the scope of what is signed then.
-fn dated(time: OffsetDateTime) -> (String, String) {
+fn timestamp_and_scope(time: OffsetDateTime) -> (String, String) {
     let day = format!("{:04}{:02}{:02}", time.year(), u8::from(time.month()), time.day());
-    let stamp = format!("{day}T{:02}{:02}{:02}Z", time.hour(), time.minute(), time.second());
-    (stamp, format!("{day}/us-east-1/s3/aws4_request"))
+    let timestamp = format!("{day}T{:02}{:02}{:02}Z", time.hour(), time.minute(), time.second());
+    (timestamp, format!("{day}/us-east-1/s3/aws4_request"))
 }
 
 fn sign(secret_key: &str, scope: &str, text: &str) -> String {
@@ -209,7 +209,7 @@ fn mac(key: &[u8], text: &[u8]) -> Vec<u8> {
 }
 
 /// Sends a request over a connection of its own.
-pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> Answer {
+pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> TestResponse {
     let stream = TcpStream::connect(address).await.unwrap();
     let mut client = hyper::client::conn::http1::Builder::new();
     let (mut sender, connection) = client.max_headers(4096).handshake(TokioIo::new(stream)).await.unwrap();
@@ -218,5 +218,5 @@ pub async fn send(address: SocketAddr, request: Request<Full<Bytes>>) -> Answer 
     let (parts, body) = response.into_parts();
     let body = body.collect().await.map(Collected::to_bytes).map_err(|error| error.to_string());
     driver.abort();
-    Answer { status: parts.status, headers: parts.headers, body }
+    TestResponse { status: parts.status, headers: parts.headers, body }
 }

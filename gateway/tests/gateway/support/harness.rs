@@ -11,14 +11,14 @@ use tenfour_gateway::{Gateway, GatewayConfig};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::Heartbeat;
 use tenfour_metadata_client::api::{
-    Bucket, ClusterCommand, Config, IndexAnswer, IndexQuery, Precondition, User,
+    Bucket, ClusterCommand, Config, IndexQuery, IndexResponse, Precondition, User,
 };
 use tenfour_metadata_client::{Metadata, MetadataConfig};
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::{Node, NodeConfig, TargetConfig};
 use tenfour_ops::transfer::{
-    AccessError, Authorise, Destination, Digested, ReadError, Sink, Source, SourceError, Stored, Summary,
-    Wanted, WriteError,
+    AccessError, Authorise, ComputedDigests, Destination, ReadError, ReadRange, Sink, Source, SourceError,
+    Stored, Summary, WriteError,
 };
 use tenfour_placement::ClusterMap;
 use tenfour_rdma::{Advertised, ClusterKey, Endpoint, Fabric, Provider};
@@ -38,7 +38,7 @@ fn free_address() -> SocketAddr {
 }
 
 pub struct Cluster {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     peers: Vec<SocketAddr>,
     metadata: Metadata,
     servers: Vec<MetadataServer>,
@@ -94,10 +94,10 @@ impl Cluster {
         hybrid: bool,
         register: impl Fn(u32, Vec<String>) -> Vec<String>,
     ) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=replicas).map(|id| (id, free_address())).collect();
         let servers = futures::future::join_all((1..=replicas).map(|id| {
-            let at = folder.path().join(format!("meta-{id}"));
+            let at = dir.path().join(format!("meta-{id}"));
             let mut config = MetadataServerConfig::new(id, CLUSTER, key(), peers.clone(), peers[&id], at);
             config.node_down_after = NODE_DOWN_AFTER;
             config.bootstrap = id == 1;
@@ -119,15 +119,15 @@ impl Cluster {
             }
         };
         let mut cluster =
-            Self { folder, peers, metadata, servers, hybrid, nodes: BTreeMap::new(), disks: BTreeMap::new() };
+            Self { dir, peers, metadata, servers, hybrid, nodes: BTreeMap::new(), disks: BTreeMap::new() };
         for id in 0..nodes {
             for target in (id..).step_by(100).take(disks_each) {
-                let index = cluster.folder.path().join(format!("index-{target}"));
+                let index = cluster.dir.path().join(format!("index-{target}"));
                 cluster.disks.insert(target, FaultyDisk::new(&index));
             }
             cluster.start_node(id).await;
             let endpoints = cluster.nodes[&id].endpoints().iter();
-            let endpoints = endpoints.map(|at| Advertised::by_this_process(at.clone()).to_string()).collect();
+            let endpoints = endpoints.map(|at| Advertised::local(at.clone()).to_string()).collect();
             let command = ClusterCommand::RegisterNode {
                 node: NodeId(id),
                 endpoints: register(id, endpoints),
@@ -153,15 +153,15 @@ impl Cluster {
     }
 
     /// Every node follows the newest map, which is returned.
-    pub async fn nodes_follow(&self) -> Arc<ClusterMap> {
+    pub async fn sync_nodes_to_map(&self) -> Arc<ClusterMap> {
         let map = self.metadata.refresh_map().await.unwrap();
-        self.nodes.values().for_each(|node| node.follow(&map));
+        self.nodes.values().for_each(|node| node.set_map(&map));
         map
     }
 
     /// The socket of a node.
     pub fn socket(&self, id: u32) -> PathBuf {
-        self.folder.path().join(format!("node-{id}.sock"))
+        self.dir.path().join(format!("node-{id}.sock"))
     }
 
     fn targets_of(&self, node: u32) -> impl Iterator<Item = TargetId> {
@@ -176,7 +176,7 @@ impl Cluster {
         }
         let target = |id| TargetConfig {
             id,
-            folder: self.folder.path().to_owned(),
+            dir: self.dir.path().to_owned(),
             capacity_bytes: 256 << 20,
             create: true,
         };
@@ -226,9 +226,9 @@ impl Cluster {
     /// No replica knows any more what has changed in the metadata.
     pub fn forget_changes(&self) {
         for replica in 1..=self.servers.len() {
-            let folder = self.folder.path().join(format!("meta-{replica}"));
+            let dir = self.dir.path().join(format!("meta-{replica}"));
             for group in self.metadata.index_groups() {
-                std::fs::remove_dir_all(folder.join(format!("group-{}/changed", group.0))).unwrap();
+                std::fs::remove_dir_all(dir.join(format!("group-{}/changed", group.0))).unwrap();
             }
         }
     }
@@ -237,9 +237,9 @@ impl Cluster {
     pub async fn stripes(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group in self.metadata.index_groups() {
-            let query = IndexQuery::Stripes { after: None, most: 4096 };
-            match self.metadata.query(group, query).await.unwrap().answer {
-                IndexAnswer::Stripes(found) => rows.extend(found),
+            let query = IndexQuery::Stripes { after: None, limit: 4096 };
+            match self.metadata.query(group, query).await.unwrap().response {
+                IndexResponse::Stripes(found) => rows.extend(found),
                 other => panic!("{other:?}"),
             }
         }
@@ -278,22 +278,29 @@ pub fn pattern(seed: u64, bytes: usize) -> Vec<u8> {
 
 /// A client that sends so much at a time.
 pub struct Body {
-    rest: Bytes,
+    remaining: Bytes,
     size: u64,
-    at_a_time: usize,
+    chunk_size: usize,
     pub pause: Option<Duration>,
-    pub verdict: Result<(), SourceError>,
+    pub finish_result: Result<(), SourceError>,
     pub md5: Option<[u8; 16]>,
 }
 
 impl Body {
     pub fn new(bytes: impl Into<Bytes>) -> Self {
-        let rest = bytes.into();
-        Self { size: rest.len() as u64, rest, at_a_time: 100_000, pause: None, verdict: Ok(()), md5: None }
+        let remaining = bytes.into();
+        Self {
+            size: remaining.len() as u64,
+            remaining,
+            chunk_size: 100_000,
+            pause: None,
+            finish_result: Ok(()),
+            md5: None,
+        }
     }
 
     /// Announces more than it sends.
-    pub fn cut(mut self, missing: u64) -> Self {
+    pub fn truncated(mut self, missing: u64) -> Self {
         self.size += missing;
         self
     }
@@ -309,17 +316,17 @@ impl Source for Body {
         if let Some(pause) = self.pause {
             tokio::time::sleep(pause).await;
         }
-        let piece = self.rest.split_to(into.len().min(self.at_a_time).min(self.rest.len()));
-        into[..piece.len()].copy_from_slice(&piece);
-        Ok(piece.len())
+        let chunk = self.remaining.split_to(into.len().min(self.chunk_size).min(self.remaining.len()));
+        into[..chunk.len()].copy_from_slice(&chunk);
+        Ok(chunk.len())
     }
 
     fn wants_md5(&self) -> bool {
         self.md5.is_some()
     }
 
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
-        self.verdict.clone()?;
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
+        self.finish_result.clone()?;
         if self.md5.is_some() && self.md5 != digested.md5 {
             return Err(SourceError::Md5Mismatch);
         }
@@ -336,11 +343,11 @@ pub fn object(key: &str) -> Destination {
 }
 
 pub async fn put(gateway: &Gateway, key: &str, bytes: Vec<u8>) -> Result<Stored, WriteError> {
-    gateway.put(&Root, object(key), &mut Body::new(bytes)).await
+    gateway.try_update(&Root, object(key), &mut Body::new(bytes)).await
 }
 
-pub async fn read(gateway: &Gateway, key: &str, wanted: Wanted) -> Result<Vec<u8>, ReadError> {
-    let mut reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), wanted).await?;
+pub async fn read(gateway: &Gateway, key: &str, requested: ReadRange) -> Result<Vec<u8>, ReadError> {
+    let mut reading = gateway.get(&Root, &ObjectKey::new(key).unwrap(), requested).await?;
     let mut all = Vec::new();
     while let Some(bytes) = reading.body.next().await {
         all.extend_from_slice(&bytes?);
@@ -357,6 +364,6 @@ pub async fn round_trip(gateway: &Gateway, key: &str, seed: u64, bytes: usize) {
 }
 
 pub async fn assert_same(gateway: &Gateway, key: &str, body: &[u8]) {
-    let found = read(gateway, key, Wanted::All).await.unwrap_or_else(|error| panic!("{key}: {error}"));
+    let found = read(gateway, key, ReadRange::All).await.unwrap_or_else(|error| panic!("{key}: {error}"));
     assert!(found == body, "{key}: {} bytes read back as {} others", body.len(), found.len());
 }

@@ -1,17 +1,17 @@
 //! What the tests of the HTTP front share.
 
 pub mod client;
-pub mod door;
 pub mod front;
 pub mod harness;
 pub mod model;
+pub mod rdma_front;
 pub mod scripts;
 
 use model::Model;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use tenfour_admin::AdminConfig;
-use tenfour_api_rdma::token::Tokens;
+use tenfour_api_rdma::token::TokenService;
 use tenfour_ops::pace::Shortage;
 use tenfour_s3::{HttpConfig, Server};
 use tokio::sync::oneshot;
@@ -22,24 +22,24 @@ pub const ALICE: (&str, &str) = ("ALICE", "alice-secret-key");
 pub const BOB: (&str, &str) = ("BOB", "bob-secret-key");
 
 /// The front over the model, on a port of its own.
-pub struct World {
+pub struct ModelServer {
     pub model: Model,
     pub address: SocketAddr,
-    pub tokens: Arc<Tokens>,
+    pub tokens: Arc<TokenService>,
     pub shortage: Shortage,
     stop: oneshot::Sender<()>,
     running: JoinHandle<()>,
 }
 
-impl World {
+impl ModelServer {
     pub async fn start() -> Self {
         let model = Model::default();
         model.add_user(ALICE.0, ALICE.1, false);
         model.add_user(BOB.0, BOB.1, false);
-        Self::over(model, HttpConfig::default()).await
+        Self::with_model(model, HttpConfig::default()).await
     }
 
-    pub async fn over(model: Model, config: HttpConfig) -> Self {
+    pub async fn with_model(model: Model, config: HttpConfig) -> Self {
         Self::with_admin(model, config, &AdminConfig::default()).await
     }
 

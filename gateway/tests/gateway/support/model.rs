@@ -8,20 +8,20 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tenfour_encryption::DataKey;
-use tenfour_kms::Keys;
+use tenfour_kms::KeyManager;
 use tenfour_metadata_client::api::cluster::{BucketChange, ClusterDone};
 use tenfour_metadata_client::api::index::{
     AttributeChange, IndexDone, VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 use tenfour_metadata_client::api::{
-    Bucket, BucketState, ClusterCommand, ClusterRefusal, Config, IndexAnswer, IndexCommand, IndexQuery,
+    Bucket, BucketState, ClusterCommand, ClusterRejection, Config, IndexCommand, IndexQuery, IndexResponse,
     ListEntry, ListPage, ListRequest, Part, PartView, Precondition, UploadView, User,
 };
 use tenfour_ops::attributes::split;
 use tenfour_ops::encryption::EncryptionRules;
 use tenfour_ops::transfer::{
-    Authorise, Destination, Digested, OpenBucket, ReadError, Reading, Sink, Source, SourceError, Stored,
-    Wanted, WriteError,
+    Authorise, ComputedDigests, Destination, OpenBucket, OpenObject, ReadError, ReadRange, Sink, Source,
+    SourceError, Stored, WriteError,
 };
 use tenfour_ops::transport::Transports;
 use tenfour_ops::{Backend, IndexGroup, MakeCommand, MakeQuery, OpError};
@@ -31,12 +31,12 @@ use tenfour_types::{
 };
 
 /// Every object whose key ends so breaks off when it is read.
-pub const BREAKS: &str = ".breaks";
+pub const READ_FAILS_SUFFIX: &str = ".breaks";
 /// A write to a key that ends so is given up when its bytes do not come at once, as the pipeline does when it cannot store those before.
-pub const HASTY: &str = ".hasty";
+pub const IMPATIENT_SUFFIX: &str = ".hasty";
 /// An upload to a key that ends so completes just before it would be let go.
-pub const COMPLETES: &str = ".completes";
-const HASTE: Duration = Duration::from_millis(100);
+pub const COMPLETES_SUFFIX: &str = ".completes";
+const IMPATIENT_TIMEOUT: Duration = Duration::from_millis(100);
 
 #[derive(Clone, Default)]
 pub struct Model {
@@ -46,13 +46,13 @@ pub struct Model {
     /// The next write or removal is done, and never answered.
     pub hangs_next: Arc<AtomicBool>,
     /// Questions for the newest buckets and users fail after a moment.
-    pub has_no_metadata: Arc<AtomicBool>,
+    pub metadata_down: Arc<AtomicBool>,
     /// Such questions, each time.
     pub refreshes: Arc<AtomicUsize>,
     /// Objects that were stored, each time.
     pub puts: Arc<AtomicUsize>,
     /// What wraps the keys of objects; they are stored as they are.
-    keys: Arc<Keys>,
+    keys: Arc<KeyManager>,
     encryption: EncryptionRules,
 }
 
@@ -92,8 +92,8 @@ impl State {
     }
 
     fn check(&self, bucket: BucketId, key: &str, precondition: &Precondition) -> Result<(), OpError> {
-        let there = self.objects.get(&(bucket, key.to_owned())).map(|object| &object.manifest);
-        let holds = match (precondition, there) {
+        let existing = self.objects.get(&(bucket, key.to_owned())).map(|object| &object.manifest);
+        let holds = match (precondition, existing) {
             (Precondition::None, _) | (Precondition::Absent, None) | (Precondition::Present, Some(_)) => true,
             (Precondition::Match(_) | Precondition::Present, None) => return Err(OpError::NoSuchKey),
             (Precondition::Match(tags), Some(manifest)) => tags.contains(&manifest.etag),
@@ -136,7 +136,7 @@ impl State {
 impl Model {
     /// With a master key.
     pub fn with_keys(encryption: EncryptionRules) -> Self {
-        Self { keys: Arc::new(Keys::new(&DataKey::random())), encryption, ..Self::default() }
+        Self { keys: Arc::new(KeyManager::new(&DataKey::random())), encryption, ..Self::default() }
     }
 
     pub fn add_user(&self, access_key: &str, secret_key: &str, root: bool) {
@@ -211,12 +211,13 @@ impl Model {
             IndexCommand::DeleteVersion { bucket, key, version, conditions, .. } => {
                 state.check(bucket, key.as_str(), &conditions.object)?;
                 let at = (bucket, key.to_string());
-                let there = state.objects.get(&at).map(|object| &object.manifest);
-                let is = |wanted: Option<u64>, is: fn(&Manifest) -> u64| {
-                    wanted.is_none_or(|wanted| there.is_none_or(|there| is(there) == wanted))
+                let existing = state.objects.get(&at).map(|object| &object.manifest);
+                let is = |requested: Option<u64>, is: fn(&Manifest) -> u64| {
+                    requested
+                        .is_none_or(|requested| existing.is_none_or(|existing| is(existing) == requested))
                 };
-                if !is(conditions.size, |there| there.size)
-                    || !is(conditions.modified_s, |there| there.modified_ms / 1000)
+                if !is(conditions.size, |existing| existing.size)
+                    || !is(conditions.modified_s, |existing| existing.modified_ms / 1000)
                 {
                     return Err(OpError::PreconditionFailed);
                 }
@@ -247,7 +248,7 @@ impl Model {
             }
             IndexCommand::AbortUpload { bucket, key, upload } => {
                 let at = (bucket, key.to_string(), upload);
-                if key.as_str().ends_with(COMPLETES) {
+                if key.as_str().ends_with(COMPLETES_SUFFIX) {
                     let etag = ETag { md5: [0; 16], parts: Some(0) };
                     let body = Body::Parts { upload, parts: Vec::new() };
                     let manifest = Manifest {
@@ -262,8 +263,8 @@ impl Model {
                     state.complete(at, manifest, Attributes::default())?;
                     return Err(OpError::NoSuchUpload);
                 }
-                let gone = state.uploads.remove(&at);
-                gone.map(|_| IndexDone::Done).ok_or(OpError::NoSuchUpload)
+                let removed = state.uploads.remove(&at);
+                removed.map(|_| IndexDone::Done).ok_or(OpError::NoSuchUpload)
             }
             IndexCommand::ChangeAttributes { bucket, key, change: AttributeChange::Tags(tags), .. } => {
                 let object = state.objects.get_mut(&(bucket, key.to_string())).ok_or(OpError::NoSuchKey)?;
@@ -284,16 +285,16 @@ impl Model {
         OpenBucket::new(bucket, &self.cached.lock())
     }
 
-    fn bucket(&self, who: &dyn Authorise) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
+    fn bucket(&self, authoriser: &dyn Authorise) -> Result<Bucket, tenfour_ops::transfer::AccessError> {
         let config = self.state.lock().config.clone();
-        who.check(&config)
+        authoriser.check(&config)
     }
 }
 
 /// The bytes of an object, in small pieces.
 pub struct ModelBody {
     bytes: Bytes,
-    breaks: bool,
+    fails_midway: bool,
 }
 
 #[async_trait::async_trait]
@@ -302,17 +303,17 @@ impl Sink for ModelBody {
         if self.bytes.is_empty() {
             return None;
         }
-        let piece = self.bytes.split_to(self.bytes.len().min(100_000));
-        if self.breaks && self.bytes.is_empty() {
+        let chunk = self.bytes.split_to(self.bytes.len().min(100_000));
+        if self.fails_midway && self.bytes.is_empty() {
             return Some(Err(ReadError::Unavailable("the model breaks off here".into())));
         }
-        Some(Ok(piece))
+        Some(Ok(chunk))
     }
 }
 
-fn range(wanted: Wanted, object: &Object) -> Result<(u64, u64), ReadError> {
+fn range(requested: ReadRange, object: &Object) -> Result<(u64, u64), ReadError> {
     let size = object.bytes.len() as u64;
-    if let Wanted::Part(number) = wanted {
+    if let ReadRange::Part(number) = requested {
         let whole = [size];
         let sizes = object.parts.as_deref().unwrap_or(&whole);
         let index = (number - 1) as usize;
@@ -320,12 +321,12 @@ fn range(wanted: Wanted, object: &Object) -> Result<(u64, u64), ReadError> {
         let first = sizes[..index].iter().sum();
         return Ok((first, first + bytes));
     }
-    wanted.range_of(size).ok_or(ReadError::Range { size })
+    requested.resolve(size).ok_or(ReadError::Range { size })
 }
 
 #[async_trait::async_trait]
 impl Backend for Model {
-    fn keys(&self) -> Arc<Keys> {
+    fn keys(&self) -> Arc<KeyManager> {
         self.keys.clone()
     }
 
@@ -339,8 +340,8 @@ impl Backend for Model {
 
     async fn refresh_config(&self) -> Result<Arc<Config>, OpError> {
         self.refreshes.fetch_add(1, Ordering::Relaxed);
-        if self.has_no_metadata.load(Ordering::Relaxed) {
-            tokio::time::sleep(HASTE).await;
+        if self.metadata_down.load(Ordering::Relaxed) {
+            tokio::time::sleep(IMPATIENT_TIMEOUT).await;
             return Err(OpError::Metadata("the model has none".into()));
         }
         let config = self.state.lock().config.clone();
@@ -348,20 +349,20 @@ impl Backend for Model {
         Ok(config)
     }
 
-    async fn put(
+    async fn try_update(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         to: Destination,
         source: &mut dyn Source,
     ) -> Result<Stored, WriteError> {
-        let bucket = self.bucket(who)?;
+        let bucket = self.bucket(authoriser)?;
         let mut bytes = Vec::new();
         let mut buffer = vec![0; 300_000];
         while (bytes.len() as u64) < source.size() {
             let reading = source.read(&mut buffer);
             let read = match &to {
-                Destination::Object { key, .. } if key.as_str().ends_with(HASTY) => {
-                    let read = tokio::time::timeout(HASTE, reading).await;
+                Destination::Object { key, .. } if key.as_str().ends_with(IMPATIENT_SUFFIX) => {
+                    let read = tokio::time::timeout(IMPATIENT_TIMEOUT, reading).await;
                     read.map_err(|_| WriteError::Unavailable("the model gives up here".into()))?
                 }
                 _ => reading.await,
@@ -374,7 +375,7 @@ impl Backend for Model {
         let md5: [u8; 16] = Md5::digest(&bytes).into();
         let etag = ETag { md5, parts: None };
         let summary = source
-            .finish(Digested { etag, md5: Some(md5), crc64: Some(tenfour_erasure::crc64(&bytes)) })
+            .finish(ComputedDigests { etag, md5: Some(md5), crc64: Some(tenfour_erasure::crc64(&bytes)) })
             .await?;
         let stored = self.store(bucket, to, bytes, summary)?;
         self.puts.fetch_add(1, Ordering::Relaxed);
@@ -384,29 +385,29 @@ impl Backend for Model {
 
     async fn get(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         key: &ObjectKey,
         _: Option<VersionRef>,
-        wanted: Wanted,
-    ) -> Result<Reading, ReadError> {
-        let bucket = self.bucket(who)?;
+        requested: ReadRange,
+    ) -> Result<OpenObject, ReadError> {
+        let bucket = self.bucket(authoriser)?;
         let object = self.state.lock().objects.get(&(bucket.id, key.to_string())).cloned();
         let object = object.ok_or(ReadError::NoSuchKey)?;
-        let range = range(wanted, &object)?;
+        let range = range(requested, &object)?;
         let bytes = object.bytes.slice(range.0 as usize..range.1 as usize);
-        let body = ModelBody { bytes, breaks: key.as_str().ends_with(BREAKS) };
+        let body = ModelBody { bytes, fails_midway: key.as_str().ends_with(READ_FAILS_SUFFIX) };
         let parts = object.parts.as_ref().map(|parts| parts.len() as u32);
         let (manifest, attributes, transports) = (object.manifest, object.attributes, Transports::default());
-        Ok(Reading { manifest, attributes, version_id: None, parts, range, transports, body }.boxed())
+        Ok(OpenObject { manifest, attributes, version_id: None, parts, range, transports, body }.boxed())
     }
 
     async fn commit(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         _: &ObjectKey,
         command: &MakeCommand<'_>,
     ) -> Result<IndexDone, OpError> {
-        let bucket = self.bucket(who)?;
+        let bucket = self.bucket(authoriser)?;
         let done = self.apply(&self.open(bucket), command)?;
         if matches!(done, IndexDone::Deleted { .. }) {
             self.hang().await;
@@ -416,14 +417,14 @@ impl Backend for Model {
 
     async fn query(
         &self,
-        who: &dyn Authorise,
+        authoriser: &dyn Authorise,
         _: IndexGroup<'_>,
         query: &MakeQuery<'_>,
-    ) -> Result<IndexAnswer, OpError> {
-        let bucket = self.bucket(who)?;
+    ) -> Result<IndexResponse, OpError> {
+        let bucket = self.bucket(authoriser)?;
         let state = self.state.lock();
         match query(&self.open(bucket)) {
-            IndexQuery::Uploads { bucket, prefix, after, most } => {
+            IndexQuery::Uploads { bucket, prefix, after, limit } => {
                 let is_after = |upload: &&UploadView| match &after {
                     None => true,
                     Some((key, None)) => upload.key > *key,
@@ -435,25 +436,25 @@ impl Backend for Model {
                     .filter(|((known, ..), _)| *known == bucket)
                     .map(|(_, upload)| &upload.view);
                 let found = all.filter(|upload| upload.key.starts_with(&prefix)).filter(is_after);
-                Ok(IndexAnswer::Uploads(found.take(most as usize).cloned().collect()))
+                Ok(IndexResponse::Uploads(found.take(limit as usize).cloned().collect()))
             }
-            IndexQuery::Parts { bucket, key, upload, after, most } => {
+            IndexQuery::Parts { bucket, key, upload, after, limit } => {
                 let found = state.uploads.get(&(bucket, key.to_string(), upload)).map(|upload| {
                     let all: Vec<Part> =
                         upload.parts.range(after + 1..).map(|(_, (part, _))| part.clone()).collect();
-                    let more = all.len() > most as usize;
+                    let more = all.len() > limit as usize;
                     PartView {
                         upload: upload.view.clone(),
-                        parts: all.into_iter().take(most as usize).collect(),
-                        more,
+                        parts: all.into_iter().take(limit as usize).collect(),
+                        has_more: more,
                     }
                 });
-                Ok(IndexAnswer::Parts(found))
+                Ok(IndexResponse::Parts(found))
             }
             IndexQuery::IsEmpty { bucket } => {
                 let objects = state.objects.keys().any(|(known, _)| *known == bucket);
                 let uploads = state.uploads.keys().any(|(known, ..)| *known == bucket);
-                Ok(IndexAnswer::IsEmpty(!objects && !uploads))
+                Ok(IndexResponse::IsEmpty(!objects && !uploads))
             }
             other => Err(OpError::Invalid(format!("the front does not ask {other:?}"))),
         }
@@ -482,8 +483,8 @@ impl Backend for Model {
             if !is_after || !seen.insert(entry.sort_key().to_owned()) {
                 continue;
             }
-            if page.entries.len() == request.most as usize {
-                page.more = true;
+            if page.entries.len() == request.limit as usize {
+                page.has_more = true;
                 break;
             }
             page.entries.push(entry);
@@ -493,9 +494,9 @@ impl Backend for Model {
 
     async fn list_versions(&self, request: VersionsRequest) -> Result<(ConfigVersion, VersionPage), OpError> {
         // Each object is its key's only version.
-        let VersionsRequest { bucket, prefix, delimiter, after, most, .. } = request;
+        let VersionsRequest { bucket, prefix, delimiter, after, limit, .. } = request;
         let after = after.map(|(key, _)| key);
-        let (version, page) = self.list(ListRequest { bucket, prefix, delimiter, after, most }).await?;
+        let (version, page) = self.list(ListRequest { bucket, prefix, delimiter, after, limit }).await?;
         let entry = |entry| match entry {
             ListEntry::CommonPrefix(prefix) => VersionListEntry::CommonPrefix(prefix),
             ListEntry::Object { key, size, etag, modified_ms, checksums }
@@ -513,21 +514,25 @@ impl Backend for Model {
             }
         };
         let entries = page.entries.into_iter().map(entry).collect();
-        Ok((version, VersionPage { entries, more: page.more }))
+        Ok((version, VersionPage { entries, is_truncated: page.has_more }))
     }
 
     async fn cluster(&self, command: ClusterCommand) -> Result<ClusterDone, OpError> {
         let mut state = self.state.lock();
         let settings = match &command {
-            ClusterCommand::CreateBucketWith { settings, .. } => Some(Arc::new(settings.clone())),
+            ClusterCommand::CreateBucketWithSettings { settings, .. } => Some(Arc::new(settings.clone())),
             _ => None,
         };
         match command {
             ClusterCommand::CreateBucket { name, owner, created_ms }
-            | ClusterCommand::CreateBucketWith { name, owner, created_ms, .. } => {
+            | ClusterCommand::CreateBucketWithSettings { name, owner, created_ms, .. } => {
                 if let Some(bucket) = state.config.buckets.get(&name) {
-                    let mine = bucket.owner == owner;
-                    Err(if mine { ClusterRefusal::BucketOwnedByYou } else { ClusterRefusal::BucketExists })?;
+                    let is_owner = bucket.owner == owner;
+                    Err(if is_owner {
+                        ClusterRejection::BucketOwnedByYou
+                    } else {
+                        ClusterRejection::BucketExists
+                    })?;
                 }
                 let id = BucketId(state.next().sequence);
                 let bucket = Bucket { id, name: name.clone(), owner, created_ms, state: BucketState::Open };

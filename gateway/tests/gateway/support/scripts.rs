@@ -19,8 +19,8 @@ pub fn python_has(modules: &str) -> bool {
 pub async fn run(script: &str, arguments: &[&str]) {
     let mut command = tokio::process::Command::new("python3");
     command.arg(format!("{}/tests/{script}", env!("CARGO_MANIFEST_DIR"))).args(arguments);
-    if let Ok(only) = std::env::var("ONLY") {
-        command.args(["--only", &only]);
+    if let Ok(filter) = std::env::var("ONLY") {
+        command.args(["--only", &filter]);
     }
     let output = timeout(Duration::from_secs(110), command.kill_on_drop(true).output()).await;
     let output = output.unwrap_or_else(|_| panic!("{script} takes too long")).unwrap();

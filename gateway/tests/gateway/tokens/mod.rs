@@ -3,11 +3,11 @@
 
 #[cfg(feature = "verbs")]
 mod dynamic;
-mod refused;
+mod rejected;
 mod verbs;
 
-use crate::support::client::{Answer, Call};
-use crate::support::{ALICE, World};
+use crate::support::client::{Call, TestResponse};
+use crate::support::{ALICE, ModelServer};
 use hyper::StatusCode;
 
 const TOKEN: &str = "x-amz-rdma-token";
@@ -19,16 +19,16 @@ const DC: &str = "00007f12a4000000:00100000:0001a2b3:0000:0012ab:1:0000000000000
 fn queue_pair() -> String {
     let mut gid = [0; 16];
     gid[10..].copy_from_slice(&[0xff, 0xff, 10, 77, 0, 1]);
-    tenfour_types::rdma_token::QueuePairToken::of(0x1234, gid, 1, 0).to_string()
+    tenfour_types::rdma_token::QueuePairToken::new(0x1234, gid, 1, 0).to_string()
 }
 
-async fn ok(call: Call, world: &World) -> Answer {
-    let answer = call.send(world.address).await;
-    assert!(answer.status.is_success(), "{} {}", answer.status, answer.text());
-    answer
+async fn ok(call: Call, world: &ModelServer) -> TestResponse {
+    let response = call.send(world.address).await;
+    assert!(response.status.is_success(), "{} {}", response.status, response.text());
+    response
 }
 
-async fn with_bucket(world: World) -> World {
+async fn with_bucket(world: ModelServer) -> ModelServer {
     ok(Call::new("PUT", "/photos", ALICE), &world).await;
     world
 }
@@ -38,23 +38,23 @@ fn put(path: &str, token: &str) -> Call {
 }
 
 /// Status, S3 code, and `x-amz-rdma-reply`.
-fn outcome(answer: &Answer) -> (u16, String, Option<&str>) {
-    let reply = answer.headers.get(REPLY).map(|value| value.to_str().unwrap());
-    (answer.status.as_u16(), answer.code(), reply)
+fn outcome(response: &TestResponse) -> (u16, String, Option<&str>) {
+    let reply = response.headers.get(REPLY).map(|value| value.to_str().unwrap());
+    (response.status.as_u16(), response.code(), reply)
 }
 
 /// What plain HTTP says of an object: its bytes, or `None`.
-async fn by_http(world: &World, path: &str) -> Option<Vec<u8>> {
-    let answer = Call::new("GET", path, ALICE).send(world.address).await;
-    match answer.status {
-        StatusCode::OK => Some(answer.body.unwrap().to_vec()),
+async fn read_over_http(world: &ModelServer, path: &str) -> Option<Vec<u8>> {
+    let response = Call::new("GET", path, ALICE).send(world.address).await;
+    match response.status {
+        StatusCode::OK => Some(response.body.unwrap().to_vec()),
         StatusCode::NOT_FOUND => None,
         other => panic!("{other}"),
     }
 }
 
 /// An upload's id.
-async fn upload(world: &World, path: &str) -> String {
+async fn upload(world: &ModelServer, path: &str) -> String {
     let text = ok(Call::new("POST", &format!("{path}?uploads"), ALICE), world).await.text();
     let id = text.split_once("<UploadId>").and_then(|(_, rest)| rest.split_once("</UploadId>"));
     id.unwrap().0.to_owned()

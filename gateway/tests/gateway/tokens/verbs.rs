@@ -2,12 +2,12 @@
 // In a build without verbs what is dropped here holds nothing.
 #![allow(clippy::drop_non_drop)]
 
-use super::{TOKEN, by_http, ok, outcome, put, upload, with_bucket};
-use crate::support::client::{Answer, Call};
+use super::{TOKEN, ok, outcome, put, read_over_http, upload, with_bucket};
+use crate::support::client::{Call, TestResponse};
 use crate::support::front::open_http;
 use crate::support::harness::{Cluster, pattern};
-use crate::support::model::{BREAKS, HASTY, Model};
-use crate::support::{ALICE, BOB, World};
+use crate::support::model::{IMPATIENT_SUFFIX, Model, READ_FAILS_SUFFIX};
+use crate::support::{ALICE, BOB, ModelServer};
 use hyper::StatusCode;
 use std::net::SocketAddr;
 use std::sync::OnceLock;
@@ -27,26 +27,26 @@ use tenfour_types::rdma_token::{Psn, QueuePairToken, RcToken};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-const NEEDS: &str = "needs an RDMA device: tools/with-rxe";
+const NEEDS_DEVICE: &str = "needs an RDMA device: tools/with-rxe";
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// How many times slower than a real machine this one is taken to be; its times are scaled by it.
-fn slowness() -> u32 {
-    static SLOWNESS: OnceLock<u32> = OnceLock::new();
-    *SLOWNESS.get_or_init(|| {
+fn time_scale() -> u32 {
+    static TIME_SCALE: OnceLock<u32> = OnceLock::new();
+    *TIME_SCALE.get_or_init(|| {
         let slowness = if std::env::var_os("RXE_GUEST").is_some() { 8 } else { 1 };
         TimeScale::try_from(f64::from(slowness)).unwrap().set_for_process();
         slowness
     })
 }
 
-async fn soon<F: Future>(future: F) -> F::Output {
-    timeout(DEADLINE * slowness(), future).await.expect(NEEDS)
+async fn with_deadline<F: Future>(future: F) -> F::Output {
+    timeout(DEADLINE * time_scale(), future).await.expect(NEEDS_DEVICE)
 }
 
-async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
-    for _ in 0..3000 * slowness() {
-        if holds() {
+async fn eventually(what: &str, mut condition: impl FnMut() -> bool) {
+    for _ in 0..3000 * time_scale() {
+        if condition() {
             return;
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -55,15 +55,15 @@ async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 }
 
 fn tokens() -> TokenConfig {
-    slowness();
+    time_scale();
     TokenConfig { memory_bytes: 64 << 20, ..TokenConfig::default() }
 }
 
-async fn start(tokens: TokenConfig) -> World {
+async fn start(tokens: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     model.add_user(BOB.0, BOB.1, false);
-    with_bucket(World::over(model, HttpConfig { tokens, ..HttpConfig::default() }).await).await
+    with_bucket(ModelServer::with_model(model, HttpConfig { tokens, ..HttpConfig::default() }).await).await
 }
 
 fn client(address: SocketAddr, user: (&str, &str), pool_bytes: usize) -> TokenClient {
@@ -79,31 +79,31 @@ async fn memory(client: &TokenClient, bytes: &[u8]) -> Frozen {
 }
 
 /// Everything that clients held is back.
-async fn is_empty_again(world: &World) {
+async fn wait_until_empty(world: &ModelServer) {
     let tokens = world.tokens.clone();
     eventually("all sessions have ended", || tokens.session_count() == 0 && tokens.used_bytes() == 0).await;
 }
 
 /// A PUT with a descriptor of one's own making.
 async fn put_with(
-    world: &World,
+    world: &ModelServer,
     connection: &TokenConnection<'_>,
-    place: RemoteAddress,
+    remote: RemoteAddress,
     bytes: u64,
     path: &str,
-) -> Answer {
-    put(path, &connection.token(place, bytes).to_string()).send(world.address).await
+) -> TestResponse {
+    put(path, &connection.token(remote, bytes).to_string()).send(world.address).await
 }
 
-async fn objects_go_in_and_out(address: SocketAddr, user: (&str, &str), bucket: &str, sizes: &[usize]) {
+async fn round_trip_objects(address: SocketAddr, user: (&str, &str), bucket: &str, sizes: &[usize]) {
     let client = client(address, user, 80 << 20);
     let connection = client.connect().await.unwrap();
     for &size in sizes {
         let bytes = pattern(size as u64 + 1, size);
         let http = async |key: &str| {
-            let answer = Call::new("GET", &format!("/{bucket}/{key}"), user).send(address).await;
-            assert_eq!(answer.status, StatusCode::OK, "{key}");
-            answer.body.unwrap().to_vec()
+            let response = Call::new("GET", &format!("/{bucket}/{key}"), user).send(address).await;
+            assert_eq!(response.status, StatusCode::OK, "{key}");
+            response.body.unwrap().to_vec()
         };
         let body = memory(&client, &bytes).await;
         let connected = format!("connected-{size}");
@@ -150,11 +150,11 @@ async fn objects_go_in_and_out(address: SocketAddr, user: (&str, &str), bucket: 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn objects_of_every_size_go_both_ways_in_both_shapes() {
-    soon(async {
+async fn objects_of_every_size_round_trip_in_both_protocols() {
+    with_deadline(async {
         let world = start(tokens()).await;
-        objects_go_in_and_out(world.address, ALICE, "photos", &[1, 4 << 10, 1 << 20, 32 << 20]).await;
-        is_empty_again(&world).await;
+        round_trip_objects(world.address, ALICE, "photos", &[1, 4 << 10, 1 << 20, 32 << 20]).await;
+        wait_until_empty(&world).await;
         world.stop().await;
     })
     .await;
@@ -162,9 +162,9 @@ async fn objects_of_every_size_go_both_ways_in_both_shapes() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn a_real_cluster_stores_what_came_by_rdma() {
-    slowness();
-    soon(async {
+async fn real_cluster_stores_rdma_uploads() {
+    time_scale();
+    with_deadline(async {
         let cluster = Cluster::start(14, 1).await;
         let gateway = cluster.gateway().await;
         let listen = "127.0.0.1:0".parse().unwrap();
@@ -176,7 +176,7 @@ async fn a_real_cluster_stores_what_came_by_rdma() {
             let _ = stopped.await;
         }));
         let free_before = gateway.free_bytes();
-        objects_go_in_and_out(address, ("root", "secret"), "bucket", &[1, 4 << 10, 1 << 20, 32 << 20]).await;
+        round_trip_objects(address, ("root", "secret"), "bucket", &[1, 4 << 10, 1 << 20, 32 << 20]).await;
         let counted =
             |name: &str| gateway.counters().all().into_iter().find(|(known, _)| known == name).unwrap().1;
         assert_eq!((counted("rdma_token_puts"), counted("rdma_token_gets")), (8, 12));
@@ -191,8 +191,8 @@ async fn a_real_cluster_stores_what_came_by_rdma() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn ranges_checksums_conditions_and_parts_are_those_of_s3() {
-    soon(async {
+async fn ranges_checksums_conditions_and_parts_match_s3() {
+    with_deadline(async {
         let world = start(tokens()).await;
         let client = client(world.address, ALICE, 32 << 20);
         let connection = client.connect().await.unwrap();
@@ -209,16 +209,16 @@ async fn ranges_checksums_conditions_and_parts_are_those_of_s3() {
             ("x-amz-checksum-xxhash3", "AAAAAAAAAAA=".to_owned()),
         ];
         for (name, value) in &wrong {
-            let refused = connection.put_object("photos", "k", &body, &[(name, value)]).await.unwrap_err();
-            assert!(refused.to_string().contains("BadDigest"), "{refused}");
-            assert_eq!(by_http(&world, "/photos/k").await, None);
+            let rejected = connection.put_object("photos", "k", &body, &[(name, value)]).await.unwrap_err();
+            assert!(rejected.to_string().contains("BadDigest"), "{rejected}");
+            assert_eq!(read_over_http(&world, "/photos/k").await, None);
         }
         let checksum = crc(right);
         let headers = [("x-amz-checksum-crc32c", checksum.as_str()), ("if-none-match", "*")];
         let stored = connection.put_object("photos", "k", &body, &headers).await.unwrap();
         assert_eq!(stored.headers["x-amz-checksum-crc32c"], checksum);
-        let again = connection.put_object("photos", "k", &body, &headers).await.unwrap_err();
-        assert!(again.to_string().contains("PreconditionFailed"), "{again}");
+        let conflict = connection.put_object("photos", "k", &body, &headers).await.unwrap_err();
+        assert!(conflict.to_string().contains("PreconditionFailed"), "{conflict}");
         // A range lands at the beginning of the memory, across chunks and in the last of them.
         for range in [10..20, 1_000_000..2_500_000, 2_999_990..3_000_000] {
             let (start, end) = (range.start as usize, range.end as usize);
@@ -259,18 +259,18 @@ async fn ranges_checksums_conditions_and_parts_are_those_of_s3() {
         let third = ok(third.body(parts[2].clone()), &world).await;
         let tags =
             [first.etag, second.etag, third.headers["etag"].to_str().unwrap().trim_matches('"').to_owned()];
-        let named: String = tags
+        let parts_xml: String = tags
             .iter()
             .enumerate()
             .map(|(i, tag)| format!("<Part><PartNumber>{}</PartNumber><ETag>\"{tag}\"</ETag></Part>", i + 1))
             .collect();
         let complete = Call::new("POST", &format!("/photos/parts?uploadId={id}"), ALICE);
-        ok(complete.body(format!("<CompleteMultipartUpload>{named}</CompleteMultipartUpload>")), &world)
+        ok(complete.body(format!("<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>")), &world)
             .await;
-        assert!(by_http(&world, "/photos/parts").await.unwrap() == parts.concat());
+        assert!(read_over_http(&world, "/photos/parts").await.unwrap() == parts.concat());
         drop((body, memories));
         connection.disconnect().await.unwrap();
-        is_empty_again(&world).await;
+        wait_until_empty(&world).await;
         world.stop().await;
     })
     .await;
@@ -278,8 +278,8 @@ async fn ranges_checksums_conditions_and_parts_are_those_of_s3() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn a_transfer_that_fails_is_500_and_leaves_the_old_object() {
-    soon(async {
+async fn failed_transfer_is_500_and_keeps_old_object() {
+    with_deadline(async {
         let tokens = tokens();
         let counters = tokens.counters.clone();
         let world = start(tokens).await;
@@ -292,45 +292,45 @@ async fn a_transfer_that_fails_is_500_and_leaves_the_old_object() {
         for wrong in ["key", "range", "right"] {
             let connection = client.connect().await.unwrap();
             let pair = connection.pair();
-            let (place, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match wrong {
+            let (remote, size): (fn(RemoteAddress) -> RemoteAddress, u64) = match wrong {
                 "right" => {
                     let exposed = pair.expose_to_write(client.buffer(bytes.len()).await.unwrap()).unwrap();
-                    let answer =
+                    let response =
                         put_with(&world, &connection, exposed.place(), bytes.len() as u64, "/photos/old")
                             .await;
-                    assert_eq!(outcome(&answer), (500, "RDMATransferFailed".into(), None), "{wrong}");
+                    assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
                     failures += 1;
                     continue;
                 }
-                "key" => (|place| RemoteAddress { key: place.key ^ 0x5500, ..place }, bytes.len() as u64),
-                _ => (|place| place, bytes.len() as u64 + 1),
+                "key" => (|remote| RemoteAddress { key: remote.key ^ 0x5500, ..remote }, bytes.len() as u64),
+                _ => (|remote| remote, bytes.len() as u64 + 1),
             };
             let exposed = pair.expose_to_read(body.clone()).unwrap();
-            let answer = put_with(&world, &connection, place(exposed.place()), size, "/photos/old").await;
-            assert_eq!(outcome(&answer), (500, "RDMATransferFailed".into(), None), "{wrong}");
+            let response = put_with(&world, &connection, remote(exposed.place()), size, "/photos/old").await;
+            assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
             failures += 1;
             // The connection has gone with it.
-            let again =
+            let conflict =
                 put_with(&world, &connection, exposed.place(), bytes.len() as u64, "/photos/old").await;
-            assert_eq!(outcome(&again).1, "InvalidRDMAToken");
+            assert_eq!(outcome(&conflict).1, "InvalidRDMAToken");
         }
         // A GET into memory that is not open to it.
         let connection = client.connect().await.unwrap();
         let exposed = connection.pair().expose_to_read(body.clone()).unwrap();
         let token = connection.token(exposed.place(), bytes.len() as u64).to_string();
-        let got = Call::new("GET", "/photos/old", ALICE).header(TOKEN, &token).send(world.address).await;
-        assert_eq!(outcome(&got), (500, "RDMATransferFailed".into(), None));
+        let fetched = Call::new("GET", "/photos/old", ALICE).header(TOKEN, &token).send(world.address).await;
+        assert_eq!(outcome(&fetched), (500, "RDMATransferFailed".into(), None));
         assert!(exposed.end().unwrap()[..] == bytes, "untouched");
         failures += 1;
         assert_eq!(counters.failed.load(Ordering::SeqCst), failures);
-        assert_eq!(by_http(&world, "/photos/old").await.unwrap(), b"old");
+        assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
         assert_eq!(world.model.counts(), (1, 0));
         // What comes after is served as if nothing had been.
         let connection = client.connect().await.unwrap();
         connection.put_object("photos", "old", &body, &[]).await.unwrap();
-        assert!(by_http(&world, "/photos/old").await.unwrap() == bytes);
+        assert!(read_over_http(&world, "/photos/old").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
-        is_empty_again(&world).await;
+        wait_until_empty(&world).await;
         world.stop().await;
     })
     .await;
@@ -338,12 +338,12 @@ async fn a_transfer_that_fails_is_500_and_leaves_the_old_object() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn a_client_that_vanishes_costs_nothing_but_its_own_transfer() {
-    soon(async {
+async fn vanished_client_fails_only_its_own_transfer() {
+    with_deadline(async {
         let mut tokens = tokens();
-        (tokens.ready_within, tokens.written_within) =
+        (tokens.ready_timeout, tokens.write_timeout) =
             (Duration::from_millis(500), Duration::from_millis(500));
-        tokens.idle = Duration::from_secs(2);
+        tokens.idle_timeout = Duration::from_secs(2);
         let world = start(tokens).await;
         ok(Call::new("PUT", "/photos/old", ALICE).body("old"), &world).await;
         let client = client(world.address, ALICE, 24 << 20);
@@ -358,76 +358,78 @@ async fn a_client_that_vanishes_costs_nothing_but_its_own_transfer() {
             pair.close();
         };
         let call = put_with(&world, &connection, exposed.place(), bytes.len() as u64, "/photos/old");
-        let (answer, ()) = tokio::join!(call, vanishing);
-        assert_eq!(outcome(&answer), (500, "RDMATransferFailed".into(), None));
+        let (response, ()) = tokio::join!(call, vanishing);
+        assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
         drop(exposed);
         // Connected, and never heard of again.
         let idle = client.connect().await.unwrap();
         // Prepared, and never ready: memory that was open to it is closed and comes back.
         let gone = client.connect().await.unwrap();
         gone.pair().close();
-        let prepared = Prepared::ask(&world, &client, "/photos/new", 1 << 20).await;
+        let prepared = Prepared::prepare(&world, &client, "/photos/new", 1 << 20).await;
         assert!(world.tokens.used_bytes() >= 1 << 20);
-        is_empty_again(&world).await;
-        prepared.cannot_write().await;
+        wait_until_empty(&world).await;
+        prepared.assert_cannot_write().await;
         // Ready, and never written.
-        let silent = Prepared::ask(&world, &client, "/photos/new", 1 << 20).await;
-        let answer = silent.ready(&world).await;
-        assert_eq!(outcome(&answer), (500, "RDMATransferFailed".into(), None));
-        silent.cannot_write().await;
+        let silent = Prepared::prepare(&world, &client, "/photos/new", 1 << 20).await;
+        let response = silent.ready(&world).await;
+        assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None));
+        silent.assert_cannot_write().await;
         drop((idle, gone));
-        is_empty_again(&world).await;
-        assert_eq!(by_http(&world, "/photos/old").await.unwrap(), b"old");
-        assert_eq!(by_http(&world, "/photos/new").await, None);
+        wait_until_empty(&world).await;
+        assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old");
+        assert_eq!(read_over_http(&world, "/photos/new").await, None);
         world.stop().await;
     })
     .await;
 }
 
 /// A queue pair, and the gateway's that was connected to it. What the gateway posts waits until this one is connected too.
-async fn half_connected(world: &World, domain: &ForeignDomain) -> (ForeignPair, Connected) {
-    let pair = domain.queue_pair(Admits::Everything, None).unwrap();
+async fn half_connected(world: &ModelServer, domain: &ForeignDomain) -> (ForeignPair, Connected) {
+    let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
     let local = pair.local();
-    let token = QueuePairToken::of(local.number, local.gid, local.port, local.lid);
+    let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
     let call = Call::new("POST", "/.s3rdma-rc/connect", ALICE).header("content-length", "0");
-    let words = Connect { pair: token, psn: Psn::of(local.psn) }.words();
+    let words = Connect { queue_pair: token, psn: Psn::new(local.psn) }.to_headers();
     let call = words.iter().fold(call, |call, (name, value)| call.header(name, value));
-    let answer = ok(call, world).await;
+    let response = ok(call, world).await;
     let words: Vec<_> = ["x-amz-rdma-session", "x-amz-rdma-reply", "x-amz-rdma-psn"]
-        .map(|name| (name, answer.headers[name].to_str().unwrap().to_owned()))
+        .map(|name| (name, response.headers[name].to_str().unwrap().to_owned()))
         .into();
-    (pair, Connected::read(&words[..]).unwrap())
+    (pair, Connected::from_headers(&words[..]).unwrap())
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn nothing_moves_any_more_when_a_failure_is_answered() {
-    soon(async {
+async fn no_data_moves_after_an_error_response() {
+    with_deadline(async {
         let world = start(tokens()).await;
         let bytes = pattern(11, 1_200_000);
-        let (broken, hasty) = (format!("/photos/k{BREAKS}"), format!("/photos/k{HASTY}"));
+        let (broken, hasty) =
+            (format!("/photos/k{READ_FAILS_SUFFIX}"), format!("/photos/k{IMPATIENT_SUFFIX}"));
         ok(Call::new("PUT", &broken, ALICE).body(bytes.clone()), &world).await;
-        let domain = by_hand();
+        let domain = raw_domain();
         for (method, path) in [("GET", &broken), ("PUT", &hasty)] {
-            let (pair, theirs) = half_connected(&world, &domain).await;
+            let (pair, gateway_end) = half_connected(&world, &domain).await;
             let memory = domain.pool().try_lease(bytes.len()).unwrap();
             let (written, read) = match method {
                 "GET" => (Some(pair.expose_to_write(memory).unwrap()), None),
                 _ => (None, Some(pair.expose_to_read(memory.freeze()).unwrap())),
             };
-            let place = written.as_ref().map(Exposed::place).or(read.as_ref().map(Exposed::place)).unwrap();
-            let (session, size) = (theirs.session, bytes.len() as u64);
-            let token = RcToken { session, address: place.address, bytes: size, key: place.key };
+            let remote = written.as_ref().map(Exposed::place).or(read.as_ref().map(Exposed::place)).unwrap();
+            let (session, size) = (gateway_end.session, bytes.len() as u64);
+            let token = RcToken { session, address: remote.address, bytes: size, key: remote.key };
             let call = |path: &str| {
                 let call = Call::new(method, path, ALICE).header("content-length", "0");
                 call.header(TOKEN, &token.to_string())
             };
             let (failing, address) = (call(path), world.address);
             let answering = tokio::spawn(async move { failing.send(address).await });
-            tokio::time::sleep(Duration::from_millis(300) * slowness()).await;
+            tokio::time::sleep(Duration::from_millis(300) * time_scale()).await;
             assert!(!answering.is_finished(), "{method}: answered with transfers on their way");
             let PairAddress { port, lid, .. } = pair.local();
-            let (number, gid, psn) = (theirs.pair.number, theirs.pair.gid, theirs.psn.get());
+            let (number, gid, psn) =
+                (gateway_end.queue_pair.number, gateway_end.queue_pair.gid, gateway_end.psn.get());
             pair.connect(PairAddress { number, gid, psn, port, lid }).await.unwrap();
             assert!(answering.await.unwrap().status.is_server_error(), "{method}");
             match written {
@@ -444,7 +446,7 @@ async fn nothing_moves_any_more_when_a_failure_is_answered() {
     .await;
 }
 
-fn by_hand() -> ForeignDomain {
+fn raw_domain() -> ForeignDomain {
     let (name, tunables) = ("by-hand".to_owned(), Tunables::default());
     ForeignDomain::open(ForeignConfig { name, pool_bytes: 4 << 20, address: None, tunables }).unwrap()
 }
@@ -459,11 +461,11 @@ struct Prepared {
 }
 
 impl Prepared {
-    async fn ask(world: &World, _: &TokenClient, target: &str, bytes: usize) -> Self {
-        let domain = by_hand();
-        let pair = domain.queue_pair(Admits::Everything, None).unwrap();
+    async fn prepare(world: &ModelServer, _: &TokenClient, target: &str, bytes: usize) -> Self {
+        let domain = raw_domain();
+        let pair = domain.queue_pair(Admits::ReadWrite, None).unwrap();
         let local = pair.local();
-        let token = QueuePairToken::of(local.number, local.gid, local.port, local.lid);
+        let token = QueuePairToken::new(local.number, local.gid, local.port, local.lid);
         let call = Call::new("POST", "/.hipobj-rc/prepare", ALICE)
             .header("content-length", "0")
             .header("x-amz-rdma-protocol", "hipobj-rc-v2")
@@ -473,8 +475,8 @@ impl Prepared {
             .header("x-amz-rdma-op", "PUT")
             .header("x-amz-rdma-target", target)
             .header("x-amz-rdma-size", &bytes.to_string());
-        let answer = ok(call, world).await;
-        let text = |name: &str| answer.headers[name].to_str().unwrap().to_owned();
+        let response = ok(call, world).await;
+        let text = |name: &str| response.headers[name].to_str().unwrap().to_owned();
         let number = |name: &str| u64::from_str_radix(&text(name), 16).unwrap();
         let server: QueuePairToken = text("x-amz-rdma-reply").strip_prefix("200:").unwrap().parse().unwrap();
         assert_eq!(u64::from(server.number), number("x-amz-rdma-qpn"));
@@ -491,7 +493,7 @@ impl Prepared {
         Self { domain, pair, session: text("x-amz-rdma-session"), to, bytes }
     }
 
-    async fn ready(&self, world: &World) -> Answer {
+    async fn ready(&self, world: &ModelServer) -> TestResponse {
         self.ready_call("0000c00c").send(world.address).await
     }
 
@@ -515,25 +517,25 @@ impl Prepared {
         self.pair.post_write(buffer.freeze(), to, immediate).await?.done().await
     }
 
-    async fn cannot_write(&self) {
+    async fn assert_cannot_write(&self) {
         assert!(self.write(self.bytes, self.to, Some(0xc00c)).await.is_err());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn memory_that_a_client_may_write_is_its_own_and_exactly_so_long() {
-    soon(async {
-        let world = start(TokenConfig { ready_within: Duration::from_secs(2), ..tokens() }).await;
+async fn write_grant_is_private_and_exactly_bounded() {
+    with_deadline(async {
+        let world = start(TokenConfig { ready_timeout: Duration::from_secs(2), ..tokens() }).await;
         let client = client(world.address, ALICE, 4 << 20);
         let size = 8192;
         let failing = async |wrong: &str| {
-            let prepared = Prepared::ask(&world, &client, "/photos/k", size).await;
-            let other = Prepared::ask(&world, &client, "/photos/other", size).await;
+            let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
+            let other = Prepared::prepare(&world, &client, "/photos/other", size).await;
             let ready = prepared.ready_call("0000c00c");
             let address = world.address;
             let answering = tokio::spawn(async move { ready.send(address).await });
-            tokio::time::sleep(Duration::from_millis(100) * slowness()).await;
+            tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
             let to = prepared.to;
             let written = match wrong {
                 "beyond the end" => {
@@ -549,37 +551,37 @@ async fn memory_that_a_client_may_write_is_its_own_and_exactly_so_long() {
             if is_access {
                 assert_eq!(written, Err(OperationError::RemoteAccess), "{wrong}");
             }
-            let answer = answering.await.unwrap();
-            assert_eq!(outcome(&answer), (500, "RDMATransferFailed".into(), None), "{wrong}");
-            assert_eq!(by_http(&world, "/photos/k").await, None, "{wrong}");
-            prepared.cannot_write().await;
+            let response = answering.await.unwrap();
+            assert_eq!(outcome(&response), (500, "RDMATransferFailed".into(), None), "{wrong}");
+            assert_eq!(read_over_http(&world, "/photos/k").await, None, "{wrong}");
+            prepared.assert_cannot_write().await;
         };
         for wrong in ["beyond the end", "another's memory", "too short", "without the cookie"] {
             failing(wrong).await;
         }
         // A wrong cookie ends it before a byte is written; somebody else finds nothing there.
-        let prepared = Prepared::ask(&world, &client, "/photos/k", size).await;
+        let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
         let stolen = Call { user: (BOB.0.into(), BOB.1.into()), ..prepared.ready_call("0000c00c") };
         assert_eq!(outcome(&stolen.send(world.address).await), (404, "NoSuchRDMASession".into(), None));
         assert_eq!(outcome(&prepared.ready_call("deadbeef").send(world.address).await).1, "AccessDenied");
         assert_eq!(outcome(&prepared.ready(&world).await), (404, "NoSuchRDMASession".into(), None));
-        prepared.cannot_write().await;
+        prepared.assert_cannot_write().await;
         // In order: written, stored, and closed.
-        let prepared = Prepared::ask(&world, &client, "/photos/k", size).await;
+        let prepared = Prepared::prepare(&world, &client, "/photos/k", size).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
         let answering = tokio::spawn(async move { ready.send(address).await });
-        tokio::time::sleep(Duration::from_millis(100) * slowness()).await;
+        tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
         prepared.write(size, prepared.to, Some(0xc00c)).await.unwrap();
-        let answer = answering.await.unwrap();
+        let response = answering.await.unwrap();
         assert_eq!(
-            (answer.status, &answer.headers["x-amz-rdma-cookie"]),
+            (response.status, &response.headers["x-amz-rdma-cookie"]),
             (StatusCode::OK, &"0000c00c".parse().unwrap())
         );
-        assert_eq!(answer.headers["x-amz-rdma-bytes-transferred"], "8192");
-        assert_eq!(by_http(&world, "/photos/k").await.unwrap(), vec![7; size]);
-        prepared.cannot_write().await;
+        assert_eq!(response.headers["x-amz-rdma-bytes-transferred"], "8192");
+        assert_eq!(read_over_http(&world, "/photos/k").await.unwrap(), vec![7; size]);
+        prepared.assert_cannot_write().await;
         // Others that were prepared meanwhile are given up.
-        is_empty_again(&world).await;
+        wait_until_empty(&world).await;
         world.stop().await;
     })
     .await;
@@ -587,22 +589,22 @@ async fn memory_that_a_client_may_write_is_its_own_and_exactly_so_long() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn what_was_prepared_is_encrypted_as_its_bucket_has_it() {
-    soon(async {
+async fn prepared_transfer_uses_bucket_encryption() {
+    with_deadline(async {
         let model = Model::with_keys(EncryptionRules { by_default: true, ..EncryptionRules::default() });
         model.add_user(ALICE.0, ALICE.1, false);
         let config = HttpConfig { tokens: tokens(), ..HttpConfig::default() };
-        let world = with_bucket(World::over(model, config).await).await;
+        let world = with_bucket(ModelServer::with_model(model, config).await).await;
         let client = client(world.address, ALICE, 4 << 20);
-        let prepared = Prepared::ask(&world, &client, "/photos/k", 8192).await;
+        let prepared = Prepared::prepare(&world, &client, "/photos/k", 8192).await;
         let (ready, address) = (prepared.ready_call("0000c00c"), world.address);
         let answering = tokio::spawn(async move { ready.send(address).await });
-        tokio::time::sleep(Duration::from_millis(100) * slowness()).await;
+        tokio::time::sleep(Duration::from_millis(100) * time_scale()).await;
         prepared.write(8192, prepared.to, Some(0xc00c)).await.unwrap();
         assert_eq!(answering.await.unwrap().status, StatusCode::OK);
-        let got = ok(Call::new("GET", "/photos/k", ALICE), &world).await;
-        assert_eq!(got.headers["x-amz-server-side-encryption"], "AES256");
-        assert_eq!(got.body.unwrap(), vec![7; 8192]);
+        let fetched = ok(Call::new("GET", "/photos/k", ALICE), &world).await;
+        assert_eq!(fetched.headers["x-amz-server-side-encryption"], "AES256");
+        assert_eq!(fetched.body.unwrap(), vec![7; 8192]);
         world.stop().await;
     })
     .await;
@@ -610,8 +612,8 @@ async fn what_was_prepared_is_encrypted_as_its_bucket_has_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn sessions_are_their_users_and_bounded_and_so_is_memory() {
-    soon(async {
+async fn sessions_are_per_user_and_sessions_and_memory_are_bounded() {
+    with_deadline(async {
         let mut tokens = tokens();
         (tokens.sessions_max, tokens.memory_bytes) = (4, 2 << 20);
         let world = start(tokens).await;
@@ -625,13 +627,13 @@ async fn sessions_are_their_users_and_bounded_and_so_is_memory() {
         assert_eq!(outcome(&stolen.send(world.address).await), (400, "InvalidRDMAToken".into(), None));
         drop(exposed);
         // More than one transfer may have, and more than is left.
-        let refused =
+        let rejected =
             alice.put_agreed(("photos", "k"), None, &memory(&alice, &vec![1; (1 << 20) + 1]).await).await;
-        assert!(refused.unwrap_err().to_string().contains("EntityTooLarge"));
+        assert!(rejected.unwrap_err().to_string().contains("EntityTooLarge"));
         let more =
             [alice.connect().await.unwrap(), alice.connect().await.unwrap(), alice.connect().await.unwrap()];
-        let Err(refused) = bob.connect().await else { panic!("a fifth session") };
-        assert!(refused.to_string().contains("SlowDown") && refused.is_retryable(), "{refused}");
+        let Err(rejected) = bob.connect().await else { panic!("a fifth session") };
+        assert!(rejected.to_string().contains("SlowDown") && rejected.is_retryable(), "{rejected}");
         for connection in more {
             connection.disconnect().await.unwrap();
         }
@@ -639,11 +641,11 @@ async fn sessions_are_their_users_and_bounded_and_so_is_memory() {
         let bytes = pattern(8, 3 << 20);
         let body = memory(&alice, &bytes).await;
         connection.put_object("photos", "large", &body, &[]).await.unwrap();
-        assert!(by_http(&world, "/photos/large").await.unwrap() == bytes);
+        assert!(read_over_http(&world, "/photos/large").await.unwrap() == bytes);
         connection.disconnect().await.unwrap();
         let bobs = bob.connect().await.unwrap();
         bobs.disconnect().await.unwrap();
-        is_empty_again(&world).await;
+        wait_until_empty(&world).await;
         world.stop().await;
     })
     .await;

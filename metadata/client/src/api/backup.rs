@@ -18,7 +18,7 @@ pub const FULL_KEPT_MAX: usize = 6;
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Backups {
     /// The number that was given out last, also when nothing came of it.
-    pub begun: u64,
+    pub last_started: u64,
     /// Backups that are complete and kept, the newest last.
     pub kept: Vec<BackupInfo>,
 }
@@ -66,12 +66,12 @@ pub struct BackupSeries {
 impl BackupSeries {
     /// As [`Backups::is_obsolete`]. A full backup is under way for hours, while increments become whole.
     pub fn is_obsolete(&self, backup: u64) -> bool {
-        backup != self.full.begun && self.backups.is_obsolete(backup)
+        backup != self.full.last_started && self.backups.is_obsolete(backup)
     }
 
     /// Whether a full backup is under way, or was given up and nobody has noticed yet.
-    pub fn is_full_begun(&self) -> bool {
-        self.full.begun > self.full.kept.last().map_or(0, |full| full.number)
+    pub fn is_full_in_progress(&self) -> bool {
+        self.full.last_started > self.full.kept.last().map_or(0, |full| full.number)
     }
 }
 
@@ -79,9 +79,9 @@ impl BackupSeries {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct FullBackups {
     /// The number of the one that was begun last.
-    pub begun: u64,
+    pub last_started: u64,
     /// The highest number of a whole backup when it was begun: increments that follow on it have higher ones.
-    pub begun_after: u64,
+    pub started_after: u64,
     /// Which series the newest backup belongs to, a random number: increments follow only on backups of their own. 0: there is none, since this state
     /// has just been restored, and the next backup is a full one.
     pub series: u128,

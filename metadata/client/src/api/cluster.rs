@@ -10,28 +10,28 @@ mod config;
 mod identities;
 mod locations;
 mod quota;
-mod refusal;
+mod rejection;
 mod settings;
 mod splitting;
 
-pub use crate::api::progress::{CollectProgress, DiskOut, RepairProgress, ScrubProgress};
+pub use crate::api::progress::{GcProgress, OfflineDisk, RepairProgress, ScrubProgress};
 pub use config::{Config, ConfigBatch, ConfigEntry, ConfigKey};
 pub use identities::{IDENTITY_BYTES_MAX, Identities, IdentityChange};
 pub use locations::{GroupMove, Location, Locations};
 pub use quota::Quota;
-pub use refusal::ClusterRefusal;
+pub use rejection::ClusterRejection;
 pub use settings::{BucketChange, BucketSettings, DefaultRetention, ObjectLock, SETTING_BYTES_MAX};
 pub use splitting::{Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT, Split, SplitPhase, Splits};
 
 use crate::api::backup::{BACKUP_HOLDER, BackupInfo, BackupSeries, Backups, FinishedBackup};
 use crate::api::delta::Delta;
-use crate::api::index::{Share, SlotMove};
+use crate::api::index::{QuotaShare, SlotMove};
 use crate::api::level::LevelStatus;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use tenfour_placement::{ClusterMap, MapDifference, NodeState};
-use tenfour_types::figures::DiskFigures;
+use tenfour_placement::{ClusterMap, MapDelta, NodeState};
+use tenfour_types::metrics::DiskMetrics;
 use tenfour_types::shard_service::TargetStatus;
 use tenfour_types::{
     BucketId, BucketName, ClusterId, ConfigVersion, Epoch, GroupId, LeaseId, Level, MetaGroupId, NodeId,
@@ -144,7 +144,7 @@ pub enum ClusterCommand {
     },
     /// Repair has found every shard of these slots on the target, by a map whose fences every index group had committed: what
     /// held them before is needed no more. A slot that has moved since is left as it is.
-    SlotsWhole {
+    SlotsRepaired {
         /// The target.
         target: TargetId,
         /// The map's epoch.
@@ -153,13 +153,13 @@ pub enum ClusterCommand {
         slots: Vec<(GroupId, ShardIndex)>,
     },
     /// Gives this state of the metadata service a mark, in the place of another one: it changes nothing when that is not the one that is
-    /// there. The reply is [`ClusterDone::Founding`], with the mark that is there then. Whoever puts an older state in the place of a
+    /// there. The reply is [`ClusterDone::StateMark`], with the mark that is there then. Whoever puts an older state in the place of a
     /// newer one has to give it a new mark before nodes speak to it.
-    Found {
+    SetStateMark {
         /// The mark that is replaced; `None` when there is none yet.
         replaces: Option<u128>,
         /// The new one.
-        founding: Founding,
+        state_mark: StateMark,
     },
     /// Everybody speaks this level: what it brought may be sent and stored from now on. A lower one changes nothing. The only command that
     /// may come before `Bootstrap`, so that a new cluster has its level from the beginning.
@@ -170,7 +170,7 @@ pub enum ClusterCommand {
     /// Somebody wants to take a backup of the metadata, and knows the number that was given out last; the reply is
     /// [`ClusterDone::Backup`].
     BeginBackup {
-        /// That number: [`Backups::begun`](super::Backups::begun).
+        /// That number: [`Backups::last_started`](super::Backups::last_started).
         after: u64,
     },
     /// The backup is whole on the disks.
@@ -217,12 +217,12 @@ pub enum ClusterCommand {
         node: NodeId,
     },
     /// How fast slots move from now on, when nothing is lost.
-    SetPace {
+    SetRebalanceRate {
         /// The pace.
-        pace: Pace,
+        rate: RebalanceRate,
     },
     /// As `CreateBucket`, of a bucket that begins with settings.
-    CreateBucketWith {
+    CreateBucketWithSettings {
         /// Its name.
         name: BucketName,
         /// Its owner: a user's access key.
@@ -251,7 +251,7 @@ pub enum ClusterCommand {
     },
     /// Deals a bucket's quota out to the index groups. Refused when it was dealt out anew since, or is another one by now.
     /// Who gives a group more first sees to it that the others have given that up.
-    DealQuota {
+    DistributeQuota {
         /// The incarnation.
         bucket: BucketId,
         /// The quota that is dealt out.
@@ -259,7 +259,7 @@ pub enum ClusterCommand {
         /// The dealing that it was decided by, as the groups tell it.
         revision: u64,
         /// Of each group; one that is not named has no limit.
-        shares: Vec<(MetaGroupId, Share)>,
+        shares: Vec<(MetaGroupId, QuotaShare)>,
     },
     /// Begins to split an index group in two: its replicas copy it, and then half of its keys become those of a new group. The reply is
     /// [`ClusterDone::Group`].
@@ -301,7 +301,7 @@ pub enum ClusterCommand {
         after: u64,
     },
     /// As `FinishBackup`, of a full one or of an increment.
-    FinishInSeries(FinishedBackup),
+    FinishSeriesBackup(FinishedBackup),
     /// Begins to move an index group from one replica to another: the new one learns it, and then votes in the place of the old one. From the first
     /// time on group 0 knows which replicas have which group.
     MoveGroup {
@@ -326,12 +326,12 @@ pub enum ClusterCommand {
     /// Whether index groups move by themselves to replicas that have fewer. Group 0 knows from then on which replicas have which group.
     SpreadGroups {
         /// Whether they do.
-        is_on: bool,
+        is_enabled: bool,
     },
 }
 
 /// The reply to a [`ClusterCommand`].
-pub type ClusterReply = Result<ClusterDone, ClusterRefusal>;
+pub type ClusterReply = Result<ClusterDone, ClusterRejection>;
 
 /// A change that happened.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -352,7 +352,7 @@ pub enum ClusterDone {
     /// The id of a target to be made.
     Target(TargetId),
     /// The mark of this state.
-    Founding(Founding),
+    StateMark(StateMark),
     /// The number of a backup to be taken.
     Backup(u64),
     /// The number of the wish: it is fulfilled when every node's [`ScrubProgress::fulfilled`] has reached it.
@@ -365,7 +365,7 @@ pub enum ClusterDone {
 /// service that lost everything and started over has another one, and so has one that was restored. Nodes delete no shard on the word
 /// of a state whose mark is not the one that they know.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Founding {
+pub struct StateMark {
     /// Random.
     pub mark: u128,
     /// An operator has said that it holds for all shards, also for those that were written under another mark.
@@ -439,7 +439,7 @@ pub enum ClusterQuery {
         known: ConfigVersion,
     },
     /// The mark of this state.
-    Founding,
+    StateMark,
     /// At which level the cluster is.
     Level,
     /// The backups of the metadata.
@@ -447,7 +447,7 @@ pub enum ClusterQuery {
     /// How fast slots move.
     Rebalancing,
     /// Whether a lease is still there: asked by its holder every few seconds, and heard as a sign of life.
-    LeaseLives {
+    LeaseAlive {
         /// The lease.
         lease: LeaseId,
     },
@@ -496,7 +496,7 @@ pub enum ClusterQuery {
 
 /// The answer to a [`ClusterQuery`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum ClusterAnswer {
+pub enum ClusterResponse {
     /// To `Config`, and to `ConfigSince` when there is something newer.
     Config(Arc<Config>),
     /// To `Map`; `None` when the asker's is the newest.
@@ -504,17 +504,17 @@ pub enum ClusterAnswer {
     /// To `Status`.
     Status(ClusterStatus),
     /// To `ConfigSince`: what the asker has is the newest.
-    ConfigIsNewest,
-    /// To `Founding`; `None` when it was not given one yet.
-    Founding(Option<Founding>),
+    ConfigUpToDate,
+    /// To `StateMark`; `None` when it was not given one yet.
+    StateMark(Option<StateMark>),
     /// To `Level`.
     Level(LevelStatus),
     /// To `Backups`.
     Backups(Backups),
     /// To `Rebalancing`.
     Rebalancing(Rebalancing),
-    /// To `LeaseLives`.
-    LeaseLives(bool),
+    /// To `LeaseAlive`.
+    LeaseAlive(bool),
     /// To `BackupsBefore`: up to this number they may be; `None` when the state was never restored from one.
     BackupsBefore(Option<u64>),
     /// To `WasRemoved`.
@@ -529,10 +529,10 @@ pub enum ClusterAnswer {
     /// To `Splits`.
     Splits(Splits),
     /// To `MapSince`: the steps from the asker's map to the newest. `Map` when there is none, or too many.
-    MapChanges(Vec<Arc<MapDifference>>),
+    MapChanges(Vec<Arc<MapDelta>>),
     /// To `Targets`.
     Targets(Vec<TargetStatus>),
-    /// To `ConfigChangesSince`: the steps from the asker's, encoded, to the newest. `ConfigIsNewest` when there is none, `Config` when there are too many.
+    /// To `ConfigChangesSince`: the steps from the asker's, encoded, to the newest. `ConfigUpToDate` when there is none, `Config` when there are too many.
     ConfigChanges(Vec<Arc<Delta>>),
     /// To `BackupSeries`.
     BackupSeries(BackupSeries),
@@ -549,7 +549,7 @@ pub enum ClusterAnswer {
 
 /// What an operator says of how fast slots move when nothing is lost.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Pace {
+pub struct RebalanceRate {
     /// Slots that may be on their way at once; 0: no more begin to move. `None`: by the size of the table.
     pub slots: Option<u32>,
     /// Bytes a second that each node reads for it, 0 for as many as it can; `None`: what its configuration says.
@@ -560,7 +560,7 @@ pub struct Pace {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Rebalancing {
     /// What the operator said.
-    pub pace: Pace,
+    pub pace: RebalanceRate,
     /// Bytes a second that came to be where they belong, over the last minute; `None` while that is not known.
     pub bytes_per_second: Option<u64>,
 }
@@ -583,7 +583,7 @@ pub struct ClusterStatus {
     /// What each node that repairs has told of it last.
     pub repair: BTreeMap<NodeId, RepairProgress>,
     /// What each node has told last of the garbage that it collects.
-    pub collect: BTreeMap<NodeId, CollectProgress>,
+    pub collect: BTreeMap<NodeId, GcProgress>,
     /// What each node has told of its scrubbing last.
     pub scrub: BTreeMap<NodeId, ScrubProgress>,
     /// Milliseconds since the holder of each lease was last heard of, or since the leader listens.
@@ -591,9 +591,9 @@ pub struct ClusterStatus {
     /// What each node has told of its targets last.
     pub targets: BTreeMap<NodeId, Vec<TargetStatus>>,
     /// The disks that each node did not serve when it was heard of last, and why.
-    pub disks_out: BTreeMap<NodeId, Vec<DiskOut>>,
+    pub disks_out: BTreeMap<NodeId, Vec<OfflineDisk>>,
     /// How long the disks of each node take, as it has told last.
-    pub figures: BTreeMap<NodeId, Vec<DiskFigures>>,
+    pub figures: BTreeMap<NodeId, Vec<DiskMetrics>>,
 }
 
 impl ClusterStatus {
@@ -604,7 +604,7 @@ impl ClusterStatus {
     }
 
     /// The lease that keeps readable what the newest backup names.
-    pub fn lease_of_backups(&self) -> Option<LeaseId> {
+    pub fn backup_lease(&self) -> Option<LeaseId> {
         self.leases.iter().find(|(_, holder)| holder == BACKUP_HOLDER).map(|(lease, _)| *lease)
     }
 }
@@ -621,7 +621,7 @@ pub struct Heartbeat {
     /// How far its repair is.
     pub repair: RepairProgress,
     /// What its garbage collection has done.
-    pub collect: CollectProgress,
+    pub collect: GcProgress,
     /// How far its scrubbing is.
     pub scrub: ScrubProgress,
     /// Not all its targets are open. Leaders of earlier versions do not know that, and call it up.
@@ -629,16 +629,16 @@ pub struct Heartbeat {
     /// How its targets are, and how full.
     pub targets: Vec<TargetStatus>,
     /// Those of them that it does not serve now, and why. Earlier versions do not say.
-    pub disks_out: Vec<DiskOut>,
+    pub disks_out: Vec<OfflineDisk>,
     /// What its clock shows, milliseconds since 1970. Earlier versions do not say: 0.
     pub clock_ms: u64,
     /// How long its disks take. Earlier versions do not say.
-    pub figures: Vec<DiskFigures>,
+    pub metrics: Vec<DiskMetrics>,
 }
 
 /// What the leader answers to a [`Heartbeat`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct HeartbeatAnswer {
+pub struct HeartbeatResponse {
     /// The epoch that it knows.
     pub epoch: Epoch,
     /// The last wish that everything be read ([`ClusterCommand::Scrub`]); 0 when there was none.

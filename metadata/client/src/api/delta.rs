@@ -13,19 +13,19 @@ const WINDOW_BYTES: usize = 32;
 /// The step from some bytes to later ones.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
-    parts: Vec<Part>,
+    parts: Vec<DeltaOp>,
     /// Of the later bytes.
     digest: [u8; DIGEST_BYTES],
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum Part {
+enum DeltaOp {
     /// Of the earlier bytes.
-    Same {
+    Copy {
         first: u32,
         bytes: u32,
     },
-    New(Vec<u8>),
+    Insert(Vec<u8>),
 }
 
 /// What it carries may be secret.
@@ -39,34 +39,35 @@ impl Delta {
     /// The step from `old` to `new`.
     pub fn between(old: &[u8], new: &[u8]) -> Self {
         let windows = old.chunks_exact(WINDOW_BYTES).enumerate();
-        let places: HashMap<&[u8], usize> =
+        let offsets: HashMap<&[u8], usize> =
             windows.map(|(number, window)| (window, number * WINDOW_BYTES)).collect();
         let (mut parts, mut fresh) = (Vec::new(), Vec::new());
         // Where the next bytes would be if nothing had moved.
         let (mut rest, mut expected) = (new, 0);
-        while let Some((first, behind)) = rest.split_first() {
-            let place: Option<usize> = if same_bytes(old, expected, rest) >= WINDOW_BYTES.min(rest.len()) {
-                Some(expected)
-            } else {
-                rest.get(..WINDOW_BYTES).and_then(|window| places.get(window).copied())
-            };
-            match place {
-                Some(place) => {
-                    let bytes: usize = same_bytes(old, place, rest);
+        while let Some((first, tail)) = rest.split_first() {
+            let offset: Option<usize> =
+                if common_prefix_len(old, expected, rest) >= WINDOW_BYTES.min(rest.len()) {
+                    Some(expected)
+                } else {
+                    rest.get(..WINDOW_BYTES).and_then(|window| offsets.get(window).copied())
+                };
+            match offset {
+                Some(offset) => {
+                    let bytes: usize = common_prefix_len(old, offset, rest);
                     if !fresh.is_empty() {
-                        parts.push(Part::New(std::mem::take(&mut fresh)));
+                        parts.push(DeltaOp::Insert(std::mem::take(&mut fresh)));
                     }
-                    parts.push(Part::Same { first: place as u32, bytes: bytes as u32 });
-                    (rest, expected) = (rest.get(bytes..).unwrap_or_default(), place + bytes);
+                    parts.push(DeltaOp::Copy { first: offset as u32, bytes: bytes as u32 });
+                    (rest, expected) = (rest.get(bytes..).unwrap_or_default(), offset + bytes);
                 }
                 None => {
                     fresh.push(*first);
-                    (rest, expected) = (behind, expected + 1);
+                    (rest, expected) = (tail, expected + 1);
                 }
             }
         }
         if !fresh.is_empty() {
-            parts.push(Part::New(fresh));
+            parts.push(DeltaOp::Insert(fresh));
         }
         Self { parts, digest: digest(new) }
     }
@@ -76,11 +77,11 @@ impl Delta {
         let mut new: Vec<u8> = Vec::with_capacity(old.len());
         for part in &self.parts {
             let bytes: &[u8] = match part {
-                Part::Same { first, bytes } => {
+                DeltaOp::Copy { first, bytes } => {
                     let first: usize = *first as usize;
                     old.get(first..first.checked_add(*bytes as usize)?)?
                 }
-                Part::New(bytes) => bytes,
+                DeltaOp::Insert(bytes) => bytes,
             };
             // No few words make a long string.
             if new.len() + bytes.len() > MESSAGE_BYTES_MAX {
@@ -93,8 +94,8 @@ impl Delta {
 }
 
 /// How many bytes of `old` from a place on are those that `new` begins with.
-fn same_bytes(old: &[u8], place: usize, new: &[u8]) -> usize {
-    let old: &[u8] = old.get(place..).unwrap_or_default();
+fn common_prefix_len(old: &[u8], offset: usize, new: &[u8]) -> usize {
+    let old: &[u8] = old.get(offset..).unwrap_or_default();
     old.iter().zip(new).take_while(|(old, new)| old == new).count()
 }
 
@@ -113,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn little_is_sent_where_little_changed() {
+    fn small_change_gives_small_delta() {
         let old: Vec<u8> = (0..20_000_u32).flat_map(|number| (number * number).to_le_bytes()).collect();
         let mut changed = old.clone();
         changed[0] += 1;
@@ -125,7 +126,7 @@ mod tests {
         assert_eq!(delta.apply(&old), Some(changed.clone()));
         assert_eq!(delta.apply(&changed), None, "other bytes");
         assert_eq!(delta.apply(&[]), None);
-        let part = Part::Same { first: 0, bytes: 80_000 };
+        let part = DeltaOp::Copy { first: 0, bytes: 80_000 };
         let endless = Delta { parts: vec![part; 1000], digest: delta.digest };
         assert_eq!(endless.apply(&old), None);
     }

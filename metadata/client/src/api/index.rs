@@ -1,23 +1,24 @@
 //! Groups 1..n: objects, uploads and the stripe table.
 
-mod answers;
 mod lifecycle;
-mod refusal;
+mod rejection;
 mod repack;
+mod responses;
 mod usage;
 mod versions;
 
-pub use answers::{
-    FATES_MAX, Found, IndexAnswer, IndexAnswerAt, ListEntry, ListPage, ListRequest, ObjectView, PartPage,
-    PartView, SEGMENTS_MAX, STRIPES_MAX, Segment, StripeFate, UploadView, Waiting,
-};
 pub use lifecycle::LifecycleRound;
-pub use refusal::IndexRefusal;
+pub use rejection::IndexRejection;
 pub use repack::{RepackPage, Repackable};
-pub use usage::{BucketUsage, Share, USAGE_MAX, Usage};
+pub use responses::{
+    IndexResponse, IndexResponseAt, ListEntry, ListPage, ListRequest, ObjectView, PartPage, PartView,
+    PendingRelease, SEGMENTS_MAX, STRIPE_STATES_MAX, STRIPES_MAX, Segment, StripePage, StripeState,
+    UploadView,
+};
+pub use usage::{BucketUsage, QuotaShare, USAGE_BUCKETS_MAX, Usage};
 pub use versions::{
-    AttributeChange, Backlog, Conditions, Event, EventKind, EventPage, NewVersion, Notice, VersionEntry,
-    VersionListEntry, VersionPage, VersionsRequest,
+    AttributeChange, Backlog, Conditions, Event, EventKind, EventNotification, EventPage, NewVersion,
+    VersionEntry, VersionListEntry, VersionPage, VersionsRequest,
 };
 
 use serde::{Deserialize, Serialize};
@@ -122,18 +123,18 @@ pub enum IndexCommand {
         /// The epoch of the map that says where home is: no later than the one that this group was fenced to.
         epoch: Epoch,
         /// The shards.
-        shards: Vec<ShardAway>,
+        shards: Vec<DisplacedShard>,
     },
     /// The next rows of the stripe table are taken into the secondary index, by [`StripeSelector`] (internal: the group's leader sends it until all are).
     ListStripes {
         /// At most so many.
-        most: u32,
+        limit: u32,
     },
     /// Repair has stored shards that are away from home on other targets, since too many of their stripe were on one node: their overrides name these
     /// from now on. As with `BringHome`, a shard whose override is another one by now is left as it is.
     SpreadShards {
         /// The shards, and where they are now.
-        shards: Vec<(ShardAway, TargetId)>,
+        shards: Vec<(DisplacedShard, TargetId)>,
     },
     /// As `PutObject`, of an object that has attributes, or whose bucket keeps versions.
     PutVersion {
@@ -193,7 +194,7 @@ pub enum IndexCommand {
         /// What becomes of it.
         change: AttributeChange,
         /// Who is to be told.
-        notice: Option<Notice>,
+        notice: Option<EventNotification>,
     },
     /// Events have been delivered to a target or given up, and are forgotten. Sent by a gateway under no lease, and not recorded: repeated, it changes nothing.
     ForgetEvents {
@@ -208,11 +209,11 @@ pub enum IndexCommand {
     },
     /// How far lifecycle is with this group's rows. Sent by a gateway under no lease, and not recorded: it changes nothing when a later
     /// round is known.
-    NoteLifecycle(LifecycleRound),
+    RecordLifecycle(LifecycleRound),
     /// The next rows are counted to what their buckets hold (internal: the group's leader sends it until all are).
     CountUsage {
         /// At most about so many.
-        most: u32,
+        limit: u32,
     },
     /// The bytes of a version were stored again, and lie there from now on; nothing else of it changes. Refused when they are not where they were read.
     Repack {
@@ -232,12 +233,12 @@ pub enum IndexCommand {
     /// The next rows of the keys that are to leave with a split are counted to what their buckets hold of them (internal: sent by the group's leader).
     CountLeaving {
         /// At most about so many.
-        most: u32,
+        limit: u32,
     },
     /// The next rows of keys that are another group's since a split are removed (internal: sent by the group's leader).
     Trim {
         /// Look at so many at most.
-        most: u32,
+        limit: u32,
     },
     /// Rebinds a plaintext version to an encrypted copy of its bytes. Its id, ETag, dates, parts and other attributes stay, and no event is recorded.
     Encrypt {
@@ -267,7 +268,7 @@ pub struct EncryptedCopy {
 
 /// A shard that has an override.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ShardAway {
+pub struct DisplacedShard {
     /// Its stripe.
     pub stripe: StripeId,
     /// Which of the 14.
@@ -309,16 +310,16 @@ pub enum Fence {
     /// What time it is, by most machines of the cluster: milliseconds since 1970. It never goes back.
     Time(u64),
     /// How much of a bucket's quota each group has: commits beyond that are refused.
-    Shares {
+    QuotaShares {
         /// The bucket.
         bucket: BucketId,
         /// Rises with every dealing.
         revision: u64,
         /// Of each group; one that is not named has no limit.
-        shares: Vec<(MetaGroupId, Share)>,
+        shares: Vec<(MetaGroupId, QuotaShare)>,
     },
     /// Some of a group's keys are to become those of a new one.
-    SplitBegun {
+    SplitStarted {
         /// The group.
         parent: MetaGroupId,
         /// The new one.
@@ -388,7 +389,7 @@ pub enum Precondition {
 }
 
 /// The reply to an [`IndexCommand`]; kept for a repeated command.
-pub type IndexReply = Result<IndexDone, IndexRefusal>;
+pub type IndexReply = Result<IndexDone, IndexRejection>;
 
 /// A change that happened.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -471,7 +472,7 @@ pub enum IndexQuery {
     },
     /// One page of a listing, of this group's keys only.
     List(ListRequest),
-    /// Uploads in progress, of this group's keys only: those after (key, upload), at most `most` and `LIST_KEYS_MAX`. Of their
+    /// Uploads in progress, of this group's keys only: those after (key, upload), at most `limit` and `LIST_KEYS_MAX`. Of their
     /// headers they have the storage class alone.
     Uploads {
         /// The bucket.
@@ -481,9 +482,9 @@ pub enum IndexQuery {
         /// After this one.
         after: Option<(String, Option<UploadId>)>,
         /// At most.
-        most: u32,
+        limit: u32,
     },
-    /// One upload with its parts after a number, at most `most`.
+    /// One upload with its parts after a number, at most `limit`.
     Parts {
         /// The bucket.
         bucket: BucketId,
@@ -494,20 +495,20 @@ pub enum IndexQuery {
         /// After this number.
         after: u32,
         /// At most.
-        most: u32,
+        limit: u32,
     },
     /// Whether the bucket holds no object and no upload in this group.
     IsEmpty {
         /// The bucket.
         bucket: BucketId,
     },
-    /// Stripe rows in the order of their ids, for checks and repair. There are no more when fewer come than `most` and
+    /// Stripe rows in the order of their ids, for checks and repair. There are no more when fewer come than `limit` and
     /// [`STRIPES_MAX`].
     Stripes {
         /// After this one.
         after: Option<StripeId>,
         /// At most.
-        most: u32,
+        limit: u32,
     },
     /// An object's manifest, and where the bytes of one of its parts are. The manifest's body names this part
     /// alone, or none when there is no such part; of an object that was not uploaded in parts it is left out as ever, and
@@ -521,19 +522,19 @@ pub enum IndexQuery {
         number: u32,
     },
     /// As `Stripes`, those rows alone that have overrides.
-    StripesAway {
+    StripesWithOverrides {
         /// After this one.
         after: Option<StripeId>,
         /// At most.
-        most: u32,
+        limit: u32,
     },
-    /// What became of stripes whose shards somebody holds: of the first [`FATES_MAX`] of these, in their order.
-    Fates {
+    /// What became of stripes whose shards somebody holds: of the first [`STRIPE_STATES_MAX`] of these, in their order.
+    StripeStates {
         /// The stripes.
         stripes: Vec<StripeId>,
     },
     /// Since when something waits to be let go: for holders of leases, whose readers it may wait for.
-    Waiting,
+    PendingRelease,
     /// As `Stripes`, the rows of some selectors alone, each once.
     StripesAt {
         /// The selectors.
@@ -541,7 +542,7 @@ pub enum IndexQuery {
         /// After this one.
         after: Option<StripeId>,
         /// About so many.
-        most: u32,
+        limit: u32,
     },
     /// Which stripes some placement groups have.
     StripeIds {
@@ -550,9 +551,9 @@ pub enum IndexQuery {
         /// After this one.
         after: Option<StripeId>,
         /// Up to this one.
-        upto: Option<StripeId>,
+        up_to: Option<StripeId>,
         /// About so many.
-        most: u32,
+        limit: u32,
     },
     /// As `Object` and `ObjectPart`, of one version. Of a delete marker, it says that it is one.
     Version {
@@ -589,7 +590,7 @@ pub enum IndexQuery {
         /// The target's name.
         target: String,
         /// At most.
-        most: u32,
+        limit: u32,
     },
     /// The parts of an object that was uploaded in parts, by the number that they had then.
     ObjectParts {
@@ -604,11 +605,11 @@ pub enum IndexQuery {
         /// After this number.
         after: u32,
         /// At most.
-        most: u32,
+        limit: u32,
     },
     /// How far lifecycle is with this group's rows.
     Lifecycle,
-    /// What buckets hold in this group: of the first [`USAGE_MAX`] of these, in their order.
+    /// What buckets hold in this group: of the first [`USAGE_BUCKETS_MAX`] of these, in their order.
     Usage {
         /// The buckets.
         buckets: Vec<BucketId>,
@@ -618,7 +619,7 @@ pub enum IndexQuery {
         /// After this row of the group.
         after: Option<Vec<u8>>,
         /// Look at so many rows, and at a thousand at most.
-        most: u32,
+        limit: u32,
         /// Of these objects: no longer ones.
         bytes_max: u32,
     },
@@ -630,7 +631,7 @@ pub enum StripeSelector {
     /// Rows of a placement group.
     Group(GroupId),
     /// Rows that have an override for this shard of the group.
-    AwayFrom(GroupId, ShardIndex),
+    OverrideFrom(GroupId, ShardIndex),
     /// Rows that have an override to this target.
-    AwayOn(TargetId),
+    OverrideOn(TargetId),
 }

@@ -12,12 +12,12 @@ pub struct Memo(RwLock<Vec<(TypeId, Arc<dyn Any + Send + Sync>)>>);
 
 impl Memo {
     /// What was made before, or is made now.
-    pub fn of<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> T) -> Arc<T> {
-        self.shared(|| Arc::new(make()))
+    pub fn get_or_init<T: Send + Sync + 'static>(&self, init: impl FnOnce() -> T) -> Arc<T> {
+        self.get_or_init_shared(|| Arc::new(init()))
     }
 
-    /// Like [`Memo::of`], for a value that other memos may hold too.
-    pub fn shared<T: Send + Sync + 'static>(&self, make: impl FnOnce() -> Arc<T>) -> Arc<T> {
+    /// Like [`Memo::get_or_init`], for a value that other memos may hold too.
+    pub fn get_or_init_shared<T: Send + Sync + 'static>(&self, init: impl FnOnce() -> Arc<T>) -> Arc<T> {
         let id = TypeId::of::<T>();
         let find = |made: &[(TypeId, Arc<dyn Any + Send + Sync>)]| {
             let found = made.iter().find(|(known, _)| *known == id);
@@ -26,7 +26,7 @@ impl Memo {
         if let Some(found) = find(&self.0.read()) {
             return found;
         }
-        let value = make();
+        let value = init();
         let mut made = self.0.write();
         find(&made).unwrap_or_else(|| {
             made.push((id, value.clone()));
@@ -57,10 +57,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_thing_is_made_once_and_not_for_copies() {
+    fn value_is_computed_once_and_not_cloned() {
         let memo = Memo::default();
-        assert_eq!((*memo.of(|| 1u8), *memo.of(|| 2u8), *memo.of(|| "a")), (1, 1, "a"));
-        assert_eq!(*memo.clone().of(|| 3u8), 3);
-        assert_eq!(*memo.of(|| 4u8), 1);
+        assert_eq!(
+            (*memo.get_or_init(|| 1u8), *memo.get_or_init(|| 2u8), *memo.get_or_init(|| "a")),
+            (1, 1, "a")
+        );
+        assert_eq!(*memo.clone().get_or_init(|| 3u8), 3);
+        assert_eq!(*memo.get_or_init(|| 4u8), 1);
     }
 }

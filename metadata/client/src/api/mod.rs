@@ -5,8 +5,8 @@
 
 pub mod backup;
 pub mod cluster;
+mod compat;
 mod delta;
-mod earlier;
 pub mod index;
 pub mod level;
 mod memo;
@@ -14,14 +14,14 @@ mod progress;
 
 pub use backup::{BackupInfo, BackupSeries, Backups};
 pub use cluster::{
-    Bucket, BucketState, ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal, ClusterReply, Config,
-    User,
+    Bucket, BucketState, ClusterCommand, ClusterQuery, ClusterRejection, ClusterReply, ClusterResponse,
+    Config, User,
 };
+pub use compat::AtLevel;
 pub use delta::Delta;
-pub use earlier::ReadAt;
 pub use index::{
-    Fence, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, IndexReply, ListEntry, ListPage, ListRequest,
-    ObjectView, Part, PartView, Precondition, Segment, UploadView, Watermark,
+    Fence, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse, ListEntry, ListPage,
+    ListRequest, ObjectView, Part, PartView, Precondition, Segment, UploadView, Watermark,
 };
 pub use level::LevelStatus;
 pub use memo::Memo;
@@ -35,7 +35,7 @@ pub struct Envelope<C> {
     /// Its name. The reply is kept under it until the lease's watermark passes it.
     pub id: CommandId,
     /// The version of buckets and users that the sender authorised it by; an index group that was fenced to a later one
-    /// refuses it with [`IndexRefusal::StaleConfig`], and the sender looks again.
+    /// refuses it with [`IndexRejection::StaleConfig`], and the sender looks again.
     pub config: ConfigVersion,
     /// What to do.
     pub command: C,

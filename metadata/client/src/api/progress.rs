@@ -20,7 +20,7 @@ pub struct RepairProgress {
 
 /// What a node's garbage collection has done, and what it knows of. Counts begin with the node's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct CollectProgress {
+pub struct GcProgress {
     /// How often it has looked at all copies of all its targets, or found that nothing has changed since it did.
     pub rounds: u64,
     /// Copies that it has buried since nobody needed them.
@@ -66,7 +66,7 @@ pub struct ScrubProgress {
 
 /// A disk that its node does not serve now.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct DiskOut {
+pub struct OfflineDisk {
     /// Which.
     pub target: TargetId,
     /// The folder in which its node looks for it; empty when its file names none.

@@ -39,52 +39,53 @@ impl Chain {
 }
 
 /// What is to be read in all, bytes, and the backup before.
-type Way = (u64, Option<usize>);
+type ChainLink = (u64, Option<usize>);
 
 /// How to come to each of several whole backups.
 pub struct Chains<'a> {
     /// In the order in which they can follow on each other.
     backups: Vec<&'a Backup>,
     /// To each of them, when there is one.
-    ways: Vec<Option<Way>>,
+    links: Vec<Option<ChainLink>>,
 }
 
 impl<'a> Chains<'a> {
     /// Of these, which have all their pieces.
-    pub fn of(whole: impl IntoIterator<Item = &'a Backup>) -> Self {
-        let mut backups: Vec<&Backup> = whole.into_iter().collect();
+    pub fn new(complete: impl IntoIterator<Item = &'a Backup>) -> Self {
+        let mut backups: Vec<&Backup> = complete.into_iter().collect();
         // Every backup has the whole of group 0, wherever that was: it says nothing of which can follow on which.
         let reach = |backup: &Backup| {
             let index_groups = backup.catalogue.parts.iter().filter(|part| part.group.0 > 0);
             index_groups.map(|part| u128::from(part.applied)).sum::<u128>()
         };
         backups.sort_by_key(|backup| (reach(backup), Reverse(backup.is_full()), backup.catalogue.number));
-        let mut ways: Vec<Option<Way>> = Vec::with_capacity(backups.len());
+        let mut links: Vec<Option<ChainLink>> = Vec::with_capacity(backups.len());
         for backup in &backups {
             let bytes = backup.catalogue.bytes();
-            let mut way = backup.is_full().then_some((bytes, None));
-            for (at, (earlier, before)) in ways.iter().zip(&backups).enumerate().filter(|_| !backup.is_full())
+            let mut link = backup.is_full().then_some((bytes, None));
+            for (at, (earlier, before)) in
+                links.iter().zip(&backups).enumerate().filter(|_| !backup.is_full())
             {
                 if let Some((earlier, _)) = earlier
-                    && way.is_none_or(|(shortest, _)| earlier.saturating_add(bytes) < shortest)
-                    && follows(backup, before)
+                    && link.is_none_or(|(shortest, _)| earlier.saturating_add(bytes) < shortest)
+                    && can_apply_on(backup, before)
                 {
-                    way = Some((earlier.saturating_add(bytes), Some(at)));
+                    link = Some((earlier.saturating_add(bytes), Some(at)));
                 }
             }
-            ways.push(way);
+            links.push(link);
         }
-        Self { backups, ways }
+        Self { backups, links }
     }
 
     /// The shortest way to a backup. Else the number of one that it needs, and that is not among those that are whole.
-    pub fn to(&self, number: u64) -> Result<Chain, u64> {
+    pub fn chain_to(&self, number: u64) -> Result<Chain, u64> {
         let mut at = self.position(number).ok_or(number)?;
         let newest = self.backups.get(at).copied().ok_or(number)?;
         let mut earlier = Vec::new();
         loop {
-            let Some((_, before)) = self.ways.get(at).copied().flatten() else {
-                return Err(self.lacks(newest));
+            let Some((_, before)) = self.links.get(at).copied().flatten() else {
+                return Err(self.missing_ancestor(newest));
             };
             let Some(before) = before else { break };
             at = before;
@@ -95,16 +96,16 @@ impl<'a> Chains<'a> {
     }
 
     /// The backup that is missing on the way back from this one.
-    fn lacks(&self, backup: &Backup) -> u64 {
+    fn missing_ancestor(&self, backup: &Backup) -> u64 {
         let mut last = backup;
-        while let Some(before) = self.position(last.after).and_then(|at| self.backups.get(at)) {
+        while let Some(before) = self.position(last.parent).and_then(|at| self.backups.get(at)) {
             // Numbers rise, or it is damaged: it ends in any case.
-            if before.is_full() || before.after >= last.after {
+            if before.is_full() || before.parent >= last.parent {
                 break;
             }
             last = before;
         }
-        last.after
+        last.parent
     }
 
     fn position(&self, number: u64) -> Option<usize> {
@@ -113,42 +114,49 @@ impl<'a> Chains<'a> {
 }
 
 /// Whether an increment can be restored on top of another backup.
-fn follows(increment: &Backup, before: &Backup) -> bool {
-    let fits = |part: &super::Part| match increment.since(part.group) {
+fn can_apply_on(incremental: &Backup, base: &Backup) -> bool {
+    let is_compatible = |part: &super::GroupSnapshot| match incremental.since(part.group) {
         Some(since) => {
-            let earlier = before.catalogue.parts.iter().find(|earlier| earlier.group == part.group);
+            let earlier = base.catalogue.parts.iter().find(|earlier| earlier.group == part.group);
             earlier.is_some_and(|earlier| (since..=part.applied).contains(&earlier.applied))
         }
         // It has the whole group.
         None => true,
     };
-    increment.series == before.series && increment.series != 0 && increment.catalogue.parts.iter().all(fits)
+    incremental.series == base.series
+        && incremental.series != 0
+        && incremental.catalogue.parts.iter().all(is_compatible)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backup::{Catalogue, Part};
+    use crate::backup::{Catalogue, GroupSnapshot};
     use tenfour_types::{ClusterId, MetaGroupId, Wire};
 
     /// A backup of two index groups that was cut at these log indexes; with `since`, an increment that was taken on another one.
     fn backup(number: u64, applied: [u64; 2], since: Option<(u64, [u64; 2])>) -> Backup {
-        let part =
-            |(group, applied)| Part { group: MetaGroupId(group), applied, first: 1, pieces: 1, bytes: 10 };
+        let part = |(group, applied)| GroupSnapshot {
+            group: MetaGroupId(group),
+            applied,
+            first_chunk: 1,
+            chunks: 1,
+            bytes: 10,
+        };
         let parts = (0..).zip([7, applied[0], applied[1]]).map(part).collect();
         let catalogue = Catalogue { cluster: ClusterId([1; 16]), number, taken_ms: number, parts };
         let (after, since) = since
             .map_or((0, Vec::new()), |(after, since)| (after, (1..).map(MetaGroupId).zip(since).collect()));
-        Backup { catalogue, series: 5, after, since }
+        Backup { catalogue, series: 5, parent: after, since }
     }
 
-    fn way(backups: &[Backup], to: u64) -> Result<Vec<u64>, u64> {
-        let chain = Chains::of(backups).to(to)?;
+    fn link(backups: &[Backup], to: u64) -> Result<Vec<u64>, u64> {
+        let chain = Chains::new(backups).chain_to(to)?;
         Ok(chain.backups().map(|backup| backup.catalogue.number).collect())
     }
 
     #[test]
-    fn an_increment_follows_on_a_full_backup_that_was_being_stored_meanwhile() {
+    fn incremental_applies_on_concurrently_stored_full_backup() {
         let first = backup(1, [10, 10], None);
         let two = backup(2, [20, 15], Some((1, [10, 10])));
         // Cut after the second, whole after the fourth.
@@ -156,41 +164,41 @@ mod tests {
         let four = backup(4, [30, 18], Some((2, [20, 15])));
         let five = backup(5, [40, 30], Some((4, [30, 18])));
         let all = [&first, &two, &full, &four, &five].map(Clone::clone);
-        assert_eq!(way(&all, 2), Ok(vec![1, 2]));
-        assert_eq!(way(&all, 5), Ok(vec![3, 4, 5]));
-        assert_eq!(way(&all[..2], 1), Ok(vec![1]));
+        assert_eq!(link(&all, 2), Ok(vec![1, 2]));
+        assert_eq!(link(&all, 5), Ok(vec![3, 4, 5]));
+        assert_eq!(link(&all[..2], 1), Ok(vec![1]));
         // One that is missing is gone around where that is possible, and named where it is not.
-        assert_eq!(way(&[first.clone(), two.clone(), four.clone(), five.clone()], 5), Ok(vec![1, 2, 4, 5]));
-        assert_eq!(way(&[full.clone(), four.clone(), five.clone()], 5), Ok(vec![3, 4, 5]));
-        assert_eq!(way(&[first.clone(), two.clone(), five.clone()], 5), Err(4));
-        assert_eq!(way(&[first.clone(), four.clone(), five.clone()], 5), Err(2));
-        assert_eq!(way(&[two.clone(), four, five.clone()], 5), Err(1));
-        assert_eq!(way(&[first, two], 5), Err(5));
+        assert_eq!(link(&[first.clone(), two.clone(), four.clone(), five.clone()], 5), Ok(vec![1, 2, 4, 5]));
+        assert_eq!(link(&[full.clone(), four.clone(), five.clone()], 5), Ok(vec![3, 4, 5]));
+        assert_eq!(link(&[first.clone(), two.clone(), five.clone()], 5), Err(4));
+        assert_eq!(link(&[first.clone(), four.clone(), five.clone()], 5), Err(2));
+        assert_eq!(link(&[two.clone(), four, five.clone()], 5), Err(1));
+        assert_eq!(link(&[first, two], 5), Err(5));
         // What another state of the cluster left behind fits nothing.
         let other = Backup { series: 6, ..full };
-        assert_eq!(way(&[other, five], 5), Err(4));
+        assert_eq!(link(&[other, five], 5), Err(4));
     }
 
     #[test]
-    fn an_increment_follows_on_a_full_backup_of_the_same_moment_however_far_group_0_was() {
-        let increment = backup(2, [20, 15], Some((1, [10, 10])));
+    fn incremental_applies_on_full_backup_regardless_of_group_0_index() {
+        let incremental = backup(2, [20, 15], Some((1, [10, 10])));
         for zero in [6, 7, 8] {
             let mut full = backup(3, [20, 15], None);
             full.catalogue.parts[0].applied = zero;
             // The one on which it was taken is gone.
-            assert_eq!(way(&[increment.clone(), full], 2), Ok(vec![3, 2]), "group 0 was at {zero}");
+            assert_eq!(link(&[incremental.clone(), full], 2), Ok(vec![3, 2]), "group 0 was at {zero}");
         }
     }
 
     #[test]
-    fn what_earlier_versions_wrote_is_a_full_backup() {
+    fn legacy_catalogue_decodes_as_full_backup() {
         let Backup { catalogue, .. } = backup(4, [5, 6], None);
         let read = Backup::from_bytes(&catalogue.to_bytes()).unwrap();
         assert!(read.is_full() && read.catalogue == catalogue && read.series == 0);
-        let increment = backup(5, [7, 8], Some((4, [5, 6])));
-        assert!(Backup::from_bytes(&increment.to_bytes()).unwrap() == increment);
+        let incremental = backup(5, [7, 8], Some((4, [5, 6])));
+        assert!(Backup::from_bytes(&incremental.to_bytes()).unwrap() == incremental);
         assert!(
-            Catalogue::from_bytes(&increment.to_bytes()).is_err(),
+            Catalogue::from_bytes(&incremental.to_bytes()).is_err(),
             "earlier versions do not take it for theirs"
         );
     }

@@ -4,7 +4,7 @@ use tenfour_types::{Digest, LeaseId, NodeId, ShardIndex, StripeId, TargetId};
 
 /// A shard that a disk holds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct HeldShard {
+pub struct StoredShard {
     /// Of which stripe.
     pub stripe: StripeId,
     /// Which of the 14.
@@ -19,7 +19,7 @@ pub struct HeldShard {
 
 /// What the disks say was in use.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct InUse {
+pub struct UsedIds {
     /// The highest lease that any stripe was written under.
     pub lease: LeaseId,
     /// The highest number of a backup, whole or not.

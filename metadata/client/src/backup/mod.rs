@@ -13,14 +13,14 @@ mod inventory;
 mod seal;
 
 pub use chain::{Chain, Chains};
-pub use inventory::{HeldShard, InUse};
-pub use seal::{PIECE_BYTES_MAX, SealError, Sealer, open};
+pub use inventory::{StoredShard, UsedIds};
+pub use seal::{CHUNK_BYTES_MAX, SealError, Sealer, open};
 
 use serde::{Deserialize, Serialize};
 use tenfour_types::{ClusterId, LeaseId, MetaGroupId, StripeId, Wire};
 
 /// The stripe that a piece of a backup is stored as; piece 0 is the catalogue.
-pub fn piece(backup: u64, number: u64) -> StripeId {
+pub fn chunk_stripe_id(backup: u64, number: u64) -> StripeId {
     StripeId { meta_group: MetaGroupId::BACKUPS, lease: LeaseId(backup), counter: number }
 }
 
@@ -34,7 +34,7 @@ pub struct Backup {
     /// The series that it belongs to, 0 when it was taken before level 3: only backups of one series build on each other. A restoration begins another.
     pub series: u128,
     /// Of an increment: the backup on which it was taken.
-    pub after: u64,
+    pub parent: u64,
     /// Of an increment: the log index of each index group after which it has what changed. A full one has none.
     pub since: Vec<(MetaGroupId, u64)>,
 }
@@ -56,7 +56,7 @@ impl Wire for Backup {
 
 impl From<Catalogue> for Backup {
     fn from(catalogue: Catalogue) -> Self {
-        Self { catalogue, series: 0, after: 0, since: Vec::new() }
+        Self { catalogue, series: 0, parent: 0, since: Vec::new() }
     }
 }
 
@@ -82,7 +82,7 @@ pub struct Catalogue {
     /// When the groups were cut, by the clock of who did it, milliseconds since 1970. For people.
     pub taken_ms: u64,
     /// Group 0, then the index groups, in order.
-    pub parts: Vec<Part>,
+    pub parts: Vec<GroupSnapshot>,
 }
 
 impl Wire for Catalogue {
@@ -91,24 +91,25 @@ impl Wire for Catalogue {
 
 /// One group's snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Part {
+pub struct GroupSnapshot {
     /// The group.
     pub group: MetaGroupId,
     /// The log index that it was cut at.
     pub applied: u64,
     /// Its first piece.
-    pub first: u64,
+    pub first_chunk: u64,
     /// How many there are.
-    pub pieces: u64,
+    pub chunks: u64,
     /// Length of the snapshot, bytes.
     pub bytes: u64,
 }
 
 impl Catalogue {
     /// All pieces but the catalogue itself.
-    pub fn pieces(&self) -> impl Iterator<Item = StripeId> {
-        let numbers = self.parts.iter().flat_map(|part| part.first..part.first.saturating_add(part.pieces));
-        numbers.map(|number| piece(self.number, number))
+    pub fn chunks(&self) -> impl Iterator<Item = StripeId> {
+        let numbers =
+            self.parts.iter().flat_map(|part| part.first_chunk..part.first_chunk.saturating_add(part.chunks));
+        numbers.map(|number| chunk_stripe_id(self.number, number))
     }
 
     /// Length of all snapshots together, bytes.

@@ -21,22 +21,22 @@ use thiserror::Error;
 const MAGIC: &[u8; 8] = b"10-4back";
 const VERSION: u16 = 1;
 const SALT_BYTES: usize = 32;
-const HEAD_BYTES: usize = 48;
+const HEADER_BYTES: usize = 48;
 const TAG_BYTES: usize = 16;
 const KEY_CONTEXT: &str = "tenfour 2026 metadata backup v1";
 
 /// Most content of one piece, bytes: closed, it fills a stripe.
-pub const PIECE_BYTES_MAX: usize = STRIPE_DATA_BYTES_MAX - HEAD_BYTES - TAG_BYTES;
+pub const CHUNK_BYTES_MAX: usize = STRIPE_DATA_BYTES_MAX - HEADER_BYTES - TAG_BYTES;
 
 /// Why a piece of a backup does not open.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SealError {
     /// It does not begin like one, or was written by a newer version.
     #[error("not a piece of a backup that this build reads")]
-    Unknown,
+    UnknownFormat,
     /// Another key closed it, or it is not what was closed.
     #[error("it does not open: it was made with another cluster key, or it is damaged")]
-    Refused,
+    AuthenticationFailed,
     /// There is more than a stripe holds.
     #[error("more than a stripe holds")]
     TooLong,
@@ -57,19 +57,19 @@ impl Sealer {
     }
 
     /// Closes what is stored as this stripe. Each stripe once: the counter is the nonce.
-    pub fn close(&self, stripe: StripeId, content: &[u8]) -> Result<Vec<u8>, SealError> {
-        if content.len() > PIECE_BYTES_MAX {
+    pub fn seal(&self, stripe: StripeId, content: &[u8]) -> Result<Vec<u8>, SealError> {
+        if content.len() > CHUNK_BYTES_MAX {
             return Err(SealError::TooLong);
         }
-        let mut out = Vec::with_capacity(HEAD_BYTES + content.len() + TAG_BYTES);
+        let mut out = Vec::with_capacity(HEADER_BYTES + content.len() + TAG_BYTES);
         out.extend_from_slice(MAGIC);
         out.extend_from_slice(&VERSION.to_le_bytes());
         out.extend_from_slice(&[0; 2]);
         out.extend_from_slice(&((content.len() + TAG_BYTES) as u32).to_le_bytes());
         out.extend_from_slice(&self.salt);
-        let associated = associated(self.cluster, stripe, &out);
+        let associated = associated_data(self.cluster, stripe, &out);
         out.extend_from_slice(content);
-        let (_, body) = out.split_at_mut(HEAD_BYTES);
+        let (_, body) = out.split_at_mut(HEADER_BYTES);
         let tag = self.cipher.seal_in_place_separate_tag(nonce(stripe), Aad::from(associated), body);
         out.extend_from_slice(tag.map_err(|_| SealError::TooLong)?.as_ref());
         Ok(out)
@@ -83,22 +83,24 @@ pub fn open(
     stripe: StripeId,
     stored: &[u8],
 ) -> Result<Vec<u8>, SealError> {
-    let (head, rest) = stored.split_at_checked(HEAD_BYTES).ok_or(SealError::Unknown)?;
-    let known = head.starts_with(MAGIC) && head.get(8..10) == Some(&VERSION.to_le_bytes()[..]);
-    let length = head.get(12..16).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes);
-    let salt: Option<[u8; SALT_BYTES]> = head.get(16..).and_then(|salt| salt.try_into().ok());
-    let (Some(length), Some(salt), true) = (length, salt, known) else { return Err(SealError::Unknown) };
-    let sealed = rest.get(..length as usize).ok_or(SealError::Refused)?;
-    let (content, tag) = sealed.split_last_chunk::<TAG_BYTES>().ok_or(SealError::Refused)?;
+    let (header, rest) = stored.split_at_checked(HEADER_BYTES).ok_or(SealError::UnknownFormat)?;
+    let known = header.starts_with(MAGIC) && header.get(8..10) == Some(&VERSION.to_le_bytes()[..]);
+    let length = header.get(12..16).and_then(|bytes| bytes.try_into().ok()).map(u32::from_le_bytes);
+    let salt: Option<[u8; SALT_BYTES]> = header.get(16..).and_then(|salt| salt.try_into().ok());
+    let (Some(length), Some(salt), true) = (length, salt, known) else {
+        return Err(SealError::UnknownFormat);
+    };
+    let sealed = rest.get(..length as usize).ok_or(SealError::AuthenticationFailed)?;
+    let (content, tag) = sealed.split_last_chunk::<TAG_BYTES>().ok_or(SealError::AuthenticationFailed)?;
     let mut content = content.to_vec();
     cipher(key, &salt)
         .open_in_place_separate_tag(
             nonce(stripe),
-            Aad::from(associated(cluster, stripe, head)),
+            Aad::from(associated_data(cluster, stripe, header)),
             tag,
             &mut content,
         )
-        .map_err(|_| SealError::Refused)?;
+        .map_err(|_| SealError::AuthenticationFailed)?;
     Ok(content)
 }
 
@@ -118,8 +120,8 @@ fn nonce(stripe: StripeId) -> Nonce {
     Nonce::assume_unique_for_key(nonce)
 }
 
-fn associated(cluster: ClusterId, stripe: StripeId, head: &[u8]) -> Vec<u8> {
-    [&cluster.0[..], &stripe.to_bytes(), head].concat()
+fn associated_data(cluster: ClusterId, stripe: StripeId, header: &[u8]) -> Vec<u8> {
+    [&cluster.0[..], &stripe.to_bytes(), header].concat()
 }
 
 #[cfg(test)]
@@ -141,13 +143,13 @@ mod tests {
     proptest! {
         #[test]
         fn what_was_closed_opens_and_no_change_of_it_does(content in proptest::collection::vec(any::<u8>(), 0..300), at: usize, bit in 0..8u32, padding in 0..99usize) {
-            let mut stored = Sealer::new(&key(1), CLUSTER).close(stripe(7), &content).unwrap();
+            let mut stored = Sealer::new(&key(1), CLUSTER).seal(stripe(7), &content).unwrap();
             let sealed = stored.len();
             stored.resize(sealed + padding, 0);
             prop_assert_eq!(open(&key(1), CLUSTER, stripe(7), &stored), Ok(content));
-            prop_assert_eq!(open(&key(2), CLUSTER, stripe(7), &stored), Err(SealError::Refused));
-            prop_assert_eq!(open(&key(1), CLUSTER, stripe(8), &stored), Err(SealError::Refused));
-            prop_assert_eq!(open(&key(1), ClusterId([5; 16]), stripe(7), &stored), Err(SealError::Refused));
+            prop_assert_eq!(open(&key(2), CLUSTER, stripe(7), &stored), Err(SealError::AuthenticationFailed));
+            prop_assert_eq!(open(&key(1), CLUSTER, stripe(8), &stored), Err(SealError::AuthenticationFailed));
+            prop_assert_eq!(open(&key(1), ClusterId([5; 16]), stripe(7), &stored), Err(SealError::AuthenticationFailed));
             prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored[..sealed - 1]).is_err());
             stored[at % sealed] ^= 1 << bit;
             prop_assert!(open(&key(1), CLUSTER, stripe(7), &stored).is_err());
@@ -164,18 +166,21 @@ mod tests {
     }
 
     #[test]
-    fn two_backups_of_the_same_content_share_no_bytes_of_it() {
-        let closed = || Sealer::new(&key(1), CLUSTER).close(stripe(1), &[0; 64]).unwrap();
+    fn same_content_encrypts_differently_in_each_backup() {
+        let closed = || Sealer::new(&key(1), CLUSTER).seal(stripe(1), &[0; 64]).unwrap();
         let (one, other) = (closed(), closed());
         assert!(
-            one[HEAD_BYTES..].chunks(8).zip(other[HEAD_BYTES..].chunks(8)).all(|(one, other)| one != other)
+            one[HEADER_BYTES..]
+                .chunks(8)
+                .zip(other[HEADER_BYTES..].chunks(8))
+                .all(|(one, other)| one != other)
         );
     }
 
     #[test]
-    fn a_piece_fills_a_stripe_and_no_more() {
+    fn largest_chunk_fills_exactly_one_stripe() {
         let sealer = Sealer::new(&key(1), CLUSTER);
-        assert_eq!(sealer.close(stripe(1), &vec![0; PIECE_BYTES_MAX]).unwrap().len(), STRIPE_DATA_BYTES_MAX);
-        assert_eq!(sealer.close(stripe(1), &vec![0; PIECE_BYTES_MAX + 1]), Err(SealError::TooLong));
+        assert_eq!(sealer.seal(stripe(1), &vec![0; CHUNK_BYTES_MAX]).unwrap().len(), STRIPE_DATA_BYTES_MAX);
+        assert_eq!(sealer.seal(stripe(1), &vec![0; CHUNK_BYTES_MAX + 1]), Err(SealError::TooLong));
     }
 }

@@ -1,8 +1,8 @@
 //! Refreshes a handle's config. Only a config that is consistent at one version is ever published.
 
 use crate::api::cluster::{ConfigBatch, ConfigEntry};
-use crate::api::{ClusterAnswer, ClusterQuery, Config, Delta};
-use crate::client::{Metadata, MetadataError, replace_if_newer, unreadable};
+use crate::api::{ClusterQuery, ClusterResponse, Config, Delta};
+use crate::client::{Metadata, MetadataError, invalid_response, replace_if_newer};
 use std::sync::Arc;
 use tenfour_types::ConfigVersion;
 use tenfour_types::level::{CLUSTER_QUERIES, CONFIG_ENTRIES};
@@ -22,18 +22,18 @@ impl Metadata {
     pub async fn refresh_config(&self) -> Result<Arc<Config>, MetadataError> {
         let known: Arc<Config> = self.config();
         if self.level() < CONFIG_ENTRIES {
-            match self.whole_config(&known).await? {
-                ClusterAnswer::Config(config) => {
+            match self.fetch_full_config(&known).await? {
+                ClusterResponse::Config(config) => {
                     let lineage = Arc::clone(&known.lineage);
                     return Ok(self.publish(Config { lineage, ..Arc::unwrap_or_clone(config) }));
                 }
-                ClusterAnswer::ConfigIsNewest => return Ok(self.config()),
-                ClusterAnswer::ConfigIsPaged => self.allow(CONFIG_ENTRIES).await?,
-                _ => return Err(unreadable()),
+                ClusterResponse::ConfigUpToDate => return Ok(self.config()),
+                ClusterResponse::ConfigIsPaged => self.require_level(CONFIG_ENTRIES).await?,
+                _ => return Err(invalid_response()),
             }
         }
         if self.shared.scope == ConfigScope::Slots {
-            let batch = self.config_batch(ClusterQuery::ConfigSlots).await?.ok_or_else(unreadable)?;
+            let batch = self.config_batch(ClusterQuery::ConfigSlots).await?.ok_or_else(invalid_response)?;
             return Ok(self.publish(Config::default().updated(batch)));
         }
         if let Some(config) = self.catch_up(Config::clone(&known)).await? {
@@ -77,7 +77,8 @@ impl Metadata {
     async fn load_pages(&self) -> Result<Config, MetadataError> {
         let (mut config, mut after, mut first_version) = (Config::default(), None, None);
         loop {
-            let page = self.config_batch(ClusterQuery::ConfigPage { after }).await?.ok_or_else(unreadable)?;
+            let page =
+                self.config_batch(ClusterQuery::ConfigPage { after }).await?.ok_or_else(invalid_response)?;
             let (version, is_last) = (*first_version.get_or_insert(page.version), page.is_last);
             after = page.entries.last().map(ConfigEntry::key);
             config = config.updated(page);
@@ -92,22 +93,22 @@ impl Metadata {
 
     async fn config_batch(&self, query: ClusterQuery) -> Result<Option<ConfigBatch>, MetadataError> {
         match self.cluster_query(query).await? {
-            ClusterAnswer::ConfigBatch(batch) => Ok(batch),
-            _ => Err(unreadable()),
+            ClusterResponse::ConfigBatch(batch) => Ok(batch),
+            _ => Err(invalid_response()),
         }
     }
 
     /// Below [`CONFIG_ENTRIES`], the config is one message, and changes are deltas of its encoding.
-    async fn whole_config(&self, known: &Config) -> Result<ClusterAnswer, MetadataError> {
+    async fn fetch_full_config(&self, known: &Config) -> Result<ClusterResponse, MetadataError> {
         let version: ConfigVersion = known.version;
         let mut query = ClusterQuery::ConfigChangesSince { known: version };
         if CLUSTER_QUERIES.level_of(&query) > self.level() || version == ConfigVersion::default() {
             query = ClusterQuery::ConfigSince { known: version };
         }
-        let answer: ClusterAnswer = self.cluster_query(query).await?;
-        let ClusterAnswer::ConfigChanges(steps) = &answer else { return Ok(answer) };
+        let response: ClusterResponse = self.cluster_query(query).await?;
+        let ClusterResponse::ConfigChanges(steps) = &response else { return Ok(response) };
         if let Some(config) = apply_deltas(known, steps) {
-            return Ok(ClusterAnswer::Config(Arc::new(config)));
+            return Ok(ClusterResponse::Config(Arc::new(config)));
         }
         tracing::warn!(%version, "the changes do not fit these buckets and users: all of them are read");
         self.cluster_query(ClusterQuery::ConfigSince { known: version }).await

@@ -8,8 +8,8 @@
 //! matter: an object that is written meanwhile is in the cut wholly or not at all.
 
 use crate::api::IndexQuery;
-use crate::client::{Metadata, MetadataError, unreadable};
-use crate::net::{Begun, ExportAt, ExportRequest, Kind, LinkError, Pipe};
+use crate::client::{Metadata, MetadataError, invalid_response};
+use crate::net::{Connection, ExportOptions, ExportRequest, ExportStarted, Kind, LinkError};
 use futures::future::join_all;
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -20,10 +20,10 @@ use tenfour_types::{BucketId, MetaGroupId, Scaled};
 use tokio::time::Instant;
 
 /// A group is frozen, and a piece comes, within this.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Groups that fit each other are looked for so long.
-const CUT_TIMEOUT: Duration = Duration::from_secs(30);
-const CUT_AGAIN: Duration = Duration::from_millis(100);
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
+const SNAPSHOT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// One group's snapshot, frozen until this is dropped, or for a day after it was read last.
 pub struct Export {
@@ -35,53 +35,56 @@ pub struct Export {
     pub since: Option<u64>,
     fence: u64,
     export: u64,
-    pipe: Arc<Pipe>,
+    connection: Arc<Connection>,
 }
 
-type Pipes = [Result<Arc<Pipe>, LinkError>];
+type Connections = [Result<Arc<Connection>, LinkError>];
 /// Log indexes of index groups.
-pub type Reached = BTreeMap<MetaGroupId, u64>;
+pub type LogPositions = BTreeMap<MetaGroupId, u64>;
 
 impl Metadata {
     /// Freezes all groups such that they fit each other: group 0 first in the answer, then the index groups. Everything that was
     /// acknowledged before the call is in it. Index groups are frozen by a replica that does not lead them, where there is one.
-    pub async fn cut(&self) -> Result<Vec<Export>, MetadataError> {
-        self.cut_that_fits(None).await?.ok_or_else(unreadable)
+    pub async fn export_all(&self) -> Result<Vec<Export>, MetadataError> {
+        self.consistent_export(None).await?.ok_or_else(invalid_response)
     }
 
     /// The same, with no more of each index group than what has changed since; `None` when no replica knows that. Needs
     /// [`INCREMENTAL_BACKUPS`].
-    pub async fn cut_since(&self, since: &Reached) -> Result<Option<Vec<Export>>, MetadataError> {
-        self.cut_that_fits(Some(since)).await
+    pub async fn export_since(&self, since: &LogPositions) -> Result<Option<Vec<Export>>, MetadataError> {
+        self.consistent_export(Some(since)).await
     }
 
     /// Nobody will ask what changed before: replicas need not remember it. One that does not hear it remembers more for a while.
-    pub async fn forget_changes(&self, before: &Reached) {
-        for pipe in self.own_pipes().await.into_iter().flatten() {
+    pub async fn trim_change_logs(&self, before: &LogPositions) {
+        for connection in self.dedicated_connections().await.into_iter().flatten() {
             for (group, reached) in before {
-                if ask(&pipe, *group, ExportRequest::Forget(*reached)).await.is_err() {
+                if send_request(&connection, *group, ExportRequest::TrimChangeLog(*reached)).await.is_err() {
                     break;
                 }
             }
         }
     }
 
-    async fn cut_that_fits(&self, since: Option<&Reached>) -> Result<Option<Vec<Export>>, MetadataError> {
-        let deadline = Instant::now() + CUT_TIMEOUT.scaled();
+    async fn consistent_export(
+        &self,
+        since: Option<&LogPositions>,
+    ) -> Result<Option<Vec<Export>>, MetadataError> {
+        let deadline = Instant::now() + SNAPSHOT_TIMEOUT.scaled();
         self.refresh_config().await?;
         loop {
-            let why = match self.cut_once(since).await {
+            let reason = match self.try_export_all(since).await {
                 Ok(None) => return Ok(None),
-                Ok(Some(cut))
-                    if cut
+                Ok(Some(exports))
+                    if exports
                         .iter()
-                        .all(|export| cut.first().is_some_and(|zero| zero.fence == export.fence)) =>
+                        .all(|export| exports.first().is_some_and(|zero| zero.fence == export.fence)) =>
                 {
                     // A group that was split before the cut has lost half of its keys to one that may have been unknown here.
                     self.refresh_config().await?;
-                    let cut_groups = cut.iter().skip(1).map(|export| export.group);
+                    let cut_groups = exports.iter().skip(1).map(|export| export.group);
                     if cut_groups.eq(self.index_groups()) {
-                        return Ok(Some(cut));
+                        return Ok(Some(exports));
                     }
                     "a metadata group was split while the groups were cut".to_owned()
                 }
@@ -90,24 +93,27 @@ impl Metadata {
                 Err(error) => return Err(error),
             };
             if Instant::now() > deadline {
-                return Err(MetadataError::Unavailable(why));
+                return Err(MetadataError::Unavailable(reason));
             }
-            tokio::time::sleep(CUT_AGAIN.scaled()).await;
+            tokio::time::sleep(SNAPSHOT_RETRY_INTERVAL.scaled()).await;
         }
     }
 
     /// Freezes one group, once one of the replicas leads it that this handle knows.
     pub async fn export(&self, group: MetaGroupId) -> Result<Export, MetadataError> {
-        freeze(&self.own_pipes().await, group).await
+        freeze(&self.dedicated_connections().await, group).await
     }
 
     /// Connections of its own: a long backup does not end with the common ones, which are given up at the first stall.
-    async fn own_pipes(&self) -> Vec<Result<Arc<Pipe>, LinkError>> {
-        join_all(self.shared.router.all().iter().map(|link| link.own_pipe())).await
+    async fn dedicated_connections(&self) -> Vec<Result<Arc<Connection>, LinkError>> {
+        join_all(self.shared.router.all().iter().map(|link| link.dedicated_connection())).await
     }
 
-    async fn cut_once(&self, since: Option<&Reached>) -> Result<Option<Vec<Export>>, MetadataError> {
-        let pipes = self.own_pipes().await;
+    async fn try_export_all(
+        &self,
+        since: Option<&LogPositions>,
+    ) -> Result<Option<Vec<Export>>, MetadataError> {
+        let connections = self.dedicated_connections().await;
         let mut frozen = Vec::new();
         for group in self.index_groups() {
             let since = since.map(|since| since.get(&group).copied());
@@ -115,62 +121,66 @@ impl Metadata {
             if since == Some(None) {
                 return Ok(None);
             }
-            frozen.push(self.freeze_index(&pipes, group, since.flatten()));
+            frozen.push(self.freeze_index(&connections, group, since.flatten()));
         }
-        let mut cut = Vec::new();
+        let mut exports = Vec::new();
         for export in join_all(frozen).await {
             match export? {
-                Some(export) => cut.push(export),
+                Some(export) => exports.push(export),
                 None => return Ok(None),
             }
         }
-        cut.insert(0, freeze(&pipes, MetaGroupId(0)).await?);
-        Ok(Some(cut))
+        exports.insert(0, freeze(&connections, MetaGroupId(0)).await?);
+        Ok(Some(exports))
     }
 
     /// Has an index group frozen by any replica, the leader last; `None` when none of them knows what has changed.
     async fn freeze_index(
         &self,
-        pipes: &Pipes,
+        connections: &Connections,
         group: MetaGroupId,
         since: Option<u64>,
     ) -> Result<Option<Export>, MetadataError> {
         if self.level() < INCREMENTAL_BACKUPS {
-            return freeze(pipes, group).await.map(Some);
+            return freeze(connections, group).await.map(Some);
         }
         // All that is acknowledged by now is in what the leader has applied now.
         let reached = self.query(group, IndexQuery::IsEmpty { bucket: BucketId(0) }).await?.applied;
         // Another one each time: that one may be damaged.
-        let first = rand::random_range(0..pipes.len().max(1));
-        let (mut why, mut is_known) = ("no replica answers".to_owned(), true);
+        let first = rand::random_range(0..connections.len().max(1));
+        let (mut reason, mut is_known) = ("no replica answers".to_owned(), true);
         for by_leader in [false, true] {
-            let request = ExportRequest::BeginAt(ExportAt { reached, since, by_leader });
-            for pipe in pipes.iter().cycle().skip(first).take(pipes.len()) {
-                match begin(pipe, group, request).await {
-                    Ok((_, Begun::NOT_KNOWN)) => is_known = false,
-                    Ok((pipe, Begun { export, applied, fence })) => {
-                        return Ok(Some(Export { group, applied, since, fence, export, pipe }));
+            let request = ExportRequest::BeginAt(ExportOptions {
+                min_applied: reached,
+                since,
+                allow_leader: by_leader,
+            });
+            for connection in connections.iter().cycle().skip(first).take(connections.len()) {
+                match start_export(connection, group, request).await {
+                    Ok((_, ExportStarted::CHANGES_UNKNOWN)) => is_known = false,
+                    Ok((connection, ExportStarted { export, applied, fence })) => {
+                        return Ok(Some(Export { group, applied, since, fence, export, connection }));
                     }
-                    Err(error) => why = error.to_string(),
+                    Err(error) => reason = error.to_string(),
                 }
             }
         }
-        if is_known { Err(MetadataError::Unavailable(why)) } else { Ok(None) }
+        if is_known { Err(MetadataError::Unavailable(reason)) } else { Ok(None) }
     }
 }
 
 /// Asks one replica after the other, until the group's leader has frozen it.
-async fn freeze(pipes: &Pipes, group: MetaGroupId) -> Result<Export, MetadataError> {
-    let mut why = "no replica answers".to_owned();
-    for pipe in pipes {
-        match begin(pipe, group, ExportRequest::Begin).await {
-            Ok((pipe, Begun { export, applied, fence })) => {
-                return Ok(Export { group, applied, since: None, fence, export, pipe });
+async fn freeze(connections: &Connections, group: MetaGroupId) -> Result<Export, MetadataError> {
+    let mut reason = "no replica answers".to_owned();
+    for connection in connections {
+        match start_export(connection, group, ExportRequest::Begin).await {
+            Ok((connection, ExportStarted { export, applied, fence })) => {
+                return Ok(Export { group, applied, since: None, fence, export, connection });
             }
-            Err(error) => why = error.to_string(),
+            Err(error) => reason = error.to_string(),
         }
     }
-    Err(MetadataError::Unavailable(why))
+    Err(MetadataError::Unavailable(reason))
 }
 
 /// Why a replica did not freeze a group.
@@ -185,37 +195,40 @@ enum FreezeError {
     #[error("{0}")]
     Rejected(String),
     #[error("the replica is busy")]
-    Busy,
+    ActiveRequest,
 }
 
 /// What a replica has frozen, or why it has not.
-async fn begin(
-    pipe: &Result<Arc<Pipe>, LinkError>,
+async fn start_export(
+    connection: &Result<Arc<Connection>, LinkError>,
     group: MetaGroupId,
     request: ExportRequest,
-) -> Result<(Arc<Pipe>, Begun), FreezeError> {
-    let pipe = pipe.clone()?;
-    let answer = ask(&pipe, group, request).await?;
-    match answer.kind {
+) -> Result<(Arc<Connection>, ExportStarted), FreezeError> {
+    let connection = connection.clone()?;
+    let response = send_request(&connection, group, request).await?;
+    match response.kind {
         Kind::Done => {
-            let begun = answer.decode().ok_or_else(unreadable)?;
-            Ok((pipe, begun))
+            let started = response.decode().ok_or_else(invalid_response)?;
+            Ok((connection, started))
         }
         Kind::NotLeader => Err(FreezeError::NoLeader(group)),
-        _ => Err(answer.decode().map_or(FreezeError::Busy, FreezeError::Rejected)),
+        _ => Err(response.decode().map_or(FreezeError::ActiveRequest, FreezeError::Rejected)),
     }
 }
 
 impl Export {
     /// The next bytes of the snapshot; `None` at its end. After an error the export is over.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, MetadataError> {
-        let lost = |error: LinkError| MetadataError::Unavailable(format!("a snapshot broke off: {error}"));
-        let answer = ask(&self.pipe, self.group, ExportRequest::Next(self.export)).await.map_err(lost)?;
-        if answer.kind != Kind::Done {
-            let why = answer.decode().unwrap_or_else(|| "the replica is busy".to_owned());
-            return Err(MetadataError::Unavailable(why));
+        let interrupted =
+            |error: LinkError| MetadataError::Unavailable(format!("a snapshot broke off: {error}"));
+        let response = send_request(&self.connection, self.group, ExportRequest::Next(self.export))
+            .await
+            .map_err(interrupted)?;
+        if response.kind != Kind::Done {
+            let reason = response.decode().unwrap_or_else(|| "the replica is busy".to_owned());
+            return Err(MetadataError::Unavailable(reason));
         }
-        let bytes: Vec<u8> = answer.decode().ok_or_else(unreadable)?;
+        let bytes: Vec<u8> = response.decode().ok_or_else(invalid_response)?;
         Ok(Some(bytes).filter(|bytes| !bytes.is_empty()))
     }
 }
@@ -223,18 +236,24 @@ impl Export {
 impl Drop for Export {
     fn drop(&mut self) {
         // Without the word it ends by itself, later.
-        let _ = self.pipe.ask(Kind::Export, self.group.0, fill(ExportRequest::End(self.export)));
+        let _ = self.connection.request(
+            Kind::Export,
+            self.group.0,
+            encode_request(ExportRequest::End(self.export)),
+        );
     }
 }
 
-fn fill(request: ExportRequest) -> impl FnOnce(&mut Vec<u8>) -> std::io::Result<()> {
+fn encode_request(request: ExportRequest) -> impl FnOnce(&mut Vec<u8>) -> std::io::Result<()> {
     move |out| postcard::to_io(&request, out).map(drop).map_err(|_| ErrorKind::InvalidInput.into())
 }
 
-async fn ask(
-    pipe: &Pipe,
+async fn send_request(
+    connection: &Connection,
     group: MetaGroupId,
     request: ExportRequest,
 ) -> Result<crate::net::Frame, LinkError> {
-    pipe.ask_within(ANSWER_TIMEOUT.scaled(), Kind::Export, group.0, fill(request)).await
+    connection
+        .request_with_timeout(RESPONSE_TIMEOUT.scaled(), Kind::Export, group.0, encode_request(request))
+        .await
 }

@@ -5,13 +5,13 @@
 //!
 //! Of a map or config that is known but for its last changes only these are sent: a thousand processes ask for them at the same moment.
 
-use crate::api::{ClusterAnswer, ClusterQuery};
-use crate::client::{Metadata, MetadataError, Shared, unreadable};
+use crate::api::{ClusterQuery, ClusterResponse};
+use crate::client::{Metadata, MetadataError, Shared, invalid_response};
 use crate::net::Kind;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
-use tenfour_placement::{ClusterMap, MapDifference};
-use tenfour_types::backoff::{Backoff, spread};
+use tenfour_placement::{ClusterMap, MapDelta};
+use tenfour_types::backoff::{Backoff, jitter};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::level::CLUSTER_QUERIES;
 use tenfour_types::{ConfigVersion, Epoch, Scaled};
@@ -19,25 +19,25 @@ use tenfour_types::{ConfigVersion, Epoch, Scaled};
 /// A poll is answered within this even when nothing changed (the server answers after 10 s).
 const POLL_TIMEOUT: Duration = Duration::from_secs(15);
 /// After a failure the next poll waits, longer each time: replicas that come back are asked by everybody.
-const POLL_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
+const POLL_BACKOFF: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
 /// Between two polls everybody rests, by chance up to so long for each node of the cluster. When many nodes start, each makes an epoch of its own, and
 /// to follow them one by one would take the replicas a thousand questions for each.
-const REST_FOR_NODE: Duration = Duration::from_micros(500);
-const REST_MAX: Duration = Duration::from_millis(500);
+const JITTER_PER_NODE: Duration = Duration::from_micros(500);
+const JITTER_MAX: Duration = Duration::from_millis(500);
 /// The map is read about so often even when no poll tells of a change.
-const READ_EVERY: Duration = Duration::from_secs(30);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Runs until the last handle is gone.
 pub(super) async fn run(shared: Weak<Shared>) {
     // Handles do not all ask the same replica.
     let mut next: usize = rand::random_range(0..1024);
-    let mut pauses = Backoff::new(POLL_PAUSES.0, POLL_PAUSES.1);
+    let mut pauses = Backoff::new(POLL_BACKOFF.0, POLL_BACKOFF.1);
     // Processes that were started together do not read together.
-    let read_every: Duration = READ_EVERY / 2 + spread(READ_EVERY / 2, rand::random());
+    let read_every: Duration = REFRESH_INTERVAL / 2 + jitter(REFRESH_INTERVAL / 2, rand::random());
     let mut read = Instant::now();
     // Also for who runs for a moment only.
     if let Some(shared) = shared.upgrade() {
-        Metadata { shared }.learn().await;
+        Metadata { shared }.discover_replicas().await;
     }
     loop {
         let Some(strong) = shared.upgrade() else { return };
@@ -56,7 +56,7 @@ pub(super) async fn run(shared: Weak<Shared>) {
         let metadata = Metadata { shared: strong };
         // Before anything that is new is read: who has that knows the replicas as they were then.
         if let Some(link) = link.as_ref().filter(|_| polled.is_some()) {
-            metadata.learn_from(link).await;
+            metadata.discover_from(link).await;
         }
         let refreshed = match polled {
             Some((epoch, config)) => refresh(&metadata, known, epoch, config).await,
@@ -69,9 +69,9 @@ pub(super) async fn run(shared: Weak<Shared>) {
         drop(metadata);
         let rest: Duration = if refreshed {
             pauses.reset();
-            spread(REST_FOR_NODE.saturating_mul(nodes).min(REST_MAX), rand::random())
+            jitter(JITTER_PER_NODE.saturating_mul(nodes).min(JITTER_MAX), rand::random())
         } else {
-            pauses.pause(rand::random())
+            pauses.next_delay(rand::random())
         };
         tokio::time::sleep(rest).await;
     }
@@ -84,27 +84,27 @@ impl Metadata {
         let since = ClusterQuery::MapSince { known: known.epoch };
         let is_understood: bool = CLUSTER_QUERIES.level_of(&since) <= self.level();
         if !is_understood || known.epoch == Epoch::default() {
-            return self.whole_map(known.epoch).await;
+            return self.fetch_full_map(known.epoch).await;
         }
         match self.cluster_query(since).await? {
-            ClusterAnswer::Map(map) => Ok(map),
-            ClusterAnswer::MapChanges(steps) => {
-                match MapDifference::apply_all(steps.iter().map(AsRef::as_ref), &known) {
+            ClusterResponse::Map(map) => Ok(map),
+            ClusterResponse::MapChanges(steps) => {
+                match MapDelta::apply_all(steps.iter().map(AsRef::as_ref), &known) {
                     Ok(map) => Ok(Some(Arc::new(map))),
                     Err(error) => {
                         tracing::warn!(?error, epoch = %known.epoch, "the changes do not fit this map: all of it is read");
-                        self.whole_map(Epoch::default()).await
+                        self.fetch_full_map(Epoch::default()).await
                     }
                 }
             }
-            _ => Err(unreadable()),
+            _ => Err(invalid_response()),
         }
     }
 
-    async fn whole_map(&self, known: Epoch) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
+    async fn fetch_full_map(&self, known: Epoch) -> Result<Option<Arc<ClusterMap>>, MetadataError> {
         match self.cluster_query(ClusterQuery::Map { known }).await? {
-            ClusterAnswer::Map(map) => Ok(map),
-            _ => Err(unreadable()),
+            ClusterResponse::Map(map) => Ok(map),
+            _ => Err(invalid_response()),
         }
     }
 }
@@ -113,9 +113,14 @@ async fn poll(link: &crate::net::Link, known: (Epoch, ConfigVersion)) -> Option<
     let fill = |out: &mut Vec<u8>| {
         postcard::to_io(&known, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
-    let answer =
-        link.pipe().await.ok()?.ask_within(POLL_TIMEOUT.scaled(), Kind::Watch, 0, fill).await.ok()?;
-    (answer.kind == Kind::Done).then(|| answer.decode()).flatten()
+    let response = link
+        .connection()
+        .await
+        .ok()?
+        .request_with_timeout(POLL_TIMEOUT.scaled(), Kind::Watch, 0, fill)
+        .await
+        .ok()?;
+    (response.kind == Kind::Done).then(|| response.decode()).flatten()
 }
 
 async fn refresh(
@@ -127,7 +132,7 @@ async fn refresh(
     if epoch > known.0 && metadata.refresh_map().await.is_err() {
         return false;
     }
-    if config > known.1 && is_planted(Bug::OldRights) {
+    if config > known.1 && is_planted(Bug::StalePermissions) {
         return false;
     }
     if config > known.1 {

@@ -7,9 +7,9 @@
 //! Stripes are named by the group that they were written for, and objects in one of them may be those of several groups since: what became of it is asked of
 //! the whole family, and what repair says of it is told to all.
 
-use crate::api::index::{IndexAnswerAt, StripeFate};
-use crate::api::{Config, Envelope, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, IndexReply};
-use crate::client::{Metadata, MetadataError, unreadable};
+use crate::api::index::{IndexResponseAt, StripeState};
+use crate::api::{Config, Envelope, IndexCommand, IndexQuery, IndexRejection, IndexReply, IndexResponse};
+use crate::client::{Metadata, MetadataError, invalid_response};
 use crate::net::Kind;
 use futures::future::try_join_all;
 use std::time::Duration;
@@ -18,7 +18,7 @@ use tenfour_types::{BucketId, MetaGroupId, ObjectKey, StripeId, key_slot};
 use tokio::time::Instant;
 
 /// A group that has not heard of a split is asked again after this.
-const ASK_AGAIN: Duration = Duration::from_millis(20);
+const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The key that a read is about.
 fn key_of(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
@@ -35,15 +35,15 @@ fn key_of(query: &IndexQuery) -> Option<(BucketId, &ObjectKey)> {
 }
 
 /// Whether what a read answers depends on which keys are the group's.
-fn is_of_all_rows(query: &IndexQuery) -> bool {
+fn depends_on_key_ownership(query: &IndexQuery) -> bool {
     match query {
         IndexQuery::List(_)
         | IndexQuery::Versions(_)
         | IndexQuery::Uploads { .. }
         | IndexQuery::Usage { .. }
-        | IndexQuery::Fates { .. }
+        | IndexQuery::StripeStates { .. }
         | IndexQuery::Stripes { .. }
-        | IndexQuery::StripesAway { .. }
+        | IndexQuery::StripesWithOverrides { .. }
         | IndexQuery::StripesAt { .. }
         | IndexQuery::StripeIds { .. } => true,
         // There are no objects of clients in bucket 0: who asks for it wants to know whether the group answers.
@@ -91,7 +91,7 @@ impl Metadata {
 
     /// The groups that may have rows of stripes which are named by this one, itself first.
     pub fn groups_of_stripes(&self, named: MetaGroupId) -> Vec<MetaGroupId> {
-        self.config().grouping.family(named)
+        self.config().grouping.with_descendants(named)
     }
 
     /// A command for an index group. Sent again under the same id, to whoever leads, until it is decided or the deadline passes; and to another group, when the key is
@@ -101,7 +101,7 @@ impl Metadata {
         group: MetaGroupId,
         envelope: Envelope<IndexCommand>,
     ) -> Result<IndexReply, MetadataError> {
-        self.allow(INDEX_COMMANDS.level_of(&envelope.command)).await?;
+        self.require_level(INDEX_COMMANDS.level_of(&envelope.command)).await?;
         let router = &self.shared.router;
         if matches!(envelope.command, IndexCommand::BringHome { .. } | IndexCommand::SpreadShards { .. }) {
             let mut first = None;
@@ -109,20 +109,20 @@ impl Metadata {
                 let reply: IndexReply = router.command(Kind::Commit, member, &envelope).await?;
                 first.get_or_insert(reply);
             }
-            return first.ok_or_else(unreadable);
+            return first.ok_or_else(invalid_response);
         }
         let (mut at, deadline) = (group, Instant::now() + router.deadline());
         loop {
             let reply: IndexReply = router.command(Kind::Commit, at, &envelope).await?;
-            if reply != Err(IndexRefusal::Moved) {
+            if reply != Err(IndexRejection::Moved) {
                 return Ok(reply);
             }
             // It has not happened there, nor ever will.
             let config = self.refresh_config().await?;
             match key_of_command(&envelope.command).and_then(|key| group_in(&config, key)) {
                 Some(group) if group != at => at = group,
-                _ if Instant::now() >= deadline => return Err(MetadataError::Regrouped),
-                _ => tokio::time::sleep(ASK_AGAIN).await,
+                _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
+                _ => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }
@@ -133,8 +133,12 @@ impl Metadata {
     }
 
     /// A linearizable read of an index group; one about a key is answered by the group whose that is now.
-    pub async fn query(&self, group: MetaGroupId, query: IndexQuery) -> Result<IndexAnswerAt, MetadataError> {
-        self.query_at(group, query).await.map(|(_, answer)| answer)
+    pub async fn query(
+        &self,
+        group: MetaGroupId,
+        query: IndexQuery,
+    ) -> Result<IndexResponseAt, MetadataError> {
+        self.query_at(group, query).await.map(|(_, response)| response)
     }
 
     /// The same, with the group that has answered.
@@ -142,40 +146,40 @@ impl Metadata {
         &self,
         group: MetaGroupId,
         query: IndexQuery,
-    ) -> Result<(MetaGroupId, IndexAnswerAt), MetadataError> {
-        self.allow(INDEX_QUERIES.level_of(&query)).await?;
+    ) -> Result<(MetaGroupId, IndexResponseAt), MetadataError> {
+        self.require_level(INDEX_QUERIES.level_of(&query)).await?;
         match &query {
-            IndexQuery::Fates { stripes } if !stripes.is_empty() => {
-                Ok((group, self.fates(group, stripes).await?))
+            IndexQuery::StripeStates { stripes } if !stripes.is_empty() => {
+                Ok((group, self.stripe_outcomes(group, stripes).await?))
             }
-            _ => self.ask_index(group, &query).await,
+            _ => self.query_index(group, &query).await,
         }
     }
 
-    async fn ask_index(
+    async fn query_index(
         &self,
         group: MetaGroupId,
         query: &IndexQuery,
-    ) -> Result<(MetaGroupId, IndexAnswerAt), MetadataError> {
+    ) -> Result<(MetaGroupId, IndexResponseAt), MetadataError> {
         let (key, deadline) = (key_of(query), Instant::now() + self.shared.router.deadline());
         loop {
             let config = self.config();
             let at = key.and_then(|key| group_in(&config, key)).unwrap_or(group);
-            let answer: IndexAnswerAt = self.shared.router.read(Kind::Query, at, query).await?;
+            let response: IndexResponseAt = self.shared.router.read(Kind::Query, at, query).await?;
             let known = config.grouping.since;
-            if answer.grouped == known || !(key.is_some() || is_of_all_rows(query)) {
-                return Ok((at, answer));
+            if response.grouping_version == known || !(key.is_some() || depends_on_key_ownership(query)) {
+                return Ok((at, response));
             }
-            let is_behind = answer.grouped < known;
+            let is_behind = response.grouping_version < known;
             let config = if is_behind { config } else { self.refresh_config().await? };
             match key {
                 // It is the group's still, and was before.
                 Some(key) if group_in(&config, key).is_none_or(|group| group == at) => {
-                    return Ok((at, answer));
+                    return Ok((at, response));
                 }
-                None if !is_behind => return Err(MetadataError::Regrouped),
-                _ if Instant::now() >= deadline => return Err(MetadataError::Regrouped),
-                _ => tokio::time::sleep(ASK_AGAIN).await,
+                None if !is_behind => return Err(MetadataError::GroupSplit),
+                _ if Instant::now() >= deadline => return Err(MetadataError::GroupSplit),
+                _ => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         }
     }
@@ -184,60 +188,69 @@ impl Metadata {
     pub async fn query_all(
         &self,
         query: &IndexQuery,
-    ) -> Result<Vec<(MetaGroupId, IndexAnswerAt)>, MetadataError> {
+    ) -> Result<Vec<(MetaGroupId, IndexResponseAt)>, MetadataError> {
         let deadline = Instant::now() + self.shared.router.deadline();
         loop {
             let groups = self.index_groups();
-            let asked = groups.iter().map(|group| self.query_at(*group, query.clone()));
-            match try_join_all(asked).await {
-                Ok(answers) if self.index_groups() == groups => return Ok(answers),
-                Ok(_) | Err(MetadataError::Regrouped) if Instant::now() < deadline => {}
-                Ok(_) => return Err(MetadataError::Regrouped),
+            let queries = groups.iter().map(|group| self.query_at(*group, query.clone()));
+            match try_join_all(queries).await {
+                Ok(responses) if self.index_groups() == groups => return Ok(responses),
+                Ok(_) | Err(MetadataError::GroupSplit) if Instant::now() < deadline => {}
+                Ok(_) => return Err(MetadataError::GroupSplit),
                 Err(error) => return Err(error),
             }
         }
     }
 
     /// What became of stripes, by all groups that may have rows of them.
-    async fn fates(&self, group: MetaGroupId, stripes: &[StripeId]) -> Result<IndexAnswerAt, MetadataError> {
+    async fn stripe_outcomes(
+        &self,
+        group: MetaGroupId,
+        stripes: &[StripeId],
+    ) -> Result<IndexResponseAt, MetadataError> {
         let (family, query) =
-            (self.groups_of_stripes(group), IndexQuery::Fates { stripes: stripes.to_vec() });
-        let mut all: Option<(IndexAnswerAt, Vec<StripeFate>)> = None;
+            (self.groups_of_stripes(group), IndexQuery::StripeStates { stripes: stripes.to_vec() });
+        let mut all: Option<(IndexResponseAt, Vec<StripeState>)> = None;
         for member in &family {
-            let (_, mut answer) = self.ask_index(*member, &query).await?;
-            let IndexAnswer::Fates(told) = std::mem::replace(&mut answer.answer, IndexAnswer::IsEmpty(true))
+            let (_, mut response) = self.query_index(*member, &query).await?;
+            let IndexResponse::StripeStates(reported) =
+                std::mem::replace(&mut response.response, IndexResponse::IsEmpty(true))
             else {
-                return Err(unreadable());
+                return Err(invalid_response());
             };
             all = Some(match all {
-                None => (answer, told),
-                Some((first, known)) if known.len() == told.len() => {
-                    (first, known.into_iter().zip(told).map(|(one, other)| of_both(one, other)).collect())
-                }
-                Some(_) => return Err(unreadable()),
+                None => (response, reported),
+                Some((first, known)) if known.len() == reported.len() => (
+                    first,
+                    known.into_iter().zip(reported).map(|(one, other)| merge_outcomes(one, other)).collect(),
+                ),
+                Some(_) => return Err(invalid_response()),
             });
         }
         if self.groups_of_stripes(group) != family {
-            return Err(MetadataError::Regrouped);
+            return Err(MetadataError::GroupSplit);
         }
-        let (first, fates) = all.ok_or_else(unreadable)?;
-        Ok(IndexAnswerAt { answer: IndexAnswer::Fates(fates), ..first })
+        let (first, stripe_outcomes) = all.ok_or_else(invalid_response)?;
+        Ok(IndexResponseAt { response: IndexResponse::StripeStates(stripe_outcomes), ..first })
     }
 }
 
 /// What two groups of a family together say of a stripe: a shard is needed when a row of either needs it, and as long as one may still come.
-fn of_both(one: StripeFate, other: StripeFate) -> StripeFate {
+fn merge_outcomes(one: StripeState, other: StripeState) -> StripeState {
     match (one, other) {
-        (StripeFate::Gone, StripeFate::Gone) => StripeFate::Gone,
-        (StripeFate::Unknown, StripeFate::Unknown) => StripeFate::Unknown,
-        (StripeFate::Named { group, mut overrides }, StripeFate::Named { overrides: others, .. }) => {
-            let more: Vec<_> = others.into_iter().filter(|away| !overrides.contains(away)).collect();
+        (StripeState::Garbage, StripeState::Garbage) => StripeState::Garbage,
+        (StripeState::Unknown, StripeState::Unknown) => StripeState::Unknown,
+        (
+            StripeState::Referenced { group, mut overrides },
+            StripeState::Referenced { overrides: others, .. },
+        ) => {
+            let more: Vec<_> = others.into_iter().filter(|entry| !overrides.contains(entry)).collect();
             overrides.extend(more);
-            StripeFate::Named { group, overrides }
+            StripeState::Referenced { group, overrides }
         }
-        (named @ StripeFate::Named { .. }, StripeFate::Gone)
-        | (StripeFate::Gone, named @ StripeFate::Named { .. }) => named,
-        _ => StripeFate::Open,
+        (named @ StripeState::Referenced { .. }, StripeState::Garbage)
+        | (StripeState::Garbage, named @ StripeState::Referenced { .. }) => named,
+        _ => StripeState::Undecided,
     }
 }
 
@@ -247,13 +260,13 @@ mod tests {
     use tenfour_types::{GroupId, Override, ShardIndex, TargetId};
 
     #[test]
-    fn a_shard_is_garbage_only_when_no_group_of_the_family_needs_it() {
+    fn shard_is_garbage_only_if_no_related_group_needs_it() {
         let named = |targets: &[u32]| {
-            let away =
+            let entry =
                 |target: &u32| Override { index: ShardIndex::new(3).unwrap(), target: TargetId(*target) };
-            StripeFate::Named { group: GroupId(1), overrides: targets.iter().map(away).collect() }
+            StripeState::Referenced { group: GroupId(1), overrides: targets.iter().map(entry).collect() }
         };
-        let (gone, open, unknown) = (StripeFate::Gone, StripeFate::Open, StripeFate::Unknown);
+        let (gone, open, unknown) = (StripeState::Garbage, StripeState::Undecided, StripeState::Unknown);
         for (one, other, both) in [
             (gone.clone(), gone.clone(), gone.clone()),
             (gone.clone(), named(&[7]), named(&[7])),
@@ -263,7 +276,7 @@ mod tests {
             (gone, unknown.clone(), open.clone()),
             (unknown.clone(), unknown.clone(), unknown),
         ] {
-            assert_eq!(of_both(one, other), both);
+            assert_eq!(merge_outcomes(one, other), both);
         }
     }
 }

@@ -1,21 +1,21 @@
 //! LIST over all index groups: each is asked for one page, and the pages are merged in the order of keys.
 
-use crate::api::index::{IndexAnswer, VersionListEntry, VersionPage, VersionsRequest};
+use crate::api::index::{IndexResponse, VersionListEntry, VersionPage, VersionsRequest};
 use crate::api::{IndexQuery, ListEntry, ListPage, ListRequest};
-use crate::client::{Metadata, MetadataError, unreadable};
+use crate::client::{Metadata, MetadataError, invalid_response};
 use tenfour_types::ConfigVersion;
 
 impl Metadata {
     /// One page over all groups, with the newest config version that any of them was fenced to. It contains everything that
     /// was acknowledged before the call.
     pub async fn list(&self, request: ListRequest) -> Result<(ConfigVersion, ListPage), MetadataError> {
-        let page = |answer| match answer {
-            IndexAnswer::List(page) => Some((page.entries, page.more)),
+        let page = |response| match response {
+            IndexResponse::List(page) => Some((page.entries, page.has_more)),
             _ => None,
         };
-        let (version, pages) = self.ask_all(&IndexQuery::List(request.clone()), page).await?;
-        let (entries, more) = merge(pages, request.most as usize);
-        Ok((version, ListPage { entries, more }))
+        let (version, pages) = self.query_pages(&IndexQuery::List(request.clone()), page).await?;
+        let (entries, more) = merge(pages, request.limit as usize);
+        Ok((version, ListPage { entries, has_more: more }))
     }
 
     /// The same, of all versions.
@@ -23,24 +23,24 @@ impl Metadata {
         &self,
         request: VersionsRequest,
     ) -> Result<(ConfigVersion, VersionPage), MetadataError> {
-        let page = |answer| match answer {
-            IndexAnswer::Versions(page) => Some((page.entries, page.more)),
+        let page = |response| match response {
+            IndexResponse::Versions(page) => Some((page.entries, page.is_truncated)),
             _ => None,
         };
-        let (version, pages) = self.ask_all(&IndexQuery::Versions(request.clone()), page).await?;
-        let (entries, more) = merge(pages, request.most as usize);
-        Ok((version, VersionPage { entries, more }))
+        let (version, pages) = self.query_pages(&IndexQuery::Versions(request.clone()), page).await?;
+        let (entries, more) = merge(pages, request.limit as usize);
+        Ok((version, VersionPage { entries, is_truncated: more }))
     }
 
-    async fn ask_all<P>(
+    async fn query_pages<P>(
         &self,
         query: &IndexQuery,
-        page: impl Fn(IndexAnswer) -> Option<P>,
+        page: impl Fn(IndexResponse) -> Option<P>,
     ) -> Result<(ConfigVersion, Vec<P>), MetadataError> {
         let (mut version, mut pages) = (ConfigVersion(0), Vec::new());
-        for (_, answer) in self.query_all(query).await? {
-            version = version.max(answer.config);
-            pages.push(page(answer.answer).ok_or_else(unreadable)?);
+        for (_, response) in self.query_all(query).await? {
+            version = version.max(response.config);
+            pages.push(page(response.response).ok_or_else(invalid_response)?);
         }
         Ok((version, pages))
     }
@@ -72,7 +72,7 @@ impl Entry for VersionListEntry {
 
 /// Merges pages, each in order and with whether there are more; a common prefix that several groups have appears once. All versions of a key
 /// are in one group, so they stay in its order.
-fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, most: usize) -> (Vec<E>, bool) {
+fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, limit: usize) -> (Vec<E>, bool) {
     // Behind the last entry of a group that has more, that group's next entry is not known.
     let bound = pages
         .iter()
@@ -86,8 +86,8 @@ fn merge<E: Entry>(pages: Vec<(Vec<E>, bool)>, most: usize) -> (Vec<E>, bool) {
     if let Some(bound) = bound {
         entries.retain(|entry| entry.sort_key() <= bound.as_str());
     }
-    if entries.len() > most {
-        entries.truncate(most);
+    if entries.len() > limit {
+        entries.truncate(limit);
         more = true;
     }
     (entries, more)
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_merge_in_order_and_without_repeats() {
+    fn pages_merge_in_order_without_duplicates() {
         assert_eq!(
             merge(vec![page(&["a", "c"], false), page(&["a", "b"], false)], 10),
             page(&["a", "b", "c"], false)
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_listed_behind_what_a_group_has_not_told_yet() {
+    fn merge_stops_at_end_of_truncated_page() {
         assert_eq!(
             merge(vec![page(&["a", "b"], true), page(&["c", "d"], false)], 10),
             page(&["a", "b"], true)
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_is_no_longer_than_asked() {
+    fn merged_page_respects_limit() {
         assert_eq!(merge(vec![page(&["a", "b"], false), page(&["c"], false)], 2), page(&["a", "b"], true));
     }
 }

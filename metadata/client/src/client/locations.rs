@@ -1,16 +1,16 @@
 //! Index groups that are on some of the replicas: where they are, and who votes in which.
 
 use crate::api::cluster::Locations;
-use crate::api::{ClusterAnswer, ClusterCommand, ClusterQuery};
-use crate::client::{Metadata, MetadataError, unreadable};
+use crate::api::{ClusterCommand, ClusterQuery, ClusterResponse};
+use crate::client::{Metadata, MetadataError, invalid_response};
 use crate::net::{Kind, Members, MembersRequest};
 use std::time::{Duration, Instant};
 use tenfour_types::level::GROUPS_MOVE;
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
 /// A change of members comes to its end within this, also one that was cut off halfway.
-const SETTLED_WITHIN: Duration = Duration::from_secs(30);
-const ASK_AGAIN: Duration = Duration::from_millis(100);
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Metadata {
     /// Which replicas have each index group; `None`: every replica has all.
@@ -19,8 +19,8 @@ impl Metadata {
             return Ok(None);
         }
         match self.cluster_query(ClusterQuery::Locations).await? {
-            ClusterAnswer::Locations(locations) => Ok(locations),
-            _ => Err(unreadable()),
+            ClusterResponse::Locations(locations) => Ok(locations),
+            _ => Err(invalid_response()),
         }
     }
 
@@ -28,8 +28,8 @@ impl Metadata {
     /// From then on groups move by themselves, unless an operator has said otherwise before. May be repeated.
     pub async fn add_host(&self, id: u64, address: impl Into<HostPort>) -> Result<(), MetadataError> {
         if self.locations().await?.is_none() {
-            let spread = self.cluster(ClusterCommand::SpreadGroups { is_on: true }).await?;
-            spread.map_err(|refusal| MetadataError::Refused(refusal.to_string()))?;
+            let spread = self.cluster(ClusterCommand::SpreadGroups { is_enabled: true }).await?;
+            spread.map_err(|error| MetadataError::Rejected(error.to_string()))?;
         }
         self.add_learner(id, address.into(), &[MetaGroupId(0)]).await
     }
@@ -47,11 +47,11 @@ impl Metadata {
         }
         let (address, mut next) = (address.into(), Some(MetaGroupId(0)));
         while let Some(group) = next {
-            let members = self.settled_members_of(group).await?;
-            if members.has(old) {
+            let members = self.stable_members_of(group).await?;
+            if members.contains(old) {
                 self.add_learner(new, address.clone(), &[group]).await?;
-                let joins = Some(new).filter(|_| members.voters.contains(&old));
-                self.change_voters_of(group, joins, Some(old)).await?;
+                let added = Some(new).filter(|_| members.voters.contains(&old));
+                self.change_voters_of(group, added, Some(old)).await?;
             }
             next = self.group_after(group).await?;
         }
@@ -59,8 +59,8 @@ impl Metadata {
     }
 
     /// Who the members of a group are, once nobody changes them. A change that was cut off is completed by the group's leader.
-    async fn settled_members_of(&self, group: MetaGroupId) -> Result<Members, MetadataError> {
-        let deadline = Instant::now() + SETTLED_WITHIN.scaled();
+    async fn stable_members_of(&self, group: MetaGroupId) -> Result<Members, MetadataError> {
+        let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT.scaled();
         loop {
             if let Some(members) = self.members_of(group).await? {
                 return Ok(members);
@@ -68,7 +68,7 @@ impl Metadata {
             if Instant::now() > deadline {
                 return Err(MetadataError::Unavailable(format!("the members of group {group} change")));
             }
-            tokio::time::sleep(ASK_AGAIN.scaled()).await;
+            tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
         }
     }
 
@@ -76,10 +76,10 @@ impl Metadata {
     async fn change_voters_of(
         &self,
         group: MetaGroupId,
-        joins: Option<u64>,
-        leaves: Option<u64>,
+        added: Option<u64>,
+        removed: Option<u64>,
     ) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::ChangeVoters { joins, leaves }).await
+        self.change_members(group, &MembersRequest::ChangeVoters { added, removed }).await
     }
 
     /// The same, if the members are still those that the log entry of this index made.
@@ -87,14 +87,19 @@ impl Metadata {
         &self,
         group: MetaGroupId,
         since: u64,
-        joins: Option<u64>,
-        leaves: u64,
+        added: Option<u64>,
+        removed: u64,
     ) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::ChangeAt { since, joins, leaves }).await
+        self.change_members(group, &MembersRequest::ChangeVotersIfUnchanged { since, added, removed }).await
     }
 
     /// Has one group teach a replica everything. Returns when it has caught up.
-    pub async fn teach(&self, group: MetaGroupId, id: u64, address: HostPort) -> Result<(), MetadataError> {
+    pub async fn add_learner_to_group(
+        &self,
+        group: MetaGroupId,
+        id: u64,
+        address: HostPort,
+    ) -> Result<(), MetadataError> {
         self.add_learner(id, address, &[group]).await
     }
 

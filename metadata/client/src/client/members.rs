@@ -1,21 +1,21 @@
 //! For operators: how the replicas fare, and changing who they are.
 
 use crate::client::{GroupStatus, Metadata, MetadataError, MetadataStatus, ReplicaStatus};
-use crate::net::{ASKS_FIGURES, Frame, Kind, Link, LinkError, MembersRequest};
+use crate::net::{Frame, Kind, Link, LinkError, METRICS_REQUEST, MembersRequest};
 use futures::future::join_all;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_types::figures::ReplicaFigures;
 use tenfour_types::level::HOST_NAMES;
+use tenfour_types::metrics::ReplicaMetrics;
 use tenfour_types::{HostPort, Level, MetaGroupId, Scaled};
 
 /// A replica tells its status within this.
 pub(super) const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 /// First pause before a voter that lags is asked again; it doubles.
-const LAG_PAUSE: Duration = Duration::from_millis(8);
+const LAG_BACKOFF: Duration = Duration::from_millis(8);
 /// A replica says who it is within this.
 const GREET_TIMEOUT: Duration = Duration::from_secs(5);
 /// A replica has read all of its tables within this.
@@ -31,7 +31,7 @@ pub struct FlushWait {
     /// The group.
     pub group: MetaGroupId,
     /// For how long.
-    pub waits: Duration,
+    pub duration: Duration,
 }
 
 impl Metadata {
@@ -39,23 +39,23 @@ impl Metadata {
     pub async fn status(&self) -> Result<MetadataStatus, MetadataError> {
         let deadline = Instant::now() + STATUS_TIMEOUT.scaled();
         let known = self.shared.router.all();
-        let told = async |link: &Link| (link.address().clone(), status_of(link).await);
-        let learn = async |link: &Link| futures::join!(told(link), self.learn_from(link)).0;
-        let mut answers = join_all(known.iter().map(|link| learn(link))).await;
+        let fetch_status = async |link: &Link| (link.address().clone(), status_of(link).await);
+        let learn = async |link: &Link| futures::join!(fetch_status(link), self.discover_from(link)).0;
+        let mut responses = join_all(known.iter().map(|link| learn(link))).await;
         let links = self.shared.router.all();
         // Replicas that nobody had told this handle of.
         let learned = links.iter().filter(|link| !known.iter().any(|known| Arc::ptr_eq(known, link)));
-        answers.extend(join_all(learned.map(|link| told(link))).await);
-        let mut status = MetadataStatus { replicas: Vec::new(), silent: Vec::new() };
-        for (address, answer) in answers {
-            match answer {
+        responses.extend(join_all(learned.map(|link| fetch_status(link))).await);
+        let mut status = MetadataStatus { replicas: Vec::new(), unreachable: Vec::new() };
+        for (address, response) in responses {
+            match response {
                 Some(replica) => status.replicas.push((address, replica)),
-                None => status.silent.push(address),
+                None => status.unreachable.push(address),
             }
         }
         // Where a replica was configured once and none is a member any more, nobody is missed.
         let members = self.shared.replicas.borrow().addresses.clone();
-        status.silent.retain(|at| members.is_empty() || members.values().any(|member| member == at));
+        status.unreachable.retain(|at| members.is_empty() || members.values().any(|member| member == at));
         status.replicas.sort_by_key(|(_, replica)| replica.replica);
         if status.replicas.is_empty() {
             return Err(MetadataError::Unavailable("no replica answers".to_owned()));
@@ -63,7 +63,7 @@ impl Metadata {
         let targets = status.progress_targets();
         let followed = status.replicas.iter_mut().filter_map(|(address, replica)| {
             let link = links.iter().find(|link| *link.address() == *address)?;
-            Some(follow_progress(link, replica, &targets, deadline))
+            Some(await_catch_up(link, replica, &targets, deadline))
         });
         join_all(followed.collect::<Vec<_>>()).await;
         Ok(status)
@@ -74,50 +74,55 @@ impl Metadata {
     pub async fn flush_waits(&self) -> Vec<FlushWait> {
         let links = self.shared.router.all();
         // What is asked with anything at all is answered with this behind the status.
-        let asked = links.iter().map(|link| async move {
-            let told: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
-                ask(link, Kind::Status, 0, &true, STATUS_TIMEOUT.scaled()).await;
-            told
+        let requests = links.iter().map(|link| async move {
+            let fetch_status: Option<(ReplicaStatus, Vec<(MetaGroupId, Duration)>)> =
+                query_replica(link, Kind::Status, 0, &true, STATUS_TIMEOUT.scaled()).await;
+            fetch_status
         });
         // One that has several addresses tells it several times.
         let mut waits = BTreeMap::new();
-        for (status, groups) in join_all(asked).await.into_iter().flatten() {
+        for (status, groups) in join_all(requests).await.into_iter().flatten() {
             waits.extend(groups.into_iter().map(|(group, waits)| ((status.replica, group), waits)));
         }
-        waits.into_iter().map(|((replica, group), waits)| FlushWait { replica, group, waits }).collect()
+        waits
+            .into_iter()
+            .map(|((replica, group), waits)| FlushWait { replica, group, duration: waits })
+            .collect()
     }
 
     /// How long the replicas take that answer, by their ids.
-    pub async fn figures(&self) -> BTreeMap<u64, ReplicaFigures> {
+    pub async fn metrics(&self) -> BTreeMap<u64, ReplicaMetrics> {
         let links = self.shared.router.all();
-        let asked = links.iter().map(|link| async move {
-            let answer = answer_of(link, Kind::Status, 0, &ASKS_FIGURES, STATUS_TIMEOUT.scaled()).await?;
+        let requests = links.iter().map(|link| async move {
+            let response =
+                call_replica(link, Kind::Status, 0, &METRICS_REQUEST, STATUS_TIMEOUT.scaled()).await?;
             // One of an earlier version answers with something else, which ends elsewhere.
-            answer.decode::<(u64, ReplicaFigures)>()
+            response.decode::<(u64, ReplicaMetrics)>()
         });
         // One that has several addresses tells it several times.
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// What the tables of a group hold on each replica that answers: its address, the index of the last entry that it applied, and the
     /// digest of all rows. At the same index all have the same. Each reads all of its rows for it.
     pub async fn digests(&self, group: MetaGroupId) -> Vec<(HostPort, u64, [u8; 16])> {
         let links = self.shared.router.all();
-        let asked = links.iter().map(|link| async move {
-            let (index, digest) = ask(link, Kind::Digest, group.0, &(), DIGEST_TIMEOUT.scaled()).await?;
+        let requests = links.iter().map(|link| async move {
+            let (index, digest) =
+                query_replica(link, Kind::Digest, group.0, &(), DIGEST_TIMEOUT.scaled()).await?;
             Some((link.address().clone(), index, digest))
         });
-        join_all(asked).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 
     /// The id of the replica that answers at an address, member or not.
     pub async fn replica_at(&self, address: impl Into<HostPort>) -> Result<u64, MetadataError> {
         let address = address.into();
         let link = self.shared.router.link_to(&address);
-        let unavailable = |why: String| MetadataError::Unavailable(why);
-        match tokio::time::timeout(GREET_TIMEOUT.scaled(), link.pipe()).await {
+        let unavailable = |reason: String| MetadataError::Unavailable(reason);
+        match tokio::time::timeout(GREET_TIMEOUT.scaled(), link.connection()).await {
             Ok(Ok(pipe)) => Ok(pipe.replica),
-            Ok(Err(LinkError::WrongPeer(_, why))) => Err(MetadataError::Stranger(why)),
+            Ok(Err(LinkError::WrongPeer(_, reason))) => Err(MetadataError::ClusterMismatch(reason)),
             Ok(Err(error)) => Err(unavailable(error.to_string())),
             Err(_) => Err(unavailable(format!("{address} does not answer"))),
         }
@@ -147,9 +152,10 @@ impl Metadata {
                 MembersRequest::AddLearnerAt { id, address }
             }
             HostPort::Name(name) => {
-                let unknown = |why: String| MetadataError::Unavailable(why);
-                let found = tenfour_rdma::resolve(&name).await.map_err(|error| unknown(error.to_string()))?;
-                let address = *found.first().ok_or_else(|| unknown(format!("{name} has no address")))?;
+                let unknown = |reason: String| MetadataError::Unavailable(reason);
+                let resolved =
+                    tenfour_rdma::resolve(&name).await.map_err(|error| unknown(error.to_string()))?;
+                let address = *resolved.first().ok_or_else(|| unknown(format!("{name} has no address")))?;
                 MembersRequest::AddLearner { id, address }
             }
         };
@@ -161,13 +167,13 @@ impl Metadata {
 
     /// Lets a replica vote that was added, and takes another out, in one change of each group; all others stay what they are. Who was taken out
     /// may be stopped. May be repeated.
-    pub async fn change_voters(&self, joins: Option<u64>, leaves: Option<u64>) -> Result<(), MetadataError> {
+    pub async fn change_voters(&self, added: Option<u64>, removed: Option<u64>) -> Result<(), MetadataError> {
         let mut next = Some(MetaGroupId(0));
         while let Some(group) = next {
             let request = match self.level() {
                 // Replicas of the first level are told all voters, and let everyone else go.
-                Level::FIRST => MembersRequest::SetVoters(self.voters_with(group, joins, leaves).await?),
-                _ => MembersRequest::ChangeVoters { joins, leaves },
+                Level::FIRST => MembersRequest::SetVoters(self.voters_with(group, added, removed).await?),
+                _ => MembersRequest::ChangeVoters { added, removed },
             };
             self.change_members(group, &request).await?;
             next = self.group_after(group).await?;
@@ -178,18 +184,18 @@ impl Metadata {
     async fn voters_with(
         &self,
         group: MetaGroupId,
-        joins: Option<u64>,
-        leaves: Option<u64>,
+        added: Option<u64>,
+        removed: Option<u64>,
     ) -> Result<BTreeSet<u64>, MetadataError> {
         let status = self.status().await?;
         let unknown = || MetadataError::Unavailable(format!("nobody says who votes in group {group}"));
         let now = &status.group(group).ok_or_else(unknown)?.voters;
-        Ok(now.iter().copied().filter(|voter| Some(*voter) != leaves).chain(joins).collect())
+        Ok(now.iter().copied().filter(|voter| Some(*voter) != removed).chain(added).collect())
     }
 
     /// Has a group take in a replica whose store was lost, under its new id, in its own place. May be repeated.
-    pub async fn take_place(&self, group: MetaGroupId, id: u64) -> Result<(), MetadataError> {
-        self.change_members(group, &MembersRequest::TakePlace { id }).await
+    pub async fn rejoin_group(&self, group: MetaGroupId, id: u64) -> Result<(), MetadataError> {
+        self.change_members(group, &MembersRequest::Rejoin { id }).await
     }
 
     /// The next group in which the members are to be changed. Behind the last one that this handle knows there may be others, which came by splits while the
@@ -208,19 +214,19 @@ impl Metadata {
         request: &MembersRequest,
     ) -> Result<(), MetadataError> {
         let late = MetadataError::OutcomeUnknown;
-        self.shared.router.ask(Kind::Members, group, request, CATCH_UP_TIMEOUT.scaled(), late).await
+        self.shared.router.request(Kind::Members, group, request, CATCH_UP_TIMEOUT.scaled(), late).await
     }
 }
 
 /// Polls a replica until it has reached the targets of the groups in which it votes, at least once, and updates the positions of those that lagged. Under
 /// load every follower is a few entries behind at any instant; only one that stays behind cannot stand in for another.
-async fn follow_progress(
+async fn await_catch_up(
     link: &Link,
     replica: &mut ReplicaStatus,
     targets: &BTreeMap<MetaGroupId, (u64, Vec<u64>)>,
     deadline: Instant,
 ) {
-    let (id, mut pause) = (replica.replica, LAG_PAUSE.scaled());
+    let (id, mut pause) = (replica.replica, LAG_BACKOFF.scaled());
     let lags = |view: &GroupStatus| {
         targets
             .get(&view.group)
@@ -242,31 +248,32 @@ async fn follow_progress(
 }
 
 async fn status_of(link: &Link) -> Option<ReplicaStatus> {
-    ask(link, Kind::Status, 0, &(), STATUS_TIMEOUT.scaled()).await
+    query_replica(link, Kind::Status, 0, &(), STATUS_TIMEOUT.scaled()).await
 }
 
 /// Asks one replica, whoever leads.
-pub(super) async fn ask<T: DeserializeOwned>(
+pub(super) async fn query_replica<T: DeserializeOwned>(
     link: &Link,
     kind: Kind,
     group: u16,
     request: &impl Serialize,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<T> {
-    answer_of(link, kind, group, request, within).await?.decode()
+    call_replica(link, kind, group, request, timeout).await?.decode()
 }
 
-async fn answer_of(
+async fn call_replica(
     link: &Link,
     kind: Kind,
     group: u16,
     request: &impl Serialize,
-    within: Duration,
+    timeout: Duration,
 ) -> Option<Frame> {
     let fill = |out: &mut Vec<u8>| {
         postcard::to_io(request, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
     };
-    let asked = async { link.pipe().await.ok()?.ask_within(within, kind, group, fill).await.ok() };
-    let answer = tokio::time::timeout(within, asked).await.ok()??;
-    (answer.kind == Kind::Done).then_some(answer)
+    let requests =
+        async { link.connection().await.ok()?.request_with_timeout(timeout, kind, group, fill).await.ok() };
+    let response = tokio::time::timeout(timeout, requests).await.ok()??;
+    (response.kind == Kind::Done).then_some(response)
 }

@@ -21,18 +21,18 @@ pub mod status;
 mod time;
 
 pub use config::ConfigScope;
-pub use export::{Export, Reached};
-pub use join::{JoinError, Welcome, ask_to_join};
+pub use export::{Export, LogPositions};
+pub use join::{JoinError, JoinResponse, request_join};
 pub use lease::{CommandTicket, Lease, ReadTicket, StripeTicket};
 pub use members::FlushWait;
-pub use quota::Room;
+pub use quota::QuotaCheck;
 pub use replicas::Replicas;
 pub use status::{GroupStatus, MetadataStatus, ReplicaStatus};
 
-use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatAnswer};
+use crate::api::cluster::{BucketChange, Heartbeat, HeartbeatResponse};
 use crate::api::{
-    ClusterAnswer, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRefusal, ClusterReply, Config,
-    ReadAt,
+    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply, ClusterResponse,
+    Config,
 };
 use crate::net::Kind;
 use arc_swap::ArcSwap;
@@ -84,10 +84,10 @@ pub enum MetadataError {
     OutcomeUnknown,
     /// Nothing happened: no replica is of this cluster, or holds this key.
     #[error("no replica is of this cluster with this key: {0}")]
-    Stranger(String),
+    ClusterMismatch(String),
     /// Nothing happened: the request itself is at fault.
     #[error("the metadata service refused: {0}")]
-    Refused(String),
+    Rejected(String),
     /// Nothing happened: somebody in the cluster would not understand it yet.
     #[error(
         "this needs level {needed}, and the cluster is at level {level} while it is upgraded: `tenfour admin level` says what it waits for"
@@ -100,13 +100,13 @@ pub enum MetadataError {
     },
     /// Nothing happened: a group was split while all were asked, and the handle knows the new ones by now.
     #[error("a metadata group was split a moment ago: ask again")]
-    Regrouped,
+    GroupSplit,
 }
 
 impl MetadataError {
     /// Whether the same request, sent again, can succeed; a command only under the same id.
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Unavailable(_) | Self::OutcomeUnknown | Self::Level { .. } | Self::Regrouped)
+        matches!(self, Self::Unavailable(_) | Self::OutcomeUnknown | Self::Level { .. } | Self::GroupSplit)
     }
 }
 
@@ -202,7 +202,7 @@ impl Metadata {
     /// A command for group 0; answered after its fences are committed in every index group. Sent again under the same
     /// (random) id when a leader is lost, so it happens once.
     pub async fn cluster(&self, command: ClusterCommand) -> Result<ClusterReply, MetadataError> {
-        self.allow(CLUSTER_COMMANDS.level_of(&command)).await?;
+        self.require_level(CLUSTER_COMMANDS.level_of(&command)).await?;
         // Such a document might not fit into a Raft entry, so the state machine would never see it.
         if let ClusterCommand::ChangeBucket {
             change: BucketChange::Document { text: Some(text), .. }, ..
@@ -211,17 +211,17 @@ impl Metadata {
         {
             let has_old_limits = self.level() < CONFIG_ENTRIES;
             return Ok(Err(if has_old_limits {
-                ClusterRefusal::SettingTooLong
+                ClusterRejection::SettingTooLong
             } else {
-                ClusterRefusal::BucketSettingsTooLarge
+                ClusterRejection::BucketSettingsTooLarge
             }));
         }
         let id = CommandId { lease: LeaseId(0), sequence: rand::random() };
-        self.cluster_as(Some(id), command).await
+        self.cluster_with_id(Some(id), command).await
     }
 
     /// Sends a command to group 0. With an `id` it is applied at most once, however often it is sent.
-    pub async fn cluster_as(
+    pub async fn cluster_with_id(
         &self,
         id: Option<CommandId>,
         command: ClusterCommand,
@@ -231,33 +231,33 @@ impl Metadata {
     }
 
     /// A linearizable read of group 0.
-    pub async fn cluster_query(&self, query: ClusterQuery) -> Result<ClusterAnswer, MetadataError> {
-        self.allow(CLUSTER_QUERIES.level_of(&query)).await?;
-        self.ask_cluster(query).await
+    pub async fn cluster_query(&self, query: ClusterQuery) -> Result<ClusterResponse, MetadataError> {
+        self.require_level(CLUSTER_QUERIES.level_of(&query)).await?;
+        self.query_cluster(query).await
     }
 
-    async fn ask_cluster(&self, query: ClusterQuery) -> Result<ClusterAnswer, MetadataError> {
+    async fn query_cluster(&self, query: ClusterQuery) -> Result<ClusterResponse, MetadataError> {
         self.shared.router.read(Kind::ClusterQuery, MetaGroupId(0), &query).await
     }
 
     /// A node's sign of life; answered with what the leader wants to be known. Given up soon: the next one comes anyway.
     ///
     /// One with `is_opening` is refused with [`MetadataError::Level`] while the cluster is at the first level: there it would say that the node serves.
-    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatAnswer, MetadataError> {
+    pub async fn heartbeat(&self, heartbeat: Heartbeat) -> Result<HeartbeatResponse, MetadataError> {
         let level = self.level();
         if heartbeat.is_opening && level == Level::FIRST {
             return Err(MetadataError::Level { needed: Level(2), level });
         }
-        let late = MetadataError::Unavailable("no answer in time".to_owned());
+        let timeout_error = MetadataError::Unavailable("no answer in time".to_owned());
         let within = self.shared.router.deadline().min(HEARTBEAT_DEADLINE.scaled());
-        let heartbeat = ReadAt(level, &heartbeat);
-        self.shared.router.ask(Kind::Heartbeat, MetaGroupId(0), &heartbeat, within, late).await
+        let heartbeat = AtLevel(level, &heartbeat);
+        self.shared.router.request(Kind::Heartbeat, MetaGroupId(0), &heartbeat, within, timeout_error).await
     }
 
     /// Takes a lease, and ends the earlier ones of the same `holder`: a name that a gateway keeps over its restarts and shares
     /// with no other; an empty one ends none.
     pub async fn lease(&self, holder: &str) -> Result<Lease, MetadataError> {
-        Lease::take(self, holder).await
+        Lease::acquire(self, holder).await
     }
 }
 
@@ -266,6 +266,6 @@ fn replace_if_newer<T, V: Ord>(cache: &ArcSwap<T>, new: Arc<T>, version: impl Fn
     cache.rcu(|known| if version(known) < version(&new) { Arc::clone(&new) } else { Arc::clone(known) });
 }
 
-fn unreadable() -> MetadataError {
-    MetadataError::Refused("its answer is not readable".to_owned())
+fn invalid_response() -> MetadataError {
+    MetadataError::Rejected("its answer is not readable".to_owned())
 }

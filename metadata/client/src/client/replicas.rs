@@ -1,14 +1,14 @@
 //! Where the replicas are now, whatever the configuration says: the handle learns it from whoever it asks, and tells who wants to remember it.
 
 use super::Metadata;
-use super::members::{STATUS_TIMEOUT, ask};
-use crate::net::{Kind, Link, MembersAt, MembersRequest};
+use super::members::{STATUS_TIMEOUT, query_replica};
+use crate::net::{Kind, Link, MembersRequest, VersionedMembers};
 use std::collections::BTreeMap;
 use tenfour_types::{HostPort, Level, Scaled};
 use tokio::sync::watch;
 
 /// Replicas from this level on say since when the members are members.
-const SAY_SINCE: Level = Level(3);
+const MEMBERSHIP_LOG_ID_LEVEL: Level = Level(3);
 
 /// The members of the metadata service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -26,33 +26,33 @@ impl Metadata {
     }
 
     /// Asks those that are connected already.
-    pub(super) async fn learn(&self) {
+    pub(super) async fn discover_replicas(&self) {
         for link in self.shared.router.all().iter().filter(|link| link.connected().is_some()) {
-            self.learn_from(link).await;
+            self.discover_from(link).await;
         }
     }
 
     /// Remembers the addresses of all members that a replica tells, so that they are found also when all that are configured have moved away.
-    pub(super) async fn learn_from(&self, link: &Link) {
-        let Ok(pipe) = link.pipe().await else { return };
+    pub(super) async fn discover_from(&self, link: &Link) {
+        let Ok(pipe) = link.connection().await else { return };
         let within = STATUS_TIMEOUT.scaled();
-        let told: Option<MembersAt> = if pipe.speaks < SAY_SINCE {
-            let members = ask(link, Kind::Members, 0, &MembersRequest::List, within).await;
-            members.map(|members| MembersAt { since: (0, 0), members })
+        let reported: Option<VersionedMembers> = if pipe.max_level < MEMBERSHIP_LOG_ID_LEVEL {
+            let members = query_replica(link, Kind::Members, 0, &MembersRequest::List, within).await;
+            members.map(|members| VersionedMembers { since: (0, 0), members })
         } else {
-            ask(link, Kind::Members, 0, &MembersRequest::ListAt, within).await
+            query_replica(link, Kind::Members, 0, &MembersRequest::ListVersioned, within).await
         };
-        let Some(MembersAt { since, members }) = told else { return };
+        let Some(VersionedMembers { since, members }) = reported else { return };
         let addresses = members.into_iter().filter_map(|(id, address)| Some((id, address.parse().ok()?)));
-        let told = Replicas { since, addresses: addresses.collect() };
-        self.shared.router.expect(told.addresses.len());
-        for address in told.addresses.values() {
+        let reported = Replicas { since, addresses: addresses.collect() };
+        self.shared.router.reserve(reported.addresses.len());
+        for address in reported.addresses.values() {
             self.shared.router.learn(address);
         }
         self.shared.replicas.send_if_modified(|known| {
-            let is_newer = known.since < told.since;
+            let is_newer = known.since < reported.since;
             if is_newer {
-                *known = told;
+                *known = reported;
             }
             is_newer
         });

@@ -4,7 +4,7 @@
 //! [`ATTEMPT_TIMEOUT`] is passed over. All attempts of a command carry the same bytes, so it happens once.
 
 use crate::client::{MetadataConfig, MetadataError};
-use crate::net::{ATTEMPT_TIMEOUT, Expect, Frame, Hello, Identity, Kind, Link, LinkError, Role};
+use crate::net::{ATTEMPT_TIMEOUT, ExpectedPeer, Frame, Hello, Identity, Kind, Link, LinkError, Role};
 use parking_lot::RwLock;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -22,7 +22,7 @@ const MEMBERS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// to call it down.
 const HEARTBEAT_ATTEMPT_TIMEOUT: Duration = Duration::from_millis(700);
 /// Rest between rounds over the replicas while there is no leader; doubled up to the second, and spread by chance: everybody waits for the same one.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_millis(100));
 /// Most replicas that are remembered beyond the configured ones, where there are no more of them.
 const LEARNED_MAX: usize = 16;
 /// The same while all of them are connected: each may lead a group.
@@ -45,11 +45,11 @@ pub(super) struct Router {
 
 /// What came of asking one replica.
 enum Attempt {
-    Answer(Frame),
+    Response(Frame),
     /// Nothing happened there; the leader may be at this position.
-    Elsewhere(Option<usize>, String),
+    Redirect(Option<usize>, String),
     /// It may have been done.
-    Lost,
+    OutcomeUnknown,
     /// Not a replica of ours, or we are none of theirs.
     WrongPeer(String),
 }
@@ -61,7 +61,7 @@ impl Router {
         let links = config
             .peers
             .iter()
-            .map(|peer| Arc::new(Link::new(peer.clone(), identity.clone(), Expect::AnyReplica)));
+            .map(|peer| Arc::new(Link::new(peer.clone(), identity.clone(), ExpectedPeer::AnyReplica)));
         let links: Vec<_> = links.collect();
         Self {
             identity,
@@ -81,7 +81,7 @@ impl Router {
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
-        self.ask(kind, group, request, self.deadline, MetadataError::OutcomeUnknown).await
+        self.request(kind, group, request, self.deadline, MetadataError::OutcomeUnknown).await
     }
 
     /// Sends a read until it is answered.
@@ -91,61 +91,62 @@ impl Router {
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
-        let late = MetadataError::Unavailable("no answer in time".to_owned());
-        self.ask(kind, group, request, self.deadline, late).await
+        let timeout_error = MetadataError::Unavailable("no answer in time".to_owned());
+        self.request(kind, group, request, self.deadline, timeout_error).await
     }
 
     /// `late` is the error once the request may have been taken by a replica that did not answer. When it is
     /// [`MetadataError::OutcomeUnknown`], nothing that comes after says that the request did not happen.
-    pub(super) async fn ask<T: DeserializeOwned>(
+    pub(super) async fn request<T: DeserializeOwned>(
         &self,
         kind: Kind,
         group: MetaGroupId,
         request: &impl Serialize,
-        within: Duration,
-        late: MetadataError,
+        timeout: Duration,
+        timeout_error: MetadataError,
     ) -> Result<T, MetadataError> {
-        let deadline = Instant::now() + within;
-        let (mut lost, mut pauses, mut why) = (false, Backoff::new(PAUSES.0, PAUSES.1), String::new());
-        let changes_something = late == MetadataError::OutcomeUnknown;
+        let deadline = Instant::now() + timeout;
+        let (mut lost, mut pauses, mut reason) =
+            (false, Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1), String::new());
+        let changes_something = timeout_error == MetadataError::OutcomeUnknown;
         let (mut at, mut turn) = (self.leader(group), 0);
         let first = at;
         // Replicas that were of no help in this round: a hint that names one of them is not followed.
         let mut useless = Vec::new();
         let mut wrong_peers = 0;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
-            if left.is_zero() {
-                return Err(if lost { late } else { MetadataError::Unavailable(why) });
+            let remaining = deadline.saturating_duration_since(Instant::now());
+            if remaining.is_zero() {
+                return Err(if lost { timeout_error } else { MetadataError::Unavailable(reason) });
             }
-            match self.attempt(&self.link(at), kind, group, request, left).await {
-                Ok(Attempt::Answer(frame)) => {
+            match self.attempt(&self.link(at), kind, group, request, remaining).await {
+                Ok(Attempt::Response(frame)) => {
                     self.set_leader(group, at);
                     // A command that was answered happened, whatever the answer says.
-                    return frame.decode_grown().ok_or(if changes_something {
-                        late
+                    return frame.decode_extensible().ok_or(if changes_something {
+                        timeout_error
                     } else {
-                        super::unreadable()
+                        super::invalid_response()
                     });
                 }
                 // A refusal speaks of its own attempt only, not of one that was lost before.
-                Err(error) => return Err(if lost && changes_something { late } else { error }),
-                Ok(Attempt::Elsewhere(hint, text)) => {
+                Err(error) => return Err(if lost && changes_something { timeout_error } else { error }),
+                Ok(Attempt::Redirect(hint, text)) => {
                     useless.push(at);
-                    why = text;
+                    reason = text;
                     if let Some(leader) = hint.filter(|leader| !useless.contains(leader)) {
                         at = leader;
                         continue;
                     }
                 }
-                Ok(Attempt::Lost) => {
+                Ok(Attempt::OutcomeUnknown) => {
                     useless.push(at);
                     lost = true;
                 }
                 Ok(Attempt::WrongPeer(text)) => {
                     useless.push(at);
                     wrong_peers += 1;
-                    why = text;
+                    reason = text;
                 }
             }
             turn += 1;
@@ -153,11 +154,11 @@ impl Router {
             at = (first + turn) % replicas;
             if turn % replicas == 0 {
                 if wrong_peers >= replicas && !lost {
-                    return Err(MetadataError::Stranger(why));
+                    return Err(MetadataError::ClusterMismatch(reason));
                 }
                 wrong_peers = 0;
                 useless.clear();
-                tokio::time::sleep(pauses.pause(rand::random()).min(left)).await;
+                tokio::time::sleep(pauses.next_delay(rand::random()).min(remaining)).await;
             }
         }
     }
@@ -169,39 +170,39 @@ impl Router {
         kind: Kind,
         group: MetaGroupId,
         request: &impl Serialize,
-        left: Duration,
+        remaining: Duration,
     ) -> Result<Attempt, MetadataError> {
-        let wait = left.min(match kind {
+        let wait = remaining.min(match kind {
             Kind::Cluster => CLUSTER_ATTEMPT_TIMEOUT.scaled(),
             Kind::Members => MEMBERS_ATTEMPT_TIMEOUT.scaled(),
             Kind::Heartbeat => HEARTBEAT_ATTEMPT_TIMEOUT.scaled(),
             _ => ATTEMPT_TIMEOUT.scaled(),
         });
-        let pipe = match tokio::time::timeout(wait, link.pipe()).await {
+        let pipe = match tokio::time::timeout(wait, link.connection()).await {
             Ok(Ok(pipe)) => pipe,
             Ok(Err(error @ LinkError::WrongPeer(..))) => return Ok(Attempt::WrongPeer(error.to_string())),
-            Ok(Err(error)) => return Ok(Attempt::Elsewhere(None, error.to_string())),
-            Err(_) => return Ok(Attempt::Elsewhere(None, "no connection in time".to_owned())),
+            Ok(Err(error)) => return Ok(Attempt::Redirect(None, error.to_string())),
+            Err(_) => return Ok(Attempt::Redirect(None, "no connection in time".to_owned())),
         };
         let fill = |out: &mut Vec<u8>| {
             postcard::to_io(request, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
         };
-        let frame = match pipe.ask_within(wait, kind, group.0, fill).await {
+        let frame = match pipe.request_with_timeout(wait, kind, group.0, fill).await {
             Ok(frame) => frame,
-            Err(LinkError::NotSent) => return Err(MetadataError::Refused(LinkError::NotSent.to_string())),
-            Err(LinkError::Broken) => return Ok(Attempt::Lost),
-            Err(error) => return Ok(Attempt::Elsewhere(None, error.to_string())),
+            Err(LinkError::NotSent) => return Err(MetadataError::Rejected(LinkError::NotSent.to_string())),
+            Err(LinkError::ConnectionLost) => return Ok(Attempt::OutcomeUnknown),
+            Err(error) => return Ok(Attempt::Redirect(None, error.to_string())),
         };
         Ok(match frame.kind {
-            Kind::Done => Attempt::Answer(frame),
+            Kind::Done => Attempt::Response(frame),
             Kind::NotLeader => {
                 let leader: Option<(u64, String)> = frame.decode().flatten();
                 let at = leader.and_then(|(id, address)| self.find(id, &address));
-                Attempt::Elsewhere(at, "the group has no leader".to_owned())
+                Attempt::Redirect(at, "the group has no leader".to_owned())
             }
-            Kind::Undecided => Attempt::Lost,
-            Kind::Busy => Attempt::Elsewhere(None, "too many requests are waiting".to_owned()),
-            _ => return Err(MetadataError::Refused(frame.decode().unwrap_or_default())),
+            Kind::OutcomeUnknown => Attempt::OutcomeUnknown,
+            Kind::Busy => Attempt::Redirect(None, "too many requests are waiting".to_owned()),
+            _ => return Err(MetadataError::Rejected(frame.decode().unwrap_or_default())),
         })
     }
 
@@ -217,7 +218,7 @@ impl Router {
     }
 
     /// There are so many replicas, and all of them are remembered.
-    pub(super) fn expect(&self, replicas: usize) {
+    pub(super) fn reserve(&self, replicas: usize) {
         self.learned_max.fetch_max(2 * replicas, Ordering::Relaxed);
     }
 
@@ -235,8 +236,8 @@ impl Router {
         let new = Arc::new(self.link_to(address));
         let learned = links.get_mut(self.configured..).unwrap_or_default();
         let (count, is_idle) = (learned.len(), |link: &Arc<Link>| link.connected().is_none());
-        let has_room = count < self.learned_max.load(Ordering::Relaxed);
-        if has_room || (count < CONNECTED_MAX && !learned.iter().any(is_idle)) {
+        let has_space = count < self.learned_max.load(Ordering::Relaxed);
+        if has_space || (count < CONNECTED_MAX && !learned.iter().any(is_idle)) {
             links.push(new);
             return links.len() - 1;
         }
@@ -252,7 +253,7 @@ impl Router {
 
     /// A connection of its own, to whichever replica answers there.
     pub(super) fn link_to(&self, address: &HostPort) -> Link {
-        Link::new(address.clone(), self.identity.clone(), Expect::AnyReplica)
+        Link::new(address.clone(), self.identity.clone(), ExpectedPeer::AnyReplica)
     }
 
     pub(super) fn all(&self) -> Vec<Arc<Link>> {
@@ -272,7 +273,7 @@ impl Router {
         match links.get(at % links.len().max(1)) {
             Some(link) => Arc::clone(link),
             // Without any address there is nobody to ask: an address that refuses connections.
-            None => Arc::new(Link::new(([127, 0, 0, 1], 0), self.identity.clone(), Expect::AnyReplica)),
+            None => Arc::new(Link::new(([127, 0, 0, 1], 0), self.identity.clone(), ExpectedPeer::AnyReplica)),
         }
     }
 
@@ -302,7 +303,7 @@ mod tests {
     const CLUSTER: ClusterId = ClusterId([3; 16]);
 
     /// A replica that gives every request this answer, or breaks the connection.
-    async fn replica(id: u64, answer: Option<Kind>) -> SocketAddr {
+    async fn replica(id: u64, response: Option<Kind>) -> SocketAddr {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         tokio::spawn(async move {
@@ -313,9 +314,9 @@ mod tests {
                 let (read, write) = stream.into_split();
                 let (mut frames, outbox) = (FrameReader::new(read, None), Outbox::new(write, None));
                 while let Ok(Some(frame)) = frames.next().await {
-                    let Some(kind) = answer else { break };
-                    outbox.put(|out| Frame::write(out, frame.id, kind, frame.group, &"no"));
-                    outbox.send_now();
+                    let Some(kind) = response else { break };
+                    outbox.enqueue(|out| Frame::write(out, frame.id, kind, frame.group, &"no"));
+                    outbox.try_flush();
                 }
             }
         });
@@ -339,43 +340,44 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_heartbeat_reaches_another_replica_while_the_last_leader_says_nothing() {
+    async fn heartbeat_fails_over_from_unresponsive_leader() {
         let peers = vec![silent_replica().await, replica(2, Some(Kind::Done)).await];
         let router = Router::new(&MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), peers));
-        let late = MetadataError::Unavailable("late".to_owned());
-        let within = crate::client::HEARTBEAT_DEADLINE;
-        let answer = router.ask::<String>(Kind::Heartbeat, MetaGroupId(0), &1, within, late).await;
-        assert_eq!(answer, Ok("no".to_owned()));
+        let timeout_error = MetadataError::Unavailable("late".to_owned());
+        let timeout = crate::client::HEARTBEAT_DEADLINE;
+        let response =
+            router.request::<String>(Kind::Heartbeat, MetaGroupId(0), &1, timeout, timeout_error).await;
+        assert_eq!(response, Ok("no".to_owned()));
         assert_eq!(router.leader(MetaGroupId(0)), 1, "the next one begins there");
     }
 
-    async fn asked(answers: [Option<Kind>; 2], late: MetadataError) -> MetadataError {
-        let peers = vec![replica(1, answers[0]).await, replica(2, answers[1]).await];
+    async fn request_error(responses: [Option<Kind>; 2], timeout_error: MetadataError) -> MetadataError {
+        let peers = vec![replica(1, responses[0]).await, replica(2, responses[1]).await];
         let router = Router::new(&MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), peers));
-        let within = Duration::from_secs(5);
-        router.ask::<bool>(Kind::Commit, MetaGroupId(1), &1, within, late).await.unwrap_err()
+        let timeout = Duration::from_secs(5);
+        router.request::<bool>(Kind::Commit, MetaGroupId(1), &1, timeout, timeout_error).await.unwrap_err()
     }
 
     #[tokio::test]
-    async fn once_a_command_may_have_been_delivered_no_later_answer_says_that_it_did_not_happen() {
+    async fn possibly_delivered_command_stays_outcome_unknown() {
         let unknown = || MetadataError::OutcomeUnknown;
-        let refused = MetadataError::Refused("no".to_owned());
-        assert_eq!(asked([None, Some(Kind::Refused)], unknown()).await, unknown());
-        assert_eq!(asked([Some(Kind::Refused), None], unknown()).await, refused);
+        let rejected = MetadataError::Rejected("no".to_owned());
+        assert_eq!(request_error([None, Some(Kind::Rejected)], unknown()).await, unknown());
+        assert_eq!(request_error([Some(Kind::Rejected), None], unknown()).await, rejected);
         // It was answered: it happened, though the answer is not readable (no bool begins as that text does).
-        assert_eq!(asked([Some(Kind::NotLeader), Some(Kind::Done)], unknown()).await, unknown());
+        assert_eq!(request_error([Some(Kind::NotLeader), Some(Kind::Done)], unknown()).await, unknown());
         // A read has no outcome to be in doubt of.
-        let late = MetadataError::Unavailable("late".to_owned());
-        assert_eq!(asked([None, Some(Kind::Refused)], late).await, refused);
+        let timeout_error = MetadataError::Unavailable("late".to_owned());
+        assert_eq!(request_error([None, Some(Kind::Rejected)], timeout_error).await, rejected);
     }
 
     #[tokio::test]
-    async fn however_often_replicas_move_the_newest_is_found_and_who_is_connected_stays() {
+    async fn learning_addresses_keeps_newest_and_connected_replicas() {
         let connected = replica(1, Some(Kind::Done)).await;
         let config = MetadataConfig::new(CLUSTER, ClusterKey::from_bytes([7; 32]), vec![connected]);
         let router = Router::new(&config);
         let stays = HostPort::from(replica(2, Some(Kind::Done)).await);
-        let pipe = router.link(router.learn(&stays)).pipe().await.unwrap();
+        let pipe = router.link(router.learn(&stays)).connection().await.unwrap();
         for port in 1..=3 * LEARNED_MAX as u16 {
             let address = HostPort::from(([127, 0, 0, 1], port));
             assert_eq!(*router.link(router.learn(&address)).address(), address);

@@ -43,7 +43,7 @@ pub struct MetadataStatus {
     /// The replicas that answer, by id, and where.
     pub replicas: Vec<(HostPort, ReplicaStatus)>,
     /// The addresses where none answers, though a member is there, or may be.
-    pub silent: Vec<HostPort>,
+    pub unreachable: Vec<HostPort>,
 }
 
 impl MetadataStatus {
@@ -68,8 +68,8 @@ impl MetadataStatus {
 
     /// For each group that has a leader: the index that the leader has applied, and the voters.
     pub(super) fn progress_targets(&self) -> BTreeMap<MetaGroupId, (u64, Vec<u64>)> {
-        let led = self.groups().filter(|view| self.leader(view.group).is_some());
-        led.map(|view| (view.group, (view.applied_index, view.voters.clone()))).collect()
+        let with_leader = self.groups().filter(|view| self.leader(view.group).is_some());
+        with_leader.map(|view| (view.group, (view.applied_index, view.voters.clone()))).collect()
     }
 
     fn best_view(&self, group: MetaGroupId) -> Option<(u64, &GroupStatus)> {
@@ -80,7 +80,7 @@ impl MetadataStatus {
     }
 
     /// How many more replicas may be lost before some group has no majority; `None` when one has none now.
-    pub fn losses_survived(&self) -> Option<usize> {
+    pub fn tolerated_failures(&self) -> Option<usize> {
         self.groups().map(|view| self.voters(view).0.checked_sub(view.voters.len() / 2 + 1)).min()?
     }
 
@@ -98,13 +98,13 @@ impl MetadataStatus {
             (!view.voters.is_empty()).then_some(view.applied_index)
         };
         // What the leader's log has no more comes with a whole snapshot.
-        let is_there = |applied: &u64| {
+        let is_caught_up = |applied: &u64| {
             applied + LAG_ENTRIES_MAX >= leader.last_log_index
                 && *applied >= leader.purged_index.max(required)
         };
-        let (there, behind): (Vec<u64>, Vec<u64>) =
-            leader.voters.iter().filter_map(applied).partition(is_there);
-        (there.len(), behind.len())
+        let (caught_up, lagging): (Vec<u64>, Vec<u64>) =
+            leader.voters.iter().filter_map(applied).partition(is_caught_up);
+        (caught_up.len(), lagging.len())
     }
 }
 
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_voter_that_has_not_caught_up_is_no_majority() {
+    fn lagging_voter_does_not_count_towards_quorum() {
         let view = |applied_index| GroupStatus {
             group: MetaGroupId(1),
             leader: Some(1),
@@ -130,12 +130,12 @@ mod tests {
             };
             // The first has two addresses.
             let replicas = [(applied[0], 1)].into_iter().chain(applied.into_iter().zip(1..));
-            MetadataStatus { replicas: replicas.map(replica).collect(), silent: Vec::new() }
+            MetadataStatus { replicas: replicas.map(replica).collect(), unreachable: Vec::new() }
         };
         let level = replicas([90_000, 90_002, 90_000]);
-        assert_eq!((level.voters(&view(90_000)), level.losses_survived()), ((3, 0), Some(1)));
-        let behind = replicas([90_000, 90_000, 89_999]);
-        assert_eq!((behind.voters(&view(90_000)), behind.losses_survived()), ((2, 1), Some(0)));
+        assert_eq!((level.voters(&view(90_000)), level.tolerated_failures()), ((3, 0), Some(1)));
+        let lagging = replicas([90_000, 90_000, 89_999]);
+        assert_eq!((lagging.voters(&view(90_000)), lagging.tolerated_failures()), ((2, 1), Some(0)));
         let purged = GroupStatus { purged_index: 89_500, ..view(90_000) };
         let mut leaderless = replicas([90_000, 89_000, 89_999]);
         leaderless.replicas.iter_mut().for_each(|(_, replica)| replica.groups[0].leader = None);
@@ -144,6 +144,6 @@ mod tests {
         let mut lost = replicas([9, 9, 9]);
         let (_, third) = lost.replicas.last_mut().unwrap();
         third.groups = vec![GroupStatus { term: 0, voters: Vec::new(), ..view(0) }];
-        assert_eq!((lost.voters(&view(9)), lost.losses_survived()), ((2, 0), Some(0)), "its store is new");
+        assert_eq!((lost.voters(&view(9)), lost.tolerated_failures()), ((2, 0), Some(0)), "its store is new");
     }
 }

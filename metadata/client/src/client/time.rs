@@ -1,6 +1,6 @@
 //! Brings the cluster time up to date on demand. Without a request it lags real time by up to half a minute.
 
-use crate::api::{ClusterQuery, IndexAnswer, IndexQuery};
+use crate::api::{ClusterQuery, IndexQuery, IndexResponse};
 use crate::client::Metadata;
 use std::time::Duration;
 use tenfour_types::level::CLUSTER_QUERIES;
@@ -21,8 +21,8 @@ impl Metadata {
     pub async fn wait_for_time(&self, group: MetaGroupId, at_ms: u64) -> bool {
         let wait = async {
             loop {
-                match self.query(group, IndexQuery::Time).await.map(|reply| reply.answer) {
-                    Ok(IndexAnswer::Time(now_ms)) if now_ms >= at_ms => return true,
+                match self.query(group, IndexQuery::Time).await.map(|reply| reply.response) {
+                    Ok(IndexResponse::Time(now_ms)) if now_ms >= at_ms => return true,
                     Ok(_) if self.refresh_time().await => sleep(POLL_INTERVAL).await,
                     _ => return false,
                 }

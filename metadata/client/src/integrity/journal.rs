@@ -28,7 +28,7 @@ const MAGIC: [u8; 4] = [b'F', b'J', b'L', 3];
 const VALUE_BYTES_MAX: u32 = 1 << 28;
 
 /// Cuts the newest journal of the database in this folder; how many bytes of its tail went, trailing zeros included.
-pub fn cut_torn_tail(database: &Path) -> io::Result<u64> {
+pub fn truncate_torn_tail(database: &Path) -> io::Result<u64> {
     let Some(path) = newest(database)? else { return Ok(0) };
     let intact = intact_bytes(BufReader::new(File::open(&path)?))?;
     let file = OpenOptions::new().write(true).open(&path)?;
@@ -52,36 +52,37 @@ fn newest(database: &Path) -> io::Result<Option<PathBuf>> {
 }
 
 /// From which sequence number on the newest journal lacks batches that the tables may have; `None` where it says nothing of that, since it is new.
-pub fn lacks_from(database: &Path) -> io::Result<Option<u64>> {
+pub fn missing_from(database: &Path) -> io::Result<Option<u64>> {
     let Some(path) = newest(database)? else { return Ok(None) };
-    let (mut reader, mut from) = (Counted { input: BufReader::new(File::open(&path)?), at: 0 }, None);
+    let (mut reader, mut from) =
+        (CountingReader { input: BufReader::new(File::open(&path)?), offset: 0 }, None);
     loop {
-        let mut begun = None;
-        match batch(&mut reader, &mut begun)? {
-            Some(()) => from = begun.map(|number| number.saturating_add(1)),
-            None => return Ok(from.or(begun)),
+        let mut started = None;
+        match read_batch(&mut reader, &mut started)? {
+            Some(()) => from = started.map(|number| number.saturating_add(1)),
+            None => return Ok(from.or(started)),
         }
     }
 }
 
 /// Where the first batch begins that is not intact.
 pub fn intact_bytes(input: impl Read) -> io::Result<u64> {
-    let mut reader = Counted { input, at: 0 };
+    let mut reader = CountingReader { input, offset: 0 };
     let mut intact = 0;
-    while let Some(()) = batch(&mut reader, &mut None)? {
-        intact = reader.at;
+    while let Some(()) = read_batch(&mut reader, &mut None)? {
+        intact = reader.offset;
     }
     Ok(intact)
 }
 
 /// Reads one batch; `None` when there is none that is intact. `number` becomes its sequence number, as far as it was read.
-fn batch(reader: &mut Counted<impl Read>, number: &mut Option<u64>) -> io::Result<Option<()>> {
+fn read_batch(reader: &mut CountingReader<impl Read>, number: &mut Option<u64>) -> io::Result<Option<()>> {
     let Some([START]) = reader.take()? else { return Ok(None) };
     let Some(count) = reader.take::<4>()?.map(u32::from_le_bytes) else { return Ok(None) };
     *number = reader.take::<8>()?.map(u64::from_le_bytes);
     let mut hasher = Xxh3::new();
     for _ in 0..count {
-        if item(reader, &mut hasher)?.is_none() {
+        if read_item(reader, &mut hasher)?.is_none() {
             return Ok(None);
         }
     }
@@ -91,7 +92,7 @@ fn batch(reader: &mut Counted<impl Read>, number: &mut Option<u64>) -> io::Resul
     Ok(intact.then_some(()))
 }
 
-fn item(reader: &mut Counted<impl Read>, hasher: &mut Xxh3) -> io::Result<Option<()>> {
+fn read_item(reader: &mut CountingReader<impl Read>, hasher: &mut Xxh3) -> io::Result<Option<()>> {
     let Some([tag]) = reader.take()? else { return Ok(None) };
     hasher.update(&[tag]);
     if tag == CLEAR {
@@ -116,12 +117,12 @@ fn item(reader: &mut Counted<impl Read>, hasher: &mut Xxh3) -> io::Result<Option
 }
 
 /// A reader that knows where it is.
-struct Counted<R> {
+struct CountingReader<R> {
     input: R,
-    at: u64,
+    offset: u64,
 }
 
-impl<R: Read> Counted<R> {
+impl<R: Read> CountingReader<R> {
     fn take<const N: usize>(&mut self) -> io::Result<Option<[u8; N]>> {
         let mut bytes = [0; N];
         Ok(self.fill(&mut bytes)?.then_some(bytes))
@@ -131,7 +132,7 @@ impl<R: Read> Counted<R> {
     fn fill(&mut self, bytes: &mut [u8]) -> io::Result<bool> {
         match self.input.read_exact(bytes) {
             Ok(()) => {
-                self.at += bytes.len() as u64;
+                self.offset += bytes.len() as u64;
                 Ok(true)
             }
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),

@@ -21,7 +21,7 @@ use std::path::{Path, PathBuf};
 use xxhash_rust::xxh3::xxh3_128;
 
 const TRAILER_BYTES: u64 = 38;
-const TRAILER_MARK: &[u8] = b"SFA!\x01\0";
+const TRAILER_MAGIC: &[u8] = b"SFA!\x01\0";
 /// Far more than the contents of any table take.
 const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 
@@ -29,10 +29,10 @@ const CONTENTS_BYTES_MAX: u64 = 1 << 20;
 /// list names do not matter: a power cut leaves them half written, and fjall removes them. Blocks.
 pub fn check_tables(database: &Path) -> io::Result<()> {
     for keyspace in entries(&database.join("keyspaces"))? {
-        let listed = check_list(&keyspace)?;
+        let parse_table_ids = check_list(&keyspace)?;
         let is_listed = |table: &&PathBuf| {
             let number = table.file_name().and_then(|name| name.to_str()?.parse().ok());
-            number.is_some_and(|number| listed.contains(&number))
+            number.is_some_and(|number| parse_table_ids.contains(&number))
         };
         let tables = entries(&keyspace.join("tables"))?;
         tables.iter().filter(is_listed).try_for_each(|table| check_contents(table))?;
@@ -41,8 +41,8 @@ pub fn check_tables(database: &Path) -> io::Result<()> {
 }
 
 /// What is in a folder, which need not be there.
-fn entries(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    match fs::read_dir(folder) {
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    match fs::read_dir(dir) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
         entries => entries?.map(|entry| Ok(entry?.path())).collect(),
     }
@@ -60,13 +60,13 @@ fn check_list(keyspace: &Path) -> io::Result<BTreeSet<u64>> {
     let list = keyspace.join(format!("v{}", u64::from_le_bytes(*number)));
     let bytes = fs::read(&list)?;
     let is_whole = xxh3_128(&bytes) == u128::from_le_bytes(*checksum);
-    is_whole.then(|| listed(&bytes)).flatten().ok_or_else(|| damaged(&list))
+    is_whole.then(|| parse_table_ids(&bytes)).flatten().ok_or_else(|| damaged(&list))
 }
 
 /// The numbers of the tables in a list.
-fn listed(list: &[u8]) -> Option<BTreeSet<u64>> {
+fn parse_table_ids(list: &[u8]) -> Option<BTreeSet<u64>> {
     let trailer = list.get(list.len().checked_sub(TRAILER_BYTES as usize)?..)?;
-    let begin = trailer.strip_prefix(TRAILER_MARK)?.get(16..)?.first_chunk()?;
+    let begin = trailer.strip_prefix(TRAILER_MAGIC)?.get(16..)?.first_chunk()?;
     let mut sections = list.get(u64::from_le_bytes(*begin) as usize..)?.strip_prefix(b"TOC!")?;
     let mut tables: &[u8] = &[];
     for _ in 0..u32::from_le_bytes(take(&mut sections)?) {
@@ -105,7 +105,7 @@ fn check_contents(table: &Path) -> io::Result<()> {
     let mut trailer = [0; TRAILER_BYTES as usize];
     file.read_exact_at(&mut trailer, end)?;
     // Without its mark it is a table that was being written, and that no list names, or fjall says what is wrong.
-    let Some(fields) = trailer.strip_prefix(TRAILER_MARK) else { return Ok(()) };
+    let Some(fields) = trailer.strip_prefix(TRAILER_MAGIC) else { return Ok(()) };
     let Some((checksum, fields)) = fields.split_first_chunk() else { return Ok(()) };
     let Some((begin, _)) = fields.split_first_chunk() else { return Ok(()) };
     let begin = u64::from_le_bytes(*begin);
@@ -128,37 +128,37 @@ mod tests {
     use fjall::{Database, KeyspaceCreateOptions};
 
     #[test]
-    fn what_fjall_writes_is_intact_and_a_flipped_bit_is_found_before_fjall_believes_it() {
-        let folder = tempfile::tempdir().unwrap();
-        check_tables(folder.path()).unwrap();
+    fn intact_files_pass_and_flipped_bit_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        check_tables(dir.path()).unwrap();
         for round in 0..3 {
-            let database = Database::builder(folder.path()).open().unwrap();
+            let database = Database::builder(dir.path()).open().unwrap();
             let keyspace = database.keyspace("rows", KeyspaceCreateOptions::default).unwrap();
             (0..500).for_each(|key| keyspace.insert(format!("{key}"), format!("{round}")).unwrap());
             keyspace.rotate_memtable_and_wait().unwrap();
             drop((keyspace, database));
-            check_tables(folder.path()).unwrap();
+            check_tables(dir.path()).unwrap();
         }
-        let keyspace = folder.path().join("keyspaces/1");
+        let keyspace = dir.path().join("keyspaces/1");
         let current = fs::read(keyspace.join("current")).unwrap();
         let list = keyspace.join(format!("v{}", current[0]));
         let table = entries(&keyspace.join("tables")).unwrap().remove(0);
         for (path, from) in [(&list, 0), (&table, 60)] {
-            let sound = fs::read(path).unwrap();
-            let first = if from == 0 { 0 } else { sound.len() - from };
-            for at in (first..sound.len()).filter(|at| from == 0 || !trailer_only(sound.len() - at)) {
-                let mut flipped = sound.clone();
+            let intact = fs::read(path).unwrap();
+            let first = if from == 0 { 0 } else { intact.len() - from };
+            for at in (first..intact.len()).filter(|at| from == 0 || !trailer_only(intact.len() - at)) {
+                let mut flipped = intact.clone();
                 flipped[at] ^= 1;
                 fs::write(path, flipped).unwrap();
-                assert!(check_tables(folder.path()).is_err(), "{} at {at}", path.display());
+                assert!(check_tables(dir.path()).is_err(), "{} at {at}", path.display());
             }
-            fs::write(path, sound).unwrap();
+            fs::write(path, intact).unwrap();
         }
         let mut half_written = fs::read(&table).unwrap();
         let contents = half_written.len() - 60;
         half_written[contents..contents + 8].fill(0);
         fs::write(table.with_file_name("77"), half_written).unwrap();
-        check_tables(folder.path()).expect("no list names it");
+        check_tables(dir.path()).expect("no list names it");
     }
 
     /// Whether so far from the end stands what fjall looks at itself, or nobody needs: the marks and versions, and the contents' length.

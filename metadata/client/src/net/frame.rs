@@ -1,20 +1,20 @@
 //! Frames: length (4 bytes, of what follows), request id (8), kind (1), metadata group (2), body; numbers little-endian.
 //!
 //! A body is postcard, or raw bytes where a stage only passes them on. Any bytes are taken without a panic, and no length
-//! above `MESSAGE_BYTES_MAX` is ever allocated for, or above `ANSWER_BYTES_MAX` where a process reads what it asked for.
+//! above `MESSAGE_BYTES_MAX` is ever allocated for, or above `RESPONSE_BYTES_MAX` where a process reads what it asked for.
 
 use bytes::{Buf, Bytes, BytesMut};
 use serde::{Serialize, de::DeserializeOwned};
 use std::io;
 use tenfour_rdma::Opener;
-use tenfour_types::limits::{ANSWER_BYTES_MAX, MESSAGE_BYTES_MAX};
+use tenfour_types::limits::{MESSAGE_BYTES_MAX, RESPONSE_BYTES_MAX};
 use tokio::io::AsyncReadExt;
 use tokio::net::tcp::OwnedReadHalf;
 
 const LENGTH_BYTES: usize = 4;
-const HEAD_BYTES: usize = 11;
+const HEADER_BYTES: usize = 11;
 /// Fields that one side of two versions knows take no more than this, bytes, when they are zero.
-const GROWN_BYTES_MAX: usize = 256;
+const EXTENSION_BYTES_MAX: usize = 256;
 /// The read buffer grows by this at least, bytes.
 const READ_BYTES: usize = 32 << 10;
 
@@ -39,7 +39,7 @@ pub enum Kind {
     /// Peer: a leader's process lives, for all groups that it leads. From level 3 on.
     GroupHeartbeats = 8,
     /// Peer: a leader asks whether it is followed in a group. From level 3 on.
-    Follows = 9,
+    ConfirmLeader = 9,
     /// An envelope for an index group.
     Commit = 16,
     /// A read of an index group.
@@ -71,9 +71,9 @@ pub enum Kind {
     /// Nothing happened: this replica does not lead the group.
     NotLeader = 65,
     /// It may have happened, or may still.
-    Undecided = 66,
+    OutcomeUnknown = 66,
     /// Nothing happened, and asking again does not help; a text says why.
-    Refused = 67,
+    Rejected = 67,
     /// Nothing happened: too much is waiting.
     Busy = 68,
 }
@@ -89,7 +89,7 @@ impl Kind {
             Kind::Initialise,
             Kind::SnapshotResume,
             Kind::GroupHeartbeats,
-            Kind::Follows,
+            Kind::ConfirmLeader,
             Kind::Commit,
             Kind::Query,
             Kind::Cluster,
@@ -105,8 +105,8 @@ impl Kind {
             Kind::Confirm,
             Kind::Done,
             Kind::NotLeader,
-            Kind::Undecided,
-            Kind::Refused,
+            Kind::OutcomeUnknown,
+            Kind::Rejected,
             Kind::Busy,
         ];
         ALL.into_iter().find(|kind| *kind as u8 == byte)
@@ -131,12 +131,12 @@ impl Frame {
         group: u16,
         value: &T,
     ) -> io::Result<()> {
-        Self::write_with(out, id, kind, group, in_postcard(value))
+        Self::write_with(out, id, kind, group, postcard_encoder(value))
     }
 
-    /// The same of an answer that grows with the cluster, to a reader that takes it ([`FrameReader::of_answers`]).
+    /// The same of an answer that grows with the cluster, to a reader that takes it ([`FrameReader::for_responses`]).
     pub fn write_large<T: Serialize>(out: &mut Vec<u8>, id: u64, group: u16, value: &T) -> io::Result<()> {
-        Self::write_up_to(ANSWER_BYTES_MAX, out, (id, Kind::Done, group), in_postcard(value))
+        Self::write_up_to(RESPONSE_BYTES_MAX, out, (id, Kind::Done, group), postcard_encoder(value))
     }
 
     /// Appends a frame whose body `fill` appends; on error `out` is as it was.
@@ -151,7 +151,7 @@ impl Frame {
     }
 
     fn write_up_to(
-        most: usize,
+        max_bytes: usize,
         out: &mut Vec<u8>,
         (id, kind, group): (u64, Kind, u16),
         fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
@@ -163,7 +163,7 @@ impl Frame {
         out.extend_from_slice(&group.to_le_bytes());
         let filled = fill(out).and_then(|()| {
             let bytes = out.len() - start - LENGTH_BYTES;
-            u32::try_from(bytes).ok().filter(|_| bytes <= most).ok_or_else(too_long)
+            u32::try_from(bytes).ok().filter(|_| bytes <= max_bytes).ok_or_else(too_long)
         });
         match filled {
             Ok(bytes) => {
@@ -189,17 +189,17 @@ impl Frame {
 
     /// The same, of a value to whose end another version has added fields, or has yet to: those that were not sent are zero, empty or
     /// absent, and those that are not known here are left out.
-    pub fn decode_grown<T: DeserializeOwned>(&self) -> Option<T> {
+    pub fn decode_extensible<T: DeserializeOwned>(&self) -> Option<T> {
         let whole = postcard::take_from_bytes(&self.body).ok().map(|(value, _)| value);
         whole.or_else(|| {
             let mut longer = self.body.to_vec();
-            longer.resize(longer.len() + GROWN_BYTES_MAX, 0);
+            longer.resize(longer.len() + EXTENSION_BYTES_MAX, 0);
             postcard::take_from_bytes(&longer).ok().map(|(value, _)| value)
         })
     }
 }
 
-fn in_postcard<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
+fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io::Result<()> {
     move |out| postcard::to_io(value, out).map(drop).map_err(|_| io::ErrorKind::InvalidInput.into())
 }
 
@@ -209,28 +209,28 @@ fn too_long() -> io::Error {
 
 /// Takes frames off a connection.
 pub struct FrameReader {
-    half: OwnedReadHalf,
+    read_half: OwnedReadHalf,
     /// Of an encrypted one.
     opener: Option<Opener>,
     buffer: BytesMut,
     /// The longest frame that it takes, bytes.
-    most: usize,
+    max_bytes: usize,
 }
 
 impl FrameReader {
-    pub fn new(half: OwnedReadHalf, opener: Option<Opener>) -> Self {
-        Self { half, opener, buffer: BytesMut::with_capacity(READ_BYTES), most: MESSAGE_BYTES_MAX }
+    pub fn new(read_half: OwnedReadHalf, opener: Option<Opener>) -> Self {
+        Self { read_half, opener, buffer: BytesMut::with_capacity(READ_BYTES), max_bytes: MESSAGE_BYTES_MAX }
     }
 
     /// At the end that asks: what comes are answers, and some grow with the cluster.
-    pub fn of_answers(self) -> Self {
-        Self { most: ANSWER_BYTES_MAX, ..self }
+    pub fn for_responses(self) -> Self {
+        Self { max_bytes: RESPONSE_BYTES_MAX, ..self }
     }
 
     /// The next frame; `None` at the orderly end. Safe to drop while it waits.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         loop {
-            if let Some(frame) = take_frame(&mut self.buffer, self.most)? {
+            if let Some(frame) = take_frame(&mut self.buffer, self.max_bytes)? {
                 return Ok(Some(frame));
             }
             if self.receive().await? == 0 {
@@ -245,19 +245,19 @@ impl FrameReader {
 
     /// Takes what has come behind what is there; how much that is, at least a byte until the end.
     async fn receive(&mut self) -> io::Result<usize> {
-        let Self { half, opener, buffer, .. } = self;
+        let Self { read_half, opener, buffer, .. } = self;
         let Some(opener) = opener else {
             buffer.reserve(READ_BYTES);
-            return half.read_buf(buffer).await;
+            return read_half.read_buf(buffer).await;
         };
         loop {
             let append = |plain: &[u8]| {
                 buffer.extend_from_slice(plain);
                 plain.len()
             };
-            match opener.read_with(|records| half.try_read(records), append) {
+            match opener.read_with(|records| read_half.try_read(records), append) {
                 Ok(bytes) => return Ok(bytes),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => half.readable().await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => read_half.readable().await?,
                 Err(error) => return Err(error),
             }
         }
@@ -265,10 +265,10 @@ impl FrameReader {
 }
 
 /// The next frame of at most so many bytes, once all of it is there.
-pub fn take_frame(buffer: &mut BytesMut, most: usize) -> io::Result<Option<Frame>> {
+pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<Frame>> {
     let Some((length, _)) = buffer.split_first_chunk::<LENGTH_BYTES>() else { return Ok(None) };
     let bytes = u32::from_le_bytes(*length) as usize;
-    if !(HEAD_BYTES..=most).contains(&bytes) {
+    if !(HEADER_BYTES..=max_bytes).contains(&bytes) {
         return Err(too_long());
     }
     if buffer.len() < LENGTH_BYTES + bytes {
@@ -289,14 +289,14 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn fields_that_only_one_version_knows_are_zero_or_left_out() {
+    fn missing_fields_default_and_unknown_fields_are_ignored() {
         let mut out = Vec::new();
         Frame::write(&mut out, 1, Kind::Done, 0, &(7u8, "name", vec![3u64])).unwrap();
         let frame = take_frame(&mut BytesMut::from(&out[..]), MESSAGE_BYTES_MAX).unwrap().unwrap();
         assert_eq!(frame.decode::<(u8, String)>(), None);
-        assert_eq!(frame.decode_grown(), Some((7u8, "name".to_owned())));
+        assert_eq!(frame.decode_extensible(), Some((7u8, "name".to_owned())));
         let newer = (7u8, "name".to_owned(), vec![3u64], 0u64, None::<u32>, Vec::<u8>::new());
-        assert_eq!(frame.decode_grown(), Some(newer));
+        assert_eq!(frame.decode_extensible(), Some(newer));
     }
 
     proptest! {
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_above_the_bound_is_not_written() {
+    fn oversized_message_is_not_written() {
         let mut out = vec![7];
         let body = vec![0; MESSAGE_BYTES_MAX];
         assert!(

@@ -1,7 +1,7 @@
 //! What both ends of a connection say while they prove the cluster key to each other.
 
 use serde::{Deserialize, Serialize};
-use tenfour_rdma::Offer;
+use tenfour_rdma::EncryptionOffer;
 use tenfour_types::{ClusterId, Level};
 
 /// The version of frames and messages; both ends must speak the same.
@@ -15,10 +15,10 @@ pub struct Hello {
     pub role: Role,
     /// The newest level that it speaks. Sent behind the rest, where those who know nothing of levels do not look.
     #[serde(skip)]
-    pub speaks: Level,
+    pub max_level: Level,
     /// Whether it can and wants to encrypt what follows on this connection. Sent behind the level, in the same way.
     #[serde(skip)]
-    pub encryption: Offer,
+    pub encryption: EncryptionOffer,
 }
 
 /// A client or a replica.
@@ -56,19 +56,19 @@ pub enum HelloError {
 
 impl Hello {
     pub fn new(cluster: ClusterId, role: Role) -> Self {
-        let (speaks, encryption) = (Level::of_process(), Offer::PlainText);
-        Self { protocol: PROTOCOL, cluster, role, speaks, encryption }
+        let (max_level, encryption) = (Level::process_max(), EncryptionOffer::PlainText);
+        Self { protocol: PROTOCOL, cluster, role, max_level, encryption }
     }
 
     /// The same on a connection where this is offered.
-    pub fn offering(&self, encryption: Offer) -> Self {
+    pub fn with_encryption(&self, encryption: EncryptionOffer) -> Self {
         Self { encryption, ..self.clone() }
     }
 
     pub fn to_bytes(&self) -> Vec<u8> {
-        let mut bytes = postcard::to_stdvec(&(self, self.speaks)).unwrap_or_default();
+        let mut bytes = postcard::to_stdvec(&(self, self.max_level)).unwrap_or_default();
         // As those say it who know nothing else.
-        if self.encryption != Offer::PlainText {
+        if self.encryption != EncryptionOffer::PlainText {
             bytes.push(self.encryption.code());
         }
         bytes
@@ -78,9 +78,9 @@ impl Hello {
     pub fn check(&self, theirs: &[u8]) -> Result<Self, HelloError> {
         let (mut theirs, rest): (Self, _) =
             postcard::take_from_bytes(theirs).map_err(|_| HelloError::Malformed)?;
-        let (speaks, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
-        let encryption = rest.first().copied().map_or(Offer::PlainText, Offer::from_code);
-        (theirs.speaks, theirs.encryption) = (speaks, encryption);
+        let (max_level, rest) = postcard::take_from_bytes(rest).unwrap_or_default();
+        let encryption = rest.first().copied().map_or(EncryptionOffer::PlainText, EncryptionOffer::from_code);
+        (theirs.max_level, theirs.encryption) = (max_level, encryption);
         if theirs.protocol != self.protocol {
             return Err(HelloError::Protocol { theirs: theirs.protocol, ours: self.protocol });
         }
@@ -102,16 +102,16 @@ mod tests {
     }
 
     #[test]
-    fn who_knows_nothing_of_encryption_reads_the_rest() {
+    fn peer_without_encryption_support_decodes_hello() {
         let ours = Hello::new(ClusterId([7; 16]), Role::Client);
-        for offer in [Offer::PlainText, Offer::Possible, Offer::Wanted] {
-            let said = ours.offering(offer);
-            assert_eq!(ours.check(&said.to_bytes()), Ok(said.clone()));
-            let (released, level) = as_released(&said.to_bytes()).expect("a hello");
-            assert_eq!((released.cluster, released.role, level), (ours.cluster, ours.role, ours.speaks));
+        for offer in [EncryptionOffer::PlainText, EncryptionOffer::Supported, EncryptionOffer::Preferred] {
+            let sent = ours.with_encryption(offer);
+            assert_eq!(ours.check(&sent.to_bytes()), Ok(sent.clone()));
+            let (released, level) = as_released(&sent.to_bytes()).expect("a hello");
+            assert_eq!((released.cluster, released.role, level), (ours.cluster, ours.role, ours.max_level));
         }
         let released = postcard::to_stdvec(&(&ours, Level(2))).expect("a hello");
-        let heard = ours.check(&released).expect("a hello");
-        assert_eq!((heard.speaks, heard.encryption), (Level(2), Offer::PlainText));
+        let received = ours.check(&released).expect("a hello");
+        assert_eq!((received.max_level, received.encryption), (Level(2), EncryptionOffer::PlainText));
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::net::{FrameReader, Hello, Outbox};
 use tenfour_rdma::handshake::Session;
-use tenfour_rdma::{HandshakeError, Opener, PlainTextRefused, Sealer};
+use tenfour_rdma::{HandshakeError, Opener, PlainTextRejected, Sealer};
 use tokio::net::TcpStream;
 
 /// What an encrypted connection is encrypted with; nothing of one in plain text.
@@ -13,7 +13,7 @@ pub struct Keys(Option<(Sealer, Opener)>);
 pub enum KeysError {
     /// One end requires encryption, and the other does not offer it.
     #[error(transparent)]
-    Mismatch(#[from] PlainTextRefused),
+    Mismatch(#[from] PlainTextRejected),
     /// The key exchange failed.
     #[error(transparent)]
     Handshake(#[from] HandshakeError),
@@ -28,20 +28,20 @@ impl KeysError {
 
 impl Keys {
     /// As both ends said, or why this one does not speak with such a peer.
-    pub async fn agreed(
+    pub async fn negotiate(
         session: Session,
         stream: &mut TcpStream,
         ours: &Hello,
         theirs: &Hello,
     ) -> Result<Self, KeysError> {
-        match ours.encryption.agrees(theirs.encryption)? {
-            true => Self::always(session, stream).await,
+        match ours.encryption.negotiate(theirs.encryption)? {
+            true => Self::always_encrypted(session, stream).await,
             false => Ok(Self(None)),
         }
     }
 
     /// Of a connection that is encrypted whatever the process does otherwise.
-    pub async fn always(session: Session, stream: &mut TcpStream) -> Result<Self, KeysError> {
+    pub async fn always_encrypted(session: Session, stream: &mut TcpStream) -> Result<Self, KeysError> {
         Ok(Self(Some(session.encrypt(stream).await?)))
     }
 
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
     use crate::net::{Frame, Kind, Role};
     use std::sync::Arc;
-    use tenfour_rdma::{ClusterKey, Offer, handshake};
+    use tenfour_rdma::{ClusterKey, EncryptionOffer, handshake};
     use tenfour_types::ClusterId;
     use tenfour_types::WireEncryption::{self, Always, Auto, Never};
     use tokio::net::TcpListener;
@@ -70,28 +70,29 @@ mod tests {
         let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
         let far = listener.accept().await.unwrap().0;
         let (key, hello) = (ClusterKey::generate(), Hello::new(ClusterId([1; 16]), Role::Client));
-        let hellos = [(&near, initiator), (&far, acceptor)]
-            .map(|(stream, encryption)| hello.offering(Offer::over(stream, encryption).unwrap()));
-        let said = hellos.each_ref().map(Hello::to_bytes);
+        let hellos = [(&near, initiator), (&far, acceptor)].map(|(stream, encryption)| {
+            hello.with_encryption(EncryptionOffer::for_stream(stream, encryption).unwrap())
+        });
+        let encoded = hellos.each_ref().map(Hello::to_bytes);
         let (mut near, mut far) = (near, far);
         let (initiated, accepted) = tokio::join!(
-            handshake::initiate_session(&mut near, &key, &said[0]),
-            handshake::accept_session(&mut far, &key, &said[1]),
+            handshake::initiate_session(&mut near, &key, &encoded[0]),
+            handshake::accept_session(&mut far, &key, &encoded[1]),
         );
-        let agreed = async |session: Session, stream: &mut TcpStream, ours: &Hello| {
+        let negotiate = async |session: Session, stream: &mut TcpStream, ours: &Hello| {
             let theirs = ours.check(session.peer_hello()).unwrap();
-            Keys::agreed(session, stream, ours, &theirs).await
+            Keys::negotiate(session, stream, ours, &theirs).await
         };
         let (near_keys, far_keys) = tokio::join!(
-            agreed(initiated.unwrap(), &mut near, &hellos[0]),
-            agreed(accepted.unwrap(), &mut far, &hellos[1]),
+            negotiate(initiated.unwrap(), &mut near, &hellos[0]),
+            negotiate(accepted.unwrap(), &mut far, &hellos[1]),
         );
         let is_encrypted = near_keys.as_ref().is_ok_and(|keys| keys.0.is_some());
         (near_keys.map(|keys| keys.split(near)), far_keys.map(|keys| keys.split(far)), is_encrypted)
     }
 
     #[tokio::test]
-    async fn frames_arrive_whatever_the_two_ends_agree_to() {
+    async fn frames_arrive_with_any_negotiated_encryption() {
         for (initiator, acceptor, encrypts) in
             [(Always, Auto, true), (Auto, Always, true), (Auto, Auto, false), (Never, Auto, false)]
         {
@@ -105,8 +106,8 @@ mod tests {
                 // Far more than a socket takes, so that records are cut off and go on.
                 for id in 0..20u64 {
                     let body = vec![id as u8; 1 + id as usize * 50_000];
-                    assert!(outbox.put(|out| Frame::write(out, id, Kind::Done, 3, &body)));
-                    if id % 3 == 0 { outbox.send_now() } else { outbox.send_soon() }
+                    assert!(outbox.enqueue(|out| Frame::write(out, id, Kind::Done, 3, &body)));
+                    if id % 3 == 0 { outbox.try_flush() } else { outbox.schedule_flush() }
                 }
             }
             for frames in [&mut from_near, &mut from_far] {
@@ -121,11 +122,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn both_ends_say_why_they_do_not_speak() {
+    async fn both_ends_report_encryption_mismatch() {
         for (initiator, acceptor) in [(Always, Never), (Never, Always)] {
             let (near, far, _) = connected(initiator, acceptor).await;
-            for told in [near.err(), far.err()] {
-                assert!(told.is_some_and(|told| told.to_string().contains("speaks plain text only")));
+            for error in [near.err(), far.err()] {
+                assert!(error.is_some_and(|error| error.to_string().contains("speaks plain text only")));
             }
         }
     }

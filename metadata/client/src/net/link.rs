@@ -11,7 +11,7 @@ use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
-use tenfour_rdma::{ClusterKey, Offer, connect_stream, handshake, prepare_stream};
+use tenfour_rdma::{ClusterKey, EncryptionOffer, connect_stream, handshake, prepare_stream};
 use tenfour_types::{HostPort, Level, LogLimiter, Scaled, WireEncryption};
 use thiserror::Error;
 use tokio::net::TcpStream;
@@ -21,13 +21,13 @@ use tokio::task::JoinHandle;
 /// Connecting and proving the key take at most this long.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1000);
 /// After a connection attempt failed, the next one waits at least this long.
-const RECONNECT_AFTER: Duration = Duration::from_millis(100);
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 /// Who is not who it should be stays so until an operator has mended it: each further attempt waits twice as long, up to this.
-const WRONG_PEER_AFTER_MAX: Duration = Duration::from_secs(5);
-/// So many requests in a row given up without an answer, and nothing heard for [`SILENT_AFTER`]: the connection is given up.
+const WRONG_PEER_BACKOFF_MAX: Duration = Duration::from_secs(5);
+/// So many requests in a row given up without an answer, and nothing heard for [`SILENCE_TIMEOUT`]: the connection is given up.
 const UNANSWERED_MAX: u64 = 4;
 /// See [`UNANSWERED_MAX`].
-const SILENT_AFTER: Duration = Duration::from_millis(800);
+const SILENCE_TIMEOUT: Duration = Duration::from_millis(800);
 /// Most requests under way on one connection; more are refused as busy.
 const PENDING_MAX: usize = 16 << 10;
 
@@ -45,17 +45,17 @@ pub enum LinkError {
     NotSent,
     /// Sent, perhaps: the connection broke before the answer.
     #[error("the connection broke")]
-    Broken,
+    ConnectionLost,
 }
 
 /// Of the whole process: connections come and go, and each would say it again.
-static TOLD: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
+static LOG_LIMITER: LazyLock<Mutex<LogLimiter>> = LazyLock::new(Mutex::default);
 
 impl LinkError {
     /// Puts it into the log, where it was not told within the last minute.
-    pub fn tell(&self, now: Instant) {
-        if let Some(left_out) = TOLD.lock().admit(&self.to_string(), now) {
-            tracing::warn!(error = %self, left_out, "a replica of the metadata service cannot be used");
+    pub fn log(&self, now: Instant) {
+        if let Some(suppressed) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
+            tracing::warn!(error = %self, left_out = suppressed, "a replica of the metadata service cannot be used");
         }
     }
 }
@@ -77,7 +77,7 @@ impl Identity {
 
 /// Whom to find at the other end.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Expect {
+pub enum ExpectedPeer {
     /// Any replica of the cluster.
     AnyReplica,
     /// This replica, in this life of its store.
@@ -88,48 +88,48 @@ pub enum Expect {
 pub struct Link {
     address: HostPort,
     identity: Identity,
-    expect: Expect,
-    current: Mutex<Option<Arc<Pipe>>>,
+    expected_peer: ExpectedPeer,
+    current: Mutex<Option<Arc<Connection>>>,
     /// Held while connecting.
-    connecting: tokio::sync::Mutex<Failures>,
+    connecting: tokio::sync::Mutex<ConnectFailures>,
 }
 
 /// What is remembered of failed attempts until one succeeds.
 #[derive(Default)]
-struct Failures {
+struct ConnectFailures {
     last: Option<(Instant, LinkError)>,
     /// How often in a row somebody else answered.
     wrong_peers: u32,
 }
 
-impl Failures {
+impl ConnectFailures {
     /// The last failure, while it is too early for another attempt.
     fn recent(&self, now: Instant) -> Option<LinkError> {
         let (when, error) = self.last.as_ref()?;
-        (now.saturating_duration_since(*when) < self.pause()).then(|| error.clone())
+        (now.saturating_duration_since(*when) < self.backoff()).then(|| error.clone())
     }
 
-    fn pause(&self) -> Duration {
-        let doubled = RECONNECT_AFTER.saturating_mul(1 << self.wrong_peers.saturating_sub(1).min(16));
-        doubled.min(WRONG_PEER_AFTER_MAX).scaled()
+    fn backoff(&self) -> Duration {
+        let doubled = RECONNECT_DELAY.saturating_mul(1 << self.wrong_peers.saturating_sub(1).min(16));
+        doubled.min(WRONG_PEER_BACKOFF_MAX).scaled()
     }
 
     /// Says so from the second wrong peer on: the first is told to whoever asked, who may ask no more.
     fn add(&mut self, error: LinkError, now: Instant) {
         self.wrong_peers = if matches!(error, LinkError::WrongPeer(..)) { self.wrong_peers + 1 } else { 0 };
         if self.wrong_peers > 1 {
-            error.tell(now);
+            error.log(now);
         }
         self.last = Some((now, error));
     }
 }
 
 impl Link {
-    pub fn new(address: impl Into<HostPort>, identity: Identity, expect: Expect) -> Self {
+    pub fn new(address: impl Into<HostPort>, identity: Identity, expected_peer: ExpectedPeer) -> Self {
         Self {
             address: address.into(),
             identity,
-            expect,
+            expected_peer,
             current: Mutex::new(None),
             connecting: tokio::sync::Mutex::default(),
         }
@@ -140,27 +140,27 @@ impl Link {
     }
 
     /// The live connection, if there is one.
-    pub fn connected(&self) -> Option<Arc<Pipe>> {
-        self.current.lock().as_ref().filter(|pipe| pipe.is_open()).cloned()
+    pub fn connected(&self) -> Option<Arc<Connection>> {
+        self.current.lock().as_ref().filter(|connection| connection.is_open()).cloned()
     }
 
     /// The live connection, made now if there is none. One caller connects while others wait; a failure is remembered for a moment.
-    pub async fn pipe(&self) -> Result<Arc<Pipe>, LinkError> {
-        if let Some(pipe) = self.connected() {
-            return Ok(pipe);
+    pub async fn connection(&self) -> Result<Arc<Connection>, LinkError> {
+        if let Some(connection) = self.connected() {
+            return Ok(connection);
         }
         let mut failures = self.connecting.lock().await;
-        if let Some(pipe) = self.connected() {
-            return Ok(pipe);
+        if let Some(connection) = self.connected() {
+            return Ok(connection);
         }
         if let Some(error) = failures.recent(Instant::now()) {
             return Err(error);
         }
-        match self.own_pipe().await {
-            Ok(pipe) => {
-                *failures = Failures::default();
-                *self.current.lock() = Some(Arc::clone(&pipe));
-                Ok(pipe)
+        match self.dedicated_connection().await {
+            Ok(connection) => {
+                *failures = ConnectFailures::default();
+                *self.current.lock() = Some(Arc::clone(&connection));
+                Ok(connection)
             }
             Err(error) => {
                 failures.add(error.clone(), Instant::now());
@@ -170,27 +170,28 @@ impl Link {
     }
 
     /// A connection for the caller alone, who has to keep it: what others give up on theirs does not end it.
-    pub async fn own_pipe(&self) -> Result<Arc<Pipe>, LinkError> {
+    pub async fn dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect()).await.unwrap_or_else(|_| {
             Err(LinkError::Unreachable(self.address.clone(), "no answer in time".to_owned()))
         })
     }
 
-    async fn connect(&self) -> Result<Arc<Pipe>, LinkError> {
+    async fn connect(&self) -> Result<Arc<Connection>, LinkError> {
         let unreachable = |error: io::Error| LinkError::Unreachable(self.address.clone(), error.to_string());
         let wrong_peer = |text: String| LinkError::WrongPeer(self.address.clone(), text);
         let mut stream =
             connect_stream(&self.address, CONNECT_TIMEOUT.scaled()).await.map_err(unreachable)?;
         prepare_stream(&stream).map_err(unreachable)?;
         let Identity { key, hello, encryption } = &self.identity;
-        let ours = hello.offering(Offer::over(&stream, *encryption).map_err(unreachable)?);
+        let ours =
+            hello.with_encryption(EncryptionOffer::for_stream(&stream, *encryption).map_err(unreachable)?);
         let proved = handshake::initiate_session(&mut stream, key, &ours.to_bytes()).await;
         let session = proved.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
             false => wrong_peer(error.to_string()),
         })?;
         let theirs = ours.check(session.peer_hello()).map_err(|error| wrong_peer(error.to_string()))?;
-        let keys = Keys::agreed(session, &mut stream, &ours, &theirs).await;
+        let keys = Keys::negotiate(session, &mut stream, &ours, &theirs).await;
         let keys = keys.map_err(|error| match error.is_retryable() {
             true => LinkError::Unreachable(self.address.clone(), error.to_string()),
             false => wrong_peer(error.to_string()),
@@ -198,34 +199,36 @@ impl Link {
         let Role::Replica { id, incarnation } = theirs.role else {
             return Err(wrong_peer("it is no replica of the metadata service".to_owned()));
         };
-        match self.expect {
-            Expect::Replica { id: wanted, .. } if wanted != id => {
-                Err(wrong_peer(format!("replica {id} answers where replica {wanted} should be")))
+        match self.expected_peer {
+            ExpectedPeer::Replica { id: expected, .. } if expected != id => {
+                Err(wrong_peer(format!("replica {id} answers where replica {expected} should be")))
             }
-            Expect::Replica { incarnation: wanted, .. } if wanted != incarnation => Err(wrong_peer(format!(
-                "replica {id} has lost its store and begun a new one; it must not come back under its old id"
-            ))),
-            _ => Ok(Pipe::start(stream, keys, (id, incarnation), theirs.speaks)),
+            ExpectedPeer::Replica { incarnation: expected, .. } if expected != incarnation => {
+                Err(wrong_peer(format!(
+                    "replica {id} has lost its store and begun a new one; it must not come back under its old id"
+                )))
+            }
+            _ => Ok(Connection::start(stream, keys, (id, incarnation), theirs.max_level)),
         }
     }
 }
 
 impl Drop for Link {
     fn drop(&mut self) {
-        if let Some(pipe) = self.current.get_mut().take() {
-            pipe.close();
+        if let Some(connection) = self.current.get_mut().take() {
+            connection.close();
         }
     }
 }
 
-type Answer = oneshot::Sender<Frame>;
+type ResponseSender = oneshot::Sender<Frame>;
 
 /// One live connection.
-pub struct Pipe {
+pub struct Connection {
     pub replica: u64,
     pub incarnation: u128,
     /// The newest level that the replica speaks.
-    pub speaks: Level,
+    pub max_level: Level,
     outbox: Arc<Outbox>,
     shared: Arc<Shared>,
     tasks: Mutex<Vec<JoinHandle<()>>>,
@@ -233,46 +236,51 @@ pub struct Pipe {
 
 struct Shared {
     /// `None` once the connection is over.
-    pending: Mutex<Option<HashMap<u64, Answer>>>,
+    pending: Mutex<Option<HashMap<u64, ResponseSender>>>,
     next_id: AtomicU64,
     started: Instant,
     /// When something was last heard, milliseconds since `started`.
-    heard_ms: AtomicU64,
+    last_received_ms: AtomicU64,
     /// Requests given up since.
     unanswered: AtomicU64,
 }
 
-impl Pipe {
-    fn start(stream: TcpStream, keys: Keys, (replica, incarnation): (u64, u128), speaks: Level) -> Arc<Self> {
+impl Connection {
+    fn start(
+        stream: TcpStream,
+        keys: Keys,
+        (replica, incarnation): (u64, u128),
+        max_level: Level,
+    ) -> Arc<Self> {
         let (outbox, frames) = keys.split(stream);
-        let frames = frames.of_answers();
+        let frames = frames.for_responses();
         let outbox = Arc::new(outbox);
         let shared = Arc::new(Shared {
             pending: Mutex::new(Some(HashMap::new())),
             next_id: AtomicU64::new(1),
             started: Instant::now(),
-            heard_ms: AtomicU64::new(0),
+            last_received_ms: AtomicU64::new(0),
             unanswered: AtomicU64::new(0),
         });
         let writer = tokio::spawn({
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
             async move {
                 outbox.run().await;
-                shared.end();
+                shared.shut_down();
             }
         });
         let reader = tokio::spawn({
             let (outbox, shared) = (Arc::clone(&outbox), Arc::clone(&shared));
             async move {
                 shared.read(frames).await;
-                shared.end();
+                shared.shut_down();
                 outbox.close();
             }
         });
         Arc::new(Self {
             replica,
             incarnation,
-            speaks,
+            max_level,
             outbox,
             shared,
             tasks: Mutex::new(vec![writer, reader]),
@@ -285,7 +293,7 @@ impl Pipe {
 
     /// Ends the connection; everything that waits for an answer learns that it broke.
     pub fn close(&self) {
-        self.shared.end();
+        self.shared.shut_down();
         self.outbox.close();
         for task in self.tasks.lock().drain(..) {
             task.abort();
@@ -293,66 +301,66 @@ impl Pipe {
     }
 
     /// Sends a request. The future resolves to its answer; dropping it forgets the request.
-    pub fn ask(
+    pub fn request(
         &self,
         kind: Kind,
         group: u16,
-        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
-    ) -> Result<Asked, LinkError> {
+        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+    ) -> Result<PendingRequest, LinkError> {
         if self.shared.is_silent() {
             self.close();
-            return Err(LinkError::Broken);
+            return Err(LinkError::ConnectionLost);
         }
         let id = self.shared.next_id.fetch_add(1, Ordering::Relaxed);
-        let (answer, receiver) = oneshot::channel();
+        let (response, receiver) = oneshot::channel();
         match self.shared.pending.lock().as_mut() {
-            Some(pending) if pending.len() < PENDING_MAX => pending.insert(id, answer),
+            Some(pending) if pending.len() < PENDING_MAX => pending.insert(id, response),
             Some(_) => return Err(LinkError::NotSent),
-            None => return Err(LinkError::Broken),
+            None => return Err(LinkError::ConnectionLost),
         };
-        let asked = Asked { id, receiver, shared: Arc::clone(&self.shared) };
-        if !self.outbox.put(|out| Frame::write_with(out, id, kind, group, fill)) {
+        let request = PendingRequest { id, receiver, shared: Arc::clone(&self.shared) };
+        if !self.outbox.enqueue(|out| Frame::write_with(out, id, kind, group, encode)) {
             // The outbox may have been closed a moment before the connection counts as over.
-            return Err(if self.outbox.is_closed() { LinkError::Broken } else { LinkError::NotSent });
+            return Err(if self.outbox.is_closed() { LinkError::ConnectionLost } else { LinkError::NotSent });
         }
-        self.outbox.send_soon();
-        Ok(asked)
+        self.outbox.schedule_flush();
+        Ok(request)
     }
 
-    /// [`Pipe::ask`] and its answer, within a bound.
-    pub async fn ask_within(
+    /// [`Connection::request`] and its answer, within a bound.
+    pub async fn request_with_timeout(
         &self,
-        wait: Duration,
+        timeout: Duration,
         kind: Kind,
         group: u16,
-        fill: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
+        encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>,
     ) -> Result<Frame, LinkError> {
-        let asked = self.ask(kind, group, fill)?;
-        tokio::time::timeout(wait, asked.answer()).await.unwrap_or(Err(LinkError::Broken))
+        let request = self.request(kind, group, encode)?;
+        tokio::time::timeout(timeout, request.response()).await.unwrap_or(Err(LinkError::ConnectionLost))
     }
 }
 
-impl Drop for Pipe {
+impl Drop for Connection {
     fn drop(&mut self) {
         self.close();
     }
 }
 
 /// A request under way.
-pub struct Asked {
+pub struct PendingRequest {
     id: u64,
     receiver: oneshot::Receiver<Frame>,
     shared: Arc<Shared>,
 }
 
-impl Asked {
+impl PendingRequest {
     /// Waits for the answer.
-    pub async fn answer(mut self) -> Result<Frame, LinkError> {
-        (&mut self.receiver).await.map_err(|_| LinkError::Broken)
+    pub async fn response(mut self) -> Result<Frame, LinkError> {
+        (&mut self.receiver).await.map_err(|_| LinkError::ConnectionLost)
     }
 }
 
-impl Drop for Asked {
+impl Drop for PendingRequest {
     fn drop(&mut self) {
         if let Some(pending) = self.shared.pending.lock().as_mut()
             && pending.remove(&self.id).is_some()
@@ -365,25 +373,25 @@ impl Drop for Asked {
 impl Shared {
     async fn read(&self, mut frames: FrameReader) {
         while let Ok(Some(frame)) = frames.next().await {
-            self.heard_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
+            self.last_received_ms.store(self.started.elapsed().as_millis() as u64, Ordering::Relaxed);
             self.unanswered.store(0, Ordering::Relaxed);
             let waiting = match self.pending.lock().as_mut() {
                 Some(pending) => pending.remove(&frame.id),
                 None => return,
             };
-            if let Some(answer) = waiting {
-                let _ = answer.send(frame);
+            if let Some(response) = waiting {
+                let _ = response.send(frame);
             }
         }
     }
 
     fn is_silent(&self) -> bool {
-        let heard = Duration::from_millis(self.heard_ms.load(Ordering::Relaxed));
+        let last_received = Duration::from_millis(self.last_received_ms.load(Ordering::Relaxed));
         self.unanswered.load(Ordering::Relaxed) >= UNANSWERED_MAX
-            && self.started.elapsed() > heard + SILENT_AFTER.scaled()
+            && self.started.elapsed() > last_received + SILENCE_TIMEOUT.scaled()
     }
 
-    fn end(&self) {
+    fn shut_down(&self) {
         drop(self.pending.lock().take());
     }
 }
@@ -396,10 +404,10 @@ mod tests {
     use tokio::net::TcpListener;
 
     #[tokio::test]
-    async fn a_server_with_another_key_is_asked_ever_more_seldom() {
+    async fn wrong_key_causes_increasing_backoff() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let (address, asked) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
-        let count = Arc::clone(&asked);
+        let (address, request) = (listener.local_addr().unwrap(), Arc::<AtomicUsize>::default());
+        let count = Arc::clone(&request);
         tokio::spawn(async move {
             let hello = Hello::new(ClusterId([3; 16]), Role::Replica { id: 1, incarnation: 1 });
             while let Ok((mut stream, _)) = listener.accept().await {
@@ -410,24 +418,24 @@ mod tests {
         });
         let hello = Hello::new(ClusterId([3; 16]), Role::Client);
         let identity = Identity::new(ClusterKey::from_bytes([8; 32]), hello);
-        let link = Link::new(address, identity, Expect::AnyReplica);
+        let link = Link::new(address, identity, ExpectedPeer::AnyReplica);
         let until = Instant::now() + Duration::from_secs(2);
         while Instant::now() < until {
-            assert!(matches!(link.pipe().await, Err(LinkError::WrongPeer(..))));
+            assert!(matches!(link.connection().await, Err(LinkError::WrongPeer(..))));
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
         // At 0, 100, 300, 700 and 1,500 ms, or later.
-        assert!((1..=5).contains(&asked.load(Ordering::Relaxed)), "{asked:?}");
+        assert!((1..=5).contains(&request.load(Ordering::Relaxed)), "{request:?}");
     }
 
     #[test]
-    fn who_cannot_be_reached_is_tried_again_at_once_and_a_stranger_within_seconds() {
-        let (mut failures, now) = (Failures::default(), Instant::now());
+    fn backoff_is_short_for_unreachable_peer_and_bounded_for_wrong_peer() {
+        let (mut failures, now) = (ConnectFailures::default(), Instant::now());
         let address = HostPort::from(std::net::SocketAddr::from(([127, 0, 0, 1], 1)));
         let mut pauses = |error: fn(HostPort) -> LinkError| {
             std::array::from_fn::<_, 9, _>(|_| {
                 failures.add(error(address.clone()), now);
-                failures.pause().as_millis()
+                failures.backoff().as_millis()
             })
         };
         let wrong_peer = |at| LinkError::WrongPeer(at, String::new());

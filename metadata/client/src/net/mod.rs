@@ -16,11 +16,11 @@ mod token;
 pub use frame::{Frame, FrameReader, Kind};
 pub use hello::{Hello, HelloError, Role};
 pub use keys::{Keys, KeysError};
-pub use link::{Expect, Identity, Link, LinkError, Pipe};
+pub use link::{Connection, ExpectedPeer, Identity, Link, LinkError};
 pub use outbox::Outbox;
 pub use requests::{
-    ASKS_FIGURES, Begun, ExportAt, ExportRequest, GROUP_HEARTBEATS, Members, MembersAt, MembersRequest,
-    SNAPSHOTS_RESUME,
+    ExportOptions, ExportRequest, ExportStarted, GROUP_HEARTBEATS, METRICS_REQUEST, Members, MembersRequest,
+    RESUMABLE_SNAPSHOTS, VersionedMembers,
 };
 pub use token::{JoinToken, TokenError};
 

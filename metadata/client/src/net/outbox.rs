@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 const QUEUED_BYTES_HIGH: usize = 8 << 20;
 
 pub struct Outbox {
-    half: OwnedWriteHalf,
+    write_half: OwnedWriteHalf,
     /// Of an encrypted connection; used by whoever writes.
     sealer: Option<Mutex<Sealer>>,
     state: Mutex<State>,
@@ -36,13 +36,13 @@ struct State {
 }
 
 impl Outbox {
-    pub fn new(half: OwnedWriteHalf, sealer: Option<Sealer>) -> Self {
+    pub fn new(write_half: OwnedWriteHalf, sealer: Option<Sealer>) -> Self {
         let (sealer, state) = (sealer.map(Mutex::new), Mutex::default());
-        Self { half, sealer, state, work: Notify::new(), drained: Notify::new() }
+        Self { write_half, sealer, state, work: Notify::new(), drained: Notify::new() }
     }
 
     /// Appends what `encode` writes; false when the connection is over or it could not be encoded. Nothing is sent yet.
-    pub fn put(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
+    pub fn enqueue(&self, encode: impl FnOnce(&mut Vec<u8>) -> io::Result<()>) -> bool {
         let mut state = self.state.lock();
         !state.closed && encode(&mut state.queued).is_ok()
     }
@@ -52,16 +52,16 @@ impl Outbox {
     }
 
     /// Has the connection's task send what was put, together with what others put meanwhile.
-    pub fn send_soon(&self) {
+    pub fn schedule_flush(&self) {
         self.work.notify_one();
     }
 
     /// Sends what was put at once, as far as the socket takes it; the connection's task sends the rest. Never blocks.
-    pub fn send_now(&self) {
-        let Some(bytes) = self.begin() else { return };
+    pub fn try_flush(&self) {
+        let Some(bytes) = self.begin_write() else { return };
         let mut sent = 0;
         while sent < bytes.len() {
-            match self.half.try_write(&bytes[sent..]) {
+            match self.write_half.try_write(&bytes[sent..]) {
                 Ok(0) => break,
                 Ok(count) => sent += count,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
@@ -69,7 +69,7 @@ impl Outbox {
             }
         }
         let all = sent == bytes.len();
-        self.end(bytes, sent);
+        self.finish_write(bytes, sent);
         if !all {
             self.work.notify_one();
         }
@@ -105,9 +105,9 @@ impl Outbox {
             self.work.notified().await;
             // Others that are about to put something do so first.
             tokio::task::yield_now().await;
-            while let Some(bytes) = self.begin() {
+            while let Some(bytes) = self.begin_write() {
                 match self.write_some(&bytes).await {
-                    Ok(sent) => self.end(bytes, sent),
+                    Ok(sent) => self.finish_write(bytes, sent),
                     Err(_) => return self.close(),
                 }
             }
@@ -119,17 +119,17 @@ impl Outbox {
 
     async fn write_some(&self, bytes: &[u8]) -> io::Result<usize> {
         loop {
-            match self.half.try_write(bytes) {
+            match self.write_half.try_write(bytes) {
                 Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                 Ok(count) => return Ok(count),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.half.writable().await?,
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.write_half.writable().await?,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    fn begin(&self) -> Option<Vec<u8>> {
+    fn begin_write(&self) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
         if state.writing || state.closed || (state.queued.is_empty() && state.sealed.is_empty()) {
             return None;
@@ -147,7 +147,7 @@ impl Outbox {
     }
 
     /// Gives back what was not sent, before what was put meanwhile.
-    fn end(&self, mut bytes: Vec<u8>, sent: usize) {
+    fn finish_write(&self, mut bytes: Vec<u8>, sent: usize) {
         let mut state = self.state.lock();
         state.writing = false;
         if !state.closed {

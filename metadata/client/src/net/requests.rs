@@ -6,12 +6,12 @@ use std::net::SocketAddr;
 use tenfour_types::{HostPort, Level};
 
 /// From this level on replicas say how much they have of a snapshot that broke off.
-pub const SNAPSHOTS_RESUME: Level = Level(3);
+pub const RESUMABLE_SNAPSHOTS: Level = Level(3);
 /// From this level on replicas send each other the heartbeats of all groups together.
 pub const GROUP_HEARTBEATS: Level = Level(3);
 
 /// Sent in place of the empty request for a status, by who wants to know how long the replica takes. Earlier versions answer with a status.
-pub const ASKS_FIGURES: u8 = 2;
+pub const METRICS_REQUEST: u8 = 2;
 
 /// A change of a group's replicas.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -21,23 +21,23 @@ pub enum MembersRequest {
     /// Makes exactly these the voters; all others leave the group.
     SetVoters(BTreeSet<u64>),
     /// A replica whose store was lost, now under this id, takes the place of the member at whose address it answers.
-    TakePlace { id: u64 },
+    Rejoin { id: u64 },
     /// Changes nothing: the members and their addresses, as any replica knows them.
     List,
     /// Lets a learner vote and takes another member out, in one change. All others stay what they are.
-    ChangeVoters { joins: Option<u64>, leaves: Option<u64> },
+    ChangeVoters { added: Option<u64>, removed: Option<u64> },
     /// As `AddLearner`, at an address that may be a host's name. Replicas below level 3 do not know it.
     AddLearnerAt { id: u64, address: HostPort },
     /// As `List`, with the log entry that made them members: of two lists the later one counts. Replicas below level 3 do not know it.
-    ListAt,
+    ListVersioned,
     /// As `ChangeVoters`, if the members are still those that the log entry of this index made: sent late, or twice, it changes nothing. Replicas below
     /// level 3 do not know it.
-    ChangeAt { since: u64, joins: Option<u64>, leaves: u64 },
+    ChangeVotersIfUnchanged { since: u64, added: Option<u64>, removed: u64 },
 }
 
-/// The answer to [`MembersRequest::ListAt`].
+/// The answer to [`MembersRequest::ListVersioned`].
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct MembersAt {
+pub struct VersionedMembers {
     /// Term and index of the log entry.
     pub since: (u64, u64),
     /// Ids and addresses.
@@ -56,7 +56,7 @@ pub struct Members {
 }
 
 impl Members {
-    pub fn has(&self, replica: u64) -> bool {
+    pub fn contains(&self, replica: u64) -> bool {
         self.voters.contains(&replica) || self.learners.contains(&replica)
     }
 }
@@ -71,25 +71,25 @@ pub enum ExportRequest {
     /// Nobody wants the rest of this export.
     End(u64),
     /// As `Begin`, of any replica of an index group. Replicas below level 3 do not know it.
-    BeginAt(ExportAt),
+    BeginAt(ExportOptions),
     /// Nobody will ask what changed up to this log index. Replicas below level 3 do not know it.
-    Forget(u64),
+    TrimChangeLog(u64),
 }
 
 /// What is to be frozen of an index group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct ExportAt {
+pub struct ExportOptions {
     /// Not before this log index was applied.
-    pub reached: u64,
-    /// Only what has changed after this log index. Where that is not known, the answer is [`Begun::NOT_KNOWN`].
+    pub min_applied: u64,
+    /// Only what has changed after this log index. Where that is not known, the answer is [`ExportStarted::CHANGES_UNKNOWN`].
     pub since: Option<u64>,
     /// Also by the replica that leads the group.
-    pub by_leader: bool,
+    pub allow_leader: bool,
 }
 
 /// A frozen group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Begun {
+pub struct ExportStarted {
     pub export: u64,
     /// The log index of the state.
     pub applied: u64,
@@ -97,7 +97,7 @@ pub struct Begun {
     pub fence: u64,
 }
 
-impl Begun {
+impl ExportStarted {
     /// Nothing is frozen: this replica does not know all that has changed.
-    pub const NOT_KNOWN: Self = Self { export: 0, applied: 0, fence: 0 };
+    pub const CHANGES_UNKNOWN: Self = Self { export: 0, applied: 0, fence: 0 };
 }

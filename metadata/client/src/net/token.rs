@@ -9,7 +9,7 @@ use tenfour_rdma::ClusterKey;
 use thiserror::Error;
 
 /// What the hello of a machine begins with that has a token. Those of members begin with the version of the protocol, a small number.
-const JOINS: &[u8; 8] = b"join v1\n";
+const JOIN_HELLO_PREFIX: &[u8; 8] = b"join v1\n";
 const CONTEXT: &str = "tenfour token to join v1";
 const KEY_CONTEXT: &str = "tenfour key of a token to join v1";
 const ID_DIGITS: usize = 16;
@@ -53,12 +53,12 @@ impl JoinToken {
 
     /// What who has it says of itself.
     pub fn hello(&self) -> Vec<u8> {
-        [&JOINS[..], &self.id.to_le_bytes()].concat()
+        [&JOIN_HELLO_PREFIX[..], &self.id.to_le_bytes()].concat()
     }
 
     /// The id of the token that somebody says it has; none of a member.
-    pub fn id_in(hello: &[u8]) -> Option<u64> {
-        let id = hello.strip_prefix(JOINS)?;
+    pub fn id_from_hello(hello: &[u8]) -> Option<u64> {
+        let id = hello.strip_prefix(JOIN_HELLO_PREFIX)?;
         id.try_into().ok().map(u64::from_le_bytes)
     }
 }
@@ -91,7 +91,7 @@ mod tests {
     use tenfour_types::ClusterId;
 
     #[test]
-    fn a_token_survives_its_text_and_belongs_to_one_cluster() {
+    fn token_round_trips_and_is_cluster_specific() {
         let [key, other] = [7, 8].map(|byte| ClusterKey::from_bytes([byte; 32]));
         let token = JoinToken::new(&key, 0xab);
         let text = token.reveal();
@@ -106,10 +106,10 @@ mod tests {
     }
 
     #[test]
-    fn a_member_is_not_taken_for_one_with_a_token() {
+    fn member_hello_has_no_token_id() {
         let token = JoinToken::new(&ClusterKey::from_bytes([7; 32]), 5);
-        assert_eq!(JoinToken::id_in(&token.hello()), Some(5));
-        assert_eq!(JoinToken::id_in(&Hello::new(ClusterId([7; 16]), Role::Client).to_bytes()), None);
+        assert_eq!(JoinToken::id_from_hello(&token.hello()), Some(5));
+        assert_eq!(JoinToken::id_from_hello(&Hello::new(ClusterId([7; 16]), Role::Client).to_bytes()), None);
         assert!(Hello::new(ClusterId([7; 16]), Role::Client).check(&token.hello()).is_err());
     }
 }

@@ -6,14 +6,14 @@
 //! - requests are cut to what the link has recently delivered within that timeout ([`SizeLimit`]);
 //! - large requests use a connection of their own, so that heartbeats, votes and reads do not queue behind them.
 
-use super::{CallError, Client, Late, Peer, fill, response};
+use super::{CallError, Client, Peer, TimeoutLogger, encode, response};
 use crate::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::store::entry_bytes;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{Frame, Kind, LinkError, Pipe};
+use tenfour_metadata_client::net::{Connection, Frame, Kind, LinkError};
 use tenfour_types::Scaled;
 use tokio::task::JoinSet;
 
@@ -43,7 +43,7 @@ impl Default for SizeLimit {
 
 impl SizeLimit {
     /// Drops the entries beyond the limit, but never the first. Returns the size of the rest.
-    fn cut(&self, entries: &mut Vec<Entry>) -> usize {
+    fn truncate(&self, entries: &mut Vec<Entry>) -> usize {
         let (limit, mut bytes, mut count) = (self.0.load(Ordering::Relaxed), 0, 0);
         for size in entries.iter().map(entry_bytes) {
             if count > 0 && bytes + size > limit {
@@ -56,12 +56,12 @@ impl SizeLimit {
     }
 
     /// Moves the limit towards the size that would have taken `target`. It grows only while it holds entries back, and at most doubles.
-    fn adapt(&self, bytes: usize, was_cut: bool, took: Duration, target: Duration) {
+    fn adapt(&self, bytes: usize, was_truncated: bool, elapsed: Duration, target: Duration) {
         let limit = self.0.load(Ordering::Relaxed);
-        let fitting = (bytes as f64 * target.div_duration_f64(took)) as usize;
-        let adapted = if took > target {
+        let fitting = (bytes as f64 * target.div_duration_f64(elapsed)) as usize;
+        let adapted = if elapsed > target {
             fitting.min(limit)
-        } else if was_cut {
+        } else if was_truncated {
             fitting.clamp(limit, 2 * limit)
         } else {
             return;
@@ -83,17 +83,22 @@ pub(super) struct InFlight {
 }
 
 impl InFlight {
-    fn start(peer: Arc<Peer>, group: u16, mut rpc: AppendEntriesRequest<TypeConfig>, wait: Duration) -> Self {
+    fn start(
+        peer: Arc<Peer>,
+        group: u16,
+        mut rpc: AppendEntriesRequest<TypeConfig>,
+        timeout: Duration,
+    ) -> Self {
         let offered = rpc.entries.len();
-        let bytes = peer.limit.cut(&mut rpc.entries);
-        let was_cut = rpc.entries.len() < offered;
+        let bytes = peer.limit.truncate(&mut rpc.entries);
+        let was_truncated = rpc.entries.len() < offered;
         let (vote, prev, last) = (rpc.vote, rpc.prev_log_id, last_of(&rpc));
         let mut task = JoinSet::new();
         task.spawn(async move {
             let started = Instant::now();
-            let outcome = send(&peer, group, &rpc, bytes, wait).await;
+            let outcome = send(&peer, group, &rpc, bytes, timeout).await;
             match &outcome {
-                Ok(_) => peer.limit.adapt(bytes, was_cut, started.elapsed(), wait.mul_f64(0.75)),
+                Ok(_) => peer.limit.adapt(bytes, was_truncated, started.elapsed(), timeout.mul_f64(0.75)),
                 Err(_) => peer.limit.reset(),
             }
             outcome
@@ -116,14 +121,14 @@ async fn send(
     group: u16,
     rpc: &AppendEntriesRequest<TypeConfig>,
     bytes: usize,
-    wait: Duration,
+    timeout: Duration,
 ) -> Result<Frame, LinkError> {
-    let (control, is_bulk) = (peer.link.pipe().await?, bytes > BULK_BYTES);
-    let pipe = if is_bulk { peer.bulk.pipe().await? } else { Arc::clone(&control) };
+    let (control, is_bulk) = (peer.link.connection().await?, bytes > BULK_BYTES);
+    let pipe = if is_bulk { peer.bulk.connection().await? } else { Arc::clone(&control) };
     let outcome = tokio::select! {
         biased;
-        outcome = pipe.ask_within(transfer_timeout(bytes), Kind::Append, group, fill(rpc)) => outcome,
-        () = keep_alive(&control, group, rpc.vote, wait) => Err(LinkError::Broken),
+        outcome = pipe.request_with_timeout(transfer_timeout(bytes), Kind::Append, group, encode(rpc)) => outcome,
+        () = keep_alive(&control, group, rpc.vote, timeout) => Err(LinkError::ConnectionLost),
     };
     if is_bulk && outcome.is_err() {
         pipe.close();
@@ -132,7 +137,7 @@ async fn send(
 }
 
 /// Sends heartbeats, which openraft suspends while entries are in flight. Returns once the connection has ended, as it does when they go unanswered.
-async fn keep_alive(control: &Pipe, group: u16, vote: Vote, interval: Duration) {
+async fn keep_alive(control: &Connection, group: u16, vote: Vote, interval: Duration) {
     let heartbeat = AppendEntriesRequest::<TypeConfig> {
         vote,
         prev_log_id: None,
@@ -141,7 +146,7 @@ async fn keep_alive(control: &Pipe, group: u16, vote: Vote, interval: Duration) 
     };
     tokio::time::sleep(interval).await;
     while control.is_open() {
-        let sent = control.ask_within(interval, Kind::Append, group, fill(&heartbeat));
+        let sent = control.request_with_timeout(interval, Kind::Append, group, encode(&heartbeat));
         let _ = futures::future::join(sent, tokio::time::sleep(interval)).await;
     }
 }
@@ -151,18 +156,18 @@ impl Client {
     pub(super) async fn replicate(
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<AppendEntriesResponse<u64>, CallError> {
-        let (peer, group, wanted) = (Arc::clone(self.connections()?), self.shared.group, last_of(&rpc));
-        let late = Late::after(peer.link.address(), wait);
+        let (peer, group, requested) = (Arc::clone(self.connections()?), self.shared.group, last_of(&rpc));
+        let late = TimeoutLogger::new(peer.link.address(), timeout);
         self.in_flight.take_if(|in_flight| !in_flight.is_prefix_of(&rpc));
-        let in_flight = self.in_flight.get_or_insert_with(|| InFlight::start(peer, group, rpc, wait));
+        let in_flight = self.in_flight.get_or_insert_with(|| InFlight::start(peer, group, rpc, timeout));
         let (last, joined) = (in_flight.last, in_flight.task.join_next().await);
         self.in_flight = None;
         drop(late);
-        let frame = joined.and_then(Result::ok).unwrap_or(Err(LinkError::Broken))?;
+        let frame = joined.and_then(Result::ok).unwrap_or(Err(LinkError::ConnectionLost))?;
         Ok(match response(&frame)? {
-            AppendEntriesResponse::Success if last < wanted => AppendEntriesResponse::PartialSuccess(last),
+            AppendEntriesResponse::Success if last < requested => AppendEntriesResponse::PartialSuccess(last),
             other => other,
         })
     }

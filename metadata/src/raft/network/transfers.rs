@@ -1,6 +1,6 @@
 //! Copies of tables on their way to other replicas, of all groups of the process: a few at once, and those that broke off, which go on where they were.
 
-use crate::raft::RESUMED_WITHIN;
+use crate::raft::RESUME_TIMEOUT;
 use crate::raft_types::{SnapshotMeta, SnapshotStream, Vote};
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -11,9 +11,9 @@ use tenfour_types::Scaled;
 use tokio::sync::Semaphore;
 
 /// So many replicas of groups are brought up to date at once; the others wait.
-const AT_ONCE: usize = 4;
+const CONCURRENCY_MAX: usize = 4;
 /// So many copies are kept that broke off. Each holds a view of its tables, and a thread that waits.
-const BROKEN_OFF_MAX: usize = 8;
+const INTERRUPTED_MAX: usize = 8;
 
 /// A copy that is sent.
 pub(super) struct TableCopy {
@@ -27,7 +27,7 @@ pub(super) struct TableCopy {
     /// What comes behind them. The replica may have it.
     pub(super) pending: Option<Bytes>,
     /// All of it was sent, and it may have been installed: it does not go on.
-    pub(super) is_whole: bool,
+    pub(super) is_fully_sent: bool,
 }
 
 impl TableCopy {
@@ -42,55 +42,55 @@ impl TableCopy {
 }
 
 /// By group and peer, since when they wait.
-type BrokenOff = BTreeMap<(u16, u64), (Instant, TableCopy)>;
+type InterruptedCopies = BTreeMap<(u16, u64), (Instant, TableCopy)>;
 
 /// What is under way.
 pub(super) struct Transfers {
-    pub(super) room: Semaphore,
+    pub(super) permits: Semaphore,
     /// `None` once the process lets go of its tables.
-    broken_off: Mutex<Option<BrokenOff>>,
+    interrupted: Mutex<Option<InterruptedCopies>>,
 }
 
 impl Default for Transfers {
     fn default() -> Self {
-        Self { room: Semaphore::new(AT_ONCE), broken_off: Mutex::new(Some(BTreeMap::new())) }
+        Self { permits: Semaphore::new(CONCURRENCY_MAX), interrupted: Mutex::new(Some(BTreeMap::new())) }
     }
 }
 
 impl Transfers {
     /// Keeps a copy that broke off for a while.
-    pub(super) fn keep(self: &Arc<Self>, group: u16, peer: u64, copy: TableCopy) {
-        let mut broken_off = self.broken_off.lock();
-        let Some(kept) = &mut *broken_off else { return };
-        kept.insert((group, peer), (Instant::now(), copy));
-        if kept.len() > BROKEN_OFF_MAX
-            && let Some(oldest) = kept.iter().min_by_key(|(_, (since, _))| *since).map(|(name, _)| *name)
+    pub(super) fn suspend(self: &Arc<Self>, group: u16, peer: u64, copy: TableCopy) {
+        let mut interrupted = self.interrupted.lock();
+        let Some(suspended) = &mut *interrupted else { return };
+        suspended.insert((group, peer), (Instant::now(), copy));
+        if suspended.len() > INTERRUPTED_MAX
+            && let Some(oldest) = suspended.iter().min_by_key(|(_, (since, _))| *since).map(|(name, _)| *name)
         {
-            kept.remove(&oldest);
+            suspended.remove(&oldest);
         }
         let this = Arc::downgrade(self);
         tokio::spawn(async move {
-            tokio::time::sleep(RESUMED_WITHIN.scaled()).await;
+            tokio::time::sleep(RESUME_TIMEOUT.scaled()).await;
             if let Some(this) = this.upgrade() {
-                this.let_go(Instant::now());
+                this.expire(Instant::now());
             }
         });
     }
 
     /// The copy for a peer that this leader has begun before.
     pub(super) fn take(&self, group: u16, peer: u64, vote: Vote) -> Option<TableCopy> {
-        let (_, copy) = self.broken_off.lock().as_mut()?.remove(&(group, peer))?;
+        let (_, copy) = self.interrupted.lock().as_mut()?.remove(&(group, peer))?;
         (copy.vote == vote).then_some(copy)
     }
 
     /// Lets go of all tables, now and later.
     pub(super) fn close(&self) {
-        drop(self.broken_off.lock().take());
+        drop(self.interrupted.lock().take());
     }
 
-    fn let_go(&self, now: Instant) {
-        if let Some(kept) = &mut *self.broken_off.lock() {
-            kept.retain(|_, (since, _)| now.saturating_duration_since(*since) < RESUMED_WITHIN.scaled());
+    fn expire(&self, now: Instant) {
+        if let Some(suspended) = &mut *self.interrupted.lock() {
+            suspended.retain(|_, (since, _)| now.saturating_duration_since(*since) < RESUME_TIMEOUT.scaled());
         }
     }
 }
@@ -104,16 +104,16 @@ mod tests {
         TableCopy {
             vote: Vote::new(1, 1),
             meta: SnapshotMeta::default(),
-            stream: SnapshotStream::arriving(chunks),
+            stream: SnapshotStream::from_chunks(chunks),
             session,
             acknowledged: 100,
             pending: Some(Bytes::from_static(b"next")),
-            is_whole: false,
+            is_fully_sent: false,
         }
     }
 
     #[test]
-    fn a_copy_goes_on_with_what_did_not_arrive() {
+    fn copy_resumes_from_received_offset() {
         let mut lost = copy(1);
         assert!(lost.resume(100) && lost.pending.is_some());
         assert!(lost.resume(104) && lost.pending.is_none());
@@ -122,17 +122,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn few_copies_are_kept_and_none_for_long() {
+    async fn interrupted_copies_are_bounded_and_expire() {
         let transfers = Arc::<Transfers>::default();
-        let peers = BROKEN_OFF_MAX as u64 + 1;
-        (1..=peers).for_each(|peer| transfers.keep(1, peer, copy(peer)));
+        let peers = INTERRUPTED_MAX as u64 + 1;
+        (1..=peers).for_each(|peer| transfers.suspend(1, peer, copy(peer)));
         assert!(transfers.take(1, 1, Vote::new(1, 1)).is_none(), "the oldest");
         assert!(transfers.take(1, 2, Vote::new(2, 1)).is_none(), "it was another leader's");
         assert_eq!(transfers.take(1, 3, Vote::new(1, 1)).map(|copy| copy.session), Some(3));
-        transfers.let_go(Instant::now() + 2 * RESUMED_WITHIN.scaled());
+        transfers.expire(Instant::now() + 2 * RESUME_TIMEOUT.scaled());
         assert!(transfers.take(1, 4, Vote::new(1, 1)).is_none());
         transfers.close();
-        transfers.keep(1, 5, copy(5));
+        transfers.suspend(1, 5, copy(5));
         assert!(transfers.take(1, 5, Vote::new(1, 1)).is_none());
     }
 }

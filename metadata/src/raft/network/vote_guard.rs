@@ -7,7 +7,7 @@
 //!
 //! Neither helps if the only replicas that still have the entries are down when the rolled-back one starts.
 
-use super::{Shared, fill, response};
+use super::{GroupNetwork, encode, response};
 use crate::raft::timing::RaftTiming;
 use crate::raft_types::{LogId, Raft, Replica, Vote};
 use futures::future::join_all;
@@ -23,10 +23,10 @@ const DEFER_ELECTION_TIMEOUTS: u32 = 10;
 
 /// What one group of this replica knows about the logs of its peers.
 #[derive(Default)]
-pub(in crate::raft) struct VoteGuard(Mutex<Known>);
+pub(in crate::raft) struct VoteGuard(Mutex<PeerLogs>);
 
 #[derive(Default)]
-struct Known {
+struct PeerLogs {
     /// The highest commit position that a leader has sent since the start.
     committed: Option<LogId>,
     /// The end of the most recent log that a survey has found.
@@ -35,7 +35,7 @@ struct Known {
 }
 
 impl VoteGuard {
-    pub(in crate::raft) fn hear_commit(&self, committed: Option<LogId>) {
+    pub(in crate::raft) fn record_commit(&self, committed: Option<LogId>) {
         let mut known = self.0.lock();
         known.committed = known.committed.max(committed);
     }
@@ -58,7 +58,7 @@ impl VoteGuard {
 }
 
 /// Asks the other voters where their logs end, from the start of the group until it has a leader or the time to defer is over. Never returns.
-pub(in crate::raft) async fn survey(raft: Raft, network: Arc<Shared>, id: u64, timing: RaftTiming) {
+pub(in crate::raft) async fn survey(raft: Raft, network: Arc<GroupNetwork>, id: u64, timing: RaftTiming) {
     let (guard, interval) = (&network.vote_guard, timing.heartbeat.scaled());
     let end = Instant::now() + DEFER_ELECTION_TIMEOUTS * timing.election_max.scaled();
     while Instant::now() < end && guard.0.lock().committed.is_none() && network.log.committed().is_none() {
@@ -67,8 +67,8 @@ pub(in crate::raft) async fn survey(raft: Raft, network: Arc<Shared>, id: u64, t
         let others = members.voter_ids().filter(|voter| *voter != id);
         let others: Vec<(u64, Replica)> =
             others.filter_map(|voter| Some((voter, members.get_node(&voter)?.clone()))).collect();
-        let asked = others.iter().map(|(voter, replica)| last_log_of(&network, *voter, replica, interval));
-        let newest = join_all(asked).await.into_iter().max().flatten();
+        let probes = others.iter().map(|(voter, replica)| last_log_of(&network, *voter, replica, interval));
+        let newest = join_all(probes).await.into_iter().max().flatten();
         {
             let mut known = guard.0.lock();
             (known.surveyed, known.has_surveyed) = (known.surveyed.max(newest), true);
@@ -83,12 +83,13 @@ pub(in crate::raft) async fn survey(raft: Raft, network: Arc<Shared>, id: u64, t
 }
 
 /// A request for the lowest possible vote changes nothing, and replicas of every level reject it with the end of their log.
-async fn last_log_of(network: &Shared, id: u64, replica: &Replica, wait: Duration) -> Option<LogId> {
-    let asked = async {
+async fn last_log_of(network: &GroupNetwork, id: u64, replica: &Replica, timeout: Duration) -> Option<LogId> {
+    let probes = async {
         let link = network.links.link(id, replica).ok()?;
-        let (pipe, request) = (link.pipe().await.ok()?, VoteRequest::new(Vote::default(), None));
-        let frame = pipe.ask_within(wait, Kind::Vote, network.group, fill(&request)).await.ok()?;
+        let (pipe, request) = (link.connection().await.ok()?, VoteRequest::new(Vote::default(), None));
+        let frame =
+            pipe.request_with_timeout(timeout, Kind::Vote, network.group, encode(&request)).await.ok()?;
         response::<VoteResponse<u64>>(&frame).ok()?.last_log_id
     };
-    tokio::time::timeout(wait, asked).await.ok()?
+    tokio::time::timeout(timeout, probes).await.ok()?
 }

@@ -10,32 +10,33 @@ use crate::server::repair_rate::RepairRate;
 use bytes::Bytes;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::cluster::Pace;
+use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_metadata_client::api::{ClusterCommand, ClusterEnvelope};
-use tenfour_placement::{ClusterMap, moves_aside, next_moves};
+use tenfour_placement::{ClusterMap, extra_moves, next_moves};
 use tenfour_types::{Level, Scaled};
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Whatever the operator says: the moves of one step fit a log entry.
-const SLOTS_AT_ONCE_MAX: usize = 32 << 10;
+const SLOTS_PER_STEP_MAX: usize = 32 << 10;
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
     let mut settled = None;
-    let mut ticks = tokio::time::interval(LOOK_EVERY.scaled());
+    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if !core.leads(0) {
-            (settled, *core.cluster.rate.lock()) = (None, RepairRate::default());
+        if !core.is_leader(0) {
+            (settled, *core.cluster.repair_rate.lock()) = (None, RepairRate::default());
             continue;
         }
         {
-            let heard = core.cluster.heard.lock();
-            let rebuilt = heard.iter().map(|(node, heard)| (*node, heard.repair.bytes_rebuilt));
-            core.cluster.rate.lock().sample(Instant::now(), rebuilt);
+            let heartbeats = core.cluster.heartbeats.lock();
+            let rebuilt =
+                heartbeats.iter().map(|(node, heartbeats)| (*node, heartbeats.repair.bytes_rebuilt));
+            core.cluster.repair_rate.lock().sample(Instant::now(), rebuilt);
         }
-        let Ok(view) = core.cluster.local() else { continue };
+        let Ok(view) = core.cluster.local_view() else { continue };
         let decided_by = Some((view.map.epoch, view.pace));
         // An older replica would not know the command, nor would its map be the same.
         let is_too_old = view.overview.level == Level::FIRST;
@@ -50,19 +51,20 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             continue;
         };
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { continue };
-        let _ = core.cluster_group().commit_here(Bytes::from(envelope)).await;
+        let _ = core.cluster_group().commit_local(Bytes::from(envelope)).await;
     }
 }
 
 /// What is to move next, if anything is; little, until enough of what moved before is whole.
-fn step(map: &ClusterMap, pace: Pace) -> Option<ClusterCommand> {
-    let at_once =
-        pace.slots.map_or_else(|| map.slots_at_once(), |slots| (slots as usize).min(SLOTS_AT_ONCE_MAX));
-    if at_once == 0 || map.groups.is_empty() {
+fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
+    let concurrency = pace
+        .slots
+        .map_or_else(|| map.max_concurrent_moves(), |slots| (slots as usize).min(SLOTS_PER_STEP_MAX));
+    if concurrency == 0 || map.groups.is_empty() {
         return None;
     }
-    let is_busy = map.slots_moving() > at_once / 2;
-    let rest = if is_busy { moves_aside(map, at_once) } else { next_moves(map, at_once) };
+    let is_busy = map.slots_moving() > concurrency / 2;
+    let rest = if is_busy { extra_moves(map, concurrency) } else { next_moves(map, concurrency) };
     let moves: Vec<SlotMove> = rest
         .next
         .iter()
@@ -71,7 +73,7 @@ fn step(map: &ClusterMap, pace: Pace) -> Option<ClusterCommand> {
     if moves.is_empty() {
         return None;
     }
-    tracing::info!(slots = moves.len(), left = rest.left, epoch = %map.epoch, "slots begin to move");
+    tracing::info!(slots = moves.len(), left = rest.remaining, epoch = %map.epoch, "slots begin to move");
     Some(ClusterCommand::MoveSlots { epoch: map.epoch, moves })
 }
 
@@ -83,7 +85,7 @@ mod tests {
     use tenfour_types::{Epoch, NodeId, TargetId};
 
     #[test]
-    fn a_step_fits_a_log_entry_however_many_slots_an_operator_wants_to_move() {
+    fn step_fits_log_entry_at_any_pace() {
         let node = |state| Node { endpoints: Vec::new(), rack: "r".to_owned(), state };
         let target = |id: u32, state| (TargetId(id), Target { node: NodeId(id), weight: 1, state });
         let old = (1..=14).map(|at| target(u32::MAX - at, TargetState::Draining));
@@ -96,7 +98,7 @@ mod tests {
             targets,
             groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }; 8192],
         };
-        let command = step(&map, Pace { slots: Some(u32::MAX), bytes_per_second: None }).unwrap();
+        let command = step(&map, RebalanceRate { slots: Some(u32::MAX), bytes_per_second: None }).unwrap();
         let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
         assert!((100_000..ENVELOPE_BYTES_MAX).contains(&envelope.len()), "{}", envelope.len());
     }

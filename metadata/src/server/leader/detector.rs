@@ -27,7 +27,7 @@ use tenfour_placement::{ClusterMap, Node, NodeState, PlacementGroup, Slot, Targe
 use tenfour_types::limits::DATA_SHARDS;
 use tenfour_types::{LeaseId, Level, NodeId, Scaled, TargetId};
 
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node that opens its targets and says nothing of each is out after so many times as long as a silent one: a disk may hang.
 const OPENING_FACTOR: u32 = 6;
 /// A node that this leader has not heard of yet is down after so many times as long as one that fell silent.
@@ -46,75 +46,84 @@ pub(in crate::server) struct SilenceLimits {
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
     let mut leading_since: Option<Instant> = None;
-    let mut ticks = tokio::time::interval(LOOK_EVERY.scaled());
+    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        if !core.leads(0) {
+        if !core.is_leader(0) {
             leading_since = None;
-            core.cluster.heard.lock().clear();
-            core.cluster.holders.lock().clear();
+            core.cluster.heartbeats.lock().clear();
+            core.cluster.lease_heartbeats.lock().clear();
             continue;
         }
         let since = *leading_since.get_or_insert_with(Instant::now);
-        let Ok(view) = core.cluster.local() else { continue };
+        let Ok(view) = core.cluster.local_view() else { continue };
         let mut commands = {
-            let heard = core.cluster.heard.lock();
-            verdicts(&view.map, &Signs { heard: &heard, since, now: Instant::now() }, core.patience)
+            let heartbeats = core.cluster.heartbeats.lock();
+            node_commands(
+                &view.map,
+                &Observations { heartbeats: &heartbeats, since, now: Instant::now() },
+                core.silence_limits,
+            )
         };
         // Before that level no gateway says that it lives.
-        let patience = core.patience.gateway_out.filter(|_| view.overview.level > Level::FIRST);
-        commands.extend(over(
-            &mut core.cluster.holders.lock(),
+        let limits = core.silence_limits.gateway_out.filter(|_| view.overview.level > Level::FIRST);
+        commands.extend(expire_leases(
+            &mut core.cluster.lease_heartbeats.lock(),
             &view.overview.leases,
             Instant::now(),
-            patience,
+            limits,
         ));
         for command in commands {
             tracing::info!(?command, "the failure detector decided");
             let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { continue };
-            let _ = core.cluster_group().commit_here(Bytes::from(envelope)).await;
+            let _ = core.cluster_group().commit_local(Bytes::from(envelope)).await;
         }
     }
 }
 
 /// What the leader has heard, and when.
-struct Signs<'a> {
-    heard: &'a BTreeMap<NodeId, LastHeartbeat>,
+struct Observations<'a> {
+    heartbeats: &'a BTreeMap<NodeId, LastHeartbeat>,
     /// Since when this replica leads.
     since: Instant,
     now: Instant,
 }
 
-impl Signs<'_> {
-    fn since(&self, sign: Option<Instant>) -> Duration {
-        self.now.saturating_duration_since(sign.unwrap_or(self.since))
+impl Observations<'_> {
+    fn since(&self, last_seen: Option<Instant>) -> Duration {
+        self.now.saturating_duration_since(last_seen.unwrap_or(self.since))
     }
 }
 
-fn verdicts(map: &ClusterMap, signs: &Signs<'_>, patience: SilenceLimits) -> Vec<ClusterCommand> {
+fn node_commands(
+    map: &ClusterMap,
+    observations: &Observations<'_>,
+    limits: SilenceLimits,
+) -> Vec<ClusterCommand> {
     let mut commands = Vec::new();
     // It looks at every row, so it is asked once for all who stay away.
-    let leaves_enough = LazyCell::new(|| leaves_enough(map, signs.heard));
+    let leaves_enough = LazyCell::new(|| enough_shards_remain(map, observations.heartbeats));
     // Both are in the order of nodes.
-    let mut heard = signs.heard.iter().peekable();
+    let mut heartbeats = observations.heartbeats.iter().peekable();
     for (&node, known) in &map.nodes {
-        while heard.next_if(|(other, _)| **other < node).is_some() {}
-        let last = heard.next_if(|(other, _)| **other == node).map(|(_, last)| last);
-        let served = last.and_then(|heard| heard.served);
-        let (silence, absence) = (signs.since(last.map(|heard| heard.at)), signs.since(served));
-        let judges_disks = last.is_some_and(|heard| !heard.disks_out.is_empty());
+        while heartbeats.next_if(|(other, _)| **other < node).is_some() {}
+        let last = heartbeats.next_if(|(other, _)| **other == node).map(|(_, last)| last);
+        let last_serving = last.and_then(|heartbeats| heartbeats.last_serving);
+        let (silence, absence) =
+            (observations.since(last.map(|heartbeats| heartbeats.at)), observations.since(last_serving));
+        let judges_disks = last.is_some_and(|heartbeats| !heartbeats.offline_disks.is_empty());
         let hangs = |out: Duration| !judges_disks && absence > out * OPENING_FACTOR;
-        let stays_away = patience.out.is_some_and(|out| silence > out || hangs(out));
-        let down = if last.is_some() { patience.down } else { patience.down * UNHEARD_FACTOR };
+        let is_overdue = limits.out.is_some_and(|out| silence > out || hangs(out));
+        let down = if last.is_some() { limits.down } else { limits.down * UNHEARD_FACTOR };
         let state = match known.state {
             NodeState::Up if absence > down => Some(NodeState::Down),
-            NodeState::Down if absence <= patience.down && served.is_some() => Some(NodeState::Up),
-            NodeState::Down if stays_away && *leaves_enough => Some(NodeState::Out),
+            NodeState::Down if absence <= limits.down && last_serving.is_some() => Some(NodeState::Up),
+            NodeState::Down if is_overdue && *leaves_enough => Some(NodeState::Out),
             _ => None,
         };
         commands.extend(state.map(|state| ClusterCommand::SetNodeState { node, state }));
-        let poisoned = last.into_iter().flat_map(|heard| &heard.poisoned).filter(|target| {
+        let poisoned = last.into_iter().flat_map(|heartbeats| &heartbeats.poisoned).filter(|target| {
             let known = map.targets.get(target);
             known.is_some_and(|known| known.node == node && known.state != TargetState::Poisoned)
         });
@@ -125,48 +134,50 @@ fn verdicts(map: &ClusterMap, signs: &Signs<'_>, patience: SilenceLimits) -> Vec
 
 /// What it decides when all that is known of the nodes, and what time it is, come from the caller.
 #[cfg(feature = "bench")]
-pub(in crate::server) fn judge(
+pub(in crate::server) fn detect(
     map: &ClusterMap,
-    heard: &BTreeMap<NodeId, LastHeartbeat>,
+    heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
     (since, now): (Instant, Instant),
-    patience: SilenceLimits,
+    limits: SilenceLimits,
 ) -> Vec<ClusterCommand> {
-    verdicts(map, &Signs { heard, since, now }, patience)
+    node_commands(map, &Observations { heartbeats, since, now }, limits)
 }
 
 /// Ends the leases whose holders were silent for too long. One that is new here is heard of with this.
-fn over(
+fn expire_leases(
     holders: &mut BTreeMap<LeaseId, Instant>,
     leases: &[(LeaseId, String)],
     now: Instant,
-    patience: Option<Duration>,
+    timeout: Option<Duration>,
 ) -> Vec<ClusterCommand> {
     holders.retain(|lease, _| leases.iter().any(|(known, _)| known == lease));
-    let is_over = |lease: &LeaseId| {
-        let heard = *holders.entry(*lease).or_insert(now);
-        patience.is_some_and(|patience| now.saturating_duration_since(heard) > patience)
+    let is_expired = |lease: &LeaseId| {
+        let heartbeats = *holders.entry(*lease).or_insert(now);
+        timeout.is_some_and(|timeout| now.saturating_duration_since(heartbeats) > timeout)
     };
     let leases = leases.iter().map(|(lease, _)| *lease);
-    leases.filter(is_over).map(|lease| ClusterCommand::EndLease { lease }).collect()
+    leases.filter(is_expired).map(|lease| ClusterCommand::EndLease { lease }).collect()
 }
 
 /// Whether ten shards of every row are in service without those nodes that are down, and without the disks that others do not serve.
-fn leaves_enough(map: &ClusterMap, heard: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
-    let served = served(map, heard);
+fn enough_shards_remain(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> bool {
+    let served = serving_targets(map, heartbeats);
     // Those written since a slot moved are on its target alone, and the others on any of its sources.
-    let is_there =
+    let is_available =
         |slot: &&Slot| iter::once(&slot.target).chain(&slot.sources).all(|target| served.contains(target));
-    let there = |row: &PlacementGroup| row.slots.iter().filter(is_there).count();
-    map.groups.iter().all(|row| there(row) >= DATA_SHARDS)
+    let available = |row: &PlacementGroup| row.slots.iter().filter(is_available).count();
+    map.groups.iter().all(|row| available(row) >= DATA_SHARDS)
 }
 
 /// The targets that can be asked. They are found once, since there are a hundred times as many slots. A node that this leader has not heard of by now died
 /// with the last one, though the map may still call it up.
-fn served(map: &ClusterMap, heard: &BTreeMap<NodeId, LastHeartbeat>) -> HashSet<TargetId> {
-    let told = heard.values().flat_map(|heard| &heard.targets);
-    let out: HashSet<TargetId> = told.filter(|target| !target.healthy).map(|target| target.target).collect();
-    let is_there = |(id, node): &(&NodeId, &Node)| node.state == NodeState::Up && heard.contains_key(id);
-    let nodes: HashSet<NodeId> = map.nodes.iter().filter(is_there).map(|(id, _)| *id).collect();
+fn serving_targets(map: &ClusterMap, heartbeats: &BTreeMap<NodeId, LastHeartbeat>) -> HashSet<TargetId> {
+    let reported = heartbeats.values().flat_map(|heartbeats| &heartbeats.targets);
+    let out: HashSet<TargetId> =
+        reported.filter(|target| !target.healthy).map(|target| target.target).collect();
+    let is_available =
+        |(id, node): &(&NodeId, &Node)| node.state == NodeState::Up && heartbeats.contains_key(id);
+    let nodes: HashSet<NodeId> = map.nodes.iter().filter(is_available).map(|(id, _)| *id).collect();
     let is_served = |(id, target): &(&TargetId, &Target)| {
         target.state.is_in_service() && nodes.contains(&target.node) && !out.contains(id)
     };
@@ -176,23 +187,23 @@ fn served(map: &ClusterMap, heard: &BTreeMap<NodeId, LastHeartbeat>) -> HashSet<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata_client::api::cluster::{CollectProgress, DiskOut, RepairProgress, ScrubProgress};
+    use tenfour_metadata_client::api::cluster::{GcProgress, OfflineDisk, RepairProgress, ScrubProgress};
     use tenfour_placement::{plan, rebalance};
     use tenfour_types::shard_service::TargetStatus;
 
-    const PATIENCE: SilenceLimits =
+    const LIMITS: SilenceLimits =
         SilenceLimits { down: Duration::from_secs(3), out: Some(Duration::from_secs(60)), gateway_out: None };
 
     /// A leader whose clock the test moves, and whose verdicts are done at once.
-    struct Leader {
+    struct MockLeader {
         map: ClusterMap,
-        heard: BTreeMap<NodeId, LastHeartbeat>,
+        heartbeats: BTreeMap<NodeId, LastHeartbeat>,
         since: Instant,
         now: Instant,
     }
 
-    impl Leader {
-        fn of(nodes: u32) -> Self {
+    impl MockLeader {
+        fn new(nodes: u32) -> Self {
             let mut map = ClusterMap::default();
             for id in 1..=nodes {
                 let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
@@ -202,55 +213,57 @@ mod tests {
             }
             map.groups = plan(&map, 16);
             let now = Instant::now();
-            Self { map, heard: BTreeMap::new(), since: now, now }
+            Self { map, heartbeats: BTreeMap::new(), since: now, now }
         }
 
-        fn beat(&mut self, node: u32, poisoned: &[u32]) {
+        fn heartbeat(&mut self, node: u32, poisoned: &[u32]) {
             let poisoned = poisoned.iter().map(|id| TargetId(*id)).collect();
-            let (repair, collect) = (RepairProgress::default(), CollectProgress::default());
+            let (repair, collect) = (RepairProgress::default(), GcProgress::default());
             let scrub = ScrubProgress::default();
-            let (at, served, targets, disks_out) = (self.now, Some(self.now), Vec::new(), Vec::new());
+            let (at, serving_targets, targets, offline_disks) =
+                (self.now, Some(self.now), Vec::new(), Vec::new());
             let clock = None;
-            let heard = LastHeartbeat {
+            let heartbeats = LastHeartbeat {
                 at,
-                served,
+                last_serving: serving_targets,
                 poisoned,
                 repair,
-                collect,
+                gc: collect,
                 scrub,
                 targets,
-                disks_out,
-                figures: Vec::new(),
+                offline_disks,
+                metrics: Vec::new(),
                 clock,
             };
-            self.heard.insert(NodeId(node), heard);
+            self.heartbeats.insert(NodeId(node), heartbeats);
         }
 
         /// So many seconds pass, in which a node opens its targets, and says so of each or not.
-        fn open(&mut self, seconds: u64, node: u32, disks_out: &[DiskOut]) {
+        fn advance_opening(&mut self, seconds: u64, node: u32, offline_disks: &[OfflineDisk]) {
             for _ in 0..seconds {
-                self.pass(1, &[node]);
-                let heard = self.heard.get_mut(&NodeId(node)).unwrap();
-                (heard.at, heard.disks_out) = (self.now, disks_out.to_vec());
+                self.advance(1, &[node]);
+                let heartbeats = self.heartbeats.get_mut(&NodeId(node)).unwrap();
+                (heartbeats.at, heartbeats.offline_disks) = (self.now, offline_disks.to_vec());
             }
         }
 
         /// So many seconds pass, in which all but some nodes beat.
-        fn pass(&mut self, seconds: u64, silent: &[u32]) {
+        fn advance(&mut self, seconds: u64, silent: &[u32]) {
             for _ in 0..seconds * 2 {
                 self.now += Duration::from_millis(500);
                 let beating: Vec<u32> = self.map.nodes.keys().map(|node| node.0).collect();
                 beating
                     .into_iter()
                     .filter(|node| !silent.contains(node))
-                    .for_each(|node| self.beat(node, &[]));
-                self.judge();
+                    .for_each(|node| self.heartbeat(node, &[]));
+                self.detect();
             }
         }
 
-        fn judge(&mut self) {
-            let signs = Signs { heard: &self.heard, since: self.since, now: self.now };
-            for command in verdicts(&self.map, &signs, PATIENCE) {
+        fn detect(&mut self) {
+            let observations =
+                Observations { heartbeats: &self.heartbeats, since: self.since, now: self.now };
+            for command in node_commands(&self.map, &observations, LIMITS) {
                 match command {
                     ClusterCommand::SetNodeState { node, state } => {
                         let known = self.map.nodes.get_mut(&node).unwrap();
@@ -278,65 +291,69 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_node_goes_down_and_then_out_and_one_that_beats_comes_up_but_not_back() {
-        let mut leader = Leader::of(14);
-        leader.pass(10, &[]);
+    fn silent_node_goes_down_then_out_and_heartbeat_revives_only_down_node() {
+        let mut leader = MockLeader::new(14);
+        leader.advance(10, &[]);
         assert_eq!(leader.count(NodeState::Up), 14);
-        leader.pass(3, &[5]);
+        leader.advance(3, &[5]);
         assert_eq!(leader.state(5), NodeState::Up);
-        leader.pass(1, &[5]);
+        leader.advance(1, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
-        leader.pass(1, &[]);
+        leader.advance(1, &[]);
         assert_eq!(leader.state(5), NodeState::Up, "it was away for a moment");
-        leader.pass(60, &[5]);
+        leader.advance(60, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
-        leader.pass(1, &[5]);
+        leader.advance(1, &[5]);
         assert_eq!(leader.state(5), NodeState::Out);
-        leader.pass(10, &[]);
+        leader.advance(10, &[]);
         assert_eq!(leader.state(5), NodeState::Out, "only an operator brings it back");
     }
 
     #[test]
-    fn a_node_that_opens_its_targets_is_down_and_not_out_before_long() {
-        let mut leader = Leader::of(14);
-        leader.pass(10, &[]);
-        leader.open(3, 5, &[]);
+    fn opening_node_is_down_with_longer_out_timeout() {
+        let mut leader = MockLeader::new(14);
+        leader.advance(10, &[]);
+        leader.advance_opening(3, 5, &[]);
         assert_eq!(leader.state(5), NodeState::Up, "it was away for a moment");
-        leader.open(350, 5, &[]);
+        leader.advance_opening(350, 5, &[]);
         assert_eq!(leader.state(5), NodeState::Down);
-        leader.pass(1, &[]);
+        leader.advance(1, &[]);
         assert_eq!(leader.state(5), NodeState::Up);
-        leader.open(361, 5, &[]);
+        leader.advance_opening(361, 5, &[]);
         assert_eq!(leader.state(5), NodeState::Out, "a disk hangs");
     }
 
     #[test]
-    fn a_node_that_judges_its_disks_is_not_out_however_long_one_takes() {
-        let mut leader = Leader::of(14);
-        leader.pass(10, &[]);
-        leader.open(7200, 5, &[DiskOut { target: TargetId(5), is_late: true, ..DiskOut::default() }]);
+    fn opening_node_that_reports_disks_is_never_marked_out() {
+        let mut leader = MockLeader::new(14);
+        leader.advance(10, &[]);
+        leader.advance_opening(
+            7200,
+            5,
+            &[OfflineDisk { target: TargetId(5), is_late: true, ..OfflineDisk::default() }],
+        );
         assert_eq!(leader.state(5), NodeState::Down);
-        leader.pass(61, &[5]);
+        leader.advance(61, &[5]);
         assert_eq!(leader.state(5), NodeState::Out, "it is silent");
     }
 
     #[test]
-    fn nobody_is_taken_out_when_too_little_would_be_left_to_make_its_shards_of() {
-        let mut leader = Leader::of(14);
-        leader.pass(120, &[1, 2, 3, 4, 5]);
+    fn no_node_is_marked_out_if_too_few_shards_would_remain() {
+        let mut leader = MockLeader::new(14);
+        leader.advance(120, &[1, 2, 3, 4, 5]);
         assert_eq!((leader.count(NodeState::Down), leader.count(NodeState::Out)), (5, 0));
-        leader.pass(1, &[1, 2, 3, 4]);
+        leader.advance(1, &[1, 2, 3, 4]);
         assert_eq!((leader.state(5), leader.count(NodeState::Out)), (NodeState::Up, 4), "ten are left");
         // Nothing has been rebuilt yet: a fifth one would take shards that are needed for it.
-        leader.pass(120, &[1, 2, 3, 4, 6]);
+        leader.advance(120, &[1, 2, 3, 4, 6]);
         assert_eq!(leader.state(6), NodeState::Down);
         leader.map.groups.iter_mut().flat_map(|row| &mut row.slots).for_each(|slot| slot.sources.clear());
-        leader.pass(1, &[1, 2, 3, 4, 6]);
+        leader.advance(1, &[1, 2, 3, 4, 6]);
         assert_eq!(leader.state(6), NodeState::Out);
     }
 
     #[test]
-    fn a_disk_that_its_node_does_not_serve_is_none_to_make_shards_of() {
+    fn offline_disk_is_not_a_repair_source() {
         let late = TargetStatus {
             target: TargetId(14),
             healthy: false,
@@ -346,99 +363,99 @@ mod tests {
             flushes: 0,
         };
         for (targets, state) in [(vec![], NodeState::Out), (vec![late], NodeState::Down)] {
-            let mut leader = Leader::of(14);
-            leader.pass(10, &[1, 2, 3, 4]);
+            let mut leader = MockLeader::new(14);
+            leader.advance(10, &[1, 2, 3, 4]);
             let silent = leader.now;
             leader.now += Duration::from_secs(61);
-            (5..=14).for_each(|node| leader.beat(node, &[]));
-            leader.heard.get_mut(&NodeId(14)).unwrap().targets = targets;
-            assert!(leader.heard[&NodeId(13)].at > silent);
-            leader.judge();
+            (5..=14).for_each(|node| leader.heartbeat(node, &[]));
+            leader.heartbeats.get_mut(&NodeId(14)).unwrap().targets = targets;
+            assert!(leader.heartbeats[&NodeId(13)].at > silent);
+            leader.detect();
             assert!((1..=4).all(|node| leader.state(node) == state), "{state:?}");
         }
     }
 
     #[test]
-    fn a_node_that_died_with_the_last_leader_is_none_to_make_shards_of() {
-        let mut leader = Leader::of(14);
-        leader.pass(10, &[1, 2, 3, 4]);
-        (leader.since, leader.heard) = (leader.now, BTreeMap::new());
+    fn node_lost_with_previous_leader_is_not_a_repair_source() {
+        let mut leader = MockLeader::new(14);
+        leader.advance(10, &[1, 2, 3, 4]);
+        (leader.since, leader.heartbeats) = (leader.now, BTreeMap::new());
         leader.now += Duration::from_secs(61);
-        (6..=14).for_each(|node| leader.beat(node, &[]));
-        leader.judge();
+        (6..=14).for_each(|node| leader.heartbeat(node, &[]));
+        leader.detect();
         assert_eq!((leader.count(NodeState::Down), leader.count(NodeState::Out)), (5, 0), "nine are left");
     }
 
     #[test]
-    fn of_three_nodes_none_is_taken_out() {
-        let mut three = Leader::of(3);
-        three.pass(120, &[3]);
+    fn three_node_cluster_marks_no_node_out() {
+        let mut three = MockLeader::new(3);
+        three.advance(120, &[3]);
         assert_eq!(three.state(3), NodeState::Down, "nine shards are left");
     }
 
     #[test]
-    fn a_node_that_alone_has_what_was_written_since_its_slots_moved_there_is_not_taken_out() {
-        let mut leader = Leader::of(14);
+    fn sole_holder_of_writes_to_moved_slots_is_not_marked_out() {
+        let mut leader = MockLeader::new(14);
         let row = &mut leader.map.groups[0];
         let source = row.slots[13].target;
         let new = row.slots[0].target;
         for slot in &mut row.slots[..5] {
             (slot.target, slot.sources) = (new, vec![source]);
         }
-        leader.pass(120, &[new.0]);
+        leader.advance(120, &[new.0]);
         assert_eq!(leader.state(new.0), NodeState::Down);
     }
 
     #[test]
-    fn a_fresh_leader_gives_everyone_the_full_time() {
-        let mut leader = Leader::of(14);
-        leader.pass(59, &[5]);
+    fn new_leader_restarts_all_timeouts() {
+        let mut leader = MockLeader::new(14);
+        leader.advance(59, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
-        (leader.since, leader.heard) = (leader.now, BTreeMap::new());
-        leader.judge();
+        (leader.since, leader.heartbeats) = (leader.now, BTreeMap::new());
+        leader.detect();
         assert_eq!(leader.state(5), NodeState::Down, "it was not heard");
-        leader.pass(60, &[5]);
+        leader.advance(60, &[5]);
         assert_eq!(leader.state(5), NodeState::Down);
-        leader.pass(1, &[5]);
+        leader.advance(1, &[5]);
         assert_eq!(leader.state(5), NodeState::Out);
     }
 
     #[test]
-    fn a_fresh_leader_calls_nobody_down_before_nodes_can_have_found_it() {
-        let mut leader = Leader::of(14);
+    fn new_leader_waits_for_discovery_before_marking_nodes_down() {
+        let mut leader = MockLeader::new(14);
         let all: Vec<u32> = (1..=14).collect();
-        leader.pass(5, &all);
+        leader.advance(5, &all);
         assert_eq!(leader.count(NodeState::Up), 14);
-        leader.pass(2, &[5]);
+        leader.advance(2, &[5]);
         assert_eq!(
             (leader.state(5), leader.count(NodeState::Up)),
             (NodeState::Down, 13),
             "it died with the last one"
         );
-        leader.pass(4, &[6]);
+        leader.advance(4, &[6]);
         assert_eq!(leader.state(6), NodeState::Down, "this one was heard before");
     }
 
     #[test]
-    fn a_gateway_that_stays_silent_loses_its_lease_and_no_other_does() {
-        let (began, patience) = (Instant::now(), Some(Duration::from_secs(60)));
-        let at = |seconds| began + Duration::from_secs(seconds);
+    fn only_silent_gateway_loses_its_lease() {
+        let (started, limits) = (Instant::now(), Some(Duration::from_secs(60)));
+        let at = |seconds| started + Duration::from_secs(seconds);
         let leases = [(LeaseId(1), "a".to_owned()), (LeaseId(2), "b".to_owned())];
-        let mut holders = BTreeMap::from([(LeaseId(9), began)]);
-        assert_eq!(over(&mut holders, &leases, at(0), patience), []);
+        let mut holders = BTreeMap::from([(LeaseId(9), started)]);
+        assert_eq!(expire_leases(&mut holders, &leases, at(0), limits), []);
         assert_eq!(holders.len(), 2, "one that has ended is not remembered");
         holders.insert(LeaseId(2), at(50));
-        assert_eq!(over(&mut holders, &leases, at(60), patience), []);
-        assert_eq!(over(&mut holders, &leases, at(61), None), []);
+        assert_eq!(expire_leases(&mut holders, &leases, at(60), limits), []);
+        assert_eq!(expire_leases(&mut holders, &leases, at(61), None), []);
         let ended = [ClusterCommand::EndLease { lease: LeaseId(1) }];
-        assert_eq!(over(&mut holders, &leases, at(61), patience), ended);
+        assert_eq!(expire_leases(&mut holders, &leases, at(61), limits), ended);
     }
 
     #[test]
-    fn a_node_tells_of_its_own_targets_alone() {
-        let mut leader = Leader::of(14);
-        leader.beat(5, &[5, 6, 99]);
-        leader.judge();
+    fn node_can_report_only_its_own_targets() {
+        let mut leader = MockLeader::new(14);
+        leader.heartbeat(5, &[5, 6, 99]);
+        leader.detect();
         let poisoned = leader.map.targets.iter().filter(|(_, target)| target.state == TargetState::Poisoned);
         assert_eq!(poisoned.map(|(id, _)| id.0).collect::<Vec<_>>(), [5]);
     }

@@ -14,30 +14,30 @@ use tenfour_types::{CommandId, ConfigVersion, LeaseId, MetaGroupId};
 use tokio::task::JoinSet;
 
 /// A driver that failed, or that hears nothing, looks again after this.
-const LOOK_AGAIN: Duration = Duration::from_millis(300);
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// Fences that are carried at once.
-const FENCES_AT_ONCE: usize = 64;
+const BATCH_FENCES: usize = 64;
 /// One fence is committed within this, or tried again.
 const FENCE_DEADLINE: Duration = Duration::from_secs(5);
 
 pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
-    let metadata = handle(core);
+    let metadata = metadata_client(core);
     for group in core.index_groups() {
         let task = drive(Arc::clone(core), metadata.clone(), group);
-        tasks.spawn(Arc::clone(core).watched("fence driver", task));
+        tasks.spawn(Arc::clone(core).supervise("fence driver", task));
     }
 }
 
 /// Carries them into a group that has come later.
-pub(in crate::server) async fn follow(core: Arc<Core>, group: MetaGroupId) {
-    let metadata = handle(&core);
+pub(in crate::server) async fn drive_new_group(core: Arc<Core>, group: MetaGroupId) {
+    let metadata = metadata_client(&core);
     drive(core, metadata, group).await;
 }
 
-fn handle(core: &Core) -> Metadata {
+fn metadata_client(core: &Core) -> Metadata {
     Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.introduction.key.clone(),
+        cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
         deadline: FENCE_DEADLINE,
     })
@@ -47,18 +47,18 @@ async fn drive(core: Arc<Core>, metadata: Metadata, group: MetaGroupId) {
     let mut applied = core.cluster_group().machine.applied();
     loop {
         applied.mark_unchanged();
-        let carried = core.leads(0) && carry(&core, &metadata, group).await;
+        let carried = core.is_leader(0) && propagate(&core, &metadata, group).await;
         if !carried {
-            let _ = tokio::time::timeout(LOOK_AGAIN, applied.changed()).await;
+            let _ = tokio::time::timeout(RETRY_INTERVAL, applied.changed()).await;
         }
     }
 }
 
 /// Carries what is pending for a group; whether anything was.
-async fn carry(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
+async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
     let machine = core.cluster_group().machine.clone();
     let pending = tokio::task::spawn_blocking(move || {
-        machine.read(|table, _| pending_fences(table, group, FENCES_AT_ONCE))
+        machine.read(|table, _| pending_fences(table, group, BATCH_FENCES))
     });
     let pending = match pending.await {
         Err(error) if error.is_panic() => std::panic::resume_unwind(error.into_panic()),
@@ -74,8 +74,8 @@ async fn carry(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
         };
         match metadata.commit(group, envelope).await {
             Ok(Ok(_)) => last = Some(number),
-            Ok(Err(refusal)) => {
-                tracing::error!(%group, number, %refusal, "a fence was refused");
+            Ok(Err(rejection)) => {
+                tracing::error!(%group, number, refusal = %rejection, "a fence was refused");
                 break;
             }
             Err(error) => {
@@ -87,5 +87,5 @@ async fn carry(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool {
     let Some(number) = last else { return false };
     let done = ClusterEnvelope { id: None, command: ClusterCommand::FenceDone { group, number } };
     let Ok(done) = postcard::to_stdvec(&done) else { return false };
-    core.cluster_group().commit_here(Bytes::from(done)).await.is_ok()
+    core.cluster_group().commit_local(Bytes::from(done)).await.is_ok()
 }

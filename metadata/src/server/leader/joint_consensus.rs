@@ -14,7 +14,7 @@ use tenfour_types::{MetaGroupId, Scaled};
 use tokio::sync::Mutex;
 
 /// Whoever asked for a change takes its second step within this, or has asked the next leader.
-const SECOND_STEP_WITHIN: Duration = Duration::from_secs(10);
+const SECOND_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// By group: the first step that waits for its second, and since when.
 #[derive(Default)]
@@ -22,9 +22,9 @@ pub(in crate::server) struct JointConsensus(BTreeMap<u16, (LogId, Instant)>);
 
 impl JointConsensus {
     /// Has the second step taken where it is overdue; waits for nothing.
-    pub(in crate::server) fn look(&mut self, core: &Arc<Core>, now: Instant) {
+    pub(in crate::server) fn poll(&mut self, core: &Arc<Core>, now: Instant) {
         for group in core.groups.iter() {
-            let Some((step, _)) = first_step(&group) else {
+            let Some((step, _)) = joint_config(&group) else {
                 self.0.remove(&group.id.0);
                 continue;
             };
@@ -32,7 +32,7 @@ impl JointConsensus {
             if seen.0 != step {
                 *seen = (step, now);
             }
-            if now.duration_since(seen.1) > SECOND_STEP_WITHIN.scaled() {
+            if now.duration_since(seen.1) > SECOND_STEP_TIMEOUT.scaled() {
                 *seen = (step, now);
                 tokio::spawn(complete(Arc::clone(core), group.id));
             }
@@ -42,17 +42,17 @@ impl JointConsensus {
 
 /// Takes the second step, unless somebody is changing the voters just now: that change begins with what it finds. Whether it was taken.
 async fn complete(core: Arc<Core>, group: MetaGroupId) -> bool {
-    let turn = core.voters_change.get(usize::from(group.0)).map(Mutex::try_lock);
-    let (Some(group), Some(Ok(_turn))) = (core.group(group.0), turn) else { return false };
-    let Some((_, voters)) = first_step(&group) else { return false };
+    let guard = core.membership_locks.get(usize::from(group.0)).map(Mutex::try_lock);
+    let (Some(group), Some(Ok(_turn))) = (core.group(group.0), guard) else { return false };
+    let Some((_, voters)) = joint_config(&group) else { return false };
     tracing::warn!(group = %group.id, ?voters, "a change of the voters was cut off halfway: it is completed");
     group.raft.change_membership(voters, false).await.is_ok()
 }
 
 /// The committed first step of a change, and its new voters, where this replica leads. Without a majority of both sets the operator has the choice
 /// to go back.
-fn first_step(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
-    if !group.is_followed() {
+fn joint_config(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
+    if !group.has_quorum() {
         return None;
     }
     let metrics = group.raft.metrics();
@@ -67,9 +67,9 @@ fn first_step(group: &Group) -> Option<(LogId, BTreeSet<u64>)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::Failure;
+    use crate::raft::RequestError;
     use crate::server::MetadataServer;
-    use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
     use futures::FutureExt;
     use openraft::ServerState;
     use tenfour_metadata_client::api::ClusterCommand;
@@ -95,30 +95,30 @@ mod tests {
                     let is_joint = |metrics: &openraft::RaftMetrics<_, _>| {
                         metrics.membership_config.membership().get_joint_config().len() == 2
                     };
-                    let is_over = |metrics: &openraft::RaftMetrics<_, _>| {
+                    let is_done = |metrics: &openraft::RaftMetrics<_, _>| {
                         is_joint(metrics) || metrics.state != ServerState::Leader
                     };
-                    let metrics = raft.wait(Some(PATIENCE)).metrics(is_over, "the first step").await.unwrap();
+                    let metrics = raft.wait(Some(TIMEOUT)).metrics(is_done, "the first step").await.unwrap();
                     if is_joint(&metrics) {
                         return [leader, other];
                     }
                 }
             }
-            sleep(PAUSE).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_leader_whose_removal_was_cut_off_halfway_goes_and_says_so() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn interrupted_leader_removal_is_completed_and_reported() {
+        let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let (one, two) = futures::join!(start(1, &peers, folder.path()), start(2, &peers, folder.path()));
-        let [removed, left] = timeout(PATIENCE, half_remove_the_leader([&one, &two])).await.unwrap();
+        let (one, two) = futures::join!(start(1, &peers, dir.path()), start(2, &peers, dir.path()));
+        let [removed, left] = timeout(TIMEOUT, half_remove_the_leader([&one, &two])).await.unwrap();
 
         // Not while an operator changes them.
-        let turn = removed.core.voters_change[0].lock().await;
+        let guard = removed.core.membership_locks[0].lock().await;
         assert!(!complete(Arc::clone(&removed.core), MetaGroupId(0)).await);
-        drop(turn);
+        drop(guard);
 
         let completed = async {
             let mut watches = [JointConsensus::default(), JointConsensus::default()];
@@ -128,31 +128,31 @@ mod tests {
             };
             while voters() != [BTreeSet::from([left.core.id])] {
                 for (server, halfway) in [removed, left].into_iter().zip(&mut watches) {
-                    halfway.look(&server.core, Instant::now());
-                    halfway.look(&server.core, Instant::now() + 2 * SECOND_STEP_WITHIN.scaled());
+                    halfway.poll(&server.core, Instant::now());
+                    halfway.poll(&server.core, Instant::now() + 2 * SECOND_STEP_TIMEOUT.scaled());
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         // Each command is answered, also what is under way while it goes.
-        let told = async {
+        let reported = async {
             let command = ClusterCommand::RemoveUser { access_key: "nobody".to_owned() };
             let envelope = postcard::to_stdvec(&ClusterEnvelope { id: None, command }).unwrap();
             loop {
-                let outcome = removed.core.cluster_group().commit_here(envelope.clone().into()).await;
-                if let Err(Failure::NotLeader(leader)) = outcome {
+                let outcome = removed.core.cluster_group().commit_local(envelope.clone().into()).await;
+                if let Err(RequestError::NotLeader(leader)) = outcome {
                     return leader.map(|(leader, _)| leader);
                 }
             }
         };
-        let told = timeout(PATIENCE, async { futures::join!(completed, told).1 }).await.unwrap();
-        assert_ne!(told, Some(removed.core.id));
+        let reported = timeout(TIMEOUT, async { futures::join!(completed, reported).1 }).await.unwrap();
+        assert_ne!(reported, Some(removed.core.id));
         let gone = async {
-            while removed.core.leads(0) {
-                sleep(PAUSE).await;
+            while removed.core.is_leader(0) {
+                sleep(POLL_INTERVAL).await;
             }
         };
-        timeout(PATIENCE, gone).await.unwrap();
+        timeout(TIMEOUT, gone).await.unwrap();
         futures::join!(one.shutdown(), two.shutdown());
     }
 }

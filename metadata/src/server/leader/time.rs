@@ -4,7 +4,7 @@
 //!
 //! Nodes tell their clocks with their heartbeats. The time is what more than half of all nodes have reached, so no machine alone sets it forward, and it
 //! stands still while half of them are silent. It never goes back. Each replica watches how it goes: what it saw go on while it ran goes no faster than
-//! [`FASTEST`] times the replica's own steady clock, whatever the nodes say. So clocks that jump together, by a time server that is wrong, win as much again as the
+//! [`SPEEDUP_MAX`] times the replica's own steady clock, whatever the nodes say. So clocks that jump together, by a time server that is wrong, win as much again as the
 //! time for which they are wrong, at most.
 //!
 //! **What remains.** A leader that has not seen the time go on since its process began cannot know how long the cluster was away, and believes the nodes.
@@ -24,23 +24,23 @@ use tenfour_types::level::CLUSTER_COMMANDS;
 use tenfour_types::{LogLimiter, NodeId, Scaled};
 use tokio::time::sleep_until;
 
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-const TOLD_EVERY: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const COMMIT_INTERVAL: Duration = Duration::from_secs(30);
 /// Minimum interval between commits on request: each one costs a fence in every index group.
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
 /// While a replica watches, the time goes no faster than so many times the replica's own clock: fast enough to make up for clocks that were behind.
-const FASTEST: u32 = 2;
+const SPEEDUP_MAX: u32 = 2;
 /// The beginning of 2025, milliseconds since 1970: a clock that shows less was not set.
 const EARLIEST_MS: u64 = 1_735_689_600_000;
 /// Clocks that are ahead by more than this are worth a line in the log.
-const WORTH_TELLING: Duration = Duration::from_secs(3600);
+const SKEW_WARNING_THRESHOLD: Duration = Duration::from_secs(3600);
 /// The gateways' encryption keys among the identities' documents, and what only the document of a key has that is to be deleted.
-const KEYS: &str = "key/";
-const KEY_ENDS: &str = "\"delete_at_s\"";
+const KEY_PREFIX: &str = "key/";
+const KEY_DELETION_FIELD: &str = "\"delete_at_s\"";
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
-    let (mut course, mut told) = (Course::default(), LogLimiter::default());
-    let mut ticks = tokio::time::interval(LOOK_EVERY.scaled());
+    let (mut tracker, mut log_limiter) = (TimeTracker::default(), LogLimiter::default());
+    let mut ticks = tokio::time::interval(POLL_INTERVAL.scaled());
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut next_request = tokio::time::Instant::now();
     loop {
@@ -56,16 +56,17 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         if is_requested {
             next_request = tokio::time::Instant::now() + REQUEST_INTERVAL;
         }
-        let Ok(view) = core.cluster.local() else { continue };
+        let Ok(view) = core.cluster.local_view() else { continue };
         let now = Instant::now();
-        course.see(view.overview.time_ms, now);
-        if !core.leads(0) || !(is_requested || course.is_due(now)) || !is_needed(&view.config) {
+        tracker.observe(view.overview.time_ms, now);
+        if !core.is_leader(0) || !(is_requested || tracker.is_due(now)) || !is_needed(&view.config) {
             continue;
         }
-        let reached = reached_by_most(&view.map, &core.cluster.heard.lock(), now, core.patience.down);
-        let Some(now_ms) = reached.and_then(|reached| course.next(reached, now)) else { continue };
+        let reached =
+            majority_time(&view.map, &core.cluster.heartbeats.lock(), now, core.silence_limits.down);
+        let Some(now_ms) = reached.and_then(|reached| tracker.next(reached, now)) else { continue };
         let ahead = Duration::from_millis(reached.unwrap_or(now_ms).saturating_sub(now_ms));
-        if ahead > WORTH_TELLING && told.admit("clocks are ahead", now).is_some() {
+        if ahead > SKEW_WARNING_THRESHOLD && log_limiter.admit("clocks are ahead", now).is_some() {
             tracing::warn!(
                 ahead_s = ahead.as_secs(),
                 "the clocks of most nodes are ahead of the cluster's time, which follows them at twice its pace: are they right? If so, restarting all \
@@ -78,8 +79,8 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             continue;
         }
         let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { continue };
-        if core.cluster_group().commit_here(Bytes::from(envelope)).await.is_ok() {
-            course.set(now_ms, now);
+        if core.cluster_group().commit_local(Bytes::from(envelope)).await.is_ok() {
+            tracker.set(now_ms, now);
         }
     }
 }
@@ -87,51 +88,55 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
 /// Whether a bucket goes by the time, or the deletion of a key.
 fn is_needed(config: &Config) -> bool {
     let is_used = |setting: &str| !config.buckets_with(setting).is_empty();
-    let mut keys =
-        config.identities.documents.range(KEYS.to_owned()..).take_while(|(name, _)| name.starts_with(KEYS));
+    let mut keys = config
+        .identities
+        .documents
+        .range(KEY_PREFIX.to_owned()..)
+        .take_while(|(name, _)| name.starts_with(KEY_PREFIX));
     is_used(BucketSettings::OBJECT_LOCK)
         || is_used("lifecycle")
-        || keys.any(|(_, text)| text.contains(KEY_ENDS))
+        || keys.any(|(_, text)| text.contains(KEY_DELETION_FIELD))
 }
 
 /// The time that the clocks of more than half of all nodes have reached. One that was not heard of lately has reached none.
-fn reached_by_most(
+fn majority_time(
     map: &ClusterMap,
-    heard: &BTreeMap<NodeId, LastHeartbeat>,
+    heartbeats: &BTreeMap<NodeId, LastHeartbeat>,
     now: Instant,
-    lately: Duration,
+    max_age: Duration,
 ) -> Option<u64> {
     let clock = |node: &NodeId| {
-        let (showed_ms, at) = heard.get(node)?.clock.filter(|(showed_ms, _)| *showed_ms >= EARLIEST_MS)?;
+        let (showed_ms, at) =
+            heartbeats.get(node)?.clock.filter(|(showed_ms, _)| *showed_ms >= EARLIEST_MS)?;
         let age = now.saturating_duration_since(at);
-        (age <= lately).then(|| showed_ms.saturating_add(age.as_millis() as u64))
+        (age <= max_age).then(|| showed_ms.saturating_add(age.as_millis() as u64))
     };
-    let here = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
-    let mut clocks: Vec<Option<u64>> = here.map(|(node, _)| clock(node)).collect();
+    let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
+    let mut clocks: Vec<Option<u64>> = members.map(|(node, _)| clock(node)).collect();
     clocks.sort_unstable();
-    let more_than_half = clocks.len() / 2 + 1;
-    clocks.iter().rev().nth(more_than_half - 1).copied().flatten()
+    let majority = clocks.len() / 2 + 1;
+    clocks.iter().rev().nth(majority - 1).copied().flatten()
 }
 
 /// How the cluster's time went while this replica ran.
 #[derive(Default)]
-struct Course {
+struct TimeTracker {
     /// The time, and since when this replica knows it.
     known: Option<(u64, Instant)>,
     /// It was made when this replica learned of it, and is not what a log or a snapshot told of the past.
     is_fresh: bool,
 }
 
-impl Course {
+impl TimeTracker {
     /// Looks at what was committed.
-    fn see(&mut self, time_ms: u64, now: Instant) {
+    fn observe(&mut self, time_ms: u64, now: Instant) {
         match self.known {
             Some((known_ms, _)) if time_ms <= known_ms => {}
             Some((known_ms, since)) => {
                 // Who catches up with a log sees the time go far faster.
-                let watched = now.saturating_duration_since(since) + 2 * LOOK_EVERY.scaled();
+                let watched = now.saturating_duration_since(since) + 2 * POLL_INTERVAL.scaled();
                 // Who has watched it once goes on: one step that was heard of late, and the next in time, are no jump.
-                self.is_fresh |= time_ms - known_ms <= limit(watched);
+                self.is_fresh |= time_ms - known_ms <= max_advance_ms(watched);
                 self.known = Some((time_ms, now));
             }
             None => self.known = Some((time_ms, now)),
@@ -145,7 +150,7 @@ impl Course {
 
     fn is_due(&self, now: Instant) -> bool {
         let is_old = |(time_ms, since): (u64, Instant)| {
-            time_ms == 0 || now.saturating_duration_since(since) >= TOLD_EVERY.scaled()
+            time_ms == 0 || now.saturating_duration_since(since) >= COMMIT_INTERVAL.scaled()
         };
         self.known.is_none_or(is_old)
     }
@@ -153,25 +158,25 @@ impl Course {
     /// What the time becomes when the nodes have reached this one.
     fn next(&self, reached_ms: u64, now: Instant) -> Option<u64> {
         let (known_ms, since) = self.known?;
-        let most = if self.is_fresh {
-            known_ms.saturating_add(limit(now.saturating_duration_since(since)))
+        let max_ms = if self.is_fresh {
+            known_ms.saturating_add(max_advance_ms(now.saturating_duration_since(since)))
         } else {
             u64::MAX
         };
-        Some(reached_ms.min(most)).filter(|next| *next > known_ms)
+        Some(reached_ms.min(max_ms)).filter(|next| *next > known_ms)
     }
 }
 
 /// How far the time may go while so much passes here, milliseconds.
-fn limit(passed: Duration) -> u64 {
-    (passed * FASTEST).as_millis() as u64
+fn max_advance_ms(elapsed: Duration) -> u64 {
+    (elapsed * SPEEDUP_MAX).as_millis() as u64
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use tenfour_metadata_client::api::cluster::{
-        CollectProgress, Identities, ObjectLock, RepairProgress, ScrubProgress,
+        GcProgress, Identities, ObjectLock, RepairProgress, ScrubProgress,
     };
     use tenfour_placement::Node;
     use tenfour_types::{BucketId, Versioning};
@@ -179,7 +184,7 @@ mod tests {
     /// Noon of some day.
     const NOON_MS: u64 = EARLIEST_MS + 400 * DAY_MS + DAY_MS / 2;
     const DAY_MS: u64 = 86_400_000;
-    const LATELY: Duration = Duration::from_secs(3);
+    const MAX_AGE: Duration = Duration::from_secs(3);
 
     fn secs(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
@@ -188,30 +193,30 @@ mod tests {
     /// What nodes have reached whose clocks show these times; `None`: one that is silent.
     fn reached(clocks: &[Option<u64>]) -> Option<u64> {
         let now = Instant::now() + secs(100);
-        let (mut map, mut heard) = (ClusterMap::default(), BTreeMap::new());
+        let (mut map, mut heartbeats) = (ClusterMap::default(), BTreeMap::new());
         for (id, clock) in (1..).map(NodeId).zip(clocks) {
             let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
             map.nodes.insert(id, node);
             let at = if clock.is_some() { now - secs(2) } else { now - secs(4) };
             let last = LastHeartbeat {
                 at,
-                served: Some(at),
+                last_serving: Some(at),
                 poisoned: Vec::new(),
                 repair: RepairProgress::default(),
-                collect: CollectProgress::default(),
+                gc: GcProgress::default(),
                 scrub: ScrubProgress::default(),
                 targets: Vec::new(),
-                disks_out: Vec::new(),
-                figures: Vec::new(),
+                offline_disks: Vec::new(),
+                metrics: Vec::new(),
                 clock: Some((clock.unwrap_or(NOON_MS), at)),
             };
-            heard.insert(id, last);
+            heartbeats.insert(id, last);
         }
-        reached_by_most(&map, &heard, now, LATELY)
+        majority_time(&map, &heartbeats, now, MAX_AGE)
     }
 
     #[test]
-    fn no_clock_alone_sets_the_time_forward_or_back() {
+    fn single_clock_cannot_move_cluster_time() {
         let right = Some(NOON_MS);
         // Each told it two seconds ago.
         let noon = Some(NOON_MS + 2000);
@@ -230,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_silent_or_was_never_set_has_reached_nothing() {
+    fn silent_nodes_and_unset_clocks_do_not_count() {
         let (right, unset, ahead) = (Some(NOON_MS), Some(5 * DAY_MS), Some(NOON_MS + DAY_MS));
         assert_eq!(reached(&[]), None);
         assert_eq!(reached(&[right, None]), None);
@@ -241,41 +246,41 @@ mod tests {
     }
 
     #[test]
-    fn clocks_that_jump_together_win_as_much_again_as_they_are_wrong_for() {
-        let began = Instant::now();
-        let at = |seconds| began + secs(seconds);
-        let mut course = Course::default();
-        course.see(0, began);
-        assert!(course.is_due(began));
-        assert_eq!(course.next(NOON_MS, began), Some(NOON_MS), "nobody knows better");
-        course.set(NOON_MS, began);
-        assert!(!course.is_due(at(29)) && course.is_due(at(30)));
+    fn time_advances_at_most_twice_as_fast_after_clock_jump() {
+        let started = Instant::now();
+        let at = |seconds| started + secs(seconds);
+        let mut tracker = TimeTracker::default();
+        tracker.observe(0, started);
+        assert!(tracker.is_due(started));
+        assert_eq!(tracker.next(NOON_MS, started), Some(NOON_MS), "nobody knows better");
+        tracker.set(NOON_MS, started);
+        assert!(!tracker.is_due(at(29)) && tracker.is_due(at(30)));
         let ahead = NOON_MS + 3650 * DAY_MS;
         let mut time = NOON_MS;
-        for turn in 1..=120 {
-            time = course.next(ahead, at(30 * turn)).unwrap();
-            course.set(time, at(30 * turn));
+        for round in 1..=120 {
+            time = tracker.next(ahead, at(30 * round)).unwrap();
+            tracker.set(time, at(30 * round));
         }
         assert_eq!(time, NOON_MS + 2 * 3_600_000, "one hour later");
         // They are right again: the time waits for them.
-        assert_eq!(course.next(NOON_MS + 3_630_000, at(3630)), None);
-        assert_eq!(course.next(NOON_MS + 7_230_000, at(7230)), Some(NOON_MS + 7_230_000));
+        assert_eq!(tracker.next(NOON_MS + 3_630_000, at(3630)), None);
+        assert_eq!(tracker.next(NOON_MS + 7_230_000, at(7230)), Some(NOON_MS + 7_230_000));
     }
 
     #[test]
-    fn a_new_leader_goes_by_what_it_saw_and_one_that_saw_nothing_by_the_nodes() {
-        let began = Instant::now();
-        let at = |seconds| began + secs(seconds);
-        let (mut follower, mut started) = (Course::default(), Course::default());
-        for turn in 0..3u64 {
-            follower.see(NOON_MS + 30_000 * turn, at(30 * turn));
-            follower.see(NOON_MS + 30_000 * turn, at(30 * turn + 1));
+    fn new_leader_uses_observed_time_or_else_node_clocks() {
+        let start_time = Instant::now();
+        let at = |seconds| start_time + secs(seconds);
+        let (mut follower, mut started) = (TimeTracker::default(), TimeTracker::default());
+        for round in 0..3u64 {
+            follower.observe(NOON_MS + 30_000 * round, at(30 * round));
+            follower.observe(NOON_MS + 30_000 * round, at(30 * round + 1));
         }
         let ahead = NOON_MS + DAY_MS;
         assert_eq!(follower.next(ahead, at(90)), Some(NOON_MS + 60_000 + 60_000));
         // Reads a log of which the last entry is a month old.
-        for turn in 0..3u64 {
-            started.see(NOON_MS + 30_000 * turn, at(turn));
+        for round in 0..3u64 {
+            started.observe(NOON_MS + 30_000 * round, at(round));
         }
         let month = NOON_MS + 30 * DAY_MS;
         assert_eq!(started.next(month, at(40)), Some(month));
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn only_object_lock_and_rules_and_keys_that_end_go_by_the_time() {
+    fn time_is_needed_only_for_object_lock_lifecycle_and_key_deletion() {
         let mut config = Config::default();
         let mut has = |settings: BucketSettings| {
             config.settings.insert(BucketId(1), Arc::new(settings));
@@ -307,12 +312,12 @@ mod tests {
     }
 
     #[test]
-    fn a_step_that_is_heard_of_late_ends_no_watch() {
-        let (mut course, begun) = (Course::default(), Instant::now());
-        for (step, heard_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
-            course.see(NOON_MS + step * 60_000, begun + secs(heard_s));
+    fn late_observed_commit_keeps_rate_limit() {
+        let (mut tracker, started) = (TimeTracker::default(), Instant::now());
+        for (step, observed_s) in [(0, 0), (1, 30), (2, 63), (3, 90)] {
+            tracker.observe(NOON_MS + step * 60_000, started + secs(observed_s));
         }
-        let next = course.next(NOON_MS + 40 * DAY_MS, begun + secs(120));
+        let next = tracker.next(NOON_MS + 40 * DAY_MS, started + secs(120));
         assert!(next.is_some_and(|next| next <= NOON_MS + 4 * 60_000), "{next:?}");
     }
 }

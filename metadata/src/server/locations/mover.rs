@@ -2,12 +2,12 @@
 //!
 //! It keeps no state that matters. Each step follows from who the members of the group are now, by the word of the group's own leader; so a new leader goes on,
 //! and nothing depends on who was lost in between. A request that comes late, or twice, changes nothing. What it remembers is which moves do not go on
-//! ([`Stalled`]): these it gives up, as an operator can.
+//! ([`StalledMoves`]): these it gives up, as an operator can.
 
 use super::plan::{self, Step};
-use super::stalled::Stalled;
+use super::stalled::StalledMoves;
 use crate::server::Core;
-use crate::server::cluster::View;
+use crate::server::cluster::ClusterView;
 use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -19,67 +19,69 @@ use tenfour_types::{HostPort, LogLimiter, MetaGroupId, Scaled};
 
 const LOOK_EVERY: Duration = Duration::from_millis(300);
 /// Where groups are is asked so often, while none moves.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const LOCATION_SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// The leader of a group answers within this, or is asked again.
-const ASK_DEADLINE: Duration = Duration::from_secs(5);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Between two groups that move by themselves clients have the replicas for so long.
-const REST: Duration = Duration::from_secs(10);
+const MOVE_COOLDOWN: Duration = Duration::from_secs(10);
 
 pub(in crate::server) async fn run(core: Arc<Core>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.introduction.key.clone(),
+        cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: ASK_DEADLINE,
+        deadline: QUERY_TIMEOUT,
     });
-    let (mut asked, mut rests_since, mut told) = (None, Instant::now(), LogLimiter::default());
-    let mut stalled = Stalled::default();
+    let (mut last_sync, mut idle_since, mut log_limiter) = (None, Instant::now(), LogLimiter::default());
+    let mut stalled = StalledMoves::default();
     loop {
         tokio::time::sleep(LOOK_EVERY.scaled()).await;
-        let Ok(view) = core.cluster.local() else { continue };
-        let Some(locations) = view.locations.as_ref().filter(|_| core.leads(0)) else {
-            (asked, rests_since, stalled) = (None, Instant::now(), Stalled::default());
+        let Ok(view) = core.cluster.local_view() else { continue };
+        let Some(locations) = view.locations.as_ref().filter(|_| core.is_leader(0)) else {
+            (last_sync, idle_since, stalled) = (None, Instant::now(), StalledMoves::default());
             continue;
         };
         let done = if let Some(current) = &locations.current {
-            rests_since = Instant::now();
-            go_on(&core, &metadata, current, &mut stalled, rests_since).await
-        } else if asked.is_none_or(|asked: Instant| asked.elapsed() >= ASK_EVERY.scaled()) {
-            asked = Some(Instant::now());
-            note_all(&core, &metadata, &view, locations).await
-        } else if rests_since.elapsed() >= REST.scaled() {
-            rests_since = Instant::now();
-            spread(&core, &metadata, &view, locations, &stalled).await
+            idle_since = Instant::now();
+            advance_move(&core, &metadata, current, &mut stalled, idle_since).await
+        } else if last_sync
+            .is_none_or(|last_sync: Instant| last_sync.elapsed() >= LOCATION_SYNC_INTERVAL.scaled())
+        {
+            last_sync = Some(Instant::now());
+            sync_locations(&core, &metadata, &view, locations).await
+        } else if idle_since.elapsed() >= MOVE_COOLDOWN.scaled() {
+            idle_since = Instant::now();
+            rebalance(&core, &metadata, &view, locations, &stalled).await
         } else {
             Ok(())
         };
-        if let Err(why) = done.map_err(|error| error.to_string())
-            && let Some(left_out) = told.admit(&why, Instant::now())
+        if let Err(reason) = done.map_err(|error| error.to_string())
+            && let Some(left_out) = log_limiter.admit(&reason, Instant::now())
         {
-            tracing::warn!(why, left_out, "where metadata groups are changes later");
+            tracing::warn!(why = reason, left_out, "where metadata groups are changes later");
         }
     }
 }
 
 /// Takes the next step of a move, and gives the move up when that was refused for too long.
-async fn go_on(
+async fn advance_move(
     core: &Core,
     metadata: &Metadata,
     current: &GroupMove,
-    stalled: &mut Stalled,
+    stalled: &mut StalledMoves,
     now: Instant,
 ) -> Result<(), MetadataError> {
     let done = take_step(core, metadata, current, stalled).await;
-    if stalled.is_over(current, &done, now)
+    if stalled.should_abort(current, &done, now)
         && is_current(core, current)
-        && let Err(why) = &done
+        && let Err(reason) = &done
     {
         let GroupMove { group, from, to, .. } = *current;
         tracing::warn!(
-            %group, from, to, %why,
+            %group, from, to, why = %reason,
             "the move of a metadata group is given up: it was refused for ten minutes"
         );
-        decide(core, ClusterCommand::CancelMove).await;
+        commit_command(core, ClusterCommand::CancelMove).await;
     }
     done
 }
@@ -88,7 +90,7 @@ async fn take_step(
     core: &Core,
     metadata: &Metadata,
     current: &GroupMove,
-    stalled: &Stalled,
+    stalled: &StalledMoves,
 ) -> Result<(), MetadataError> {
     let GroupMove { group, from, to, .. } = *current;
     // Voters that change just now are settled by whoever changes them, or by the group's leader.
@@ -96,13 +98,13 @@ async fn take_step(
     match plan::step(&members, current) {
         Step::Join => {
             let address = address_of(core, to)?;
-            if !stalled.is_refused() {
+            if !stalled.is_rejected() {
                 tracing::info!(%group, from, to, "a metadata group moves");
             }
             // A large group takes long to learn.
             tokio::select! {
-                taught = metadata.teach(group, to, address) => taught?,
-                () = has_changed(core, current) => return Ok(()),
+                taught = metadata.add_learner_to_group(group, to, address) => taught?,
+                () = wait_for_change(core, current) => return Ok(()),
             }
             // Whatever became of the group meanwhile: this change is made to the members that were looked at, or not at all.
             let now = metadata.members_of(group).await?.filter(|now| now.learners.contains(&to));
@@ -112,39 +114,40 @@ async fn take_step(
                 metadata.change_voters_at(group, now.since, Some(to), from).await?;
             }
         }
-        Step::TakeBack => metadata.change_voters_at(group, members.since, None, to).await?,
-        Step::Note => {
+        Step::RollBack => metadata.change_voters_at(group, members.since, None, to).await?,
+        Step::Finish => {
             tracing::info!(%group, voters = ?members.voters, "a metadata group is where it is to be");
             let (replicas, since) = (members.voters, members.since);
-            decide(core, ClusterCommand::GroupLocated { group, replicas, since }).await;
+            commit_command(core, ClusterCommand::GroupLocated { group, replicas, since }).await;
         }
     }
     Ok(())
 }
 
 fn address_of(core: &Core, replica: u64) -> Result<HostPort, MetadataError> {
-    let unknown = || MetadataError::Refused(format!("replica {replica} is not in group 0: add it first"));
+    let unknown = || MetadataError::Rejected(format!("replica {replica} is not in group 0: add it first"));
     core.member(replica).and_then(|known| known.address.parse().ok()).ok_or_else(unknown)
 }
 
 /// Whether a move is still the one that is under way, and this replica's to see to.
 fn is_current(core: &Core, current: &GroupMove) -> bool {
-    let is_it =
-        |view: Arc<View>| view.locations.as_ref().and_then(|all| all.current.as_ref()) == Some(current);
-    core.leads(0) && core.cluster.local().is_ok_and(is_it)
+    let is_same_move = |view: Arc<ClusterView>| {
+        view.locations.as_ref().and_then(|all| all.current.as_ref()) == Some(current)
+    };
+    core.is_leader(0) && core.cluster.local_view().is_ok_and(is_same_move)
 }
 
-async fn has_changed(core: &Core, current: &GroupMove) {
+async fn wait_for_change(core: &Core, current: &GroupMove) {
     while is_current(core, current) {
         tokio::time::sleep(LOOK_EVERY.scaled()).await;
     }
 }
 
 /// Notes where groups are that were changed by other means: by an operator, or because a replica has lost its store.
-async fn note_all(
+async fn sync_locations(
     core: &Core,
     metadata: &Metadata,
-    view: &View,
+    view: &ClusterView,
     locations: &Locations,
 ) -> Result<(), MetadataError> {
     let mut failed = Ok(());
@@ -159,19 +162,19 @@ async fn note_all(
         };
         if locations.groups.get(&group).is_none_or(|known| known.replicas != members.voters) {
             let (replicas, since) = (members.voters, members.since);
-            decide(core, ClusterCommand::GroupLocated { group, replicas, since }).await;
+            commit_command(core, ClusterCommand::GroupLocated { group, replicas, since }).await;
         }
     }
     failed
 }
 
 /// Begins to move a group to a replica that has fewer, if there is one.
-async fn spread(
+async fn rebalance(
     core: &Core,
     metadata: &Metadata,
-    view: &View,
+    view: &ClusterView,
     locations: &Locations,
-    stalled: &Stalled,
+    stalled: &StalledMoves,
 ) -> Result<(), MetadataError> {
     let all_known = view.overview.index_groups.iter().all(|group| locations.groups.contains_key(group));
     if !locations.is_spread || !all_known || view.splits.current.is_some() {
@@ -183,66 +186,66 @@ async fn spread(
     let is_ready = |groups: &[GroupStatus]| {
         groups.iter().any(|view| view.group.0 == 0 && view.applied_index >= zero && !view.voters.is_empty())
     };
-    let there = status.replicas.iter().filter(|(_, replica)| is_ready(&replica.groups));
-    let may_have = |id: &u64| core.member(*id).is_some() && !stalled.avoids(*id, Instant::now());
-    let hosts: BTreeSet<u64> = there.map(|(_, replica)| replica.replica).filter(may_have).collect();
-    if let Some((group, from, to)) = plan::next(&locations.groups, &hosts) {
-        decide(core, ClusterCommand::MoveGroup { group, from, to }).await;
+    let ready = status.replicas.iter().filter(|(_, replica)| is_ready(&replica.groups));
+    let is_eligible = |id: &u64| core.member(*id).is_some() && !stalled.avoids(*id, Instant::now());
+    let hosts: BTreeSet<u64> = ready.map(|(_, replica)| replica.replica).filter(is_eligible).collect();
+    if let Some((group, from, to)) = plan::next_move(&locations.groups, &hosts) {
+        commit_command(core, ClusterCommand::MoveGroup { group, from, to }).await;
     }
     Ok(())
 }
 
-async fn decide(core: &Core, command: ClusterCommand) {
+async fn commit_command(core: &Core, command: ClusterCommand) {
     if let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) {
-        let _ = core.cluster_group().commit_here(Bytes::from(envelope)).await;
+        let _ = core.cluster_group().commit_local(Bytes::from(envelope)).await;
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
     use std::collections::BTreeMap;
     use tokio::time::{sleep, timeout};
 
     fn locations(core: &Core) -> Locations {
-        core.cluster.local().unwrap().locations.clone().unwrap_or_default()
+        core.cluster.local_view().unwrap().locations.clone().unwrap_or_default()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_move_to_a_replica_that_does_not_answer_is_given_up_after_ten_minutes() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn move_to_unresponsive_replica_is_aborted_after_ten_minutes() {
+        let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (2, free_address())]);
-        let one = start(1, &BTreeMap::from([(1, peers[&1])]), folder.path()).await;
-        let two = start(2, &peers, folder.path()).await;
+        let one = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
+        let two = start(2, &peers, dir.path()).await;
         let (core, group) = (&one.core, MetaGroupId(1));
-        let key = core.introduction.key.clone();
+        let key = core.identity.key.clone();
         let metadata = Metadata::unconnected(&MetadataConfig::new(core.hello.cluster, key, vec![peers[&1]]));
-        let given_up = async {
-            while metadata.teach(MetaGroupId(0), 2, peers[&2].into()).await.is_err() {
-                sleep(PAUSE).await;
+        let aborted = async {
+            while metadata.add_learner_to_group(MetaGroupId(0), 2, peers[&2].into()).await.is_err() {
+                sleep(POLL_INTERVAL).await;
             }
             two.shutdown().await;
             let current = loop {
-                decide(core, ClusterCommand::MoveGroup { group, from: 1, to: 2 }).await;
+                commit_command(core, ClusterCommand::MoveGroup { group, from: 1, to: 2 }).await;
                 match locations(core).current {
                     Some(current) => break current,
-                    None => sleep(PAUSE).await,
+                    None => sleep(POLL_INTERVAL).await,
                 }
             };
-            let (mut stalled, begun, mut minutes) = (Stalled::default(), Instant::now(), 0u32);
+            let (mut stalled, started, mut minutes) = (StalledMoves::default(), Instant::now(), 0u32);
             while locations(core).current.as_ref() == Some(&current) {
-                let now = begun + minutes * Duration::from_secs(60);
-                let _refused = go_on(core, &metadata, &current, &mut stalled, now).await;
+                let now = started + minutes * Duration::from_secs(60);
+                let _rejected = advance_move(core, &metadata, &current, &mut stalled, now).await;
                 minutes += 1;
             }
             // The replica itself, which has waited for a moment only, does what is left.
             while locations(core).current.is_some() {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             minutes
         };
-        let minutes = timeout(PATIENCE, given_up).await.unwrap();
+        let minutes = timeout(TIMEOUT, aborted).await.unwrap();
         assert!(minutes > 10, "after {minutes} minutes");
         assert_eq!(locations(core).groups[&group].replicas, BTreeSet::from([1]));
         one.shutdown().await;

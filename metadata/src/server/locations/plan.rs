@@ -11,38 +11,40 @@ pub(super) enum Step {
     /// The new replica learns the group, and then votes in the place of the old one.
     Join,
     /// The new replica, which only learns, leaves again.
-    TakeBack,
+    RollBack,
     /// It is over: the group is where it is now.
-    Note,
+    Finish,
 }
 
 /// By who the members of the group are now, whatever was done before.
 pub(super) fn step(members: &Members, current: &GroupMove) -> Step {
-    let GroupMove { from, to, is_given_up, .. } = current;
-    let may_go_on = members.voters.contains(from) && !members.voters.contains(to);
-    match (may_go_on, members.learners.contains(to)) {
+    let GroupMove { from, to, is_cancelled: is_given_up, .. } = current;
+    let can_continue = members.voters.contains(from) && !members.voters.contains(to);
+    match (can_continue, members.learners.contains(to)) {
         (true, _) if !is_given_up => Step::Join,
         // The old one may have left for another reason.
-        (_, true) => Step::TakeBack,
-        _ => Step::Note,
+        (_, true) => Step::RollBack,
+        _ => Step::Finish,
     }
 }
 
 /// The next group to move, from where, and to where: from a replica with many groups to one that has fewer, as long as that makes a difference.
 /// The newest group goes first.
-pub(super) fn next(
+pub(super) fn next_move(
     groups: &BTreeMap<MetaGroupId, Location>,
     hosts: &BTreeSet<u64>,
 ) -> Option<(MetaGroupId, u64, u64)> {
     let has = |host: u64| groups.values().filter(|location| location.replicas.contains(&host)).count();
     let mut by_load: Vec<(usize, u64)> = hosts.iter().map(|host| (has(*host), *host)).collect();
     by_load.sort_unstable();
-    for (few, to) in &by_load {
-        for (many, from) in by_load.iter().rev().take_while(|(many, _)| *many > few + 1) {
+    for (target_load, to) in &by_load {
+        for (source_load, from) in
+            by_load.iter().rev().take_while(|(source_load, _)| *source_load > target_load + 1)
+        {
             let may_move =
                 |location: &Location| location.replicas.contains(from) && !location.replicas.contains(to);
             if let Some((group, _)) = groups.iter().rev().find(|(_, location)| may_move(location)) {
-                tracing::debug!(%group, many, few, "a metadata group is to be elsewhere");
+                tracing::debug!(%group, many = source_load, few = target_load, "a metadata group is to be elsewhere");
                 return Some((*group, *from, *to));
             }
         }
@@ -61,57 +63,57 @@ mod tests {
     use tenfour_types::ClusterId;
 
     /// What a leader of group 0 has asked for, which may happen long after it was replaced.
-    enum Asked {
-        Teach(GroupMove),
-        Change { since: u64, joins: Option<u64>, leaves: u64 },
-        Note(Members),
+    enum DelayedRequest {
+        AddLearner(GroupMove),
+        Change { since: u64, added: Option<u64>, removed: u64 },
+        Finish(Members),
     }
 
-    struct Simulated {
-        zero: MemoryTable,
+    struct Simulation {
+        group_0: MemoryTable,
         members: Members,
     }
 
-    impl Simulated {
+    impl Simulation {
         fn new() -> Self {
-            let mut this = Self { zero: MemoryTable::default(), members: members(&[1, 2, 3], &[]) };
+            let mut this = Self { group_0: MemoryTable::default(), members: members(&[1, 2, 3], &[]) };
             this.run(&ClusterCommand::Bootstrap { cluster: ClusterId([1; 16]), index_groups: 1, root: None });
             this
         }
 
         fn run(&mut self, command: &ClusterCommand) {
-            let _refused_or_not = apply_cluster(&mut self.zero, None, command).unwrap().reply;
+            let _rejected_or_not = apply_cluster(&mut self.group_0, None, command).unwrap().reply;
         }
 
         fn current(&self) -> Option<GroupMove> {
-            locations(&self.zero).unwrap()?.current
+            locations(&self.group_0).unwrap()?.current
         }
 
         /// What a leader does that sees things as they are.
-        fn ask(&self) -> Option<Asked> {
+        fn next_request(&self) -> Option<DelayedRequest> {
             let (current, members) = (self.current()?, self.members.clone());
             let GroupMove { from, to, .. } = current;
             Some(match step(&members, &current) {
-                Step::Join if !members.learners.contains(&to) => Asked::Teach(current),
-                Step::Join => Asked::Change { since: members.since, joins: Some(to), leaves: from },
-                Step::TakeBack => Asked::Change { since: members.since, joins: None, leaves: to },
-                Step::Note => Asked::Note(members),
+                Step::Join if !members.learners.contains(&to) => DelayedRequest::AddLearner(current),
+                Step::Join => DelayedRequest::Change { since: members.since, added: Some(to), removed: from },
+                Step::RollBack => DelayedRequest::Change { since: members.since, added: None, removed: to },
+                Step::Finish => DelayedRequest::Finish(members),
             })
         }
 
-        fn happen(&mut self, asked: Asked) {
-            match asked {
-                Asked::Teach(GroupMove { to, .. }) if !self.members.has(to) => {
+        fn apply(&mut self, request: DelayedRequest) {
+            match request {
+                DelayedRequest::AddLearner(GroupMove { to, .. }) if !self.members.contains(to) => {
                     self.members.learners.insert(to);
                     self.members.since += 1;
                 }
-                Asked::Change { since, joins, leaves } if since == self.members.since => {
-                    self.members.voters.remove(&leaves);
-                    self.members.voters.extend(joins);
-                    self.members.learners.retain(|learner| *learner != leaves && Some(*learner) != joins);
+                DelayedRequest::Change { since, added, removed } if since == self.members.since => {
+                    self.members.voters.remove(&removed);
+                    self.members.voters.extend(added);
+                    self.members.learners.retain(|learner| *learner != removed && Some(*learner) != added);
                     self.members.since += 1;
                 }
-                Asked::Note(Members { since, voters: replicas, .. }) => {
+                DelayedRequest::Finish(Members { since, voters: replicas, .. }) => {
                     self.run(&ClusterCommand::GroupLocated { group: MetaGroupId(1), replicas, since });
                 }
                 _ => {}
@@ -121,10 +123,10 @@ mod tests {
     }
 
     #[test]
-    fn a_group_keeps_its_number_of_voters_whoever_is_replaced_while_it_moves() {
+    fn voter_count_is_preserved_across_leader_changes_during_move() {
         for seed in 0..500 {
             let mut random = StdRng::seed_from_u64(seed);
-            let (mut simulated, mut late) = (Simulated::new(), Vec::new());
+            let (mut simulated, mut late) = (Simulation::new(), Vec::new());
             for _ in 0..200 {
                 match random.random_range(0..10) {
                     0 => {
@@ -132,21 +134,21 @@ mod tests {
                         simulated.run(&ClusterCommand::MoveGroup { group: MetaGroupId(1), from, to });
                     }
                     1 if random.random_ratio(1, 4) => simulated.run(&ClusterCommand::CancelMove),
-                    1..=5 => late.extend(simulated.ask()),
+                    1..=5 => late.extend(simulated.next_request()),
                     _ if late.is_empty() => {}
                     _ => {
-                        let asked = late.swap_remove(random.random_range(0..late.len()));
-                        simulated.happen(asked);
+                        let request = late.swap_remove(random.random_range(0..late.len()));
+                        simulated.apply(request);
                     }
                 }
             }
             // Left alone, the last leader brings it to an end.
             for _ in 0..10 {
-                simulated.ask().into_iter().for_each(|asked| simulated.happen(asked));
+                simulated.next_request().into_iter().for_each(|request| simulated.apply(request));
             }
             assert_eq!(simulated.current(), None, "seed {seed}");
-            let noted = locations(&simulated.zero).unwrap().unwrap_or_default();
-            let known = noted.groups.get(&MetaGroupId(1)).map(|location| &location.replicas);
+            let recorded = locations(&simulated.group_0).unwrap().unwrap_or_default();
+            let known = recorded.groups.get(&MetaGroupId(1)).map(|location| &location.replicas);
             assert!(known.is_none_or(|known| *known == simulated.members.voters), "seed {seed}");
         }
     }
@@ -157,39 +159,39 @@ mod tests {
     }
 
     #[test]
-    fn a_move_goes_on_from_whatever_was_done_before() {
-        let going = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_given_up: false };
-        let given_up = GroupMove { is_given_up: true, ..going.clone() };
-        for (now, goes_on, goes_back) in [
-            (members(&[1, 2, 3], &[]), Step::Join, Step::Note),
-            (members(&[1, 2, 3], &[4]), Step::Join, Step::TakeBack),
-            (members(&[2, 3, 4], &[]), Step::Note, Step::Note),
+    fn move_resumes_from_any_membership() {
+        let active = GroupMove { group: MetaGroupId(2), from: 1, to: 4, is_cancelled: false };
+        let aborted = GroupMove { is_cancelled: true, ..active.clone() };
+        for (now, forward_step, rollback_step) in [
+            (members(&[1, 2, 3], &[]), Step::Join, Step::Finish),
+            (members(&[1, 2, 3], &[4]), Step::Join, Step::RollBack),
+            (members(&[2, 3, 4], &[]), Step::Finish, Step::Finish),
             // An operator has put another one in the old one's place meanwhile.
-            (members(&[2, 3, 5], &[4]), Step::TakeBack, Step::TakeBack),
-            (members(&[2, 3, 5], &[]), Step::Note, Step::Note),
-            (members(&[1, 2, 3, 4], &[]), Step::Note, Step::Note),
+            (members(&[2, 3, 5], &[4]), Step::RollBack, Step::RollBack),
+            (members(&[2, 3, 5], &[]), Step::Finish, Step::Finish),
+            (members(&[1, 2, 3, 4], &[]), Step::Finish, Step::Finish),
         ] {
-            assert_eq!((step(&now, &going), step(&now, &given_up)), (goes_on, goes_back), "{now:?}");
+            assert_eq!((step(&now, &active), step(&now, &aborted)), (forward_step, rollback_step), "{now:?}");
         }
     }
 
     #[test]
-    fn groups_spread_until_nobody_has_two_more_than_another() {
+    fn groups_rebalance_until_loads_differ_by_at_most_one() {
         for (hosts, count) in [(4, 2), (4, 8), (7, 5), (100, 64), (3, 9)] {
             let hosts: BTreeSet<u64> = (1..=hosts).collect();
             let location = || Location { replicas: [1, 2, 3].into(), since: 1 };
             let mut groups: BTreeMap<_, _> =
                 (1..=count).map(|group| (MetaGroupId(group), location())).collect();
             let mut moves = 0;
-            while let Some((group, from, to)) = next(&groups, &hosts) {
+            while let Some((group, from, to)) = next_move(&groups, &hosts) {
                 let replicas = &mut groups.get_mut(&group).unwrap().replicas;
                 assert!(replicas.remove(&from) && replicas.insert(to));
                 moves += 1;
                 assert!(moves <= 3 * usize::from(count), "it never ends");
             }
             let has = |host: &u64| groups.values().filter(|group| group.replicas.contains(host)).count();
-            let (least, most) = (hosts.iter().map(has).min().unwrap(), hosts.iter().map(has).max().unwrap());
-            assert!(most <= least + 1, "{count} groups on {} hosts: {least} to {most}", hosts.len());
+            let (min, max) = (hosts.iter().map(has).min().unwrap(), hosts.iter().map(has).max().unwrap());
+            assert!(max <= min + 1, "{count} groups on {} hosts: {min} to {max}", hosts.len());
             assert!(groups.values().all(|group| group.replicas.len() == 3));
         }
     }

@@ -5,17 +5,17 @@
 //! an earlier one. Who asks gets the number of the last fence with it, and so can tell whether the groups that it has frozen fit
 //! each other. An export ends with its connection, by a word of who asked for it, or when nobody has asked for more in a day.
 
-use crate::raft::{Failure, Tables};
+use crate::raft::{RequestError, Tables};
 use crate::raft_types::SnapshotStream;
 use crate::server::Core;
 use crate::server::service::request::Request;
-use crate::state::{fenced_number, query_cluster};
+use crate::state::{last_fence, query_cluster};
 use crate::table::{TableError, write_increment};
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tenfour_metadata_client::net::{Begun, ExportAt, ExportRequest};
+use tenfour_metadata_client::net::{ExportOptions, ExportRequest, ExportStarted};
 use tenfour_types::Scaled;
 use tokio::sync::mpsc;
 
@@ -30,85 +30,85 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 #[derive(Default)]
 pub(crate) struct Exports(Mutex<HashMap<u64, mpsc::Sender<Request>>>);
 
-pub(in crate::server) async fn serve(asked: Request) {
-    match asked.frame.decode::<ExportRequest>() {
-        Some(ExportRequest::Begin) => begin(asked).await,
+pub(in crate::server) async fn serve(request: Request) {
+    match request.frame.decode::<ExportRequest>() {
+        Some(ExportRequest::Begin) => begin(request).await,
         Some(ExportRequest::Next(export)) => {
-            let task = asked.core.exports.0.lock().get(&export).cloned();
+            let task = request.core.exports.0.lock().get(&export).cloned();
             match task {
                 Some(task) => {
-                    if let Err(error) = task.try_send(asked) {
-                        error.into_inner().fail(&Failure::Busy);
+                    if let Err(error) = task.try_send(request) {
+                        error.into_inner().fail(&RequestError::Busy);
                     }
                 }
-                None => asked.refuse("the export is over: begin another one"),
+                None => request.reject("the export is over: begin another one"),
             }
         }
         Some(ExportRequest::End(export)) => {
             // Its task ends when nobody can ask it any more.
-            asked.core.exports.0.lock().remove(&export);
-            asked.done(&());
+            request.core.exports.0.lock().remove(&export);
+            request.respond(&());
         }
-        Some(ExportRequest::BeginAt(wanted)) => begin_at(asked, wanted).await,
-        Some(ExportRequest::Forget(upto)) => {
-            let tables = asked.core.group(asked.frame.group).map(|group| group.machine.tables());
+        Some(ExportRequest::BeginAt(options)) => begin_at(request, options).await,
+        Some(ExportRequest::TrimChangeLog(upto)) => {
+            let tables = request.core.group(request.frame.group).map(|group| group.machine.tables());
             // What cannot be removed now goes with the next word.
             tokio::task::spawn_blocking(move || {
                 if let Some(Tables::Index(store)) = tables.as_deref() {
-                    let _ = store.forget_changed(upto);
+                    let _ = store.trim_change_log(upto);
                 }
             });
-            asked.done(&());
+            request.respond(&());
         }
-        None => asked.refuse("the request for an export is not readable"),
+        None => request.reject("the request for an export is not readable"),
     }
 }
 
 /// Freezes the group, and serves what is frozen until its end.
-async fn begin(asked: Request) {
-    let (core, group) = (Arc::clone(&asked.core), asked.frame.group);
+async fn begin(request: Request) {
+    let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group) else { return };
     let confirmed = raft_group.raft.ensure_linearizable();
     if !matches!(tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), confirmed).await, Ok(Ok(_))) {
         let leader = core.leader_of(group).filter(|(id, _)| *id != core.id);
-        return asked.fail(&Failure::NotLeader(leader));
+        return request.fail(&RequestError::NotLeader(leader));
     }
     let machine = raft_group.machine.clone();
     let frozen = tokio::task::spawn_blocking(move || {
         let (table, applied) = machine.freeze()?;
-        let fence = if group == 0 { query_cluster(&*table)?.last_fence } else { fenced_number(&*table)? };
+        let fence = if group == 0 { query_cluster(&*table)?.last_fence } else { last_fence(&*table)? };
         Ok::<_, TableError>((SnapshotStream::outgoing(table), applied, fence))
     });
     match frozen.await {
-        Ok(Ok(frozen)) => give(asked, frozen).await,
-        Ok(Err(error)) => asked.refuse(error.to_string()),
-        Err(error) => asked.refuse(error.to_string()),
+        Ok(Ok(frozen)) => stream_export(request, frozen).await,
+        Ok(Err(error)) => request.reject(error.to_string()),
+        Err(error) => request.reject(error.to_string()),
     }
 }
 
 /// The same by any replica of an index group, once it is as far as the leader was.
-async fn begin_at(asked: Request, wanted: ExportAt) {
-    let (core, group) = (Arc::clone(&asked.core), asked.frame.group);
+async fn begin_at(request: Request, options: ExportOptions) {
+    let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group).filter(|_| group != 0) else {
-        return asked.refuse("this replica has no such index group");
+        return request.reject("this replica has no such index group");
     };
-    if !wanted.by_leader && core.leader_of(group).is_none_or(|(id, _)| id == core.id) {
-        return asked.refuse("this replica leads the group, or knows no leader");
+    if !options.allow_leader && core.leader_of(group).is_none_or(|(id, _)| id == core.id) {
+        return request.reject("this replica leads the group, or knows no leader");
     }
     let machine = raft_group.machine.clone();
     let mut applied = machine.applied();
-    let reached = applied.wait_for(|applied| *applied >= wanted.reached);
+    let reached = applied.wait_for(|applied| *applied >= options.min_applied);
     if !matches!(tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), reached).await, Ok(Ok(_))) {
-        return asked.fail(&Failure::Busy);
+        return request.fail(&RequestError::Busy);
     }
     let frozen = tokio::task::spawn_blocking(move || {
         // Rows that are missing would pass for rows that are gone.
-        if let Some(why) = machine.tables().damage() {
-            return Err(TableError::Damaged(why));
+        if let Some(reason) = machine.tables().damage() {
+            return Err(TableError::Damaged(reason));
         }
         let (table, applied) = machine.freeze()?;
-        let fence = fenced_number(&*table)?;
-        let Some(since) = wanted.since else {
+        let fence = last_fence(&*table)?;
+        let Some(since) = options.since else {
             return Ok(Some((SnapshotStream::outgoing(table), applied, fence)));
         };
         let changed = match &*machine.tables() {
@@ -116,33 +116,33 @@ async fn begin_at(asked: Request, wanted: ExportAt) {
             Tables::Cluster(_) => None,
         };
         let stream = changed.map(|changed| {
-            SnapshotStream::written_by(move |out| write_increment(&*table, &changed, out).map(drop))
+            SnapshotStream::from_writer(move |out| write_increment(&*table, &changed, out).map(drop))
         });
         Ok::<_, TableError>(stream.map(|stream| (stream, applied, fence)))
     });
     match frozen.await {
-        Ok(Ok(Some(frozen))) => give(asked, frozen).await,
-        Ok(Ok(None)) => asked.done(&Begun::NOT_KNOWN),
-        Ok(Err(error)) => asked.refuse(error.to_string()),
-        Err(error) => asked.refuse(error.to_string()),
+        Ok(Ok(Some(frozen))) => stream_export(request, frozen).await,
+        Ok(Ok(None)) => request.respond(&ExportStarted::CHANGES_UNKNOWN),
+        Ok(Err(error)) => request.reject(error.to_string()),
+        Err(error) => request.reject(error.to_string()),
     }
 }
 
 /// Says what was frozen, and gives it away piece by piece.
-async fn give(asked: Request, (mut stream, applied, fence): (SnapshotStream, u64, u64)) {
-    let core = Arc::clone(&asked.core);
-    let (sender, mut wanted) = mpsc::channel(1);
+async fn stream_export(request: Request, (mut stream, applied, fence): (SnapshotStream, u64, u64)) {
+    let core = Arc::clone(&request.core);
+    let (sender, mut options) = mpsc::channel(1);
     let export = rand::random_range(1..=u64::MAX);
-    let Some(_registration) = Registration::take(&core, export, sender) else {
-        return asked.fail(&Failure::Busy);
+    let Some(_registration) = Registration::register(&core, export, sender) else {
+        return request.fail(&RequestError::Busy);
     };
-    asked.done(&Begun { export, applied, fence });
-    drop(asked);
-    while let Ok(Some(next)) = tokio::time::timeout(IDLE_TIMEOUT.scaled(), wanted.recv()).await {
+    request.respond(&ExportStarted { export, applied, fence });
+    drop(request);
+    while let Ok(Some(next)) = tokio::time::timeout(IDLE_TIMEOUT.scaled(), options.recv()).await {
         match stream.next_chunk().await {
-            Ok(Some(chunk)) => next.done(&&chunk[..]),
-            Ok(None) => return next.done(&&[0u8; 0][..]),
-            Err(error) => return next.refuse(error.to_string()),
+            Ok(Some(chunk)) => next.respond(&&chunk[..]),
+            Ok(None) => return next.respond(&&[0u8; 0][..]),
+            Err(error) => return next.reject(error.to_string()),
         }
     }
 }
@@ -154,7 +154,7 @@ struct Registration {
 }
 
 impl Registration {
-    fn take(core: &Arc<Core>, export: u64, task: mpsc::Sender<Request>) -> Option<Self> {
+    fn register(core: &Arc<Core>, export: u64, task: mpsc::Sender<Request>) -> Option<Self> {
         let mut exports = core.exports.0.lock();
         if exports.len() >= EXPORTS_MAX {
             return None;
@@ -173,53 +173,56 @@ impl Drop for Registration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
     use std::collections::BTreeMap;
     use std::io::ErrorKind;
     use std::time::Instant;
-    use tenfour_metadata_client::net::{Expect, Frame, Hello, Identity, Kind, Link, Pipe, Role};
+    use tenfour_metadata_client::net::{Connection, ExpectedPeer, Frame, Hello, Identity, Kind, Link, Role};
     use tenfour_rdma::ClusterKey;
     use tenfour_types::ClusterId;
 
-    async fn ask(pipe: &Pipe, request: ExportRequest) -> Frame {
+    async fn send_request(connection: &Connection, request: ExportRequest) -> Frame {
         let fill = |out: &mut Vec<u8>| {
             postcard::to_io(&request, out).map(drop).map_err(|_| ErrorKind::InvalidInput.into())
         };
-        pipe.ask_within(PATIENCE, Kind::Export, 1, fill).await.unwrap()
+        connection.request_with_timeout(TIMEOUT, Kind::Export, 1, fill).await.unwrap()
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn an_export_ends_with_the_connection_of_who_asked_for_it() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn export_ends_when_its_connection_closes() {
+        let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &peers, folder.path()).await;
+        let server = start(1, &peers, dir.path()).await;
         let hello = Hello::new(ClusterId([1; 16]), Role::Client);
         let identity = Identity::new(ClusterKey::from_bytes([7; 32]), hello);
-        let link = Link::new(peers[&1], identity, Expect::AnyReplica);
-        let pipe = link.own_pipe().await.unwrap();
-        let began = Instant::now();
+        let link = Link::new(peers[&1], identity, ExpectedPeer::AnyReplica);
+        let connection = link.dedicated_connection().await.unwrap();
+        let started = Instant::now();
         // One of which nothing was read yet, and one that is under way.
         for reads in [false, true] {
-            let begun: Begun = loop {
-                let answer = ask(&pipe, ExportRequest::Begin).await;
-                if answer.kind == Kind::Done {
-                    break answer.decode().unwrap();
+            let initiated: ExportStarted = loop {
+                let response = send_request(&connection, ExportRequest::Begin).await;
+                if response.kind == Kind::Done {
+                    break response.decode().unwrap();
                 }
-                assert!(began.elapsed() < PATIENCE, "the group has no leader");
-                tokio::time::sleep(PAUSE).await;
+                assert!(started.elapsed() < TIMEOUT, "the group has no leader");
+                tokio::time::sleep(POLL_INTERVAL).await;
             };
             if reads {
-                assert_eq!(ask(&pipe, ExportRequest::Next(begun.export)).await.kind, Kind::Done);
+                assert_eq!(
+                    send_request(&connection, ExportRequest::Next(initiated.export)).await.kind,
+                    Kind::Done
+                );
             }
         }
         assert_eq!(server.core.exports.0.lock().len(), 2);
         // Without a word.
-        drop(pipe);
+        drop(connection);
         let tables = server.core.group(1).unwrap().machine.tables();
-        let is_viewed = || matches!(&*tables, Tables::Index(store) if store.is_viewed());
+        let is_viewed = || matches!(&*tables, Tables::Index(store) if store.has_readers());
         while !server.core.exports.0.lock().is_empty() || is_viewed() {
-            assert!(began.elapsed() < PATIENCE, "it goes on");
-            tokio::time::sleep(PAUSE).await;
+            assert!(started.elapsed() < TIMEOUT, "it goes on");
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         drop(tables);
         server.shutdown().await;

@@ -3,7 +3,7 @@
 //! What that is, and whether the token still counts, is for the process to say that runs this replica: it has the configuration and the keys.
 
 use super::error::ConnectionError;
-use crate::raft::{Failure, put_done};
+use crate::raft::{RequestError, enqueue_response};
 use crate::server::Core;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,10 +16,10 @@ use tokio::net::TcpStream;
 use tokio::task::JoinError;
 
 /// A machine asks, is answered and hangs up within this.
-const SERVED_WITHIN: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A machine that has proved a token of this cluster.
-pub struct Joiner {
+pub struct JoinRequest {
     /// The token's id.
     pub token: u64,
     /// What it asks for.
@@ -29,7 +29,7 @@ pub struct Joiner {
 }
 
 /// Says what such a machine is given, or why it is given nothing. May block.
-pub type HandOut = Arc<dyn Fn(&Joiner) -> Result<Vec<u8>, HandOutError> + Send + Sync>;
+pub type JoinHandler = Arc<dyn Fn(&JoinRequest) -> Result<Vec<u8>, HandOutError> + Send + Sync>;
 
 /// The reason for a denial. Its message is sent to the machine.
 pub type HandOutError = Box<dyn std::error::Error + Send + Sync>;
@@ -41,22 +41,23 @@ pub(super) async fn serve(
     session: Session,
     token: u64,
 ) -> Result<(), ConnectionError> {
-    let (outbox, mut frames) = Keys::always(session, &mut stream).await?.split(stream);
+    let (outbox, mut frames) = Keys::always_encrypted(session, &mut stream).await?.split(stream);
     let served = async {
-        let asked = frames.next().await?;
-        let asked = asked.filter(|frame| frame.kind == Kind::Join).ok_or(ConnectionError::NotAJoinRequest)?;
-        match given(core, token, asked.body.to_vec()).await {
-            Ok(given) => {
+        let request = frames.next().await?;
+        let request =
+            request.filter(|frame| frame.kind == Kind::Join).ok_or(ConnectionError::NotAJoinRequest)?;
+        match join_payload(core, token, request.body.to_vec()).await {
+            Ok(payload) => {
                 tracing::info!(token = format!("{token:016x}"), "a machine was given what it needs to join");
-                put_done(&outbox, asked.id, 0, &given, &Failure::too_large());
+                enqueue_response(&outbox, request.id, 0, &payload, &RequestError::too_large());
             }
             Err(error) => {
-                let why = error.to_string();
-                tracing::warn!(token = format!("{token:016x}"), why, "a machine may not join");
-                outbox.put(|out| Failure::Refused(why).write(out, asked.id, 0));
+                let reason = error.to_string();
+                tracing::warn!(token = format!("{token:016x}"), why = reason, "a machine may not join");
+                outbox.enqueue(|out| RequestError::Rejected(reason).write(out, request.id, 0));
             }
         }
-        outbox.send_soon();
+        outbox.schedule_flush();
         // Who has the answer hangs up.
         tokio::select! {
             () = outbox.run() => {}
@@ -64,7 +65,7 @@ pub(super) async fn serve(
         }
         Ok::<(), ConnectionError>(())
     };
-    tokio::time::timeout(SERVED_WITHIN.scaled(), served).await.map_err(|_| ConnectionError::JoinTimeout)?
+    tokio::time::timeout(REQUEST_TIMEOUT.scaled(), served).await.map_err(|_| ConnectionError::JoinTimeout)?
 }
 
 /// Why a machine is given nothing.
@@ -80,14 +81,14 @@ enum GrantError {
     Denied(HandOutError),
 }
 
-async fn given(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u8>, GrantError> {
-    let hand_out = core.hand_out.clone().ok_or(GrantError::Disabled)?;
-    let (cluster, key) = (core.hello.cluster, core.introduction.key.clone());
+async fn join_payload(core: &Core, token: u64, request: Vec<u8>) -> Result<Vec<u8>, GrantError> {
+    let handler = core.join_handler.clone().ok_or(GrantError::Disabled)?;
+    let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
     let metadata =
         Metadata::unconnected_with(&MetadataConfig::new(cluster, key, core.replicas()), ConfigScope::Full);
     // This replica may not have heard yet that the token was revoked.
     let config = metadata.refresh_config().await?;
-    let joiner = Joiner { token, request, config };
-    let given = tokio::task::spawn_blocking(move || hand_out(&joiner));
+    let joiner = JoinRequest { token, request, config };
+    let given = tokio::task::spawn_blocking(move || handler(&joiner));
     given.await?.map_err(GrantError::Denied)
 }

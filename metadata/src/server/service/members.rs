@@ -3,10 +3,10 @@
 //! One change at a time, asked of the group's leader, who alone knows the members of now. A learner has to be empty and new: an id is never used
 //! twice. A replica that lost its store comes as such a one, and the member that it was leaves in the same change in which it becomes a voter.
 
-use crate::raft::{Failure, Group};
+use crate::raft::{Group, RequestError};
 use crate::raft_types::{LogId, Replica};
 use crate::server::Core;
-use crate::server::greeting::{self, Greeted};
+use crate::server::greeting::{self, GreetedPeer};
 use crate::server::service::request::Request;
 use futures::future::{OptionFuture, join_all};
 use openraft::error::{ChangeMembershipError, ClientWriteError, Fatal, RaftError};
@@ -14,15 +14,15 @@ use openraft::{ChangeMembers, RaftMetrics, ServerState};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::net::{LinkError, Members, MembersAt, MembersRequest};
+use tenfour_metadata_client::net::{LinkError, Members, MembersRequest, VersionedMembers};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 use tokio::sync::{Mutex, MutexGuard};
 
 /// An earlier change is committed within this, or the next one is refused.
-const EARLIER_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
-const EARLIER_CHANGE_PAUSE: Duration = Duration::from_millis(20);
+const PENDING_CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
+const PENDING_CHANGE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Whoever asked for a change waits no longer, and asks again: for a replica that does not catch up, ever more requests would wait.
-const GIVEN_UP_AFTER: Duration = Duration::from_secs(120);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Leadership is confirmed within this.
 const CONFIRM_TIMEOUT: Duration = Duration::from_millis(1500);
 
@@ -36,7 +36,7 @@ fn members_of(group: &Group) -> Vec<(u64, String)> {
 }
 
 /// Term and index of the entry that made them members.
-fn since(group: &Group) -> (u64, u64) {
+fn membership_log_id(group: &Group) -> (u64, u64) {
     let metrics = group.raft.metrics();
     let entry = *metrics.borrow().membership_config.log_id();
     entry.map_or((0, 0), |entry| (entry.leader_id.term, entry.index))
@@ -49,56 +49,62 @@ fn voters_of(group: &Group) -> Vec<BTreeSet<u64>> {
 
 /// Who votes after a change. It goes on from where an earlier one leads that was cut off halfway; only who takes out the one that was to join then
 /// takes the earlier change back, and who was to leave for it stays.
-fn changed(voters: &[BTreeSet<u64>], joins: Option<u64>, leaves: &BTreeSet<u64>) -> BTreeSet<u64> {
-    let (Some(old), Some(new)) = (voters.first(), voters.last()) else { return joins.into_iter().collect() };
-    let takes_back = joins.is_none() && leaves.iter().any(|id| new.contains(id) && !old.contains(id));
-    let before = if takes_back { old } else { new };
-    before.difference(leaves).copied().chain(joins).collect()
+fn voters_after_change(
+    voters: &[BTreeSet<u64>],
+    added: Option<u64>,
+    removed: &BTreeSet<u64>,
+) -> BTreeSet<u64> {
+    let (Some(old), Some(new)) = (voters.first(), voters.last()) else { return added.into_iter().collect() };
+    let is_rollback = added.is_none() && removed.iter().any(|id| new.contains(id) && !old.contains(id));
+    let before = if is_rollback { old } else { new };
+    before.difference(removed).copied().chain(added).collect()
 }
 
 /// Whether this replica leads the group, and is still a member of it.
-fn leads(group: &Group) -> bool {
+fn is_leader(group: &Group) -> bool {
     group.raft.metrics().borrow().state == ServerState::Leader
 }
 
-pub(in crate::server) async fn change(asked: &Request) {
-    let Some(request) = asked.frame.decode::<MembersRequest>() else {
-        return asked.refuse("the change of members is not readable");
+pub(in crate::server) async fn change(incoming: &Request) {
+    let Some(request) = incoming.frame.decode::<MembersRequest>() else {
+        return incoming.reject("the change of members is not readable");
     };
-    let Some(group) = asked.core.group(asked.frame.group) else { return };
+    let Some(group) = incoming.core.group(incoming.frame.group) else { return };
     let group = &*group;
     match request {
-        MembersRequest::List => return asked.done(&members_of(group)),
-        MembersRequest::ListAt => {
-            return asked.done(&MembersAt { since: since(group), members: members_of(group) });
+        MembersRequest::List => return incoming.respond(&members_of(group)),
+        MembersRequest::ListVersioned => {
+            return incoming
+                .respond(&VersionedMembers { since: membership_log_id(group), members: members_of(group) });
         }
         _ => {}
     }
     // Who does not lead judges nothing: what it knows of the members may be long out of date.
-    let not_leader = || Failure::NotLeader(asked.core.leader_of(asked.frame.group));
-    if !leads(group) {
-        return asked.fail(&not_leader());
+    let not_leader = || RequestError::NotLeader(incoming.core.leader_of(incoming.frame.group));
+    if !is_leader(group) {
+        return incoming.fail(&not_leader());
     }
-    let carried_out = tokio::time::timeout(GIVEN_UP_AFTER.scaled(), carry_out(&asked.core, group, request));
-    match carried_out.await.unwrap_or(Err(Failure::Undecided)) {
-        Ok(()) => asked.done(&()),
-        Err(Failure::Refused(_)) if !leads(group) => asked.fail(&not_leader()),
-        Err(failure) => asked.fail(&failure),
+    let carried_out =
+        tokio::time::timeout(CHANGE_TIMEOUT.scaled(), apply_change(&incoming.core, group, request));
+    match carried_out.await.unwrap_or(Err(RequestError::OutcomeUnknown)) {
+        Ok(()) => incoming.respond(&()),
+        Err(RequestError::Rejected(_)) if !is_leader(group) => incoming.fail(&not_leader()),
+        Err(failure) => incoming.fail(&failure),
     }
 }
 
 /// Tells who the members are now, for sure.
-pub(in crate::server) async fn confirm(asked: &Request) {
-    let Some(group) = asked.core.group(asked.frame.group) else { return };
-    match confirmed(&group).await {
-        Ok(members) => asked.done(&members),
-        Err(()) => asked.fail(&Failure::NotLeader(asked.core.leader_of(asked.frame.group))),
+pub(in crate::server) async fn confirm(incoming: &Request) {
+    let Some(group) = incoming.core.group(incoming.frame.group) else { return };
+    match confirmed_members(&group).await {
+        Ok(members) => incoming.respond(&members),
+        Err(()) => incoming.fail(&RequestError::NotLeader(incoming.core.leader_of(incoming.frame.group))),
     }
 }
 
 /// The members by the word of a majority, unless they change just now; an error where this replica does not lead.
-async fn confirmed(group: &Group) -> Result<Option<Members>, ()> {
-    let asked = async {
+async fn confirmed_members(group: &Group) -> Result<Option<Members>, ()> {
+    let incoming = async {
         group.raft.ensure_linearizable().await.map_err(drop)?;
         // The core itself says it. Its metrics may lag behind what it has sent, and whoever hears that it is no member forgets what it has taken.
         let known = group.raft.with_raft_state(|state| {
@@ -108,7 +114,7 @@ async fn confirmed(group: &Group) -> Result<Option<Members>, ()> {
         });
         known.await.map_err(drop)
     };
-    let Some(known) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), asked).await.map_err(drop)?? else {
+    let Some(known) = tokio::time::timeout(CONFIRM_TIMEOUT.scaled(), incoming).await.map_err(drop)?? else {
         return Ok(None);
     };
     let membership = known.membership();
@@ -118,45 +124,50 @@ async fn confirmed(group: &Group) -> Result<Option<Members>, ()> {
     Ok((*known.log_id()).map(members))
 }
 
-async fn carry_out(core: &Core, group: &Group, request: MembersRequest) -> Result<(), Failure> {
-    let changed = match request {
+async fn apply_change(core: &Core, group: &Group, request: MembersRequest) -> Result<(), RequestError> {
+    let voters_after_change = match request {
         MembersRequest::AddLearner { id, address } => {
-            let learner = newcomer(core, group, id, &address.into()).await?;
+            let learner = new_member(core, group, id, &address.into()).await?;
             add_learner(group, id, learner).await
         }
         MembersRequest::AddLearnerAt { id, address } => {
-            let learner = newcomer(core, group, id, &address).await?;
+            let learner = new_member(core, group, id, &address).await?;
             add_learner(group, id, learner).await
         }
         MembersRequest::SetVoters(voters) => set_voters(core, group, voters).await,
-        MembersRequest::ChangeVoters { joins, leaves } => {
-            change_voters(core, group, joins, leaves.into_iter().collect()).await
+        MembersRequest::ChangeVoters { added, removed } => {
+            change_voters(core, group, added, removed.into_iter().collect()).await
         }
-        MembersRequest::ChangeAt { since: index, joins, leaves } => {
-            let _turn = turn_of(core, group).await;
-            match since(group) {
-                (_, now) if now == index => replace_voters(group, joins, BTreeSet::from([leaves])).await,
+        MembersRequest::ChangeVotersIfUnchanged { since: index, added, removed } => {
+            let _turn = lock_membership(core, group).await;
+            match membership_log_id(group) {
+                (_, now) if now == index => replace_voters(group, added, BTreeSet::from([removed])).await,
                 _ => Ok(()),
             }
         }
-        MembersRequest::TakePlace { id } => match replacement_by(core, group, id).await? {
-            Some(place) => take(core, group, id, place).await,
+        MembersRequest::Rejoin { id } => match find_replacement(core, group, id).await? {
+            Some(replacement) => apply_replacement(core, group, id, replacement).await,
             None => Ok(()),
         },
-        MembersRequest::List | MembersRequest::ListAt => Ok(()),
+        MembersRequest::List | MembersRequest::ListVersioned => Ok(()),
     };
-    changed.map_err(|error| match error {
+    voters_after_change.map_err(|error| match error {
         RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
             let address = forward.leader_node.map(|node| node.address).unwrap_or_default();
-            Failure::NotLeader(forward.leader_id.map(|id| (id, address)))
+            RequestError::NotLeader(forward.leader_id.map(|id| (id, address)))
         }
-        RaftError::APIError(error) => Failure::Refused(error.to_string()),
-        RaftError::Fatal(_) => Failure::Undecided,
+        RaftError::APIError(error) => RequestError::Rejected(error.to_string()),
+        RaftError::Fatal(_) => RequestError::OutcomeUnknown,
     })
 }
 
 /// The replica that answers at an address under this id, if the group may have it.
-async fn newcomer(core: &Core, group: &Group, id: u64, address: &HostPort) -> Result<Replica, Failure> {
+async fn new_member(
+    core: &Core,
+    group: &Group,
+    id: u64,
+    address: &HostPort,
+) -> Result<Replica, RequestError> {
     let learner = greet(core, id, address).await?;
     if group.member(id).is_some_and(|known| known.incarnation != learner.incarnation) {
         return Err(MemberError::IdInUse(id).into());
@@ -165,19 +176,19 @@ async fn newcomer(core: &Core, group: &Group, id: u64, address: &HostPort) -> Re
 }
 
 /// openraft refuses a change while an earlier one is not committed: that of another operator, or one that a new leader has found in its log.
-async fn after_earlier_changes<T, F: Future<Output = Result<T, ChangeError>>>(
+async fn retry_while_change_pending<T, F: Future<Output = Result<T, ChangeError>>>(
     group: &Group,
     change: impl Fn() -> F,
 ) -> Result<(), ChangeError> {
-    let deadline = Instant::now() + EARLIER_CHANGE_TIMEOUT.scaled();
+    let deadline = Instant::now() + PENDING_CHANGE_TIMEOUT.scaled();
     loop {
         match change().await {
             Err(RaftError::APIError(ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_),
-            ))) if leads(group) && Instant::now() < deadline => {
-                tokio::time::sleep(EARLIER_CHANGE_PAUSE.scaled()).await;
+            ))) if is_leader(group) && Instant::now() < deadline => {
+                tokio::time::sleep(PENDING_CHANGE_POLL_INTERVAL.scaled()).await;
             }
-            changed => return changed.map(drop),
+            voters_after_change => return voters_after_change.map(drop),
         }
     }
 }
@@ -187,11 +198,11 @@ async fn change_members(
     change: impl Into<ChangeMembers<u64, Replica>>,
 ) -> Result<(), ChangeError> {
     let change = change.into();
-    after_earlier_changes(group, || group.raft.change_membership(change.clone(), false)).await
+    retry_while_change_pending(group, || group.raft.change_membership(change.clone(), false)).await
 }
 
 async fn set_voters(core: &Core, group: &Group, voters: BTreeSet<u64>) -> Result<(), ChangeError> {
-    let _turn = turn_of(core, group).await;
+    let _turn = lock_membership(core, group).await;
     change_members(group, voters).await?;
     let learners = group.raft.metrics().borrow().membership_config.membership().learner_ids().collect();
     remove_learners(group, learners).await
@@ -200,31 +211,35 @@ async fn set_voters(core: &Core, group: &Group, voters: BTreeSet<u64>) -> Result
 async fn change_voters(
     core: &Core,
     group: &Group,
-    joins: Option<u64>,
-    leaves: BTreeSet<u64>,
+    added: Option<u64>,
+    removed: BTreeSet<u64>,
 ) -> Result<(), ChangeError> {
-    let _turn = turn_of(core, group).await;
-    replace_voters(group, joins, leaves).await
+    let _turn = lock_membership(core, group).await;
+    replace_voters(group, added, removed).await
 }
 
 /// To be called by who has the turn.
-async fn replace_voters(group: &Group, joins: Option<u64>, leaves: BTreeSet<u64>) -> Result<(), ChangeError> {
-    change_members(group, changed(&voters_of(group), joins, &leaves)).await?;
-    remove_learners(group, leaves).await
+async fn replace_voters(
+    group: &Group,
+    added: Option<u64>,
+    removed: BTreeSet<u64>,
+) -> Result<(), ChangeError> {
+    change_members(group, voters_after_change(&voters_of(group), added, &removed)).await?;
+    remove_learners(group, removed).await
 }
 
 /// Held while the voters of a group change: each change begins with those that the one before has left.
-async fn turn_of<'a>(core: &'a Core, group: &Group) -> Option<MutexGuard<'a, ()>> {
-    OptionFuture::from(core.voters_change.get(usize::from(group.id.0)).map(Mutex::lock)).await
+async fn lock_membership<'a>(core: &'a Core, group: &Group) -> Option<MutexGuard<'a, ()>> {
+    OptionFuture::from(core.membership_locks.get(usize::from(group.id.0)).map(Mutex::lock)).await
 }
 
 /// A member that never came to vote does not leave with the voters.
-async fn remove_learners(group: &Group, mut gone: BTreeSet<u64>) -> Result<(), ChangeError> {
-    gone.retain(|id| group.member(*id).is_some());
-    if gone.is_empty() {
+async fn remove_learners(group: &Group, mut removed: BTreeSet<u64>) -> Result<(), ChangeError> {
+    removed.retain(|id| group.member(*id).is_some());
+    if removed.is_empty() {
         return Ok(());
     }
-    change_members(group, ChangeMembers::RemoveNodes(gone)).await
+    change_members(group, ChangeMembers::RemoveNodes(removed)).await
 }
 
 /// What a replica becomes that takes the place of a lost one, and who is no member any more then.
@@ -233,24 +248,29 @@ struct Replacement {
     lost: BTreeSet<u64>,
 }
 
-async fn take(core: &Core, group: &Group, id: u64, place: Replacement) -> Result<(), ChangeError> {
-    add_learner(group, id, place.replica.clone()).await?;
-    if group.member(id).is_some_and(|member| member != place.replica) {
+async fn apply_replacement(
+    core: &Core,
+    group: &Group,
+    id: u64,
+    replacement: Replacement,
+) -> Result<(), ChangeError> {
+    add_learner(group, id, replacement.replica.clone()).await?;
+    if group.member(id).is_some_and(|member| member != replacement.replica) {
         // Another that chose the same id was first, as this one finds out by itself.
         return Ok(());
     }
     let voters = voters_of(group);
     let has_voted = |lost: &u64| voters.iter().any(|voters| voters.contains(lost));
     // A host of groups that only learned group 0 goes on to do so; after a restoration all become voters that come.
-    if !place.lost.is_empty() && !place.lost.iter().any(has_voted) && has_locations(core) {
-        return remove_learners(group, place.lost).await;
+    if !replacement.lost.is_empty() && !replacement.lost.iter().any(has_voted) && has_locations(core) {
+        return remove_learners(group, replacement.lost).await;
     }
-    change_voters(core, group, Some(id), place.lost).await
+    change_voters(core, group, Some(id), replacement.lost).await
 }
 
 /// Whether groups may be on some of the replicas.
 fn has_locations(core: &Core) -> bool {
-    core.cluster.local().is_ok_and(|view| view.locations.is_some())
+    core.cluster.local_view().is_ok_and(|view| view.locations.is_some())
 }
 
 /// Adds a learner and waits until it has caught up. One that is there already is only waited for: openraft would write the membership once
@@ -261,13 +281,13 @@ fn has_locations(core: &Core) -> bool {
 async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), ChangeError> {
     let lag = group.raft.config().replication_lag_threshold;
     loop {
-        if !leads(group) || group.member(id).as_ref() != Some(&learner) {
+        if !is_leader(group) || group.member(id).as_ref() != Some(&learner) {
             // Who does not lead says who does.
-            after_earlier_changes(group, || group.raft.add_learner(id, learner.clone(), false)).await?;
+            retry_while_change_pending(group, || group.raft.add_learner(id, learner.clone(), false)).await?;
         }
         // From the core, because its metrics may not show the change yet.
         let added = group.raft.with_raft_state(|state| *state.membership_state.effective().log_id()).await?;
-        let is_over = |metrics: &RaftMetrics<u64, Replica>| {
+        let is_done = |metrics: &RaftMetrics<u64, Replica>| {
             let Some(members) = &metrics.replication else { return true };
             let Some(matching) = members.get(&id) else {
                 // It was removed again.
@@ -276,11 +296,11 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
             let last = metrics.last_log_index.unwrap_or(0);
             *matching >= added && matching.is_some_and(|matching| matching.index + lag >= last)
         };
-        let waited = group.raft.wait(None).metrics(is_over, "the learner has caught up").await;
+        let waited = group.raft.wait(None).metrics(is_done, "the learner has caught up").await;
         if waited.map_err(|_| ChangeError::Fatal(Fatal::Stopped))?.replication.is_some() {
             return Ok(());
         }
-        tokio::time::sleep(EARLIER_CHANGE_PAUSE.scaled()).await;
+        tokio::time::sleep(PENDING_CHANGE_POLL_INTERVAL.scaled()).await;
     }
 }
 
@@ -303,26 +323,26 @@ enum MemberError {
     TooManyGroups { theirs: u16, ours: usize },
 }
 
-impl From<MemberError> for Failure {
+impl From<MemberError> for RequestError {
     fn from(error: MemberError) -> Self {
-        Self::Refused(error.to_string())
+        Self::Rejected(error.to_string())
     }
 }
 
 /// The place that a replica under a new id takes: that of the member whose address it answers at. `None` when it has it already. Of several
 /// that lost their stores together and chose the same id, one gets it, in every group that which group 0 took in. The index groups let in nobody
 /// else, and that one also when the member that it was has left them: a replica that was taken out goes on to ask for as long as it runs.
-async fn replacement_by(core: &Core, group: &Group, id: u64) -> Result<Option<Replacement>, MemberError> {
-    let answers = answers_of(core, group, id).await;
+async fn find_replacement(core: &Core, group: &Group, id: u64) -> Result<Option<Replacement>, MemberError> {
+    let responses = greet_members(core, group, id).await;
     let follows = group.id != MetaGroupId(0);
     let known = core.member(id).map(|known| known.incarnation);
     if follows && known.is_none() {
         return Err(MemberError::NotInClusterGroup { id, seen_by: core.id });
     }
-    let is_known = |answer: &Greeted| known.is_none_or(|known| known == answer.incarnation);
-    let elsewhere = || answers.iter().filter(|(member, ..)| *member != id);
-    let Some((_, lost, newcomer)) = elsewhere().find(|(.., answer)| is_known(answer)) else {
-        let itself = answers.iter().find(|(member, _, answer)| *member == id && is_known(answer));
+    let is_known = |response: &GreetedPeer| known.is_none_or(|known| known == response.incarnation);
+    let elsewhere = || responses.iter().filter(|(member, ..)| *member != id);
+    let Some((_, lost, new_member)) = elsewhere().find(|(.., response)| is_known(response)) else {
+        let itself = responses.iter().find(|(member, _, response)| *member == id && is_known(response));
         return if elsewhere().next().is_some() {
             Err(MemberError::IdInUse(id))
         } else if (follows && has_locations(core))
@@ -336,145 +356,147 @@ async fn replacement_by(core: &Core, group: &Group, id: u64) -> Result<Option<Re
             Err(MemberError::UnknownAddress(id))
         };
     };
-    let was_member = newcomer.greeting.members.iter().any(|(member, _)| *member == id);
+    let was_member = new_member.greeting.members.iter().any(|(member, _)| *member == id);
     if known.is_none() && was_member {
         return Err(MemberError::Removed(id));
     }
-    let replica = Replica { address: lost.address.clone(), incarnation: newcomer.incarnation };
-    let its = elsewhere().filter(|(.., answer)| answer.incarnation == newcomer.incarnation);
-    let lost = its.map(|(member, ..)| *member).collect();
+    let replica = Replica { address: lost.address.clone(), incarnation: new_member.incarnation };
+    let matching = elsewhere().filter(|(.., response)| response.incarnation == new_member.incarnation);
+    let lost = matching.map(|(member, ..)| *member).collect();
     Ok(Some(Replacement { replica, lost }))
 }
 
 /// The members at whose addresses a replica answers under this id. Itself is asked where group 0 has it, too.
-async fn answers_of(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica, Greeted)> {
+async fn greet_members(core: &Core, group: &Group, id: u64) -> Vec<(u64, Replica, GreetedPeer)> {
     let membership = group.raft.metrics().borrow().membership_config.membership().clone();
     let members = membership.nodes().map(|(member, known)| (*member, known.clone()));
     let mut members: BTreeMap<u64, Replica> = members.collect();
     members.extend(core.member(id).map(|itself| (id, itself)));
     members.remove(&core.id);
-    let asked = members.into_iter().map(|(member, known)| async move {
-        let answer = greeting::greet(&core.introduction, &known.address.parse().ok()?).await.ok()?;
-        (answer.id == id).then_some((member, known, answer))
+    let incoming = members.into_iter().map(|(member, known)| async move {
+        let response = greeting::greet(&core.identity, &known.address.parse().ok()?).await.ok()?;
+        (response.id == id).then_some((member, known, response))
     });
-    join_all(asked).await.into_iter().flatten().collect()
+    join_all(incoming).await.into_iter().flatten().collect()
 }
 
 async fn greet(core: &Core, id: u64, address: &HostPort) -> Result<Replica, MemberError> {
-    let answer = greeting::greet(&core.introduction, address).await?;
-    if answer.id != id {
-        return Err(MemberError::WrongReplica { id, found: answer.id, address: address.clone() });
+    let response = greeting::greet(&core.identity, address).await?;
+    if response.id != id {
+        return Err(MemberError::WrongReplica { id, found: response.id, address: address.clone() });
     }
     // It begins those by itself that came by splits.
-    let known = core.cluster.local().map_or(0, |view| view.overview.index_groups.len());
-    let (theirs, ours) = (answer.greeting.index_groups, core.index_groups().count().max(known));
+    let known = core.cluster.local_view().map_or(0, |view| view.overview.index_groups.len());
+    let (theirs, ours) = (response.greeting.index_groups, core.index_groups().count().max(known));
     if usize::from(theirs) > ours {
         return Err(MemberError::TooManyGroups { theirs, ours });
     }
-    Ok(Replica { address: address.to_string(), incarnation: answer.incarnation })
+    Ok(Replica { address: address.to_string(), incarnation: response.incarnation })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
     use std::net::SocketAddr;
     use tenfour_metadata_client::api::ClusterCommand;
     use tenfour_metadata_client::client::{Metadata, MetadataConfig};
     use tokio::time::{sleep, timeout};
 
     #[test]
-    fn a_replacement_that_was_cut_off_halfway_is_taken_back_or_goes_on() {
+    fn interrupted_replacement_is_rolled_back_or_resumed() {
         let set = |ids: &[u64]| ids.iter().copied().collect::<BTreeSet<_>>();
         let replacing = [set(&[1, 2, 3]), set(&[1, 2, 4])];
-        assert_eq!(changed(&replacing, None, &set(&[4])), set(&[1, 2, 3]));
-        assert_eq!(changed(&replacing, None, &set(&[3])), set(&[1, 2, 4]));
-        assert_eq!(changed(&replacing, Some(5), &set(&[4])), set(&[1, 2, 5]));
+        assert_eq!(voters_after_change(&replacing, None, &set(&[4])), set(&[1, 2, 3]));
+        assert_eq!(voters_after_change(&replacing, None, &set(&[3])), set(&[1, 2, 4]));
+        assert_eq!(voters_after_change(&replacing, Some(5), &set(&[4])), set(&[1, 2, 5]));
         let removing = [set(&[1, 2, 3, 4]), set(&[1, 2, 3])];
-        assert_eq!(changed(&removing, None, &set(&[3])), set(&[1, 2]));
-        assert_eq!(changed(&replacing[..1], Some(4), &set(&[3])), set(&[1, 2, 4]));
+        assert_eq!(voters_after_change(&removing, None, &set(&[3])), set(&[1, 2]));
+        assert_eq!(voters_after_change(&replacing[..1], Some(4), &set(&[3])), set(&[1, 2, 4]));
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_index_groups_let_in_whom_group_0_has_and_nobody_else() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn index_groups_admit_only_members_of_group_0() {
+        let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address()), (3, free_address())]);
-        let one = start(1, &BTreeMap::from([(1, peers[&1])]), folder.path()).await;
-        let three = start(3, &peers, folder.path()).await;
+        let one = start(1, &BTreeMap::from([(1, peers[&1])]), dir.path()).await;
+        let three = start(3, &peers, dir.path()).await;
         let held = one.core.group(1).unwrap();
         let (core, group) = (&one.core, &*held);
         let checked = async {
-            while !leads(core.cluster_group()) || !leads(group) {
-                sleep(PAUSE).await;
+            while !is_leader(core.cluster_group()) || !is_leader(group) {
+                sleep(POLL_INTERVAL).await;
             }
             // Replica 3 answers where the group believes another one, whose store was lost.
             let lost = Replica { address: peers[&3].to_string(), incarnation: 1 };
-            after_earlier_changes(group, || group.raft.add_learner(2, lost.clone(), false)).await.unwrap();
-            let why = replacement_by(core, group, 3).await.err().unwrap();
-            assert!(matches!(why, MemberError::NotInClusterGroup { id: 3, .. }), "{why}");
+            retry_while_change_pending(group, || group.raft.add_learner(2, lost.clone(), false))
+                .await
+                .unwrap();
+            let reason = find_replacement(core, group, 3).await.err().unwrap();
+            assert!(matches!(reason, MemberError::NotInClusterGroup { id: 3, .. }), "{reason}");
 
-            let joins = MembersRequest::AddLearner { id: 3, address: peers[&3] };
-            while carry_out(core, core.cluster_group(), joins.clone()).await.is_err() {
-                sleep(PAUSE).await;
+            let added = MembersRequest::AddLearner { id: 3, address: peers[&3] };
+            while apply_change(core, core.cluster_group(), added.clone()).await.is_err() {
+                sleep(POLL_INTERVAL).await;
             }
-            let place = async || loop {
-                match replacement_by(core, group, 3).await {
-                    Ok(place) => return place.unwrap(),
-                    Err(_) => sleep(PAUSE).await,
+            let replacement = async || loop {
+                match find_replacement(core, group, 3).await {
+                    Ok(replacement) => return replacement.unwrap(),
+                    Err(_) => sleep(POLL_INTERVAL).await,
                 }
             };
-            assert_eq!(place().await.lost, BTreeSet::from([2]));
+            assert_eq!(replacement().await.lost, BTreeSet::from([2]));
             // An operator was faster, and took the lost one out.
             change_voters(core, group, None, BTreeSet::from([2])).await.unwrap();
-            let place = place().await;
-            assert_eq!((Some(place.replica), place.lost), (core.member(3), BTreeSet::new()));
+            let replacement = replacement().await;
+            assert_eq!((Some(replacement.replica), replacement.lost), (core.member(3), BTreeSet::new()));
         };
-        timeout(PATIENCE, checked).await.unwrap();
+        timeout(TIMEOUT, checked).await.unwrap();
         drop(held);
         futures::join!(one.shutdown(), three.shutdown());
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_replica_is_replaced_also_in_a_group_of_which_the_handle_has_not_heard() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn replica_is_replaced_in_groups_unknown_to_client() {
+        let dir = tempfile::tempdir().unwrap();
         let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
-        let founding = BTreeMap::from([(1, peers[&1]), (2, peers[&2])]);
+        let initial_peers = BTreeMap::from([(1, peers[&1]), (2, peers[&2])]);
         let (one, two) =
-            futures::join!(start(1, &founding, folder.path()), start(2, &founding, folder.path()));
-        let three = start(3, &peers, folder.path()).await;
+            futures::join!(start(1, &initial_peers, dir.path()), start(2, &initial_peers, dir.path()));
+        let three = start(3, &peers, dir.path()).await;
         let core = &one.core;
-        let (cluster, key) = (core.hello.cluster, core.introduction.key.clone());
+        let (cluster, key) = (core.hello.cluster, core.identity.key.clone());
         let config = MetadataConfig::new(cluster, key, peers.values().copied().collect());
         // The first has looked before the split.
         let (metadata, other) = (Metadata::unconnected(&config), Metadata::unconnected(&config));
         let replaced = async {
             while metadata.refresh_config().await.is_err() || metadata.index_groups().is_empty() {
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             }
             let split = ClusterCommand::SplitGroup { group: MetaGroupId(1) };
             let groups = loop {
-                let _refused_while_it_is_split = other.cluster(split.clone()).await;
-                let view = core.cluster.local().unwrap();
+                let _rejected_while_it_is_split = other.cluster(split.clone()).await;
+                let view = core.cluster.local_view().unwrap();
                 if view.overview.index_groups.len() > metadata.index_groups().len() {
                     break view.overview.index_groups.clone();
                 }
-                sleep(PAUSE).await;
+                sleep(POLL_INTERVAL).await;
             };
-            while core.cluster.local().unwrap().splits.current.is_some() {
-                sleep(PAUSE).await;
+            while core.cluster.local_view().unwrap().splits.current.is_some() {
+                sleep(POLL_INTERVAL).await;
             }
             metadata.replace_replica(2, 3, peers[&3]).await.unwrap();
             for group in groups {
                 let members = loop {
                     match other.members_of(group).await {
                         Ok(Some(members)) => break members,
-                        _ => sleep(PAUSE).await,
+                        _ => sleep(POLL_INTERVAL).await,
                     }
                 };
                 assert_eq!(members.voters, BTreeSet::from([1, 3]), "{group}");
             }
         };
-        timeout(PATIENCE, replaced).await.unwrap();
+        timeout(TIMEOUT, replaced).await.unwrap();
         futures::join!(one.shutdown(), two.shutdown(), three.shutdown());
     }
 }

@@ -11,9 +11,9 @@ pub(super) mod peers;
 mod quota;
 mod request;
 
-use crate::raft::{CommandReply, Failure, GroupHeartbeat, Question, ReadReply, ReplyTo};
+use crate::raft::{CommandReply, GroupHeartbeat, ReadQuery, ReadReply, ReplyTo, RequestError};
 use crate::server::cluster::LastHeartbeat;
-use crate::server::levels::Connected;
+use crate::server::levels::ClientGuard;
 use crate::server::{Core, greeting, locations};
 use error::ConnectionError;
 use parking_lot::Mutex;
@@ -21,18 +21,18 @@ use request::Request;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{
-    CollectProgress, Heartbeat, HeartbeatAnswer, RepairProgress, ScrubProgress,
+    GcProgress, Heartbeat, HeartbeatResponse, RepairProgress, ScrubProgress,
 };
 use tenfour_metadata_client::api::{
-    ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRefusal, ClusterReply, IndexQuery, ReadAt,
+    AtLevel, ClusterCommand, ClusterEnvelope, ClusterQuery, ClusterRejection, ClusterReply, IndexQuery,
 };
 use tenfour_metadata_client::client::status::{GroupStatus, ReplicaStatus};
 use tenfour_metadata_client::net::{
-    ASKS_FIGURES, Frame, FrameReader, Hello, JoinToken, Keys, Kind, Outbox, Role,
+    Frame, FrameReader, Hello, JoinToken, Keys, Kind, METRICS_REQUEST, Outbox, Role,
 };
 use tenfour_placement::NodeState;
-use tenfour_rdma::{Offer, UnauthenticatedPeer, UnauthenticatedPeers, handshake, prepare_stream};
-use tenfour_types::figures::ReplicaFigures;
+use tenfour_rdma::{EncryptionOffer, UnauthenticatedPeer, UnauthenticatedPeers, handshake, prepare_stream};
+use tenfour_types::metrics::ReplicaMetrics;
 use tenfour_types::{ConfigVersion, Epoch, Level, LogLimiter, NodeId, Scaled};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -51,30 +51,31 @@ const WATCH_TIMEOUT: Duration = Duration::from_secs(10);
 /// A command of group 0 waits so long for its fences.
 const FENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// After a failed accept (no descriptors left) the listener rests this long.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
 
 pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let unauthenticated = UnauthenticatedPeers::new(UNAUTHENTICATED_MAX);
-    let (mut connections, told) = (JoinSet::new(), Arc::<Mutex<LogLimiter>>::default());
+    let (mut connections, log_limiter) = (JoinSet::new(), Arc::<Mutex<LogLimiter>>::default());
     loop {
         while connections.try_join_next().is_some() {}
         match listener.accept().await {
             Ok((stream, from)) => {
-                let (core, room, peer) = (Arc::clone(&core), Arc::clone(&room), unauthenticated.enter());
-                let told = Arc::clone(&told);
+                let (core, permits, peer) =
+                    (Arc::clone(&core), Arc::clone(&permits), unauthenticated.admit());
+                let log_limiter = Arc::clone(&log_limiter);
                 connections.spawn(async move {
-                    if let Err(why) = serve(&core, stream, peer, &room).await
+                    if let Err(reason) = serve(&core, stream, peer, &permits).await
                         && let Some(left_out) =
-                            told.lock().admit(&format!("{}: {why}", from.ip()), Instant::now())
+                            log_limiter.lock().admit(&format!("{}: {reason}", from.ip()), Instant::now())
                     {
-                        tracing::info!(%from, why = why.to_string(), left_out, "a connection ended");
+                        tracing::info!(%from, why = reason.to_string(), left_out, "a connection ended");
                     }
                 });
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot accept a connection");
-                tokio::time::sleep(ACCEPT_PAUSE).await;
+                tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
     }
@@ -84,38 +85,39 @@ async fn serve(
     core: &Arc<Core>,
     mut stream: TcpStream,
     peer: UnauthenticatedPeer,
-    room: &Semaphore,
+    permits: &Semaphore,
 ) -> Result<(), ConnectionError> {
     prepare_stream(&stream)?;
-    let encryption = core.introduction.encryption;
-    let ours = core.hello.offering(Offer::over(&stream, encryption)?);
+    let encryption = core.identity.encryption;
+    let ours = core.hello.with_encryption(EncryptionOffer::for_stream(&stream, encryption)?);
     let hello = ours.to_bytes();
-    let key = &core.introduction.key;
-    let key_of = |hello: &[u8]| match JoinToken::id_in(hello) {
+    let key = &core.identity.key;
+    let key_of = |hello: &[u8]| match JoinToken::id_from_hello(hello) {
         Some(token) => JoinToken::new(key, token).key(),
         None => key.clone(),
     };
-    let proved = handshake::accept_session_by(&mut stream, key_of, &hello);
-    let proved = peer.stays_for(tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), proved)).await;
-    let session = proved.ok_or(ConnectionError::Evicted)?.map_err(|_| ConnectionError::HandshakeTimeout)?;
+    let handshake = handshake::accept_session_with(&mut stream, key_of, &hello);
+    let handshake = peer.unless_evicted(tokio::time::timeout(HANDSHAKE_TIMEOUT.scaled(), handshake)).await;
+    let session =
+        handshake.ok_or(ConnectionError::Evicted)?.map_err(|_| ConnectionError::HandshakeTimeout)?;
     drop(peer);
-    let _place = room.try_acquire().map_err(|_| ConnectionError::TooManyConnections)?;
+    let _permit = permits.try_acquire().map_err(|_| ConnectionError::TooManyConnections)?;
     let session = session?;
-    if let Some(token) = JoinToken::id_in(session.peer_hello()) {
+    if let Some(token) = JoinToken::id_from_hello(session.peer_hello()) {
         return joining::serve(core, stream, session, token).await;
     }
     let theirs = ours.check(session.peer_hello())?;
-    let keys = Keys::agreed(session, &mut stream, &ours, &theirs).await?;
+    let keys = Keys::negotiate(session, &mut stream, &ours, &theirs).await?;
     let role = role_of(core, &theirs);
     let (outbox, frames) = keys.split(stream);
     let outbox = Arc::new(outbox);
     let mut tasks = JoinSet::new();
     let writer = Arc::clone(&outbox);
     tasks.spawn(async move { writer.run().await });
-    let speaks = theirs.speaks;
-    let _connected = matches!(role, Role::Client).then(|| Connected::new(core, speaks));
+    let max_level = theirs.max_level;
+    let _connected = matches!(role, Role::Client).then(|| ClientGuard::new(core, max_level));
     let mut connection =
-        Connection { core: Arc::clone(core), role, speaks, outbox: Arc::clone(&outbox), tasks };
+        Connection { core: Arc::clone(core), role, max_level, outbox: Arc::clone(&outbox), tasks };
     let result = connection.run(frames).await;
     outbox.close();
     result
@@ -138,7 +140,7 @@ fn role_of(core: &Core, theirs: &Hello) -> Role {
 struct Connection {
     core: Arc<Core>,
     role: Role,
-    speaks: Level,
+    max_level: Level,
     outbox: Arc<Outbox>,
     tasks: JoinSet<()>,
 }
@@ -148,41 +150,41 @@ impl Connection {
         loop {
             self.outbox.ready().await;
             match frames.next().await {
-                Ok(Some(frame)) => self.take(frame),
+                Ok(Some(frame)) => self.dispatch(frame),
                 Ok(None) => return Ok(()),
                 Err(error) => return Err(error.into()),
             }
         }
     }
 
-    fn take(&mut self, frame: Frame) {
+    fn dispatch(&mut self, frame: Frame) {
         let Frame { id, kind, group, .. } = frame;
-        if let Some(why) = self.core.cluster.levels.refusal(self.speaks) {
-            return self.refuse(id, group, &why);
+        if let Some(reason) = self.core.cluster.levels.refusal(self.max_level) {
+            return self.reject(id, group, &reason);
         }
         if let (Kind::GroupHeartbeats, Role::Replica { id: peer, .. }) = (kind, self.role) {
             return self.group_heartbeats(peer, &frame);
         }
         let from_peer = matches!(self.role, Role::Replica { .. });
         let Some(raft_group) = self.core.group(group) else {
-            let failure = locations::not_here(&self.core, kind, group, from_peer);
-            self.outbox.put(|out| failure.write(out, id, group));
-            return self.outbox.send_soon();
+            let failure = locations::not_hosted(&self.core, kind, group, from_peer);
+            self.outbox.enqueue(|out| failure.write(out, id, group));
+            return self.outbox.schedule_flush();
         };
         match kind {
             Kind::Commit if group > 0 => {
                 raft_group.commit(frame.body, ReplyTo::Connection { outbox: Arc::clone(&self.outbox), id });
             }
             Kind::Query if group > 0 => match frame.decode::<IndexQuery>() {
-                Some(query) => self.ask(&frame, Question::Index(query)),
-                None => self.refuse(id, group, "the query is not readable"),
+                Some(query) => self.submit_read(&frame, ReadQuery::Index(query)),
+                None => self.reject(id, group, "the query is not readable"),
             },
             Kind::ClusterQuery if group == 0 => match frame.decode::<ClusterQuery>() {
-                Some(query) => self.ask(&frame, Question::Cluster(query)),
-                None => self.refuse(id, group, "the query is not readable"),
+                Some(query) => self.submit_read(&frame, ReadQuery::Cluster(query)),
+                None => self.reject(id, group, "the query is not readable"),
             },
             Kind::Append
-            | Kind::Follows
+            | Kind::ConfirmLeader
             | Kind::Vote
             | Kind::SnapshotBegin
             | Kind::SnapshotChunk
@@ -190,35 +192,39 @@ impl Connection {
             | Kind::SnapshotEnd
                 if from_peer =>
             {
-                self.spawn(frame, |asked| async move { peers::serve(&asked).await });
+                self.spawn(frame, |request| async move { peers::serve(&request).await });
             }
             Kind::Initialise if from_peer => {
-                self.spawn(frame, |asked| async move { peers::initialise(&asked).await });
+                self.spawn(frame, |request| async move { peers::initialise(&request).await });
             }
             Kind::Greet => {
-                self.spawn(frame, |asked| async move { asked.done(&greeting::greeting(&asked.core)) });
+                self.spawn(
+                    frame,
+                    |request| async move { request.respond(&greeting::greeting(&request.core)) },
+                );
             }
             Kind::Cluster if group == 0 => {
-                self.spawn(frame, |asked| async move { cluster_command(&asked).await });
+                self.spawn(frame, |request| async move { cluster_command(&request).await });
             }
-            Kind::Heartbeat if group == 0 => match frame.decode_grown::<Heartbeat>() {
+            Kind::Heartbeat if group == 0 => match frame.decode_extensible::<Heartbeat>() {
                 Some(heartbeat) => self.heartbeat(id, heartbeat),
-                None => self.refuse(id, group, "the heartbeat is not readable"),
+                None => self.reject(id, group, "the heartbeat is not readable"),
             },
-            Kind::Watch if group == 0 => self.spawn(frame, |asked| async move { watch(&asked).await }),
-            Kind::Status => self.spawn(frame, |asked| async move { tell_status(&asked) }),
-            Kind::Digest => self.spawn(frame, |asked| async move { digest(&asked).await }),
+            Kind::Watch if group == 0 => self.spawn(frame, |request| async move { watch(&request).await }),
+            Kind::Status => self.spawn(frame, |request| async move { send_status(&request) }),
+            Kind::Digest => self.spawn(frame, |request| async move { digest(&request).await }),
             Kind::Export => self.spawn(frame, export::serve),
-            Kind::Members => self.spawn(frame, |asked| async move { members::change(&asked).await }),
-            Kind::Confirm => self.spawn(frame, |asked| async move { members::confirm(&asked).await }),
-            _ => self.refuse(id, group, "not a request that is served here"),
+            Kind::Members => self.spawn(frame, |request| async move { members::change(&request).await }),
+            Kind::Confirm => self.spawn(frame, |request| async move { members::confirm(&request).await }),
+            _ => self.reject(id, group, "not a request that is served here"),
         }
     }
 
-    fn ask(&self, frame: &Frame, question: Question) {
+    fn submit_read(&self, frame: &Frame, query: ReadQuery) {
         if let Some(group) = self.core.group(frame.group) {
-            let reply = ReadReply { outbox: Arc::clone(&self.outbox), id: frame.id, speaks: self.speaks };
-            group.ask(question, reply);
+            let reply =
+                ReadReply { outbox: Arc::clone(&self.outbox), id: frame.id, max_level: self.max_level };
+            group.read(query, reply);
         }
     }
 
@@ -226,17 +232,17 @@ impl Connection {
     fn group_heartbeats(&self, peer: u64, frame: &Frame) {
         match frame.decode::<Vec<GroupHeartbeat>>() {
             Some(heartbeats) => {
-                let needy = self.core.links.hear(peer, &heartbeats);
-                self.outbox.put(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &needy));
-                self.outbox.send_soon();
+                let needy = self.core.links.on_heartbeats(peer, &heartbeats);
+                self.outbox.enqueue(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &needy));
+                self.outbox.schedule_flush();
             }
-            None => self.refuse(frame.id, frame.group, "the heartbeats are not readable"),
+            None => self.reject(frame.id, frame.group, "the heartbeats are not readable"),
         }
     }
 
-    fn refuse(&self, id: u64, group: u16, why: &str) {
-        self.outbox.put(|out| Failure::Refused(why.to_owned()).write(out, id, group));
-        self.outbox.send_soon();
+    fn reject(&self, id: u64, group: u16, reason: &str) {
+        self.outbox.enqueue(|out| RequestError::Rejected(reason.to_owned()).write(out, id, group));
+        self.outbox.schedule_flush();
     }
 
     fn spawn<F: Future<Output = ()> + Send + 'static>(
@@ -245,15 +251,15 @@ impl Connection {
         serve: impl FnOnce(Request) -> F,
     ) {
         while self.tasks.try_join_next().is_some() {}
-        let asked = Request::new(&self.core, &self.outbox, frame);
+        let request = Request::new(&self.core, &self.outbox, frame);
         if self.tasks.len() > TASKS_PER_CONNECTION_MAX {
-            return asked.fail(&Failure::Busy);
+            return request.fail(&RequestError::Busy);
         }
-        self.tasks.spawn(serve(asked));
+        self.tasks.spawn(serve(request));
     }
 
     fn heartbeat(&self, id: u64, heartbeat: Heartbeat) {
-        let leads = self.core.leads(0);
+        let leads = self.core.is_leader(0);
         if leads {
             let Heartbeat {
                 node,
@@ -266,47 +272,52 @@ impl Connection {
                 targets,
                 disks_out,
                 clock_ms,
-                figures,
+                metrics,
             } = heartbeat;
-            let (at, mut all) = (Instant::now(), self.core.cluster.heard.lock());
-            let served = if is_opening { all.get(&node).and_then(|heard| heard.served) } else { Some(at) };
+            let (at, mut all) = (Instant::now(), self.core.cluster.heartbeats.lock());
+            let last_serving = if is_opening {
+                all.get(&node).and_then(|last_heartbeat| last_heartbeat.last_serving)
+            } else {
+                Some(at)
+            };
             let clock = Some((clock_ms, at));
-            let heard = LastHeartbeat {
+            let last_heartbeat = LastHeartbeat {
                 at,
-                served,
+                last_serving,
                 poisoned,
                 repair,
-                collect,
+                gc: collect,
                 scrub,
                 targets,
-                disks_out,
-                figures,
+                offline_disks: disks_out,
+                metrics,
                 clock,
             };
-            all.insert(node, heard);
+            all.insert(node, last_heartbeat);
             drop(all);
-            self.core.cluster.levels.node_speaks(node, self.speaks);
+            self.core.cluster.levels.set_node_level(node, self.max_level);
         }
-        if leads && self.core.cluster_group().is_followed() {
+        if leads && self.core.cluster_group().has_quorum() {
             let known = *self.core.cluster.versions().borrow();
-            let answer = HeartbeatAnswer { epoch: known.epoch, scrub: known.scrub };
-            self.outbox.put(|out| Frame::write(out, id, Kind::Done, 0, &ReadAt(self.speaks, &answer)));
+            let response = HeartbeatResponse { epoch: known.epoch, scrub: known.scrub };
+            self.outbox
+                .enqueue(|out| Frame::write(out, id, Kind::Done, 0, &AtLevel(self.max_level, &response)));
         } else {
             // Who may have been replaced does not know by whom. A node that does not find out is called down.
-            let failure = Failure::NotLeader(self.core.leader_of(0).filter(|_| !leads));
-            self.outbox.put(|out| failure.write(out, id, 0));
+            let failure = RequestError::NotLeader(self.core.leader_of(0).filter(|_| !leads));
+            self.outbox.enqueue(|out| failure.write(out, id, 0));
         }
-        self.outbox.send_soon();
+        self.outbox.schedule_flush();
     }
 }
 
 /// A command of group 0 is answered when its fences are committed everywhere.
-async fn cluster_command(asked: &Request) {
-    let command = asked.frame.decode::<ClusterEnvelope>().map(|envelope| envelope.command);
-    if command.as_ref().is_some_and(|command| quota::is_exceeded_by(&asked.core, command)) {
+async fn cluster_command(request: &Request) {
+    let command = request.frame.decode::<ClusterEnvelope>().map(|envelope| envelope.command);
+    if command.as_ref().is_some_and(|command| quota::is_exceeded_by(&request.core, command)) {
         let changes = matches!(command, Some(ClusterCommand::ChangeBucket { .. }));
-        let refusal = if changes { ClusterRefusal::SettingTooLong } else { ClusterRefusal::TooManyBuckets };
-        return asked.done(&ClusterReply::Err(refusal));
+        let error = if changes { ClusterRejection::SettingTooLong } else { ClusterRejection::TooManyBuckets };
+        return request.respond(&ClusterReply::Err(error));
     }
     let returning = match command {
         Some(
@@ -316,87 +327,87 @@ async fn cluster_command(asked: &Request) {
         _ => None,
     };
     // Before it is applied, so that no verdict falls between; and after, for it may have waited.
-    hear(&asked.core, returning);
-    match asked.core.cluster_group().commit_here(asked.frame.body.clone()).await {
+    reset_heartbeat(&request.core, returning);
+    match request.core.cluster_group().commit_local(request.frame.body.clone()).await {
         Ok(CommandReply::Cluster(reply, fence)) => {
-            hear(&asked.core, returning);
-            let mut versions = asked.core.cluster.versions();
+            reset_heartbeat(&request.core, returning);
+            let mut versions = request.core.cluster.versions();
             let fenced = versions.wait_for(|versions| fence == 0 || versions.fences_done >= fence);
             match tokio::time::timeout(FENCE_TIMEOUT.scaled(), fenced).await {
-                Ok(Ok(_)) => asked.done(&reply),
-                _ => asked.fail(&Failure::Undecided),
+                Ok(Ok(_)) => request.respond(&reply),
+                _ => request.fail(&RequestError::OutcomeUnknown),
             }
         }
-        Ok(CommandReply::Index(_)) => asked.refuse("not a command of group 0"),
-        Err(failure) => asked.fail(&failure),
+        Ok(CommandReply::Index(_)) => request.reject("not a command of group 0"),
+        Err(failure) => request.fail(&failure),
     }
 }
 
 /// A node that registers, or that an operator lets in again, is not judged by when it was heard of before it went.
-fn hear(core: &Core, node: Option<NodeId>) {
+fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
     if let Some(node) = node
-        && core.leads(0)
+        && core.is_leader(0)
     {
-        let (now, mut heard) = (Instant::now(), core.cluster.heard.lock());
+        let (now, mut last_heartbeat) = (Instant::now(), core.cluster.heartbeats.lock());
         let fresh = || LastHeartbeat {
             at: now,
-            served: None,
+            last_serving: None,
             poisoned: Vec::new(),
             repair: RepairProgress::default(),
-            collect: CollectProgress::default(),
+            gc: GcProgress::default(),
             scrub: ScrubProgress::default(),
             targets: Vec::new(),
-            disks_out: Vec::new(),
-            figures: Vec::new(),
+            offline_disks: Vec::new(),
+            metrics: Vec::new(),
             clock: None,
         };
-        let heard = heard.entry(node).or_insert_with(fresh);
-        (heard.at, heard.served) = (now, Some(now));
+        let last_heartbeat = last_heartbeat.entry(node).or_insert_with(fresh);
+        (last_heartbeat.at, last_heartbeat.last_serving) = (now, Some(now));
     }
 }
 
 /// Answers when the map or the config is newer than what the asker knows. A hint: what this replica has applied.
-async fn watch(asked: &Request) {
-    let Some((epoch, config)) = asked.frame.decode::<(Epoch, ConfigVersion)>() else {
-        return asked.refuse("the watch is not readable");
+async fn watch(request: &Request) {
+    let Some((epoch, config)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
+        return request.reject("the watch is not readable");
     };
-    let mut versions = asked.core.cluster.versions();
+    let mut versions = request.core.cluster.versions();
     let changed = versions.wait_for(|now| now.epoch > epoch || now.config > config);
     let _ = tokio::time::timeout(WATCH_TIMEOUT.scaled(), changed).await;
-    let now = *asked.core.cluster.versions().borrow();
-    asked.done(&(now.epoch, now.config));
+    let now = *request.core.cluster.versions().borrow();
+    request.respond(&(now.epoch, now.config));
 }
 
 /// What this replica's tables hold, and up to which entry: it need not lead.
-async fn digest(asked: &Request) {
-    let Some(machine) = asked.core.group(asked.frame.group).map(|group| group.machine.clone()) else {
-        return asked.refuse("there is no such metadata group");
+async fn digest(request: &Request) {
+    let Some(machine) = request.core.group(request.frame.group).map(|group| group.machine.clone()) else {
+        return request.reject("there is no such metadata group");
     };
     match tokio::task::spawn_blocking(move || machine.digest()).await {
-        Ok(Ok(digest)) => asked.done(&digest),
-        Ok(Err(error)) => asked.refuse(error.to_string()),
-        Err(_) => asked.refuse("reading the tables panicked"),
+        Ok(Ok(digest)) => request.respond(&digest),
+        Ok(Err(error)) => request.reject(error.to_string()),
+        Err(_) => request.reject("reading the tables panicked"),
     }
 }
 
 /// Whoever sends an empty request reads a status and nothing behind it; who sends `true`, how long full memtables wait as well.
-fn tell_status(asked: &Request) {
-    let status = status(&asked.core);
-    if asked.frame.body.is_empty() {
-        return asked.done(&status);
+fn send_status(request: &Request) {
+    let status = status(&request.core);
+    if request.frame.body.is_empty() {
+        return request.respond(&status);
     }
-    if asked.frame.decode::<u8>() == Some(ASKS_FIGURES) {
-        return asked.done(&(status.replica, figures(&asked.core)));
+    if request.frame.decode::<u8>() == Some(METRICS_REQUEST) {
+        return request.respond(&(status.replica, metrics(&request.core)));
     }
-    let (now, groups) = (Instant::now(), &asked.core.groups);
+    let (now, groups) = (Instant::now(), &request.core.groups);
     let waits = groups.iter().map(|group| (group.id, group.machine.tables().flush_wait(now)));
-    asked.done(&(status, waits.collect::<Vec<_>>()));
+    request.respond(&(status, waits.collect::<Vec<_>>()));
 }
 
-fn figures(core: &Core) -> ReplicaFigures {
-    ReplicaFigures {
-        flushes: core.cluster_group().log_flushes(),
-        commits: core.groups.iter().map(|group| (group.id, group.commits())).collect(),
+fn metrics(core: &Core) -> ReplicaMetrics {
+    ReplicaMetrics {
+        flushes: core.cluster_group().log_flush_latency(),
+        commits: core.groups.iter().map(|group| (group.id, group.commit_latency())).collect(),
     }
 }
 

@@ -9,7 +9,7 @@ use tenfour_types::level::CONFIG_ENTRIES;
 use tenfour_types::limits::CONFIG_BYTES_MAX;
 
 /// The numbers of a bucket or user and the lengths of its texts, bytes.
-const NUMBERS_BYTES: usize = 24;
+const FIXED_FIELDS_BYTES: usize = 24;
 
 /// Whether there would be too many buckets and users with what a command adds.
 pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -> bool {
@@ -17,24 +17,26 @@ pub(in crate::server) fn is_exceeded_by(core: &Core, command: &ClusterCommand) -
         command,
         ClusterCommand::CreateBucket { .. }
             | ClusterCommand::PutUser { .. }
-            | ClusterCommand::CreateBucketWith { .. }
+            | ClusterCommand::CreateBucketWithSettings { .. }
             | ClusterCommand::ChangeIdentities { .. }
             | ClusterCommand::ChangeBucket { change: BucketChange::Document { text: Some(_), .. }, .. }
     );
     may_add
-        && core.leads(0)
+        && core.is_leader(0)
         && core
             .cluster
-            .local()
-            .is_ok_and(|view| view.overview.level < CONFIG_ENTRIES && !has_room(&view.config, command))
+            .local_view()
+            .is_ok_and(|view| view.overview.level < CONFIG_ENTRIES && !fits(&view.config, command))
 }
 
 /// A command that adds nothing has room always: it may have been sent before, or disable a user.
-fn has_room(config: &Config, command: &ClusterCommand) -> bool {
+fn fits(config: &Config, command: &ClusterCommand) -> bool {
     let mut added_bytes = 0;
     let (bucket, user) = match command {
         ClusterCommand::CreateBucket { name, .. } if !config.buckets.contains_key(name) => (Some(name), None),
-        ClusterCommand::CreateBucketWith { name, settings, .. } if !config.buckets.contains_key(name) => {
+        ClusterCommand::CreateBucketWithSettings { name, settings, .. }
+            if !config.buckets.contains_key(name) =>
+        {
             added_bytes = settings_bytes(settings);
             (Some(name), None)
         }
@@ -59,7 +61,7 @@ fn has_room(config: &Config, command: &ClusterCommand) -> bool {
             }
             (None, None)
         }
-        ClusterCommand::PutUser { user } if known_bytes(config, user) < user_bytes(user) => {
+        ClusterCommand::PutUser { user } if existing_bytes(config, user) < user_bytes(user) => {
             (None, Some(user))
         }
         _ => return true,
@@ -68,7 +70,8 @@ fn has_room(config: &Config, command: &ClusterCommand) -> bool {
     // Any bucket may become any user's, when its owner is removed.
     let owner_bytes = users.clone().map(|user| user.access_key.len()).max().unwrap_or(0);
     let names = config.buckets.keys().chain(bucket);
-    let buckets_bytes: usize = names.map(|name| 2 * name.as_str().len() + owner_bytes + NUMBERS_BYTES).sum();
+    let buckets_bytes: usize =
+        names.map(|name| 2 * name.as_str().len() + owner_bytes + FIXED_FIELDS_BYTES).sum();
     let settings_bytes: usize = config.settings.values().map(|settings| settings_bytes(settings)).sum();
     let identities = config.identities.documents.iter();
     let identity_bytes: usize = identities.map(|(name, text)| name.len() + text.len() + 8).sum();
@@ -79,7 +82,7 @@ fn has_room(config: &Config, command: &ClusterCommand) -> bool {
 
 fn settings_bytes(settings: &BucketSettings) -> usize {
     let documents = settings.documents.iter();
-    NUMBERS_BYTES + documents.map(|(name, text)| name.len() + text.len() + 8).sum::<usize>()
+    FIXED_FIELDS_BYTES + documents.map(|(name, text)| name.len() + text.len() + 8).sum::<usize>()
 }
 
 /// What a change of identities replaces or removes.
@@ -87,16 +90,16 @@ fn replaced_bytes(config: &Config, change: &IdentityChange) -> usize {
     let known = |name: &String| config.identities.documents.get(name).map(|text| name.len() + text.len());
     let documents = change.documents.iter().filter_map(|(name, _)| known(name));
     let removed = change.removed_users.iter().filter_map(|key| config.users.get(key)).map(user_bytes);
-    let changed = change.put_users.iter().map(|user| known_bytes(config, user));
+    let changed = change.put_users.iter().map(|user| existing_bytes(config, user));
     documents.chain(removed).chain(changed).sum()
 }
 
-fn known_bytes(config: &Config, user: &User) -> usize {
+fn existing_bytes(config: &Config, user: &User) -> usize {
     config.users.get(&user.access_key).map_or(0, user_bytes)
 }
 
 fn user_bytes(user: &User) -> usize {
-    2 * user.access_key.len() + user.secret_key.len() + user.display_name.len() + NUMBERS_BYTES
+    2 * user.access_key.len() + user.secret_key.len() + user.display_name.len() + FIXED_FIELDS_BYTES
 }
 
 #[cfg(test)]
@@ -117,17 +120,17 @@ mod tests {
     }
 
     #[test]
-    fn what_is_full_fits_a_message_whoever_owns_it_and_can_still_be_changed() {
-        let heir = "h".repeat(ACCESS_KEY_BYTES_MAX);
+    fn full_config_fits_a_message_and_stays_modifiable() {
+        let new_owner = "h".repeat(ACCESS_KEY_BYTES_MAX);
         let mut config = Config::default();
-        for known in [user("a", "short"), user(&heir, "long")] {
+        for known in [user("a", "short"), user(&new_owner, "long")] {
             config.users.insert(known.access_key.clone(), known);
         }
         let name = |number| BucketName::new(&format!("bucket-{number}")).unwrap();
         let mut count = 0;
         // Not looked at each time: that takes as long as all that is there.
-        while count % 100 != 0 || has_room(&config, &create(&name(count))) {
-            let (id, name, owner) = (BucketId(count), name(count), heir.clone());
+        while count % 100 != 0 || fits(&config, &create(&name(count))) {
+            let (id, name, owner) = (BucketId(count), name(count), new_owner.clone());
             let bucket =
                 Bucket { id, name: name.clone(), owner, created_ms: u64::MAX, state: BucketState::Closing };
             config.buckets.insert(name, bucket);
@@ -137,14 +140,14 @@ mod tests {
         assert!((CONFIG_BYTES_MAX * 9 / 10..MESSAGE_BYTES_MAX * 4 / 5).contains(&bytes), "{bytes}");
 
         let put = |user| ClusterCommand::PutUser { user };
-        assert!(has_room(&config, &create(&name(0))), "it may have been sent before");
-        assert!(has_room(&config, &put(User { enabled: false, ..user("a", "short") })));
+        assert!(fits(&config, &create(&name(0))), "it may have been sent before");
+        assert!(fits(&config, &put(User { enabled: false, ..user("a", "short") })));
         let long = "long".repeat(100);
-        assert!(!has_room(&config, &put(user("a", &long))));
-        assert!(!has_room(&config, &put(user("b", &long))));
+        assert!(!fits(&config, &put(user("a", &long))));
+        assert!(!fits(&config, &put(user("b", &long))));
     }
     #[test]
-    fn where_all_is_full_rights_can_be_taken_away_and_not_given() {
+    fn full_config_allows_revoking_but_not_granting_permissions() {
         let name = |name: &str| (name.to_owned(), Some("x".repeat(CONFIG_BYTES_MAX / 2)));
         let documents =
             [name("user/a"), name("user/b")].into_iter().filter_map(|(name, text)| Some((name, text?)));
@@ -156,9 +159,9 @@ mod tests {
                 change: IdentityChange { documents, ..IdentityChange::default() },
             }
         };
-        assert!(has_room(&config, &change(Some("x".repeat(CONFIG_BYTES_MAX / 2)))));
-        assert!(has_room(&config, &change(Some("short".to_owned()))));
-        assert!(has_room(&config, &change(None)));
-        assert!(!has_room(&config, &change(Some("x".repeat(CONFIG_BYTES_MAX / 2 + 1)))));
+        assert!(fits(&config, &change(Some("x".repeat(CONFIG_BYTES_MAX / 2)))));
+        assert!(fits(&config, &change(Some("short".to_owned()))));
+        assert!(fits(&config, &change(None)));
+        assert!(!fits(&config, &change(Some("x".repeat(CONFIG_BYTES_MAX / 2 + 1)))));
     }
 }

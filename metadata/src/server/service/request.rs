@@ -1,6 +1,6 @@
 //! A request that is served by a task of its own, and its answer.
 
-use crate::raft::{Failure, put_done};
+use crate::raft::{RequestError, enqueue_response};
 use crate::server::Core;
 use serde::Serialize;
 use std::sync::Arc;
@@ -18,17 +18,17 @@ impl Request {
         Self { core: Arc::clone(core), outbox: Arc::clone(outbox), frame }
     }
 
-    pub(super) fn done<T: Serialize>(&self, value: &T) {
-        put_done(&self.outbox, self.frame.id, self.frame.group, value, &Failure::too_large());
-        self.outbox.send_soon();
+    pub(super) fn respond<T: Serialize>(&self, value: &T) {
+        enqueue_response(&self.outbox, self.frame.id, self.frame.group, value, &RequestError::too_large());
+        self.outbox.schedule_flush();
     }
 
-    pub(super) fn fail(&self, failure: &Failure) {
-        self.outbox.put(|out| failure.write(out, self.frame.id, self.frame.group));
-        self.outbox.send_soon();
+    pub(super) fn fail(&self, failure: &RequestError) {
+        self.outbox.enqueue(|out| failure.write(out, self.frame.id, self.frame.group));
+        self.outbox.schedule_flush();
     }
 
-    pub(super) fn refuse(&self, why: impl Into<String>) {
-        self.fail(&Failure::Refused(why.into()));
+    pub(super) fn reject(&self, reason: impl Into<String>) {
+        self.fail(&RequestError::Rejected(reason.into()));
     }
 }

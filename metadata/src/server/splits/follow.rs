@@ -1,11 +1,11 @@
 //! What every replica does in a split, whoever leads: it keeps a copy of the group, and begins the new one.
 
 use super::copy::{CopyError, GroupCopy, Progress};
-use super::founder::{Founder, FounderError, remove};
-use super::{FREE_BYTES_MIN, Needed};
-use crate::raft::tables_folder;
+use super::factory::{BootstrapError, GroupFactory, remove_dir};
+use super::{FREE_BYTES_MIN, LogRequirement};
+use crate::raft::tables_dir;
 use crate::server::Core;
-use crate::server::cluster::View;
+use crate::server::cluster::ClusterView;
 use crate::server::leader::fences;
 use crate::table::TableError;
 use std::collections::BTreeSet;
@@ -13,45 +13,45 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_metadata_client::api::cluster::{Split, SplitPhase, Splits};
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterCommand, ClusterQuery, ClusterRefusal};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterRejection, ClusterResponse};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
 use tenfour_types::{LogLimiter, MetaGroupId, Scaled};
 use tokio::task::{JoinError, JoinSet, spawn_blocking};
 
-const LOOK_EVERY: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// After something failed it is tried again after this.
-const TRY_AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// A replica says within this that it has its copy, or says it again.
-const TELL_DEADLINE: Duration = Duration::from_secs(5);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(in crate::server) async fn run(core: Arc<Core>, founder: Arc<Founder>) {
+pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) {
     let config = MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.introduction.key.clone(),
+        cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: TELL_DEADLINE,
+        deadline: REPORT_TIMEOUT,
     };
-    let mut follower = Follower {
-        driven: core.index_groups().collect(),
+    let mut follower = SplitFollower {
+        fenced_groups: core.index_groups().collect(),
         core,
-        founder,
+        factory,
         metadata: Metadata::unconnected(&config),
         copy: None,
         has_failed: false,
-        is_clear: false,
-        drivers: JoinSet::new(),
+        is_cleaned_up: false,
+        fence_drivers: JoinSet::new(),
     };
-    let mut told = LogLimiter::default();
+    let mut log_limiter = LogLimiter::default();
     loop {
-        tokio::time::sleep(LOOK_EVERY.scaled()).await;
+        tokio::time::sleep(POLL_INTERVAL.scaled()).await;
         let done = follower.step().await;
-        follower.note_needed();
+        follower.update_log_pin();
         let Err(error) = done else { continue };
-        let why = error.to_string();
-        if let Some(left_out) = told.admit(&why, Instant::now()) {
-            tracing::warn!(why, left_out, "the split of a metadata group goes on later");
+        let reason = error.to_string();
+        if let Some(left_out) = log_limiter.admit(&reason, Instant::now()) {
+            tracing::warn!(why = reason, left_out, "the split of a metadata group goes on later");
         }
-        tokio::time::sleep(TRY_AGAIN.scaled()).await;
+        tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
     }
 }
 
@@ -63,98 +63,98 @@ enum SplitError {
     #[error(transparent)]
     Copy(#[from] CopyError),
     #[error(transparent)]
-    Founder(#[from] FounderError),
+    Bootstrap(#[from] BootstrapError),
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error(transparent)]
-    Command(#[from] ClusterRefusal),
+    Command(#[from] ClusterRejection),
     #[error(transparent)]
     Task(#[from] JoinError),
 }
 
-struct Follower {
+struct SplitFollower {
     core: Arc<Core>,
-    founder: Arc<Founder>,
+    factory: Arc<GroupFactory>,
     metadata: Metadata,
     copy: Option<GroupCopy>,
     /// The last attempt to make one failed, as where the disk has no room.
     has_failed: bool,
     /// Nothing is left of copies that are not wanted any more.
-    is_clear: bool,
+    is_cleaned_up: bool,
     /// The groups into which fences are carried: those that were known when the replica started, and those that have come since.
-    driven: BTreeSet<MetaGroupId>,
+    fenced_groups: BTreeSet<MetaGroupId>,
     /// Theirs.
-    drivers: JoinSet<()>,
+    fence_drivers: JoinSet<()>,
 }
 
 /// Set when whoever waits for a thread is gone.
 #[derive(Default)]
-struct Stop(Arc<AtomicBool>);
+struct StopOnDrop(Arc<AtomicBool>);
 
-impl Drop for Stop {
+impl Drop for StopOnDrop {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-impl Follower {
+impl SplitFollower {
     async fn step(&mut self) -> Result<(), SplitError> {
-        let view = self.core.cluster.local()?;
-        view.overview.index_groups.iter().for_each(|group| self.drive(*group));
+        let view = self.core.cluster.local_view()?;
+        view.overview.index_groups.iter().for_each(|group| self.spawn_fence_driver(*group));
         let is_missing = |group: &&MetaGroupId| {
-            self.core.comes_by_split(&view, **group) && self.core.group(group.0).is_none()
+            self.core.is_created_by_split(&view, **group) && self.core.group(group.0).is_none()
         };
         let missing: Vec<MetaGroupId> =
             view.overview.index_groups.iter().filter(is_missing).copied().collect();
         for group in missing {
-            self.found(&view, group).await?;
+            self.start_child(&view, group).await?;
         }
         match &view.splits.current {
-            Some(split) if split.phase == SplitPhase::Copying => self.keep_copy(split).await,
+            Some(split) if split.phase == SplitPhase::Copying => self.maintain_copy(split).await,
             _ => self.drop_copy(&view).await,
         }
     }
 
     /// Tells which part of the log the copy needs.
-    fn note_needed(&self) {
-        self.core.log_of_copy.note(match &self.copy {
-            Some(copy) => Needed::Behind(copy.parent, copy.child, copy.durable()),
-            None if self.has_failed => Needed::Nothing,
-            None => Needed::All,
+    fn update_log_pin(&self) {
+        self.core.split_log_pin.set(match &self.copy {
+            Some(copy) => LogRequirement::After(copy.parent, copy.child, copy.durable()),
+            None if self.has_failed => LogRequirement::Nothing,
+            None => LogRequirement::All,
         });
     }
 
     /// Carries fences into a group that has come later. Whoever leads group 0 does, also while it cannot begin the group itself: all changes of buckets
     /// and users wait for that.
-    fn drive(&mut self, group: MetaGroupId) {
-        if self.driven.insert(group) {
-            let driver = fences::follow(Arc::clone(&self.core), group);
-            self.drivers.spawn(Arc::clone(&self.core).watched("fence driver", driver));
+    fn spawn_fence_driver(&mut self, group: MetaGroupId) {
+        if self.fenced_groups.insert(group) {
+            let driver = fences::drive_new_group(Arc::clone(&self.core), group);
+            self.fence_drivers.spawn(Arc::clone(&self.core).supervise("fence driver", driver));
         }
     }
 
     /// Begins a group that half of another one's keys belong to by now.
-    async fn found(&mut self, view: &View, child: MetaGroupId) -> Result<(), SplitError> {
+    async fn start_child(&mut self, view: &ClusterView, child: MetaGroupId) -> Result<(), SplitError> {
         let core = Arc::clone(&self.core);
-        let Some(_turn) = core.groups.turn_for(child.0).await else { return Ok(()) };
+        let Some(_turn) = core.groups.lock_for_start(child.0).await else { return Ok(()) };
         // One of the founding that this replica was not told of is learned whole.
         let parent = view.config.grouping.parents.get(&child).copied();
         match parent {
-            Some(parent) => self.take_up(parent, child).await?,
+            Some(parent) => self.resume_copy(parent, child).await?,
             None => self.copy = None,
         }
         let group = match self.replay().await {
             // The group has yet to hear of it here.
-            Ok(Some(Progress::Follows | Progress::Behind)) => return Ok(()),
-            Ok(Some(Progress::Divided)) => {
+            Ok(Some(Progress::CaughtUp | Progress::Behind)) => return Ok(()),
+            Ok(Some(Progress::SplitReached)) => {
                 let Some(copy) = self.copy.take() else { return Ok(()) };
-                let tables = in_thread(move || copy.split_off()).await?;
-                self.founder.found(child, tables).await?
+                let tables = run_blocking(move || copy.split_off()).await?;
+                self.factory.start_from_tables(child, tables).await?
             }
             Ok(None) | Err(CopyError::Gap) => {
                 self.copy = None;
                 tracing::warn!(%child, "this replica has no copy for a new metadata group: it learns that from the others");
-                self.founder.begin_empty(child).await?
+                self.factory.start_empty(child).await?
             }
             Err(error) => return Err(error.into()),
         };
@@ -164,12 +164,12 @@ impl Follower {
     }
 
     /// Goes on with the copy that is there, if there is one.
-    async fn take_up(&mut self, parent: MetaGroupId, child: MetaGroupId) -> Result<(), SplitError> {
+    async fn resume_copy(&mut self, parent: MetaGroupId, child: MetaGroupId) -> Result<(), SplitError> {
         // The number of a split that was given up is the next one's, which may be of another group.
         if self.copy.as_ref().is_none_or(|copy| (copy.parent, copy.child) != (parent, child)) {
-            let founder = Arc::clone(&self.founder);
+            let factory = Arc::clone(&self.factory);
             self.copy = None;
-            self.copy = in_thread(move || GroupCopy::resume(&founder, parent, child)).await?;
+            self.copy = run_blocking(move || GroupCopy::resume(&factory, parent, child)).await?;
         }
         Ok(())
     }
@@ -180,53 +180,53 @@ impl Follower {
         let Some(mut copy) = self.copy.take() else { return Ok(None) };
         let Some(group) = self.core.group(copy.parent.0) else { return Ok(None) };
         let metrics = group.raft.metrics();
-        let (machine, founder) = (group.machine.clone(), Arc::clone(&self.founder));
+        let (machine, factory) = (group.machine.clone(), Arc::clone(&self.factory));
         let replayed = spawn_blocking(move || {
             let purged = || metrics.borrow().purged.map_or(0, |purged| purged.index);
-            let progress = copy.replay(&machine, &founder.database, purged);
+            let progress = copy.replay(&machine, &factory.database, purged);
             (progress.is_ok().then_some(copy), progress)
         });
-        let (copy, progress) = replayed.await.map_err(|_| CopyError::Thread)?;
+        let (copy, progress) = replayed.await.map_err(|_| CopyError::Panicked)?;
         self.copy = copy;
         progress.map(Some)
     }
 
     /// Copies the group that is to be split, and keeps the copy up with it.
-    async fn keep_copy(&mut self, split: &Split) -> Result<(), SplitError> {
+    async fn maintain_copy(&mut self, split: &Split) -> Result<(), SplitError> {
         let (parent, child, core) = (split.parent, split.child, Arc::clone(&self.core));
         // A replica that has yet to learn the group has nothing to copy.
         let Some(group) = core.group(parent.0).filter(|group| group.member(core.id).is_some()) else {
             return Ok(());
         };
-        self.is_clear = false;
-        self.take_up(parent, child).await?;
+        self.is_cleaned_up = false;
+        self.resume_copy(parent, child).await?;
         let is_counted_on = split.copied.contains(&core.id);
-        let has_room = self.founder.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
-        if is_counted_on && (self.copy.is_none() || !has_room) {
-            return self.tell(child, false).await;
+        let has_space = self.factory.database.free_disk_bytes().unwrap_or(u64::MAX) > FREE_BYTES_MIN;
+        if is_counted_on && (self.copy.is_none() || !has_space) {
+            return self.report_copy(child, false).await;
         }
         if self.copy.is_none() {
             self.has_failed = false;
-            self.note_needed();
+            self.update_log_pin();
             tracing::info!(%parent, %child, "this replica copies a metadata group that is to be split");
-            let (stop, machine, founder) =
-                (Stop::default(), group.machine.clone(), Arc::clone(&self.founder));
+            let (stop, machine, factory) =
+                (StopOnDrop::default(), group.machine.clone(), Arc::clone(&self.factory));
             let flag = Arc::clone(&stop.0);
-            let copying = in_thread(move || GroupCopy::make(&founder, &machine, (parent, child), flag));
+            let copying = run_blocking(move || GroupCopy::create(&factory, &machine, (parent, child), flag));
             let copied = tokio::select! {
                 copied = copying => copied.map(Some),
-                () = is_given_up(&core, (parent, child)) => Ok(None),
+                () = wait_until_cancelled(&core, (parent, child)) => Ok(None),
             };
             drop(stop);
             self.has_failed = copied.is_err();
             self.copy = copied?;
         }
         match self.replay().await {
-            Ok(Some(Progress::Follows)) if !is_counted_on && has_room => {
+            Ok(Some(Progress::CaughtUp)) if !is_counted_on && has_space => {
                 self.checkpoint().await?;
-                self.tell(child, true).await
+                self.report_copy(child, true).await
             }
-            Ok(_) if self.copy.as_ref().is_some_and(GroupCopy::is_due) => self.checkpoint().await,
+            Ok(_) if self.copy.as_ref().is_some_and(GroupCopy::is_checkpoint_due) => self.checkpoint().await,
             Ok(_) => Ok(()),
             Err(CopyError::Gap) => self.remove(child).await,
             Err(error) => Err(error.into()),
@@ -236,57 +236,57 @@ impl Follower {
     /// Makes the copy durable as it is.
     async fn checkpoint(&mut self) -> Result<(), SplitError> {
         let Some(mut copy) = self.copy.take() else { return Ok(()) };
-        self.copy = Some(in_thread(move || copy.checkpoint().map(|()| copy)).await?);
+        self.copy = Some(run_blocking(move || copy.checkpoint().map(|()| copy)).await?);
         Ok(())
     }
 
     /// Removes what is left of a copy that nobody has open, unless its group runs here, or is about to.
     async fn remove(&self, child: MetaGroupId) -> Result<(), SplitError> {
-        let Some(_turn) = self.core.groups.turn_for(child.0).await else { return Ok(()) };
-        let folder = tables_folder(&self.founder.folder, child.0);
-        in_thread(move || Ok(remove(&folder)?)).await
+        let Some(_turn) = self.core.groups.lock_for_start(child.0).await else { return Ok(()) };
+        let dir = tables_dir(&self.factory.dir, child.0);
+        run_blocking(move || Ok(remove_dir(&dir)?)).await
     }
 
     /// Says whether this replica has its copy, and a durable one.
-    async fn tell(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
+    async fn report_copy(&self, child: MetaGroupId, has_copy: bool) -> Result<(), SplitError> {
         let command = ClusterCommand::GroupCopied { group: child, replica: self.core.id, has_copy };
-        let told = self.metadata.cluster_as(None, command).await?;
-        Ok(told.map(drop)?)
+        let log_limiter = self.metadata.cluster_with_id(None, command).await?;
+        Ok(log_limiter.map(drop)?)
     }
 
     /// Removes what is left of copies with which no group begins here any more.
-    async fn clear(&mut self, view: &View) -> Result<(), SplitError> {
-        if self.is_clear || view.splits.current.is_some() {
+    async fn remove_stale_copies(&mut self, view: &ClusterView) -> Result<(), SplitError> {
+        if self.is_cleaned_up || view.splits.current.is_some() {
             return Ok(());
         }
         // Those that went to other replicas while this one was away. They may come back, and are learned from the others then.
-        let has_gone = |group: &&MetaGroupId| !self.core.comes_by_split(view, **group);
-        let gone: Vec<MetaGroupId> = view.overview.index_groups.iter().filter(has_gone).copied().collect();
-        for group in gone {
+        let is_stale = |group: &&MetaGroupId| !self.core.is_created_by_split(view, **group);
+        let stale: Vec<MetaGroupId> = view.overview.index_groups.iter().filter(is_stale).copied().collect();
+        for group in stale {
             self.remove(group).await?;
         }
         // That of a split which was given up while the copy was being made, or while this replica was away. What it knows of group 0 may be old, so it asks.
         let next = MetaGroupId(view.overview.index_groups.len() as u16 + 1);
-        if self.core.group(next.0).is_none() && tables_folder(&self.founder.folder, next.0).exists() {
-            let answer = self.metadata.cluster_query(ClusterQuery::Splits).await?;
-            if !matches!(answer, ClusterAnswer::Splits(Splits { current: None, .. })) {
+        if self.core.group(next.0).is_none() && tables_dir(&self.factory.dir, next.0).exists() {
+            let response = self.metadata.cluster_query(ClusterQuery::Splits).await?;
+            if !matches!(response, ClusterResponse::Splits(Splits { current: None, .. })) {
                 return Ok(());
             }
             self.remove(next).await?;
         }
-        self.is_clear = true;
+        self.is_cleaned_up = true;
         Ok(())
     }
 
     /// Lets go of the copy for a split that was given up, or for a group that has gone to other replicas.
-    async fn drop_copy(&mut self, view: &View) -> Result<(), SplitError> {
+    async fn drop_copy(&mut self, view: &ClusterView) -> Result<(), SplitError> {
         let is_unwanted = |copy: &mut GroupCopy| {
-            let is_there = view.overview.index_groups.contains(&copy.child);
-            !is_there || !self.core.comes_by_split(view, copy.child)
+            let exists = view.overview.index_groups.contains(&copy.child);
+            !exists || !self.core.is_created_by_split(view, copy.child)
         };
-        let Some(copy) = self.copy.take_if(is_unwanted) else { return self.clear(view).await };
+        let Some(copy) = self.copy.take_if(is_unwanted) else { return self.remove_stale_copies(view).await };
         let child = copy.child;
-        in_thread(move || {
+        run_blocking(move || {
             drop(copy);
             Ok(())
         })
@@ -296,18 +296,18 @@ impl Follower {
 }
 
 /// Resolves when a group is not to be copied any more.
-async fn is_given_up(core: &Core, groups: (MetaGroupId, MetaGroupId)) {
-    let is_wanted = |view: Arc<View>| {
-        let is_it =
+async fn wait_until_cancelled(core: &Core, groups: (MetaGroupId, MetaGroupId)) {
+    let is_requested = |view: Arc<ClusterView>| {
+        let is_same_split =
             |split: &Split| (split.parent, split.child) == groups && split.phase == SplitPhase::Copying;
-        view.splits.current.as_ref().is_some_and(is_it)
+        view.splits.current.as_ref().is_some_and(is_same_split)
     };
-    while core.cluster.local().is_ok_and(is_wanted) {
-        tokio::time::sleep(TRY_AGAIN.scaled()).await;
+    while core.cluster.local_view().is_ok_and(is_requested) {
+        tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
     }
 }
 
-async fn in_thread<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, SplitError> {
     Ok(spawn_blocking(work).await??)

@@ -5,12 +5,12 @@
 //! it empty, and learns it from the others. What has to be done once, the leaders do ([`lead`]).
 
 mod copy;
+mod factory;
 mod follow;
-mod founder;
 mod lead;
 
+pub(super) use factory::{BootstrapError, GroupFactory};
 pub(super) use follow::run as follow;
-pub(super) use founder::{Founder, FounderError};
 pub(super) use lead::run as lead;
 
 use crate::raft::Group;
@@ -24,30 +24,32 @@ const FREE_BYTES_MIN: u64 = 512 << 20;
 
 /// How much of a group's log the copy of its tables needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-enum Needed {
+enum LogRequirement {
     /// All that there is: a copy is being made, or nobody has looked yet whether there is one.
     #[default]
     All,
     /// What comes behind the entry up to which the copy of this group, for that one, is on the disk.
-    Behind(MetaGroupId, MetaGroupId, u64),
+    After(MetaGroupId, MetaGroupId, u64),
     /// None: there is no copy, and could be none. The next attempt begins with the group as it is then.
     Nothing,
 }
 
 /// That of this replica.
 #[derive(Default)]
-pub(super) struct LogOfCopy(Mutex<Needed>);
+pub(super) struct SplitLogPin(Mutex<LogRequirement>);
 
-impl LogOfCopy {
-    fn note(&self, needed: Needed) {
+impl SplitLogPin {
+    fn set(&self, needed: LogRequirement) {
         *self.0.lock() = needed;
     }
 
     /// The entry behind which the log of `parent` has to stay.
-    fn behind(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
+    fn pinned_after(&self, parent: MetaGroupId, child: MetaGroupId) -> Option<u64> {
         match *self.0.lock() {
-            Needed::Nothing => None,
-            Needed::Behind(group, its, entry) if (group, its) == (parent, child) => Some(entry),
+            LogRequirement::Nothing => None,
+            LogRequirement::After(group, pinned_child, entry) if (group, pinned_child) == (parent, child) => {
+                Some(entry)
+            }
             _ => Some(0),
         }
     }
@@ -55,16 +57,16 @@ impl LogOfCopy {
 
 /// The entry behind which a group's log has to stay, if there is one: the copy of its tables needs it until the new group has begun here. While others
 /// count on the copy that is so however full the disk is; a replica takes its word back first.
-pub(super) fn log_needed(core: &Core, group: &Group, free_disk_bytes: u64) -> Option<u64> {
+pub(super) fn pinned_log_index(core: &Core, group: &Group, free_disk_bytes: u64) -> Option<u64> {
     if group.id.0 == 0 {
         return None;
     }
-    let view = core.cluster.local().ok()?;
+    let view = core.cluster.local_view().ok()?;
     let split = view.splits.current.as_ref().filter(|split| split.parent == group.id)?;
     let is_counted_on = split.phase != SplitPhase::Copying || split.copied.contains(&core.id);
     let is_needed =
         core.group(split.child.0).is_none() && (is_counted_on || free_disk_bytes > FREE_BYTES_MIN);
-    if is_needed { core.log_of_copy.behind(split.parent, split.child) } else { None }
+    if is_needed { core.split_log_pin.pinned_after(split.parent, split.child) } else { None }
 }
 
 #[cfg(test)]
@@ -72,12 +74,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_is_kept_whole_until_it_is_known_what_its_copy_has() {
-        let (log, [one, two, child]) = (LogOfCopy::default(), [1, 2, 3].map(MetaGroupId));
-        assert_eq!(log.behind(one, child), Some(0));
-        log.note(Needed::Behind(one, child, 70));
-        assert_eq!((log.behind(one, child), log.behind(two, child)), (Some(70), Some(0)));
-        log.note(Needed::Nothing);
-        assert_eq!(log.behind(one, child), None, "a disk without room for a copy is not filled by the log");
+    fn entire_log_is_pinned_until_copy_position_is_known() {
+        let (log, [one, two, child]) = (SplitLogPin::default(), [1, 2, 3].map(MetaGroupId));
+        assert_eq!(log.pinned_after(one, child), Some(0));
+        log.set(LogRequirement::After(one, child, 70));
+        assert_eq!((log.pinned_after(one, child), log.pinned_after(two, child)), (Some(70), Some(0)));
+        log.set(LogRequirement::Nothing);
+        assert_eq!(
+            log.pinned_after(one, child),
+            None,
+            "a disk without room for a copy is not filled by the log"
+        );
     }
 }

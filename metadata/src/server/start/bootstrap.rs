@@ -1,20 +1,20 @@
 //! How a cluster begins.
 //!
 //! A new cluster is begun by one replica that is told to, after *all* its peers have answered that they know of none: a peer
-//! that does not answer might. And it is begun once (`founded`). The members' incarnations are part of the first entry of every group, so
+//! that does not answer might. And it is begun once (`bootstrap_marker`). The members' incarnations are part of the first entry of every group, so
 //! a replica whose store is lost later can never be taken for the member that it was. The first leaders are spread over the replicas.
 
 use crate::raft::InvalidAddress;
 use crate::raft_types::Replica;
-use crate::server::greeting::{ASK_AGAIN, GREET_TIMEOUT, greet};
+use crate::server::greeting::{GREET_TIMEOUT, RETRY_INTERVAL, greet};
+use crate::server::start::bootstrap_marker::{self, EmptyStoreOutcome};
 use crate::server::start::error::StartError;
-use crate::server::start::founded::{self, Settled};
-use crate::server::start::past::{Past, look_for_past};
+use crate::server::start::lost_store::{EmptyStorePolicy, check_for_lost_store};
 use crate::server::{Core, InitialiseError, MetadataServerConfig, levels};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tenfour_metadata_client::api::{ClusterCommand, ClusterRefusal};
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
 use tenfour_metadata_client::client::{Metadata, MetadataConfig, MetadataError};
 use tenfour_metadata_client::net::{Kind, LinkError};
 use tenfour_types::{CommandId, LeaseId, Level, Scaled};
@@ -23,45 +23,45 @@ use tokio::task::JoinSet;
 /// All peers of a new cluster answer within this, or it is not begun.
 const GATHER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The first command of a new cluster is decided within this, or sent again.
-const BEGIN_DEADLINE: Duration = Duration::from_secs(5);
+const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After the groups have started: begins the cluster if told to, and refuses to run where the id is another's.
 pub(in crate::server) async fn run(
     core: &Arc<Core>,
     config: &MetadataServerConfig,
-    begun: bool,
-    past: Past,
+    is_bootstrapped: bool,
+    history: EmptyStorePolicy,
     tasks: &mut JoinSet<()>,
 ) -> Result<(), StartError> {
-    if past == Past::Given {
+    if history == EmptyStorePolicy::Replacement {
         return Ok(());
     }
-    if begun {
+    if is_bootstrapped {
         // A bootstrap that was cut off goes on where it was; on a cluster that runs it changes nothing.
-        if config.bootstrap && core.cluster.local()?.overview.cluster.is_none() {
-            founded::refuse_without_root(config)?;
-            spawn_begin(core, config, tasks);
+        if config.bootstrap && core.cluster.local_view()?.overview.cluster.is_none() {
+            bootstrap_marker::require_root_user(config)?;
+            spawn_bootstrap(core, config, tasks);
         }
         return Ok(());
     }
-    if founded::is_noted(config) {
-        let settled = founded::settle(core, config, past).await?;
+    if bootstrap_marker::has_marker(config) {
+        let settled = bootstrap_marker::resolve_empty_store(core, config, history).await?;
         // Another cluster of that id, which this replica was to begin, is refused below.
-        if settled == Settled::Runs || !config.bootstrap {
+        if settled == EmptyStoreOutcome::Member || !config.bootstrap {
             return Ok(());
         }
     } else if !config.bootstrap {
-        return look_for_past(core, past, tasks).await;
+        return check_for_lost_store(core, history, tasks).await;
     }
-    let plan = gather(core, config).await?;
-    founded::refuse_without_root(config)?;
+    let plan = gather_peers(core, config).await?;
+    bootstrap_marker::require_root_user(config)?;
     core.initialise(0, plan).await.map_err(|error| StartError::Raft(error.to_string()))?;
-    spawn_begin(core, config, tasks);
+    spawn_bootstrap(core, config, tasks);
     Ok(())
 }
 
 /// The members as group 0's first entry names them: Raft tells of none until it has read that.
-async fn plan_of(core: &Core) -> BTreeMap<u64, Replica> {
+async fn initial_members(core: &Core) -> BTreeMap<u64, Replica> {
     let mut metrics = core.cluster_group().raft.metrics();
     let is_read = metrics.wait_for(|now| now.membership_config.membership().nodes().next().is_some());
     let Ok(metrics) = is_read.await else { return BTreeMap::new() };
@@ -69,7 +69,10 @@ async fn plan_of(core: &Core) -> BTreeMap<u64, Replica> {
 }
 
 /// Asks every peer; all have to answer, and none may know of a cluster.
-async fn gather(core: &Core, config: &MetadataServerConfig) -> Result<BTreeMap<u64, Replica>, StartError> {
+async fn gather_peers(
+    core: &Core,
+    config: &MetadataServerConfig,
+) -> Result<BTreeMap<u64, Replica>, StartError> {
     let deadline = Instant::now() + GATHER_TIMEOUT.scaled();
     let mut plan = BTreeMap::new();
     for (&id, address) in &config.peers {
@@ -78,21 +81,21 @@ async fn gather(core: &Core, config: &MetadataServerConfig) -> Result<BTreeMap<u
             continue;
         }
         let (incarnation, greeting) = loop {
-            match greet(&core.introduction, address).await {
+            match greet(&core.identity, address).await {
                 // In a cluster that has begun, a replica that joined again has another id.
-                Ok(answer) if answer.id == id || answer.greeting.begun => {
-                    break (answer.incarnation, answer.greeting);
+                Ok(response) if response.id == id || response.greeting.is_bootstrapped => {
+                    break (response.incarnation, response.greeting);
                 }
-                Ok(answer) => {
-                    let why = format!("replica {} answers at {address}, not replica {id}", answer.id);
-                    return Err(StartError::Config(why));
+                Ok(response) => {
+                    let reason = format!("replica {} answers at {address}, not replica {id}", response.id);
+                    return Err(StartError::Config(reason));
                 }
-                Err(LinkError::WrongPeer(_, why)) => return Err(StartError::Config(why)),
+                Err(LinkError::WrongPeer(_, reason)) => return Err(StartError::Config(reason)),
                 Err(error) if Instant::now() > deadline => {
-                    let why = format!("a new cluster is begun only when all its replicas answer: {error}");
-                    return Err(StartError::PeersUnreachable(why));
+                    let reason = format!("a new cluster is begun only when all its replicas answer: {error}");
+                    return Err(StartError::PeersUnreachable(reason));
                 }
-                Err(_) => tokio::time::sleep(ASK_AGAIN).await,
+                Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
             }
         };
         if let Some((_, known)) = greeting.members.iter().find(|(member, _)| *member == core.id)
@@ -100,7 +103,7 @@ async fn gather(core: &Core, config: &MetadataServerConfig) -> Result<BTreeMap<u
         {
             return Err(StartError::LostStore { id: core.id });
         }
-        if greeting.begun {
+        if greeting.is_bootstrapped {
             return Err(StartError::ClusterExists { peer: id, address: address.clone() });
         }
         if greeting.index_groups != config.index_groups {
@@ -115,18 +118,18 @@ async fn gather(core: &Core, config: &MetadataServerConfig) -> Result<BTreeMap<u
 }
 
 /// Begins what is left to begin: the index groups, each on another replica, and the cluster's first command.
-fn spawn_begin(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut JoinSet<()>) {
+fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut JoinSet<()>) {
     let command = ClusterCommand::Bootstrap {
         cluster: config.cluster,
         index_groups: config.index_groups,
         root: config.root_user.clone(),
     };
     let core = Arc::clone(core);
-    tasks.spawn(Arc::clone(&core).watched("bootstrap", async move {
-        let plan = plan_of(&core).await;
-        while let Err(why) = begin(&core, &plan, &command).await {
-            tracing::warn!(why = why.to_string(), "the new cluster is not complete yet");
-            tokio::time::sleep(ASK_AGAIN).await;
+    tasks.spawn(Arc::clone(&core).supervise("bootstrap", async move {
+        let plan = initial_members(&core).await;
+        while let Err(reason) = finish_bootstrap(&core, &plan, &command).await {
+            tracing::warn!(why = reason.to_string(), "the new cluster is not complete yet");
+            tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }));
 }
@@ -143,14 +146,14 @@ enum BootstrapError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     #[error(transparent)]
-    Command(#[from] ClusterRefusal),
+    Command(#[from] ClusterRejection),
     #[error("{}", .0.as_deref().unwrap_or("a peer refused"))]
     PeerRejected(Option<String>),
     #[error("a replica does not answer")]
     ReplicaUnreachable,
 }
 
-async fn begin(
+async fn finish_bootstrap(
     core: &Core,
     plan: &BTreeMap<u64, Replica>,
     command: &ClusterCommand,
@@ -159,13 +162,15 @@ async fn begin(
         let first = plan.iter().nth(usize::from(group.0) % plan.len().max(1));
         match first {
             Some((id, replica)) if *id != core.id => {
-                let pipe = core.links.link(*id, replica)?.pipe().await?;
+                let pipe = core.links.link(*id, replica)?.connection().await?;
                 let fill = |out: &mut Vec<u8>| {
                     postcard::to_io(plan, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
                 };
-                let answer = pipe.ask_within(GREET_TIMEOUT.scaled(), Kind::Initialise, group.0, fill).await?;
-                if answer.kind != Kind::Done {
-                    return Err(BootstrapError::PeerRejected(answer.decode()));
+                let response = pipe
+                    .request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Initialise, group.0, fill)
+                    .await?;
+                if response.kind != Kind::Done {
+                    return Err(BootstrapError::PeerRejected(response.decode()));
                 }
             }
             _ => core.initialise(group.0, plan.clone()).await?,
@@ -173,22 +178,22 @@ async fn begin(
     }
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.introduction.key.clone(),
+        cluster_key: core.identity.key.clone(),
         peers: core.peers.values().cloned().collect(),
-        deadline: BEGIN_DEADLINE,
+        deadline: BOOTSTRAP_TIMEOUT,
     });
     // Before the cluster is there, so that nobody finds it at an older level than it can have.
-    let level = levels::lowest_of(core, plan).await.ok_or(BootstrapError::ReplicaUnreachable)?;
+    let level = levels::lowest_level(core, plan).await.ok_or(BootstrapError::ReplicaUnreachable)?;
     if level > Level::FIRST {
-        let raised = metadata.cluster_as(None, ClusterCommand::RaiseLevel { level }).await;
+        let raised = metadata.cluster_with_id(None, ClusterCommand::RaiseLevel { level }).await;
         raised??;
     }
     // The same id from every attempt: it happens once.
     let id = CommandId { lease: LeaseId(0), sequence: 0 };
-    match metadata.cluster_as(Some(id), command.clone()).await {
+    match metadata.cluster_with_id(Some(id), command.clone()).await {
         Ok(Ok(_)) => Ok(()),
-        Ok(Err(refusal)) => {
-            core.die(format!("the new cluster cannot be begun: {refusal}"));
+        Ok(Err(rejection)) => {
+            core.fail(format!("the new cluster cannot be begun: {rejection}"));
             Ok(())
         }
         Err(error) => Err(error.into()),

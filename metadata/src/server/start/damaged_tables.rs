@@ -4,10 +4,10 @@
 //! stops, so that others lead, and takes the group's tables from its leader before it starts again. Its votes and its log are whole, so it stays who it
 //! is. Whatever the leader gives is committed, and no older than what this replica has let go of its log.
 
-use crate::raft::tables_folder;
+use crate::raft::tables_dir;
 use crate::raft_types::SnapshotStream;
-use crate::server::start::error::WITHOUT_OTHERS;
-use crate::server::start::rejoin::without_majority;
+use crate::server::start::error::DAMAGED_TABLES_HELP;
+use crate::server::start::rejoin::describe_missing_quorum;
 use crate::server::{Core, LOOK_EVERY, MetadataServerConfig};
 use crate::table::{FjallStore, TableError};
 use bytes::Bytes;
@@ -21,71 +21,71 @@ use tenfour_types::{ClusterId, HostPort, LogLimiter, MetaGroupId, Scaled};
 use tokio::sync::mpsc;
 
 /// The others have a leader within this, or the replica starts with what it has.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(30);
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause between two looks at the others, at most: of several whose tables are damaged one goes first.
-const LOOK_AGAIN_MAX: Duration = Duration::from_secs(10);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(10);
 /// The same after a start at which the others did not help: they may have started for the same reason, or the disk is full.
-const START_AGAIN_MAX: Duration = Duration::from_secs(300);
+const RESTART_DELAY_MAX: Duration = Duration::from_secs(300);
 /// Pieces of a snapshot that wait to be installed.
-const CHUNKS_WAITING: usize = 2;
+const QUEUED_CHUNKS_MAX: usize = 2;
 
 /// Ends this replica as soon as the others can do without it, when tables of it turn out to be damaged.
 pub(in crate::server) async fn run(core: Arc<Core>) {
-    let pause = |most| tokio::time::sleep(rand::random_range(Duration::ZERO..most).scaled());
-    let mut told = LogLimiter::default();
-    if first(&core).is_some() {
-        pause(START_AGAIN_MAX).await;
+    let pause = |max| tokio::time::sleep(rand::random_range(Duration::ZERO..max).scaled());
+    let mut log_limiter = LogLimiter::default();
+    if first_damaged_group(&core).is_some() {
+        pause(RESTART_DELAY_MAX).await;
     }
     loop {
         tokio::time::sleep(LOOK_EVERY.scaled()).await;
-        let Some((group, why)) = first(&core) else { continue };
-        let missing = match others(core.hello.cluster, &core.introduction.key, core.others.clone()) {
-            Some(others) => others.status().await.map_or_else(
+        let Some((group, reason)) = first_damaged_group(&core) else { continue };
+        let missing = match peers_client(core.hello.cluster, &core.identity.key, core.other_peers.clone()) {
+            Some(peers) => peers.status().await.map_or_else(
                 |error| Some(error.to_string()),
                 |mut status| {
                     status.replicas.retain(|(_, replica)| replica.replica != core.id);
-                    without_majority(&status)
+                    describe_missing_quorum(&status)
                 },
             ),
             None => Some("it is the only replica".to_owned()),
         };
         let Some(missing) = missing else {
-            return core.die(format!(
-                "its tables of metadata group {group} are damaged ({why}), and it takes them from the others at its next start"
+            return core.fail(format!(
+                "its tables of metadata group {group} are damaged ({reason}), and it takes them from the others at its next start"
             ));
         };
-        if let Some(left_out) = told.admit(&missing, Instant::now()) {
-            tracing::error!(%group, why, missing, left_out, "this replica's tables are damaged: some objects cannot be read. {WITHOUT_OTHERS}");
+        if let Some(left_out) = log_limiter.admit(&missing, Instant::now()) {
+            tracing::error!(%group, why = reason, missing, left_out, "this replica's tables are damaged: some objects cannot be read. {DAMAGED_TABLES_HELP}");
         }
-        pause(LOOK_AGAIN_MAX).await;
+        pause(POLL_INTERVAL_MAX).await;
     }
 }
 
 /// A group whose tables are damaged, and what was found.
-fn first(core: &Core) -> Option<(MetaGroupId, String)> {
+fn first_damaged_group(core: &Core) -> Option<(MetaGroupId, String)> {
     core.groups.iter().find_map(|group| Some((group.id, group.machine.tables().damage()?)))
 }
 
 /// Why this replica cannot go on, with the cause where damaged tables may be it.
-pub(in crate::server) fn explained(core: &Core, why: String) -> String {
-    let Some((group, damage)) = first(core) else { return why };
+pub(in crate::server) fn explain_failure(core: &Core, reason: String) -> String {
+    let Some((group, damage)) = first_damaged_group(core) else { return reason };
     let help = match core.peers.len() {
-        1 => WITHOUT_OTHERS,
+        1 => DAMAGED_TABLES_HELP,
         _ => "It takes them from the other replicas when it starts, once a majority of them answers",
     };
-    format!("its tables of metadata group {group} are damaged ({damage}). {help}. {why}")
+    format!("its tables of metadata group {group} are damaged ({damage}). {help}. {reason}")
 }
 
 /// Takes the tables of a group from whoever leads it, in the place of those that are in the replica's folder.
-pub(in crate::server) async fn take_from_others(
+pub(in crate::server) async fn fetch_from_peers(
     config: &MetadataServerConfig,
     group: MetaGroupId,
 ) -> Result<(), TableError> {
-    let unavailable = |why: &dyn Display| TableError::Store(why.to_string());
-    let metadata = others(config.cluster, &config.cluster_key, config.others())
+    let unavailable = |reason: &dyn Display| TableError::Store(reason.to_string());
+    let metadata = peers_client(config.cluster, &config.cluster_key, config.other_peers())
         .ok_or_else(|| unavailable(&"the cluster has no other replica"))?;
-    let deadline = Instant::now() + OTHERS_TIMEOUT.scaled();
+    let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
         // Who answers also says where the others are now.
         let frozen = match metadata.status().await {
@@ -95,24 +95,24 @@ pub(in crate::server) async fn take_from_others(
         match frozen {
             Ok(export) => return install(config, export).await,
             Err(error) if Instant::now() > deadline => return Err(unavailable(&error)),
-            Err(_) => tokio::time::sleep(ASK_AGAIN.scaled()).await,
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL.scaled()).await,
         }
     }
 }
 
 /// `None` when there are none.
-fn others(cluster: ClusterId, key: &ClusterKey, others: Vec<HostPort>) -> Option<Metadata> {
-    let config = MetadataConfig::new(cluster, key.clone(), others);
+fn peers_client(cluster: ClusterId, key: &ClusterKey, peers: Vec<HostPort>) -> Option<Metadata> {
+    let config = MetadataConfig::new(cluster, key.clone(), peers);
     (!config.peers.is_empty()).then(|| Metadata::unconnected(&config))
 }
 
 async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<(), TableError> {
     let group = export.group;
     tracing::warn!(%group, "the tables of this replica are damaged: those of the others take their place");
-    let (sender, chunks) = mpsc::channel(CHUNKS_WAITING);
-    let folder = tables_folder(&config.folder, group.0);
+    let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
+    let dir = tables_dir(&config.dir, group.0);
     let installed = tokio::task::spawn_blocking(move || {
-        FjallStore::replace(&folder, &mut *SnapshotStream::arriving(chunks).into_reader()?)
+        FjallStore::replace(&dir, &mut *SnapshotStream::from_chunks(chunks).into_reader()?)
     });
     while let Some(chunk) = export.next().await.transpose() {
         let is_lost = chunk.is_err();
@@ -130,23 +130,23 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
 
 #[cfg(test)]
 mod tests {
-    use crate::server::testing::{PATIENCE, PAUSE, free_address, start};
+    use crate::server::testing::{POLL_INTERVAL, TIMEOUT, free_address, start};
     use crate::table::{FjallStore, write_snapshot};
     use std::collections::BTreeMap;
     use tokio::time::{sleep, timeout};
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn the_only_replica_says_what_is_damaged_and_throws_nothing_away() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn sole_replica_reports_damage_and_keeps_its_data() {
+        let dir = tempfile::tempdir().unwrap();
         let peers = BTreeMap::from([(1, free_address())]);
-        let server = start(1, &peers, folder.path()).await;
-        while !server.core.cluster.local().is_ok_and(|view| view.overview.cluster.is_some()) {
-            sleep(PAUSE).await;
+        let server = start(1, &peers, dir.path()).await;
+        while !server.core.cluster.local_view().is_ok_and(|view| view.overview.cluster.is_some()) {
+            sleep(POLL_INTERVAL).await;
         }
         let mut snapshot = Vec::new();
         write_snapshot(&*server.core.group(1).unwrap().machine.freeze().unwrap().0, &mut snapshot).unwrap();
         server.shutdown().await;
-        let tables = folder.path().join("1/group-1");
+        let tables = dir.path().join("1/group-1");
         FjallStore::replace(&tables, &mut &snapshot[..]).unwrap();
         // Small rows, as each command reads them.
         let state = tables.join("gen-2/keyspaces/2/tables");
@@ -156,15 +156,16 @@ mod tests {
         std::fs::write(&file, &bytes).unwrap();
 
         for _ in 0..2 {
-            let server = start(1, &peers, folder.path()).await;
+            let server = start(1, &peers, dir.path()).await;
             let read = server.core.group(1).unwrap().machine.digest();
             assert!(read.is_err(), "{read:?}");
-            assert!(super::first(&server.core).is_some());
+            assert!(super::first_damaged_group(&server.core).is_some());
             // It goes on with what can be read, until it has to write to the table.
             let ended = timeout(3 * super::LOOK_EVERY, server.fatal()).await;
-            let why = ended.unwrap_or_else(|_| super::explained(&server.core, "it ended".to_owned()));
-            assert!(why.contains("metadata group mg1") && why.contains("restore-metadata"), "{why}");
-            timeout(PATIENCE, server.shutdown()).await.unwrap();
+            let reason =
+                ended.unwrap_or_else(|_| super::explain_failure(&server.core, "it ended".to_owned()));
+            assert!(reason.contains("metadata group mg1") && reason.contains("restore-metadata"), "{reason}");
+            timeout(TIMEOUT, server.shutdown()).await.unwrap();
             assert_eq!(std::fs::read(&file).unwrap(), bytes);
         }
     }

@@ -1,6 +1,6 @@
 //! Why a replica does not start, and what an operator can do about it.
 
-use crate::store::{IdentityError, JOIN_ANEW, StoreError};
+use crate::store::{IdentityError, REJOIN_HELP, StoreError};
 use crate::table::TableError;
 use std::io;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use tenfour_types::{HostPort, Level, MetaGroupId};
 use thiserror::Error;
 
 /// What an operator can do where no other replica has the tables that are damaged.
-pub(super) const WITHOUT_OTHERS: &str = "Start the other replicas, and this one takes them from there. If there are none, bring back its folder as it was, or restore the \
+pub(super) const DAMAGED_TABLES_HELP: &str = "Start the other replicas, and this one takes them from there. If there are none, bring back its folder as it was, or restore the \
      metadata from a backup (`tenfour admin restore-metadata`)";
 
 /// Why a replica does not start.
@@ -36,14 +36,14 @@ pub enum StartError {
     #[error("the tables of the metadata groups: {0}")]
     Table(#[from] TableError),
     /// The tables of an index group, which no other replica gave this one.
-    #[error("the tables of metadata group {group} in {} are damaged: {why}. {WITHOUT_OTHERS}", folder.display())]
+    #[error("the tables of metadata group {group} in {} are damaged: {reason}. {DAMAGED_TABLES_HELP}", dir.display())]
     DamagedTables {
         /// The group.
         group: MetaGroupId,
         /// The replica's folder.
-        folder: PathBuf,
+        dir: PathBuf,
         /// What was found.
-        why: String,
+        reason: String,
     },
     /// A Raft core did not start.
     #[error("Raft: {0}")]
@@ -63,11 +63,11 @@ pub enum StartError {
         "this cluster was founded before, and no replica knows of it any more: no empty one is founded in its place. \
          Are the disks of the metadata mounted? If they are lost, restore it from a backup: `tenfour admin restore-metadata`. \
          A new cluster gets another id; to found this one again, with nothing in it, remove what notes the first time: {}",
-        notes.iter().map(|note| note.display().to_string()).collect::<Vec<_>>().join(" and ")
+        markers.iter().map(|marker| marker.display().to_string()).collect::<Vec<_>>().join(" and ")
     )]
-    FoundedBefore {
+    AlreadyBootstrapped {
         /// Where that is noted.
-        notes: Vec<PathBuf>,
+        markers: Vec<PathBuf>,
     },
     /// A new cluster was to be begun, and nobody said who is root.
     #[error(
@@ -77,7 +77,7 @@ pub enum StartError {
     NoRootUser,
     /// This id is a member's whose store is not here.
     #[error(
-        "replica {id} is a member of the cluster, but this folder is empty: its store was lost. If it cannot be brought back, {JOIN_ANEW}"
+        "replica {id} is a member of the cluster, but this folder is empty: its store was lost. If it cannot be brought back, {REJOIN_HELP}"
     )]
     LostStore {
         /// The id.
@@ -88,13 +88,13 @@ pub enum StartError {
     PeersUnreachable(String),
     /// The cluster's stores may hold what this version cannot read.
     #[error(
-        "the cluster is at level {cluster}, and this process speaks no newer level than {speaks}: start a newer version of tenfour. Nothing was changed"
+        "the cluster is at level {cluster}, and this process speaks no newer level than {max_level}: start a newer version of tenfour. Nothing was changed"
     )]
     Level {
         /// The cluster's.
         cluster: Level,
         /// The newest of this process.
-        speaks: Level,
+        max_level: Level,
     },
     /// Something else.
     #[error("{0}")]
@@ -109,7 +109,7 @@ impl StartError {
 
     /// Whether the replica's own store is gone or damaged, so that it must not come back under its id. An empty one where there is a
     /// cluster is a lost one, for a replica that has a place in it.
-    pub(super) fn is_loss(&self) -> bool {
+    pub(super) fn is_store_lost(&self) -> bool {
         match self {
             Self::LostStore { .. }
             | Self::ClusterExists { .. }

@@ -7,9 +7,9 @@
 //! What was there is kept in the folder's `lost/`; of several times, the last. The folder also notes which replica of the configuration it is: the copy
 //! of a folder on another machine is a second life of whoever it was copied from, and must not vote.
 
-use crate::server::cluster::View;
+use crate::server::cluster::ClusterView;
 use crate::server::start::error::StartError;
-use crate::server::start::past::{Past, has_past};
+use crate::server::start::lost_store::{EmptyStorePolicy, was_store_lost};
 use crate::server::{Core, MetadataServerConfig};
 use crate::store::Identity;
 use std::fs;
@@ -21,33 +21,33 @@ use tenfour_metadata_client::client::{GroupStatus, Metadata, MetadataConfig, Met
 use tenfour_types::{MetaGroupId, Scaled};
 
 /// The folder in which what is left of a lost store is kept.
-const ASIDE: &str = "lost";
+const LOST_DIR: &str = "lost";
 /// The file that has the id under which a replica that began anew is configured.
-const CONFIGURED: &str = "configured-id";
+const CONFIGURED_ID_FILE: &str = "configured-id";
 /// A majority of the others answers within this, or the start fails and is to be repeated.
-const OTHERS_TIMEOUT: Duration = Duration::from_secs(30);
-const ASK_AGAIN: Duration = Duration::from_millis(200);
+const PEERS_TIMEOUT: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A group lets the new replica in within this, or is asked again.
-const LET_IN_DEADLINE: Duration = Duration::from_secs(120);
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(120);
 /// After a refusal the group is asked again after this.
-const REFUSED_PAUSE: Duration = Duration::from_secs(2);
+const REJECTION_BACKOFF: Duration = Duration::from_secs(2);
 
 /// Makes the configuration that of a new replica in the place of the one whose store was lost. `configured`: the id that the configuration gave it.
-pub(in crate::server) async fn begin_anew(
+pub(in crate::server) async fn reset_with_new_id(
     config: &mut MetadataServerConfig,
     configured: u64,
 ) -> Result<(), StartError> {
     let id = unused_id(config).await?;
-    let folder = config.folder.clone();
-    let setting_aside = move || {
-        set_aside(&folder)
-            .and_then(|()| note(&folder, configured))
-            .map_err(tenfour_metadata_client::folder::of(&folder))
+    let dir = config.dir.clone();
+    let move_old_store = move || {
+        move_aside(&dir)
+            .and_then(|()| write_configured_id(&dir, configured))
+            .map_err(tenfour_metadata_client::dir::with_path(&dir))
     };
-    tokio::task::spawn_blocking(setting_aside).await.map_err(io::Error::other)??;
+    tokio::task::spawn_blocking(move_old_store).await.map_err(io::Error::other)??;
     tracing::warn!(was = config.id, id, "the store was lost: this replica joins again under another id");
     config.bootstrap = false;
-    become_replica(config, id);
+    set_replica_id(config, id);
     Ok(())
 }
 
@@ -55,41 +55,41 @@ pub(in crate::server) async fn begin_anew(
 ///
 /// It goes on under that id also without `replace_lost`, where the folder notes that it is this replica's, and the configuration gives the id to no other.
 /// Any other folder is refused later on. Earlier versions left no note: theirs is made up for while the option is set.
-pub(in crate::server) fn as_in_folder(config: &mut MetadataServerConfig) -> bool {
-    let found = Identity::found(&config.folder).filter(|found| found.cluster == config.cluster);
+pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> bool {
+    let found = Identity::peek(&config.dir).filter(|found| found.cluster == config.cluster);
     let Some(id) = found.map(|found| found.replica).filter(|id| *id != config.id) else { return false };
-    let (noted, is_anothers) = (noted(&config.folder), config.peers.contains_key(&id));
-    let is_its_own = match noted {
-        Some(noted) => noted == config.id && (config.replace_lost || !is_anothers),
+    let (recorded, is_other_peer) = (read_configured_id(&config.dir), config.peers.contains_key(&id));
+    let is_own = match recorded {
+        Some(recorded) => recorded == config.id && (config.replace_lost || !is_other_peer),
         None => config.replace_lost,
     };
-    if !is_its_own {
+    if !is_own {
         return false;
     }
-    if noted.is_none()
-        && !is_anothers
-        && let Err(error) = note(&config.folder, config.id)
+    if recorded.is_none()
+        && !is_other_peer
+        && let Err(error) = write_configured_id(&config.dir, config.id)
     {
         tracing::warn!(%error, "whose folder it is cannot be noted: leave `replace_lost` set");
     }
-    become_replica(config, id);
+    set_replica_id(config, id);
     true
 }
 
-fn noted(folder: &Path) -> Option<u64> {
-    fs::read_to_string(folder.join(CONFIGURED)).ok()?.trim().parse().ok()
+fn read_configured_id(dir: &Path) -> Option<u64> {
+    fs::read_to_string(dir.join(CONFIGURED_ID_FILE)).ok()?.trim().parse().ok()
 }
 
-fn note(folder: &Path, configured: u64) -> io::Result<()> {
-    let draft = folder.join("configured-id.new");
+fn write_configured_id(dir: &Path, configured: u64) -> io::Result<()> {
+    let draft = dir.join("configured-id.new");
     let mut file = fs::File::create(&draft)?;
     writeln!(file, "{configured}")?;
     file.sync_all()?;
-    fs::rename(&draft, folder.join(CONFIGURED))?;
-    fs::File::open(folder)?.sync_all()
+    fs::rename(&draft, dir.join(CONFIGURED_ID_FILE))?;
+    fs::File::open(dir)?.sync_all()
 }
 
-fn become_replica(config: &mut MetadataServerConfig, id: u64) {
+fn set_replica_id(config: &mut MetadataServerConfig, id: u64) {
     if let Some(address) = config.peers.remove(&config.id) {
         config.id = id;
         config.peers.insert(id, address);
@@ -101,14 +101,14 @@ async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: config.cluster,
         cluster_key: config.cluster_key.clone(),
-        peers: config.others(),
-        deadline: OTHERS_TIMEOUT,
+        peers: config.other_peers(),
+        deadline: PEERS_TIMEOUT,
     });
-    let deadline = Instant::now() + OTHERS_TIMEOUT.scaled();
+    let deadline = Instant::now() + PEERS_TIMEOUT.scaled();
     loop {
         let missing = match metadata.status().await {
-            Ok(status) => match without_majority(&status) {
-                None => return Ok(above_all(&status, config)),
+            Ok(status) => match describe_missing_quorum(&status) {
+                None => return Ok(next_free_id(&status, config)),
                 Some(missing) => missing,
             },
             Err(error) => error.to_string(),
@@ -120,23 +120,23 @@ async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
                 config.id
             )));
         }
-        tokio::time::sleep(ASK_AGAIN).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// A group that has no majority, in words. Who only learns does not count, nor who has left.
-pub(in crate::server) fn without_majority(status: &MetadataStatus) -> Option<String> {
-    let there = |group: &GroupStatus| status.voters(group).0;
-    let group = status.groups().find(|group| there(group) <= group.voters.len() / 2)?;
+pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Option<String> {
+    let caught_up = |group: &GroupStatus| status.voters(group).0;
+    let group = status.groups().find(|group| caught_up(group) <= group.voters.len() / 2)?;
     Some(format!(
         "{} of {} voters of {} answer and are up to date",
-        there(group),
+        caught_up(group),
         group.voters.len(),
         group.group
     ))
 }
 
-fn above_all(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
+fn next_free_id(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
     let replicas = status.replicas.iter().map(|(_, replica)| replica);
     let members = replicas.clone().flat_map(|replica| &replica.groups);
     let members = members.flat_map(|group| group.voters.iter().chain(&group.learners));
@@ -145,57 +145,57 @@ fn above_all(status: &MetadataStatus, config: &MetadataServerConfig) -> u64 {
 }
 
 /// Moves everything in the folder into `lost/`. The folder itself stays, since it may be a mount point.
-fn set_aside(folder: &Path) -> io::Result<()> {
-    fs::create_dir_all(folder)?;
-    let entries: Vec<_> = fs::read_dir(folder)?.collect::<io::Result<_>>()?;
-    let left: Vec<_> = entries.into_iter().filter(|entry| entry.file_name() != ASIDE).collect();
+fn move_aside(dir: &Path) -> io::Result<()> {
+    fs::create_dir_all(dir)?;
+    let entries: Vec<_> = fs::read_dir(dir)?.collect::<io::Result<_>>()?;
+    let left: Vec<_> = entries.into_iter().filter(|entry| entry.file_name() != LOST_DIR).collect();
     if left.is_empty() {
         return Ok(());
     }
-    let aside = folder.join(ASIDE);
+    let aside = dir.join(LOST_DIR);
     match fs::remove_dir_all(&aside) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => fs::create_dir(&aside)?,
     }
     // The identity last: while it is there, a start that was cut off here finds a lost store again.
     let (identity, others): (Vec<_>, Vec<_>) =
-        left.into_iter().partition(|entry| Identity::is_file(&entry.file_name()));
+        left.into_iter().partition(|entry| Identity::is_identity_file(&entry.file_name()));
     for entry in others.into_iter().chain(identity) {
         fs::rename(entry.path(), aside.join(entry.file_name()))?;
     }
-    fs::File::open(folder)?.sync_all()
+    fs::File::open(dir)?.sync_all()
 }
 
 fn has_group(core: &Core, group: MetaGroupId) -> bool {
-    let is_known = |view: Arc<View>| view.overview.index_groups.contains(&group);
-    core.group(group.0).is_some() || core.cluster.local().is_ok_and(is_known)
+    let is_known = |view: Arc<ClusterView>| view.overview.index_groups.contains(&group);
+    core.group(group.0).is_some() || core.cluster.local_view().is_ok_and(is_known)
 }
 
 /// Has every group take this replica in, in the place of the member whose address it answers at; where that is done, nothing happens.
-pub(in crate::server) async fn take_place(core: Arc<Core>) {
+pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
     let metadata = Metadata::unconnected(&MetadataConfig {
         cluster: core.hello.cluster,
-        cluster_key: core.introduction.key.clone(),
-        peers: core.peers.get(&core.id).into_iter().chain(&core.others).cloned().collect(),
-        deadline: LET_IN_DEADLINE,
+        cluster_key: core.identity.key.clone(),
+        peers: core.peers.get(&core.id).into_iter().chain(&core.other_peers).cloned().collect(),
+        deadline: ADMISSION_TIMEOUT,
     });
     let mut next = 0;
     // Group 0, which comes first, knows which have come by splits.
     while let Some(group) = Some(MetaGroupId(next)).filter(|group| has_group(&core, *group)) {
-        let mut told = String::new();
+        let mut last_logged = String::new();
         loop {
-            let asked = metadata.take_place(group, core.id).await;
+            let result = metadata.rejoin_group(group, core.id).await;
             // Another that lost its store at the same time may have chosen the same id, and been first.
-            if has_past(&core, Past::Given).await == Some(true) {
-                return core.die(StartError::LostStore { id: core.id }.to_string());
+            if was_store_lost(&core, EmptyStorePolicy::Replacement).await == Some(true) {
+                return core.fail(StartError::LostStore { id: core.id }.to_string());
             }
-            let Err(error) = asked else { break };
-            let why = error.to_string();
-            if matches!(error, MetadataError::Refused(_)) && why != told {
-                tracing::warn!(%group, why, "this replica is not let in yet");
-                told = why;
+            let Err(error) = result else { break };
+            let reason = error.to_string();
+            if matches!(error, MetadataError::Rejected(_)) && reason != last_logged {
+                tracing::warn!(%group, why = reason, "this replica is not let in yet");
+                last_logged = reason;
             }
-            tokio::time::sleep(REFUSED_PAUSE.scaled()).await;
+            tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;
         }
         next += 1;
     }
@@ -209,7 +209,7 @@ mod tests {
     use tenfour_types::MetaGroupId;
 
     #[test]
-    fn a_majority_of_those_who_vote_is_there_in_every_group() {
+    fn quorum_of_voters_is_required_in_every_group() {
         let view = |group, voters: &[u64]| GroupStatus {
             group: MetaGroupId(group),
             leader: Some(1),
@@ -224,26 +224,29 @@ mod tests {
             let groups = vec![view(0, &[1, 2, 3]), view(1, index_voters)];
             let replica =
                 |replica| (([127, 0, 0, 1], 9).into(), ReplicaStatus { replica, groups: groups.clone() });
-            without_majority(&MetadataStatus { replicas: [1, 2].map(replica).into(), silent: Vec::new() })
+            describe_missing_quorum(&MetadataStatus {
+                replicas: [1, 2].map(replica).into(),
+                unreachable: Vec::new(),
+            })
         };
         assert_eq!(missing(&[1, 2, 3]), None);
         assert_eq!(missing(&[2, 3, 4]).unwrap(), "1 of 3 voters of mg1 answer and are up to date");
     }
 
     #[test]
-    fn what_is_left_is_set_aside_once_and_again() {
-        let folder = tempfile::tempdir().unwrap();
-        let place = folder.path().join("data");
-        set_aside(&place).unwrap();
-        assert!(!place.join(ASIDE).exists(), "there was nothing");
-        for life in ["first", "second"] {
+    fn lost_store_can_be_moved_aside_repeatedly() {
+        let dir = tempfile::tempdir().unwrap();
+        let place = dir.path().join("data");
+        move_aside(&place).unwrap();
+        assert!(!place.join(LOST_DIR).exists(), "there was nothing");
+        for generation in ["first", "second"] {
             fs::create_dir(place.join("log")).unwrap();
-            fs::write(place.join("log/db"), life).unwrap();
-            fs::write(place.join("identity"), life).unwrap();
-            set_aside(&place).unwrap();
+            fs::write(place.join("log/db"), generation).unwrap();
+            fs::write(place.join("identity"), generation).unwrap();
+            move_aside(&place).unwrap();
             assert_eq!(fs::read_dir(&place).unwrap().count(), 1);
-            assert_eq!(fs::read_to_string(place.join("lost/log/db")).unwrap(), life);
-            assert_eq!(fs::read_to_string(place.join("lost/identity")).unwrap(), life);
+            assert_eq!(fs::read_to_string(place.join("lost/log/db")).unwrap(), generation);
+            assert_eq!(fs::read_to_string(place.join("lost/identity")).unwrap(), generation);
         }
     }
 }

@@ -3,7 +3,7 @@
 //! An increment is kept for as long as the full backup that it follows on, and that for as long as an increment needs it: from level 3 on, the oldest
 //! ones go together, up to the next full backup. Invariant: there is always one that can be restored, once there was.
 
-use super::Cluster;
+use super::ClusterTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError, TableMut};
@@ -11,7 +11,7 @@ use tenfour_metadata_client::api::backup::{
     BACKUPS_KEPT, BackupInfo, BackupSeries, Backups, FULL_KEPT_MAX, FULL_KEPT_MIN, FinishedBackup,
     FullBackup, FullBackups,
 };
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
 
 /// The backups as group 0 knows them.
 pub fn backups(table: &dyn Table) -> Result<Backups, TableError> {
@@ -25,16 +25,16 @@ pub fn backup_series(table: &dyn Table) -> Result<BackupSeries, TableError> {
 }
 
 /// The highest number that a backup had when this state was restored from one: those above it are its own. `None` when it never was.
-pub fn backups_before(table: &dyn Table) -> Result<Option<u64>, TableError> {
+pub fn last_backup_before_restore(table: &dyn Table) -> Result<Option<u64>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::BACKUPS_BEFORE))
 }
 
 /// Restored tables need these backups, which are older than the one that they come from and whole: they may not have heard of all of them. What
 /// was under way then is given up, and no increment follows on them.
-pub fn series_restored(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
+pub fn restore_series(table: &mut dyn TableMut, needed: &[BackupInfo]) -> Result<(), TableError> {
     let BackupSeries { backups: mut known, mut full } = backup_series(table)?;
     if full != FullBackups::default() {
-        (full.begun, full.series) = (0, 0);
+        (full.last_started, full.series) = (0, 0);
         save_full(table, &full)?;
     }
     let missing = needed.iter().filter(|needed| known.kept.iter().all(|kept| kept.number != needed.number));
@@ -52,34 +52,34 @@ fn save_full(table: &mut dyn TableMut, full: &FullBackups) -> Result<(), TableEr
 }
 
 /// The next number, for whoever knows the last one: of several who want to begin at the same time, one does.
-pub(super) fn begin(cluster: &mut Cluster<'_>, after: u64) -> Result<ClusterReply, TableError> {
+pub(super) fn begin(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
     let mut known = backups(cluster.table)?;
-    if known.begun != after {
-        return Ok(Err(ClusterRefusal::BackupBegun));
+    if known.last_started != after {
+        return Ok(Err(ClusterRejection::BackupAlreadyStarted));
     }
-    known.begun += 1;
+    known.last_started += 1;
     save(cluster.table, &known)?;
-    Ok(Ok(ClusterDone::Backup(known.begun)))
+    Ok(Ok(ClusterDone::Backup(known.last_started)))
 }
 
 /// The same for a full backup: while it is under way others become whole, and it stays all the same. One that was begun before is given up.
-pub(super) fn begin_full(cluster: &mut Cluster<'_>, after: u64) -> Result<ClusterReply, TableError> {
+pub(super) fn begin_full(cluster: &mut ClusterTxn<'_>, after: u64) -> Result<ClusterReply, TableError> {
     let reply = begin(cluster, after)?;
     if let Ok(ClusterDone::Backup(number)) = reply {
         let BackupSeries { backups, mut full } = backup_series(cluster.table)?;
-        (full.begun, full.begun_after) = (number, backups.highest());
+        (full.last_started, full.started_after) = (number, backups.highest());
         save_full(cluster.table, &full)?;
     }
     Ok(reply)
 }
 
 /// A backup is whole. One that a later one has overtaken is not kept: its pieces may be on their way out already.
-pub(super) fn finish(cluster: &mut Cluster<'_>, backup: &BackupInfo) -> Result<ClusterReply, TableError> {
+pub(super) fn finish(cluster: &mut ClusterTxn<'_>, backup: &BackupInfo) -> Result<ClusterReply, TableError> {
     let BackupSeries { backups: mut known, full } = backup_series(cluster.table)?;
     // Since it was begun the cluster was raised to level 3, and increments may follow on others.
     let is_late = !full.kept.is_empty();
-    if is_late || known.highest() >= backup.number || backup.number > known.begun {
-        return Ok(Err(ClusterRefusal::BackupOvertaken));
+    if is_late || known.highest() >= backup.number || backup.number > known.last_started {
+        return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     known.kept.push(backup.clone());
     let surplus = known.kept.len().saturating_sub(BACKUPS_KEPT);
@@ -90,21 +90,23 @@ pub(super) fn finish(cluster: &mut Cluster<'_>, backup: &BackupInfo) -> Result<C
 
 /// The same from level 3 on, when it may be an increment.
 pub(super) fn finish_in_series(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     finished: &FinishedBackup,
 ) -> Result<ClusterReply, TableError> {
     let BackupSeries { backups: mut known, mut full } = backup_series(cluster.table)?;
     let FinishedBackup { backup, series, lost, keep_from_ms } = finished;
     let is_safe = match lost {
-        Some(_) => backup.number == full.begun && known.kept.iter().all(|kept| kept.number != backup.number),
+        Some(_) => {
+            backup.number == full.last_started && known.kept.iter().all(|kept| kept.number != backup.number)
+        }
         None => backup.number > known.highest() && *series == full.series && *series != 0,
     };
-    if !is_safe || backup.number > known.begun {
-        return Ok(Err(ClusterRefusal::BackupOvertaken));
+    if !is_safe || backup.number > known.last_started {
+        return Ok(Err(ClusterRejection::BackupSuperseded));
     }
     if let Some(lost) = lost {
         let BackupInfo { number, taken_ms, bytes, .. } = *backup;
-        full.kept.push(FullBackup { number, after: full.begun_after, taken_ms, bytes, lost: lost.clone() });
+        full.kept.push(FullBackup { number, after: full.started_after, taken_ms, bytes, lost: lost.clone() });
     }
     // A full backup is older than increments that were taken while it was stored.
     let reach =
@@ -120,7 +122,7 @@ pub(super) fn finish_in_series(
     if let Some((_, older)) = known.kept.split_last_mut() {
         older.iter_mut().for_each(|older| older.applied = Vec::new());
     }
-    let unneeded = unneeded(&full.kept, *keep_from_ms);
+    let unneeded = count_expired(&full.kept, *keep_from_ms);
     full.kept.drain(..unneeded);
     if let Some(oldest) = full.kept.first().filter(|_| unneeded > 0) {
         known.kept.retain(|kept| kept.number > oldest.after);
@@ -131,7 +133,7 @@ pub(super) fn finish_in_series(
 }
 
 /// How many of the full backups nobody needs who wants to go back to that time at most.
-fn unneeded(full: &[FullBackup], keep_from_ms: u64) -> usize {
+fn count_expired(full: &[FullBackup], keep_from_ms: u64) -> usize {
     let by_time = full.iter().rposition(|full| full.taken_ms <= keep_from_ms).unwrap_or(0);
     by_time.max(full.len().saturating_sub(FULL_KEPT_MAX)).min(full.len().saturating_sub(FULL_KEPT_MIN))
 }

@@ -5,16 +5,16 @@
 //! true for that round of closing, and for that one only: an end that comes late, in another round, is refused.
 
 use super::owners::{self, Usage};
-use super::{Cluster, each, identities, settings, shares};
+use super::{ClusterTxn, for_each_row, identities, settings, shares};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::cluster::{
-    Bucket, BucketChange, BucketSettings, BucketState, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey,
-    Quota,
+    Bucket, BucketChange, BucketSettings, BucketState, ClusterDone, ClusterRejection, ClusterReply,
+    ConfigKey, Quota,
 };
-use tenfour_metadata_client::api::index::{Fence, Share};
+use tenfour_metadata_client::api::index::{Fence, QuotaShare};
 use tenfour_types::limits::BUCKETS_PER_USER_MAX;
 use tenfour_types::{BucketId, BucketName, MetaGroupId};
 
@@ -26,32 +26,36 @@ pub(super) struct BucketRow {
 }
 
 pub(super) fn create(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     name: &BucketName,
     owner: &str,
     created_ms: u64,
-    begins_with: &BucketSettings,
+    initial_settings: &BucketSettings,
 ) -> Result<ClusterReply, TableError> {
-    if let Err(refusal) = settings::check(cluster, owner, None, begins_with)? {
-        return Ok(Err(refusal));
+    if let Err(error) = settings::check(cluster, owner, None, initial_settings)? {
+        return Ok(Err(error));
     }
     if cluster.table.get(Space::State, &keys::state_text(tag::USER, owner))?.is_none() {
-        return Ok(Err(ClusterRefusal::NoSuchUser));
+        return Ok(Err(ClusterRejection::NoSuchUser));
     }
     let key = keys::state_text(tag::BUCKET_NAME, name.as_str());
     if let Some(row) = rows::get::<BucketRow>(cluster.table, Space::State, &key)? {
         let yours = row.bucket.owner == owner;
-        return Ok(Err(if yours { ClusterRefusal::BucketOwnedByYou } else { ClusterRefusal::BucketExists }));
+        return Ok(Err(if yours {
+            ClusterRejection::BucketOwnedByYou
+        } else {
+            ClusterRejection::BucketExists
+        }));
     }
     if !may_own_another(cluster, owner)? || cluster.is_full_for([ConfigKey::Bucket(name.clone())])? {
-        return Ok(Err(ClusterRefusal::TooManyBuckets));
+        return Ok(Err(ClusterRejection::TooManyBuckets));
     }
     cluster.counters.bucket += 1;
     let id = BucketId(cluster.counters.bucket);
     let bucket =
         Bucket { id, name: name.clone(), owner: owner.to_owned(), created_ms, state: BucketState::Open };
     save(cluster, &BucketRow { bucket: bucket.clone(), round: 0 })?;
-    settings::save(cluster, id, begins_with)?;
+    settings::save(cluster, id, initial_settings)?;
     index(cluster, &bucket)?;
     cluster.config_changed()?;
     Ok(Ok(ClusterDone::Bucket(bucket)))
@@ -59,36 +63,36 @@ pub(super) fn create(
 
 /// Changes how a bucket treats its objects.
 pub(super) fn change(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
     change: &BucketChange,
 ) -> Result<ClusterReply, TableError> {
     let Some(row) = find(cluster, bucket)? else {
-        return Ok(Err(ClusterRefusal::NoSuchBucket));
+        return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     settings::change(cluster, bucket, &row.bucket.owner, change)
 }
 
 /// Deals its quota out, if that is still the same.
-pub(super) fn deal_quota(
-    cluster: &mut Cluster<'_>,
+pub(super) fn allocate_quota(
+    cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
     quota: Quota,
     revision: u64,
-    shares: &[(MetaGroupId, Share)],
+    shares: &[(MetaGroupId, QuotaShare)],
 ) -> Result<ClusterReply, TableError> {
     if find(cluster, bucket)?.is_none() {
-        return Ok(Err(ClusterRefusal::NoSuchBucket));
+        return Ok(Err(ClusterRejection::NoSuchBucket));
     }
-    if Quota::of(&settings::load(cluster.table, bucket)?) != quota {
-        return Ok(Err(ClusterRefusal::QuotaDealt));
+    if Quota::from_settings(&settings::load(cluster.table, bucket)?) != quota {
+        return Ok(Err(ClusterRejection::QuotaChanged));
     }
-    shares::deal(cluster, bucket, revision, shares)
+    shares::allocate(cluster, bucket, revision, shares)
 }
 
-pub(super) fn close(cluster: &mut Cluster<'_>, bucket: BucketId) -> Result<ClusterReply, TableError> {
+pub(super) fn close(cluster: &mut ClusterTxn<'_>, bucket: BucketId) -> Result<ClusterReply, TableError> {
     let Some(mut row) = find(cluster, bucket)? else {
-        return Ok(Err(ClusterRefusal::NoSuchBucket));
+        return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     if row.bucket.state == BucketState::Closing {
         cluster.wait_for_all();
@@ -103,23 +107,23 @@ pub(super) fn close(cluster: &mut Cluster<'_>, bucket: BucketId) -> Result<Clust
     Ok(Ok(ClusterDone::Closing { round: row.round }))
 }
 
-pub(super) fn finish(
-    cluster: &mut Cluster<'_>,
+pub(super) fn finish_close(
+    cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
     round: u64,
     empty: bool,
 ) -> Result<ClusterReply, TableError> {
     let Some(mut row) = find(cluster, bucket)? else {
-        return Ok(Err(ClusterRefusal::NoSuchBucket));
+        return Ok(Err(ClusterRejection::NoSuchBucket));
     };
     if row.bucket.state != BucketState::Closing || row.round != round {
-        return Ok(Err(ClusterRefusal::NotClosing));
+        return Ok(Err(ClusterRejection::NotClosing));
     }
     if empty {
         unindex(cluster, &row.bucket)?;
         cluster.remove_entry(ConfigKey::Bucket(row.bucket.name))?;
         settings::save(cluster, bucket, &BucketSettings::default())?;
-        shares::forget(cluster, bucket);
+        shares::remove(cluster, bucket);
         cluster.fence(&Fence::BucketRemoved(bucket))?;
     } else {
         row.bucket.state = BucketState::Open;
@@ -131,7 +135,11 @@ pub(super) fn finish(
 }
 
 /// The buckets of a user who is removed become another's: who gets the same access key later must not inherit them.
-pub(super) fn hand_over(cluster: &mut Cluster<'_>, from: &str, to: &str) -> Result<(), TableError> {
+pub(super) fn transfer_ownership(
+    cluster: &mut ClusterTxn<'_>,
+    from: &str,
+    to: &str,
+) -> Result<(), TableError> {
     for mut row in scan(cluster.table, |bucket| bucket.owner == from)? {
         unindex(cluster, &row.bucket)?;
         to.clone_into(&mut row.bucket.owner);
@@ -142,30 +150,30 @@ pub(super) fn hand_over(cluster: &mut Cluster<'_>, from: &str, to: &str) -> Resu
 }
 
 /// Indexes the buckets that were created before the level was raised.
-pub(super) fn index_all(cluster: &mut Cluster<'_>) -> Result<(), TableError> {
+pub(super) fn index_all(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     scan(cluster.table, |_| true)?.iter().try_for_each(|row| index(cluster, &row.bucket))
 }
 
 /// Adds a bucket to the index by id and to its owner's usage.
-fn index(cluster: &mut Cluster<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn index(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !cluster.tracks_entries() {
         return Ok(());
     }
     rows::put(cluster.table, Space::State, keys::state_number(tag::BUCKET_ID, bucket.id.0), &bucket.name)?;
-    let usage = Usage::of_bucket(&settings::load(cluster.table, bucket.id)?);
+    let usage = Usage::for_bucket(&settings::load(cluster.table, bucket.id)?);
     owners::record(cluster, &bucket.owner, Usage::default(), usage)
 }
 
-fn unindex(cluster: &mut Cluster<'_>, bucket: &Bucket) -> Result<(), TableError> {
+fn unindex(cluster: &mut ClusterTxn<'_>, bucket: &Bucket) -> Result<(), TableError> {
     if !cluster.tracks_entries() {
         return Ok(());
     }
     cluster.table.remove(Space::State, &keys::state_number(tag::BUCKET_ID, bucket.id.0));
-    let usage = Usage::of_bucket(&settings::load(cluster.table, bucket.id)?);
+    let usage = Usage::for_bucket(&settings::load(cluster.table, bucket.id)?);
     owners::record(cluster, &bucket.owner, usage, Usage::default())
 }
 
-fn may_own_another(cluster: &Cluster<'_>, owner: &str) -> Result<bool, TableError> {
+fn may_own_another(cluster: &ClusterTxn<'_>, owner: &str) -> Result<bool, TableError> {
     let limit = identities::quota(cluster.table, owner)?.buckets.unwrap_or(BUCKETS_PER_USER_MAX as u64);
     if cluster.tracks_entries() {
         return Ok(owners::usage(cluster.table, owner)?.buckets < limit);
@@ -174,7 +182,7 @@ fn may_own_another(cluster: &Cluster<'_>, owner: &str) -> Result<bool, TableErro
     Ok(owned < BUCKETS_PER_USER_MAX && (owned as u64) < limit)
 }
 
-fn find(cluster: &Cluster<'_>, bucket: BucketId) -> Result<Option<BucketRow>, TableError> {
+fn find(cluster: &ClusterTxn<'_>, bucket: BucketId) -> Result<Option<BucketRow>, TableError> {
     if !cluster.tracks_entries() {
         return Ok(scan(cluster.table, |known| known.id == bucket)?.pop());
     }
@@ -190,7 +198,7 @@ fn find(cluster: &Cluster<'_>, bucket: BucketId) -> Result<Option<BucketRow>, Ta
 /// Reads all buckets, and returns those that match.
 fn scan(table: &dyn Table, matches: impl Fn(&Bucket) -> bool) -> Result<Vec<BucketRow>, TableError> {
     let mut found = Vec::new();
-    each(table, tag::BUCKET_NAME, |_, row: BucketRow| {
+    for_each_row(table, tag::BUCKET_NAME, |_, row: BucketRow| {
         if matches(&row.bucket) {
             found.push(row);
         }
@@ -199,6 +207,6 @@ fn scan(table: &dyn Table, matches: impl Fn(&Bucket) -> bool) -> Result<Vec<Buck
     Ok(found)
 }
 
-fn save(cluster: &mut Cluster<'_>, row: &BucketRow) -> Result<(), TableError> {
+fn save(cluster: &mut ClusterTxn<'_>, row: &BucketRow) -> Result<(), TableError> {
     cluster.set_entry(ConfigKey::Bucket(row.bucket.name.clone()), Some(row))
 }

@@ -1,6 +1,6 @@
 //! Writes the rows that make up the config. From [`CONFIG_ENTRIES`] on, they are counted, and each version's keys are appended to a change log.
 
-use super::{Cluster, number_of};
+use super::{ClusterTxn, number_of};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
@@ -26,13 +26,13 @@ fn count(table: &dyn Table) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::ENTRY_COUNT))?.unwrap_or(0))
 }
 
-impl Cluster<'_> {
+impl ClusterTxn<'_> {
     /// Whether the config is logged, indexed and limited per entry, and not as one message.
     pub(super) fn tracks_entries(&self) -> bool {
         self.level >= CONFIG_ENTRIES
     }
 
-    /// Writes an entry's row, or removes it. [`Cluster::config_changed`] must follow.
+    /// Writes an entry's row, or removes it. [`ClusterTxn::config_changed`] must follow.
     pub(super) fn set_entry<T: Serialize>(
         &mut self,
         key: ConfigKey,

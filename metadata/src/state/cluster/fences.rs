@@ -1,6 +1,6 @@
 //! Fences on their way: kept until every index group has committed them.
 
-use super::{Cluster, Counters, number_of, splitting};
+use super::{ClusterTxn, Counters, number_of, splitting};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
@@ -13,12 +13,12 @@ use tenfour_types::MetaGroupId;
 pub fn pending_fences(
     table: &dyn Table,
     group: MetaGroupId,
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<(u64, Fence)>, TableError> {
-    let start = keys::state_number(tag::FENCE, done(table, group)? + 1);
+    let start = keys::state_number(tag::FENCE, last_committed(table, group)? + 1);
     let mut found = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag::FENCE], &start, &mut |key, value| {
-        if found.len() == most {
+        if found.len() == limit {
             return Ok(Scan::Stop);
         }
         found.push((number_of(key)?, rows::decode(value)?));
@@ -28,7 +28,7 @@ pub fn pending_fences(
 }
 
 /// The fence up to which a group has committed.
-pub(super) fn done(table: &dyn Table, group: MetaGroupId) -> Result<u64, TableError> {
+pub(super) fn last_committed(table: &dyn Table, group: MetaGroupId) -> Result<u64, TableError> {
     Ok(rows::get(table, Space::State, &keys::fence_done(group))?.unwrap_or(0))
 }
 
@@ -57,20 +57,20 @@ pub fn resume_fences(
 }
 
 /// A group has committed all fences up to a number; those that every group has are forgotten.
-pub(super) fn committed(
-    cluster: &mut Cluster<'_>,
+pub(super) fn mark_committed(
+    cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
     number: u64,
 ) -> Result<ClusterReply, TableError> {
-    let groups = splitting::groups(cluster.table)?;
+    let groups = splitting::group_count(cluster.table)?;
     let number = number.min(cluster.counters.fence);
-    if !(1..=groups).contains(&group.0) || number <= done(cluster.table, group)? {
+    if !(1..=groups).contains(&group.0) || number <= last_committed(cluster.table, group)? {
         return Ok(Ok(ClusterDone::Done));
     }
     rows::put(cluster.table, Space::State, keys::fence_done(group), &number)?;
     let mut everywhere = number;
     for group in 1..=groups {
-        everywhere = everywhere.min(done(cluster.table, MetaGroupId(group))?);
+        everywhere = everywhere.min(last_committed(cluster.table, MetaGroupId(group))?);
     }
     let mut old = Vec::new();
     rows::scan_prefix(cluster.table, Space::State, &[tag::FENCE], &[tag::FENCE], &mut |key, _| {
@@ -86,10 +86,10 @@ pub(super) fn committed(
     Ok(Ok(ClusterDone::Done))
 }
 
-impl Cluster<'_> {
+impl ClusterTxn<'_> {
     /// What a command waits for that finds its change made already: all fences so far.
     pub(super) fn wait_for_all(&mut self) {
         let Counters { fence, .. } = self.counters;
-        self.waits_for = fence;
+        self.awaited_fence = fence;
     }
 }

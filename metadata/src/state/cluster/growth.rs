@@ -4,92 +4,96 @@
 //! map only when no slot names one of its targets, as home or as source. Its number and theirs are never taken again: a commit on
 //! its way may still name them.
 
-use super::Cluster;
+use super::ClusterTxn;
 use super::map::{load, publish};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply, Pace};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply, RebalanceRate};
 use tenfour_metadata_client::api::index::{Fence, SlotMove};
-use tenfour_placement::{ClusterMap, NodeState, TargetState, succeed};
+use tenfour_placement::{ClusterMap, NodeState, TargetState, replace_node};
 use tenfour_types::{Epoch, NodeId, TargetId};
 
 /// Lets nodes in, all in one epoch: their targets may have slots from now on. It ends a drain as well.
-pub(super) fn admit(cluster: &mut Cluster<'_>, nodes: &[NodeId]) -> Result<ClusterReply, TableError> {
+pub(super) fn admit(cluster: &mut ClusterTxn<'_>, nodes: &[NodeId]) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
     for &node in nodes {
-        let Some(known) = map.nodes.get(&node) else { return Ok(Err(ClusterRefusal::NoSuchNode)) };
+        let Some(known) = map.nodes.get(&node) else { return Ok(Err(ClusterRejection::NoSuchNode)) };
         if known.state == NodeState::Out {
-            return Ok(Err(ClusterRefusal::NodeIsOut(node)));
+            return Ok(Err(ClusterRejection::NodeIsOut(node)));
         }
-        turn(&mut map, node, &[TargetState::Held, TargetState::Draining], TargetState::Up);
+        transition_targets(&mut map, node, &[TargetState::Held, TargetState::Draining], TargetState::Up);
     }
-    open(cluster, &old, nodes)?;
+    reopen(cluster, &old, nodes)?;
     publish(cluster, &old, map)
 }
 
 /// Commits with shards on these nodes are taken again, if an unfinished removal had closed them.
-pub(super) fn open(cluster: &mut Cluster<'_>, map: &ClusterMap, nodes: &[NodeId]) -> Result<(), TableError> {
+pub(super) fn reopen(
+    cluster: &mut ClusterTxn<'_>,
+    map: &ClusterMap,
+    nodes: &[NodeId],
+) -> Result<(), TableError> {
     let its = map.targets.iter().filter(|(_, target)| nodes.contains(&target.node));
     let targets: Vec<TargetId> = its.map(|(id, _)| *id).collect();
     if targets.is_empty() { Ok(()) } else { cluster.fence(&Fence::TargetsOpened(targets)) }
 }
 
 /// A node is to be emptied: it serves what it holds, gets no slots, and loses those that it has, a few at a time.
-pub(super) fn drain(cluster: &mut Cluster<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+pub(super) fn drain(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
     if !map.nodes.contains_key(&node) {
-        return Ok(Err(ClusterRefusal::NoSuchNode));
+        return Ok(Err(ClusterRejection::NoSuchNode));
     }
-    turn(&mut map, node, &[TargetState::Held, TargetState::Up], TargetState::Draining);
-    if !has_home(&map) {
-        return Ok(Err(ClusterRefusal::LastNode));
+    transition_targets(&mut map, node, &[TargetState::Held, TargetState::Up], TargetState::Draining);
+    if !has_eligible_target(&map) {
+        return Ok(Err(ClusterRejection::LastNode));
     }
     publish(cluster, &old, map)
 }
 
 /// A node that was not let in yet takes the place of another one, slot by slot; the other is drained by that.
 pub(super) fn replace(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     from: NodeId,
     to: NodeId,
 ) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
     if !map.nodes.contains_key(&from) || !map.nodes.contains_key(&to) {
-        return Ok(Err(ClusterRefusal::NoSuchNode));
+        return Ok(Err(ClusterRejection::NoSuchNode));
     }
     let mut heirs = map.targets.values().filter(|target| target.node == to).peekable();
     if from == to || heirs.peek().is_none() || heirs.any(|target| target.state != TargetState::Held) {
-        return Ok(Err(ClusterRefusal::NotWaiting(to)));
+        return Ok(Err(ClusterRejection::NotWaiting(to)));
     }
-    turn(&mut map, to, &[TargetState::Held], TargetState::Up);
-    turn(&mut map, from, &[TargetState::Up, TargetState::Held], TargetState::Draining);
-    map.groups = succeed(&map, from, to);
+    transition_targets(&mut map, to, &[TargetState::Held], TargetState::Up);
+    transition_targets(&mut map, from, &[TargetState::Up, TargetState::Held], TargetState::Draining);
+    map.groups = replace_node(&map, from, to);
     publish(cluster, &old, map)
 }
 
 /// No commit with shards on an empty node is taken from the fence on.
-pub(super) fn close(cluster: &mut Cluster<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+pub(super) fn close(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let map = load(cluster.table)?;
     Ok(match empty_targets(&map, node) {
         Ok(targets) => {
             cluster.fence(&Fence::TargetsClosed(targets))?;
             Ok(ClusterDone::Done)
         }
-        Err(refusal) => Err(refusal),
+        Err(error) => Err(error),
     })
 }
 
 /// A node leaves the map for ever.
-pub(super) fn remove(cluster: &mut Cluster<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
+pub(super) fn remove(cluster: &mut ClusterTxn<'_>, node: NodeId) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
     let targets = match empty_targets(&map, node) {
         Ok(targets) => targets,
-        Err(refusal) => return Ok(Err(refusal)),
+        Err(error) => return Ok(Err(error)),
     };
     map.nodes.remove(&node);
     map.targets.retain(|id, _| !targets.contains(id));
@@ -102,37 +106,37 @@ pub(super) fn remove(cluster: &mut Cluster<'_>, node: NodeId) -> Result<ClusterR
 }
 
 /// The targets of a node that is out or drained, and that no slot names.
-fn empty_targets(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRefusal> {
-    let known = map.nodes.get(&node).ok_or(ClusterRefusal::NoSuchNode)?;
+fn empty_targets(map: &ClusterMap, node: NodeId) -> Result<Vec<TargetId>, ClusterRejection> {
+    let known = map.nodes.get(&node).ok_or(ClusterRejection::NoSuchNode)?;
     let its = || map.targets.iter().filter(|(_, target)| target.node == node);
     if known.state != NodeState::Out && its().any(|(_, target)| target.state == TargetState::Up) {
-        return Err(ClusterRefusal::NotDrained(node));
+        return Err(ClusterRejection::NotDrained(node));
     }
     let targets: Vec<TargetId> = its().map(|(id, _)| *id).collect();
-    match map.slots_named(&targets) {
+    match map.slots_referencing(&targets) {
         0 => Ok(targets),
-        slots => Err(ClusterRefusal::NodeHolds { node, slots: slots as u32 }),
+        slots => Err(ClusterRejection::NodeStillNeeded { node, slots: slots as u32 }),
     }
 }
 
 /// Whether a node, or one of these targets, was removed: its number is never taken again.
 pub fn was_removed(table: &dyn Table, node: NodeId, targets: &[(TargetId, u32)]) -> Result<bool, TableError> {
-    let mut gone = table.get(Space::State, &keys::removed_node(node))?.is_some();
+    let mut removed = table.get(Space::State, &keys::removed_node(node))?.is_some();
     for (target, _) in targets {
-        gone |= table.get(Space::State, &keys::removed_target(*target))?.is_some();
+        removed |= table.get(Space::State, &keys::removed_target(*target))?.is_some();
     }
-    Ok(gone)
+    Ok(removed)
 }
 
 /// The numbers of all nodes and targets that were removed, in order.
-pub fn removed_numbers(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<TargetId>), TableError> {
-    let nodes = numbers(table, tag::REMOVED_NODE)?.into_iter().map(NodeId);
-    let targets = numbers(table, tag::REMOVED_TARGET)?.into_iter().map(TargetId);
+pub fn removed_ids(table: &dyn Table) -> Result<(Vec<NodeId>, Vec<TargetId>), TableError> {
+    let nodes = ids_with_tag(table, tag::REMOVED_NODE)?.into_iter().map(NodeId);
+    let targets = ids_with_tag(table, tag::REMOVED_TARGET)?.into_iter().map(TargetId);
     Ok((nodes.collect(), targets.collect()))
 }
 
 /// The numbers that keys of a kind have.
-fn numbers(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
+fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     let mut numbers = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, _| {
         let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
@@ -144,43 +148,47 @@ fn numbers(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
 
 /// The balancer's next step, decided by the map of an epoch: refused when there is a newer one.
 pub(super) fn move_slots(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     epoch: Epoch,
     moves: &[SlotMove],
 ) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     if old.epoch != epoch {
-        return Ok(Err(ClusterRefusal::OldMap));
+        return Ok(Err(ClusterRejection::StaleMap));
     }
     let mut map = old.clone();
     for step in moves {
-        let takes = old.targets.get(&step.to).is_some_and(|target| target.state == TargetState::Up);
+        let is_up = old.targets.get(&step.to).is_some_and(|target| target.state == TargetState::Up);
         let slot =
             map.groups.get_mut(step.group.0 as usize).and_then(|row| row.slots.get_mut(step.index.get()));
-        if let Some(slot) = slot.filter(|slot| takes && slot.target == step.from && slot.sources.is_empty()) {
+        if let Some(slot) = slot.filter(|slot| is_up && slot.target == step.from && slot.sources.is_empty()) {
             *slot = slot.moved_to(step.to, &old);
         }
     }
     publish(cluster, &old, map)
 }
 
-pub(super) fn set_pace(cluster: &mut Cluster<'_>, pace: &Pace) -> Result<ClusterReply, TableError> {
+pub(super) fn set_pace(
+    cluster: &mut ClusterTxn<'_>,
+    pace: &RebalanceRate,
+) -> Result<ClusterReply, TableError> {
     rows::put(cluster.table, Space::State, keys::state(tag::PACE), pace)?;
     Ok(Ok(ClusterDone::Done))
 }
 
 /// What an operator said last.
-pub fn pace(table: &dyn Table) -> Result<Pace, TableError> {
+pub fn pace(table: &dyn Table) -> Result<RebalanceRate, TableError> {
     Ok(rows::get(table, Space::State, &keys::state(tag::PACE))?.unwrap_or_default())
 }
 
-fn turn(map: &mut ClusterMap, node: NodeId, from: &[TargetState], to: TargetState) {
-    let its = map.targets.values_mut().filter(|target| target.node == node && from.contains(&target.state));
-    its.for_each(|target| target.state = to);
+fn transition_targets(map: &mut ClusterMap, node: NodeId, from: &[TargetState], to: TargetState) {
+    let targets =
+        map.targets.values_mut().filter(|target| target.node == node && from.contains(&target.state));
+    targets.for_each(|target| target.state = to);
 }
 
 /// Whether any target may have slots.
-fn has_home(map: &ClusterMap) -> bool {
+fn has_eligible_target(map: &ClusterMap) -> bool {
     let is_in = |node: &NodeId| map.nodes.get(node).is_some_and(|node| node.state != NodeState::Out);
     map.targets.values().any(|target| target.state == TargetState::Up && is_in(&target.node))
 }

@@ -1,11 +1,11 @@
 //! IAM's documents: a row for each, and the number of their last change.
 
-use super::{Cluster, settings};
+use super::{ClusterTxn, settings};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange, Quota,
+    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, IdentityChange, Quota,
 };
 
 /// The number of the last change; 0 as long as there was none.
@@ -14,7 +14,7 @@ pub(super) fn revision(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Access keys were changed by themselves: who decided a change of identities meanwhile looks at them again. A cluster that has none stores nothing.
-pub(super) fn keys_changed(cluster: &mut Cluster<'_>) -> Result<(), TableError> {
+pub(super) fn keys_changed(cluster: &mut ClusterTxn<'_>) -> Result<(), TableError> {
     match revision(cluster.table)? {
         0 => Ok(()),
         revision => rows::put(cluster.table, Space::State, keys::state(tag::IDENTITIES), &(revision + 1)),
@@ -23,35 +23,38 @@ pub(super) fn keys_changed(cluster: &mut Cluster<'_>) -> Result<(), TableError> 
 
 /// How much a user may own.
 pub(super) fn quota(table: &dyn Table, access_key: &str) -> Result<Quota, TableError> {
-    let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::of_user(access_key));
+    let key = keys::state_text(tag::IDENTITY_DOCUMENT, &Quota::user_document(access_key));
     let known: Option<(String, String)> = rows::get(table, Space::State, &key)?;
-    Ok(known.map(|(_, text)| Quota::read(&text)).unwrap_or_default())
+    Ok(known.map(|(_, text)| Quota::parse(&text)).unwrap_or_default())
 }
 
 /// The user is removed: who gets the same access key later has no quota of an earlier one.
-pub(super) fn forget_quota(cluster: &mut Cluster<'_>, access_key: &str) -> Result<(), TableError> {
-    cluster.remove_entry(ConfigKey::Document(Quota::of_user(access_key)))
+pub(super) fn remove_quota(cluster: &mut ClusterTxn<'_>, access_key: &str) -> Result<(), TableError> {
+    cluster.remove_entry(ConfigKey::Document(Quota::user_document(access_key)))
 }
 
 /// Changes all that is said, or nothing.
-pub(super) fn change(cluster: &mut Cluster<'_>, change: &IdentityChange) -> Result<ClusterReply, TableError> {
+pub(super) fn change(
+    cluster: &mut ClusterTxn<'_>,
+    change: &IdentityChange,
+) -> Result<ClusterReply, TableError> {
     let revision = revision(cluster.table)?;
     if revision != change.revision {
-        return Ok(Err(ClusterRefusal::IdentitiesChanged));
+        return Ok(Err(ClusterRejection::IdentitiesChanged));
     }
-    if let Some(refusal) = exceeded_limit(cluster, change)? {
-        return Ok(Err(refusal));
+    if let Some(error) = exceeded_limit(cluster, change)? {
+        return Ok(Err(error));
     }
     for user in &change.put_users {
-        if let Err(refusal) = cluster.check_user(user)? {
-            return Ok(Err(refusal));
+        if let Err(error) = cluster.check_user(user)? {
+            return Ok(Err(error));
         }
     }
     for user in &change.put_users {
         cluster.save_user(user)?;
     }
     for access_key in &change.removed_users {
-        cluster.forget_user(access_key)?;
+        cluster.delete_user_rows(access_key)?;
     }
     for (name, text) in &change.documents {
         let row = text.as_ref().map(|text| (name, text));
@@ -63,19 +66,19 @@ pub(super) fn change(cluster: &mut Cluster<'_>, change: &IdentityChange) -> Resu
 }
 
 fn exceeded_limit(
-    cluster: &Cluster<'_>,
+    cluster: &ClusterTxn<'_>,
     change: &IdentityChange,
-) -> Result<Option<ClusterRefusal>, TableError> {
+) -> Result<Option<ClusterRejection>, TableError> {
     let texts = change.documents.iter().filter_map(|(name, text)| Some((name, text.as_ref()?)));
     let lengths = texts.clone().map(|(name, text)| name.len() + text.len());
     let is_too_large = lengths.clone().any(|bytes| bytes > IDENTITY_BYTES_MAX);
     if cluster.tracks_entries() {
         if is_too_large {
-            return Ok(Some(ClusterRefusal::IdentityTooLarge));
+            return Ok(Some(ClusterRejection::IdentityTooLarge));
         }
         let documents = texts.map(|(name, _)| ConfigKey::Document(name.clone()));
         let users = change.put_users.iter().map(|user| ConfigKey::User(user.access_key.clone()));
-        return Ok(cluster.is_full_for(documents.chain(users))?.then_some(ClusterRefusal::TooManyBuckets));
+        return Ok(cluster.is_full_for(documents.chain(users))?.then_some(ClusterRejection::TooManyBuckets));
     }
     let mut replaced = 0;
     for (name, _) in &change.documents {
@@ -84,6 +87,6 @@ fn exceeded_limit(
         replaced += known.map_or(0, |(name, text)| name.len() + text.len());
     }
     let added = lengths.sum::<usize>().saturating_sub(replaced);
-    let fits = !is_too_large && settings::has_room_for(cluster.table, added)?;
-    Ok((!fits).then_some(ClusterRefusal::SettingTooLong))
+    let fits = !is_too_large && settings::fits_in_message(cluster.table, added)?;
+    Ok((!fits).then_some(ClusterRejection::SettingTooLong))
 }

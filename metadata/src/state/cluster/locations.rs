@@ -3,7 +3,7 @@
 //! Who votes in a group, the group's own log says; here is what was read there, for everybody who has to find the group. As long as nothing was ever moved
 //! there is no row, and every replica has every group.
 
-use super::Cluster;
+use super::ClusterTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
@@ -16,14 +16,14 @@ pub fn locations(table: &dyn Table) -> Result<Option<Locations>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::LOCATIONS))
 }
 
-pub(super) fn save(cluster: &mut Cluster<'_>, locations: &Locations) -> Result<ClusterReply, TableError> {
+pub(super) fn save(cluster: &mut ClusterTxn<'_>, locations: &Locations) -> Result<ClusterReply, TableError> {
     rows::put(cluster.table, Space::State, keys::state(tag::LOCATIONS), locations)?;
     Ok(Ok(ClusterDone::Done))
 }
 
 /// Notes who votes in a group. Of two answers the one counts that is later in the group's log.
-pub(super) fn located(
-    cluster: &mut Cluster<'_>,
+pub(super) fn record_location(
+    cluster: &mut ClusterTxn<'_>,
     group: MetaGroupId,
     replicas: &BTreeSet<u64>,
     since: u64,
@@ -33,19 +33,22 @@ pub(super) fn located(
         return Ok(Ok(ClusterDone::Done));
     }
     // What was read before the move began ends none.
-    let is_over = |current: &mut GroupMove| {
+    let is_finished = |current: &mut GroupMove| {
         let is_done = !replicas.contains(&current.from) || replicas.contains(&current.to);
-        current.group == group && (current.is_given_up || is_done)
+        current.group == group && (current.is_cancelled || is_done)
     };
-    locations.current.take_if(is_over);
+    locations.current.take_if(is_finished);
     locations.groups.insert(group, Location { replicas: replicas.clone(), since });
     save(cluster, &locations)
 }
 
 /// Whether groups move by themselves.
-pub(super) fn spread(cluster: &mut Cluster<'_>, is_on: bool) -> Result<ClusterReply, TableError> {
+pub(super) fn set_auto_balance(
+    cluster: &mut ClusterTxn<'_>,
+    enabled: bool,
+) -> Result<ClusterReply, TableError> {
     let locations = locations(cluster.table)?.unwrap_or_default();
-    save(cluster, &Locations { is_spread: is_on, ..locations })
+    save(cluster, &Locations { is_spread: enabled, ..locations })
 }
 
 /// Whether a group is being moved.
@@ -56,7 +59,7 @@ pub(super) fn is_moving(table: &dyn Table, group: MetaGroupId) -> Result<bool, T
 
 /// A group that came out of another by a split is where that one is.
 pub(super) fn inherit(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     parent: MetaGroupId,
     child: MetaGroupId,
 ) -> Result<(), TableError> {
@@ -70,6 +73,6 @@ pub(super) fn inherit(
 }
 
 /// After a restoration every replica has every group again.
-pub(super) fn forget(cluster: &mut Cluster<'_>) {
+pub(super) fn reset(cluster: &mut ClusterTxn<'_>) {
     cluster.table.remove(Space::State, &keys::state(tag::LOCATIONS));
 }

@@ -5,11 +5,11 @@
 //! whole until repair says so, of the map in which it moved or of a later one. At the first level every change moves all at once, as the
 //! replicas of that level do: all have to make the same map.
 
-use super::{Cluster, cluster_level};
+use super::{ClusterTxn, cluster_level};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
 use tenfour_metadata_client::api::index::{Fence, MOVES_MAX, SlotMove};
 use tenfour_placement::{
     ClusterMap, PlacementGroup, default_group_count, diff, group_count_max, plan, rebalance, refill,
@@ -21,17 +21,17 @@ pub(super) fn load(table: &dyn Table) -> Result<ClusterMap, TableError> {
 }
 
 /// Whether all replicas know that slots move in steps.
-pub(super) fn in_steps(cluster: &Cluster<'_>) -> Result<bool, TableError> {
+pub(super) fn supports_gradual_moves(cluster: &ClusterTxn<'_>) -> Result<bool, TableError> {
     Ok(cluster_level(cluster.table)? > Level::FIRST)
 }
 
 /// What a change moves at once: what was lost, and at the first level all that it `moves`.
-pub(super) fn rows_after(
-    cluster: &Cluster<'_>,
+pub(super) fn plan_groups(
+    cluster: &ClusterTxn<'_>,
     map: &ClusterMap,
     moves: bool,
 ) -> Result<Vec<PlacementGroup>, TableError> {
-    Ok(match in_steps(cluster)? {
+    Ok(match supports_gradual_moves(cluster)? {
         true => refill(&map.groups, map),
         false if moves => rebalance(&map.groups, map),
         false => map.groups.clone(),
@@ -39,8 +39,8 @@ pub(super) fn rows_after(
 }
 
 /// Repair has found all shards of these slots where they belong.
-pub(super) fn slots_whole(
-    cluster: &mut Cluster<'_>,
+pub(super) fn mark_slots_repaired(
+    cluster: &mut ClusterTxn<'_>,
     target: TargetId,
     epoch: Epoch,
     slots: &[(GroupId, ShardIndex)],
@@ -61,30 +61,30 @@ pub(super) fn slots_whole(
 }
 
 pub(super) fn build_groups(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     count: Option<u32>,
 ) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     if !old.groups.is_empty() {
-        return Ok(Err(ClusterRefusal::GroupsExist));
+        return Ok(Err(ClusterRejection::GroupsExist));
     }
     // Every gateway and node holds the map.
-    let most = group_count_max(cluster_level(cluster.table)?);
-    if count.is_some_and(|count| !(1..=most).contains(&(count as usize))) {
-        return Ok(Err(ClusterRefusal::GroupCount));
+    let max_groups = group_count_max(cluster_level(cluster.table)?);
+    if count.is_some_and(|count| !(1..=max_groups).contains(&(count as usize))) {
+        return Ok(Err(ClusterRejection::GroupCount));
     }
     let mut map = old.clone();
     let count = count.map_or_else(|| default_group_count(map.targets.len()), |count| count as usize);
     map.groups = plan(&map, count);
     if map.groups.is_empty() {
-        return Ok(Err(ClusterRefusal::NoTargets));
+        return Ok(Err(ClusterRejection::NoTargets));
     }
     publish(cluster, &old, map)
 }
 
 /// Makes it the map, under a new epoch, unless nothing changed; tells the index groups which slots moved.
 pub(super) fn publish(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     old: &ClusterMap,
     mut new: ClusterMap,
 ) -> Result<ClusterReply, TableError> {

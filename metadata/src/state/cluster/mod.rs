@@ -5,11 +5,11 @@
 //! has seen the reply may rely on them.
 
 mod backups;
+mod bootstrap_mark;
 mod buckets;
 mod config;
 mod entries;
 mod fences;
-mod founding;
 mod growth;
 mod identities;
 mod locations;
@@ -24,12 +24,12 @@ mod shares;
 mod splitting;
 mod users;
 
-pub use backups::{backup_series, backups, backups_before, series_restored};
+pub use backups::{backup_series, backups, last_backup_before_restore, restore_series};
 pub use config::{cluster_config, cluster_config_after, config_page, config_slots, config_updates};
 pub use fences::{pending_fences, resume_fences};
-pub use growth::{pace, removed_numbers, was_removed};
+pub use growth::{pace, removed_ids, was_removed};
 pub use locations::locations;
-pub use restored::restored;
+pub use restored::prepare_restored_state;
 pub use splitting::splits;
 
 use super::keys::{self, tag};
@@ -39,7 +39,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tenfour_metadata_client::api::cluster::{
-    BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Founding, User,
+    BucketSettings, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, ConfigKey, StateMark, User,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_placement::ClusterMap;
@@ -69,16 +69,16 @@ pub fn apply_cluster(
     {
         return Ok(first);
     }
-    let mut cluster = Cluster::load(table)?;
+    let mut cluster = ClusterTxn::load(table)?;
     let before = cluster.counters;
     let reply = cluster.run(command)?;
     if reply.is_err() {
         // A refusal tells of a state whose fences may still be on their way.
         cluster.wait_for_all();
     }
-    let applied = ClusterApplied { reply, fence: cluster.waits_for };
+    let applied = ClusterApplied { reply, fence: cluster.awaited_fence };
     if let Some(id) = id {
-        cluster.remember(id, &applied)?;
+        cluster.record_reply(id, &applied)?;
     }
     if cluster.counters != before {
         cluster.counters.save(cluster.table)?;
@@ -102,7 +102,7 @@ pub struct ClusterOverview {
     /// The fence up to which each index group has committed.
     pub fences_done: Vec<(MetaGroupId, u64)>,
     /// The mark of this state.
-    pub founding: Option<Founding>,
+    pub bootstrap: Option<StateMark>,
     /// What may be sent and stored.
     pub level: Level,
     /// The last wish for a scrub; 0 when there was none.
@@ -113,19 +113,19 @@ pub struct ClusterOverview {
 
 /// Who the cluster is and how its fences fare.
 pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
-    let index_groups: Vec<MetaGroupId> = (1..=splitting::groups(table)?).map(MetaGroupId).collect();
+    let index_groups: Vec<MetaGroupId> = (1..=splitting::group_count(table)?).map(MetaGroupId).collect();
     let last_fence = Counters::load(table)?.fence;
-    let done = |&group: &MetaGroupId| Ok((group, fences::done(table, group)?));
+    let done = |&group: &MetaGroupId| Ok((group, fences::last_committed(table, group)?));
     let fences_done = index_groups.iter().map(done).collect::<Result<Vec<_>, TableError>>()?;
     let fences_pending =
         fences_done.iter().filter(|(_, done)| *done < last_fence).map(|(group, _)| *group).collect();
     let mut leases = Vec::new();
-    each(table, tag::HOLDER, |key, holder: String| {
+    for_each_row(table, tag::HOLDER, |key, holder: String| {
         leases.push((LeaseId(number_of(key)?), holder));
         Ok(())
     })?;
-    let cluster = Identity::load(table)?.map(|identity| identity.cluster);
-    let (founding, level, scrub) = (founding::load(table)?, cluster_level(table)?, last_scrub(table)?);
+    let cluster = ClusterIdentity::load(table)?.map(|identity| identity.cluster);
+    let (bootstrap, level, scrub) = (bootstrap_mark::load(table)?, cluster_level(table)?, last_scrub(table)?);
     let time_ms = settings::time(table)?;
     Ok(ClusterOverview {
         cluster,
@@ -134,7 +134,7 @@ pub fn query_cluster(table: &dyn Table) -> Result<ClusterOverview, TableError> {
         fences_pending,
         last_fence,
         fences_done,
-        founding,
+        bootstrap,
         level,
         scrub,
         time_ms,
@@ -152,19 +152,19 @@ pub fn cluster_map(table: &dyn Table) -> Result<Arc<ClusterMap>, TableError> {
 }
 
 /// The tables while one command is applied.
-struct Cluster<'a> {
+struct ClusterTxn<'a> {
     table: &'a mut dyn TableMut,
     counters: Counters,
-    waits_for: u64,
+    awaited_fence: u64,
     level: Level,
     /// The entries written since the last version of the config.
     changed: BTreeSet<ConfigKey>,
 }
 
-impl<'a> Cluster<'a> {
+impl<'a> ClusterTxn<'a> {
     fn load(table: &'a mut dyn TableMut) -> Result<Self, TableError> {
         let (counters, level) = (Counters::load(table)?, cluster_level(table)?);
-        Ok(Self { table, counters, waits_for: 0, level, changed: BTreeSet::new() })
+        Ok(Self { table, counters, awaited_fence: 0, level, changed: BTreeSet::new() })
     }
 
     fn run(&mut self, command: &ClusterCommand) -> Result<ClusterReply, TableError> {
@@ -174,12 +174,12 @@ impl<'a> Cluster<'a> {
         if let ClusterCommand::RaiseLevel { level } = command {
             return self.raise_level(*level);
         }
-        if Identity::load(self.table)?.is_none() {
-            return Ok(Err(ClusterRefusal::Bootstrapped));
+        if ClusterIdentity::load(self.table)?.is_none() {
+            return Ok(Err(ClusterRejection::Bootstrapped));
         }
         match command {
             ClusterCommand::Bootstrap { .. } | ClusterCommand::RaiseLevel { .. } => {
-                Ok(Err(ClusterRefusal::Bootstrapped))
+                Ok(Err(ClusterRejection::Bootstrapped))
             }
             ClusterCommand::RegisterNode { node, endpoints, rack, targets } => {
                 nodes::register(self, *node, endpoints, rack, targets)
@@ -190,33 +190,35 @@ impl<'a> Cluster<'a> {
             ClusterCommand::CreateBucket { name, owner, created_ms } => {
                 buckets::create(self, name, owner, *created_ms, &BucketSettings::default())
             }
-            ClusterCommand::CreateBucketWith { name, owner, created_ms, settings } => {
+            ClusterCommand::CreateBucketWithSettings { name, owner, created_ms, settings } => {
                 buckets::create(self, name, owner, *created_ms, settings)
             }
             ClusterCommand::ChangeBucket { bucket, change } => buckets::change(self, *bucket, change),
             ClusterCommand::ChangeIdentities { change } => identities::change(self, change),
-            ClusterCommand::DealQuota { bucket, quota, revision, shares } => {
-                buckets::deal_quota(self, *bucket, *quota, *revision, shares)
+            ClusterCommand::DistributeQuota { bucket, quota, revision, shares } => {
+                buckets::allocate_quota(self, *bucket, *quota, *revision, shares)
             }
             ClusterCommand::SetTime { now_ms } => settings::set_time(self, *now_ms),
             ClusterCommand::CloseBucket { bucket } => buckets::close(self, *bucket),
             ClusterCommand::FinishCloseBucket { bucket, round, empty } => {
-                buckets::finish(self, *bucket, *round, *empty)
+                buckets::finish_close(self, *bucket, *round, *empty)
             }
             ClusterCommand::PutUser { user } => self.put_user(user),
             ClusterCommand::RemoveUser { access_key } => self.remove_user(access_key),
             ClusterCommand::GrantLease { holder } => self.grant_lease(holder),
             ClusterCommand::EndLease { lease } => self.end_lease(*lease),
-            ClusterCommand::FenceDone { group, number } => fences::committed(self, *group, *number),
+            ClusterCommand::FenceDone { group, number } => fences::mark_committed(self, *group, *number),
             ClusterCommand::ReplaceTarget { node, target } => replaced::replace(self, *node, *target),
-            ClusterCommand::SlotsWhole { target, epoch, slots } => {
-                map::slots_whole(self, *target, *epoch, slots)
+            ClusterCommand::SlotsRepaired { target, epoch, slots } => {
+                map::mark_slots_repaired(self, *target, *epoch, slots)
             }
-            ClusterCommand::Found { replaces, founding } => founding::found(self, *replaces, *founding),
+            ClusterCommand::SetStateMark { replaces, state_mark: bootstrap } => {
+                bootstrap_mark::set_mark(self, *replaces, *bootstrap)
+            }
             ClusterCommand::BeginBackup { after } => backups::begin(self, *after),
             ClusterCommand::FinishBackup { backup } => backups::finish(self, backup),
             ClusterCommand::BeginFullBackup { after } => backups::begin_full(self, *after),
-            ClusterCommand::FinishInSeries(finished) => backups::finish_in_series(self, finished),
+            ClusterCommand::FinishSeriesBackup(finished) => backups::finish_in_series(self, finished),
             ClusterCommand::Scrub => self.scrub(),
             ClusterCommand::AdmitNodes { nodes } => growth::admit(self, nodes),
             ClusterCommand::DrainNode { node } => growth::drain(self, *node),
@@ -224,21 +226,21 @@ impl<'a> Cluster<'a> {
             ClusterCommand::RemoveNode { node } => growth::remove(self, *node),
             ClusterCommand::MoveSlots { epoch, moves } => growth::move_slots(self, *epoch, moves),
             ClusterCommand::CloseNode { node } => growth::close(self, *node),
-            ClusterCommand::SetPace { pace } => growth::set_pace(self, pace),
+            ClusterCommand::SetRebalanceRate { rate: pace } => growth::set_pace(self, pace),
             ClusterCommand::SplitGroup { group } => splitting::begin(self, *group),
             ClusterCommand::GroupCopied { group, replica, has_copy } => {
-                splitting::copied(self, *group, *replica, *has_copy)
+                splitting::set_copied(self, *group, *replica, *has_copy)
             }
             ClusterCommand::DivideGroup { group, voters } => splitting::divide(self, *group, voters),
-            ClusterCommand::SplitDone { group } => splitting::done(self, *group),
+            ClusterCommand::SplitDone { group } => splitting::finish(self, *group),
             ClusterCommand::CancelSplit => splitting::cancel(self),
-            ClusterCommand::LimitGroups { objects } => splitting::limit(self, *objects),
+            ClusterCommand::LimitGroups { objects } => splitting::set_objects_max(self, *objects),
             ClusterCommand::MoveGroup { group, from, to } => moving::begin(self, *group, *from, *to),
             ClusterCommand::GroupLocated { group, replicas, since } => {
-                locations::located(self, *group, replicas, *since)
+                locations::record_location(self, *group, replicas, *since)
             }
             ClusterCommand::CancelMove => moving::cancel(self),
-            ClusterCommand::SpreadGroups { is_on } => locations::spread(self, *is_on),
+            ClusterCommand::SpreadGroups { is_enabled: is_on } => locations::set_auto_balance(self, *is_on),
         }
     }
 
@@ -248,15 +250,15 @@ impl<'a> Cluster<'a> {
         index_groups: u16,
         root: Option<&User>,
     ) -> Result<ClusterReply, TableError> {
-        match Identity::load(self.table)? {
+        match ClusterIdentity::load(self.table)? {
             Some(known) if known.cluster == cluster => return Ok(Ok(ClusterDone::Done)),
-            Some(_) => return Ok(Err(ClusterRefusal::Bootstrapped)),
+            Some(_) => return Ok(Err(ClusterRejection::Bootstrapped)),
             None => {}
         }
         if !(1..=KEY_SLOTS).contains(&index_groups) {
-            return Ok(Err(ClusterRefusal::GroupCount));
+            return Ok(Err(ClusterRejection::GroupCount));
         }
-        let identity = Identity { cluster, index_groups };
+        let identity = ClusterIdentity { cluster, index_groups };
         rows::put(self.table, Space::State, keys::state(tag::IDENTITY), &identity)?;
         self.fence(&Fence::Slots(identity.slots()))?;
         self.changed.insert(ConfigKey::Slots);
@@ -277,7 +279,7 @@ impl<'a> Cluster<'a> {
                 self.count_entries()?;
                 buckets::index_all(self)?;
             }
-            if Identity::load(self.table)?.is_some() {
+            if ClusterIdentity::load(self.table)?.is_some() {
                 self.config_changed()?;
             }
         }
@@ -286,9 +288,9 @@ impl<'a> Cluster<'a> {
 
     /// Nothing waits for it: nodes are told with the answers to their heartbeats.
     fn scrub(&mut self) -> Result<ClusterReply, TableError> {
-        let wish = last_scrub(self.table)? + 1;
-        rows::put(self.table, Space::State, keys::state(tag::SCRUB), &wish)?;
-        Ok(Ok(ClusterDone::Scrub(wish)))
+        let options = last_scrub(self.table)? + 1;
+        rows::put(self.table, Space::State, keys::state(tag::SCRUB), &options)?;
+        Ok(Ok(ClusterDone::Scrub(options)))
     }
 
     fn grant_lease(&mut self, holder: &str) -> Result<ClusterReply, TableError> {
@@ -307,7 +309,7 @@ impl<'a> Cluster<'a> {
     fn leases_of(&self, holder: &str) -> Result<Vec<LeaseId>, TableError> {
         let mut leases = Vec::new();
         if !holder.is_empty() {
-            each(self.table, tag::HOLDER, |key, known: String| {
+            for_each_row(self.table, tag::HOLDER, |key, known: String| {
                 if known == holder {
                     leases.push(LeaseId(number_of(key)?));
                 }
@@ -320,7 +322,7 @@ impl<'a> Cluster<'a> {
     fn end_lease(&mut self, lease: LeaseId) -> Result<ClusterReply, TableError> {
         let key = keys::state_number(tag::HOLDER, lease.0);
         if self.table.get(Space::State, &key)?.is_none() {
-            return Ok(Err(ClusterRefusal::NoSuchLease));
+            return Ok(Err(ClusterRejection::NoSuchLease));
         }
         self.remove_lease(lease)?;
         Ok(Ok(ClusterDone::Done))
@@ -341,12 +343,12 @@ impl<'a> Cluster<'a> {
     /// Appends a fence; the reply waits for it.
     fn fence(&mut self, fence: &Fence) -> Result<(), TableError> {
         self.counters.fence += 1;
-        self.waits_for = self.counters.fence;
+        self.awaited_fence = self.counters.fence;
         rows::put(self.table, Space::State, keys::state_number(tag::FENCE, self.counters.fence), fence)
     }
 
     /// Records a reply, and forgets the oldest.
-    fn remember(&mut self, id: CommandId, applied: &ClusterApplied) -> Result<(), TableError> {
+    fn record_reply(&mut self, id: CommandId, applied: &ClusterApplied) -> Result<(), TableError> {
         let number = self.counters.replies;
         self.counters.replies += 1;
         rows::put(self.table, Space::Replies, keys::command(id), applied)?;
@@ -368,12 +370,12 @@ fn last_scrub(table: &dyn Table) -> Result<u64, TableError> {
 
 /// Who the cluster is.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-struct Identity {
+struct ClusterIdentity {
     cluster: ClusterId,
     index_groups: u16,
 }
 
-impl Identity {
+impl ClusterIdentity {
     fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
         rows::get(table, Space::State, &keys::state(tag::IDENTITY))
     }
@@ -404,7 +406,7 @@ impl Counters {
 }
 
 /// Every row of a tag.
-fn each<T: serde::de::DeserializeOwned>(
+fn for_each_row<T: serde::de::DeserializeOwned>(
     table: &dyn Table,
     tag: u8,
     mut row: impl FnMut(&[u8], T) -> Result<(), TableError>,

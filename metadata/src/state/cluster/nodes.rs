@@ -1,27 +1,27 @@
 //! Nodes come, go and come back, and their targets with them.
 
-use super::map::{in_steps, load, publish, rows_after};
-use super::{Cluster, growth, replaced};
+use super::map::{load, plan_groups, publish, supports_gradual_moves};
+use super::{ClusterTxn, growth, replaced};
 use crate::table::TableError;
-use tenfour_metadata_client::api::cluster::{ClusterRefusal, ClusterReply};
-use tenfour_placement::{Node, NodeState, Target, TargetState, recall};
+use tenfour_metadata_client::api::cluster::{ClusterRejection, ClusterReply};
+use tenfour_placement::{Node, NodeState, Target, TargetState, return_slots};
 use tenfour_types::{NodeId, TargetId};
 
 /// A node is there, with its targets. One that was taken out stays out: only an operator brings it back; and a poisoned target
 /// stays poisoned for ever, without keeping the node's other targets away. New targets of a cluster that has placement groups wait to be let
 /// in, unless they take the place of lost ones.
 pub(super) fn register(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     id: NodeId,
     endpoints: &[String],
     rack: &str,
     targets: &[(TargetId, u32)],
 ) -> Result<ClusterReply, TableError> {
     if growth::was_removed(cluster.table, id, targets)? {
-        return Ok(Err(ClusterRefusal::WasRemoved));
+        return Ok(Err(ClusterRejection::WasRemoved));
     }
     let old = load(cluster.table)?;
-    let is_let_in = old.groups.is_empty() || !in_steps(cluster)?;
+    let is_admitted = old.groups.is_empty() || !supports_gradual_moves(cluster)?;
     let mut map = old.clone();
     let node = map.nodes.entry(id).or_insert_with(|| Node {
         endpoints: Vec::new(),
@@ -38,18 +38,18 @@ pub(super) fn register(
     for &(target, weight) in targets {
         let entry = map.targets.entry(target).or_insert_with(|| {
             made.push(target);
-            let state = if is_let_in { TargetState::Up } else { TargetState::Held };
+            let state = if is_admitted { TargetState::Up } else { TargetState::Held };
             Target { node: id, weight, state }
         });
         if entry.node != id {
-            return Ok(Err(ClusterRefusal::TargetRefused(target)));
+            return Ok(Err(ClusterRejection::TargetRejected(target)));
         }
         if entry.state != TargetState::Poisoned {
             entry.weight = weight.max(1);
         }
     }
     moves |= !made.is_empty();
-    for (lost, next) in replaced::by(cluster.table, &made)? {
+    for (lost, next) in replaced::replaced_by(cluster.table, &made)? {
         // In its place: let in, or being emptied, as that was.
         let state = match map.targets.get(&lost).map(|target| target.state) {
             Some(state @ (TargetState::Draining | TargetState::Held)) => state,
@@ -61,34 +61,34 @@ pub(super) fn register(
             }
         }
     }
-    map.groups = rows_after(cluster, &map, moves)?;
+    map.groups = plan_groups(cluster, &map, moves)?;
     publish(cluster, &old, map)
 }
 
 pub(super) fn set_node_state(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     id: NodeId,
     state: NodeState,
 ) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
-    let Some(node) = map.nodes.get_mut(&id) else { return Ok(Err(ClusterRefusal::NoSuchNode)) };
-    let was = std::mem::replace(&mut node.state, state);
-    let returns = was == NodeState::Out && state != NodeState::Out;
-    map.groups = if returns && in_steps(cluster)? {
-        growth::open(cluster, &old, &[id])?;
-        recall(&map, id)
+    let Some(node) = map.nodes.get_mut(&id) else { return Ok(Err(ClusterRejection::NoSuchNode)) };
+    let previous = std::mem::replace(&mut node.state, state);
+    let returns = previous == NodeState::Out && state != NodeState::Out;
+    map.groups = if returns && supports_gradual_moves(cluster)? {
+        growth::reopen(cluster, &old, &[id])?;
+        return_slots(&map, id)
     } else {
-        rows_after(cluster, &map, was != state && (returns || state == NodeState::Out))?
+        plan_groups(cluster, &map, previous != state && (returns || state == NodeState::Out))?
     };
     publish(cluster, &old, map)
 }
 
-pub(super) fn poison(cluster: &mut Cluster<'_>, id: TargetId) -> Result<ClusterReply, TableError> {
+pub(super) fn poison(cluster: &mut ClusterTxn<'_>, id: TargetId) -> Result<ClusterReply, TableError> {
     let old = load(cluster.table)?;
     let mut map = old.clone();
-    let Some(target) = map.targets.get_mut(&id) else { return Ok(Err(ClusterRefusal::TargetRefused(id))) };
+    let Some(target) = map.targets.get_mut(&id) else { return Ok(Err(ClusterRejection::TargetRejected(id))) };
     target.state = TargetState::Poisoned;
-    map.groups = rows_after(cluster, &map, true)?;
+    map.groups = plan_groups(cluster, &map, true)?;
     publish(cluster, &old, map)
 }

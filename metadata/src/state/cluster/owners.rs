@@ -1,11 +1,11 @@
 //! What each owner's buckets use of its limits. Kept from [`CONFIG_ENTRIES`](tenfour_types::level::CONFIG_ENTRIES) on.
 
-use super::Cluster;
+use super::ClusterTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
-use tenfour_metadata_client::api::cluster::{BucketSettings, ClusterRefusal, User};
+use tenfour_metadata_client::api::cluster::{BucketSettings, ClusterRejection, User};
 use tenfour_types::limits::{BUCKET_ALLOWANCE_BYTES, OWNER_SETTINGS_BYTES_MAX, ROOT_SETTINGS_BYTES_MAX};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -16,7 +16,7 @@ pub(super) struct Usage {
 }
 
 impl Usage {
-    pub(super) fn of_bucket(settings: &BucketSettings) -> Self {
+    pub(super) fn for_bucket(settings: &BucketSettings) -> Self {
         Self { buckets: 1, bytes: settings.limited_bytes().saturating_sub(BUCKET_ALLOWANCE_BYTES) as u64 }
     }
 }
@@ -31,7 +31,7 @@ pub(super) fn check(
     owner: &str,
     old: Usage,
     new: Usage,
-) -> Result<Result<(), ClusterRefusal>, TableError> {
+) -> Result<Result<(), ClusterRejection>, TableError> {
     if new.bytes <= old.bytes {
         return Ok(Ok(()));
     }
@@ -39,12 +39,12 @@ pub(super) fn check(
     let is_root = user.is_some_and(|user| user.root);
     let limit_bytes = if is_root { ROOT_SETTINGS_BYTES_MAX } else { OWNER_SETTINGS_BYTES_MAX };
     let fits = usage(table, owner)?.bytes + (new.bytes - old.bytes) <= limit_bytes;
-    Ok(if fits { Ok(()) } else { Err(ClusterRefusal::OwnerSettingsFull { limit_bytes }) })
+    Ok(if fits { Ok(()) } else { Err(ClusterRejection::OwnerSettingsFull { limit_bytes }) })
 }
 
 /// Records that one bucket of `owner` changed from `old` to `new`.
 pub(super) fn record(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     owner: &str,
     old: Usage,
     new: Usage,

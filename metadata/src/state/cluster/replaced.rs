@@ -3,25 +3,25 @@
 //! Invariant: an id that was given out is never given out again once a target of it was registered; and until then it is given
 //! again to whoever asks for the same place, so that a node which dies in between wastes none.
 
-use super::{Cluster, each, map};
+use super::{ClusterTxn, for_each_row, map};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
-use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRefusal, ClusterReply};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterRejection, ClusterReply};
 use tenfour_types::{NodeId, TargetId};
 
 /// Ids below this one are for operators to choose.
-pub(super) const FIRST_GIVEN: TargetId = TargetId(1_000_000);
+pub(super) const FIRST_ASSIGNED_ID: TargetId = TargetId(1_000_000);
 
 /// The id of the target in the place of a lost one.
 pub(super) fn replace(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     node: NodeId,
     target: TargetId,
 ) -> Result<ClusterReply, TableError> {
     let map = map::load(cluster.table)?;
     if map.node_of(target) != Some(node) {
-        return Ok(Err(ClusterRefusal::TargetRefused(target)));
+        return Ok(Err(ClusterRejection::TargetRejected(target)));
     }
     let mut last = target;
     while let Some(next) = rows::get::<TargetId>(cluster.table, Space::State, &keys::replaced(last))? {
@@ -30,9 +30,9 @@ pub(super) fn replace(
         }
         last = next;
     }
-    let mut next = FIRST_GIVEN;
-    each(cluster.table, tag::REPLACED, |_, given: TargetId| {
-        next = next.max(TargetId(given.0.saturating_add(1)));
+    let mut next = FIRST_ASSIGNED_ID;
+    for_each_row(cluster.table, tag::REPLACED, |_, assigned: TargetId| {
+        next = next.max(TargetId(assigned.0.saturating_add(1)));
         Ok(())
     })?;
     while map.targets.contains_key(&next) {
@@ -43,15 +43,18 @@ pub(super) fn replace(
 }
 
 /// The lost targets whose place these take, each with the one that does.
-pub(super) fn by(table: &dyn Table, made: &[TargetId]) -> Result<Vec<(TargetId, TargetId)>, TableError> {
+pub(super) fn replaced_by(
+    table: &dyn Table,
+    new_targets: &[TargetId],
+) -> Result<Vec<(TargetId, TargetId)>, TableError> {
     let mut lost = Vec::new();
-    if made.is_empty() {
+    if new_targets.is_empty() {
         return Ok(lost);
     }
-    each(table, tag::REPLACED, |key, next: TargetId| {
+    for_each_row(table, tag::REPLACED, |key, next: TargetId| {
         let target = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
         let target = target.ok_or_else(|| TableError::Corrupt("a replaced target's key".into()))?;
-        if made.contains(&next) {
+        if new_targets.contains(&next) {
             lost.push((TargetId(target), next));
         }
         Ok(())

@@ -1,19 +1,19 @@
 //! Settings of buckets: a row for each bucket that has any, which goes with the bucket.
 
-use super::Cluster;
+use super::ClusterTxn;
 use super::owners::{self, Usage};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, BucketSettings, ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, SETTING_BYTES_MAX,
+    BucketChange, BucketSettings, ClusterDone, ClusterRejection, ClusterReply, ConfigKey, SETTING_BYTES_MAX,
 };
 use tenfour_metadata_client::api::index::Fence;
 use tenfour_types::limits::{BUCKET_SETTINGS_BYTES_MAX, MESSAGE_BYTES_MAX};
 use tenfour_types::{BucketId, Versioning};
 
 /// Below level 4, the rows of all buckets, users and settings: the leader refuses earlier, and cannot see what is on its way.
-const ALL_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
+const CONFIG_BYTES_MAX: usize = MESSAGE_BYTES_MAX / 8 * 7;
 
 pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings, TableError> {
     Ok(rows::get(table, Space::State, &keys::state_number(tag::SETTINGS, bucket.0))?.unwrap_or_default())
@@ -21,7 +21,7 @@ pub(super) fn load(table: &dyn Table, bucket: BucketId) -> Result<BucketSettings
 
 /// Stores the settings of a bucket; one that has none has no row.
 pub(super) fn save(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
     settings: &BucketSettings,
 ) -> Result<(), TableError> {
@@ -31,25 +31,30 @@ pub(super) fn save(
 
 /// Why a bucket of `owner` cannot go from `old` to `new` settings. `old` is `None` for a new bucket.
 pub(super) fn check(
-    cluster: &Cluster<'_>,
+    cluster: &ClusterTxn<'_>,
     owner: &str,
     old: Option<&BucketSettings>,
     new: &BucketSettings,
-) -> Result<Result<(), ClusterRefusal>, TableError> {
+) -> Result<Result<(), ClusterRejection>, TableError> {
     if !cluster.tracks_entries() && bytes_of(new) > SETTING_BYTES_MAX {
-        return Ok(Err(ClusterRefusal::SettingTooLong));
+        return Ok(Err(ClusterRejection::SettingTooLong));
     }
     if new.object_lock.is_some() && new.versioning != Versioning::Enabled {
-        return Ok(Err(ClusterRefusal::VersioningOff));
+        return Ok(Err(ClusterRejection::VersioningOff));
     }
     if !cluster.tracks_entries() {
-        let fits = has_room_for(cluster.table, bytes_of(new).saturating_sub(old.map_or(0, bytes_of)))?;
-        return Ok(if fits { Ok(()) } else { Err(ClusterRefusal::SettingTooLong) });
+        let fits = fits_in_message(cluster.table, bytes_of(new).saturating_sub(old.map_or(0, bytes_of)))?;
+        return Ok(if fits { Ok(()) } else { Err(ClusterRejection::SettingTooLong) });
     }
     if new.limited_bytes() > BUCKET_SETTINGS_BYTES_MAX {
-        return Ok(Err(ClusterRefusal::BucketSettingsTooLarge));
+        return Ok(Err(ClusterRejection::BucketSettingsTooLarge));
     }
-    owners::check(cluster.table, owner, old.map(Usage::of_bucket).unwrap_or_default(), Usage::of_bucket(new))
+    owners::check(
+        cluster.table,
+        owner,
+        old.map(Usage::for_bucket).unwrap_or_default(),
+        Usage::for_bucket(new),
+    )
 }
 
 fn bytes_of(settings: &BucketSettings) -> usize {
@@ -57,7 +62,7 @@ fn bytes_of(settings: &BucketSettings) -> usize {
 }
 
 /// Whether all buckets and users still fit into one message with so many bytes more.
-pub(super) fn has_room_for(table: &dyn Table, bytes: usize) -> Result<bool, TableError> {
+pub(super) fn fits_in_message(table: &dyn Table, bytes: usize) -> Result<bool, TableError> {
     if bytes == 0 {
         return Ok(true);
     }
@@ -68,12 +73,12 @@ pub(super) fn has_room_for(table: &dyn Table, bytes: usize) -> Result<bool, Tabl
             Ok(Scan::On)
         })?;
     }
-    Ok(all <= ALL_BYTES_MAX)
+    Ok(all <= CONFIG_BYTES_MAX)
 }
 
 /// Changes those of a bucket that is there.
 pub(super) fn change(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     bucket: BucketId,
     owner: &str,
     change: &BucketChange,
@@ -93,16 +98,16 @@ pub(super) fn change(
         }
     }
     if before.object_lock.is_some() && settings.versioning != Versioning::Enabled {
-        return Ok(Err(ClusterRefusal::VersioningNeeded));
+        return Ok(Err(ClusterRejection::VersioningNeeded));
     }
-    if let Err(refusal) = check(cluster, owner, Some(&before), &settings)? {
-        return Ok(Err(refusal));
+    if let Err(error) = check(cluster, owner, Some(&before), &settings)? {
+        return Ok(Err(error));
     }
     if settings == before {
         cluster.wait_for_all();
     } else {
         save(cluster, bucket, &settings)?;
-        owners::record(cluster, owner, Usage::of_bucket(&before), Usage::of_bucket(&settings))?;
+        owners::record(cluster, owner, Usage::for_bucket(&before), Usage::for_bucket(&settings))?;
         cluster.config_changed()?;
     }
     Ok(Ok(ClusterDone::Done))
@@ -114,7 +119,7 @@ pub(super) fn time(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// Tells every group what time it is.
-pub(super) fn set_time(cluster: &mut Cluster<'_>, now_ms: u64) -> Result<ClusterReply, TableError> {
+pub(super) fn set_time(cluster: &mut ClusterTxn<'_>, now_ms: u64) -> Result<ClusterReply, TableError> {
     if now_ms > time(cluster.table)? {
         rows::put(cluster.table, Space::State, keys::state(tag::CLUSTER_TIME), &now_ms)?;
         cluster.fence(&Fence::Time(now_ms))?;

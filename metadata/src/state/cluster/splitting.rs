@@ -3,14 +3,14 @@
 //! One group is split at a time. While replicas copy it nothing is different, and the split can be given up. Then one command deals half of its slots to the new
 //! group, by a fence that every group commits at its place among all others.
 
-use super::{Cluster, Identity, locations};
+use super::{ClusterIdentity, ClusterTxn, locations};
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Space, Table, TableError};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT,
+    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, Grouping, INDEX_GROUPS_MAX, OBJECTS_MAX_DEFAULT,
     Split, SplitPhase, Splits,
 };
 use tenfour_metadata_client::api::index::Fence;
@@ -18,7 +18,7 @@ use tenfour_types::{ConfigVersion, MetaGroupId};
 
 /// The division since the first split.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-struct Division {
+struct SlotAssignment {
     slots: Vec<MetaGroupId>,
     grouping: Grouping,
 }
@@ -36,88 +36,89 @@ struct SplitRow {
     fence: Option<u64>,
 }
 
-fn division(table: &dyn Table) -> Result<Division, TableError> {
+fn slot_assignment(table: &dyn Table) -> Result<SlotAssignment, TableError> {
     if let Some(division) = rows::get(table, Space::State, &keys::state(tag::GROUPING))? {
         return Ok(division);
     }
-    let slots = Identity::load(table)?.map(|identity| identity.slots()).unwrap_or_default();
-    Ok(Division { slots, grouping: Grouping::default() })
+    let slots = ClusterIdentity::load(table)?.map(|identity| identity.slots()).unwrap_or_default();
+    Ok(SlotAssignment { slots, grouping: Grouping::default() })
 }
 
 /// The metadata group of each key slot, and how the groups came.
 pub(super) fn slots(table: &dyn Table) -> Result<(Vec<MetaGroupId>, Grouping), TableError> {
-    let Division { slots, grouping } = division(table)?;
+    let SlotAssignment { slots, grouping } = slot_assignment(table)?;
     Ok((slots, grouping))
 }
 
 /// How many index groups there are: their numbers are 1 to that.
-pub(super) fn groups(table: &dyn Table) -> Result<u16, TableError> {
-    let founded = Identity::load(table)?.map_or(0, |identity| identity.index_groups);
-    Ok(founded + division(table)?.grouping.parents.len() as u16)
+pub(super) fn group_count(table: &dyn Table) -> Result<u16, TableError> {
+    let initial_count = ClusterIdentity::load(table)?.map_or(0, |identity| identity.index_groups);
+    Ok(initial_count + slot_assignment(table)?.grouping.parents.len() as u16)
 }
 
 /// Whether any group ever was.
 pub(super) fn was_split(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(!division(table)?.grouping.parents.is_empty())
+    Ok(!slot_assignment(table)?.grouping.parents.is_empty())
 }
 
 fn current(table: &dyn Table) -> Result<Option<SplitRow>, TableError> {
     rows::get(table, Space::State, &keys::state(tag::SPLIT))
 }
 
-fn save(cluster: &mut Cluster<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
+fn save(cluster: &mut ClusterTxn<'_>, row: &SplitRow) -> Result<ClusterReply, TableError> {
     rows::put(cluster.table, Space::State, keys::state(tag::SPLIT), row)?;
     Ok(Ok(ClusterDone::Done))
 }
 
 /// Which group is split, and when one is.
 pub fn splits(table: &dyn Table) -> Result<Splits, TableError> {
-    let told: Option<u64> = rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
-    let objects_max = Some(told.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|most| *most > 0);
-    let Some(SplitRow { parent, child, copied, fence, .. }) = current(table)? else {
+    let configured: Option<u64> = rows::get(table, Space::State, &keys::state(tag::OBJECTS_MAX))?;
+    let objects_max = Some(configured.unwrap_or(OBJECTS_MAX_DEFAULT)).filter(|limit| *limit > 0);
+    let Some(SplitRow { parent, child, copied: set_copied, fence, .. }) = current(table)? else {
         return Ok(Splits { current: None, objects_max });
     };
-    let done: Option<u64> = rows::get(table, Space::State, &keys::fence_done(child))?;
+    let finish: Option<u64> = rows::get(table, Space::State, &keys::fence_done(child))?;
     let phase = match fence {
         None => SplitPhase::Copying,
         // The new group has committed something: a majority of its replicas has all that it began with.
-        Some(_) if done > fence => SplitPhase::Trimming,
-        Some(_) => SplitPhase::Founding,
+        Some(_) if finish > fence => SplitPhase::Trimming,
+        Some(_) => SplitPhase::Bootstrapping,
     };
-    Ok(Splits { current: Some(Split { parent, child, phase, copied }), objects_max })
+    Ok(Splits { current: Some(Split { parent, child, phase, copied: set_copied }), objects_max })
 }
 
 /// Begins to split a group.
-pub(super) fn begin(cluster: &mut Cluster<'_>, parent: MetaGroupId) -> Result<ClusterReply, TableError> {
+pub(super) fn begin(cluster: &mut ClusterTxn<'_>, parent: MetaGroupId) -> Result<ClusterReply, TableError> {
     if let Some(row) = current(cluster.table)? {
-        return Ok(Err(ClusterRefusal::SplitUnderWay(row.parent)));
+        return Ok(Err(ClusterRejection::SplitInProgress(row.parent)));
     }
-    let (groups, Division { slots, .. }) = (groups(cluster.table)?, division(cluster.table)?);
+    let (groups, SlotAssignment { slots, .. }) =
+        (group_count(cluster.table)?, slot_assignment(cluster.table)?);
     if groups >= INDEX_GROUPS_MAX {
-        return Ok(Err(ClusterRefusal::GroupCount));
+        return Ok(Err(ClusterRejection::GroupCount));
     }
-    let its = (0..).zip(&slots).filter(|(_, group)| **group == parent).map(|(slot, _)| slot);
-    let leaves: Vec<u16> = its.skip(1).step_by(2).collect();
+    let parent_slots = (0..).zip(&slots).filter(|(_, group)| **group == parent).map(|(slot, _)| slot);
+    let leaves: Vec<u16> = parent_slots.skip(1).step_by(2).collect();
     if leaves.is_empty() {
-        return Ok(Err(ClusterRefusal::CannotSplit(parent)));
+        return Ok(Err(ClusterRejection::CannotSplit(parent)));
     }
     if locations::is_moving(cluster.table, parent)? {
-        return Ok(Err(ClusterRefusal::MoveUnderWay(parent)));
+        return Ok(Err(ClusterRejection::MoveInProgress(parent)));
     }
     let child = MetaGroupId(groups + 1);
-    cluster.fence(&Fence::SplitBegun { parent, child, slots: leaves.clone() })?;
+    cluster.fence(&Fence::SplitStarted { parent, child, slots: leaves.clone() })?;
     let row = SplitRow { parent, child, slots: leaves, copied: BTreeSet::new(), fence: None };
     Ok(save(cluster, &row)?.map(|_| ClusterDone::Group(child)))
 }
 
 /// A replica has its copy, or has it no more.
-pub(super) fn copied(
-    cluster: &mut Cluster<'_>,
+pub(super) fn set_copied(
+    cluster: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     replica: u64,
     has_copy: bool,
 ) -> Result<ClusterReply, TableError> {
-    let Some(mut row) = copying(cluster.table, child)? else { return Ok(Ok(ClusterDone::Done)) };
+    let Some(mut row) = cancellable_split(cluster.table, child)? else { return Ok(Ok(ClusterDone::Done)) };
     if has_copy {
         row.copied.insert(replica);
     } else {
@@ -127,22 +128,22 @@ pub(super) fn copied(
 }
 
 /// The split from which a group is to come, while it can still be given up.
-fn copying(table: &dyn Table, child: MetaGroupId) -> Result<Option<SplitRow>, TableError> {
+fn cancellable_split(table: &dyn Table, child: MetaGroupId) -> Result<Option<SplitRow>, TableError> {
     Ok(current(table)?.filter(|row| row.child == child && row.fence.is_none()))
 }
 
 /// Deals the slots to the new group.
 pub(super) fn divide(
-    cluster: &mut Cluster<'_>,
+    cluster: &mut ClusterTxn<'_>,
     child: MetaGroupId,
     voters: &BTreeSet<u64>,
 ) -> Result<ClusterReply, TableError> {
     // Who has lost its copy since was counted in by mistake.
     let is_ready = |row: &SplitRow| !voters.is_empty() && voters.is_subset(&row.copied);
-    let Some(mut row) = copying(cluster.table, child)?.filter(is_ready) else {
+    let Some(mut row) = cancellable_split(cluster.table, child)?.filter(is_ready) else {
         return Ok(Ok(ClusterDone::Done));
     };
-    let mut division = division(cluster.table)?;
+    let mut division = slot_assignment(cluster.table)?;
     for (slot, group) in (0..).zip(&mut division.slots) {
         if row.slots.binary_search(&slot).is_ok() {
             *group = child;
@@ -164,7 +165,7 @@ pub(super) fn divide(
 }
 
 /// Neither group has rows of the other's keys any more.
-pub(super) fn done(cluster: &mut Cluster<'_>, child: MetaGroupId) -> Result<ClusterReply, TableError> {
+pub(super) fn finish(cluster: &mut ClusterTxn<'_>, child: MetaGroupId) -> Result<ClusterReply, TableError> {
     if current(cluster.table)?.is_some_and(|row| row.child == child && row.fence.is_some()) {
         cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
     }
@@ -172,9 +173,9 @@ pub(super) fn done(cluster: &mut Cluster<'_>, child: MetaGroupId) -> Result<Clus
 }
 
 /// Gives up a split that has divided nothing yet.
-pub(super) fn cancel(cluster: &mut Cluster<'_>) -> Result<ClusterReply, TableError> {
+pub(super) fn cancel(cluster: &mut ClusterTxn<'_>) -> Result<ClusterReply, TableError> {
     let Some(row) = current(cluster.table)?.filter(|row| row.fence.is_none()) else {
-        return Ok(Err(ClusterRefusal::NothingToCancel));
+        return Ok(Err(ClusterRejection::NoSplitToCancel));
     };
     cluster.table.remove(Space::State, &keys::state(tag::SPLIT));
     cluster.fence(&Fence::SplitCancelled { parent: row.parent })?;
@@ -182,7 +183,10 @@ pub(super) fn cancel(cluster: &mut Cluster<'_>) -> Result<ClusterReply, TableErr
 }
 
 /// With more objects than these a group is split by itself; 0: none is.
-pub(super) fn limit(cluster: &mut Cluster<'_>, objects: Option<u64>) -> Result<ClusterReply, TableError> {
+pub(super) fn set_objects_max(
+    cluster: &mut ClusterTxn<'_>,
+    objects: Option<u64>,
+) -> Result<ClusterReply, TableError> {
     match objects {
         Some(objects) => rows::put(cluster.table, Space::State, keys::state(tag::OBJECTS_MAX), &objects)?,
         None => cluster.table.remove(Space::State, &keys::state(tag::OBJECTS_MAX)),

@@ -1,20 +1,20 @@
 //! Users, an access key each.
 
-use super::{Cluster, buckets, each, identities, owners};
+use super::{ClusterTxn, buckets, for_each_row, identities, owners};
 use crate::state::keys::{self, tag};
 use crate::table::{Space, TableError};
 use tenfour_metadata_client::api::cluster::{
-    ClusterDone, ClusterRefusal, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, User,
+    ClusterDone, ClusterRejection, ClusterReply, ConfigKey, IDENTITY_BYTES_MAX, User,
 };
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
 
-impl Cluster<'_> {
+impl ClusterTxn<'_> {
     pub(super) fn put_user(&mut self, user: &User) -> Result<ClusterReply, TableError> {
-        if let Err(refusal) = self.check_user(user)? {
-            return Ok(Err(refusal));
+        if let Err(error) = self.check_user(user)? {
+            return Ok(Err(error));
         }
         if self.is_full_for([ConfigKey::User(user.access_key.clone())])? {
-            return Ok(Err(ClusterRefusal::TooManyBuckets));
+            return Ok(Err(ClusterRejection::TooManyBuckets));
         }
         self.save_user(user)?;
         identities::keys_changed(self)?;
@@ -23,14 +23,14 @@ impl Cluster<'_> {
     }
 
     /// Rejects an access key that no client could log in with, or an oversized user. One that exists can still be changed: to be disabled, for instance.
-    pub(super) fn check_user(&self, user: &User) -> Result<Result<(), ClusterRefusal>, TableError> {
+    pub(super) fn check_user(&self, user: &User) -> Result<Result<(), ClusterRejection>, TableError> {
         let stored = self.table.get(Space::State, &keys::state_text(tag::USER, &user.access_key))?;
         if stored.is_none() && !(1..=ACCESS_KEY_BYTES_MAX).contains(&user.access_key.len()) {
-            return Ok(Err(ClusterRefusal::AccessKeyLength));
+            return Ok(Err(ClusterRejection::AccessKeyLength));
         }
         let bytes_max = stored.map_or(0, |row| row.len()).max(IDENTITY_BYTES_MAX);
         if self.tracks_entries() && user.secret_key.len() + user.display_name.len() > bytes_max {
-            return Ok(Err(ClusterRefusal::IdentityTooLarge));
+            return Ok(Err(ClusterRejection::IdentityTooLarge));
         }
         Ok(Ok(()))
     }
@@ -41,29 +41,29 @@ impl Cluster<'_> {
 
     pub(super) fn remove_user(&mut self, access_key: &str) -> Result<ClusterReply, TableError> {
         if self.table.get(Space::State, &keys::state_text(tag::USER, access_key))?.is_none() {
-            return Ok(Err(ClusterRefusal::NoSuchUser));
+            return Ok(Err(ClusterRejection::NoSuchUser));
         }
-        self.forget_user(access_key)?;
+        self.delete_user_rows(access_key)?;
         identities::keys_changed(self)?;
         self.config_changed()?;
         Ok(Ok(ClusterDone::Done))
     }
 
-    pub(super) fn forget_user(&mut self, access_key: &str) -> Result<(), TableError> {
+    pub(super) fn delete_user_rows(&mut self, access_key: &str) -> Result<(), TableError> {
         self.remove_entry(ConfigKey::User(access_key.to_owned()))?;
-        identities::forget_quota(self, access_key)?;
+        identities::remove_quota(self, access_key)?;
         if self.tracks_entries() && owners::usage(self.table, access_key)?.buckets == 0 {
             return Ok(());
         }
-        let mut heir = None;
-        each(self.table, tag::USER, |_, user: User| {
-            if user.root && heir.is_none() {
-                heir = Some(user.access_key);
+        let mut new_owner = None;
+        for_each_row(self.table, tag::USER, |_, user: User| {
+            if user.root && new_owner.is_none() {
+                new_owner = Some(user.access_key);
             }
             Ok(())
         })?;
-        if let Some(heir) = heir {
-            buckets::hand_over(self, access_key, &heir)?;
+        if let Some(new_owner) = new_owner {
+            buckets::transfer_ownership(self, access_key, &new_owner)?;
         }
         Ok(())
     }

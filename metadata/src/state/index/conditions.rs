@@ -1,19 +1,19 @@
 //! What must hold of the object that is there for a command to happen.
 
 use crate::state::rows::ManifestHead;
-use tenfour_metadata_client::api::index::{IndexRefusal, Precondition};
+use tenfour_metadata_client::api::index::{IndexRejection, Precondition};
 
 /// Whether the object that is there, if there is one, is as a precondition wants it.
 pub(super) fn satisfies(
-    there: Option<&ManifestHead>,
+    existing: Option<&ManifestHead>,
     precondition: &Precondition,
-) -> Result<(), IndexRefusal> {
-    let holds = match (precondition, there) {
+) -> Result<(), IndexRejection> {
+    let holds = match (precondition, existing) {
         (Precondition::None, _) | (Precondition::Absent, None) | (Precondition::Present, Some(_)) => true,
-        (Precondition::Match(_) | Precondition::Present, None) => return Err(IndexRefusal::NoSuchKey),
+        (Precondition::Match(_) | Precondition::Present, None) => return Err(IndexRejection::NoSuchKey),
         (Precondition::Absent, Some(_)) | (Precondition::Version(_), None) => false,
         (Precondition::Match(etags), Some(head)) => etags.contains(&head.etag),
         (Precondition::Version(version), Some(head)) => head.version == *version,
     };
-    if holds { Ok(()) } else { Err(IndexRefusal::PreconditionFailed) }
+    if holds { Ok(()) } else { Err(IndexRejection::PreconditionFailed) }
 }

@@ -8,7 +8,7 @@ use tenfour_metadata_client::api::index::{IndexCommand, NewVersion};
 use tenfour_types::Retention;
 
 /// The command with no date before this time.
-pub(in crate::state) fn no_earlier(command: &IndexCommand, now_ms: u64) -> Cow<'_, IndexCommand> {
+pub(in crate::state) fn clamp_dates(command: &IndexCommand, now_ms: u64) -> Cow<'_, IndexCommand> {
     if date_of(command).is_none_or(|date_ms| date_ms >= now_ms) {
         return Cow::Borrowed(command);
     }
@@ -16,7 +16,7 @@ pub(in crate::state) fn no_earlier(command: &IndexCommand, now_ms: u64) -> Cow<'
     match &mut command {
         IndexCommand::PutVersion { manifest, new, .. }
         | IndexCommand::CompleteVersion { manifest, new, .. } => {
-            retain_longer(new, now_ms - manifest.modified_ms);
+            extend_retention(new, now_ms - manifest.modified_ms);
             manifest.modified_ms = now_ms;
         }
         IndexCommand::PutObject { manifest, .. } | IndexCommand::CompleteUpload { manifest, .. } => {
@@ -41,7 +41,7 @@ fn date_of(command: &IndexCommand) -> Option<u64> {
     }
 }
 
-fn retain_longer(new: &mut NewVersion, by_ms: u64) {
+fn extend_retention(new: &mut NewVersion, by_ms: u64) {
     if let Some(Retention { until_ms, .. }) =
         new.attributes.retention.as_mut().filter(|_| new.is_retained_by_default)
     {
@@ -57,7 +57,7 @@ mod tests {
     };
 
     #[test]
-    fn nothing_is_stored_as_older_than_the_cluster() {
+    fn dates_are_clamped_to_cluster_time() {
         let put = |modified_ms, until_ms, is_retained_by_default| {
             let retention = Some(Retention { mode: RetentionMode::Compliance, until_ms });
             let attributes = Attributes { retention, ..Attributes::default() };
@@ -79,11 +79,11 @@ mod tests {
             }
         };
         assert_eq!(
-            *no_earlier(&put(40, 70, true), 100),
+            *clamp_dates(&put(40, 70, true), 100),
             put(100, 130, true),
             "for as long as the bucket says"
         );
-        assert_eq!(*no_earlier(&put(40, 170, false), 100), put(100, 170, false), "until its client says");
-        assert!(matches!(no_earlier(&put(100, 130, true), 100), Cow::Borrowed(_)));
+        assert_eq!(*clamp_dates(&put(40, 170, false), 100), put(100, 170, false), "until its client says");
+        assert!(matches!(clamp_dates(&put(100, 130, true), 100), Cow::Borrowed(_)));
     }
 }

@@ -4,34 +4,34 @@
 //! field, and one that opened the plaintext must never be directed to ciphertext. Clients do not see the field.
 
 use super::query::part_row;
-use super::versions::{self, Found};
-use super::{Group, check_place, malformed, refuse, stripes};
+use super::versions::{self, FoundVersion};
+use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow};
 use crate::table::{Space, TableError};
-use tenfour_metadata_client::api::index::{EncryptedCopy, IndexDone, IndexRefusal, IndexReply, Part};
+use tenfour_metadata_client::api::index::{EncryptedCopy, IndexDone, IndexRejection, IndexReply, Part};
 use tenfour_types::{Body, BucketId, CommandId, Extent, ObjectKey, PartRef, UploadId, VersionRef};
 
 pub(super) fn encrypt(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     version: VersionRef,
     copy: &EncryptedCopy,
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
-    let is_source = |Found { row, .. }: &Found| {
+    reject!(check_bucket_and_key(group, object)?);
+    let is_source = |FoundVersion { row, .. }: &FoundVersion| {
         row.manifest.version == copy.source
             && !row.attributes.is_marker
             && row.attributes.encryption.is_none()
     };
-    let Some(found) = versions::find(group.table, place, Some(version))?.filter(is_source) else {
-        return Ok(Err(IndexRefusal::PreconditionFailed));
+    let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_source) else {
+        return Ok(Err(IndexRejection::PreconditionFailed));
     };
-    let Found { row: old, is_current } = found;
+    let FoundVersion { row: old, is_current } = found;
     let admitted =
-        refuse!(stripes::check(group, id, lease, old.manifest.size, &copy.extents, &copy.stripes)?);
+        reject!(stripes::check(group, id, lease, old.manifest.size, &copy.extents, &copy.stripes)?);
 
     let mut new = old.clone();
     new.attributes.encryption = Some(Box::new(copy.encryption.clone()));
@@ -40,20 +40,20 @@ pub(super) fn encrypt(
         Body::Extents(extents) => extents.clone_from(&copy.extents),
         // The old part rows belong to the retired manifest, so the new ones go under another upload id.
         Body::Parts { upload, parts } => {
-            for (named, extents) in parts.iter().zip(refuse!(split_by_part(&copy.extents, parts))) {
-                let part = Part { extents, ..part_row(group.table, *upload, named)? };
+            for (part_ref, extents) in parts.iter().zip(reject!(split_by_part(&copy.extents, parts))) {
+                let part = Part { extents, ..part_row(group.table, *upload, part_ref)? };
                 rows::put(group.table, Space::Parts, keys::part(UploadId(id), part.number), &part)?;
             }
             *upload = UploadId(id);
         }
     }
     admitted.write(group.table)?;
-    new.put(group.table, new.key_at(place, is_current))?;
-    versions::retire(group, id, place, old)?;
+    new.put(group.table, new.key_at(object, is_current))?;
+    versions::retire(group, id, object, old)?;
     Ok(Ok(IndexDone::Done))
 }
 
-fn split_by_part(extents: &[Extent], parts: &[PartRef]) -> Result<Vec<Vec<Extent>>, IndexRefusal> {
+fn split_by_part(extents: &[Extent], parts: &[PartRef]) -> Result<Vec<Vec<Extent>>, IndexRejection> {
     let mut extents = extents.iter();
     let take = |part: &PartRef| {
         let (mut taken, mut missing) = (Vec::new(), part.bytes);

@@ -1,11 +1,13 @@
 //! What group 0 decided, and how far the gateways are. Both only ever raise numbers.
 
 use super::release::{advance, release};
-use super::{Group, lease_row, malformed, refuse, slots, split, usage, versions};
+use super::{IndexTxn, lease_row, malformed, reject, slots, split, usage, versions};
 use crate::state::keys::{self, tag};
 use crate::state::rows::{self, BucketFence, LeaseRow, Released};
 use crate::table::{Scan, Space, TableError};
-use tenfour_metadata_client::api::index::{Fence, IndexDone, IndexRefusal, IndexReply, SlotMove, Watermark};
+use tenfour_metadata_client::api::index::{
+    Fence, IndexDone, IndexRejection, IndexReply, SlotMove, Watermark,
+};
 use tenfour_types::{CommandId, ConfigVersion, Epoch, LeaseId};
 
 /// Replies that one watermark forgets; the next one goes on.
@@ -16,7 +18,7 @@ const ENDED_LEASES_MAX: usize = 64;
 const MOVE_EPOCHS_MAX: usize = 256;
 
 /// Commits a decision. Fences come in the order of their numbers, none left out.
-pub(super) fn apply(group: &mut Group<'_>, number: u64, fence: &Fence) -> Result<IndexReply, TableError> {
+pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Result<IndexReply, TableError> {
     if number <= group.head.fence {
         return Ok(Ok(IndexDone::Done));
     }
@@ -24,25 +26,25 @@ pub(super) fn apply(group: &mut Group<'_>, number: u64, fence: &Fence) -> Result
         return Ok(Err(malformed("a fence out of order")));
     }
     if let Fence::Slots(slots) | Fence::Split { slots, .. } = fence {
-        refuse!(split::check_slots(slots));
+        reject!(split::check_slots(slots));
     }
     group.head.fence = number;
     match fence {
         Fence::Config(version) => group.head.config = group.head.config.max(*version),
         Fence::Epoch(epoch) => group.head.epoch = group.head.epoch.max(*epoch),
-        Fence::Moves { epoch, moves } => keep_moves(group, number, *epoch, moves)?,
+        Fence::Moves { epoch, moves } => record_moves(group, number, *epoch, moves)?,
         // They come with the founding: later ones come with splits.
-        Fence::Slots(dealt) if slots::grouped(group.table)? == ConfigVersion(0) => {
-            slots::Slots::of(group.head.group, dealt).save(group.table);
+        Fence::Slots(assignment) if slots::grouping_version(group.table)? == ConfigVersion(0) => {
+            slots::SlotMap::new(group.head.group, assignment).save(group.table);
         }
         Fence::Slots(_) => {}
-        Fence::SplitBegun { parent, child, slots } => split::begin(group, *parent, *child, slots)?,
+        Fence::SplitStarted { parent, child, slots } => split::begin(group, *parent, *child, slots)?,
         Fence::SplitCancelled { parent } => split::cancel(group, *parent)?,
         Fence::Split { parent: _, child, slots, since } => split::divide(group, *child, slots, *since)?,
         Fence::LeaseGranted(lease) => {
             // It has read nothing yet, and what it will read is this state or a later one.
             let watermark = Watermark { reads_below: group.at_index, ..Watermark::default() };
-            let row = LeaseRow { ended: None, watermark, forgotten_below: 0 };
+            let row = LeaseRow { ended: None, watermark, pruned_below: 0 };
             rows::put(group.table, Space::State, keys::lease(*lease), &row)?;
         }
         Fence::LeaseEnded(lease) => end_lease(group, number, *lease)?,
@@ -52,9 +54,11 @@ pub(super) fn apply(group: &mut Group<'_>, number: u64, fence: &Fence) -> Result
         Fence::BucketReopened(bucket) => group.table.remove(Space::State, &keys::bucket_fence(*bucket)),
         Fence::BucketRemoved(bucket) => {
             rows::put(group.table, Space::State, keys::bucket_fence(*bucket), &BucketFence::Removed)?;
-            usage::share(group, *bucket, 0, &[])?;
+            usage::set_share(group, *bucket, 0, &[])?;
         }
-        Fence::Shares { bucket, revision, shares } => usage::share(group, *bucket, *revision, shares)?,
+        Fence::QuotaShares { bucket, revision, shares } => {
+            usage::set_share(group, *bucket, *revision, shares)?
+        }
         Fence::TargetsClosed(targets) => {
             for target in targets {
                 rows::put(group.table, Space::State, keys::closed_target(*target), &())?;
@@ -75,12 +79,12 @@ pub(super) fn apply(group: &mut Group<'_>, number: u64, fence: &Fence) -> Result
 
 /// Takes a gateway's progress.
 pub(super) fn watermark(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     lease: LeaseId,
     to: Watermark,
 ) -> Result<IndexReply, TableError> {
     let Some(mut row) = lease_row(group.table, lease)?.filter(|row| row.ended.is_none()) else {
-        return Ok(Err(IndexRefusal::LeaseEnded));
+        return Ok(Err(IndexRejection::LeaseEnded));
     };
     let from = row.watermark;
     row.watermark = Watermark {
@@ -89,7 +93,7 @@ pub(super) fn watermark(
         // Nobody can have read a state that is not there yet.
         reads_below: from.reads_below.max(to.reads_below.min(group.at_index)),
     };
-    let forgotten = forget(group, lease, &mut row)?;
+    let forgotten = prune_replies(group, lease, &mut row)?;
     if forgotten || row.watermark != from {
         rows::put(group.table, Space::State, keys::lease(lease), &row)?;
     }
@@ -98,25 +102,25 @@ pub(super) fn watermark(
 }
 
 /// Removes replies below the watermark, and notes how far it came.
-fn forget(group: &mut Group<'_>, lease: LeaseId, row: &mut LeaseRow) -> Result<bool, TableError> {
+fn prune_replies(group: &mut IndexTxn<'_>, lease: LeaseId, row: &mut LeaseRow) -> Result<bool, TableError> {
     let below = row.watermark.commands_below;
-    let from = row.forgotten_below;
+    let from = row.pruned_below;
     if from >= below {
         return Ok(false);
     }
     let at = |sequence| keys::command(CommandId { lease, sequence });
-    let (end, mut gone) = (at(below), Vec::new());
+    let (end, mut pruned) = (at(below), Vec::new());
     group.table.scan(Space::Replies, &at(from), &mut |key, _| {
-        if key >= end.as_slice() || gone.len() == REPLIES_PER_ROUND {
+        if key >= end.as_slice() || pruned.len() == REPLIES_PER_ROUND {
             return Ok(Scan::Stop);
         }
-        gone.push(key.to_vec());
+        pruned.push(key.to_vec());
         Ok(Scan::On)
     })?;
     let last =
-        gone.last().filter(|_| gone.len() == REPLIES_PER_ROUND).and_then(|key| keys::parse_command(key));
-    row.forgotten_below = last.map_or(below, |id| id.sequence + 1);
-    for key in gone {
+        pruned.last().filter(|_| pruned.len() == REPLIES_PER_ROUND).and_then(|key| keys::parse_command(key));
+    row.pruned_below = last.map_or(below, |id| id.sequence + 1);
+    for key in pruned {
         group.table.remove(Space::Replies, &key);
     }
     Ok(true)
@@ -124,7 +128,7 @@ fn forget(group: &mut Group<'_>, lease: LeaseId, row: &mut LeaseRow) -> Result<b
 
 /// From here on commits of the lease are refused, and its reads no longer count. Its replies stay known for a while, so that what
 /// it sent before is still answered by what became of it.
-fn end_lease(group: &mut Group<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
+fn end_lease(group: &mut IndexTxn<'_>, number: u64, lease: LeaseId) -> Result<(), TableError> {
     let mut all = rows::leases(group.table)?;
     let Some(row) = all.get_mut(&lease).filter(|row| row.ended.is_none()) else { return Ok(()) };
     row.ended = Some(number);
@@ -143,8 +147,8 @@ fn end_lease(group: &mut Group<'_>, number: u64, lease: LeaseId) -> Result<(), T
     Ok(())
 }
 
-fn keep_moves(
-    group: &mut Group<'_>,
+fn record_moves(
+    group: &mut IndexTxn<'_>,
     number: u64,
     epoch: Epoch,
     moves: &[SlotMove],

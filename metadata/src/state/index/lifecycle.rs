@@ -11,7 +11,10 @@ pub(super) fn round(table: &dyn Table) -> Result<LifecycleRound, TableError> {
 }
 
 /// Notes a round that is later, or further.
-pub(super) fn note(table: &mut dyn TableMut, new: &LifecycleRound) -> Result<IndexReply, TableError> {
+pub(super) fn record_progress(
+    table: &mut dyn TableMut,
+    new: &LifecycleRound,
+) -> Result<IndexReply, TableError> {
     if *new > round(table)? {
         rows::put(table, Space::State, keys::state(tag::LIFECYCLE), new)?;
     }

@@ -11,28 +11,29 @@ use tenfour_types::limits::LIST_KEYS_MAX;
 
 /// One page.
 pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage, TableError> {
-    let most = (request.most as usize).min(LIST_KEYS_MAX);
+    let limit = (request.limit as usize).min(LIST_KEYS_MAX);
     let mut page = ListPage::default();
-    if most == 0 {
+    if limit == 0 {
         return Ok(page);
     }
     let delimiter = request.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty());
-    let within = keys::object(request.bucket, &request.prefix);
-    let (mut start, own) = (first_start(request, delimiter, &within), slots::own(table)?);
+    let key_prefix = keys::object(request.bucket, &request.prefix);
+    let (mut start, owned_slots) =
+        (start_key(request, delimiter, &key_prefix), slots::ownership_filter(table)?);
     loop {
         let mut jump = None;
-        rows::scan_prefix(table, Space::Objects, &within, &start, &mut |row, value| {
-            if own.as_ref().is_some_and(|own| !own.has_row(row)) {
+        rows::scan_prefix(table, Space::Objects, &key_prefix, &start, &mut |row, value| {
+            if owned_slots.as_ref().is_some_and(|owned_slots| !owned_slots.owns_row(row)) {
                 return Ok(Scan::On);
             }
-            if page.entries.len() == most {
-                page.more = true;
+            if page.entries.len() == limit {
+                page.has_more = true;
                 return Ok(Scan::Stop);
             }
             let key = row.get(8..).and_then(|key| std::str::from_utf8(key).ok());
             let key = key.ok_or_else(|| TableError::Corrupt("an object's key".into()))?;
             if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
-                jump = Some(keys::past_prefix(keys::object(request.bucket, common)));
+                jump = Some(keys::prefix_end(keys::object(request.bucket, common)));
                 page.entries.push(ListEntry::CommonPrefix(common.to_owned()));
                 return Ok(Scan::Stop);
             }
@@ -40,7 +41,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
             Ok(Scan::On)
         })?;
         match jump {
-            Some(past) => start = past,
+            Some(next_start) => start = next_start,
             None => return Ok(page),
         }
     }
@@ -48,17 +49,17 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
 
 /// Where the page begins: at the prefix, or after the entry that the last page ended with. An entry that is a common prefix of
 /// `after` was in an earlier page, or is not above it.
-fn first_start(request: &ListRequest, delimiter: Option<&str>, within: &[u8]) -> Vec<u8> {
-    let Some(after) = &request.after else { return within.to_vec() };
-    let past = match common_prefix(after, &request.prefix, delimiter) {
-        Some(common) => keys::past_prefix(keys::object(request.bucket, common)),
+fn start_key(request: &ListRequest, delimiter: Option<&str>, key_prefix: &[u8]) -> Vec<u8> {
+    let Some(after) = &request.after else { return key_prefix.to_vec() };
+    let next_start = match common_prefix(after, &request.prefix, delimiter) {
+        Some(common) => keys::prefix_end(keys::object(request.bucket, common)),
         None => {
             let mut next = keys::object(request.bucket, after);
             next.push(0);
             next
         }
     };
-    past.max(within.to_vec())
+    next_start.max(key_prefix.to_vec())
 }
 
 /// What a key is rolled up into: up to and with the first delimiter after the prefix.

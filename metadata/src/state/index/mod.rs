@@ -18,13 +18,13 @@ mod conditions;
 pub(super) mod dates;
 mod encrypt;
 mod events;
-mod fate;
 mod fence;
 mod lifecycle;
 mod list;
 mod list_versions;
 mod multipart;
 mod object;
+mod outcome;
 mod overrides;
 mod query;
 mod release;
@@ -39,27 +39,27 @@ mod versions;
 
 pub use query::query_index;
 pub use restored::{relocate, was_decided};
+pub use secondary_index::is_stripe_index_complete;
 #[cfg(any(test, feature = "fuzzing"))]
-pub use secondary_index::are_lists_true;
-pub use secondary_index::are_stripes_listed;
-pub use split::{group_of_tables, is_leaving_counted, is_trimmed, may_name, split_at, split_off};
+pub use secondary_index::is_stripe_index_consistent;
+pub use split::{group_of_tables, is_leaving_counted, is_trimmed, may_hold_stripes_of, split_at, split_off};
 #[cfg(any(test, feature = "fuzzing"))]
-pub use usage::is_usage_true;
-pub use usage::{is_usage_counted, objects};
+pub use usage::is_usage_consistent;
+pub use usage::{is_usage_counted, object_count};
 
 use super::keys;
-use super::rows::{self, BucketFence, Head, LeaseRow};
+use super::rows::{self, BucketFence, GroupHead, LeaseRow};
 use crate::table::{Space, Table, TableError, TableMut};
 use tenfour_metadata_client::api::Envelope;
-use tenfour_metadata_client::api::index::{IndexCommand, IndexRefusal, IndexReply};
+use tenfour_metadata_client::api::index::{IndexCommand, IndexRejection, IndexReply};
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{BucketId, CommandId, ConfigVersion, LeaseId, MetaGroupId, ObjectKey};
 
 /// Says which group the tables are of; once, before anything is applied. Every replica does it by itself, with the same result.
 pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), TableError> {
-    let head = Head::load(table)?;
-    if head == Head::default() {
-        Head { group, ..head }.save(table)
+    let head = GroupHead::load(table)?;
+    if head == GroupHead::default() {
+        GroupHead { group, ..head }.save(table)
     } else if head.group == group {
         Ok(())
     } else {
@@ -74,41 +74,43 @@ pub fn apply_index(
     at_index: u64,
     envelope: &Envelope<IndexCommand>,
 ) -> Result<IndexReply, TableError> {
-    let head = Head::load(table)?;
+    let head = GroupHead::load(table)?;
     match &envelope.command {
         IndexCommand::Fence { number, fence } => {
-            fence::apply(&mut Group { table, head, at_index }, *number, fence)
+            fence::apply(&mut IndexTxn { table, head, at_index }, *number, fence)
         }
         IndexCommand::Watermark { lease, watermark } => {
-            fence::watermark(&mut Group { table, head, at_index }, *lease, *watermark)
+            fence::watermark(&mut IndexTxn { table, head, at_index }, *lease, *watermark)
         }
         IndexCommand::BringHome { epoch, shards } => {
-            overrides::bring_home(&mut Group { table, head, at_index }, *epoch, shards)
+            overrides::clear(&mut IndexTxn { table, head, at_index }, *epoch, shards)
         }
         IndexCommand::SpreadShards { shards } => {
-            overrides::spread(&mut Group { table, head, at_index }, shards)
+            overrides::relocate(&mut IndexTxn { table, head, at_index }, shards)
         }
-        IndexCommand::ListStripes { most } => {
-            secondary_index::list_more(&mut Group { table, head, at_index }, *most)
+        IndexCommand::ListStripes { limit } => {
+            secondary_index::backfill(&mut IndexTxn { table, head, at_index }, *limit)
         }
-        IndexCommand::CountUsage { most } => usage::count_more(&mut Group { table, head, at_index }, *most),
-        IndexCommand::CountLeaving { most } => {
-            usage::leaving::count_more(&mut Group { table, head, at_index }, *most)
+        IndexCommand::CountUsage { limit } => {
+            usage::backfill(&mut IndexTxn { table, head, at_index }, *limit)
         }
-        IndexCommand::Trim { most } => split::trim(&mut Group { table, head, at_index }, *most),
-        IndexCommand::NoteLifecycle(round) => lifecycle::note(table, round),
+        IndexCommand::CountLeaving { limit } => {
+            usage::leaving::backfill(&mut IndexTxn { table, head, at_index }, *limit)
+        }
+        IndexCommand::Trim { limit } => split::trim(&mut IndexTxn { table, head, at_index }, *limit),
+        IndexCommand::RecordLifecycle(round) => lifecycle::record_progress(table, round),
         IndexCommand::ForgetEvents { target, below, error, dropped } => {
-            events::forget(&mut Group { table, head, at_index }, target, *below, error, dropped)
+            events::acknowledge(&mut IndexTxn { table, head, at_index }, target, *below, error, dropped)
         }
         command => {
             let lease = match admit(table, &head, envelope)? {
                 Admission::Run(lease) => lease,
                 Admission::Reply(reply) => return Ok(reply),
             };
-            let mut group = Group { table, head, at_index };
-            let command = dates::no_earlier(command, versions::time(group.table)?);
+            let mut group = IndexTxn { table, head, at_index };
+            let command = dates::clamp_dates(command, versions::time(group.table)?);
             let reply = run(&mut group, envelope.id, &lease, &command)?;
-            if !matches!(reply, Err(IndexRefusal::StaleEpoch { .. } | IndexRefusal::Moved)) {
+            if !matches!(reply, Err(IndexRejection::StaleEpoch { .. } | IndexRejection::Moved)) {
                 rows::put(group.table, Space::Replies, keys::command(envelope.id), &reply)?;
             }
             Ok(reply)
@@ -117,14 +119,14 @@ pub fn apply_index(
 }
 
 /// The number of the last fence that this group has committed.
-pub fn fenced_number(table: &dyn Table) -> Result<u64, TableError> {
-    Ok(Head::load(table)?.fence)
+pub fn last_fence(table: &dyn Table) -> Result<u64, TableError> {
+    Ok(GroupHead::load(table)?.fence)
 }
 
 /// The tables while one command is applied.
-struct Group<'a> {
+struct IndexTxn<'a> {
     table: &'a mut dyn TableMut,
-    head: Head,
+    head: GroupHead,
     at_index: u64,
 }
 
@@ -134,26 +136,30 @@ enum Admission {
 }
 
 /// The gate: whether a command is to be run, or what it is answered without.
-fn admit(table: &dyn Table, head: &Head, envelope: &Envelope<IndexCommand>) -> Result<Admission, TableError> {
+fn admit(
+    table: &dyn Table,
+    head: &GroupHead,
+    envelope: &Envelope<IndexCommand>,
+) -> Result<Admission, TableError> {
     let id = envelope.id;
     let Some(lease) = lease_row(table, id.lease)? else {
-        return Ok(Admission::Reply(Err(IndexRefusal::LeaseEnded)));
+        return Ok(Admission::Reply(Err(IndexRejection::LeaseEnded)));
     };
     if let Some(reply) = rows::get(table, Space::Replies, &keys::command(id))?
         && !is_planted(Bug::NoReplyCache)
     {
         return Ok(Admission::Reply(reply));
     }
-    let refusal = if lease.ended.is_some() {
-        IndexRefusal::LeaseEnded
+    let error = if lease.ended.is_some() {
+        IndexRejection::LeaseEnded
     } else if id.sequence < lease.watermark.commands_below {
-        IndexRefusal::BelowWatermark
+        IndexRejection::BelowWatermark
     } else if envelope.config < head.config {
-        IndexRefusal::StaleConfig { current: head.config }
+        IndexRejection::StaleConfig { current: head.config }
     } else {
         return Ok(Admission::Run(lease));
     };
-    Ok(Admission::Reply(Err(refusal)))
+    Ok(Admission::Reply(Err(error)))
 }
 
 fn lease_row(table: &dyn Table, lease: LeaseId) -> Result<Option<LeaseRow>, TableError> {
@@ -161,7 +167,7 @@ fn lease_row(table: &dyn Table, lease: LeaseId) -> Result<Option<LeaseRow>, Tabl
 }
 
 fn run(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
     command: &IndexCommand,
@@ -219,37 +225,37 @@ fn run(
         | IndexCommand::CountUsage { .. }
         | IndexCommand::CountLeaving { .. }
         | IndexCommand::Trim { .. }
-        | IndexCommand::NoteLifecycle(_)
+        | IndexCommand::RecordLifecycle(_)
         | IndexCommand::ForgetEvents { .. } => Ok(Err(malformed("not a client's command"))),
     }
 }
 
 /// Refuses a key of another group, and a bucket that takes no commits.
-fn check_place(
-    group: &Group<'_>,
+fn check_bucket_and_key(
+    group: &IndexTxn<'_>,
     (bucket, key): (BucketId, &ObjectKey),
-) -> Result<Result<(), IndexRefusal>, TableError> {
+) -> Result<Result<(), IndexRejection>, TableError> {
     if !keys::is_bucket(bucket) {
         return Ok(Err(malformed("no bucket has this number")));
     }
-    let is_own = |slots: slots::Slots| slots.has_key(bucket, key.as_str());
-    if !slots::Slots::load(group.table, group.head.group)?.is_none_or(is_own) {
+    let owns_key = |slots: slots::SlotMap| slots.owns_key(bucket, key.as_str());
+    if !slots::SlotMap::load(group.table, group.head.group)?.is_none_or(owns_key) {
         // Earlier versions do not know the other refusal, and nothing is split while there are any.
-        let was_split = slots::grouped(group.table)? > ConfigVersion(0);
-        let refusal =
-            if was_split { IndexRefusal::Moved } else { malformed("the key belongs to another group") };
-        return Ok(Err(refusal));
+        let was_split = slots::grouping_version(group.table)? > ConfigVersion(0);
+        let error =
+            if was_split { IndexRejection::Moved } else { malformed("the key belongs to another group") };
+        return Ok(Err(error));
     }
     let fence: Option<BucketFence> = rows::get(group.table, Space::State, &keys::bucket_fence(bucket))?;
-    Ok(if fence.is_some() { Err(IndexRefusal::BucketClosed) } else { Ok(()) })
+    Ok(if fence.is_some() { Err(IndexRejection::BucketClosed) } else { Ok(()) })
 }
 
-fn malformed(what: &str) -> IndexRefusal {
-    IndexRefusal::Malformed(what.to_owned())
+fn malformed(what: &str) -> IndexRejection {
+    IndexRejection::Malformed(what.to_owned())
 }
 
 /// Returns a refusal from a function that may also fail.
-macro_rules! refuse {
+macro_rules! reject {
     ($checked:expr) => {
         match $checked {
             Ok(value) => value,
@@ -257,4 +263,4 @@ macro_rules! refuse {
         }
     };
 }
-use refuse;
+use reject;

@@ -4,16 +4,16 @@
 //! completed is remembered until the object that it became is let go, so that completing it again, also under another id
 //! (as clients do when the first answer was lost), gets the first reply.
 
-use super::object::Current;
+use super::object::CurrentObject;
 use super::release::release;
-use super::usage::{self, Row};
-use super::{Group, check_place, malformed, refuse, stripes, versions};
+use super::usage::{self, UsageRow};
+use super::{IndexTxn, check_bucket_and_key, malformed, reject, stripes, versions};
 use crate::state::keys::{self, upload_tag};
 use crate::state::rows::{self, CompletedRow, CompletedVersionRow, LeaseRow, PartHead, Released, UploadRow};
 use crate::table::{Scan, Space, TableError};
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRefusal, IndexReply, NewVersion, Part, Precondition, Usage,
+    IndexDone, IndexRejection, IndexReply, NewVersion, Part, Precondition, Usage,
 };
 use tenfour_types::limits::{PART_BYTES_MIN, PARTS_MAX};
 use tenfour_types::{
@@ -22,22 +22,22 @@ use tenfour_types::{
 
 /// Begins an upload.
 pub(super) fn create(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     row: &UploadRow,
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
-    rows::put(group.table, Space::Uploads, open_key(place, UploadId(id)), row)?;
+    reject!(check_bucket_and_key(group, object)?);
+    rows::put(group.table, Space::Uploads, open_key(object, UploadId(id)), row)?;
     Ok(Ok(IndexDone::Done))
 }
 
 /// Takes a part, in place of an earlier one of its number.
 pub(super) fn put_part(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     upload: UploadId,
     part: &Part,
     stripes: &[StripeRow],
@@ -45,17 +45,17 @@ pub(super) fn put_part(
     if part.version != id || !(1..=PARTS_MAX).contains(&part.number) {
         return Ok(Err(malformed("a part's number, or a version that is not the command's id")));
     }
-    refuse!(check_place(group, place)?);
-    refuse!(check_open(group, place, upload)?);
-    let admitted = refuse!(stripes::check(group, id, lease, part.size, &part.extents, stripes)?);
+    reject!(check_bucket_and_key(group, object)?);
+    reject!(check_open(group, object, upload)?);
+    let admitted = reject!(stripes::check(group, id, lease, part.size, &part.extents, stripes)?);
 
     let key = keys::part(upload, part.number);
     let old: Option<Part> = rows::get(group.table, Space::Parts, &key)?;
     let before = Usage::parts(old.as_ref().map_or(0, |old| old.size));
-    refuse!(usage::admit(group.table, place.0, before, Usage::parts(part.size))?);
+    reject!(usage::check_quota(group.table, object.0, before, Usage::parts(part.size))?);
     admitted.write(group.table)?;
-    let at = open_key(place, upload);
-    usage::note(group.table, place.0, Row::Upload(&at), before, Usage::parts(part.size))?;
+    let at = open_key(object, upload);
+    usage::record_change(group.table, object.0, UsageRow::Upload(&at), before, Usage::parts(part.size))?;
     rows::put(group.table, Space::Parts, key, part)?;
     if let Some(old) = old {
         release(group, id, 0, Released::Extents(old.extents))?;
@@ -66,7 +66,7 @@ pub(super) fn put_part(
 /// Makes the upload's parts the object; `new` says how that becomes a version of it.
 #[allow(clippy::too_many_arguments)] // The command, and where it is run.
 pub(super) fn complete(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
     place: (BucketId, &ObjectKey),
     upload: UploadId,
@@ -74,7 +74,7 @@ pub(super) fn complete(
     manifest: &Manifest,
     new: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
+    reject!(check_bucket_and_key(group, place)?);
     let completed_key = keys::upload(upload_tag::COMPLETED, place.0, place.1.as_str(), upload);
     if let Some(row) = group.table.get(Space::Uploads, &completed_key)? {
         let CompletedRow { version, etag } = rows::decode_head(&row)?;
@@ -84,7 +84,7 @@ pub(super) fn complete(
             Some(_) => IndexDone::CompletedVersion { version, etag, id },
         }));
     }
-    refuse!(check_open(group, place, upload)?);
+    reject!(check_open(group, place, upload)?);
     let parts = match &manifest.body {
         Body::Parts { upload: of, parts } if *of == upload && manifest.version == id && !parts.is_empty() => {
             parts
@@ -95,23 +95,23 @@ pub(super) fn complete(
             )));
         }
     };
-    let (leftover, all) = refuse!(check_parts(group, upload, manifest.size, parts)?);
-    let current = Current::load(group.table, place)?;
-    refuse!(current.satisfies(precondition));
+    let (leftover, all) = reject!(check_parts(group, upload, manifest.size, parts)?);
+    let current = CurrentObject::load(group.table, place)?;
+    reject!(current.satisfies(precondition));
 
     let completed = CompletedRow { version: id, etag: manifest.etag };
     let (parts, object) = (Usage::parts(all), Usage::object(manifest.size));
     let done = match new {
         None => {
-            refuse!(current.check_replaceable(group)?);
-            refuse!(usage::admit(group.table, place.0, current.usage().plus(parts), object)?);
+            reject!(current.check_replaceable(group)?);
+            reject!(usage::check_quota(group.table, place.0, current.usage().plus(parts), object)?);
             current.replace(group, id, place, Some(manifest))?;
             rows::put(group.table, Space::Uploads, completed_key, &completed)?;
             IndexDone::Completed { version: id, etag: manifest.etag }
         }
         Some(new) => {
-            let before = refuse!(versions::before(group, place, new.versioning)?);
-            refuse!(usage::admit(group.table, place.0, before.goes().plus(parts), object)?);
+            let before = reject!(versions::prior_versions(group, place, new.versioning)?);
+            reject!(usage::check_quota(group.table, place.0, before.displaced().plus(parts), object)?);
             let version = versions::add_object(group, id, place, before, new, manifest)?;
             let row = CompletedVersionRow { completed, id: version };
             rows::put(group.table, Space::Uploads, completed_key, &row)?;
@@ -119,7 +119,7 @@ pub(super) fn complete(
         }
     };
     let at = open_key(place, upload);
-    usage::note(group.table, place.0, Row::Upload(&at), parts, Usage::default())?;
+    usage::record_change(group.table, place.0, UsageRow::Upload(&at), parts, Usage::default())?;
     group.table.remove(Space::Uploads, &at);
     if !leftover.is_empty() {
         release(group, id, 1, Released::Parts { upload, numbers: leftover })?;
@@ -129,16 +129,16 @@ pub(super) fn complete(
 
 /// Lets the upload go.
 pub(super) fn abort(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     upload: UploadId,
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
-    refuse!(check_open(group, place, upload)?);
-    let (at, (bytes, _)) = (open_key(place, upload), usage::parts_bytes(group.table, upload)?);
+    reject!(check_bucket_and_key(group, object)?);
+    reject!(check_open(group, object, upload)?);
+    let (at, (bytes, _)) = (open_key(object, upload), usage::parts_bytes(group.table, upload)?);
     let parts = Usage::parts(bytes);
-    usage::note(group.table, place.0, Row::Upload(&at), parts, Usage::default())?;
+    usage::record_change(group.table, object.0, UsageRow::Upload(&at), parts, Usage::default())?;
     group.table.remove(Space::Uploads, &at);
     release(group, id, 0, Released::Upload(upload))?;
     Ok(Ok(IndexDone::Done))
@@ -149,45 +149,45 @@ fn open_key((bucket, key): (BucketId, &ObjectKey), upload: UploadId) -> Vec<u8> 
 }
 
 fn check_open(
-    group: &Group<'_>,
-    place: (BucketId, &ObjectKey),
+    group: &IndexTxn<'_>,
+    object: (BucketId, &ObjectKey),
     upload: UploadId,
-) -> Result<Result<(), IndexRefusal>, TableError> {
-    let open = group.table.get(Space::Uploads, &open_key(place, upload))?;
-    Ok(if open.is_some() { Ok(()) } else { Err(IndexRefusal::NoSuchUpload) })
+) -> Result<Result<(), IndexRejection>, TableError> {
+    let open = group.table.get(Space::Uploads, &open_key(object, upload))?;
+    Ok(if open.is_some() { Ok(()) } else { Err(IndexRejection::NoSuchUpload) })
 }
 
 /// The numbers of the upload's parts that are not named, and the bytes of all, if those that are named are right.
 fn check_parts(
-    group: &Group<'_>,
+    group: &IndexTxn<'_>,
     upload: UploadId,
     size: u64,
-    named: &[PartRef],
-) -> Result<Result<(Vec<u32>, u64), IndexRefusal>, TableError> {
-    if !named.is_sorted_by(|one, next| one.number < next.number) {
-        return Ok(Err(IndexRefusal::InvalidPartOrder));
+    listed: &[PartRef],
+) -> Result<Result<(Vec<u32>, u64), IndexRejection>, TableError> {
+    if !listed.is_sorted_by(|one, next| one.number < next.number) {
+        return Ok(Err(IndexRejection::InvalidPartOrder));
     }
-    let mut there: BTreeMap<u32, PartHead> = BTreeMap::new();
+    let mut stored: BTreeMap<u32, PartHead> = BTreeMap::new();
     let prefix = keys::command(upload.0);
     rows::scan_prefix(group.table, Space::Parts, &prefix, &prefix, &mut |_, value| {
         let head: PartHead = rows::decode_head(value)?;
-        there.insert(head.number, head);
+        stored.insert(head.number, head);
         Ok(Scan::On)
     })?;
-    let all = there.values().fold(0u64, |all, head| all.saturating_add(head.size));
+    let all = stored.values().fold(0u64, |all, head| all.saturating_add(head.size));
     let mut total = 0u64;
-    for (at, part) in named.iter().enumerate() {
-        match there.remove(&part.number) {
+    for (at, part) in listed.iter().enumerate() {
+        match stored.remove(&part.number) {
             Some(head) if head.version == part.version && head.size == part.bytes => {}
-            _ => return Ok(Err(IndexRefusal::InvalidPart(part.number))),
+            _ => return Ok(Err(IndexRejection::InvalidPart(part.number))),
         }
-        if at + 1 < named.len() && part.bytes < PART_BYTES_MIN {
-            return Ok(Err(IndexRefusal::PartTooSmall(part.number)));
+        if at + 1 < listed.len() && part.bytes < PART_BYTES_MIN {
+            return Ok(Err(IndexRejection::PartTooSmall(part.number)));
         }
         total = total.saturating_add(part.bytes);
     }
     if total != size {
         return Ok(Err(malformed("parts that do not add up to the size")));
     }
-    Ok(Ok((there.into_keys().collect(), all)))
+    Ok(Ok((stored.into_keys().collect(), all)))
 }

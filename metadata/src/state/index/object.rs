@@ -1,22 +1,22 @@
 //! Objects: PUT and DELETE, each with its precondition, in one step.
 
 use super::release::release;
-use super::{Group, check_place, conditions, malformed, refuse, stripes, usage, versions};
+use super::{IndexTxn, check_bucket_and_key, conditions, malformed, reject, stripes, usage, versions};
 use crate::state::keys;
-use crate::state::rows::{self, LeaseRow, ManifestHead, PastRow, Released, VersionRow};
+use crate::state::rows::{self, LeaseRow, ManifestHead, Released, ReplacedRow, VersionRow};
 use crate::table::{Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    IndexDone, IndexRefusal, IndexReply, NewVersion, Precondition, Usage,
+    IndexDone, IndexRejection, IndexReply, NewVersion, Precondition, Usage,
 };
 use tenfour_types::{Attributes, Body, BucketId, CommandId, Manifest, ObjectKey, StripeRow};
 
 /// Makes `manifest` the object; `new` says how it becomes a version of it.
 #[allow(clippy::too_many_arguments)] // The command, and where it is run.
 pub(super) fn put(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     precondition: &Precondition,
     manifest: &Manifest,
     stripes: &[StripeRow],
@@ -28,51 +28,51 @@ pub(super) fn put(
     if manifest.version != id {
         return Ok(Err(malformed("a version that is not the command's id")));
     }
-    refuse!(check_place(group, place)?);
-    let current = Current::load(group.table, place)?;
-    refuse!(current.satisfies(precondition));
-    let admitted = refuse!(stripes::check(group, id, lease, manifest.size, extents, stripes)?);
+    reject!(check_bucket_and_key(group, object)?);
+    let current = CurrentObject::load(group.table, object)?;
+    reject!(current.satisfies(precondition));
+    let admitted = reject!(stripes::check(group, id, lease, manifest.size, extents, stripes)?);
 
     // The rows are written before anything is let go: that may change the same ones.
     let Some(new) = new else {
-        refuse!(current.check_replaceable(group)?);
-        refuse!(usage::admit(group.table, place.0, current.usage(), Usage::object(manifest.size))?);
+        reject!(current.check_replaceable(group)?);
+        reject!(usage::check_quota(group.table, object.0, current.usage(), Usage::object(manifest.size))?);
         admitted.write(group.table)?;
-        current.replace(group, id, place, Some(manifest))?;
+        current.replace(group, id, object, Some(manifest))?;
         return Ok(Ok(IndexDone::Done));
     };
-    let before = refuse!(versions::before(group, place, new.versioning)?);
-    refuse!(usage::admit(group.table, place.0, before.goes(), Usage::object(manifest.size))?);
+    let before = reject!(versions::prior_versions(group, object, new.versioning)?);
+    reject!(usage::check_quota(group.table, object.0, before.displaced(), Usage::object(manifest.size))?);
     admitted.write(group.table)?;
-    Ok(Ok(IndexDone::Version(versions::add_object(group, id, place, before, new, manifest)?)))
+    Ok(Ok(IndexDone::Version(versions::add_object(group, id, object, before, new, manifest)?)))
 }
 
 /// Removes the object, if there is one.
 pub(super) fn delete(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     precondition: &Precondition,
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
-    let current = Current::load(group.table, place)?;
-    refuse!(current.satisfies(precondition));
-    refuse!(current.check_replaceable(group)?);
+    reject!(check_bucket_and_key(group, object)?);
+    let current = CurrentObject::load(group.table, object)?;
+    reject!(current.satisfies(precondition));
+    reject!(current.check_replaceable(group)?);
     let existed = current.row.is_some();
     if existed {
-        current.replace(group, id, place, None)?;
+        current.replace(group, id, object, None)?;
     }
     Ok(Ok(IndexDone::Deleted { existed }))
 }
 
 /// The object as it is before a command.
-pub(super) struct Current {
+pub(super) struct CurrentObject {
     key: Vec<u8>,
     attributes: Attributes,
     row: Option<(ManifestHead, Vec<u8>)>,
 }
 
-impl Current {
+impl CurrentObject {
     pub(super) fn load(table: &dyn Table, (bucket, key): (BucketId, &ObjectKey)) -> Result<Self, TableError> {
         let key = keys::object(bucket, key.as_str());
         let Some(row) = table.get(Space::Objects, &key)? else {
@@ -82,7 +82,7 @@ impl Current {
         Ok(Self { key, attributes, row: Some((head, row)) })
     }
 
-    pub(super) fn satisfies(&self, precondition: &Precondition) -> Result<(), IndexRefusal> {
+    pub(super) fn satisfies(&self, precondition: &Precondition) -> Result<(), IndexRejection> {
         conditions::satisfies(self.row.as_ref().map(|(head, _)| head), precondition)
     }
 
@@ -94,8 +94,8 @@ impl Current {
     /// Refuses a command that knows of no versions where it would destroy one that is kept, or locked.
     pub(super) fn check_replaceable(
         &self,
-        group: &Group<'_>,
-    ) -> Result<Result<(), IndexRefusal>, TableError> {
+        group: &IndexTxn<'_>,
+    ) -> Result<Result<(), IndexRejection>, TableError> {
         if !self.attributes.id.is_null() {
             return Ok(Err(malformed("the bucket keeps versions of this key")));
         }
@@ -105,19 +105,19 @@ impl Current {
     /// Puts the new version, or none, in its place; the old one goes to the past, and is let go when nobody reads it.
     pub(super) fn replace(
         self,
-        group: &mut Group<'_>,
+        group: &mut IndexTxn<'_>,
         id: CommandId,
         (bucket, key): (BucketId, &ObjectKey),
         new: Option<&Manifest>,
     ) -> Result<(), TableError> {
         let after = new.map_or(Usage::default(), |manifest| Usage::object(manifest.size));
-        usage::note(group.table, bucket, usage::Row::Version(&self.key), self.usage(), after)?;
+        usage::record_change(group.table, bucket, usage::UsageRow::Version(&self.key), self.usage(), after)?;
         match new {
             Some(manifest) => rows::put(group.table, Space::Objects, self.key, manifest)?,
             None => group.table.remove(Space::Objects, &self.key),
         }
         let Some((head, old)) = self.row else { return Ok(()) };
-        let past = PastRow {
+        let past = ReplacedRow {
             replaced_at: group.at_index,
             bucket,
             key: key.as_str().to_owned(),

@@ -1,15 +1,15 @@
 //! What can be read in an index group. Every answer is bounded, in rows and so in bytes.
 
 use super::{
-    events, fate, lifecycle, list, list_versions, overrides, release, repack, secondary_index, slots, usage,
-    versions,
+    events, lifecycle, list, list_versions, outcome, overrides, release, repack, secondary_index, slots,
+    usage, versions,
 };
 use crate::state::keys::{self, upload_tag};
-use crate::state::rows::{self, Head, PastRow, UploadRow, VersionRow};
+use crate::state::rows::{self, GroupHead, ReplacedRow, UploadRow, VersionRow};
 use crate::table::{MemoryTable, Scan, Space, Table, TableError};
 use std::sync::Arc;
 use tenfour_metadata_client::api::index::{
-    IndexAnswer, IndexAnswerAt, IndexQuery, ObjectView, Part, PartPage, PartView, SEGMENTS_MAX, Segment,
+    IndexQuery, IndexResponse, IndexResponseAt, ObjectView, Part, PartPage, PartView, SEGMENTS_MAX, Segment,
     UploadView,
 };
 use tenfour_types::limits::{LIST_KEYS_MAX, PARTS_MAX};
@@ -26,12 +26,21 @@ const ACL: &str = "x-amz-access-control-policy";
 const LISTED_ACL_BYTES_MAX: usize = 1024;
 
 /// Answers a query from a view; `applied` is the log index of the view.
-pub fn query_index(table: &dyn Table, applied: u64, query: &IndexQuery) -> Result<IndexAnswerAt, TableError> {
+pub fn query_index(
+    table: &dyn Table,
+    applied: u64,
+    query: &IndexQuery,
+) -> Result<IndexResponseAt, TableError> {
     // Under the numbers that no bucket can have there are rows of other kinds.
-    let is_asked_of_none = bucket_of(query).is_some_and(|bucket| !keys::is_bucket(bucket));
-    let answer =
-        if is_asked_of_none { answer(&MemoryTable::default(), query)? } else { answer(table, query)? };
-    Ok(IndexAnswerAt { config: Head::load(table)?.config, applied, answer, grouped: slots::grouped(table)? })
+    let is_invalid_bucket = bucket_of(query).is_some_and(|bucket| !keys::is_bucket(bucket));
+    let response =
+        if is_invalid_bucket { execute(&MemoryTable::default(), query)? } else { execute(table, query)? };
+    Ok(IndexResponseAt {
+        config: GroupHead::load(table)?.config,
+        applied,
+        response,
+        grouping_version: slots::grouping_version(table)?,
+    })
 }
 
 /// The bucket that a query is about.
@@ -52,57 +61,60 @@ fn bucket_of(query: &IndexQuery) -> Option<BucketId> {
     }
 }
 
-fn answer(table: &dyn Table, query: &IndexQuery) -> Result<IndexAnswer, TableError> {
+fn execute(table: &dyn Table, query: &IndexQuery) -> Result<IndexResponse, TableError> {
     Ok(match query {
         IndexQuery::Object { bucket, key, range } => {
-            IndexAnswer::Object(object(table, (*bucket, key), *range)?)
+            IndexResponse::Object(object(table, (*bucket, key), *range)?)
         }
         IndexQuery::ObjectPart { bucket, key, number } => {
-            IndexAnswer::Object(object_part(table, (*bucket, key), *number)?)
+            IndexResponse::Object(object_part(table, (*bucket, key), *number)?)
         }
         IndexQuery::Segments { bucket, key, version, range } => {
             let manifest = version_of(table, (*bucket, key), *version, None)?;
-            IndexAnswer::Segments(manifest.map(|manifest| segments(table, &manifest, *range)).transpose()?)
+            IndexResponse::Segments(manifest.map(|manifest| segments(table, &manifest, *range)).transpose()?)
         }
-        IndexQuery::List(request) => IndexAnswer::List(list::list(table, request)?),
-        IndexQuery::Uploads { bucket, prefix, after, most } => {
-            IndexAnswer::Uploads(uploads(table, *bucket, prefix, after.as_ref(), *most)?)
+        IndexQuery::List(request) => IndexResponse::List(list::list(table, request)?),
+        IndexQuery::Uploads { bucket, prefix, after, limit } => {
+            IndexResponse::Uploads(uploads(table, *bucket, prefix, after.as_ref(), *limit)?)
         }
-        IndexQuery::Parts { bucket, key, upload, after, most } => {
-            IndexAnswer::Parts(parts(table, (*bucket, key), *upload, *after, *most)?)
+        IndexQuery::Parts { bucket, key, upload, after, limit } => {
+            IndexResponse::Parts(parts(table, (*bucket, key), *upload, *after, *limit)?)
         }
-        IndexQuery::IsEmpty { bucket } => IndexAnswer::IsEmpty(is_empty(table, *bucket)?),
-        IndexQuery::Stripes { after, most } => IndexAnswer::Stripes(rows::stripes(table, *after, *most)?),
-        IndexQuery::StripesAway { after, most } => {
-            IndexAnswer::Stripes(overrides::list(table, *after, *most)?)
+        IndexQuery::IsEmpty { bucket } => IndexResponse::IsEmpty(is_empty(table, *bucket)?),
+        IndexQuery::Stripes { after, limit } => IndexResponse::Stripes(rows::stripes(table, *after, *limit)?),
+        IndexQuery::StripesWithOverrides { after, limit } => {
+            IndexResponse::Stripes(overrides::list(table, *after, *limit)?)
         }
-        IndexQuery::StripesAt { selectors, after, most } => {
-            IndexAnswer::StripesAt(secondary_index::rows_at(table, selectors, *after, *most)?)
+        IndexQuery::StripesAt { selectors, after, limit } => {
+            IndexResponse::StripesAt(secondary_index::rows_at(table, selectors, *after, *limit)?)
         }
-        IndexQuery::StripeIds { groups, after, upto, most } => {
-            IndexAnswer::StripeIds(secondary_index::ids_of(table, groups, (*after, *upto), *most)?)
+        IndexQuery::StripeIds { groups, after, up_to: upto, limit } => {
+            IndexResponse::StripeIds(secondary_index::ids_of(table, groups, (*after, *upto), *limit)?)
         }
-        IndexQuery::Waiting => IndexAnswer::Waiting(release::waiting(table)?),
-        IndexQuery::Fates { stripes } => IndexAnswer::Fates(fate::fates(table, stripes)?),
-        IndexQuery::Version { bucket, key, version: wanted, range, part } => {
-            IndexAnswer::Object(version(table, (*bucket, key), *wanted, *range, *part)?)
+        IndexQuery::PendingRelease => IndexResponse::PendingRelease(release::oldest_pending(table)?),
+        IndexQuery::StripeStates { stripes } => {
+            IndexResponse::StripeStates(outcome::stripe_outcomes(table, stripes)?)
+        }
+        IndexQuery::Version { bucket, key, version: requested, range, part } => {
+            IndexResponse::Object(version(table, (*bucket, key), *requested, *range, *part)?)
         }
         IndexQuery::VersionSegments { bucket, key, version, id, range } => {
             let manifest = version_of(table, (*bucket, key), *version, Some(*id))?;
-            IndexAnswer::Segments(manifest.map(|manifest| segments(table, &manifest, *range)).transpose()?)
+            IndexResponse::Segments(manifest.map(|manifest| segments(table, &manifest, *range)).transpose()?)
         }
-        IndexQuery::Versions(request) => IndexAnswer::Versions(list_versions::list(table, request)?),
-        IndexQuery::Time => IndexAnswer::Time(versions::time(table)?),
-        IndexQuery::Events { target, most } => IndexAnswer::Events(events::page(table, target, *most)?),
-        IndexQuery::ObjectParts { bucket, key, version, id, after, most } => {
+        IndexQuery::Versions(request) => IndexResponse::Versions(list_versions::list(table, request)?),
+        IndexQuery::Time => IndexResponse::Time(versions::time(table)?),
+        IndexQuery::Events { target, limit } => IndexResponse::Events(events::page(table, target, *limit)?),
+        IndexQuery::ObjectParts { bucket, key, version, id, after, limit } => {
             let manifest = version_of(table, (*bucket, key), *version, Some(*id))?;
-            let parts = manifest.map(|manifest| object_parts(table, &manifest, *after, *most)).transpose()?;
-            IndexAnswer::ObjectParts(parts)
+            let parts =
+                manifest.map(|manifest| object_parts(table, &manifest, *after, *limit)).transpose()?;
+            IndexResponse::ObjectParts(parts)
         }
-        IndexQuery::Lifecycle => IndexAnswer::Lifecycle(lifecycle::round(table)?),
-        IndexQuery::Usage { buckets } => IndexAnswer::Usage(usage::of_buckets(table, buckets)?),
-        IndexQuery::Repackable { after, most, bytes_max } => {
-            IndexAnswer::Repackable(repack::find(table, after.as_deref(), *most, *bytes_max)?)
+        IndexQuery::Lifecycle => IndexResponse::Lifecycle(lifecycle::round(table)?),
+        IndexQuery::Usage { buckets } => IndexResponse::Usage(usage::bucket_usage(table, buckets)?),
+        IndexQuery::Repackable { after, limit, bytes_max } => {
+            IndexResponse::Repackable(repack::find(table, after.as_deref(), *limit, *bytes_max)?)
         }
     })
 }
@@ -128,12 +140,12 @@ fn object_part(
 
 fn version(
     table: &dyn Table,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     version: Option<VersionRef>,
     range: Option<(u64, u64)>,
     part: Option<u32>,
 ) -> Result<Option<ObjectView>, TableError> {
-    let found = versions::find(table, place, version)?.map(|found| found.row);
+    let found = versions::find(table, object, version)?.map(|found| found.row);
     let view = |row| match part {
         None => view(table, row, range),
         Some(number) => part_view(table, row, number),
@@ -181,22 +193,22 @@ fn version_of(
     id: Option<VersionId>,
 ) -> Result<Option<Manifest>, TableError> {
     let current = VersionRow::get(table, &keys::object(bucket, key.as_str()))?;
-    let kept = || match id {
+    let noncurrent = || match id {
         // It may have begun to be read before the bucket kept versions.
         None => {
             let null = versions::find(table, (bucket, key), Some(VersionRef::Null))?;
             Ok(null.map(|found| found.row))
         }
-        Some(id) => VersionRow::get(table, &keys::kept(bucket, key.as_str(), id)),
+        Some(id) => VersionRow::get(table, &keys::noncurrent(bucket, key.as_str(), id)),
     };
-    let is_it = |row: &VersionRow| row.manifest.version == version;
-    if let Some(row) = current.filter(is_it).map_or_else(kept, |row| Ok(Some(row)))?.filter(is_it) {
+    let matches = |row: &VersionRow| row.manifest.version == version;
+    if let Some(row) = current.filter(matches).map_or_else(noncurrent, |row| Ok(Some(row)))?.filter(matches) {
         return Ok(Some(row.manifest));
     }
-    let past: Option<PastRow> = rows::get(table, Space::Past, &keys::command(version))?;
-    let floor = Head::load(table)?.floor;
+    let past: Option<ReplacedRow> = rows::get(table, Space::Past, &keys::command(version))?;
+    let floor = GroupHead::load(table)?.floor;
     let readable =
-        |past: &PastRow| past.replaced_at > floor && past.bucket == bucket && past.key == key.as_str();
+        |past: &ReplacedRow| past.replaced_at > floor && past.bucket == bucket && past.key == key.as_str();
     Ok(past.filter(readable).map(|past| past.manifest))
 }
 
@@ -204,30 +216,30 @@ fn object_parts(
     table: &dyn Table,
     manifest: &Manifest,
     after: u32,
-    most: u32,
+    limit: u32,
 ) -> Result<PartPage, TableError> {
     let Body::Parts { upload, parts } = &manifest.body else { return Ok(PartPage::default()) };
-    let mut wanted = parts.iter().filter(|part| part.number > after).peekable();
+    let mut requested = parts.iter().filter(|part| part.number > after).peekable();
     let mut page = PartPage::default();
-    while page.parts.len() < (most as usize).min(LIST_KEYS_MAX)
-        && let Some(named) = wanted.next()
+    while page.parts.len() < (limit as usize).min(LIST_KEYS_MAX)
+        && let Some(part_ref) = requested.next()
     {
-        page.parts.push(Part { extents: Vec::new(), ..part_row(table, *upload, named)? });
+        page.parts.push(Part { extents: Vec::new(), ..part_row(table, *upload, part_ref)? });
     }
-    page.more = wanted.peek().is_some();
+    page.has_more = requested.peek().is_some();
     Ok(page)
 }
 
 /// The row of a part that a manifest names.
-pub(super) fn part_row(table: &dyn Table, upload: UploadId, named: &PartRef) -> Result<Part, TableError> {
-    let row: Option<Part> = rows::get(table, Space::Parts, &keys::part(upload, named.number))?;
-    row.filter(|row| row.version == named.version)
-        .ok_or_else(|| TableError::Corrupt(format!("part {} of {upload} is missing", named.number)))
+pub(super) fn part_row(table: &dyn Table, upload: UploadId, part_ref: &PartRef) -> Result<Part, TableError> {
+    let row: Option<Part> = rows::get(table, Space::Parts, &keys::part(upload, part_ref.number))?;
+    row.filter(|row| row.version == part_ref.version)
+        .ok_or_else(|| TableError::Corrupt(format!("part {} of {upload} is missing", part_ref.number)))
 }
 
 /// The first segments that overlap a range of object bytes.
 fn segments(table: &dyn Table, manifest: &Manifest, range: (u64, u64)) -> Result<Vec<Segment>, TableError> {
-    let mut found = Segments { table, range, offset: 0, found: Vec::new() };
+    let mut found = SegmentCollector { table, range, offset: 0, found: Vec::new() };
     match &manifest.body {
         Body::Extents(extents) => found.add(extents)?,
         Body::Parts { upload, parts } => {
@@ -246,7 +258,7 @@ fn segments(table: &dyn Table, manifest: &Manifest, range: (u64, u64)) -> Result
     Ok(found.found)
 }
 
-struct Segments<'a> {
+struct SegmentCollector<'a> {
     table: &'a dyn Table,
     range: (u64, u64),
     /// Object bytes before the next extent.
@@ -254,7 +266,7 @@ struct Segments<'a> {
     found: Vec<Segment>,
 }
 
-impl Segments<'_> {
+impl SegmentCollector<'_> {
     fn is_done(&self) -> bool {
         self.offset >= self.range.1 || self.found.len() == SEGMENTS_MAX
     }
@@ -288,25 +300,25 @@ fn uploads(
     bucket: BucketId,
     prefix: &str,
     after: Option<&(String, Option<UploadId>)>,
-    most: u32,
+    limit: u32,
 ) -> Result<Vec<UploadView>, TableError> {
     let within = keys::uploads_of_prefix(upload_tag::OPEN, bucket, prefix);
     let start = match after {
         None => within.clone(),
-        Some((key, None)) => keys::past_prefix(keys::uploads_of_key(upload_tag::OPEN, bucket, key)),
+        Some((key, None)) => keys::prefix_end(keys::uploads_of_key(upload_tag::OPEN, bucket, key)),
         Some((key, Some(upload))) => {
             let mut start = keys::upload(upload_tag::OPEN, bucket, key, *upload);
             start.push(0);
             start
         }
     };
-    let most = (most as usize).min(LIST_KEYS_MAX);
-    let (mut found, own) = (Vec::new(), slots::own(table)?);
+    let limit = (limit as usize).min(LIST_KEYS_MAX);
+    let (mut found, owned_slots) = (Vec::new(), slots::ownership_filter(table)?);
     rows::scan_prefix(table, Space::Uploads, &within, &within.clone().max(start), &mut |key, value| {
-        if own.as_ref().is_some_and(|own| !own.has_upload(key)) {
+        if owned_slots.as_ref().is_some_and(|owned_slots| !owned_slots.owns_upload(key)) {
             return Ok(Scan::On);
         }
-        if found.len() == most {
+        if found.len() == limit {
             return Ok(Scan::Stop);
         }
         let mut view = upload_view(key, value)?;
@@ -332,36 +344,37 @@ fn parts(
     (bucket, key): (BucketId, &ObjectKey),
     upload: UploadId,
     after: u32,
-    most: u32,
+    limit: u32,
 ) -> Result<Option<PartView>, TableError> {
     let row = keys::upload(upload_tag::OPEN, bucket, key.as_str(), upload);
     let Some(value) = table.get(Space::Uploads, &row)? else { return Ok(None) };
-    let most = most.min(PARTS_MAX) as usize;
+    let limit = limit.min(PARTS_MAX) as usize;
     let (mut parts, mut more) = (Vec::new(), false);
     let start = keys::part(upload, after.saturating_add(1));
     rows::scan_prefix(table, Space::Parts, &keys::command(upload.0), &start, &mut |_, value| {
-        if parts.len() == most {
-            more = most > 0;
+        if parts.len() == limit {
+            more = limit > 0;
             return Ok(Scan::Stop);
         }
         parts.push(Part { extents: Vec::new(), ..rows::decode(value)? });
         Ok(Scan::On)
     })?;
-    Ok(Some(PartView { upload: upload_view(&row, &value)?, parts, more }))
+    Ok(Some(PartView { upload: upload_view(&row, &value)?, parts, has_more: more }))
 }
 
 fn is_empty(table: &dyn Table, bucket: BucketId) -> Result<bool, TableError> {
-    let (mut empty, own) = (true, slots::own(table)?);
+    let (mut empty, owned_slots) = (true, slots::ownership_filter(table)?);
     let object = keys::object(bucket, "");
-    let kept = keys::kept_of_prefix(bucket, "");
+    let noncurrent = keys::noncurrent_of_prefix(bucket, "");
     let upload = keys::uploads_of_prefix(upload_tag::OPEN, bucket, "");
-    for (space, prefix) in [(Space::Objects, object), (Space::Objects, kept), (Space::Uploads, upload)] {
+    for (space, prefix) in [(Space::Objects, object), (Space::Objects, noncurrent), (Space::Uploads, upload)]
+    {
         rows::scan_prefix(table, space, &prefix, &prefix, &mut |key, _| {
-            let is_own = |own: &slots::Slots| match space {
-                Space::Uploads => own.has_upload(key),
-                _ => own.has_row(key),
+            let is_owned = |owned_slots: &slots::SlotMap| match space {
+                Space::Uploads => owned_slots.owns_upload(key),
+                _ => owned_slots.owns_row(key),
             };
-            empty &= !own.as_ref().is_none_or(is_own);
+            empty &= !owned_slots.as_ref().is_none_or(is_owned);
             Ok(if empty { Scan::On } else { Scan::Stop })
         })?;
     }

@@ -4,11 +4,11 @@
 //! The work of one command is bounded: what is left is done by the commands that follow. Each command that releases something also lets
 //! go a little more than one such thing, so the queue cannot grow without end between watermarks.
 
-use super::{Group, stripes};
+use super::{IndexTxn, stripes};
 use crate::state::keys::{self, tag, upload_tag};
-use crate::state::rows::{self, Head, PastRow, Released, ReleasedRow};
+use crate::state::rows::{self, GroupHead, Released, ReleasedRow, ReplacedRow};
 use crate::table::{Scan, Space, Table, TableError};
-use tenfour_metadata_client::api::index::Waiting;
+use tenfour_metadata_client::api::index::PendingRelease;
 use tenfour_types::{Body, CommandId, Extent, LeaseId, UploadId};
 
 /// Rows that one fence or watermark lets go (one large part more, at most).
@@ -18,7 +18,7 @@ const ROWS_PER_COMMAND: usize = 4;
 
 /// Notes what is to be let go; `ordinal` tells several of one command apart.
 pub(super) fn release(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
     ordinal: u8,
     what: Released,
@@ -29,7 +29,7 @@ pub(super) fn release(
 }
 
 /// Recomputes how far things may be let go, after a watermark or the end of a lease, and lets some go.
-pub(super) fn advance(group: &mut Group<'_>) -> Result<(), TableError> {
+pub(super) fn advance(group: &mut IndexTxn<'_>) -> Result<(), TableError> {
     let leases = rows::leases(group.table)?;
     let live = leases.values().filter(|lease| lease.ended.is_none());
     // Without any reader, everything up to now may go.
@@ -41,15 +41,15 @@ pub(super) fn advance(group: &mut Group<'_>) -> Result<(), TableError> {
     drain(group, ROWS_PER_ROUND)
 }
 
-fn drain(group: &mut Group<'_>, mut budget: usize) -> Result<(), TableError> {
+fn drain(group: &mut IndexTxn<'_>, mut budget: usize) -> Result<(), TableError> {
     let before = group.head.released_from;
     if group.head.floor < before {
         return Ok(());
     }
     while budget > 0 {
-        let Some((key, index, row)) = first(group)? else { break };
+        let Some((key, index, row)) = next_releasable(group)? else { break };
         group.head.released_from = index;
-        match let_go(group, row, &mut budget)? {
+        match free(group, row, &mut budget)? {
             None => group.table.remove(Space::Released, &key),
             Some(rest) => {
                 rows::put(group.table, Space::Released, key, &rest)?;
@@ -64,7 +64,7 @@ fn drain(group: &mut Group<'_>, mut budget: usize) -> Result<(), TableError> {
 }
 
 /// The first thing that may go.
-fn first(group: &Group<'_>) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, TableError> {
+fn next_releasable(group: &IndexTxn<'_>) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, TableError> {
     let mut found = None;
     let start = group.head.released_from.to_be_bytes();
     group.table.scan(Space::Released, &start, &mut |key, value| {
@@ -79,48 +79,49 @@ fn first(group: &Group<'_>) -> Result<Option<(Vec<u8>, u64, ReleasedRow)>, Table
 }
 
 /// The oldest thing that was replaced and has not been let go yet.
-pub(super) fn waiting(table: &dyn Table) -> Result<Option<Waiting>, TableError> {
-    let (head, mut since) = (Head::load(table)?, None);
+pub(super) fn oldest_pending(table: &dyn Table) -> Result<Option<PendingRelease>, TableError> {
+    let (head, mut since) = (GroupHead::load(table)?, None);
     table.scan(Space::Released, &head.released_from.to_be_bytes(), &mut |key, _| {
         since = keys::released_index(key);
         Ok(Scan::Stop)
     })?;
-    Ok(since.map(|since| Waiting { since, may_go: since <= head.floor }))
+    Ok(since.map(|since| PendingRelease { since, is_releasable: since <= head.floor }))
 }
 
 /// Lets go as much as the budget allows; what is left, if anything.
-fn let_go(
-    group: &mut Group<'_>,
+fn free(
+    group: &mut IndexTxn<'_>,
     row: ReleasedRow,
     budget: &mut usize,
 ) -> Result<Option<ReleasedRow>, TableError> {
     let ReleasedRow { what, done } = row;
     let progress = match &what {
-        Released::Version(version) => let_go_version(group, *version, done, budget)?,
-        Released::Extents(extents) => let_go_extents(group, extents, done, budget)?,
-        Released::Parts { upload, numbers } => let_go_parts(group, *upload, numbers, done, budget)?,
-        Released::Upload(upload) => let_go_upload(group, *upload, budget)?,
-        Released::Lease(lease) => let_go_lease(group, *lease, budget)?,
-        Released::Moves(epoch) => let_go_rows(group, Space::State, &keys::moves(*epoch, None, None), budget)?,
+        Released::Version(version) => free_version(group, *version, done, budget)?,
+        Released::Extents(extents) => free_extents(group, extents, done, budget)?,
+        Released::Parts { upload, numbers } => free_parts(group, *upload, numbers, done, budget)?,
+        Released::Upload(upload) => free_upload(group, *upload, budget)?,
+        Released::Lease(lease) => free_lease(group, *lease, budget)?,
+        Released::Moves(epoch) => free_rows(group, Space::State, &keys::moves(*epoch, None, None), budget)?,
     };
     Ok(progress.map(|done| ReleasedRow { what, done }))
 }
 
-fn let_go_version(
-    group: &mut Group<'_>,
+fn free_version(
+    group: &mut IndexTxn<'_>,
     version: CommandId,
     done: u32,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
     let key = keys::command(version);
-    let Some(PastRow { bucket, key: name, manifest, .. }) = rows::get(group.table, Space::Past, &key)? else {
+    let Some(ReplacedRow { bucket, key: name, manifest, .. }) = rows::get(group.table, Space::Past, &key)?
+    else {
         return Ok(None);
     };
     let left = match &manifest.body {
-        Body::Extents(extents) => let_go_extents(group, extents, done, budget)?,
+        Body::Extents(extents) => free_extents(group, extents, done, budget)?,
         Body::Parts { upload, parts } => {
             let numbers: Vec<u32> = parts.iter().map(|part| part.number).collect();
-            let left = let_go_parts(group, *upload, &numbers, done, budget)?;
+            let left = free_parts(group, *upload, &numbers, done, budget)?;
             if left.is_none() {
                 let completed = keys::upload(upload_tag::COMPLETED, bucket, &name, *upload);
                 group.table.remove(Space::Uploads, &completed);
@@ -135,8 +136,8 @@ fn let_go_version(
     Ok(left)
 }
 
-fn let_go_extents(
-    group: &mut Group<'_>,
+fn free_extents(
+    group: &mut IndexTxn<'_>,
     extents: &[Extent],
     done: u32,
     budget: &mut usize,
@@ -145,14 +146,14 @@ fn let_go_extents(
         if *budget == 0 {
             return Ok(Some(at as u32));
         }
-        stripes::credit(group.table, extent)?;
+        stripes::release_extent(group.table, extent)?;
         *budget -= 1;
     }
     Ok(None)
 }
 
-fn let_go_parts(
-    group: &mut Group<'_>,
+fn free_parts(
+    group: &mut IndexTxn<'_>,
     upload: UploadId,
     numbers: &[u32],
     done: u32,
@@ -162,13 +163,13 @@ fn let_go_parts(
         if *budget == 0 {
             return Ok(Some(at as u32));
         }
-        let_go_part(group, &keys::part(upload, number), budget)?;
+        free_part(group, &keys::part(upload, number), budget)?;
     }
     Ok(None)
 }
 
-fn let_go_upload(
-    group: &mut Group<'_>,
+fn free_upload(
+    group: &mut IndexTxn<'_>,
     upload: UploadId,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
@@ -177,28 +178,28 @@ fn let_go_upload(
         if *budget == 0 {
             return Ok(Some(0));
         }
-        let_go_part(group, &key, budget)?;
+        free_part(group, &key, budget)?;
     }
     Ok(if *budget == 0 { Some(0) } else { None })
 }
 
 /// A part goes whole: its extents number a few hundred at most.
-fn let_go_part(group: &mut Group<'_>, key: &[u8], budget: &mut usize) -> Result<(), TableError> {
+fn free_part(group: &mut IndexTxn<'_>, key: &[u8], budget: &mut usize) -> Result<(), TableError> {
     let part: Option<tenfour_metadata_client::api::index::Part> = rows::get(group.table, Space::Parts, key)?;
     for extent in part.iter().flat_map(|part| &part.extents) {
-        stripes::credit(group.table, extent)?;
+        stripes::release_extent(group.table, extent)?;
     }
     *budget = budget.saturating_sub(1 + part.map_or(0, |part| part.extents.len()));
     group.table.remove(Space::Parts, key);
     Ok(())
 }
 
-fn let_go_lease(
-    group: &mut Group<'_>,
+fn free_lease(
+    group: &mut IndexTxn<'_>,
     lease: LeaseId,
     budget: &mut usize,
 ) -> Result<Option<u32>, TableError> {
-    let left = let_go_rows(group, Space::Replies, &lease.0.to_be_bytes(), budget)?;
+    let left = free_rows(group, Space::Replies, &lease.0.to_be_bytes(), budget)?;
     if left.is_none() {
         group.table.remove(Space::State, &keys::state_number(tag::LEASE, lease.0));
     }
@@ -206,8 +207,8 @@ fn let_go_lease(
 }
 
 /// Removes the rows whose keys begin with `prefix`.
-fn let_go_rows(
-    group: &mut Group<'_>,
+fn free_rows(
+    group: &mut IndexTxn<'_>,
     space: Space,
     prefix: &[u8],
     budget: &mut usize,
@@ -221,14 +222,14 @@ fn let_go_rows(
 }
 
 fn first_keys(
-    group: &Group<'_>,
+    group: &IndexTxn<'_>,
     space: Space,
     prefix: &[u8],
-    most: usize,
+    limit: usize,
 ) -> Result<Vec<Vec<u8>>, TableError> {
     let mut found = Vec::new();
     rows::scan_prefix(group.table, space, prefix, prefix, &mut |key, _| {
-        if found.len() == most {
+        if found.len() == limit {
             return Ok(Scan::Stop);
         }
         found.push(key.to_vec());

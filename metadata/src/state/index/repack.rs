@@ -2,12 +2,12 @@
 //! it stays as it is.
 
 use super::release::release;
-use super::versions::{self, Found};
-use super::{Group, check_place, refuse, slots, stripes};
+use super::versions::{self, FoundVersion};
+use super::{IndexTxn, check_bucket_and_key, reject, slots, stripes};
 use crate::state::keys;
 use crate::state::rows::{self, LeaseRow, Released, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
-use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, IndexReply, RepackPage, Repackable};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, IndexReply, RepackPage, Repackable};
 use tenfour_types::limits::TOTAL_SHARDS;
 use tenfour_types::record::record_bytes;
 use tenfour_types::{
@@ -20,27 +20,27 @@ const ROWS_MAX: u32 = 1000;
 const SHARDS_MAX: u32 = 2;
 /// With others it takes less disk than so many times its bytes, and this.
 const DISK_FACTOR_MAX: u64 = 3;
-const DISK_BYTES_MORE: u64 = 16 << 10;
+const DISK_BYTES_SLACK: u64 = 16 << 10;
 
 /// Looks through the next rows.
 pub(super) fn find(
     table: &dyn Table,
     after: Option<&[u8]>,
-    most: u32,
+    limit: u32,
     bytes_max: u32,
 ) -> Result<RepackPage, TableError> {
     let start = after.map_or(Vec::new(), |after| [after, &[0]].concat());
     let (mut small, mut rows, mut last, mut more) = (Vec::new(), 0, None, false);
-    let own = slots::own(table)?;
+    let owned_slots = slots::ownership_filter(table)?;
     table.scan(Space::Objects, &start, &mut |at, value| {
-        more = rows == most.min(ROWS_MAX);
+        more = rows == limit.min(ROWS_MAX);
         if more {
             return Ok(Scan::Stop);
         }
         (rows, last) = (rows + 1, Some(at.to_vec()));
         // The others say which version is null.
-        let is_own = own.as_ref().is_none_or(|own| own.has_row(at));
-        if let Some((bucket, key)) = keys::parse_version(at).filter(|_| is_own) {
+        let is_owned = owned_slots.as_ref().is_none_or(|owned_slots| owned_slots.owns_row(at));
+        if let Some((bucket, key)) = keys::parse_version(at).filter(|_| is_owned) {
             let VersionRow { attributes, manifest } = VersionRow::decode(value)?;
             // Nobody else has the key of such an object.
             let is_customers =
@@ -56,46 +56,47 @@ pub(super) fn find(
         }
         Ok(Scan::On)
     })?;
-    let mut page = RepackPage { found: Vec::new(), after: last.filter(|_| more) };
+    let mut page = RepackPage { candidates: Vec::new(), after: last.filter(|_| more) };
     for object in small {
         let row: Option<StripeRow> = rows::get(table, Space::Stripes, &object.extent.stripe.to_bytes())?;
-        if row.is_some_and(|row| lies_badly(&object.extent, &row)) {
-            page.found.push(object);
+        if row.is_some_and(|row| is_poorly_packed(&object.extent, &row)) {
+            page.candidates.push(object);
         }
     }
     Ok(page)
 }
 
 /// Whether it lies in many shards, or its part of the stripe's disk, by what lives there, is large.
-fn lies_badly(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> bool {
+fn is_poorly_packed(Extent { offset, bytes, .. }: &Extent, row: &StripeRow) -> bool {
     let shard_bytes = shard_bytes(row.data_bytes as usize);
     let shard_of = |at: u32| at / shard_bytes as u32;
     let shards = shard_of(offset + bytes.max(&1) - 1) - shard_of(*offset) + 1;
     let stripe = (TOTAL_SHARDS * record_bytes(shard_bytes)) as u64;
     let disk = stripe * u64::from(*bytes) / u64::from(row.live_bytes.max(1));
-    shards > SHARDS_MAX || disk > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_MORE
+    shards > SHARDS_MAX || disk > DISK_FACTOR_MAX * u64::from(*bytes) + DISK_BYTES_SLACK
 }
 
 /// Has the bytes of a version lie elsewhere, if they are where they were read.
 pub(super) fn repack(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
-    place: (BucketId, &ObjectKey),
+    object: (BucketId, &ObjectKey),
     version: VersionRef,
     (from, to): (&[Extent], &[Extent]),
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
-    let is_there = |found: &Found| matches!(&found.row.manifest.body, Body::Extents(known) if known == from);
-    let Some(found) = versions::find(group.table, place, Some(version))?.filter(is_there) else {
-        return Ok(Err(IndexRefusal::PreconditionFailed));
+    reject!(check_bucket_and_key(group, object)?);
+    let is_unchanged =
+        |found: &FoundVersion| matches!(&found.row.manifest.body, Body::Extents(known) if known == from);
+    let Some(found) = versions::find(group.table, object, Some(version))?.filter(is_unchanged) else {
+        return Ok(Err(IndexRejection::PreconditionFailed));
     };
-    let Found { mut row, is_current } = found;
-    let admitted = refuse!(stripes::check(group, id, lease, row.manifest.size, to, stripes)?);
+    let FoundVersion { mut row, is_current } = found;
+    let admitted = reject!(stripes::check(group, id, lease, row.manifest.size, to, stripes)?);
     admitted.write(group.table)?;
     row.manifest.body = Body::Extents(to.to_vec());
-    row.put(group.table, row.key_at(place, is_current))?;
+    row.put(group.table, row.key_at(object, is_current))?;
     // Who began to read it before finds them there until then.
     release(group, id, 0, Released::Extents(from.to_vec()))?;
     Ok(Ok(IndexDone::Done))

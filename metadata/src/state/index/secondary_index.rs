@@ -3,50 +3,53 @@
 //! Invariant: once [`ListStripes`](tenfour_metadata_client::api::IndexCommand::ListStripes) has come through the table, it names exactly the rows that are there. From its
 //! first command on every change of a row changes the index too. Before that there is none: an older replica would not keep it.
 
-use super::Group;
+use super::IndexTxn;
 use crate::state::keys::{self, tag};
 use crate::state::rows;
 use crate::table::{Scan, Space, Table, TableError, TableMut};
-use tenfour_metadata_client::api::index::{Found, IndexDone, IndexReply, STRIPES_MAX, StripeSelector};
+use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX, StripePage, StripeSelector};
 use tenfour_types::{GroupId, StripeId, StripeRow};
 
 /// Stripes of one selector that are looked at first: of many selectors a few each fill a page.
-const EACH_MIN: usize = 16;
+const PER_SELECTOR_MIN: usize = 16;
 
 /// What a row is found by.
 fn selectors_of(row: &StripeRow) -> Vec<StripeSelector> {
-    let away = row.overrides.iter();
-    let away = away.flat_map(|away| {
-        [StripeSelector::AwayFrom(row.group, away.index), StripeSelector::AwayOn(away.target)]
+    let overrides = row.overrides.iter();
+    let overrides = overrides.flat_map(|overrides| {
+        [
+            StripeSelector::OverrideFrom(row.group, overrides.index),
+            StripeSelector::OverrideOn(overrides.target),
+        ]
     });
     let mut selectors: Vec<StripeSelector> =
-        std::iter::once(StripeSelector::Group(row.group)).chain(away).collect();
+        std::iter::once(StripeSelector::Group(row.group)).chain(overrides).collect();
     selectors.sort_unstable();
     selectors.dedup();
     selectors
 }
 
 /// How far the table is listed: up to a stripe, or all of it (`None` within); nothing when that has not begun.
-fn listed(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
-    rows::get(table, Space::State, &keys::state(tag::LISTED))
+fn indexed_upto(table: &dyn Table) -> Result<Option<Option<StripeId>>, TableError> {
+    rows::get(table, Space::State, &keys::state(tag::STRIPE_INDEX_PROGRESS))
 }
 
 /// Whether stripes can be asked for by selector.
-pub fn are_stripes_listed(table: &dyn Table) -> Result<bool, TableError> {
-    Ok(listed(table)? == Some(None))
+pub fn is_stripe_index_complete(table: &dyn Table) -> Result<bool, TableError> {
+    Ok(indexed_upto(table)? == Some(None))
 }
 
 /// Marks a row that is about to be written, or takes the mark of what it was away.
-fn mark(
+fn update_override_mark(
     table: &mut dyn TableMut,
     before: Option<&StripeRow>,
     after: Option<&StripeRow>,
 ) -> Result<(), TableError> {
     let [before, after] = [before, after].map(|row| row.filter(|row| !row.overrides.is_empty()));
     match (before, after) {
-        (_, Some(row)) => rows::put(table, Space::State, keys::away(row.id), &()),
+        (_, Some(row)) => rows::put(table, Space::State, keys::overridden(row.id), &()),
         (Some(row), None) => {
-            table.remove(Space::State, &keys::away(row.id));
+            table.remove(Space::State, &keys::overridden(row.id));
             Ok(())
         }
         (None, None) => Ok(()),
@@ -54,39 +57,39 @@ fn mark(
 }
 
 /// A row is about to be written, changed or removed.
-pub(super) fn note(
+pub(super) fn update(
     table: &mut dyn TableMut,
     before: Option<&StripeRow>,
     after: Option<&StripeRow>,
 ) -> Result<(), TableError> {
-    mark(table, before, after)?;
-    if listed(table)?.is_none() {
+    update_override_mark(table, before, after)?;
+    if indexed_upto(table)?.is_none() {
         return Ok(());
     }
     let [old, new] = [before, after].map(|row| row.map_or_else(Vec::new, selectors_of));
     let Some(stripe) = before.or(after).map(|row| row.id) else { return Ok(()) };
     for selector in old.iter().filter(|selector| !new.contains(selector)) {
-        table.remove(Space::State, &keys::selected(*selector, Some(stripe)));
+        table.remove(Space::State, &keys::stripe_index(*selector, Some(stripe)));
     }
     for selector in new.iter().filter(|selector| !old.contains(selector)) {
-        rows::put(table, Space::State, keys::selected(*selector, Some(stripe)), &())?;
+        rows::put(table, Space::State, keys::stripe_index(*selector, Some(stripe)), &())?;
     }
     Ok(())
 }
 
 /// Lists the next rows of a table that was begun without lists.
-pub(super) fn list_more(group: &mut Group<'_>, most: u32) -> Result<IndexReply, TableError> {
-    let upto = match listed(group.table)? {
+pub(super) fn backfill(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+    let upto = match indexed_upto(group.table)? {
         Some(None) => return Ok(Ok(IndexDone::Done)),
         Some(upto) => upto,
         None => None,
     };
-    let most = (most as usize).clamp(1, STRIPES_MAX);
-    let found = rows::stripes(group.table, upto, most as u32)?;
-    let upto = found.last().map(|row| row.id).filter(|_| found.len() == most);
-    rows::put(group.table, Space::State, keys::state(tag::LISTED), &upto)?;
+    let limit = (limit as usize).clamp(1, STRIPES_MAX);
+    let found = rows::stripes(group.table, upto, limit as u32)?;
+    let upto = found.last().map(|row| row.id).filter(|_| found.len() == limit);
+    rows::put(group.table, Space::State, keys::state(tag::STRIPE_INDEX_PROGRESS), &upto)?;
     for row in &found {
-        note(group.table, None, Some(row))?;
+        update(group.table, None, Some(row))?;
     }
     Ok(Ok(IndexDone::Done))
 }
@@ -96,16 +99,16 @@ pub(super) fn rows_at(
     table: &dyn Table,
     selectors: &[StripeSelector],
     after: Option<StripeId>,
-    most: u32,
-) -> Result<Option<Found<StripeRow>>, TableError> {
-    if !are_stripes_listed(table)? {
+    limit: u32,
+) -> Result<Option<StripePage<StripeRow>>, TableError> {
+    if !is_stripe_index_complete(table)? {
         return Ok(None);
     }
-    let Found { mut found, upto } = between(table, selectors, (after, None), most)?;
+    let StripePage { items: mut found, up_to: upto } = scan_range(table, selectors, (after, None), limit)?;
     found.dedup_by_key(|(stripe, _)| *stripe);
     let row = |(stripe, _): (StripeId, StripeSelector)| rows::get(table, Space::Stripes, &stripe.to_bytes());
     let found: Result<_, TableError> = found.into_iter().map(row).filter_map(Result::transpose).collect();
-    Ok(Some(Found { found: found?, upto }))
+    Ok(Some(StripePage { items: found?, up_to: upto }))
 }
 
 /// The ids of the stripes of some placement groups, without a look at their rows; `None` as long as not all are listed.
@@ -113,66 +116,66 @@ pub(super) fn ids_of(
     table: &dyn Table,
     groups: &[GroupId],
     range: (Option<StripeId>, Option<StripeId>),
-    most: u32,
-) -> Result<Option<Found<(StripeId, GroupId)>>, TableError> {
-    if !are_stripes_listed(table)? {
+    limit: u32,
+) -> Result<Option<StripePage<(StripeId, GroupId)>>, TableError> {
+    if !is_stripe_index_complete(table)? {
         return Ok(None);
     }
     let selectors: Vec<StripeSelector> = groups.iter().copied().map(StripeSelector::Group).collect();
-    let Found { found, upto } = between(table, &selectors, range, most)?;
+    let StripePage { items: found, up_to: upto } = scan_range(table, &selectors, range, limit)?;
     let of_group = |(stripe, selector)| match selector {
         StripeSelector::Group(group) => Some((stripe, group)),
-        StripeSelector::AwayFrom(..) | StripeSelector::AwayOn(_) => None,
+        StripeSelector::OverrideFrom(..) | StripeSelector::OverrideOn(_) => None,
     };
-    Ok(Some(Found { found: found.into_iter().filter_map(of_group).collect(), upto }))
+    Ok(Some(StripePage { items: found.into_iter().filter_map(of_group).collect(), up_to: upto }))
 }
 
 /// What some selectors list after one stripe and up to another, in the order of ids: about `most`.
-fn between(
+fn scan_range(
     table: &dyn Table,
     selectors: &[StripeSelector],
     (after, upto): (Option<StripeId>, Option<StripeId>),
-    most: u32,
-) -> Result<Found<(StripeId, StripeSelector)>, TableError> {
+    limit: u32,
+) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
     let mut selectors = selectors.to_vec();
     selectors.sort_unstable();
     selectors.dedup();
-    let most = (most as usize).clamp(1, STRIPES_MAX);
-    let mut each = (2 * most / selectors.len().max(1)).clamp(EACH_MIN.min(most), most);
+    let limit = (limit as usize).clamp(1, STRIPES_MAX);
+    let mut per_selector = (2 * limit / selectors.len().max(1)).clamp(PER_SELECTOR_MIN.min(limit), limit);
     loop {
-        let mut page = look(table, &selectors, (after, upto), each)?;
+        let mut page = scan_selectors(table, &selectors, (after, upto), per_selector)?;
         // Most of the selectors may find nothing: then a few each are not enough.
-        if page.upto.is_some() && page.found.len() < most / 2 && each < most {
-            each = (4 * each).min(most);
+        if page.up_to.is_some() && page.items.len() < limit / 2 && per_selector < limit {
+            per_selector = (4 * per_selector).min(limit);
             continue;
         }
-        page.found.sort_unstable();
-        if page.found.len() > most
-            && let Some((last, _)) = page.found.get(most - 1).copied()
+        page.items.sort_unstable();
+        if page.items.len() > limit
+            && let Some((last, _)) = page.items.get(limit - 1).copied()
         {
-            page.found.retain(|(stripe, _)| *stripe <= last);
-            page.upto = Some(last);
+            page.items.retain(|(stripe, _)| *stripe <= last);
+            page.up_to = Some(last);
         }
         return Ok(page);
     }
 }
 
 /// The same of at most `each` of a selector: complete up to the first that one was left at.
-fn look(
+fn scan_selectors(
     table: &dyn Table,
     selectors: &[StripeSelector],
     (after, upto): (Option<StripeId>, Option<StripeId>),
-    each: usize,
-) -> Result<Found<(StripeId, StripeSelector)>, TableError> {
+    per_selector: usize,
+) -> Result<StripePage<(StripeId, StripeSelector)>, TableError> {
     let (mut found, mut left_at, mut at): (Vec<(StripeId, StripeSelector)>, _, _) = (Vec::new(), None, 0);
     while let Some(selector) = selectors.get(at).copied() {
-        let mut start = keys::selected(selector, after);
+        let mut start = keys::stripe_index(selector, after);
         if after.is_some() {
             start.push(0);
         }
         let (mut count, mut next) = (0, selectors.len());
         table.scan(Space::State, &start, &mut |key, _| {
-            let Some((of, stripe)) = keys::parse_selected(key) else { return Ok(Scan::Stop) };
+            let Some((of, stripe)) = keys::parse_stripe_index(key) else { return Ok(Scan::Stop) };
             if of != selector {
                 // Selectors without stripes are skipped, however many they are.
                 next = selectors.partition_point(|selector| *selector < of).max(at + 1);
@@ -182,7 +185,7 @@ fn look(
             if left_at.or(upto).is_some_and(|end| stripe > end) {
                 return Ok(Scan::Stop);
             }
-            if count == each {
+            if count == per_selector {
                 left_at = found.last().map(|(stripe, _)| *stripe);
                 return Ok(Scan::Stop);
             }
@@ -193,21 +196,22 @@ fn look(
         at = next;
     }
     found.retain(|(stripe, _)| left_at.is_none_or(|end| *stripe <= end));
-    Ok(Found { found, upto: left_at })
+    Ok(StripePage { items: found, up_to: left_at })
 }
 
 /// Whether the lists name exactly the rows that are there, as far as there are lists.
 #[cfg(any(test, feature = "fuzzing"))]
-pub fn are_lists_true(table: &dyn Table) -> Result<bool, TableError> {
-    let Some(upto) = listed(table)? else { return Ok(true) };
+pub fn is_stripe_index_consistent(table: &dyn Table) -> Result<bool, TableError> {
+    let Some(upto) = indexed_upto(table)? else { return Ok(true) };
     let (mut expected, mut found) = (Vec::new(), Vec::new());
     table.scan(Space::Stripes, &[], &mut |_, value| {
         let row: StripeRow = rows::decode(value)?;
-        expected
-            .extend(selectors_of(&row).into_iter().map(|selector| keys::selected(selector, Some(row.id))));
+        expected.extend(
+            selectors_of(&row).into_iter().map(|selector| keys::stripe_index(selector, Some(row.id))),
+        );
         Ok(Scan::On)
     })?;
-    rows::scan_prefix(table, Space::State, &[tag::SELECTED], &[tag::SELECTED], &mut |key, _| {
+    rows::scan_prefix(table, Space::State, &[tag::STRIPE_INDEX], &[tag::STRIPE_INDEX], &mut |key, _| {
         found.push(key.to_vec());
         Ok(Scan::On)
     })?;

@@ -7,21 +7,21 @@ use serde::{Deserialize, Serialize};
 use tenfour_types::{BucketId, ConfigVersion, MetaGroupId, key_slot};
 
 /// The group of each slot, as this group was fenced to it.
-pub(super) struct Slots {
-    own: MetaGroupId,
+pub(super) struct SlotMap {
+    group: MetaGroupId,
     /// Two bytes each.
     groups: Vec<u8>,
 }
 
-impl Slots {
+impl SlotMap {
     /// `None` where group 0 has not said yet: then all keys are the group's own.
-    pub(super) fn load(table: &dyn Table, own: MetaGroupId) -> Result<Option<Self>, TableError> {
+    pub(super) fn load(table: &dyn Table, group: MetaGroupId) -> Result<Option<Self>, TableError> {
         let groups = table.get(Space::State, &keys::state(tag::SLOTS))?;
-        Ok(groups.map(|groups| Self { own, groups }))
+        Ok(groups.map(|groups| Self { group, groups }))
     }
 
-    pub(super) fn of(own: MetaGroupId, groups: &[MetaGroupId]) -> Self {
-        Self { own, groups: groups.iter().flat_map(|group| group.0.to_be_bytes()).collect() }
+    pub(super) fn new(own: MetaGroupId, groups: &[MetaGroupId]) -> Self {
+        Self { group: own, groups: groups.iter().flat_map(|group| group.0.to_be_bytes()).collect() }
     }
 
     pub(super) fn save(&self, table: &mut dyn crate::table::TableMut) {
@@ -29,43 +29,47 @@ impl Slots {
     }
 
     /// Whether a slot is the group's own.
-    pub(super) fn has(&self, slot: u16) -> bool {
+    pub(super) fn owns(&self, slot: u16) -> bool {
         let at = usize::from(slot) * 2;
-        self.groups.get(at..at + 2) == Some(&self.own.0.to_be_bytes())
+        self.groups.get(at..at + 2) == Some(&self.group.0.to_be_bytes())
     }
 
-    pub(super) fn has_key(&self, bucket: BucketId, key: &str) -> bool {
-        self.has(key_slot(bucket, key))
+    pub(super) fn owns_key(&self, bucket: BucketId, key: &str) -> bool {
+        self.owns(key_slot(bucket, key))
     }
 
     /// The same, of a row among the objects.
-    pub(super) fn has_row(&self, row: &[u8]) -> bool {
-        keys::place_of(row).is_none_or(|(bucket, key)| self.has_key(bucket, &key))
+    pub(super) fn owns_row(&self, row: &[u8]) -> bool {
+        keys::parse_bucket_and_key(row).is_none_or(|(bucket, key)| self.owns_key(bucket, &key))
     }
 
     /// The same, of a row among the uploads.
-    pub(super) fn has_upload(&self, row: &[u8]) -> bool {
+    pub(super) fn owns_upload(&self, row: &[u8]) -> bool {
         let place = keys::bucket_of_upload(row).zip(keys::parse_upload(row));
-        place.is_none_or(|(bucket, (key, _))| self.has_key(bucket, &key))
+        place.is_none_or(|(bucket, (key, _))| self.owns_key(bucket, &key))
     }
 }
 
 /// What tells a group's own rows from others, as long as it has any others since a split.
-pub(super) fn own(table: &dyn Table) -> Result<Option<Slots>, TableError> {
+pub(super) fn ownership_filter(table: &dyn Table) -> Result<Option<SlotMap>, TableError> {
     if table.get(Space::State, &keys::state(tag::TRIM))?.is_none() {
         return Ok(None);
     }
-    Slots::load(table, rows::Head::load(table)?.group)
+    SlotMap::load(table, rows::GroupHead::load(table)?.group)
 }
 
 /// The version of the config since which the groups are those that this one knows; 0 before the first split.
-pub(super) fn grouped(table: &dyn Table) -> Result<ConfigVersion, TableError> {
-    Ok(rows::get(table, Space::State, &keys::state(tag::GROUPED))?.unwrap_or_default())
+pub(super) fn grouping_version(table: &dyn Table) -> Result<ConfigVersion, TableError> {
+    Ok(rows::get(table, Space::State, &keys::state(tag::GROUPING_VERSION))?.unwrap_or_default())
 }
 
 /// Whether a stripe of this name may have a row here: one of the group itself, or of one that it came out of.
-pub(super) fn may_name(table: &dyn Table, own: MetaGroupId, named: MetaGroupId) -> Result<bool, TableError> {
-    Ok(named == own || ancestors(table)?.contains(&named))
+pub(super) fn may_hold_stripes_of(
+    table: &dyn Table,
+    group: MetaGroupId,
+    origin: MetaGroupId,
+) -> Result<bool, TableError> {
+    Ok(origin == group || ancestors(table)?.contains(&origin))
 }
 
 /// The groups that this one came out of.
@@ -75,14 +79,14 @@ pub(super) fn ancestors(table: &dyn Table) -> Result<Vec<MetaGroupId>, TableErro
 
 /// Keys that are about to leave the group.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Leaving {
+pub(super) struct LeavingKeys {
     /// The group whose they will be.
     pub(super) child: MetaGroupId,
     /// Their slots, in order.
     pub(super) slots: Vec<u16>,
 }
 
-impl Leaving {
+impl LeavingKeys {
     pub(super) fn load(table: &dyn Table) -> Result<Option<Self>, TableError> {
         rows::get(table, Space::State, &keys::state(tag::LEAVING))
     }

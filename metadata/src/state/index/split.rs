@@ -7,11 +7,11 @@
 //! either needs it: whoever asks what became of a stripe asks the whole family.
 
 use super::release::release;
-use super::slots::{self, Leaving, Slots};
+use super::slots::{self, LeavingKeys, SlotMap};
 use super::usage::leaving;
-use super::{Group, malformed, stripes};
+use super::{IndexTxn, malformed, stripes};
 use crate::state::keys::{self, tag, upload_tag};
-use crate::state::rows::{self, Head, PastRow, Released, VersionRow};
+use crate::state::rows::{self, GroupHead, Released, ReplacedRow, VersionRow};
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use serde::{Deserialize, Serialize};
 use tenfour_metadata_client::api::index::{IndexDone, IndexReply, STRIPES_MAX};
@@ -19,11 +19,11 @@ use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, MetaGroupId};
 
 /// An object in no more extents than these gives them back at once; a larger one bit by bit, as any that was replaced.
-const EXTENTS_AT_ONCE: usize = 4;
+const INLINE_RELEASE_EXTENTS_MAX: usize = 4;
 
 /// How far the rows of others' keys are removed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-enum Trim {
+enum TrimProgress {
     /// Versions up to this row, and no uploads.
     Versions(Vec<u8>),
     /// All versions, and the uploads up to this row.
@@ -32,7 +32,7 @@ enum Trim {
 
 /// Some of a group's keys are to leave: what buckets hold of them is counted.
 pub(super) fn begin(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     parent: MetaGroupId,
     child: MetaGroupId,
     slots: &[u16],
@@ -40,38 +40,38 @@ pub(super) fn begin(
     if parent != group.head.group {
         return Ok(());
     }
-    let leaving = Leaving { child, slots: slots.to_vec() };
+    let leaving = LeavingKeys { child, slots: slots.to_vec() };
     rows::put(group.table, Space::State, keys::state(tag::LEAVING), &leaving)?;
     leaving::begin(group.table)
 }
 
 /// They stay.
-pub(super) fn cancel(group: &mut Group<'_>, parent: MetaGroupId) -> Result<(), TableError> {
+pub(super) fn cancel(group: &mut IndexTxn<'_>, parent: MetaGroupId) -> Result<(), TableError> {
     if parent != group.head.group {
         return Ok(());
     }
     group.table.remove(Space::State, &keys::state(tag::LEAVING));
-    leaving::forget(group.table)
+    leaving::clear(group.table)
 }
 
 /// The slots are dealt anew: what is no longer this group's is refused from here on.
 pub(super) fn divide(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     child: MetaGroupId,
-    dealt: &[MetaGroupId],
+    assignment: &[MetaGroupId],
     since: ConfigVersion,
 ) -> Result<(), TableError> {
-    let own = group.head.group;
-    let (before, after) = (Slots::load(group.table, own)?, Slots::of(own, dealt));
-    let had = |slot| before.as_ref().is_none_or(|before| before.has(slot));
-    let changed: Vec<u16> = (0..KEY_SLOTS).filter(|slot| had(*slot) != after.has(*slot)).collect();
+    let this_group = group.head.group;
+    let (before, after) = (SlotMap::load(group.table, this_group)?, SlotMap::new(this_group, assignment));
+    let had = |slot| before.as_ref().is_none_or(|before| before.owns(slot));
+    let changed: Vec<u16> = (0..KEY_SLOTS).filter(|slot| had(*slot) != after.owns(*slot)).collect();
     after.save(group.table);
-    rows::put(group.table, Space::State, keys::state(tag::GROUPED), &since)?;
+    rows::put(group.table, Space::State, keys::state(tag::GROUPING_VERSION), &since)?;
     group.head.config = group.head.config.max(since);
     if changed.is_empty() {
         return Ok(());
     }
-    let is_as_announced = Leaving::load(group.table)?
+    let is_as_announced = LeavingKeys::load(group.table)?
         .is_some_and(|leaving| leaving.child == child && leaving.slots == changed)
         && super::usage::is_usage_counted(group.table)?
         && leaving::is_counted(group.table)?;
@@ -81,24 +81,24 @@ pub(super) fn divide(
         leaving::recount(group.table)?;
     }
     group.table.remove(Space::State, &keys::state(tag::LEAVING));
-    rows::put(group.table, Space::State, keys::state(tag::TRIM), &Trim::Versions(Vec::new()))?;
+    rows::put(group.table, Space::State, keys::state(tag::TRIM), &TrimProgress::Versions(Vec::new()))?;
     rows::put(group.table, Space::State, keys::split_at(child), &group.at_index)
 }
 
 /// Makes the tables of a group, as they were when another one came out of it, that one's. Every replica does it by itself, with the same result; done already, it
 /// changes nothing.
 pub fn split_off(table: &mut dyn TableMut, child: MetaGroupId) -> Result<(), TableError> {
-    let head = Head::load(table)?;
+    let head = GroupHead::load(table)?;
     if head.group == child {
         return Ok(());
     }
     let mut ancestors = slots::ancestors(table)?;
     ancestors.push(head.group);
     rows::put(table, Space::State, keys::state(tag::ANCESTORS), &ancestors)?;
-    Head { group: child, ..head }.save(table)?;
+    GroupHead { group: child, ..head }.save(table)?;
     leaving::take_over(table)?;
     // What waits to be told is told by the parent.
-    super::events::forget_all(table)
+    super::events::clear(table)
 }
 
 /// At which log index a group came out of this one, if it has.
@@ -107,41 +107,42 @@ pub fn split_at(table: &dyn Table, child: MetaGroupId) -> Result<Option<u64>, Ta
 }
 
 /// Whether a stripe that is named by a group may have a row in these tables.
-pub fn may_name(table: &dyn Table, named: MetaGroupId) -> Result<bool, TableError> {
-    slots::may_name(table, Head::load(table)?.group, named)
+pub fn may_hold_stripes_of(table: &dyn Table, origin: MetaGroupId) -> Result<bool, TableError> {
+    slots::may_hold_stripes_of(table, GroupHead::load(table)?.group, origin)
 }
 
 /// Whose tables these are.
 pub fn group_of_tables(table: &dyn Table) -> Result<MetaGroupId, TableError> {
-    Ok(Head::load(table)?.group)
+    Ok(GroupHead::load(table)?.group)
 }
 
 /// Whether all is known of the keys that leave for this group.
 pub fn is_leaving_counted(table: &dyn Table, child: MetaGroupId) -> Result<bool, TableError> {
-    let leaves = Leaving::load(table)?.is_some_and(|leaving| leaving.child == child);
+    let leaves = LeavingKeys::load(table)?.is_some_and(|leaving| leaving.child == child);
     Ok(leaves && leaving::is_counted(table)?)
 }
 
 /// Whether the group knows this division, and has none but its own rows.
 pub fn is_trimmed(table: &dyn Table, since: ConfigVersion) -> Result<bool, TableError> {
-    Ok(slots::grouped(table)? >= since && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())
+    Ok(slots::grouping_version(table)? >= since
+        && table.get(Space::State, &keys::state(tag::TRIM))?.is_none())
 }
 
 /// Removes the next rows of keys that are another group's. Nobody reads them any more: what is left of them is there.
-pub(super) fn trim(group: &mut Group<'_>, most: u32) -> Result<IndexReply, TableError> {
-    let most = (most as usize).clamp(1, STRIPES_MAX);
-    let at: Option<Trim> = rows::get(group.table, Space::State, &keys::state(tag::TRIM))?;
-    let own = slots::own(group.table)?;
-    let (Some(at), Some(own)) = (at, own) else { return Ok(Ok(IndexDone::Done)) };
+pub(super) fn trim(group: &mut IndexTxn<'_>, limit: u32) -> Result<IndexReply, TableError> {
+    let limit = (limit as usize).clamp(1, STRIPES_MAX);
+    let at: Option<TrimProgress> = rows::get(group.table, Space::State, &keys::state(tag::TRIM))?;
+    let owned_slots = slots::ownership_filter(group.table)?;
+    let (Some(at), Some(owned_slots)) = (at, owned_slots) else { return Ok(Ok(IndexDone::Done)) };
     let next = match at {
-        Trim::Versions(upto) => trim_versions(group, &own, &upto, most)?,
-        Trim::Uploads(upto) => trim_uploads(group, &own, &upto, most)?,
+        TrimProgress::Versions(upto) => trim_versions(group, &owned_slots, &upto, limit)?,
+        TrimProgress::Uploads(upto) => trim_uploads(group, &owned_slots, &upto, limit)?,
     };
     match next {
         Some(next) => rows::put(group.table, Space::State, keys::state(tag::TRIM), &next)?,
         None => {
             group.table.remove(Space::State, &keys::state(tag::TRIM));
-            leaving::forget(group.table)?;
+            leaving::clear(group.table)?;
         }
     }
     Ok(Ok(IndexDone::Done))
@@ -151,22 +152,22 @@ pub(super) fn trim(group: &mut Group<'_>, most: u32) -> Result<IndexReply, Table
 type Row = (Vec<u8>, Vec<u8>);
 
 /// The next rows behind one, those that are no longer the group's, and the last that was looked at if there are more.
-fn foreign(
+fn foreign_rows(
     table: &dyn Table,
     space: Space,
     (prefix, upto): (&[u8], &[u8]),
-    most: usize,
-    is_own: impl Fn(&[u8]) -> bool,
+    limit: usize,
+    is_owned: impl Fn(&[u8]) -> bool,
 ) -> Result<(Vec<Row>, Option<Vec<u8>>), TableError> {
     let start = if upto.is_empty() { prefix.to_vec() } else { [upto, &[0]].concat() };
     let (mut found, mut last, mut count, mut more) = (Vec::new(), None, 0, false);
     rows::scan_prefix(table, space, prefix, &start, &mut |key, value| {
-        more = count == most;
+        more = count == limit;
         if more {
             return Ok(Scan::Stop);
         }
         (count, last) = (count + 1, Some(key.to_vec()));
-        if !is_own(key) {
+        if !is_owned(key) {
             found.push((key.to_vec(), value.to_vec()));
         }
         Ok(Scan::On)
@@ -175,12 +176,13 @@ fn foreign(
 }
 
 fn trim_versions(
-    group: &mut Group<'_>,
-    own: &Slots,
+    group: &mut IndexTxn<'_>,
+    owned_slots: &SlotMap,
     upto: &[u8],
-    most: usize,
-) -> Result<Option<Trim>, TableError> {
-    let (found, last) = foreign(group.table, Space::Objects, (&[], upto), most, |key| own.has_row(key))?;
+    limit: usize,
+) -> Result<Option<TrimProgress>, TableError> {
+    let (found, last) =
+        foreign_rows(group.table, Space::Objects, (&[], upto), limit, |key| owned_slots.owns_row(key))?;
     for (at, value) in found {
         group.table.remove(Space::Objects, &at);
         // The others say which version is null.
@@ -190,42 +192,43 @@ fn trim_versions(
             continue;
         }
         if let Body::Extents(extents) = &manifest.body
-            && extents.len() <= EXTENTS_AT_ONCE
+            && extents.len() <= INLINE_RELEASE_EXTENTS_MAX
         {
             for extent in extents {
-                stripes::credit(group.table, extent)?;
+                stripes::release_extent(group.table, extent)?;
             }
             continue;
         }
         let version = manifest.version;
-        let past = PastRow { replaced_at: group.at_index, bucket, key, manifest };
+        let past = ReplacedRow { replaced_at: group.at_index, bucket, key, manifest };
         rows::put(group.table, Space::Past, keys::command(version), &past)?;
         release(group, version, 0, Released::Version(version))?;
     }
-    Ok(Some(last.map_or(Trim::Uploads(Vec::new()), Trim::Versions)))
+    Ok(Some(last.map_or(TrimProgress::Uploads(Vec::new()), TrimProgress::Versions)))
 }
 
 fn trim_uploads(
-    group: &mut Group<'_>,
-    own: &Slots,
+    group: &mut IndexTxn<'_>,
+    owned_slots: &SlotMap,
     upto: &[u8],
-    most: usize,
-) -> Result<Option<Trim>, TableError> {
+    limit: usize,
+) -> Result<Option<TrimProgress>, TableError> {
     let within = (&[upload_tag::OPEN][..], upto);
-    let (found, last) = foreign(group.table, Space::Uploads, within, most, |key| own.has_upload(key))?;
+    let (found, last) =
+        foreign_rows(group.table, Space::Uploads, within, limit, |key| owned_slots.owns_upload(key))?;
     for (at, _) in found {
         group.table.remove(Space::Uploads, &at);
         if let Some((_, upload)) = keys::parse_upload(&at) {
             release(group, upload.0, 0, Released::Upload(upload))?;
         }
     }
-    Ok(last.map(Trim::Uploads))
+    Ok(last.map(TrimProgress::Uploads))
 }
 
 /// A fence with slots that are none.
 pub(super) fn check_slots(
     slots: &[MetaGroupId],
-) -> Result<(), tenfour_metadata_client::api::index::IndexRefusal> {
+) -> Result<(), tenfour_metadata_client::api::index::IndexRejection> {
     if slots.len() == usize::from(KEY_SLOTS) {
         Ok(())
     } else {

@@ -9,12 +9,12 @@
 //! moves of each epoch; those of the last `MOVE_EPOCHS_MAX` epochs that had any are kept, and what is older is refused. So is a commit with
 //! a shard on a target that was emptied and closed since: it may leave the cluster at any moment.
 
-use super::{Group, malformed, refuse, secondary_index, slots};
+use super::{IndexTxn, malformed, reject, secondary_index, slots};
 use crate::state::keys;
-use crate::state::rows::{self, Head, LeaseRow};
+use crate::state::rows::{self, GroupHead, LeaseRow};
 use crate::table::{Scan, Space, Table, TableError, TableMut};
 use std::collections::BTreeMap;
-use tenfour_metadata_client::api::index::IndexRefusal;
+use tenfour_metadata_client::api::index::IndexRejection;
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
 use tenfour_types::{CommandId, Epoch, Extent, GroupId, Override, ShardIndex, StripeId, StripeRow, TargetId};
@@ -30,7 +30,7 @@ struct AdmittedRow {
 impl Admitted {
     pub(super) fn write(&self, table: &mut dyn TableMut) -> Result<(), TableError> {
         for AdmittedRow { row, is_known } in &self.0 {
-            secondary_index::note(table, is_known.then_some(row), Some(row))?;
+            secondary_index::update(table, is_known.then_some(row), Some(row))?;
             rows::put(table, Space::Stripes, row.id.to_bytes().to_vec(), row)?;
         }
         Ok(())
@@ -39,29 +39,29 @@ impl Admitted {
 
 /// Checks what a commit says of its stripes; `size` is what its extents have to add up to.
 pub(super) fn check(
-    group: &Group<'_>,
+    group: &IndexTxn<'_>,
     id: CommandId,
     lease: &LeaseRow,
     size: u64,
     extents: &[Extent],
     stripes: &[StripeRow],
-) -> Result<Result<Admitted, IndexRefusal>, TableError> {
-    let mut named: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
+) -> Result<Result<Admitted, IndexRejection>, TableError> {
+    let mut referenced: BTreeMap<StripeId, (&StripeRow, u64)> = BTreeMap::new();
     for row in stripes {
         let data_bytes = 1..=STRIPE_DATA_BYTES_MAX as u32;
-        if !slots::may_name(group.table, group.head.group, row.id.meta_group)?
+        if !slots::may_hold_stripes_of(group.table, group.head.group, row.id.meta_group)?
             || row.id.lease != id.lease
             || !data_bytes.contains(&row.data_bytes)
         {
             return Ok(Err(malformed("a stripe of another group or lease, or of no length")));
         }
-        if named.insert(row.id, (row, 0)).is_some() {
+        if referenced.insert(row.id, (row, 0)).is_some() {
             return Ok(Err(malformed("a stripe twice")));
         }
     }
     let mut total = 0u64;
     for extent in extents {
-        let Some((row, live)) = named.get_mut(&extent.stripe) else {
+        let Some((row, live)) = referenced.get_mut(&extent.stripe) else {
             return Ok(Err(malformed("an extent of a stripe that the command does not bring")));
         };
         let end = u64::from(extent.offset) + u64::from(extent.bytes);
@@ -74,20 +74,20 @@ pub(super) fn check(
     if total != size {
         return Ok(Err(malformed("extents that do not add up to the size")));
     }
-    let mut admitted = Vec::with_capacity(named.len());
-    for (row, live) in named.into_values() {
-        admitted.push(refuse!(admit(group, lease, row, live)?));
+    let mut admitted = Vec::with_capacity(referenced.len());
+    for (row, live) in referenced.into_values() {
+        admitted.push(reject!(admit(group, lease, row, live)?));
     }
     Ok(Ok(Admitted(admitted)))
 }
 
 /// The row as it will be in the table.
 fn admit(
-    group: &Group<'_>,
+    group: &IndexTxn<'_>,
     lease: &LeaseRow,
     sent: &StripeRow,
     live: u64,
-) -> Result<Result<AdmittedRow, IndexRefusal>, TableError> {
+) -> Result<Result<AdmittedRow, IndexRejection>, TableError> {
     let known: Option<StripeRow> = rows::get(group.table, Space::Stripes, &sent.id.to_bytes())?;
     let live = known.as_ref().map_or(0, |row| u64::from(row.live_bytes)).saturating_add(live);
     let Ok(live_bytes) = u32::try_from(live) else {
@@ -109,21 +109,21 @@ fn admit(
         return Ok(Err(malformed("a stripe that was given up")));
     }
     if sent.epoch < group.head.moves_since {
-        return Ok(Err(IndexRefusal::StaleEpoch { oldest: group.head.moves_since }));
+        return Ok(Err(IndexRejection::StaleEpoch { oldest: group.head.moves_since }));
     }
     let mut row = StripeRow { live_bytes, ..sent.clone() };
     if row.epoch < group.head.moves_until && !is_planted(Bug::NoEpochCheck) {
         let late = moved_since(group.table, &group.head, row.group, row.epoch)?;
         row.overrides.extend(
             late.into_iter()
-                .filter(|(index, _)| sent.override_of(*index).is_none())
+                .filter(|(index, _)| sent.override_for(*index).is_none())
                 .map(|(index, target)| Override { index, target }),
         );
         row.overrides.sort_by_key(|entry| entry.index);
     }
     for entry in &row.overrides {
         if group.table.get(Space::State, &keys::closed_target(entry.target))?.is_some() {
-            return Ok(Err(IndexRefusal::StaleEpoch { oldest: group.head.epoch }));
+            return Ok(Err(IndexRejection::StaleEpoch { oldest: group.head.epoch }));
         }
     }
     Ok(Ok(AdmittedRow { row, is_known: false }))
@@ -132,7 +132,7 @@ fn admit(
 /// The slots of a placement group that have another target now than they had at `epoch`, with the one they had.
 pub(super) fn moved_since(
     table: &dyn Table,
-    head: &Head,
+    head: &GroupHead,
     group: GroupId,
     epoch: Epoch,
 ) -> Result<BTreeMap<ShardIndex, TargetId>, TableError> {
@@ -166,7 +166,7 @@ pub(super) fn moved_since(
 /// Takes back what an extent held; the row goes with its last byte.
 ///
 /// A row that is missing is not an error here: every replica would stop at the same entry, for ever, over a counter.
-pub(super) fn credit(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
+pub(super) fn release_extent(table: &mut dyn TableMut, extent: &Extent) -> Result<(), TableError> {
     let key = extent.stripe.to_bytes();
     let Some(mut row): Option<StripeRow> = rows::get(table, Space::Stripes, &key)? else { return Ok(()) };
     row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
@@ -174,7 +174,7 @@ pub(super) fn credit(table: &mut dyn TableMut, extent: &Extent) -> Result<(), Ta
         row.live_bytes = row.live_bytes.saturating_sub(extent.bytes);
     }
     if row.live_bytes == 0 {
-        secondary_index::note(table, Some(&row), None)?;
+        secondary_index::update(table, Some(&row), None)?;
         table.remove(Space::Stripes, &key);
         return Ok(());
     }

@@ -9,13 +9,14 @@
 use super::conditions::satisfies;
 use super::events;
 use super::release::release;
-use super::usage::{self, Row};
-use super::{Group, check_place, refuse};
+use super::usage::{self, UsageRow};
+use super::{IndexTxn, check_bucket_and_key, reject};
 use crate::state::keys::{self, tag};
-use crate::state::rows::{self, ManifestHead, PastRow, Released, VersionRow};
+use crate::state::rows::{self, ManifestHead, Released, ReplacedRow, VersionRow};
 use crate::table::{Scan, Space, Table, TableError};
 use tenfour_metadata_client::api::index::{
-    AttributeChange, Conditions, EventKind, IndexDone, IndexRefusal, IndexReply, NewVersion, Notice, Usage,
+    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection, IndexReply,
+    NewVersion, Usage,
 };
 use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{
@@ -24,7 +25,7 @@ use tenfour_types::{
 };
 
 /// A bucket and a key in it.
-type Place<'a> = (BucketId, &'a ObjectKey);
+type ObjectPath<'a> = (BucketId, &'a ObjectKey);
 
 impl VersionRow {
     fn usage(&self) -> Usage {
@@ -32,17 +33,17 @@ impl VersionRow {
     }
 
     /// The key of its row.
-    pub(super) fn key_at(&self, (bucket, key): Place<'_>, is_current: bool) -> Vec<u8> {
+    pub(super) fn key_at(&self, (bucket, key): ObjectPath<'_>, is_current: bool) -> Vec<u8> {
         if is_current {
             keys::object(bucket, key.as_str())
         } else {
-            keys::kept(bucket, key.as_str(), self.attributes.id)
+            keys::noncurrent(bucket, key.as_str(), self.attributes.id)
         }
     }
 }
 
 /// A version, and where it is.
-pub(super) struct Found {
+pub(super) struct FoundVersion {
     pub(super) row: VersionRow,
     pub(super) is_current: bool,
 }
@@ -50,31 +51,34 @@ pub(super) struct Found {
 /// A version of a key; without one the newest, which may be a marker.
 pub(super) fn find(
     table: &dyn Table,
-    place: Place<'_>,
+    object: ObjectPath<'_>,
     version: Option<VersionRef>,
-) -> Result<Option<Found>, TableError> {
-    let (bucket, key) = (place.0, place.1.as_str());
+) -> Result<Option<FoundVersion>, TableError> {
+    let (bucket, key) = (object.0, object.1.as_str());
     let current = VersionRow::get(table, &keys::object(bucket, key))?;
-    let is_wanted = |id: VersionId| match version {
+    let is_requested = |id: VersionId| match version {
         None => true,
         Some(VersionRef::Null) => id.is_null(),
-        Some(VersionRef::Id(wanted)) => id == wanted,
+        Some(VersionRef::Id(requested)) => id == requested,
     };
-    if let Some(row) = current.filter(|row| is_wanted(row.attributes.id)) {
-        return Ok(Some(Found { row, is_current: true }));
+    if let Some(row) = current.filter(|row| is_requested(row.attributes.id)) {
+        return Ok(Some(FoundVersion { row, is_current: true }));
     }
     let id = match version {
-        None => newest_kept(table, place)?,
+        None => newest_noncurrent(table, object)?,
         Some(VersionRef::Null) => rows::get(table, Space::Objects, &keys::null_version(bucket, key))?,
         Some(VersionRef::Id(id)) => Some(id),
     };
     let Some(id) = id else { return Ok(None) };
-    let kept = VersionRow::get(table, &keys::kept(bucket, key, id))?;
-    Ok(kept.map(|row| Found { row, is_current: false }))
+    let noncurrent = VersionRow::get(table, &keys::noncurrent(bucket, key, id))?;
+    Ok(noncurrent.map(|row| FoundVersion { row, is_current: false }))
 }
 
-fn newest_kept(table: &dyn Table, (bucket, key): Place<'_>) -> Result<Option<VersionId>, TableError> {
-    let (prefix, mut newest) = (keys::kept_of_key(bucket, key.as_str()), None);
+fn newest_noncurrent(
+    table: &dyn Table,
+    (bucket, key): ObjectPath<'_>,
+) -> Result<Option<VersionId>, TableError> {
+    let (prefix, mut newest) = (keys::noncurrent_of_key(bucket, key.as_str()), None);
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, value| {
         newest = Some(VersionRow::decode_head(value)?.0.id);
         Ok(Scan::Stop)
@@ -88,97 +92,97 @@ pub(super) fn time(table: &dyn Table) -> Result<u64, TableError> {
 }
 
 /// What a new version finds at its key.
-pub(super) struct Before {
-    newest: Option<Found>,
+pub(super) struct PriorVersions {
+    newest: Option<FoundVersion>,
     /// The null version, where that makes way and is not the newest.
-    null: Option<Found>,
-    goes: Usage,
+    null: Option<FoundVersion>,
+    displaced: Usage,
 }
 
-impl Before {
+impl PriorVersions {
     /// What makes way for the new version.
-    pub(super) fn goes(&self) -> Usage {
-        self.goes
+    pub(super) fn displaced(&self) -> Usage {
+        self.displaced
     }
 }
 
 /// What is there before a new version comes. Refused when that would take the place of one that is locked.
-pub(super) fn before(
-    group: &Group<'_>,
-    place: Place<'_>,
+pub(super) fn prior_versions(
+    group: &IndexTxn<'_>,
+    object: ObjectPath<'_>,
     versioning: Versioning,
-) -> Result<Result<Before, IndexRefusal>, TableError> {
-    let newest = find(group.table, place, None)?;
+) -> Result<Result<PriorVersions, IndexRejection>, TableError> {
+    let newest = find(group.table, object, None)?;
     if versioning == Versioning::Enabled {
-        return Ok(Ok(Before { newest, null: None, goes: Usage::default() }));
+        return Ok(Ok(PriorVersions { newest, null: None, displaced: Usage::default() }));
     }
     let is_newest_null = newest.as_ref().is_none_or(|found| found.row.attributes.id.is_null());
-    let null = if is_newest_null { None } else { find(group.table, place, Some(VersionRef::Null))? };
-    let goes = if is_newest_null { newest.as_ref() } else { null.as_ref() };
-    if let Some(found) = goes {
-        refuse!(check_lock(group, &found.row.attributes, false)?);
+    let null = if is_newest_null { None } else { find(group.table, object, Some(VersionRef::Null))? };
+    let displaced = if is_newest_null { newest.as_ref() } else { null.as_ref() };
+    if let Some(found) = displaced {
+        reject!(check_lock(group, &found.row.attributes, false)?);
     }
-    let goes = goes.map_or(Usage::default(), |found| found.row.usage());
-    Ok(Ok(Before { newest, null, goes }))
+    let displaced = displaced.map_or(Usage::default(), |found| found.row.usage());
+    Ok(Ok(PriorVersions { newest, null, displaced }))
 }
 
 /// Makes a manifest the current object, and notes the event.
 pub(super) fn add_object(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: Place<'_>,
-    before: Before,
+    object: ObjectPath<'_>,
+    prior: PriorVersions,
     new: &NewVersion,
     manifest: &Manifest,
 ) -> Result<VersionId, TableError> {
     let row = VersionRow { attributes: new.attributes.clone(), manifest: manifest.clone() };
-    let version = add(group, id, place, before, new, row, false)?;
-    if let Some(notice) = &new.notice {
+    let version = add(group, id, object, prior, new, row, false)?;
+    if let Some(notification) = &new.notification {
         let attributes = Attributes { id: version, ..Attributes::default() };
-        events::note(group, notice.clone(), place, &attributes, manifest)?;
+        events::enqueue(group, notification.clone(), object, &attributes, manifest)?;
     }
     Ok(version)
 }
 
 /// Makes an object, or a marker, the newest version of its key. The one before is kept, or let go, as the bucket wants it.
 fn add(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: Place<'_>,
-    before: Before,
+    object: ObjectPath<'_>,
+    prior: PriorVersions,
     new: &NewVersion,
     row: VersionRow,
     is_marker: bool,
 ) -> Result<VersionId, TableError> {
     let keeps = new.versioning == Versioning::Enabled;
-    let order = before.newest.as_ref().map_or(0, |newest| newest.row.attributes.id.order.saturating_add(1));
+    let order = prior.newest.as_ref().map_or(0, |newest| newest.row.attributes.id.order.saturating_add(1));
     let nonce = if keeps { new.nonce.max(1) } else { 0 };
     let version = VersionId { order: order.max(group.at_index), nonce };
 
-    if let Some(null) = before.null {
-        take(group, id, place, null)?;
+    if let Some(null) = prior.null {
+        unlink(group, id, object, null)?;
     }
-    match before.newest {
-        Some(newest) if !keeps && newest.row.attributes.id.is_null() => take(group, id, place, newest)?,
-        Some(Found { row: newest, is_current }) => {
+    match prior.newest {
+        Some(newest) if !keeps && newest.row.attributes.id.is_null() => unlink(group, id, object, newest)?,
+        Some(FoundVersion { row: newest, is_current }) => {
             if is_current {
-                let [from, to] = [true, false].map(|is_current| newest.key_at(place, is_current));
-                usage::moved(group.table, place.0, [&from, &to], newest.manifest.size)?;
+                let [from, to] = [true, false].map(|is_current| newest.key_at(object, is_current));
+                usage::record_move(group.table, object.0, [&from, &to], newest.manifest.size)?;
                 group.table.remove(Space::Objects, &from);
             }
             let attributes = Attributes { replaced_ms: row.manifest.modified_ms, ..newest.attributes };
-            keep(group, place, &VersionRow { attributes, ..newest })?;
+            put_noncurrent(group, object, &VersionRow { attributes, ..newest })?;
         }
         None => {}
     }
     let attributes = Attributes { id: version, is_marker, replaced_ms: 0, ..row.attributes };
     let row = VersionRow { attributes, ..row };
-    let at = row.key_at(place, !is_marker);
-    usage::note(group.table, place.0, Row::Version(&at), Usage::default(), row.usage())?;
+    let at = row.key_at(object, !is_marker);
+    usage::record_change(group.table, object.0, UsageRow::Version(&at), Usage::default(), row.usage())?;
     if !is_marker {
         row.put(group.table, at)?;
     } else if !is_planted(Bug::MarkerLost) {
-        keep(group, place, &row)?;
+        put_noncurrent(group, object, &row)?;
     }
     Ok(version)
 }
@@ -186,66 +190,72 @@ fn add(
 /// Deletes the object, or one version for ever.
 #[allow(clippy::too_many_arguments)] // The command, and where it is run.
 pub(super) fn delete(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: Place<'_>,
+    object: ObjectPath<'_>,
     version: Option<VersionRef>,
     conditions: &Conditions,
     marker: &NewVersion,
     deleted_ms: u64,
     bypass: bool,
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
+    reject!(check_bucket_and_key(group, object)?);
     // Who names no version means the current object.
-    let found = find(group.table, place, version)?.filter(|found| version.is_some() || found.is_current);
-    refuse!(check_conditions(group, place, conditions, found.as_ref())?);
+    let found = find(group.table, object, version)?.filter(|found| version.is_some() || found.is_current);
+    reject!(check_conditions(group, object, conditions, found.as_ref())?);
 
     let is_for_ever = version.is_some() || marker.versioning == Versioning::Off;
-    let gone = if is_for_ever {
+    let removed = if is_for_ever {
         let Some(found) = found else {
             return Ok(Ok(IndexDone::VersionDeleted { id: None, is_marker: false }));
         };
-        refuse!(check_lock(group, &found.row.attributes, bypass)?);
+        reject!(check_lock(group, &found.row.attributes, bypass)?);
         let attributes = &found.row.attributes;
-        let told = (attributes.id, attributes.is_marker);
-        if let Some(notice) = &marker.notice {
-            events::note(group, notice.clone(), place, attributes, &found.row.manifest)?;
+        let reported = (attributes.id, attributes.is_marker);
+        if let Some(notification) = &marker.notification {
+            events::enqueue(group, notification.clone(), object, attributes, &found.row.manifest)?;
         }
-        remove(group, id, place, found)?;
-        told
+        remove(group, id, object, found)?;
+        reported
     } else {
-        let before = refuse!(before(group, place, marker.versioning)?);
+        let before = reject!(prior_versions(group, object, marker.versioning)?);
         let manifest = marker_manifest(id, deleted_ms);
         let row = VersionRow { attributes: Attributes::default(), manifest: manifest.clone() };
-        let version = add(group, id, place, before, marker, row, true)?;
-        if let Some(notice) = &marker.notice {
-            let kind = match notice.kind {
+        let version = add(group, id, object, before, marker, row, true)?;
+        if let Some(notification) = &marker.notification {
+            let kind = match notification.kind {
                 EventKind::Expired => EventKind::ExpiredMarkerCreated,
                 _ => EventKind::MarkerCreated,
             };
             let attributes = Attributes { id: version, is_marker: true, ..Attributes::default() };
-            events::note(group, Notice { kind, ..notice.clone() }, place, &attributes, &manifest)?;
+            events::enqueue(
+                group,
+                EventNotification { kind, ..notification.clone() },
+                object,
+                &attributes,
+                &manifest,
+            )?;
         }
         (version, true)
     };
-    Ok(Ok(IndexDone::VersionDeleted { id: Some(gone.0), is_marker: gone.1 }))
+    Ok(Ok(IndexDone::VersionDeleted { id: Some(removed.0), is_marker: removed.1 }))
 }
 
 /// Changes what belongs to a version beside its bytes.
 pub(super) fn change(
-    group: &mut Group<'_>,
-    place: Place<'_>,
+    group: &mut IndexTxn<'_>,
+    object: ObjectPath<'_>,
     version: Option<VersionRef>,
     change: &AttributeChange,
-    notice: Option<&Notice>,
+    notification: Option<&EventNotification>,
 ) -> Result<IndexReply, TableError> {
-    refuse!(check_place(group, place)?);
-    let missing = if version.is_some() { IndexRefusal::NoSuchVersion } else { IndexRefusal::NoSuchKey };
-    let Some(Found { mut row, is_current }) = find(group.table, place, version)? else {
+    reject!(check_bucket_and_key(group, object)?);
+    let missing = if version.is_some() { IndexRejection::NoSuchVersion } else { IndexRejection::NoSuchKey };
+    let Some(FoundVersion { mut row, is_current }) = find(group.table, object, version)? else {
         return Ok(Err(missing));
     };
     if row.attributes.is_marker {
-        return Ok(Err(if version.is_some() { IndexRefusal::IsMarker } else { missing }));
+        return Ok(Err(if version.is_some() { IndexRejection::IsMarker } else { missing }));
     }
     match change {
         AttributeChange::Tags(tags) => row.attributes.tags.clone_from(tags),
@@ -257,16 +267,16 @@ pub(super) fn change(
             (row.attributes.legal_hold, row.attributes.hold_was_set) = (*is_held, true);
         }
         AttributeChange::Retention { retention, bypass_governance } => {
-            if !row.attributes.may_become(*retention, time(group.table)?, *bypass_governance) {
-                return Ok(Err(IndexRefusal::Locked));
+            if !row.attributes.can_change_retention(*retention, time(group.table)?, *bypass_governance) {
+                return Ok(Err(IndexRejection::Locked));
             }
             row.attributes.retention = *retention;
         }
     }
     let id = row.attributes.id;
-    row.put(group.table, row.key_at(place, is_current))?;
-    if let Some(notice) = notice {
-        events::note(group, notice.clone(), place, &row.attributes, &row.manifest)?;
+    row.put(group.table, row.key_at(object, is_current))?;
+    if let Some(notification) = notification {
+        events::enqueue(group, notification.clone(), object, &row.attributes, &row.manifest)?;
     }
     Ok(Ok(IndexDone::Version(id)))
 }
@@ -284,28 +294,28 @@ fn marker_manifest(id: CommandId, modified_ms: u64) -> Manifest {
 }
 
 fn check_conditions(
-    group: &Group<'_>,
-    place: Place<'_>,
+    group: &IndexTxn<'_>,
+    object: ObjectPath<'_>,
     conditions: &Conditions,
-    found: Option<&Found>,
-) -> Result<Result<(), IndexRefusal>, TableError> {
-    let head = found.map(|found| ManifestHead::of(&found.row.manifest));
-    refuse!(satisfies(head.as_ref(), &conditions.object));
-    let is = |wanted: Option<u64>, is: fn(&Manifest) -> u64| {
+    found: Option<&FoundVersion>,
+) -> Result<Result<(), IndexRejection>, TableError> {
+    let head = found.map(|found| ManifestHead::from_manifest(&found.row.manifest));
+    reject!(satisfies(head.as_ref(), &conditions.object));
+    let is = |requested: Option<u64>, is: fn(&Manifest) -> u64| {
         // Of what is not there they hold, as S3 has it.
-        wanted.is_none_or(|wanted| found.is_none_or(|found| is(&found.row.manifest) == wanted))
+        requested.is_none_or(|requested| found.is_none_or(|found| is(&found.row.manifest) == requested))
     };
     let has = |tags: &Vec<_>| found.is_none_or(|found| found.row.attributes.tags == *tags);
     let holds = is(conditions.size, |manifest| manifest.size)
         && conditions.tags.as_ref().is_none_or(has)
         && is(conditions.modified_s, |manifest| manifest.modified_ms / 1000)
-        && (!conditions.is_alone || is_alone(group.table, place)?)
-        && (!conditions.is_replaced || is_replaced(group.table, place, found)?);
-    Ok(if holds { Ok(()) } else { Err(IndexRefusal::PreconditionFailed) })
+        && (!conditions.is_only_version || is_only_version(group.table, object)?)
+        && (!conditions.is_noncurrent || is_noncurrent(group.table, object, found)?);
+    Ok(if holds { Ok(()) } else { Err(IndexRejection::PreconditionFailed) })
 }
 
-fn is_alone(table: &dyn Table, (bucket, key): Place<'_>) -> Result<bool, TableError> {
-    let (prefix, mut count) = (keys::kept_of_key(bucket, key.as_str()), 0);
+fn is_only_version(table: &dyn Table, (bucket, key): ObjectPath<'_>) -> Result<bool, TableError> {
+    let (prefix, mut count) = (keys::noncurrent_of_key(bucket, key.as_str()), 0);
     count += u32::from(table.get(Space::Objects, &keys::object(bucket, key.as_str()))?.is_some());
     rows::scan_prefix(table, Space::Objects, &prefix, &prefix, &mut |_, _| {
         count += 1;
@@ -314,87 +324,100 @@ fn is_alone(table: &dyn Table, (bucket, key): Place<'_>) -> Result<bool, TableEr
     Ok(count <= 1)
 }
 
-fn is_replaced(table: &dyn Table, place: Place<'_>, found: Option<&Found>) -> Result<bool, TableError> {
-    let id = |found: &Found| found.row.attributes.id;
-    let newest = find(table, place, None)?;
+fn is_noncurrent(
+    table: &dyn Table,
+    object: ObjectPath<'_>,
+    found: Option<&FoundVersion>,
+) -> Result<bool, TableError> {
+    let id = |found: &FoundVersion| found.row.attributes.id;
+    let newest = find(table, object, None)?;
     Ok(found.is_some_and(|found| newest.is_some_and(|newest| id(&newest) != id(found))))
 }
 
 /// Refuses to let go of a version that is locked.
 pub(super) fn check_lock(
-    group: &Group<'_>,
+    group: &IndexTxn<'_>,
     attributes: &Attributes,
     bypass: bool,
-) -> Result<Result<(), IndexRefusal>, TableError> {
+) -> Result<Result<(), IndexRejection>, TableError> {
     if (attributes.retention.is_none() && !attributes.legal_hold) || is_planted(Bug::NoObjectLock) {
         return Ok(Ok(()));
     }
-    let may_go = attributes.may_go(time(group.table)?, bypass);
-    Ok(if may_go { Ok(()) } else { Err(IndexRefusal::Locked) })
+    let can_delete = attributes.is_deletable(time(group.table)?, bypass);
+    Ok(if can_delete { Ok(()) } else { Err(IndexRejection::Locked) })
 }
 
 /// Removes a version for ever. Of what is left, the newest becomes the current object, unless that is a marker.
-fn remove(group: &mut Group<'_>, id: CommandId, place: Place<'_>, found: Found) -> Result<(), TableError> {
-    let newest = find(group.table, place, None)?.map(|newest| newest.row.attributes.id);
+fn remove(
+    group: &mut IndexTxn<'_>,
+    id: CommandId,
+    object: ObjectPath<'_>,
+    found: FoundVersion,
+) -> Result<(), TableError> {
+    let newest = find(group.table, object, None)?.map(|newest| newest.row.attributes.id);
     let is_newest = newest == Some(found.row.attributes.id);
-    take(group, id, place, found)?;
-    let Some(Found { row, .. }) = find(group.table, place, None)?.filter(|_| is_newest) else {
+    unlink(group, id, object, found)?;
+    let Some(FoundVersion { row, .. }) = find(group.table, object, None)?.filter(|_| is_newest) else {
         return Ok(());
     };
     let row = VersionRow { attributes: Attributes { replaced_ms: 0, ..row.attributes }, ..row };
     if row.attributes.is_marker {
-        return keep(group, place, &row);
+        return put_noncurrent(group, object, &row);
     }
-    let [from, to] = [false, true].map(|is_current| row.key_at(place, is_current));
-    usage::moved(group.table, place.0, [&from, &to], row.manifest.size)?;
-    remove_kept(group, place, row.attributes.id);
+    let [from, to] = [false, true].map(|is_current| row.key_at(object, is_current));
+    usage::record_move(group.table, object.0, [&from, &to], row.manifest.size)?;
+    remove_noncurrent(group, object, row.attributes.id);
     row.put(group.table, to)
 }
 
 /// Takes a version out of the table, and nothing else.
-fn take(
-    group: &mut Group<'_>,
+fn unlink(
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    place: Place<'_>,
-    Found { row, is_current }: Found,
+    object: ObjectPath<'_>,
+    FoundVersion { row, is_current }: FoundVersion,
 ) -> Result<(), TableError> {
-    let at = row.key_at(place, is_current);
-    usage::note(group.table, place.0, Row::Version(&at), row.usage(), Usage::default())?;
+    let at = row.key_at(object, is_current);
+    usage::record_change(group.table, object.0, UsageRow::Version(&at), row.usage(), Usage::default())?;
     if is_current {
-        group.table.remove(Space::Objects, &keys::object(place.0, place.1.as_str()));
+        group.table.remove(Space::Objects, &keys::object(object.0, object.1.as_str()));
     } else {
-        remove_kept(group, place, row.attributes.id);
+        remove_noncurrent(group, object, row.attributes.id);
     }
-    retire(group, id, place, row)
+    retire(group, id, object, row)
 }
 
-fn keep(group: &mut Group<'_>, (bucket, key): Place<'_>, row: &VersionRow) -> Result<(), TableError> {
+fn put_noncurrent(
+    group: &mut IndexTxn<'_>,
+    (bucket, key): ObjectPath<'_>,
+    row: &VersionRow,
+) -> Result<(), TableError> {
     let id = row.attributes.id;
     if id.is_null() {
         rows::put(group.table, Space::Objects, keys::null_version(bucket, key.as_str()), &id)?;
     }
-    row.put(group.table, keys::kept(bucket, key.as_str(), id))
+    row.put(group.table, keys::noncurrent(bucket, key.as_str(), id))
 }
 
-fn remove_kept(group: &mut Group<'_>, (bucket, key): Place<'_>, id: VersionId) {
+fn remove_noncurrent(group: &mut IndexTxn<'_>, (bucket, key): ObjectPath<'_>, id: VersionId) {
     if id.is_null() {
         group.table.remove(Space::Objects, &keys::null_version(bucket, key.as_str()));
     }
-    group.table.remove(Space::Objects, &keys::kept(bucket, key.as_str(), id));
+    group.table.remove(Space::Objects, &keys::noncurrent(bucket, key.as_str(), id));
 }
 
 /// The bytes of a version that is gone are let go when nobody reads them. There is one in a command at most: a key has one null version.
 pub(super) fn retire(
-    group: &mut Group<'_>,
+    group: &mut IndexTxn<'_>,
     id: CommandId,
-    (bucket, key): Place<'_>,
+    (bucket, key): ObjectPath<'_>,
     VersionRow { attributes, manifest }: VersionRow,
 ) -> Result<(), TableError> {
     if attributes.is_marker {
         return Ok(());
     }
     let version = manifest.version;
-    let past = PastRow { replaced_at: group.at_index, bucket, key: key.as_str().to_owned(), manifest };
+    let past = ReplacedRow { replaced_at: group.at_index, bucket, key: key.as_str().to_owned(), manifest };
     rows::put(group.table, Space::Past, keys::command(version), &past)?;
     release(group, id, 0, Released::Version(version))
 }

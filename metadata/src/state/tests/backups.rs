@@ -1,10 +1,10 @@
 //! The numbers of backups: given out once, and never again after a restoration. And what increments hold.
 
-use super::cluster::Zero;
+use super::cluster::GroupZero;
 use super::model::{ops, replay};
 use crate::state::{
-    backup_series, backups, backups_before, cluster_config, cluster_map, fenced_number, init_index,
-    pending_fences, query_cluster, restored, resume_fences, series_restored,
+    backup_series, backups, cluster_config, cluster_map, init_index, last_backup_before_restore, last_fence,
+    pending_fences, prepare_restored_state, query_cluster, restore_series, resume_fences,
 };
 use crate::table::{
     FjallStore, MemoryStore, Overlay, Store, digest, read_increment, write_increment, write_snapshot,
@@ -12,8 +12,8 @@ use crate::table::{
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use tenfour_metadata_client::api::backup::{BACKUPS_KEPT, BackupInfo, FULL_KEPT_MAX, FinishedBackup};
-use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
-use tenfour_metadata_client::backup::InUse;
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRejection};
+use tenfour_metadata_client::backup::UsedIds;
 use tenfour_types::{LeaseId, MetaGroupId, NodeId, TargetId};
 
 proptest! {
@@ -61,10 +61,13 @@ fn info(number: u64) -> BackupInfo {
 }
 
 #[test]
-fn of_two_who_begin_at_once_one_does_and_the_newest_whole_ones_are_kept() {
-    let mut zero = Zero::new();
+fn one_concurrent_begin_wins_and_newest_complete_backups_are_kept() {
+    let mut zero = GroupZero::new();
     assert_eq!(zero.run(ClusterCommand::BeginBackup { after: 0 }), Ok(ClusterDone::Backup(1)));
-    assert_eq!(zero.run(ClusterCommand::BeginBackup { after: 0 }), Err(ClusterRefusal::BackupBegun));
+    assert_eq!(
+        zero.run(ClusterCommand::BeginBackup { after: 0 }),
+        Err(ClusterRejection::BackupAlreadyStarted)
+    );
     for number in 2..=9 {
         zero.run(ClusterCommand::BeginBackup { after: number - 1 }).unwrap();
         if number != 8 {
@@ -72,10 +75,10 @@ fn of_two_who_begin_at_once_one_does_and_the_newest_whole_ones_are_kept() {
         }
     }
     let overtaken = zero.run(ClusterCommand::FinishBackup { backup: info(8) });
-    assert_eq!(overtaken, Err(ClusterRefusal::BackupOvertaken));
+    assert_eq!(overtaken, Err(ClusterRejection::BackupSuperseded));
     let known = backups(&zero.table).unwrap();
     assert_eq!(known.kept.iter().map(|kept| kept.number).collect::<Vec<_>>(), [6, 7, 9]);
-    assert_eq!((known.kept.len(), known.begun), (BACKUPS_KEPT, 9));
+    assert_eq!((known.kept.len(), known.last_started), (BACKUPS_KEPT, 9));
     let obsolete: Vec<u64> = (1..=12).filter(|number| known.is_obsolete(*number)).collect();
     assert_eq!(obsolete, [1, 2, 3, 4, 5, 8], "what is kept, or newer, stays");
 }
@@ -85,12 +88,12 @@ fn finished(number: u64, applied: u64, is_full: bool, keep_from_ms: u64) -> Clus
     let applied_at = vec![(MetaGroupId(1), applied)];
     let backup = BackupInfo { number, taken_ms: applied, bytes: 1, applied: applied_at };
     let lost = is_full.then(Vec::new);
-    ClusterCommand::FinishInSeries(FinishedBackup { backup, series: 7, lost, keep_from_ms })
+    ClusterCommand::FinishSeriesBackup(FinishedBackup { backup, series: 7, lost, keep_from_ms })
 }
 
-impl Zero {
+impl GroupZero {
     fn begin(&mut self, is_full: bool) -> u64 {
-        let after = backups(&self.table).unwrap().begun;
+        let after = backups(&self.table).unwrap().last_started;
         let begin = match is_full {
             true => ClusterCommand::BeginFullBackup { after },
             false => ClusterCommand::BeginBackup { after },
@@ -104,11 +107,11 @@ impl Zero {
 }
 
 #[test]
-fn increments_stay_with_the_full_backup_that_they_follow_on_and_become_whole_while_another_is_stored() {
-    let mut zero = Zero::new();
+fn incrementals_are_kept_with_their_base_and_finish_during_a_full_backup() {
+    let mut zero = GroupZero::new();
     let increment = zero.begin(false);
-    let refused = zero.run(finished(increment, 1, false, 0));
-    assert_eq!(refused, Err(ClusterRefusal::BackupOvertaken), "there is nothing to follow on");
+    let rejected = zero.run(finished(increment, 1, false, 0));
+    assert_eq!(rejected, Err(ClusterRejection::BackupSuperseded), "there is nothing to follow on");
     let first = zero.begin(true);
     zero.run(finished(first, 10, true, 0)).unwrap();
     for applied in [20, 30] {
@@ -120,16 +123,16 @@ fn increments_stay_with_the_full_backup_that_they_follow_on_and_become_whole_whi
     let next = zero.begin(false);
     zero.run(finished(next, 40, false, 0)).unwrap();
     let series = backup_series(&zero.table).unwrap();
-    assert!(series.is_full_begun() && !series.is_obsolete(second) && series.is_obsolete(increment));
+    assert!(series.is_full_in_progress() && !series.is_obsolete(second) && series.is_obsolete(increment));
     zero.run(finished(second, 35, true, 0)).unwrap();
     let series = backup_series(&zero.table).unwrap();
-    assert!(!series.is_full_begun());
+    assert!(!series.is_full_in_progress());
     let newest = series.backups.newest().unwrap();
     assert_eq!((newest.number, newest.applied.len()), (next, 1), "it was cut later");
     assert_eq!(zero.kept(), [2, 3, 4, 5, 6]);
     // Another one that was given up for dead.
     let (dead, third) = (zero.begin(true), zero.begin(true));
-    assert_eq!(zero.run(finished(dead, 50, true, 0)), Err(ClusterRefusal::BackupOvertaken));
+    assert_eq!(zero.run(finished(dead, 50, true, 0)), Err(ClusterRejection::BackupSuperseded));
     zero.run(finished(third, 50, true, 45)).unwrap();
     assert_eq!(zero.kept(), [5, 6, 8], "to go back to 45 takes the second and what follows on it");
     // However much is given up, two full ones are left; and however little, no more than so many.
@@ -140,12 +143,12 @@ fn increments_stay_with_the_full_backup_that_they_follow_on_and_become_whole_whi
         assert_eq!(full, if at < 8 { (3 + at as usize).min(FULL_KEPT_MAX) } else { 2 });
     }
     let late = ClusterCommand::FinishBackup { backup: info(zero.begin(false)) };
-    assert_eq!(zero.run(late), Err(ClusterRefusal::BackupOvertaken), "it was begun below level 3");
+    assert_eq!(zero.run(late), Err(ClusterRejection::BackupSuperseded), "it was begun below level 3");
 }
 
 #[test]
-fn what_a_restored_state_needs_is_kept_and_nothing_follows_on_it() {
-    let mut zero = Zero::new();
+fn restore_keeps_needed_backups_and_starts_new_series() {
+    let mut zero = GroupZero::new();
     let full = zero.begin(true);
     zero.run(finished(full, 10, true, 0)).unwrap();
     let cut = zero.table.clone();
@@ -153,18 +156,18 @@ fn what_a_restored_state_needs_is_kept_and_nothing_follows_on_it() {
     let (second, increment) = (zero.begin(true), zero.begin(false));
     zero.table = cut;
     let newest = BackupInfo { applied: vec![(MetaGroupId(1), 30)], ..info(increment) };
-    restored(&mut zero.table, &InUse::default(), Some(newest), 0).unwrap();
-    series_restored(&mut zero.table, &[info(second)]).unwrap();
+    prepare_restored_state(&mut zero.table, &UsedIds::default(), Some(newest), 0).unwrap();
+    restore_series(&mut zero.table, &[info(second)]).unwrap();
     let series = backup_series(&zero.table).unwrap();
     assert_eq!((series.backups.newest().unwrap().number, series.full.series), (increment, 0));
     assert!([full, second, increment].iter().all(|needed| !series.is_obsolete(*needed)));
     let next = zero.begin(false);
-    assert_eq!(zero.run(finished(next, 40, false, 0)), Err(ClusterRefusal::BackupOvertaken));
+    assert_eq!(zero.run(finished(next, 40, false, 0)), Err(ClusterRejection::BackupSuperseded));
 }
 
 #[test]
-fn after_a_restoration_nothing_is_given_out_that_may_be_in_use() {
-    let mut zero = Zero::new();
+fn restore_never_reissues_ids() {
+    let mut zero = GroupZero::new();
     zero.register(1, &[11]).unwrap();
     zero.register(2, &[21]).unwrap();
     let Ok(ClusterDone::Lease(old)) = zero.run(ClusterCommand::GrantLease { holder: "a".into() }) else {
@@ -172,11 +175,11 @@ fn after_a_restoration_nothing_is_given_out_that_may_be_in_use() {
     };
     let epoch = cluster_map(&zero.table).unwrap().epoch;
     let targets = vec![(NodeId(1), TargetId(11)), (NodeId(2), TargetId(1_000_003))];
-    let in_use = InUse { lease: LeaseId(old.0 + 50), backup: 30, targets };
-    assert_eq!(backups_before(&zero.table).unwrap(), None);
+    let in_use = UsedIds { lease: LeaseId(old.0 + 50), backup: 30, targets };
+    assert_eq!(last_backup_before_restore(&zero.table).unwrap(), None);
     let backup = zero.table.clone();
-    restored(&mut zero.table, &in_use, Some(info(12)), 0).unwrap();
-    assert_eq!(backups_before(&zero.table).unwrap(), Some(30));
+    prepare_restored_state(&mut zero.table, &in_use, Some(info(12)), 0).unwrap();
+    assert_eq!(last_backup_before_restore(&zero.table).unwrap(), Some(30));
 
     let overview = query_cluster(&zero.table).unwrap();
     assert!(overview.leases.is_empty() && !overview.fences_pending.is_empty());
@@ -189,7 +192,7 @@ fn after_a_restoration_nothing_is_given_out_that_may_be_in_use() {
     // Processes that have met the restored state know what the same backup gives a second time for newer.
     let numbers = |now_s| {
         let mut table = backup.clone();
-        restored(&mut table, &in_use, Some(info(12)), now_s).unwrap();
+        prepare_restored_state(&mut table, &in_use, Some(info(12)), now_s).unwrap();
         (cluster_map(&table).unwrap().epoch.0, cluster_config(&table).unwrap().version.0)
     };
     let (first, second) = (numbers(1_800_000_000), numbers(1_800_000_001));
@@ -201,8 +204,8 @@ fn after_a_restoration_nothing_is_given_out_that_may_be_in_use() {
 }
 
 #[test]
-fn a_disk_that_was_replaced_since_the_backup_is_known_also_where_others_had_been_before() {
-    let mut zero = Zero::new();
+fn restore_detects_replaced_disk_after_earlier_replacements() {
+    let mut zero = GroupZero::new();
     zero.register(1, &[11, 12]).unwrap();
     let replace = ClusterCommand::ReplaceTarget { node: NodeId(1), target: TargetId(11) };
     let Ok(ClusterDone::Target(second)) = zero.run(replace) else { panic!("no new id") };
@@ -211,35 +214,43 @@ fn a_disk_that_was_replaced_since_the_backup_is_known_also_where_others_had_been
     // After the backup the second was lost as well.
     let third = TargetId(second.0 + 1);
     let targets = vec![(NodeId(1), TargetId(12)), (NodeId(1), third)];
-    restored(&mut zero.table, &InUse { targets, ..InUse::default() }, Some(info(1)), 0).unwrap();
+    prepare_restored_state(&mut zero.table, &UsedIds { targets, ..UsedIds::default() }, Some(info(1)), 0)
+        .unwrap();
     zero.register(1, &[12, third.0]).unwrap();
     let map = cluster_map(&zero.table).unwrap();
     assert!(map.is_lost(second) && !map.is_lost(third) && !map.is_lost(TargetId(12)));
 }
 
 #[test]
-fn groups_of_one_replica_go_on_together_unless_one_of_them_was_too_far_behind() {
-    let (mut zero, groups) = (Zero::new(), [MetaGroupId(1), MetaGroupId(2)]);
-    let mut replicas = groups.map(super::cluster::bare);
+fn fences_resume_unless_a_group_is_too_far_behind() {
+    let (mut zero, groups) = (GroupZero::new(), [MetaGroupId(1), MetaGroupId(2)]);
+    let mut replicas = groups.map(super::cluster::empty_replica);
     for (group, replica) in groups.into_iter().zip(&mut replicas) {
-        zero.drive(group, replica);
+        zero.apply_fences(group, replica);
     }
     // The second group hears of no more.
     zero.register(1, &[11]).unwrap();
-    zero.drive(groups[0], &mut replicas[0]);
-    let number = |replica: &super::Replica| fenced_number(&replica.table).unwrap();
+    zero.apply_fences(groups[0], &mut replicas[0]);
+    let number = |replica: &super::Replica| last_fence(&replica.table).unwrap();
     let (ahead, behind) = (number(&replicas[0]), number(&replicas[1]));
     assert!(ahead > behind);
-    let mut taken = zero.table.clone();
+    let mut restored = zero.table.clone();
     let fenced = [(groups[0], ahead), (groups[1], behind)];
-    assert_eq!(resume_fences(&mut taken, &fenced).unwrap(), None);
-    restored(&mut taken, &InUse::default(), None, 0).unwrap();
-    assert_eq!(pending_fences(&taken, groups[1], 1).unwrap()[0].0, behind + 1, "what it lacks comes first");
-    assert!(backups(&taken).unwrap().begun > 0, "others may have begun backups that nobody here knows");
+    assert_eq!(resume_fences(&mut restored, &fenced).unwrap(), None);
+    prepare_restored_state(&mut restored, &UsedIds::default(), None, 0).unwrap();
+    assert_eq!(
+        pending_fences(&restored, groups[1], 1).unwrap()[0].0,
+        behind + 1,
+        "what it lacks comes first"
+    );
+    assert!(
+        backups(&restored).unwrap().last_started > 0,
+        "others may have begun backups that nobody here knows"
+    );
 
     // One that group 0 has not heard of; and one of which all others had everything.
-    let unheard = [(groups[0], ahead + 1), (groups[1], behind)];
-    assert_eq!(resume_fences(&mut zero.table.clone(), &unheard).unwrap(), Some(groups[0]));
-    zero.drive(groups[1], &mut replicas[1]);
+    let inconsistent = [(groups[0], ahead + 1), (groups[1], behind)];
+    assert_eq!(resume_fences(&mut zero.table.clone(), &inconsistent).unwrap(), Some(groups[0]));
+    zero.apply_fences(groups[1], &mut replicas[1]);
     assert_eq!(resume_fences(&mut zero.table, &fenced).unwrap(), Some(groups[1]));
 }

@@ -1,11 +1,11 @@
 //! Single rules, each by a short story.
 
 use super::*;
-use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, SlotMove};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, SlotMove};
 use tenfour_types::{Override, ShardIndex, TargetId};
 
 #[test]
-fn a_commit_delivered_twice_with_another_put_in_between_happens_once() {
+fn duplicate_commit_after_another_put_applies_once() {
     let mut replica = Replica::new();
     let first = put_envelope(id(1, 1), "k", 100, etag(1));
     assert_eq!(replica.apply(&first), Ok(IndexDone::Done));
@@ -17,39 +17,39 @@ fn a_commit_delivered_twice_with_another_put_in_between_happens_once() {
 }
 
 #[test]
-fn a_repeated_command_gets_its_first_reply_even_when_it_would_now_go_the_other_way() {
+fn repeated_command_returns_original_reply() {
     let mut replica = Replica::new();
     let absent = put_command(id(1, 1), "k", 5, etag(1), Precondition::Absent);
     assert_eq!(replica.run(id(1, 1), absent.clone()), Ok(IndexDone::Done));
     assert_eq!(replica.run(id(1, 1), absent), Ok(IndexDone::Done));
-    let refused = put_command(id(1, 2), "k", 5, etag(1), Precondition::Absent);
-    assert_eq!(replica.run(id(1, 2), refused.clone()), Err(IndexRefusal::PreconditionFailed));
+    let rejected = put_command(id(1, 2), "k", 5, etag(1), Precondition::Absent);
+    assert_eq!(replica.run(id(1, 2), rejected.clone()), Err(IndexRejection::PreconditionFailed));
     assert_eq!(replica.run(id(1, 3), delete_command("k")), Ok(IndexDone::Deleted { existed: true }));
-    assert_eq!(replica.run(id(1, 2), refused), Err(IndexRefusal::PreconditionFailed), "recorded");
+    assert_eq!(replica.run(id(1, 2), rejected), Err(IndexRejection::PreconditionFailed), "recorded");
     assert_eq!(replica.object("k"), None);
     assert_eq!(replica.run(id(1, 4), delete_command("k")), Ok(IndexDone::Deleted { existed: false }));
 }
 
 #[test]
-fn a_late_duplicate_does_not_slip_in_when_a_closed_bucket_opens_again() {
+fn late_duplicate_is_not_applied_after_bucket_reopens() {
     let mut replica = Replica::new();
     replica.fence(Fence::BucketClosed(BUCKET));
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
-    assert_eq!(replica.apply(&put), Err(IndexRefusal::BucketClosed));
+    assert_eq!(replica.apply(&put), Err(IndexRejection::BucketClosed));
     replica.fence(Fence::BucketReopened(BUCKET));
-    assert_eq!(replica.apply(&put), Err(IndexRefusal::BucketClosed), "its sender was told so");
+    assert_eq!(replica.apply(&put), Err(IndexRejection::BucketClosed), "its sender was told so");
     assert_eq!(replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))), Ok(IndexDone::Done));
     replica.fence(Fence::BucketRemoved(BUCKET));
-    assert_eq!(replica.apply(&put_envelope(id(1, 3), "k", 5, etag(1))), Err(IndexRefusal::BucketClosed));
+    assert_eq!(replica.apply(&put_envelope(id(1, 3), "k", 5, etag(1))), Err(IndexRejection::BucketClosed));
 }
 
 #[test]
-fn a_command_authorised_by_an_old_version_is_refused_without_a_record() {
+fn stale_config_is_rejected_without_recording_reply() {
     let mut replica = Replica::new();
     replica.fence(Fence::Config(ConfigVersion(3)));
     let mut put = put_envelope(id(1, 1), "k", 5, etag(1));
     put.config = ConfigVersion(2);
-    let stale = Err(IndexRefusal::StaleConfig { current: ConfigVersion(3) });
+    let stale = Err(IndexRejection::StaleConfig { current: ConfigVersion(3) });
     let before = replica.table.clone();
     assert_eq!(replica.apply(&put), stale);
     assert_eq!(replica.table, before);
@@ -58,26 +58,26 @@ fn a_command_authorised_by_an_old_version_is_refused_without_a_record() {
 }
 
 #[test]
-fn what_a_dead_lease_sent_before_is_answered_by_what_became_of_it_and_nothing_new_happens() {
+fn ended_lease_gets_recorded_replies_but_cannot_commit() {
     let mut replica = Replica::new();
     let done = put_envelope(id(1, 1), "k", 5, etag(1));
     assert_eq!(replica.apply(&done), Ok(IndexDone::Done));
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
     assert_eq!(replica.apply(&done), Ok(IndexDone::Done));
-    assert_eq!(replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))), Err(IndexRefusal::LeaseEnded));
-    assert_eq!(replica.watermark(1, 9, 9), Err(IndexRefusal::LeaseEnded));
-    assert_eq!(replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))), Err(IndexRefusal::LeaseEnded));
+    assert_eq!(replica.apply(&put_envelope(id(1, 2), "k", 5, etag(1))), Err(IndexRejection::LeaseEnded));
+    assert_eq!(replica.watermark(1, 9, 9), Err(IndexRejection::LeaseEnded));
+    assert_eq!(replica.apply(&put_envelope(id(77, 1), "k", 5, etag(1))), Err(IndexRejection::LeaseEnded));
     // 64 dead leases later its replies are gone, and so is its row: refused still.
     for lease in 100..164 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));
     }
-    replica.settle();
-    assert_eq!(replica.apply(&done), Err(IndexRefusal::LeaseEnded));
+    replica.release_all();
+    assert_eq!(replica.apply(&done), Err(IndexRejection::LeaseEnded));
 }
 
 #[test]
-fn below_the_watermark_replies_are_forgotten_and_commands_and_stripes_refused() {
+fn watermark_prunes_replies_and_rejects_older_ids() {
     let mut replica = Replica::new();
     for sequence in 1..=10 {
         replica.apply(&put_envelope(id(1, sequence), "k", 5, etag(1))).unwrap();
@@ -85,14 +85,14 @@ fn below_the_watermark_replies_are_forgotten_and_commands_and_stripes_refused() 
     assert_eq!(replica.rows(Space::Replies), 10);
     replica.watermark(1, 8, 0).unwrap();
     assert_eq!(replica.rows(Space::Replies), 3);
-    assert_eq!(replica.apply(&put_envelope(id(1, 7), "k", 5, etag(1))), Err(IndexRefusal::BelowWatermark));
+    assert_eq!(replica.apply(&put_envelope(id(1, 7), "k", 5, etag(1))), Err(IndexRejection::BelowWatermark));
     assert_eq!(replica.apply(&put_envelope(id(1, 8), "k", 5, etag(1))), Ok(IndexDone::Done), "still known");
     let mut late = put_envelope(id(1, 11), "k", 5, etag(1));
     if let IndexCommand::PutObject { manifest, stripes, .. } = &mut late.command {
         let (row, extent) = stripe(id(1, 7), 5, 5);
         (*stripes, manifest.body) = (vec![row], Body::Extents(vec![extent]));
     }
-    assert!(matches!(replica.apply(&late), Err(IndexRefusal::Malformed(_))), "a stripe that was given up");
+    assert!(matches!(replica.apply(&late), Err(IndexRejection::Malformed(_))), "a stripe that was given up");
     // A smaller watermark changes nothing.
     let before = replica.table.clone();
     replica.watermark(1, 3, 0).unwrap();
@@ -108,9 +108,9 @@ fn preconditions() {
         replica.run(id(1, sequence), put_command(id(1, sequence), "k", 5, etag(1), precondition))
     };
     for precondition in [Precondition::Present, Precondition::Match(vec![etag(1)])] {
-        assert_eq!(put(&mut replica, precondition), Err(IndexRefusal::NoSuchKey));
+        assert_eq!(put(&mut replica, precondition), Err(IndexRejection::NoSuchKey));
     }
-    assert_eq!(put(&mut replica, Precondition::Version(id(1, 1))), Err(IndexRefusal::PreconditionFailed));
+    assert_eq!(put(&mut replica, Precondition::Version(id(1, 1))), Err(IndexRejection::PreconditionFailed));
     assert_eq!(put(&mut replica, Precondition::Absent), Ok(IndexDone::Done));
     let (version, _) = replica.object("k").unwrap();
     for (precondition, holds) in [
@@ -122,13 +122,13 @@ fn preconditions() {
         (Precondition::Present, true),
         (Precondition::None, true),
     ] {
-        let expected = if holds { Ok(IndexDone::Done) } else { Err(IndexRefusal::PreconditionFailed) };
+        let expected = if holds { Ok(IndexDone::Done) } else { Err(IndexRejection::PreconditionFailed) };
         assert_eq!(put(&mut replica, precondition.clone()), expected, "{precondition:?}");
     }
 }
 
 #[test]
-fn a_key_of_another_group_is_refused_once_the_slots_are_known() {
+fn foreign_key_is_rejected_once_slots_are_known() {
     let mut replica = Replica::new();
     replica.apply(&put_envelope(id(1, 1), "a", 5, etag(1))).unwrap();
     replica.fence(Fence::Slots((0..1024).map(|slot| MetaGroupId(slot % 2 + 1)).collect()));
@@ -145,9 +145,9 @@ fn a_key_of_another_group_is_refused_once_the_slots_are_known() {
 }
 
 #[test]
-fn commands_that_contradict_themselves_are_refused() {
-    type Spoil = fn(&mut Manifest, &mut Vec<StripeRow>);
-    let spoils: [(&str, Spoil); 9] = [
+fn inconsistent_commands_are_rejected() {
+    type Mutation = fn(&mut Manifest, &mut Vec<StripeRow>);
+    let mutations: [(&str, Mutation); 9] = [
         ("another version", |manifest, _| manifest.version = id(9, 9)),
         ("another size", |manifest, _| manifest.size += 1),
         ("no stripe", |_, stripes| stripes.clear()),
@@ -161,19 +161,19 @@ fn commands_that_contradict_themselves_are_refused() {
         }),
     ];
     let mut replica = Replica::new();
-    for (sequence, (what, spoil)) in spoils.into_iter().enumerate() {
+    for (sequence, (what, mutate)) in mutations.into_iter().enumerate() {
         let id = id(1, sequence as u64 + 1);
         let mut command = put_command(id, "k", 5, etag(1), Precondition::None);
         if let IndexCommand::PutObject { manifest, stripes, .. } = &mut command {
-            spoil(manifest, stripes);
+            mutate(manifest, stripes);
         }
-        assert!(matches!(replica.run(id, command), Err(IndexRefusal::Malformed(_))), "{what}");
+        assert!(matches!(replica.run(id, command), Err(IndexRejection::Malformed(_))), "{what}");
     }
     assert_eq!((replica.rows(Space::Stripes), replica.rows(Space::Objects)), (0, 0));
 }
 
 #[test]
-fn objects_may_share_a_stripe_and_it_lives_as_long_as_any_of_them() {
+fn objects_can_share_a_stripe() {
     let mut replica = Replica::new();
     let (row, extent) = stripe(id(1, 1), 0, 30);
     for (at, name) in ["a", "b", "c"].into_iter().enumerate() {
@@ -195,13 +195,13 @@ fn objects_may_share_a_stripe_and_it_lives_as_long_as_any_of_them() {
         [("b", vec![(row.id, 20)]), ("a", vec![(row.id, 10)]), ("c", Vec::new())].into_iter().enumerate()
     {
         replica.run(id(1, at as u64 + 10), delete_command(name)).unwrap();
-        replica.settle();
+        replica.release_all();
         assert_eq!(replica.live(), left);
     }
 }
 
 #[test]
-fn a_shard_written_by_an_older_map_becomes_an_override_where_its_slot_has_moved() {
+fn shard_written_by_old_map_gets_override_if_slot_moved() {
     let mut replica = Replica::new();
     let at = |index| ShardIndex::new(index).unwrap();
     let slot = |group, index, from, to| SlotMove {
@@ -248,25 +248,25 @@ fn a_shard_written_by_an_older_map_becomes_an_override_where_its_slot_has_moved(
         stripes[0].epoch = Epoch(5);
     }
     let before = replica.table.clone();
-    assert_eq!(replica.run(id(1, 7), command), Err(IndexRefusal::StaleEpoch { oldest: Epoch(6) }));
+    assert_eq!(replica.run(id(1, 7), command), Err(IndexRejection::StaleEpoch { oldest: Epoch(6) }));
     assert_eq!(replica.table, before);
 }
 
 #[test]
-fn a_fence_that_was_committed_changes_nothing_and_none_may_be_left_out() {
+fn fences_are_idempotent_and_gaps_are_rejected() {
     let mut replica = Replica::new();
     let before = replica.table.clone();
     let fence = |number, fence| IndexCommand::Fence { number, fence };
     let again = replica.run(id(0, 0), fence(1, Fence::BucketRemoved(BUCKET)));
     assert_eq!((again, &replica.table), (Ok(IndexDone::Done), &before));
     let ahead = replica.run(id(0, 0), fence(4, Fence::BucketRemoved(BUCKET)));
-    assert!(matches!(ahead, Err(IndexRefusal::Malformed(_))));
+    assert!(matches!(ahead, Err(IndexRejection::Malformed(_))));
     assert_eq!(replica.table, before);
-    assert_eq!(crate::state::fenced_number(&replica.table).unwrap(), 2);
+    assert_eq!(crate::state::last_fence(&replica.table).unwrap(), 2);
 }
 
 #[test]
-fn a_stripe_that_objects_share_lives_as_long_as_one_of_them() {
+fn shared_stripe_lives_until_last_object_is_deleted() {
     let mut replica = Replica::new();
     let (row, whole) = stripe(id(1, 9), 0, 39_040);
     let put = |sequence, name, offset, bytes, precondition| {
@@ -281,15 +281,15 @@ fn a_stripe_that_objects_share_lives_as_long_as_one_of_them() {
     };
     let first = put(1, "a", 0, 10, Precondition::None);
     assert_eq!(replica.apply(&first), Ok(IndexDone::Done));
-    let refused = put(2, "b", 3904, 20, Precondition::Present);
-    assert_eq!(replica.apply(&refused), Err(IndexRefusal::NoSuchKey));
+    let rejected = put(2, "b", 3904, 20, Precondition::Present);
+    assert_eq!(replica.apply(&rejected), Err(IndexRejection::NoSuchKey));
     assert_eq!(replica.apply(&put(3, "c", 7808, 30, Precondition::None)), Ok(IndexDone::Done));
     assert_eq!(replica.apply(&first), Ok(IndexDone::Done), "delivered again");
     assert_eq!(replica.live(), [(row.id, 40)]);
     for (sequence, name) in [(4, "a"), (5, "c")] {
         replica.run(id(1, sequence), delete_command(name)).unwrap();
     }
-    replica.settle();
+    replica.release_all();
     assert_eq!(replica.live(), []);
     // The slowest of them is committed when the others have come and gone.
     assert_eq!(replica.apply(&put(6, "d", 11_712, 50, Precondition::None)), Ok(IndexDone::Done));
@@ -299,5 +299,5 @@ fn a_stripe_that_objects_share_lives_as_long_as_one_of_them() {
     if let IndexCommand::PutObject { stripes, .. } = &mut other.command {
         stripes[0].digests[3].0[0] ^= 1;
     }
-    assert!(matches!(replica.apply(&other), Err(IndexRefusal::Malformed(_))), "not the same bytes");
+    assert!(matches!(replica.apply(&other), Err(IndexRejection::Malformed(_))), "not the same bytes");
 }

@@ -1,10 +1,10 @@
 //! The cluster group: buckets, users, leases, the map, and their fences reaching index groups.
 
 use super::*;
-use crate::state::rows::Head;
+use crate::state::rows::GroupHead;
 use crate::state::{apply_cluster, cluster_config, cluster_map, pending_fences, query_cluster};
 use tenfour_metadata_client::api::cluster::{
-    BucketState, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply, User,
+    BucketState, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply, User,
 };
 use tenfour_placement::{NodeState, TargetState};
 use tenfour_types::limits::ACCESS_KEY_BYTES_MAX;
@@ -15,21 +15,23 @@ fn user(name: &str) -> User {
     User { access_key, secret_key, display_name, enabled: true, root: false }
 }
 
-pub(super) struct Zero {
+pub(super) struct GroupZero {
     pub(super) table: MemoryTable,
     sequence: u64,
 }
 
-impl Zero {
+impl GroupZero {
     pub(super) fn new() -> Self {
-        Self::at(Level::NEWEST)
+        Self::at_level(Level::NEWEST)
     }
-    pub(super) fn at(level: Level) -> Self {
-        let mut zero = Self { table: MemoryTable::default(), sequence: 0 };
+    pub(super) fn at_level(level: Level) -> Self {
+        let mut group_0 = Self { table: MemoryTable::default(), sequence: 0 };
         let cluster = ClusterId([1; 16]);
-        zero.run(ClusterCommand::RaiseLevel { level }).unwrap();
-        zero.run(ClusterCommand::Bootstrap { cluster, index_groups: 2, root: Some(user("root")) }).unwrap();
-        zero
+        group_0.run(ClusterCommand::RaiseLevel { level }).unwrap();
+        group_0
+            .run(ClusterCommand::Bootstrap { cluster, index_groups: 2, root: Some(user("root")) })
+            .unwrap();
+        group_0
     }
     pub(super) fn run(&mut self, command: ClusterCommand) -> ClusterReply {
         self.sequence += 1;
@@ -48,7 +50,7 @@ impl Zero {
         self.run(ClusterCommand::RegisterNode { node: NodeId(node), endpoints, rack: "r".into(), targets })
     }
     /// Carries the fences of a group to its tables.
-    pub(super) fn drive(&mut self, group: MetaGroupId, replica: &mut Replica) {
+    pub(super) fn apply_fences(&mut self, group: MetaGroupId, replica: &mut Replica) {
         loop {
             let pending = pending_fences(&self.table, group, 3).unwrap();
             let Some(&(last, _)) = pending.last() else { break };
@@ -60,175 +62,180 @@ impl Zero {
     }
 }
 
-pub(super) fn bare(group: MetaGroupId) -> Replica {
+pub(super) fn empty_replica(group: MetaGroupId) -> Replica {
     let mut table = MemoryTable::default();
     init_index(&mut table, group).unwrap();
     Replica { table, index: 0, changes: Vec::new(), fences: 0 }
 }
 
 #[test]
-fn a_cluster_is_bootstrapped_once() {
+fn cluster_is_bootstrapped_once() {
     let mut table = MemoryTable::default();
     let lease = ClusterCommand::GrantLease { holder: "x".into() };
     let early = apply_cluster(&mut table, None, &lease).unwrap();
-    assert_eq!(early.reply, Err(ClusterRefusal::Bootstrapped));
-    let mut zero = Zero::new();
+    assert_eq!(early.reply, Err(ClusterRejection::Bootstrapped));
+    let mut group_0 = GroupZero::new();
     let again = |cluster| ClusterCommand::Bootstrap {
         cluster: ClusterId([cluster; 16]),
         index_groups: 2,
         root: None,
     };
-    assert_eq!(zero.run(again(1)), Ok(ClusterDone::Done));
-    assert_eq!(zero.run(again(2)), Err(ClusterRefusal::Bootstrapped));
-    let config = cluster_config(&zero.table).unwrap();
+    assert_eq!(group_0.run(again(1)), Ok(ClusterDone::Done));
+    assert_eq!(group_0.run(again(2)), Err(ClusterRejection::Bootstrapped));
+    let config = cluster_config(&group_0.table).unwrap();
     assert_eq!((config.slots.len(), config.users.len()), (1024, 1));
 }
 
 #[test]
-fn buckets_have_unique_names_and_each_incarnation_its_own_id() {
-    let mut zero = Zero::new();
-    zero.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
-    assert_eq!(zero.create("photos", "nobody"), Err(ClusterRefusal::NoSuchUser));
-    let Ok(ClusterDone::Bucket(bucket)) = zero.create("photos", "root") else { panic!() };
-    assert_eq!(zero.create("photos", "root"), Err(ClusterRefusal::BucketOwnedByYou));
-    assert_eq!(zero.create("photos", "eve"), Err(ClusterRefusal::BucketExists));
-    let version = cluster_config(&zero.table).unwrap().version;
+fn bucket_names_are_unique_and_ids_are_not_reused() {
+    let mut group_0 = GroupZero::new();
+    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
+    assert_eq!(group_0.create("photos", "nobody"), Err(ClusterRejection::NoSuchUser));
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else { panic!() };
+    assert_eq!(group_0.create("photos", "root"), Err(ClusterRejection::BucketOwnedByYou));
+    assert_eq!(group_0.create("photos", "eve"), Err(ClusterRejection::BucketExists));
+    let version = cluster_config(&group_0.table).unwrap().version;
 
     let close = ClusterCommand::CloseBucket { bucket: bucket.id };
-    let Ok(ClusterDone::Closing { round }) = zero.run(close.clone()) else { panic!() };
-    assert_eq!(zero.run(close.clone()), Ok(ClusterDone::Closing { round }), "joins the round");
-    let config = cluster_config(&zero.table).unwrap();
+    let Ok(ClusterDone::Closing { round }) = group_0.run(close.clone()) else { panic!() };
+    assert_eq!(group_0.run(close.clone()), Ok(ClusterDone::Closing { round }), "joins the round");
+    let config = cluster_config(&group_0.table).unwrap();
     assert_eq!(config.buckets[&bucket.name].state, BucketState::Closing);
     assert!(config.version > version);
     let finish = |round, empty| ClusterCommand::FinishCloseBucket { bucket: bucket.id, round, empty };
-    assert_eq!(zero.run(finish(round, false)), Ok(ClusterDone::Done));
-    assert_eq!(zero.run(finish(round, true)), Err(ClusterRefusal::NotClosing), "it is open again");
-    let Ok(ClusterDone::Closing { round: second }) = zero.run(close) else { panic!() };
+    assert_eq!(group_0.run(finish(round, false)), Ok(ClusterDone::Done));
+    assert_eq!(group_0.run(finish(round, true)), Err(ClusterRejection::NotClosing), "it is open again");
+    let Ok(ClusterDone::Closing { round: second }) = group_0.run(close) else { panic!() };
     assert_eq!(
-        zero.run(finish(round, true)),
-        Err(ClusterRefusal::NotClosing),
+        group_0.run(finish(round, true)),
+        Err(ClusterRejection::NotClosing),
         "what was found in another round"
     );
-    assert_eq!(zero.run(finish(second, true)), Ok(ClusterDone::Done));
-    assert_eq!(zero.run(finish(second, true)), Err(ClusterRefusal::NoSuchBucket));
-    let Ok(ClusterDone::Bucket(next)) = zero.create("photos", "eve") else { panic!() };
+    assert_eq!(group_0.run(finish(second, true)), Ok(ClusterDone::Done));
+    assert_eq!(group_0.run(finish(second, true)), Err(ClusterRejection::NoSuchBucket));
+    let Ok(ClusterDone::Bucket(next)) = group_0.create("photos", "eve") else { panic!() };
     assert_ne!(next.id, bucket.id);
 }
 
 #[test]
-fn an_access_key_is_no_longer_than_a_login_can_say() {
-    let mut zero = Zero::new();
-    let put =
-        |zero: &mut Zero, bytes: usize| zero.run(ClusterCommand::PutUser { user: user(&"k".repeat(bytes)) });
-    assert_eq!(put(&mut zero, ACCESS_KEY_BYTES_MAX), Ok(ClusterDone::Done));
-    let version = cluster_config(&zero.table).unwrap().version;
+fn access_key_length_is_limited() {
+    let mut group_0 = GroupZero::new();
+    let put = |group_0: &mut GroupZero, bytes: usize| {
+        group_0.run(ClusterCommand::PutUser { user: user(&"k".repeat(bytes)) })
+    };
+    assert_eq!(put(&mut group_0, ACCESS_KEY_BYTES_MAX), Ok(ClusterDone::Done));
+    let version = cluster_config(&group_0.table).unwrap().version;
     for bytes in [0, ACCESS_KEY_BYTES_MAX + 1, 5000] {
-        assert_eq!(put(&mut zero, bytes), Err(ClusterRefusal::AccessKeyLength), "{bytes}");
+        assert_eq!(put(&mut group_0, bytes), Err(ClusterRejection::AccessKeyLength), "{bytes}");
     }
-    let config = cluster_config(&zero.table).unwrap();
+    let config = cluster_config(&group_0.table).unwrap();
     assert_eq!((config.version, config.users.len()), (version, 2), "nothing happened");
-    assert!(ClusterRefusal::AccessKeyLength.to_string().contains("1 to 128 bytes"));
+    assert!(ClusterRejection::AccessKeyLength.to_string().contains("1 to 128 bytes"));
     // One of an older release, that is there already, can be disabled.
     let long = "k".repeat(ACCESS_KEY_BYTES_MAX + 1);
     let key = crate::state::keys::state_text(crate::state::keys::tag::USER, &long);
-    crate::state::rows::put(&mut zero.table, Space::State, key, &user(&long)).unwrap();
+    crate::state::rows::put(&mut group_0.table, Space::State, key, &user(&long)).unwrap();
     let disabled = User { enabled: false, ..user(&long) };
-    assert_eq!(zero.run(ClusterCommand::PutUser { user: disabled }), Ok(ClusterDone::Done));
-    assert!(!cluster_config(&zero.table).unwrap().users[&long].enabled);
+    assert_eq!(group_0.run(ClusterCommand::PutUser { user: disabled }), Ok(ClusterDone::Done));
+    assert!(!cluster_config(&group_0.table).unwrap().users[&long].enabled);
 }
 
 #[test]
-fn the_buckets_of_a_removed_user_become_the_root_users() {
-    let mut zero = Zero::new();
-    zero.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
-    zero.run(ClusterCommand::PutUser { user: User { root: true, ..user("boss") } }).unwrap();
-    zero.create("photos", "eve").unwrap();
-    zero.create("others", "root").unwrap();
-    zero.run(ClusterCommand::RemoveUser { access_key: "eve".into() }).unwrap();
-    zero.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
-    let config = cluster_config(&zero.table).unwrap();
+fn removed_users_buckets_go_to_root() {
+    let mut group_0 = GroupZero::new();
+    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
+    group_0.run(ClusterCommand::PutUser { user: User { root: true, ..user("boss") } }).unwrap();
+    group_0.create("photos", "eve").unwrap();
+    group_0.create("others", "root").unwrap();
+    group_0.run(ClusterCommand::RemoveUser { access_key: "eve".into() }).unwrap();
+    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
+    let config = cluster_config(&group_0.table).unwrap();
     let owner = |name: &str| config.buckets[&BucketName::new(name).unwrap()].owner.as_str();
     assert_eq!((owner("photos"), owner("others")), ("boss", "root"));
 }
 
 #[test]
-fn an_owner_has_so_many_buckets_at_most() {
-    let mut zero = Zero::new();
-    zero.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
+fn buckets_per_owner_are_limited() {
+    let mut group_0 = GroupZero::new();
+    group_0.run(ClusterCommand::PutUser { user: user("eve") }).unwrap();
     for number in 0..1000 {
-        zero.create(&format!("bucket-{number}"), "root").unwrap();
+        group_0.create(&format!("bucket-{number}"), "root").unwrap();
     }
-    assert_eq!(zero.create("one-more", "root"), Err(ClusterRefusal::TooManyBuckets));
-    assert!(zero.create("one-more", "eve").is_ok());
+    assert_eq!(group_0.create("one-more", "root"), Err(ClusterRejection::TooManyBuckets));
+    assert!(group_0.create("one-more", "eve").is_ok());
 }
 
 #[test]
-fn a_command_sent_twice_happens_once() {
-    let mut zero = Zero::new();
+fn duplicate_command_applies_once() {
+    let mut group_0 = GroupZero::new();
     let grant = ClusterCommand::GrantLease { holder: "gateway".into() };
-    let first = zero.send(1000, &grant);
-    assert_eq!(zero.send(1000, &grant), first);
-    assert_eq!(query_cluster(&zero.table).unwrap().leases, [(LeaseId(1), "gateway".to_owned())]);
+    let first = group_0.send(1000, &grant);
+    assert_eq!(group_0.send(1000, &grant), first);
+    assert_eq!(query_cluster(&group_0.table).unwrap().leases, [(LeaseId(1), "gateway".to_owned())]);
     // 4,096 ids later it is forgotten.
     for sequence in 2000..2000 + 4096 {
-        zero.send(sequence, &ClusterCommand::RemoveUser { access_key: "none".into() }).unwrap_err();
+        group_0.send(sequence, &ClusterCommand::RemoveUser { access_key: "none".into() }).unwrap_err();
     }
-    assert_ne!(zero.send(1000, &grant), first);
-    assert_eq!(zero.table.len(Space::Replies), 4096);
+    assert_ne!(group_0.send(1000, &grant), first);
+    assert_eq!(group_0.table.len(Space::Replies), 4096);
 }
 
 #[test]
-fn wishes_for_a_scrub_are_numbered_and_sent_twice_are_one() {
-    let mut zero = Zero::new();
-    assert_eq!(query_cluster(&zero.table).unwrap().scrub, 0);
-    assert_eq!(zero.run(ClusterCommand::Scrub), Ok(ClusterDone::Scrub(1)));
-    let last = zero.sequence;
-    assert_eq!(zero.run(ClusterCommand::Scrub), Ok(ClusterDone::Scrub(2)));
-    assert_eq!(zero.send(last, &ClusterCommand::Scrub), Ok(ClusterDone::Scrub(1)), "the first reply again");
-    assert_eq!(query_cluster(&zero.table).unwrap().scrub, 2);
+fn scrub_requests_are_numbered_and_deduplicated() {
+    let mut group_0 = GroupZero::new();
+    assert_eq!(query_cluster(&group_0.table).unwrap().scrub, 0);
+    assert_eq!(group_0.run(ClusterCommand::Scrub), Ok(ClusterDone::Scrub(1)));
+    let last = group_0.sequence;
+    assert_eq!(group_0.run(ClusterCommand::Scrub), Ok(ClusterDone::Scrub(2)));
+    assert_eq!(
+        group_0.send(last, &ClusterCommand::Scrub),
+        Ok(ClusterDone::Scrub(1)),
+        "the first reply again"
+    );
+    assert_eq!(query_cluster(&group_0.table).unwrap().scrub, 2);
 }
 
 #[test]
-fn a_holder_that_comes_back_takes_over_and_others_are_left_alone() {
-    let mut zero = Zero::new();
-    let mut replica = bare(GROUP);
-    let mut grant = |holder: &str| match zero.run(ClusterCommand::GrantLease { holder: holder.into() }) {
+fn new_lease_ends_only_same_holders_leases() {
+    let mut group_0 = GroupZero::new();
+    let mut replica = empty_replica(GROUP);
+    let mut grant = |holder: &str| match group_0.run(ClusterCommand::GrantLease { holder: holder.into() }) {
         Ok(ClusterDone::Lease(lease)) => lease,
         other => panic!("{other:?}"),
     };
     let leases = ["a", "b", "", "a", "", "a"].map(&mut grant);
     let live = [(leases[1], "b"), (leases[2], ""), (leases[4], ""), (leases[5], "a")];
     let live = live.map(|(lease, holder)| (lease, holder.to_owned()));
-    assert_eq!(query_cluster(&zero.table).unwrap().leases, live);
+    assert_eq!(query_cluster(&group_0.table).unwrap().leases, live);
     // The index groups take nothing more from the earlier ones.
-    zero.drive(GROUP, &mut replica);
-    let version = cluster_config(&zero.table).unwrap().version;
+    group_0.apply_fences(GROUP, &mut replica);
+    let version = cluster_config(&group_0.table).unwrap().version;
     for (at, lease) in leases.into_iter().enumerate() {
         let mut put = put_envelope(CommandId { lease, sequence: 1 }, "k", 0, etag(1));
         put.config = version;
-        let ended = replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRefusal::LeaseEnded);
+        let ended = replica.apply(&put) == Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded);
         assert_eq!(ended, at == 0 || at == 3, "lease {lease}");
     }
 }
 
 #[test]
-fn fences_reach_every_group_in_order_and_are_then_forgotten() {
-    let mut zero = Zero::new();
-    let (mut one, mut two) = (bare(MetaGroupId(1)), bare(MetaGroupId(2)));
-    let Ok(ClusterDone::Lease(lease)) = zero.run(ClusterCommand::GrantLease { holder: "g".into() }) else {
+fn fences_reach_all_groups_in_order_and_are_pruned() {
+    let mut group_0 = GroupZero::new();
+    let (mut one, mut two) = (empty_replica(MetaGroupId(1)), empty_replica(MetaGroupId(2)));
+    let Ok(ClusterDone::Lease(lease)) = group_0.run(ClusterCommand::GrantLease { holder: "g".into() }) else {
         panic!()
     };
-    let Ok(ClusterDone::Bucket(bucket)) = zero.create("photos", "root") else { panic!() };
-    assert_eq!(query_cluster(&zero.table).unwrap().fences_pending, [MetaGroupId(1), MetaGroupId(2)]);
-    zero.drive(MetaGroupId(1), &mut one);
-    assert_eq!(query_cluster(&zero.table).unwrap().fences_pending, [MetaGroupId(2)]);
-    assert!(!pending_fences(&zero.table, MetaGroupId(2), 99).unwrap().is_empty());
-    zero.drive(MetaGroupId(2), &mut two);
-    let overview = query_cluster(&zero.table).unwrap();
+    let Ok(ClusterDone::Bucket(bucket)) = group_0.create("photos", "root") else { panic!() };
+    assert_eq!(query_cluster(&group_0.table).unwrap().fences_pending, [MetaGroupId(1), MetaGroupId(2)]);
+    group_0.apply_fences(MetaGroupId(1), &mut one);
+    assert_eq!(query_cluster(&group_0.table).unwrap().fences_pending, [MetaGroupId(2)]);
+    assert!(!pending_fences(&group_0.table, MetaGroupId(2), 99).unwrap().is_empty());
+    group_0.apply_fences(MetaGroupId(2), &mut two);
+    let overview = query_cluster(&group_0.table).unwrap();
     assert_eq!((overview.fences_pending, overview.last_fence), (Vec::new(), overview.fences_done[0].1));
-    let config = cluster_config(&zero.table).unwrap();
+    let config = cluster_config(&group_0.table).unwrap();
     for replica in [&mut one, &mut two] {
-        assert_eq!(Head::load(&replica.table).unwrap().config, config.version);
+        assert_eq!(GroupHead::load(&replica.table).unwrap().config, config.version);
     }
     // The slots send each key to one of them.
     let name = (0..)
@@ -240,78 +247,88 @@ fn fences_reach_every_group_in_order_and_are_then_forgotten() {
     assert_eq!(bucket.id, BUCKET);
     assert!(one.apply(&put).is_ok());
     assert!(two.apply(&put).is_err());
-    zero.run(ClusterCommand::EndLease { lease }).unwrap();
-    assert_eq!(zero.run(ClusterCommand::EndLease { lease }), Err(ClusterRefusal::NoSuchLease));
-    zero.drive(MetaGroupId(1), &mut one);
+    group_0.run(ClusterCommand::EndLease { lease }).unwrap();
+    assert_eq!(group_0.run(ClusterCommand::EndLease { lease }), Err(ClusterRejection::NoSuchLease));
+    group_0.apply_fences(MetaGroupId(1), &mut one);
     put.id.sequence = 2;
-    assert_eq!(one.apply(&put), Err(tenfour_metadata_client::api::IndexRefusal::LeaseEnded));
+    assert_eq!(one.apply(&put), Err(tenfour_metadata_client::api::IndexRejection::LeaseEnded));
 }
 
 #[test]
-fn no_more_placement_groups_are_laid_than_replicas_of_the_level_take() {
-    let mut zero = Zero { table: MemoryTable::default(), sequence: 0 };
+fn placement_group_count_is_limited_by_level() {
+    let mut group_0 = GroupZero { table: MemoryTable::default(), sequence: 0 };
     let cluster = ClusterId([1; 16]);
-    zero.run(ClusterCommand::RaiseLevel { level: Level(2) }).unwrap();
-    zero.run(ClusterCommand::Bootstrap { cluster, index_groups: 1, root: None }).unwrap();
-    zero.register(1, &[1]).unwrap();
+    group_0.run(ClusterCommand::RaiseLevel { level: Level(2) }).unwrap();
+    group_0.run(ClusterCommand::Bootstrap { cluster, index_groups: 1, root: None }).unwrap();
+    group_0.register(1, &[1]).unwrap();
     let lay = |count| ClusterCommand::BuildGroups { count: Some(count) };
-    assert_eq!(zero.run(lay(16_385)), Err(ClusterRefusal::GroupCount));
-    zero.run(ClusterCommand::RaiseLevel { level: Level(3) }).unwrap();
-    assert_eq!(zero.run(lay(131_073)), Err(ClusterRefusal::GroupCount));
-    assert_eq!(zero.run(lay(0)), Err(ClusterRefusal::GroupCount));
-    zero.run(lay(16_385)).unwrap();
-    assert_eq!(cluster_map(&zero.table).unwrap().groups.len(), 16_385);
+    assert_eq!(group_0.run(lay(16_385)), Err(ClusterRejection::GroupCount));
+    group_0.run(ClusterCommand::RaiseLevel { level: Level(3) }).unwrap();
+    assert_eq!(group_0.run(lay(131_073)), Err(ClusterRejection::GroupCount));
+    assert_eq!(group_0.run(lay(0)), Err(ClusterRejection::GroupCount));
+    group_0.run(lay(16_385)).unwrap();
+    assert_eq!(cluster_map(&group_0.table).unwrap().groups.len(), 16_385);
 }
 
 #[test]
-fn the_map_follows_nodes_and_every_change_is_an_epoch_that_says_what_moved() {
-    let mut zero = Zero::new();
-    assert_eq!(zero.run(ClusterCommand::BuildGroups { count: None }), Err(ClusterRefusal::NoTargets));
+fn each_node_change_creates_epoch_with_its_moves() {
+    let mut group_0 = GroupZero::new();
+    assert_eq!(group_0.run(ClusterCommand::BuildGroups { count: None }), Err(ClusterRejection::NoTargets));
     for node in 1..=14 {
-        assert_eq!(zero.register(node, &[node]), Ok(ClusterDone::Epoch(Epoch(u64::from(node)))));
+        assert_eq!(group_0.register(node, &[node]), Ok(ClusterDone::Epoch(Epoch(u64::from(node)))));
     }
-    assert_eq!(zero.register(3, &[3]), Ok(ClusterDone::Epoch(Epoch(14))), "nothing new");
-    assert_eq!(zero.register(3, &[4]), Err(ClusterRefusal::TargetRefused(TargetId(4))));
-    assert_eq!(zero.run(ClusterCommand::BuildGroups { count: Some(64) }), Ok(ClusterDone::Epoch(Epoch(15))));
-    assert_eq!(zero.run(ClusterCommand::BuildGroups { count: Some(64) }), Err(ClusterRefusal::GroupsExist));
-    let built = cluster_map(&zero.table).unwrap();
+    assert_eq!(group_0.register(3, &[3]), Ok(ClusterDone::Epoch(Epoch(14))), "nothing new");
+    assert_eq!(group_0.register(3, &[4]), Err(ClusterRejection::TargetRejected(TargetId(4))));
+    assert_eq!(
+        group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
+        Ok(ClusterDone::Epoch(Epoch(15)))
+    );
+    assert_eq!(
+        group_0.run(ClusterCommand::BuildGroups { count: Some(64) }),
+        Err(ClusterRejection::GroupsExist)
+    );
+    let built = cluster_map(&group_0.table).unwrap();
     assert_eq!(built.groups_at_full_width(), 64);
 
     // Down and up again: nothing moves.
     let state = |node, state| ClusterCommand::SetNodeState { node: NodeId(node), state };
-    assert_eq!(zero.run(state(99, NodeState::Down)), Err(ClusterRefusal::NoSuchNode));
-    assert_eq!(zero.run(state(5, NodeState::Down)), Ok(ClusterDone::Epoch(Epoch(16))));
-    assert_eq!(zero.run(state(5, NodeState::Down)), Ok(ClusterDone::Epoch(Epoch(16))));
-    assert_eq!(zero.register(5, &[5]), Ok(ClusterDone::Epoch(Epoch(17))));
-    assert_eq!(cluster_map(&zero.table).unwrap().groups, built.groups);
+    assert_eq!(group_0.run(state(99, NodeState::Down)), Err(ClusterRejection::NoSuchNode));
+    assert_eq!(group_0.run(state(5, NodeState::Down)), Ok(ClusterDone::Epoch(Epoch(16))));
+    assert_eq!(group_0.run(state(5, NodeState::Down)), Ok(ClusterDone::Epoch(Epoch(16))));
+    assert_eq!(group_0.register(5, &[5]), Ok(ClusterDone::Epoch(Epoch(17))));
+    assert_eq!(cluster_map(&group_0.table).unwrap().groups, built.groups);
 
     // A fifteenth node waits to be let in, a poisoned target loses all of its slots; index groups are told which.
-    let mut replica = bare(GROUP);
-    zero.drive(GROUP, &mut replica);
-    zero.register(15, &[15]).unwrap();
-    zero.run(ClusterCommand::PoisonTarget { target: TargetId(2) }).unwrap();
-    let map = cluster_map(&zero.table).unwrap();
+    let mut replica = empty_replica(GROUP);
+    group_0.apply_fences(GROUP, &mut replica);
+    group_0.register(15, &[15]).unwrap();
+    group_0.run(ClusterCommand::PoisonTarget { target: TargetId(2) }).unwrap();
+    let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.targets[&TargetId(2)].state, TargetState::Poisoned);
     assert!(map.groups.iter().all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2))));
-    let told: usize = pending_fences(&zero.table, GROUP, 99)
+    let fenced_moves: usize = pending_fences(&group_0.table, GROUP, 99)
         .unwrap()
         .iter()
         .map(|(_, fence)| if let Fence::Moves { moves, .. } = fence { moves.len() } else { 0 })
         .sum();
-    assert!(told >= 64, "{told}");
+    assert!(fenced_moves >= 64, "{fenced_moves}");
     // It is never used again; its node may list it, and comes back with its other targets.
-    zero.run(state(2, NodeState::Down)).unwrap();
-    zero.register(2, &[2, 16]).unwrap();
-    let map = cluster_map(&zero.table).unwrap();
+    group_0.run(state(2, NodeState::Down)).unwrap();
+    group_0.register(2, &[2, 16]).unwrap();
+    let map = cluster_map(&group_0.table).unwrap();
     assert_eq!(map.nodes[&NodeId(2)].state, NodeState::Up);
     let states = [2, 16].map(|target| map.targets[&TargetId(target)].state);
     assert_eq!(states, [TargetState::Poisoned, TargetState::Held]);
     assert!(map.groups.iter().all(|row| row.slots.iter().all(|slot| slot.target != TargetId(2))));
-    assert_eq!(zero.register(3, &[2]), Err(ClusterRefusal::TargetRefused(TargetId(2))), "another node's");
-    zero.drive(GROUP, &mut replica);
+    assert_eq!(
+        group_0.register(3, &[2]),
+        Err(ClusterRejection::TargetRejected(TargetId(2))),
+        "another node's"
+    );
+    group_0.apply_fences(GROUP, &mut replica);
 
     // A node that was taken out does not come back by itself.
-    zero.run(state(7, NodeState::Out)).unwrap();
-    zero.register(7, &[7]).unwrap();
-    assert_eq!(cluster_map(&zero.table).unwrap().nodes[&NodeId(7)].state, NodeState::Out);
+    group_0.run(state(7, NodeState::Out)).unwrap();
+    group_0.register(7, &[7]).unwrap();
+    assert_eq!(cluster_map(&group_0.table).unwrap().nodes[&NodeId(7)].state, NodeState::Out);
 }

@@ -2,13 +2,13 @@
 
 use super::{BUCKET, Replica, id, key, manifest, stripes};
 use tenfour_metadata_client::api::index::{
-    Backlog, Conditions, EventKind, EventPage, IndexAnswer, IndexCommand, IndexQuery, NewVersion, Notice,
-    Precondition,
+    Backlog, Conditions, EventKind, EventNotification, EventPage, IndexCommand, IndexQuery, IndexResponse,
+    NewVersion, Precondition,
 };
 use tenfour_types::{Body, Versioning};
 
-fn new(target: &str, kind: EventKind) -> NewVersion {
-    let notice = Notice {
+fn new_version(target: &str, kind: EventKind) -> NewVersion {
+    let notice = EventNotification {
         kind,
         user: "alice".into(),
         address: "127.0.0.1".into(),
@@ -19,34 +19,39 @@ fn new(target: &str, kind: EventKind) -> NewVersion {
         rule: "all".into(),
         target: target.into(),
     };
-    NewVersion { versioning: Versioning::Enabled, nonce: 9, notice: Some(notice), ..NewVersion::default() }
+    NewVersion {
+        versioning: Versioning::Enabled,
+        nonce: 9,
+        notification: Some(notice),
+        ..NewVersion::default()
+    }
 }
 
 fn put(replica: &mut Replica, sequence: u64, name: &str, target: &str) {
     let id = id(1, sequence);
     let (stripes, extents) = stripes(id, 10);
     let manifest = manifest(id, 10, super::etag(1), Body::Extents(extents));
-    let (precondition, new) = (Precondition::None, new(target, EventKind::Put));
+    let (precondition, new) = (Precondition::None, new_version(target, EventKind::Put));
     let command =
         IndexCommand::PutVersion { bucket: BUCKET, key: key(name), precondition, manifest, stripes, new };
     replica.run(id, command).unwrap();
 }
 
-fn page(replica: &Replica, target: &str, most: u32) -> EventPage {
-    match replica.query(&IndexQuery::Events { target: target.into(), most }) {
-        IndexAnswer::Events(page) => page,
+fn page(replica: &Replica, target: &str, limit: u32) -> EventPage {
+    match replica.query(&IndexQuery::Events { target: target.into(), limit }) {
+        IndexResponse::Events(page) => page,
         other => panic!("{other:?}"),
     }
 }
 
-fn forget(replica: &mut Replica, target: &str, below: u64, error: &str, dropped: &[u64]) {
+fn acknowledge(replica: &mut Replica, target: &str, below: u64, error: &str, dropped: &[u64]) {
     let (target, error, dropped) = (target.into(), error.into(), dropped.to_vec());
     let command = IndexCommand::ForgetEvents { target, below, error, dropped };
     replica.run(id(0, 0), command).unwrap();
 }
 
 #[test]
-fn events_wait_for_their_target_alone_in_the_order_of_changes() {
+fn events_queue_per_target_in_commit_order() {
     let mut replica = Replica::new();
     for (sequence, (name, target)) in
         (1..).zip([("a", "one"), ("b", "two"), ("a", "one"), ("c", "on"), ("a", "one")])
@@ -59,10 +64,10 @@ fn events_wait_for_their_target_alone_in_the_order_of_changes() {
     assert_eq!(numbers(page(&replica, "on", 9)), [3]);
 
     // What was given up is counted once, and when it is forgotten.
-    forget(&mut replica, "one", 3, "", &[2, 4]);
-    forget(&mut replica, "one", 3, "", &[2, 4]);
-    forget(&mut replica, "two", 0, "away", &[1]);
-    forget(&mut replica, "nobody", 9, "away", &[]);
+    acknowledge(&mut replica, "one", 3, "", &[2, 4]);
+    acknowledge(&mut replica, "one", 3, "", &[2, 4]);
+    acknowledge(&mut replica, "two", 0, "away", &[1]);
+    acknowledge(&mut replica, "nobody", 9, "away", &[]);
     assert_eq!(numbers(page(&replica, "one", 9)), [4]);
     let backlogs = page(&replica, "", 0).backlogs;
     let backlog = |dropped, delivered_below, error: &str| Backlog {
@@ -76,7 +81,7 @@ fn events_wait_for_their_target_alone_in_the_order_of_changes() {
 }
 
 #[test]
-fn a_deletion_is_an_event_of_its_own_and_what_is_not_there_is_none() {
+fn delete_emits_event_unless_object_is_missing() {
     let mut replica = Replica::new();
     put(&mut replica, 1, "a", "one");
     let delete = |version| IndexCommand::DeleteVersion {
@@ -84,7 +89,7 @@ fn a_deletion_is_an_event_of_its_own_and_what_is_not_there_is_none() {
         key: key("a"),
         version,
         conditions: Conditions::default(),
-        marker: new("one", EventKind::Deleted),
+        marker: new_version("one", EventKind::Deleted),
         deleted_ms: 6,
         bypass_governance: false,
     };
@@ -93,6 +98,7 @@ fn a_deletion_is_an_event_of_its_own_and_what_is_not_there_is_none() {
     // Sent again, it has happened once.
     replica.run(id(1, 2), delete(None)).unwrap();
     let events = page(&replica, "one", 9).events;
-    let told: Vec<_> = events.iter().map(|event| (event.notice.kind, event.etag.is_some())).collect();
-    assert_eq!(told, [(EventKind::Put, true), (EventKind::MarkerCreated, false)]);
+    let reported: Vec<_> =
+        events.iter().map(|event| (event.notification.kind, event.etag.is_some())).collect();
+    assert_eq!(reported, [(EventKind::Put, true), (EventKind::MarkerCreated, false)]);
 }

@@ -1,115 +1,126 @@
 //! What a node is told of the stripes whose shards it holds, and by which mark it knows who tells it.
 
-use super::cluster::Zero;
+use super::cluster::GroupZero;
 use super::*;
 use crate::state::query_cluster;
-use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, Founding};
-use tenfour_metadata_client::api::index::{StripeFate, Waiting};
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, StateMark};
+use tenfour_metadata_client::api::index::{PendingRelease, StripeState};
 use tenfour_types::{Override, ShardIndex, TargetId};
 
-fn at(lease: u64, counter: u64) -> StripeId {
+fn stripe_id(lease: u64, counter: u64) -> StripeId {
     StripeId { meta_group: GROUP, lease: LeaseId(lease), counter }
 }
 
-fn fates(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeFate> {
-    match replica.query(&IndexQuery::Fates { stripes: stripes.to_vec() }) {
-        IndexAnswer::Fates(fates) => fates,
+fn outcomes(replica: &Replica, stripes: &[StripeId]) -> Vec<StripeState> {
+    match replica.query(&IndexQuery::StripeStates { stripes: stripes.to_vec() }) {
+        IndexResponse::StripeStates(dispositions) => dispositions,
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn a_stripe_is_gone_only_when_no_commit_can_bring_it_back() {
+fn stripe_is_gone_only_when_no_commit_can_reference_it() {
     let mut replica = Replica::new();
     let mut put = put_command(id(1, 3), "k", 5, etag(1), Precondition::None);
-    let away = Override { index: ShardIndex::new(4).unwrap(), target: TargetId(77) };
+    let shard_override = Override { index: ShardIndex::new(4).unwrap(), target: TargetId(77) };
     if let IndexCommand::PutObject { stripes, .. } = &mut put {
-        stripes[0].overrides = vec![away];
+        stripes[0].overrides = vec![shard_override];
     }
-    let named = StripeFate::Named { group: GroupId(0), overrides: vec![away] };
-    assert_eq!(fates(&replica, &[at(1, 3000), at(1, 1)]), [StripeFate::Open, StripeFate::Open]);
+    let named = StripeState::Referenced { group: GroupId(0), overrides: vec![shard_override] };
+    assert_eq!(
+        outcomes(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
+        [StripeState::Undecided, StripeState::Undecided]
+    );
     replica.run(id(1, 3), put).unwrap();
-    assert_eq!(fates(&replica, &[at(1, 3000), at(1, 1)]), [named.clone(), StripeFate::Open]);
+    assert_eq!(
+        outcomes(&replica, &[stripe_id(1, 3000), stripe_id(1, 1)]),
+        [named.clone(), StripeState::Undecided]
+    );
 
     // Everything below 4000 is decided: what has no row by now gets none any more.
     replica.watermark(1, 4, 0).unwrap();
-    let asked = [at(1, 3000), at(1, 2999), at(1, 3999), at(1, 4000), at(2, 1)];
-    let (open, gone) = (StripeFate::Open, StripeFate::Gone);
-    assert_eq!(fates(&replica, &asked), [named.clone(), gone.clone(), gone.clone(), open.clone(), open]);
+    let queried =
+        [stripe_id(1, 3000), stripe_id(1, 2999), stripe_id(1, 3999), stripe_id(1, 4000), stripe_id(2, 1)];
+    let (open, gone) = (StripeState::Undecided, StripeState::Garbage);
+    assert_eq!(outcomes(&replica, &queried), [named.clone(), gone.clone(), gone.clone(), open.clone(), open]);
     let late = put_command(id(1, 5), "l", 5, etag(1), Precondition::None);
     let IndexCommand::PutObject { bucket, key, precondition, mut manifest, mut stripes } = late else {
         panic!()
     };
-    stripes[0].id = at(1, 3999);
-    manifest.body = Body::Extents(vec![Extent { stripe: at(1, 3999), offset: 0, bytes: 5 }]);
+    stripes[0].id = stripe_id(1, 3999);
+    manifest.body = Body::Extents(vec![Extent { stripe: stripe_id(1, 3999), offset: 0, bytes: 5 }]);
     let late = IndexCommand::PutObject { bucket, key, precondition, manifest, stripes };
     assert!(replica.run(id(1, 5), late).is_err(), "what was called gone stays gone");
 
     // Replaced: its row stays for as long as somebody may read it.
     replica.run(id(1, 6), delete_command("k")).unwrap();
-    assert_eq!(fates(&replica, &[at(1, 3000)]), [named]);
-    replica.settle();
-    assert_eq!(fates(&replica, &[at(1, 3000)]), [gone]);
+    assert_eq!(outcomes(&replica, &[stripe_id(1, 3000)]), [named]);
+    replica.release_all();
+    assert_eq!(outcomes(&replica, &[stripe_id(1, 3000)]), [gone]);
 }
 
 #[test]
-fn a_dead_lease_decides_all_its_stripes_and_what_was_never_heard_of_is_not_called_gone() {
+fn ended_lease_decides_its_stripes_and_unknown_stripes_are_not_gone() {
     let mut replica = Replica::new();
     replica.run(id(1, 3), put_command(id(1, 3), "k", 5, etag(1), Precondition::None)).unwrap();
     replica.fence(Fence::LeaseEnded(LeaseId(1)));
-    let named = StripeFate::Named { group: GroupId(0), overrides: Vec::new() };
-    let asked = [at(1, 3000), at(1, u64::MAX), at(2, 1), at(3, 1)];
-    assert_eq!(fates(&replica, &asked), [named, StripeFate::Gone, StripeFate::Open, StripeFate::Unknown]);
-    let elsewhere = StripeId { meta_group: MetaGroupId(2), ..at(1, 1) };
-    assert_eq!(fates(&replica, &[elsewhere]), [StripeFate::Unknown], "another group's");
+    let named = StripeState::Referenced { group: GroupId(0), overrides: Vec::new() };
+    let queried = [stripe_id(1, 3000), stripe_id(1, u64::MAX), stripe_id(2, 1), stripe_id(3, 1)];
+    assert_eq!(
+        outcomes(&replica, &queried),
+        [named, StripeState::Garbage, StripeState::Undecided, StripeState::Unknown]
+    );
+    let elsewhere = StripeId { meta_group: MetaGroupId(2), ..stripe_id(1, 1) };
+    assert_eq!(outcomes(&replica, &[elsewhere]), [StripeState::Unknown], "another group's");
     // So many leases come and go that the first are forgotten: their stripes are gone all the same.
     for lease in 3..200 {
         replica.fence(Fence::LeaseGranted(LeaseId(lease)));
         replica.fence(Fence::LeaseEnded(LeaseId(lease)));
     }
-    replica.settle();
+    replica.release_all();
     assert_eq!(
-        fates(&replica, &[at(3, 1), at(1, 1), at(2, 1)]),
-        [StripeFate::Gone, StripeFate::Gone, StripeFate::Open]
+        outcomes(&replica, &[stripe_id(3, 1), stripe_id(1, 1), stripe_id(2, 1)]),
+        [StripeState::Garbage, StripeState::Garbage, StripeState::Undecided]
     );
-    assert_eq!(fates(&replica, &[at(200, 1)]), [StripeFate::Unknown]);
+    assert_eq!(outcomes(&replica, &[stripe_id(200, 1)]), [StripeState::Unknown]);
 }
 
 #[test]
-fn a_state_has_one_mark_and_only_who_names_it_replaces_it() {
-    let mut zero = Zero::new();
-    let founding = |zero: &Zero| query_cluster(&zero.table).unwrap().founding;
-    assert_eq!(founding(&zero), None);
+fn bootstrap_mark_is_replaced_only_by_compare_and_swap() {
+    let mut group_0 = GroupZero::new();
+    let bootstrap = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().bootstrap;
+    assert_eq!(bootstrap(&group_0), None);
     let [first, second, all] =
-        [(1, false), (2, false), (1, true)].map(|(mark, adopts_all)| Founding { mark, adopts_all });
-    let mut found = |replaces, founding| zero.run(ClusterCommand::Found { replaces, founding });
-    assert_eq!(found(None, first), Ok(ClusterDone::Founding(first)));
-    assert_eq!(found(None, second), Ok(ClusterDone::Founding(first)), "one of several that come together");
-    assert_eq!(found(Some(9), second), Ok(ClusterDone::Founding(first)));
-    assert_eq!(found(Some(1), all), Ok(ClusterDone::Founding(all)));
-    assert_eq!(found(Some(1), second), Ok(ClusterDone::Founding(second)));
-    assert_eq!(founding(&zero), Some(second));
+        [(1, false), (2, false), (1, true)].map(|(mark, adopts_all)| StateMark { mark, adopts_all });
+    let mut found =
+        |replaces, bootstrap| group_0.run(ClusterCommand::SetStateMark { replaces, state_mark: bootstrap });
+    assert_eq!(found(None, first), Ok(ClusterDone::StateMark(first)));
+    assert_eq!(found(None, second), Ok(ClusterDone::StateMark(first)), "one of several that come together");
+    assert_eq!(found(Some(9), second), Ok(ClusterDone::StateMark(first)));
+    assert_eq!(found(Some(1), all), Ok(ClusterDone::StateMark(all)));
+    assert_eq!(found(Some(1), second), Ok(ClusterDone::StateMark(second)));
+    assert_eq!(bootstrap(&group_0), Some(second));
 }
 
 #[test]
-fn who_holds_a_lease_is_told_what_waits_for_its_readers_and_when_it_only_needs_another_watermark() {
+fn lease_holder_sees_pending_and_releasable_rows() {
     let mut replica = Replica::new();
-    let waiting = |replica: &Replica| match replica.query(&IndexQuery::Waiting) {
-        IndexAnswer::Waiting(waiting) => waiting,
+    let waiting = |replica: &Replica| match replica.query(&IndexQuery::PendingRelease) {
+        IndexResponse::PendingRelease(waiting) => waiting,
         other => panic!("{other:?}"),
     };
     replica.run(id(1, 1), put_command(id(1, 1), "k", 9000 * MIB, etag(1), Precondition::None)).unwrap();
     assert_eq!(waiting(&replica), None);
     replica.run(id(1, 2), delete_command("k")).unwrap();
     let since = replica.index;
-    let held = Some(Waiting { since, may_go: false });
+    let held = Some(PendingRelease { since, is_releasable: false });
     assert_eq!(waiting(&replica), held);
     replica.watermark(1, 0, since).unwrap();
     assert_eq!(waiting(&replica), held, "the other lease may read it");
     replica.watermark(2, 0, since).unwrap();
     let mut rounds = 0;
     while let Some(left) = waiting(&replica) {
-        assert_eq!(left, Waiting { since, may_go: true });
+        assert_eq!(left, PendingRelease { since, is_releasable: true });
         replica.watermark(2, 0, since).unwrap();
         rounds += 1;
     }

@@ -2,34 +2,34 @@
 
 use super::{BUCKET, Replica, etag, id, key, put_command};
 use tenfour_metadata_client::api::index::{
-    Conditions, IndexAnswer, IndexCommand, IndexDone, IndexQuery, IndexRefusal, LifecycleRound, NewVersion,
-    Precondition,
+    Conditions, IndexCommand, IndexDone, IndexQuery, IndexRejection, IndexResponse, LifecycleRound,
+    NewVersion, Precondition,
 };
 use tenfour_types::{ObjectKey, VersionId, VersionRef, Versioning};
 
 #[test]
-fn a_round_only_goes_on() {
+fn lifecycle_progress_is_monotonic() {
     let mut replica = Replica::new();
-    let mut note = |round: &LifecycleRound| {
-        let noted = replica.run(id(0, 0), IndexCommand::NoteLifecycle(round.clone()));
-        assert_eq!(noted, Ok(IndexDone::Done));
+    let mut record = |round: &LifecycleRound| {
+        let reply = replica.run(id(0, 0), IndexCommand::RecordLifecycle(round.clone()));
+        assert_eq!(reply, Ok(IndexDone::Done));
         match replica.query(&IndexQuery::Lifecycle) {
-            IndexAnswer::Lifecycle(round) => round,
+            IndexResponse::Lifecycle(round) => round,
             other => panic!("{other:?}"),
         }
     };
     let after = |name: &str| Some(ObjectKey::new(name).expect("a key"));
-    let begun = LifecycleRound { midnight_ms: 5, bucket: BUCKET, after: after("b"), ..Default::default() };
-    assert_eq!(note(&begun), begun);
-    assert_eq!(note(&LifecycleRound { after: after("a"), rows: 9, ..begun.clone() }), begun);
-    let done = LifecycleRound { is_done: true, after: None, ..begun.clone() };
-    assert_eq!((note(&done), note(&begun)), (done.clone(), done));
+    let started = LifecycleRound { midnight_ms: 5, bucket: BUCKET, after: after("b"), ..Default::default() };
+    assert_eq!(record(&started), started);
+    assert_eq!(record(&LifecycleRound { after: after("a"), rows: 9, ..started.clone() }), started);
+    let done = LifecycleRound { is_done: true, after: None, ..started.clone() };
+    assert_eq!((record(&done), record(&started)), (done.clone(), done));
     let next = LifecycleRound { midnight_ms: 6, ..Default::default() };
-    assert_eq!(note(&next), next);
+    assert_eq!(record(&next), next);
 }
 
 #[test]
-fn a_version_that_is_the_newest_again_is_not_removed_as_a_replaced_one() {
+fn version_that_is_current_again_is_not_expired_as_noncurrent() {
     let mut replica = Replica::new();
     let new = |nonce| NewVersion { versioning: Versioning::Enabled, nonce, ..Default::default() };
     let put = |sequence| match put_command(id(1, sequence), "k", 1, etag(1), Precondition::None) {
@@ -47,13 +47,13 @@ fn a_version_that_is_the_newest_again_is_not_removed_as_a_replaced_one() {
         bucket: BUCKET,
         key: key("k"),
         version: Some(VersionRef::Id(version)),
-        conditions: Conditions { is_replaced, ..Conditions::default() },
+        conditions: Conditions { is_noncurrent: is_replaced, ..Conditions::default() },
         marker: new(9),
         deleted_ms: 1,
         bypass_governance: false,
     };
-    assert_eq!(replica.run(id(1, 3), delete(second, true)), Err(IndexRefusal::PreconditionFailed));
+    assert_eq!(replica.run(id(1, 3), delete(second, true)), Err(IndexRejection::PreconditionFailed));
     assert!(replica.run(id(1, 4), delete(second, false)).is_ok());
-    assert_eq!(replica.run(id(1, 5), delete(first, true)), Err(IndexRefusal::PreconditionFailed));
+    assert_eq!(replica.run(id(1, 5), delete(first, true)), Err(IndexRejection::PreconditionFailed));
     assert!(replica.object("k").is_some());
 }

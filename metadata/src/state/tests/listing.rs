@@ -19,7 +19,8 @@ fn table_of<'a>(keys: impl IntoIterator<Item = &'a str>) -> MemoryTable {
 }
 
 fn list(table: &dyn Table, request: &ListRequest) -> ListPage {
-    let IndexAnswer::List(page) = query_index(table, 1, &IndexQuery::List(request.clone())).unwrap().answer
+    let IndexResponse::List(page) =
+        query_index(table, 1, &IndexQuery::List(request.clone())).unwrap().response
     else {
         panic!("another answer")
     };
@@ -37,8 +38,8 @@ fn naive(keys: &BTreeSet<String>, request: &ListRequest) -> (Vec<String>, bool) 
     let entries: BTreeSet<String> = keys.iter().filter_map(roll).collect();
     let after = |entry: &&String| request.after.as_ref().is_none_or(|after| *entry > after);
     let entries: Vec<String> = entries.iter().filter(after).cloned().collect();
-    let most = request.most as usize;
-    (entries.iter().take(most).cloned().collect(), most > 0 && entries.len() > most)
+    let limit = request.limit as usize;
+    (entries.iter().take(limit).cloned().collect(), limit > 0 && entries.len() > limit)
 }
 
 proptest! {
@@ -58,10 +59,10 @@ proptest! {
             let manifest = manifest(id(1, 1), 3, etag(1), Body::Extents(Vec::new()));
             crate::state::rows::put(&mut table, Space::Objects, crate::state::keys::object(bucket, "a/b"), &manifest).unwrap();
         }
-        let request = ListRequest { bucket: BUCKET, prefix, delimiter, after, most };
+        let request = ListRequest { bucket: BUCKET, prefix, delimiter, after, limit: most };
         let page = list(&table, &request);
         let found: Vec<String> = page.entries.iter().map(|entry| entry.sort_key().to_owned()).collect();
-        prop_assert_eq!((found, page.more), naive(&keys, &request));
+        prop_assert_eq!((found, page.has_more), naive(&keys, &request));
         for entry in &page.entries {
             let rolled = matches!(entry, ListEntry::CommonPrefix(_));
             let whole = keys.contains(entry.sort_key());
@@ -72,15 +73,15 @@ proptest! {
     #[test]
     fn pages_put_together_are_the_whole(keys in prop::collection::btree_set("[ab/]{1,5}", 0..40), most in 1..5u32) {
         let table = table_of(keys.iter().map(String::as_str));
-        let mut request = ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: Some("/".into()), after: None, most: 1000 };
+        let mut request = ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: Some("/".into()), after: None, limit: 1000 };
         let whole = list(&table, &request).entries;
-        request.most = most;
+        request.limit = most;
         let mut pages = Vec::new();
         loop {
             let page = list(&table, &request);
             request.after = page.entries.last().map(|entry| entry.sort_key().to_owned());
             pages.extend(page.entries);
-            if !page.more {
+            if !page.has_more {
                 break;
             }
         }
@@ -89,13 +90,13 @@ proptest! {
 }
 
 /// Counts what is asked of a table.
-pub(super) struct Counting<'a> {
+pub(super) struct CountingTable<'a> {
     pub(super) table: &'a MemoryTable,
     pub(super) seeks: Cell<usize>,
     pub(super) rows: Cell<usize>,
 }
 
-impl Table for Counting<'_> {
+impl Table for CountingTable<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, TableError> {
         self.seeks.set(self.seeks.get() + 1);
         self.table.get(space, key)
@@ -110,19 +111,19 @@ impl Table for Counting<'_> {
 }
 
 #[test]
-fn a_hundred_thousand_keys_under_ten_prefixes_cost_a_seek_per_prefix() {
+fn delimited_listing_costs_one_seek_per_prefix() {
     let keys: Vec<String> = (0..100_000).map(|at| format!("p{}/{at:06}", at % 10)).collect();
     let table = table_of(keys.iter().map(String::as_str));
-    let counting = Counting { table: &table, seeks: Cell::new(0), rows: Cell::new(0) };
+    let counting = CountingTable { table: &table, seeks: Cell::new(0), rows: Cell::new(0) };
     let request = ListRequest {
         bucket: BUCKET,
         prefix: String::new(),
         delimiter: Some("/".into()),
         after: None,
-        most: 1000,
+        limit: 1000,
     };
     let page = list(&counting, &request);
-    assert_eq!((page.entries.len(), page.more), (10, false));
+    assert_eq!((page.entries.len(), page.has_more), (10, false));
     assert!(counting.seeks.get() <= 14, "{} seeks", counting.seeks.get());
     assert!(counting.rows.get() <= 12, "{} rows", counting.rows.get());
 
@@ -131,15 +132,15 @@ fn a_hundred_thousand_keys_under_ten_prefixes_cost_a_seek_per_prefix() {
     assert!(seeks > 0 && rows > 0);
     let request = ListRequest { prefix: "p3/".into(), after: Some("p3/050003".into()), ..request };
     let page = list(&counting, &request);
-    assert_eq!((page.entries.len(), page.more), (1000, true));
+    assert_eq!((page.entries.len(), page.has_more), (1000, true));
     assert!(counting.seeks.get() <= 4 && counting.rows.get() <= 1001);
 }
 
 #[test]
-fn a_listing_shows_what_the_manifest_says() {
+fn listing_matches_manifest() {
     let mut replica = Replica::new();
     replica.apply(&put_envelope(id(1, 1), "k", 300, etag(9))).unwrap();
-    let request = ListRequest { bucket: BUCKET, prefix: "k".into(), delimiter: None, after: None, most: 5 };
+    let request = ListRequest { bucket: BUCKET, prefix: "k".into(), delimiter: None, after: None, limit: 5 };
     let object = ListEntry::Object {
         key: "k".into(),
         size: 300,
@@ -151,14 +152,14 @@ fn a_listing_shows_what_the_manifest_says() {
 }
 
 #[test]
-fn a_listing_shows_the_storage_class_that_a_client_chose() {
+fn listing_shows_requested_storage_class() {
     let mut table = table_of(["a"]);
     let attributes = Attributes { storage_class: Some("STANDARD_IA".into()), ..Attributes::default() };
     let manifest = manifest(id(1, 1), 3, etag(1), Body::Extents(Vec::new()));
     let row = crate::state::rows::VersionRow { attributes, manifest };
     row.put(&mut table, crate::state::keys::object(BUCKET, "b")).unwrap();
     let request =
-        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, most: 5 };
+        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, limit: 5 };
     let entries = list(&table, &request).entries;
     assert!(matches!(&entries[0], ListEntry::Object { key, .. } if key == "a"));
     assert!(

@@ -11,7 +11,7 @@ mod lifecycle;
 mod listing;
 mod locations;
 mod model;
-mod past;
+mod release;
 mod repack;
 mod repair;
 mod secondary_index;
@@ -26,7 +26,7 @@ use crate::state::{apply_index, init_index, query_index};
 use crate::table::{Changes, MemoryTable, Overlay, Space, Table};
 use tenfour_metadata_client::api::Envelope;
 use tenfour_metadata_client::api::index::{
-    Fence, IndexAnswer, IndexCommand, IndexQuery, IndexReply, Part, Precondition, Segment, Usage, Watermark,
+    Fence, IndexCommand, IndexQuery, IndexReply, IndexResponse, Part, Precondition, Segment, Usage, Watermark,
 };
 use tenfour_types::{
     Body, BucketId, CommandId, ConfigVersion, Digest, ETag, Epoch, Extent, GroupId, Headers, LeaseId,
@@ -136,7 +136,7 @@ pub(super) fn create_command(name: &str) -> IndexCommand {
 /// Has the bytes of an object lie in stripes of this command.
 pub(super) fn repack_command(replica: &Replica, id: CommandId, name: &str) -> IndexCommand {
     let query = IndexQuery::Object { bucket: BUCKET, key: key(name), range: Some((0, u64::MAX)) };
-    let IndexAnswer::Object(view) = replica.query(&query) else { panic!("another answer") };
+    let IndexResponse::Object(view) = replica.query(&query) else { panic!("another answer") };
     let segments = view.map(|view| view.segments).unwrap_or_default();
     let from: Vec<Extent> = segments.iter().map(|segment| segment.extent).collect();
     let (stripes, to) = stripes(id, from.iter().map(|extent| u64::from(extent.bytes)).sum());
@@ -192,14 +192,14 @@ impl Replica {
         self.run(id(0, 0), IndexCommand::Watermark { lease: LeaseId(lease), watermark })
     }
 
-    pub(super) fn query(&self, query: &IndexQuery) -> IndexAnswer {
-        query_index(&self.table, self.index, query).unwrap().answer
+    pub(super) fn query(&self, query: &IndexQuery) -> IndexResponse {
+        query_index(&self.table, self.index, query).unwrap().response
     }
 
     /// Version, size and whether its segments are exactly its bytes.
     pub(super) fn object(&self, name: &str) -> Option<(CommandId, u64)> {
         let query = IndexQuery::Object { bucket: BUCKET, key: key(name), range: Some((0, u64::MAX)) };
-        let IndexAnswer::Object(view) = self.query(&query) else { panic!("another answer") };
+        let IndexResponse::Object(view) = self.query(&query) else { panic!("another answer") };
         let view = view?;
         assert_eq!(covered(&view.segments), view.manifest.size, "{name}: segments without a gap");
         Some((view.manifest.version, view.manifest.size))
@@ -208,7 +208,7 @@ impl Replica {
     /// How many bytes of a version can be read, if it is known.
     pub(super) fn readable(&self, name: &str, version: CommandId) -> Option<u64> {
         let range = (0, u64::MAX);
-        let IndexAnswer::Segments(segments) =
+        let IndexResponse::Segments(segments) =
             self.query(&IndexQuery::Segments { bucket: BUCKET, key: key(name), version, range })
         else {
             panic!("another answer")
@@ -217,7 +217,7 @@ impl Replica {
     }
 
     pub(super) fn live(&self) -> Vec<(StripeId, u32)> {
-        let IndexAnswer::Stripes(rows) = self.query(&IndexQuery::Stripes { after: None, most: u32::MAX })
+        let IndexResponse::Stripes(rows) = self.query(&IndexQuery::Stripes { after: None, limit: u32::MAX })
         else {
             panic!("another answer")
         };
@@ -225,16 +225,16 @@ impl Replica {
     }
 
     /// Counts some more rows; as many as there can be: all of them.
-    pub(super) fn count(&mut self, most: u32) {
-        let commands = if most == u32::MAX { 9 } else { 1 };
+    pub(super) fn count(&mut self, limit: u32) {
+        let commands = if limit == u32::MAX { 9 } else { 1 };
         for _ in 0..commands {
-            self.run(id(0, 0), IndexCommand::CountUsage { most }).unwrap();
+            self.run(id(0, 0), IndexCommand::CountUsage { limit }).unwrap();
         }
     }
 
     /// What the bucket holds, when all is counted.
     pub(super) fn used(&self) -> Option<Usage> {
-        let IndexAnswer::Usage(usage) = self.query(&IndexQuery::Usage { buckets: vec![BUCKET] }) else {
+        let IndexResponse::Usage(usage) = self.query(&IndexQuery::Usage { buckets: vec![BUCKET] }) else {
             panic!("another answer")
         };
         usage.map(|usage| usage[0].used)
@@ -245,14 +245,14 @@ impl Replica {
     }
 
     /// Lets go of everything that was replaced.
-    pub(super) fn settle(&mut self) {
+    pub(super) fn release_all(&mut self) {
         for _ in 0..10_000 {
             if self.rows(Space::Released) == 0 {
                 return;
             }
             let index = self.index;
-            let answered: Vec<bool> = [1, 2].map(|lease| self.watermark(lease, 0, index).is_ok()).to_vec();
-            if !answered.contains(&true) {
+            let responded: Vec<bool> = [1, 2].map(|lease| self.watermark(lease, 0, index).is_ok()).to_vec();
+            if !responded.contains(&true) {
                 // Nobody lives: any fence lets go.
                 self.fence(Fence::Epoch(Epoch(1)));
             }

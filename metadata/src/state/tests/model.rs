@@ -1,10 +1,10 @@
 //! Commands in any order, repeated and reordered, against a model that is nothing but maps.
 
 use super::*;
-use crate::state::{are_lists_true, is_usage_true};
+use crate::state::{is_stripe_index_consistent, is_usage_consistent};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
-use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRejection};
 
 const NAMES: [&str; 4] = ["a", "a/b", "b", "ü"];
 
@@ -17,17 +17,17 @@ pub(super) enum Op {
     Complete { lease: u64, upload: usize, skip: usize },
     Abort { lease: u64, upload: usize },
     Repack { lease: u64, name: usize },
-    Again { which: usize },
+    Repeat { index: usize },
     Watermark { lease: u64, commands: bool, reads: bool },
     EndLease,
     Close,
     Reopen,
     Config,
-    List { most: u32 },
-    Count { most: u32 },
+    List { limit: u32 },
+    Count { limit: u32 },
 }
 
-pub(super) fn ops(most: usize) -> impl Strategy<Value = Vec<Op>> {
+pub(super) fn ops(limit: usize) -> impl Strategy<Value = Vec<Op>> {
     let (lease, name, tag, precondition) = (1..3u64, 0..NAMES.len(), 0..3u64, 0..5usize);
     let upload = 0..4usize;
     let op = prop_oneof![
@@ -42,14 +42,14 @@ pub(super) fn ops(most: usize) -> impl Strategy<Value = Vec<Op>> {
         3 => (lease.clone(), upload.clone(), 0..3usize)
             .prop_map(|(lease, upload, skip)| Op::Complete { lease, upload, skip }),
         1 => (lease.clone(), upload).prop_map(|(lease, upload)| Op::Abort { lease, upload }),
-        8 => (0..64usize).prop_map(|which| Op::Again { which }),
+        8 => (0..64usize).prop_map(|index| Op::Repeat { index }),
         4 => (lease, any::<bool>(), any::<bool>())
             .prop_map(|(lease, commands, reads)| Op::Watermark { lease, commands, reads }),
-        2 => (1..4u32).prop_map(|most| Op::List { most }),
-        2 => (1..4u32).prop_map(|most| Op::Count { most }),
+        2 => (1..4u32).prop_map(|limit| Op::List { limit }),
+        2 => (1..4u32).prop_map(|limit| Op::Count { limit }),
         1 => prop_oneof![4 => Just(Op::Close), 8 => Just(Op::Reopen), 4 => Just(Op::Config), 1 => Just(Op::EndLease)],
     ];
-    prop::collection::vec(op, 1..most)
+    prop::collection::vec(op, 1..limit)
 }
 
 type Parts = BTreeMap<u32, (CommandId, u64)>;
@@ -74,15 +74,15 @@ impl Model {
             return reply.clone();
         }
         if self.ended && lease == 2 {
-            return Err(IndexRefusal::LeaseEnded);
+            return Err(IndexRejection::LeaseEnded);
         }
         if envelope.id.sequence < self.below.get(&lease).copied().unwrap_or(0) {
-            return Err(IndexRefusal::BelowWatermark);
+            return Err(IndexRejection::BelowWatermark);
         }
         if envelope.config.0 < self.config {
-            return Err(IndexRefusal::StaleConfig { current: ConfigVersion(self.config) });
+            return Err(IndexRejection::StaleConfig { current: ConfigVersion(self.config) });
         }
-        let reply = if self.closed { Err(IndexRefusal::BucketClosed) } else { self.run(envelope) };
+        let reply = if self.closed { Err(IndexRejection::BucketClosed) } else { self.run(envelope) };
         self.replies.insert(envelope.id, reply.clone());
         reply
     }
@@ -103,31 +103,31 @@ impl Model {
                 Ok(IndexDone::Done)
             }
             IndexCommand::PutPart { upload, part, .. } => {
-                let (_, parts) = self.uploads.get_mut(upload).ok_or(IndexRefusal::NoSuchUpload)?;
+                let (_, parts) = self.uploads.get_mut(upload).ok_or(IndexRejection::NoSuchUpload)?;
                 parts.insert(part.number, (part.version, part.size));
                 Ok(IndexDone::Done)
             }
             IndexCommand::AbortUpload { upload, .. } => {
-                self.uploads.remove(upload).ok_or(IndexRefusal::NoSuchUpload)?;
+                self.uploads.remove(upload).ok_or(IndexRejection::NoSuchUpload)?;
                 Ok(IndexDone::Done)
             }
             IndexCommand::CompleteUpload { key, upload, precondition, manifest, .. } => {
                 if let Some(&(version, etag)) = self.completed.get(upload) {
                     return Ok(IndexDone::Completed { version, etag });
                 }
-                let (_, there) = self.uploads.get(upload).ok_or(IndexRefusal::NoSuchUpload)?;
+                let (_, stored) = self.uploads.get(upload).ok_or(IndexRejection::NoSuchUpload)?;
                 let Body::Parts { parts, .. } = &manifest.body else { panic!("not what was sent") };
                 if parts.is_empty() {
-                    return Err(IndexRefusal::Malformed(
+                    return Err(IndexRejection::Malformed(
                         "a completed object consists of its upload's parts, and its version is the command's id".into(),
                     ));
                 }
                 for (at, part) in parts.iter().enumerate() {
-                    if there.get(&part.number) != Some(&(part.version, part.bytes)) {
-                        return Err(IndexRefusal::InvalidPart(part.number));
+                    if stored.get(&part.number) != Some(&(part.version, part.bytes)) {
+                        return Err(IndexRejection::InvalidPart(part.number));
                     }
                     if at + 1 < parts.len() && part.bytes < 5 * MIB {
-                        return Err(IndexRefusal::PartTooSmall(part.number));
+                        return Err(IndexRejection::PartTooSmall(part.number));
                     }
                 }
                 self.check(key, precondition)?;
@@ -138,8 +138,8 @@ impl Model {
             }
             IndexCommand::Repack { key, .. } => {
                 // Bytes that are an upload's parts are not moved.
-                let there = self.objects.get(key.as_str()).filter(|(_, _, etag)| etag.parts.is_none());
-                there.map(|_| IndexDone::Done).ok_or(IndexRefusal::PreconditionFailed)
+                let stored = self.objects.get(key.as_str()).filter(|(_, _, etag)| etag.parts.is_none());
+                stored.map(|_| IndexDone::Done).ok_or(IndexRejection::PreconditionFailed)
             }
             IndexCommand::Fence { .. }
             | IndexCommand::Watermark { .. }
@@ -155,19 +155,19 @@ impl Model {
         self.objects.insert(key.as_str().to_owned(), (manifest.version, manifest.size, manifest.etag));
     }
 
-    fn check(&self, key: &ObjectKey, precondition: &Precondition) -> Result<(), IndexRefusal> {
-        let there = self.objects.get(key.as_str());
+    fn check(&self, key: &ObjectKey, precondition: &Precondition) -> Result<(), IndexRejection> {
+        let stored = self.objects.get(key.as_str());
         let (holds, needs_one) = match precondition {
             Precondition::None => (true, false),
-            Precondition::Absent => (there.is_none(), false),
-            Precondition::Present => (there.is_some(), true),
-            Precondition::Match(tags) => (there.is_some_and(|(_, _, tag)| tags.contains(tag)), true),
-            Precondition::Version(version) => (there.is_some_and(|(known, _, _)| known == version), false),
+            Precondition::Absent => (stored.is_none(), false),
+            Precondition::Present => (stored.is_some(), true),
+            Precondition::Match(tags) => (stored.is_some_and(|(_, _, tag)| tags.contains(tag)), true),
+            Precondition::Version(version) => (stored.is_some_and(|(known, _, _)| known == version), false),
         };
-        match (holds, there) {
+        match (holds, stored) {
             (true, _) => Ok(()),
-            (false, None) if needs_one => Err(IndexRefusal::NoSuchKey),
-            (false, _) => Err(IndexRefusal::PreconditionFailed),
+            (false, None) if needs_one => Err(IndexRejection::NoSuchKey),
+            (false, _) => Err(IndexRejection::PreconditionFailed),
         }
     }
 }
@@ -189,7 +189,7 @@ pub(super) fn into_shared_stripe(id: CommandId, mut command: IndexCommand) -> In
 }
 
 /// A replica, its model, and what was sent so far.
-struct Trial {
+struct Harness {
     replica: Replica,
     model: Model,
     sent: Vec<Envelope<IndexCommand>>,
@@ -197,12 +197,12 @@ struct Trial {
     next: u64,
 }
 
-impl Trial {
+impl Harness {
     fn step(&mut self, op: &Op) {
         match *op {
-            Op::Again { which } => {
+            Op::Repeat { index } => {
                 if let Some(envelope) =
-                    self.sent.len().checked_sub(1 + which).and_then(|at| self.sent.get(at)).cloned()
+                    self.sent.len().checked_sub(1 + index).and_then(|at| self.sent.get(at)).cloned()
                 {
                     self.compare(&envelope);
                 }
@@ -224,10 +224,10 @@ impl Trial {
                 self.model.config += 1;
                 self.replica.fence(Fence::Config(ConfigVersion(self.model.config)));
             }
-            Op::List { most } => {
-                self.replica.run(id(0, 0), IndexCommand::ListStripes { most }).unwrap();
+            Op::List { limit } => {
+                self.replica.run(id(0, 0), IndexCommand::ListStripes { limit }).unwrap();
             }
-            Op::Count { most } => self.replica.count(most),
+            Op::Count { limit } => self.replica.count(limit),
             ref client => {
                 if let Some((id, command)) = self.command(client) {
                     // Every seventh is authorised by the version before.
@@ -249,7 +249,7 @@ impl Trial {
             let forgotten = matches!(expected, Ok(IndexDone::Completed { version, .. })
                 if self.model.objects.values().all(|(known, _, _)| *known != version));
             assert!(
-                forgotten && reply == Err(IndexRefusal::NoSuchUpload),
+                forgotten && reply == Err(IndexRejection::NoSuchUpload),
                 "{envelope:?}: {reply:?}, not {expected:?}"
             );
             self.model.replies.insert(envelope.id, reply);
@@ -272,7 +272,7 @@ impl Trial {
     fn command(&mut self, op: &Op) -> Option<(CommandId, IndexCommand)> {
         self.next += 1;
         let sequence = self.next;
-        let precondition = |name: usize, tag, which| match which {
+        let precondition = |name: usize, tag, index| match index {
             1 => Precondition::Absent,
             2 => Precondition::Present,
             3 => Precondition::Match(vec![etag(tag)]),
@@ -282,14 +282,14 @@ impl Trial {
             _ => Precondition::None,
         };
         Some(match *op {
-            Op::Put { lease, name, tag, precondition: which } => {
+            Op::Put { lease, name, tag, precondition: index } => {
                 let size = [0, 1, 13 * MIB][sequence as usize % 3];
                 let id = id(lease, sequence);
-                let command = put_command(id, NAMES[name], size, etag(tag), precondition(name, tag, which));
+                let command = put_command(id, NAMES[name], size, etag(tag), precondition(name, tag, index));
                 (id, into_shared_stripe(id, command))
             }
-            Op::Delete { lease, name, tag, precondition: which } => {
-                let precondition = precondition(name, tag, which);
+            Op::Delete { lease, name, tag, precondition: index } => {
+                let precondition = precondition(name, tag, index);
                 (
                     id(lease, sequence),
                     IndexCommand::DeleteObject { bucket: BUCKET, key: key(NAMES[name]), precondition },
@@ -307,9 +307,9 @@ impl Trial {
             }
             Op::Complete { lease, upload, skip } => {
                 let (upload, name) = self.upload(upload)?;
-                let there =
+                let stored =
                     self.model.uploads.get(&upload).map(|(_, parts)| parts.clone()).unwrap_or_default();
-                let parts: Vec<_> = there
+                let parts: Vec<_> = stored
                     .into_iter()
                     .skip(skip)
                     .map(|(number, (version, bytes))| (number, version, bytes))
@@ -330,11 +330,11 @@ impl Trial {
     }
 
     /// One of the newest uploads.
-    fn upload(&self, back: usize) -> Option<(UploadId, &'static str)> {
-        self.uploads.len().checked_sub(1 + back).and_then(|at| self.uploads.get(at)).copied()
+    fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
+        self.uploads.len().checked_sub(1 + age).and_then(|at| self.uploads.get(at)).copied()
     }
 
-    fn same_objects(&self) {
+    fn assert_same_objects(&self) {
         for name in NAMES {
             let expected = self.model.objects.get(name).map(|(version, size, _)| (*version, *size));
             assert_eq!(self.replica.object(name), expected, "{name}");
@@ -342,13 +342,13 @@ impl Trial {
     }
 
     /// When all readers have gone on, the stripe table holds exactly the bytes of objects and open uploads.
-    fn settle(&mut self) {
-        self.replica.settle();
-        self.same_objects();
+    fn release_and_check(&mut self) {
+        self.replica.release_all();
+        self.assert_same_objects();
         let objects: u64 = self.model.objects.values().map(|(_, size, _)| size).sum();
         let parts: u64 =
             self.model.uploads.values().flat_map(|(_, parts)| parts.values()).map(|(_, bytes)| bytes).sum();
-        assert!(are_lists_true(&self.replica.table).unwrap());
+        assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         self.replica.count(u32::MAX);
         let held = Usage { objects: self.model.objects.len() as u64, bytes: objects + parts };
         assert_eq!(self.replica.used(), Some(held));
@@ -362,13 +362,13 @@ impl Trial {
 /// The envelopes that a run of operations sends, in order, with the fences and watermarks between them.
 pub(super) fn replay(ops: &[Op]) -> Replica {
     let (replica, model) = (Replica::new(), Model::default());
-    let mut trial = Trial { replica, model, sent: Vec::new(), uploads: Vec::new(), next: 0 };
+    let mut trial = Harness { replica, model, sent: Vec::new(), uploads: Vec::new(), next: 0 };
     for op in ops {
         trial.step(op);
-        assert!(is_usage_true(&trial.replica.table).unwrap(), "after {op:?}");
+        assert!(is_usage_consistent(&trial.replica.table).unwrap(), "after {op:?}");
     }
-    trial.same_objects();
-    trial.settle();
+    trial.assert_same_objects();
+    trial.release_and_check();
     trial.replica
 }
 

@@ -1,7 +1,7 @@
 //! Small objects that are stored again with others.
 
 use super::*;
-use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, NewVersion, RepackPage};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, NewVersion, RepackPage};
 use tenfour_types::{Attributes, Encryption, EncryptionKind, Versioning};
 
 const IMAGE_BYTES: u32 = 100 << 10;
@@ -10,9 +10,9 @@ const IMAGE_BYTES: u32 = 100 << 10;
 fn repackable(replica: &Replica, rows: u32) -> Vec<String> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        let query = IndexQuery::Repackable { after, most: rows, bytes_max: 256 << 10 };
-        let IndexAnswer::Repackable(page) = replica.query(&query) else { panic!("another answer") };
-        let RepackPage { found: more, after: next } = page;
+        let query = IndexQuery::Repackable { after, limit: rows, bytes_max: 256 << 10 };
+        let IndexResponse::Repackable(page) = replica.query(&query) else { panic!("another answer") };
+        let RepackPage { candidates: more, after: next } = page;
         found.extend(more.into_iter().map(|object| object.key.as_str().to_owned()));
         if next.is_none() {
             return found;
@@ -35,7 +35,7 @@ fn put_ten(replica: &mut Replica) {
 }
 
 #[test]
-fn those_that_lie_in_many_shards_or_keep_the_space_of_others_are_found() {
+fn scattered_and_space_pinning_objects_are_found() {
     let mut replica = Replica::new();
     put_ten(&mut replica);
     for (sequence, (name, bytes)) in
@@ -49,12 +49,12 @@ fn those_that_lie_in_many_shards_or_keep_the_space_of_others_are_found() {
     for number in 0..6 {
         replica.run(id(1, 200 + number), delete_command(&format!("ten/{number}"))).unwrap();
     }
-    replica.settle();
+    replica.release_all();
     assert_eq!(repackable(&replica, 1000), ["alone", "ten/6", "ten/7", "ten/8", "ten/9", "tiny"]);
 }
 
 #[test]
-fn versions_that_are_kept_are_found_too_and_none_that_only_a_client_can_read() {
+fn noncurrent_versions_are_found_and_customer_encrypted_ones_skipped() {
     let mut replica = Replica::new();
     for (sequence, kind) in (1..).zip([None, None, Some(EncryptionKind::Customer), Some(EncryptionKind::S3)])
     {
@@ -82,7 +82,7 @@ fn versions_that_are_kept_are_found_too_and_none_that_only_a_client_can_read() {
 }
 
 #[test]
-fn an_object_that_was_stored_again_is_the_same_one_and_its_old_place_is_let_go() {
+fn repack_preserves_object_and_releases_old_extents() {
     let mut replica = Replica::new();
     let image = u64::from(IMAGE_BYTES);
     replica.apply(&put_envelope(id(1, 1), "k", image, etag(1))).unwrap();
@@ -90,13 +90,17 @@ fn an_object_that_was_stored_again_is_the_same_one_and_its_old_place_is_let_go()
     assert_eq!(replica.run(id(1, 2), repack), Ok(IndexDone::Done));
     assert_eq!(replica.object("k"), Some((id(1, 1), image)), "the same version");
     assert_eq!(replica.live().len(), 2, "who reads it finds the bytes where they were");
-    assert_eq!(replica.run(id(2, 3), late), Err(IndexRefusal::PreconditionFailed), "they are not there now");
-    replica.settle();
+    assert_eq!(
+        replica.run(id(2, 3), late),
+        Err(IndexRejection::PreconditionFailed),
+        "they are not there now"
+    );
+    replica.release_all();
     assert_eq!(replica.live(), [(stripe(id(1, 2), 0, IMAGE_BYTES).0.id, IMAGE_BYTES)]);
 
     let repack = repack_command(&replica, id(1, 4), "k");
     replica.apply(&put_envelope(id(1, 5), "k", 7, etag(1))).unwrap();
-    assert_eq!(replica.run(id(1, 4), repack), Err(IndexRefusal::PreconditionFailed), "it is another one");
-    replica.settle();
+    assert_eq!(replica.run(id(1, 4), repack), Err(IndexRejection::PreconditionFailed), "it is another one");
+    replica.release_all();
     assert_eq!(replica.live().iter().map(|(_, bytes)| *bytes).collect::<Vec<_>>(), [7]);
 }

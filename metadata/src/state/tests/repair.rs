@@ -1,31 +1,31 @@
 //! What repair says, and what becomes of it: replaced targets, slots that are whole, shards that are at home.
 
-use super::cluster::{Zero, bare};
+use super::cluster::{GroupZero, empty_replica};
 use super::*;
 use crate::state::{cluster_map, pending_fences};
 use std::sync::Arc;
-use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRefusal};
-use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, ShardAway, SlotMove};
+use tenfour_metadata_client::api::cluster::{ClusterCommand, ClusterDone, ClusterRejection};
+use tenfour_metadata_client::api::index::{DisplacedShard, IndexDone, IndexRejection, SlotMove};
 use tenfour_placement::{ClusterMap, NodeState, TargetState};
 use tenfour_types::{NodeId, Override, ShardIndex, TargetId};
 
 /// Fourteen nodes with a target each, and their placement groups.
-fn fourteen() -> Zero {
-    let mut zero = Zero::new();
+fn fourteen_nodes() -> GroupZero {
+    let mut group_0 = GroupZero::new();
     for node in 1..=14 {
-        zero.register(node, &[node]).unwrap();
+        group_0.register(node, &[node]).unwrap();
     }
-    zero.run(ClusterCommand::BuildGroups { count: Some(16) }).unwrap();
-    zero
+    group_0.run(ClusterCommand::BuildGroups { count: Some(16) }).unwrap();
+    group_0
 }
 
-fn map(zero: &Zero) -> Arc<ClusterMap> {
-    cluster_map(&zero.table).unwrap()
+fn map(group_0: &GroupZero) -> Arc<ClusterMap> {
+    cluster_map(&group_0.table).unwrap()
 }
 
-fn replace(zero: &mut Zero, node: u32, target: u32) -> TargetId {
+fn replace(group_0: &mut GroupZero, node: u32, target: u32) -> TargetId {
     let command = ClusterCommand::ReplaceTarget { node: NodeId(node), target: TargetId(target) };
-    match zero.run(command) {
+    match group_0.run(command) {
         Ok(ClusterDone::Target(id)) => id,
         other => panic!("{other:?}"),
     }
@@ -36,25 +36,25 @@ fn moving(map: &ClusterMap, target: TargetId) -> Vec<(GroupId, ShardIndex)> {
     let slots = (0..).map(GroupId).zip(&map.groups).flat_map(|(group, row)| {
         ShardIndex::all().zip(&row.slots).map(move |(index, slot)| ((group, index), slot))
     });
-    let is_its = |slot: &tenfour_placement::Slot| slot.target == target && !slot.sources.is_empty();
-    slots.filter(|(_, slot)| is_its(slot)).map(|(at, _)| at).collect()
+    let is_moving = |slot: &tenfour_placement::Slot| slot.target == target && !slot.sources.is_empty();
+    slots.filter(|(_, slot)| is_moving(slot)).map(|(at, _)| at).collect()
 }
 
 #[test]
-fn a_lost_target_is_replaced_in_one_epoch_and_no_id_is_wasted_or_used_twice() {
-    let mut zero = fourteen();
-    let before = map(&zero);
-    let refused = ClusterCommand::ReplaceTarget { node: NodeId(4), target: TargetId(5) };
-    assert_eq!(zero.run(refused), Err(ClusterRefusal::TargetRefused(TargetId(5))), "another node's");
-    let first = replace(&mut zero, 5, 5);
+fn lost_target_is_replaced_in_one_epoch_with_unique_id() {
+    let mut group_0 = fourteen_nodes();
+    let before = map(&group_0);
+    let rejected = ClusterCommand::ReplaceTarget { node: NodeId(4), target: TargetId(5) };
+    assert_eq!(group_0.run(rejected), Err(ClusterRejection::TargetRejected(TargetId(5))), "another node's");
+    let first = replace(&mut group_0, 5, 5);
     assert!(!before.targets.contains_key(&first));
-    assert_eq!(replace(&mut zero, 5, 5), first, "it was never made");
-    let other = replace(&mut zero, 6, 6);
+    assert_eq!(replace(&mut group_0, 5, 5), first, "it was never made");
+    let other = replace(&mut group_0, 6, 6);
     assert_ne!(other, first);
-    assert_eq!(map(&zero), before, "nothing has happened yet");
+    assert_eq!(map(&group_0), before, "nothing has happened yet");
 
-    zero.register(5, &[first.0]).unwrap();
-    let after = map(&zero);
+    group_0.register(5, &[first.0]).unwrap();
+    let after = map(&group_0);
     assert_eq!(after.epoch, Epoch(before.epoch.0 + 1));
     assert_eq!(after.targets[&TargetId(5)].state, TargetState::Poisoned);
     let slots = moving(&after, first);
@@ -66,11 +66,11 @@ fn a_lost_target_is_replaced_in_one_epoch_and_no_id_is_wasted_or_used_twice() {
     }
 
     // It is lost as well: asked for under the configured id.
-    let second = replace(&mut zero, 5, 5);
+    let second = replace(&mut group_0, 5, 5);
     assert!(second != first && second != other);
-    assert_eq!(replace(&mut zero, 5, first.0), second);
-    zero.register(5, &[second.0]).unwrap();
-    let map = map(&zero);
+    assert_eq!(replace(&mut group_0, 5, first.0), second);
+    group_0.register(5, &[second.0]).unwrap();
+    let map = map(&group_0);
     assert_eq!(map.targets[&first].state, TargetState::Poisoned);
     assert_eq!(map.groups[0].slots.iter().filter(|slot| slot.target == second).count(), 1);
     let slot = map.groups[0].slots.iter().find(|slot| slot.target == second).unwrap();
@@ -78,60 +78,60 @@ fn a_lost_target_is_replaced_in_one_epoch_and_no_id_is_wasted_or_used_twice() {
 }
 
 #[test]
-fn a_slot_is_whole_when_repair_says_so_of_the_map_in_which_it_moved_or_a_later_one() {
-    let mut zero = fourteen();
-    let next = replace(&mut zero, 5, 5);
-    zero.register(5, &[next.0]).unwrap();
-    let moved = map(&zero);
+fn slot_is_repaired_only_by_report_from_move_epoch_or_later() {
+    let mut group_0 = fourteen_nodes();
+    let next = replace(&mut group_0, 5, 5);
+    group_0.register(5, &[next.0]).unwrap();
+    let moved = map(&group_0);
     let slots = moving(&moved, next);
-    let whole = |epoch, target, slots: &[(GroupId, ShardIndex)]| ClusterCommand::SlotsWhole {
+    let whole = |epoch, target, slots: &[(GroupId, ShardIndex)]| ClusterCommand::SlotsRepaired {
         target,
         epoch,
         slots: slots.to_vec(),
     };
     let early = Epoch(moved.epoch.0 - 1);
-    for nothing in [
+    for no_op in [
         whole(early, next, &slots),
         whole(moved.epoch, TargetId(6), &slots),
         whole(moved.epoch, next, &[(GroupId(99), ShardIndex::new(0).unwrap())]),
     ] {
-        assert_eq!(zero.run(nothing), Ok(ClusterDone::Epoch(moved.epoch)));
+        assert_eq!(group_0.run(no_op), Ok(ClusterDone::Epoch(moved.epoch)));
     }
     let state = |node, state| ClusterCommand::SetNodeState { node: NodeId(node), state };
-    zero.run(state(9, NodeState::Down)).unwrap();
-    zero.run(whole(moved.epoch, next, &slots[..10])).unwrap();
-    assert_eq!(moving(&map(&zero), next), slots[10..]);
+    group_0.run(state(9, NodeState::Down)).unwrap();
+    group_0.run(whole(moved.epoch, next, &slots[..10])).unwrap();
+    assert_eq!(moving(&map(&group_0), next), slots[10..]);
 
     // The others move away and back: what was found before that says nothing about them any more.
-    zero.run(state(5, NodeState::Out)).unwrap();
-    zero.run(state(5, NodeState::Up)).unwrap();
-    let back = map(&zero);
+    group_0.run(state(5, NodeState::Out)).unwrap();
+    group_0.run(state(5, NodeState::Up)).unwrap();
+    let back = map(&group_0);
     let again = moving(&back, next);
     assert!(!again.is_empty());
-    zero.run(whole(moved.epoch, next, &slots)).unwrap();
-    assert_eq!(moving(&map(&zero), next), again);
-    zero.run(whole(back.epoch, next, &again)).unwrap();
-    assert_eq!(moving(&map(&zero), next), []);
+    group_0.run(whole(moved.epoch, next, &slots)).unwrap();
+    assert_eq!(moving(&map(&group_0), next), again);
+    group_0.run(whole(back.epoch, next, &again)).unwrap();
+    assert_eq!(moving(&map(&group_0), next), []);
 }
 
 #[test]
-fn what_is_whole_is_an_epoch_that_moves_nothing() {
-    let mut zero = fourteen();
-    let mut replica = bare(GROUP);
-    let next = replace(&mut zero, 5, 5);
-    zero.register(5, &[next.0]).unwrap();
-    let moved = map(&zero);
-    zero.drive(GROUP, &mut replica);
+fn repaired_slots_create_epoch_without_moves() {
+    let mut group_0 = fourteen_nodes();
+    let mut replica = empty_replica(GROUP);
+    let next = replace(&mut group_0, 5, 5);
+    group_0.register(5, &[next.0]).unwrap();
+    let moved = map(&group_0);
+    group_0.apply_fences(GROUP, &mut replica);
     let slots = moving(&moved, next);
-    zero.run(ClusterCommand::SlotsWhole { target: next, epoch: moved.epoch, slots }).unwrap();
-    assert_eq!(map(&zero).groups_at_full_width(), 16);
-    let told: Vec<Fence> =
-        pending_fences(&zero.table, GROUP, 99).unwrap().into_iter().map(|(_, told)| told).collect();
-    assert_eq!(told, [Fence::Epoch(Epoch(moved.epoch.0 + 1))]);
+    group_0.run(ClusterCommand::SlotsRepaired { target: next, epoch: moved.epoch, slots }).unwrap();
+    assert_eq!(map(&group_0).groups_at_full_width(), 16);
+    let fences: Vec<Fence> =
+        pending_fences(&group_0.table, GROUP, 99).unwrap().into_iter().map(|(_, fences)| fences).collect();
+    assert_eq!(fences, [Fence::Epoch(Epoch(moved.epoch.0 + 1))]);
 }
 
 /// An index group that was fenced to epoch 5, in which slot 4 of group 0 moved, and stripes whose shards 3 and 4 are away.
-fn away() -> Replica {
+fn replica_with_overrides() -> Replica {
     let mut replica = Replica::new();
     let at = |index| ShardIndex::new(index).unwrap();
     let moves = vec![SlotMove { group: GroupId(0), index: at(4), from: TargetId(40), to: TargetId(41) }];
@@ -158,14 +158,16 @@ fn stripe_of(sequence: u64) -> StripeId {
 }
 
 /// Stripes with overrides, and the shards that those are for.
-fn listed(replica: &Replica, after: Option<StripeId>, most: u32) -> Vec<(StripeId, Vec<usize>)> {
-    let query = IndexQuery::StripesAway { after, most };
-    let IndexAnswer::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().answer else { panic!() };
-    rows.iter().map(|row| (row.id, row.overrides.iter().map(|away| away.index.get()).collect())).collect()
+fn listed(replica: &Replica, after: Option<StripeId>, limit: u32) -> Vec<(StripeId, Vec<usize>)> {
+    let query = IndexQuery::StripesWithOverrides { after, limit };
+    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response else {
+        panic!()
+    };
+    rows.iter().map(|row| (row.id, row.overrides.iter().map(|entry| entry.index.get()).collect())).collect()
 }
 
-fn home(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
-    let shard = |&(sequence, index, target): &(u64, usize, u32)| ShardAway {
+fn clear_overrides_command(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
+    let shard = |&(sequence, index, target): &(u64, usize, u32)| DisplacedShard {
         stripe: stripe_of(sequence),
         index: ShardIndex::new(index).unwrap(),
         target: TargetId(target),
@@ -174,58 +176,60 @@ fn home(epoch: u64, shards: &[(u64, usize, u32)]) -> IndexCommand {
 }
 
 #[test]
-fn an_override_goes_when_it_is_the_one_that_repair_saw_and_home_is_where_it_was() {
-    let mut replica = away();
+fn override_is_cleared_only_if_it_and_home_are_unchanged() {
+    let mut replica = replica_with_overrides();
     let both = [(stripe_of(1), vec![3, 4]), (stripe_of(2), vec![3, 4])];
     assert_eq!(listed(&replica, None, 9), both);
     assert_eq!(listed(&replica, None, 1), both[..1]);
     assert_eq!(listed(&replica, Some(stripe_of(1)), 9), both[1..]);
     let mut send = |command| replica.run(id(0, 0), command);
     // Another override, no such stripe, a stripe without overrides, and a slot that moved in between.
-    assert_eq!(send(home(5, &[(1, 3, 78), (9, 3, 77), (3, 3, 77)])), Ok(IndexDone::Done));
-    assert_eq!(send(home(4, &[(1, 4, 78)])), Ok(IndexDone::Done));
+    assert_eq!(send(clear_overrides_command(5, &[(1, 3, 78), (9, 3, 77), (3, 3, 77)])), Ok(IndexDone::Done));
+    assert_eq!(send(clear_overrides_command(4, &[(1, 4, 78)])), Ok(IndexDone::Done));
     assert!(
-        matches!(send(home(6, &[(1, 3, 77)])), Err(IndexRefusal::Malformed(_))),
+        matches!(send(clear_overrides_command(6, &[(1, 3, 77)])), Err(IndexRejection::Malformed(_))),
         "not fenced to that map"
     );
     assert_eq!(listed(&replica, None, 9), both);
 
     let mut send = |command| replica.run(id(0, 0), command);
-    assert_eq!(send(home(5, &[(1, 3, 77), (2, 4, 78)])), Ok(IndexDone::Done));
-    assert_eq!(send(home(5, &[(1, 3, 77)])), Ok(IndexDone::Done), "sent twice");
+    assert_eq!(send(clear_overrides_command(5, &[(1, 3, 77), (2, 4, 78)])), Ok(IndexDone::Done));
+    assert_eq!(send(clear_overrides_command(5, &[(1, 3, 77)])), Ok(IndexDone::Done), "sent twice");
     assert_eq!(listed(&replica, None, 9), [(stripe_of(1), vec![4]), (stripe_of(2), vec![3])]);
-    replica.run(id(0, 0), home(4, &[(2, 3, 77)])).unwrap();
+    replica.run(id(0, 0), clear_overrides_command(4, &[(2, 3, 77)])).unwrap();
     assert_eq!(listed(&replica, None, 9), [(stripe_of(1), vec![4])], "the slot did not move after that map");
 }
 
 #[test]
-fn a_shard_that_went_from_one_target_to_another_is_named_there_unless_it_is_elsewhere_by_now() {
-    let mut replica = away();
+fn override_is_relocated_unless_it_changed_meanwhile() {
+    let mut replica = replica_with_overrides();
     replica.fence(Fence::TargetsClosed(vec![TargetId(60)]));
     let spread = |shards: &[(u64, usize, u32, u32)]| {
         let shard = |&(sequence, index, target, to): &(u64, usize, u32, u32)| {
             let index = ShardIndex::new(index).unwrap();
-            (ShardAway { stripe: stripe_of(sequence), index, target: TargetId(target) }, TargetId(to))
+            (DisplacedShard { stripe: stripe_of(sequence), index, target: TargetId(target) }, TargetId(to))
         };
         IndexCommand::SpreadShards { shards: shards.iter().map(shard).collect() }
     };
     // Another override, no such stripe, one without overrides, and a target that is about to leave.
-    let nothing = spread(&[(1, 3, 78, 50), (9, 3, 77, 50), (3, 3, 77, 50), (1, 3, 77, 60)]);
-    assert_eq!(replica.run(id(0, 0), nothing), Ok(IndexDone::Done));
+    let no_op = spread(&[(1, 3, 78, 50), (9, 3, 77, 50), (3, 3, 77, 50), (1, 3, 77, 60)]);
+    assert_eq!(replica.run(id(0, 0), no_op), Ok(IndexDone::Done));
     for _ in 0..2 {
         assert_eq!(replica.run(id(0, 0), spread(&[(1, 3, 77, 50)])), Ok(IndexDone::Done), "also sent twice");
     }
-    let query = IndexQuery::StripesAway { after: None, most: 9 };
-    let IndexAnswer::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().answer else { panic!() };
+    let query = IndexQuery::StripesWithOverrides { after: None, limit: 9 };
+    let IndexResponse::Stripes(rows) = query_index(&replica.table, 1, &query).unwrap().response else {
+        panic!()
+    };
     let targets: Vec<Vec<u32>> =
         rows.iter().map(|row| row.overrides.iter().map(|away| away.target.0).collect()).collect();
     assert_eq!(targets, [[50, 78], [77, 78]]);
 }
 
 #[test]
-fn a_stripe_that_is_let_go_leaves_no_mark() {
-    let mut replica = away();
+fn released_stripe_leaves_no_override_mark() {
+    let mut replica = replica_with_overrides();
     replica.run(id(1, 10), delete_command("k1")).unwrap();
-    replica.settle();
+    replica.release_all();
     assert_eq!(listed(&replica, None, 9), [(stripe_of(2), vec![3, 4])]);
 }

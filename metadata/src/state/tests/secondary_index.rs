@@ -1,15 +1,15 @@
 //! The secondary index of the stripe table, beside the table itself.
 
 use super::*;
-use crate::state::are_lists_true;
+use crate::state::is_stripe_index_consistent;
 use std::cell::Cell;
 use std::collections::BTreeSet;
-use tenfour_metadata_client::api::index::{Found, ShardAway, StripeSelector};
+use tenfour_metadata_client::api::index::{DisplacedShard, StripePage, StripeSelector};
 use tenfour_types::{Override, ShardIndex, TargetId};
 
 const GROUPS: u64 = 16;
 
-fn at(index: usize) -> ShardIndex {
+fn shard(index: usize) -> ShardIndex {
     ShardIndex::new(index).unwrap()
 }
 
@@ -21,33 +21,35 @@ fn put(replica: &mut Replica, sequence: u64) {
         stripes[0].group = GroupId((sequence % GROUPS) as u32);
         if sequence.is_multiple_of(5) {
             let index = sequence as usize % 14;
-            stripes[0].overrides = vec![Override { index: at(index), target: TargetId(index as u32 % 3) }];
+            stripes[0].overrides = vec![Override { index: shard(index), target: TargetId(index as u32 % 3) }];
         }
     }
     replica.run(id(1, sequence), command).unwrap();
 }
 
-fn list(replica: &mut Replica, most: u32) {
-    replica.run(id(0, 0), IndexCommand::ListStripes { most }).unwrap();
-    assert!(are_lists_true(&replica.table).unwrap());
+fn backfill(replica: &mut Replica, limit: u32) {
+    replica.run(id(0, 0), IndexCommand::ListStripes { limit }).unwrap();
+    assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
 fn rows(replica: &Replica) -> Vec<StripeRow> {
-    match replica.query(&IndexQuery::Stripes { after: None, most: u32::MAX }) {
-        IndexAnswer::Stripes(rows) => rows,
+    match replica.query(&IndexQuery::Stripes { after: None, limit: u32::MAX }) {
+        IndexResponse::Stripes(rows) => rows,
         other => panic!("{other:?}"),
     }
 }
 
 /// All pages of some selectors; `None` while there are no lists.
-fn stripes_at(table: &dyn Table, selectors: &[StripeSelector], most: u32) -> Option<Vec<StripeId>> {
+fn stripes_at(table: &dyn Table, selectors: &[StripeSelector], limit: u32) -> Option<Vec<StripeId>> {
     let (mut found, mut after) = (Vec::new(), None);
     loop {
-        let query = IndexQuery::StripesAt { selectors: selectors.to_vec(), after, most };
-        let IndexAnswer::StripesAt(page) = query_index(table, 1, &query).unwrap().answer else { panic!() };
-        let page: Found<StripeRow> = page?;
-        found.extend(page.found.iter().map(|row| row.id));
-        after = page.upto;
+        let query = IndexQuery::StripesAt { selectors: selectors.to_vec(), after, limit };
+        let IndexResponse::StripesAt(page) = query_index(table, 1, &query).unwrap().response else {
+            panic!()
+        };
+        let page: StripePage<StripeRow> = page?;
+        found.extend(page.items.iter().map(|row| row.id));
+        after = page.up_to;
         if after.is_none() {
             return Some(found);
         }
@@ -55,51 +57,54 @@ fn stripes_at(table: &dyn Table, selectors: &[StripeSelector], most: u32) -> Opt
 }
 
 #[test]
-fn a_table_that_is_older_than_the_lists_is_listed_while_it_changes() {
+fn index_is_backfilled_during_concurrent_changes() {
     let mut replica = Replica::new();
     (1..=40).for_each(|sequence| put(&mut replica, sequence));
     let selectors = [
         StripeSelector::Group(GroupId(3)),
-        StripeSelector::AwayOn(TargetId(1)),
-        StripeSelector::AwayFrom(GroupId(10), at(10)),
+        StripeSelector::OverrideOn(TargetId(1)),
+        StripeSelector::OverrideFrom(GroupId(10), shard(10)),
     ];
     assert_eq!(stripes_at(&replica.table, &selectors, 9), None);
     for sequence in 41..=80 {
-        list(&mut replica, 2);
+        backfill(&mut replica, 2);
         put(&mut replica, sequence);
         // Behind and before what is listed.
-        for gone in [sequence - 40, 100 - sequence] {
+        for deleted in [sequence - 40, 100 - sequence] {
             replica
-                .run(id(2, 2 * sequence + u64::from(gone > 40)), delete_command(&format!("k{gone}")))
+                .run(id(2, 2 * sequence + u64::from(deleted > 40)), delete_command(&format!("k{deleted}")))
                 .unwrap();
         }
-        let away = rows(&replica).into_iter().find(|row| !row.overrides.is_empty());
-        let away = away.filter(|_| sequence % 4 == 0).map(|row| ShardAway {
+        let overridden = rows(&replica).into_iter().find(|row| !row.overrides.is_empty());
+        let overridden = overridden.filter(|_| sequence % 4 == 0).map(|row| DisplacedShard {
             stripe: row.id,
             index: row.overrides[0].index,
             target: row.overrides[0].target,
         });
-        let home = IndexCommand::BringHome { epoch: Epoch(0), shards: away.into_iter().collect() };
+        let home = IndexCommand::BringHome { epoch: Epoch(0), shards: overridden.into_iter().collect() };
         replica.run(id(0, 0), home).unwrap();
         replica.watermark(2, 0, replica.index).unwrap();
         replica.watermark(1, 0, replica.index).unwrap();
     }
-    list(&mut replica, 99);
-    replica.settle();
+    backfill(&mut replica, 99);
+    replica.release_all();
     let rows = rows(&replica);
     assert!(rows.len() > 9 && rows.iter().any(|row| !row.overrides.is_empty()));
     let is_at = |row: &StripeRow, selector: &StripeSelector| match *selector {
         StripeSelector::Group(group) => row.group == group,
-        StripeSelector::AwayFrom(group, index) => row.group == group && row.override_of(index).is_some(),
-        StripeSelector::AwayOn(target) => row.overrides.iter().any(|away| away.target == target),
+        StripeSelector::OverrideFrom(group, index) => row.group == group && row.override_for(index).is_some(),
+        StripeSelector::OverrideOn(target) => {
+            row.overrides.iter().any(|overridden| overridden.target == target)
+        }
     };
     let groups = (0..GROUPS as u32).map(GroupId);
-    let slots =
-        groups.clone().flat_map(|group| (0..14).map(move |index| StripeSelector::AwayFrom(group, at(index))));
+    let slots = groups
+        .clone()
+        .flat_map(|group| (0..14).map(move |index| StripeSelector::OverrideFrom(group, shard(index))));
     let all: Vec<StripeSelector> = groups
         .map(StripeSelector::Group)
         .chain(slots)
-        .chain((0..3).map(TargetId).map(StripeSelector::AwayOn))
+        .chain((0..3).map(TargetId).map(StripeSelector::OverrideOn))
         .collect();
     for selectors in all.chunks(7).chain(all.chunks(100)).chain([all.as_slice(), &[]]) {
         let expected: Vec<StripeId> = rows
@@ -107,9 +112,9 @@ fn a_table_that_is_older_than_the_lists_is_listed_while_it_changes() {
             .filter(|row| selectors.iter().any(|selector| is_at(row, selector)))
             .map(|row| row.id)
             .collect();
-        for most in [1, 3, 1000] {
+        for limit in [1, 3, 1000] {
             assert_eq!(
-                stripes_at(&replica.table, selectors, most).as_ref(),
+                stripes_at(&replica.table, selectors, limit).as_ref(),
                 Some(&expected),
                 "{selectors:?}"
             );
@@ -118,32 +123,32 @@ fn a_table_that_is_older_than_the_lists_is_listed_while_it_changes() {
 }
 
 #[test]
-fn the_ids_of_a_range_are_told_without_their_rows() {
+fn id_range_query_does_not_read_rows() {
     let mut replica = Replica::new();
-    list(&mut replica, 9);
+    backfill(&mut replica, 9);
     (1..=200).for_each(|sequence| put(&mut replica, sequence));
     let rows = rows(&replica);
     let groups = vec![GroupId(1), GroupId(4), GroupId(99)];
     let (from, to) = (rows[20].id, rows[170].id);
     let (mut found, mut after) = (Vec::new(), Some(from));
     while after.is_some() {
-        let query = IndexQuery::StripeIds { groups: groups.clone(), after, upto: Some(to), most: 4 };
-        let IndexAnswer::StripeIds(Some(page)) = replica.query(&query) else { panic!() };
-        found.extend(page.found);
-        after = page.upto;
+        let query = IndexQuery::StripeIds { groups: groups.clone(), after, up_to: Some(to), limit: 4 };
+        let IndexResponse::StripeIds(Some(page)) = replica.query(&query) else { panic!() };
+        found.extend(page.items);
+        after = page.up_to;
     }
     let expected = rows[21..=170].iter().filter(|row| groups.contains(&row.group));
     assert_eq!(found, expected.map(|row| (row.id, row.group)).collect::<Vec<_>>());
 }
 
 /// Counts what is read of a table.
-struct Counting<'a> {
+struct CountingTable<'a> {
     table: &'a MemoryTable,
     rows: Cell<u64>,
     seeks: Cell<u64>,
 }
 
-impl Table for Counting<'_> {
+impl Table for CountingTable<'_> {
     fn get(&self, space: Space, key: &[u8]) -> Result<Option<Vec<u8>>, crate::table::TableError> {
         self.rows.update(|rows| rows + 1);
         self.table.get(space, key)
@@ -163,13 +168,13 @@ impl Table for Counting<'_> {
 }
 
 #[test]
-fn a_disk_costs_the_rows_that_belong_to_it_and_not_the_whole_table() {
+fn disk_query_reads_only_that_disks_rows() {
     let mut replica = Replica::new();
-    list(&mut replica, 9);
+    backfill(&mut replica, 9);
     (1..=8000).for_each(|sequence| put(&mut replica, sequence));
     let read = |selectors: &[StripeSelector]| {
         let (rows, seeks) = (Cell::default(), Cell::default());
-        let counting = Counting { table: &replica.table, rows, seeks };
+        let counting = CountingTable { table: &replica.table, rows, seeks };
         let found = stripes_at(&counting, selectors, 512).unwrap().len() as u64;
         (found, counting.rows.get(), counting.seeks.get())
     };
@@ -178,8 +183,9 @@ fn a_disk_costs_the_rows_that_belong_to_it_and_not_the_whole_table() {
     assert!(rows < 3 * found && seeks < 5, "{rows} rows and {seeks} seeks for {found} stripes");
 
     // What a node looks for again and again while nothing is away from it.
-    let slots: BTreeSet<StripeSelector> =
-        (100..700).map(|group| StripeSelector::AwayFrom(GroupId(group), at(group as usize % 14))).collect();
+    let slots: BTreeSet<StripeSelector> = (100..700)
+        .map(|group| StripeSelector::OverrideFrom(GroupId(group), shard(group as usize % 14)))
+        .collect();
     let (found, rows, seeks) = read(&slots.into_iter().collect::<Vec<_>>());
     assert!((found, seeks) == (0, 1) && rows < 10, "{rows} rows and {seeks} seeks for nothing");
 }

@@ -1,29 +1,30 @@
 //! Settings of buckets, and the cluster's time.
 
-use super::cluster::{Zero, bare};
+use super::cluster::{GroupZero, empty_replica};
 use super::*;
 use crate::state::{cluster_config, query_cluster};
 use tenfour_metadata_client::api::cluster::{
-    Bucket, BucketChange, BucketSettings, ClusterCommand, ClusterDone, ClusterRefusal, ClusterReply,
+    Bucket, BucketChange, BucketSettings, ClusterCommand, ClusterDone, ClusterRejection, ClusterReply,
     DefaultRetention, ObjectLock,
 };
 use tenfour_types::{BucketName, RetentionMode, Versioning};
 
-fn create(zero: &mut Zero, name: &str, settings: BucketSettings) -> Result<Bucket, ClusterRefusal> {
+fn create(group_0: &mut GroupZero, name: &str, settings: BucketSettings) -> Result<Bucket, ClusterRejection> {
     let name = BucketName::new(name).unwrap();
-    let create = ClusterCommand::CreateBucketWith { name, owner: "root".into(), created_ms: 1, settings };
-    match zero.run(create)? {
+    let create =
+        ClusterCommand::CreateBucketWithSettings { name, owner: "root".into(), created_ms: 1, settings };
+    match group_0.run(create)? {
         ClusterDone::Bucket(bucket) => Ok(bucket),
         other => panic!("{other:?}"),
     }
 }
 
-fn change(zero: &mut Zero, bucket: BucketId, change: BucketChange) -> ClusterReply {
-    zero.run(ClusterCommand::ChangeBucket { bucket, change })
+fn change(group_0: &mut GroupZero, bucket: BucketId, change: BucketChange) -> ClusterReply {
+    group_0.run(ClusterCommand::ChangeBucket { bucket, change })
 }
 
-fn settings(zero: &Zero, bucket: BucketId) -> BucketSettings {
-    (*cluster_config(&zero.table).unwrap().settings_of(bucket)).clone()
+fn settings(group_0: &GroupZero, bucket: BucketId) -> BucketSettings {
+    (*cluster_config(&group_0.table).unwrap().settings_of(bucket)).clone()
 }
 
 fn document(name: &str, text: Option<&str>) -> BucketChange {
@@ -31,99 +32,102 @@ fn document(name: &str, text: Option<&str>) -> BucketChange {
 }
 
 #[test]
-fn a_bucket_with_object_lock_keeps_it_and_its_versions() {
-    let mut zero = Zero::new();
+fn object_lock_and_its_versioning_cannot_be_disabled() {
+    let mut group_0 = GroupZero::new();
     let locked = |versioning| BucketSettings {
         versioning,
         object_lock: Some(ObjectLock::default()),
         ..BucketSettings::default()
     };
     for versioning in [Versioning::Off, Versioning::Suspended] {
-        assert_eq!(create(&mut zero, "vault", locked(versioning)), Err(ClusterRefusal::VersioningOff));
+        assert_eq!(create(&mut group_0, "vault", locked(versioning)), Err(ClusterRejection::VersioningOff));
     }
-    let vault = create(&mut zero, "vault", locked(Versioning::Enabled)).unwrap().id;
+    let vault = create(&mut group_0, "vault", locked(Versioning::Enabled)).unwrap().id;
     let year = DefaultRetention { mode: RetentionMode::Compliance, count: 1, is_years: true };
     let lock = |default| BucketChange::ObjectLock(ObjectLock { default });
-    assert_eq!(change(&mut zero, vault, lock(Some(year))), Ok(ClusterDone::Done));
+    assert_eq!(change(&mut group_0, vault, lock(Some(year))), Ok(ClusterDone::Done));
     for versioning in [Versioning::Off, Versioning::Suspended] {
-        let refused = change(&mut zero, vault, BucketChange::Versioning(versioning));
-        assert_eq!(refused, Err(ClusterRefusal::VersioningNeeded));
+        let rejected = change(&mut group_0, vault, BucketChange::Versioning(versioning));
+        assert_eq!(rejected, Err(ClusterRejection::VersioningNeeded));
     }
-    assert_eq!(change(&mut zero, vault, lock(None)), Ok(ClusterDone::Done));
-    assert_eq!(settings(&zero, vault), locked(Versioning::Enabled), "only what is new has no retention");
+    assert_eq!(change(&mut group_0, vault, lock(None)), Ok(ClusterDone::Done));
+    assert_eq!(settings(&group_0, vault), locked(Versioning::Enabled), "only what is new has no retention");
 
     // It comes later, too, where versions are kept.
-    let plain = create(&mut zero, "plain", BucketSettings::default()).unwrap().id;
-    assert_eq!(change(&mut zero, plain, lock(None)), Err(ClusterRefusal::VersioningOff));
-    change(&mut zero, plain, BucketChange::Versioning(Versioning::Enabled)).unwrap();
-    change(&mut zero, plain, BucketChange::Versioning(Versioning::Off)).unwrap();
-    assert_eq!(settings(&zero, plain).versioning, Versioning::Suspended, "never off again");
-    assert_eq!(change(&mut zero, plain, lock(None)), Err(ClusterRefusal::VersioningOff));
-    change(&mut zero, plain, BucketChange::Versioning(Versioning::Enabled)).unwrap();
-    assert_eq!(change(&mut zero, plain, lock(None)), Ok(ClusterDone::Done));
+    let plain = create(&mut group_0, "plain", BucketSettings::default()).unwrap().id;
+    assert_eq!(change(&mut group_0, plain, lock(None)), Err(ClusterRejection::VersioningOff));
+    change(&mut group_0, plain, BucketChange::Versioning(Versioning::Enabled)).unwrap();
+    change(&mut group_0, plain, BucketChange::Versioning(Versioning::Off)).unwrap();
+    assert_eq!(settings(&group_0, plain).versioning, Versioning::Suspended, "never off again");
+    assert_eq!(change(&mut group_0, plain, lock(None)), Err(ClusterRejection::VersioningOff));
+    change(&mut group_0, plain, BucketChange::Versioning(Versioning::Enabled)).unwrap();
+    assert_eq!(change(&mut group_0, plain, lock(None)), Ok(ClusterDone::Done));
 }
 
 #[test]
-fn every_group_hears_of_a_change_and_of_none_that_changes_nothing() {
-    let mut zero = Zero::new();
-    let mut replica = bare(GROUP);
-    let bucket = create(&mut zero, "photos", BucketSettings::default()).unwrap().id;
-    let version = |zero: &Zero| cluster_config(&zero.table).unwrap().version;
-    let before = version(&zero);
-    change(&mut zero, bucket, document("cors", Some("<all/>"))).unwrap();
-    let after = version(&zero);
+fn only_effective_changes_are_fenced() {
+    let mut group_0 = GroupZero::new();
+    let mut replica = empty_replica(GROUP);
+    let bucket = create(&mut group_0, "photos", BucketSettings::default()).unwrap().id;
+    let version = |group_0: &GroupZero| cluster_config(&group_0.table).unwrap().version;
+    let before = version(&group_0);
+    change(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
+    let after = version(&group_0);
     assert!(after > before);
-    change(&mut zero, bucket, document("cors", Some("<all/>"))).unwrap();
-    change(&mut zero, bucket, document("lifecycle", None)).unwrap();
-    assert_eq!(version(&zero), after);
-    zero.drive(GROUP, &mut replica);
-    assert_eq!(crate::state::rows::Head::load(&replica.table).unwrap().config, after);
+    change(&mut group_0, bucket, document("cors", Some("<all/>"))).unwrap();
+    change(&mut group_0, bucket, document("lifecycle", None)).unwrap();
+    assert_eq!(version(&group_0), after);
+    group_0.apply_fences(GROUP, &mut replica);
+    assert_eq!(crate::state::rows::GroupHead::load(&replica.table).unwrap().config, after);
 
-    assert_eq!(change(&mut zero, BucketId(99), document("cors", None)), Err(ClusterRefusal::NoSuchBucket));
+    assert_eq!(
+        change(&mut group_0, BucketId(99), document("cors", None)),
+        Err(ClusterRejection::NoSuchBucket)
+    );
 }
 
 #[test]
-fn settings_go_with_their_bucket() {
-    let mut zero = Zero::new();
+fn settings_are_removed_with_their_bucket() {
+    let mut group_0 = GroupZero::new();
     let has = BucketSettings { versioning: Versioning::Enabled, ..BucketSettings::default() };
-    let bucket = create(&mut zero, "photos", has.clone()).unwrap().id;
-    let Ok(ClusterDone::Closing { round }) = zero.run(ClusterCommand::CloseBucket { bucket }) else {
+    let bucket = create(&mut group_0, "photos", has.clone()).unwrap().id;
+    let Ok(ClusterDone::Closing { round }) = group_0.run(ClusterCommand::CloseBucket { bucket }) else {
         panic!()
     };
-    assert_eq!(settings(&zero, bucket), has, "it may open again");
-    zero.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
-    assert!(cluster_config(&zero.table).unwrap().settings.is_empty());
-    let next = create(&mut zero, "photos", BucketSettings::default()).unwrap().id;
-    assert_eq!(settings(&zero, next), BucketSettings::default());
+    assert_eq!(settings(&group_0, bucket), has, "it may open again");
+    group_0.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
+    assert!(cluster_config(&group_0.table).unwrap().settings.is_empty());
+    let next = create(&mut group_0, "photos", BucketSettings::default()).unwrap().id;
+    assert_eq!(settings(&group_0, next), BucketSettings::default());
 }
 
 #[test]
-fn a_change_that_is_sent_twice_happens_once() {
-    let mut zero = Zero::new();
-    let bucket = create(&mut zero, "photos", BucketSettings::default()).unwrap().id;
+fn duplicate_change_applies_once() {
+    let mut group_0 = GroupZero::new();
+    let bucket = create(&mut group_0, "photos", BucketSettings::default()).unwrap().id;
     let set = ClusterCommand::ChangeBucket { bucket, change: document("cors", Some("one")) };
-    let send = |zero: &mut Zero, command: &ClusterCommand| {
-        crate::state::apply_cluster(&mut zero.table, Some(id(7, 7)), command).unwrap()
+    let send = |group_0: &mut GroupZero, command: &ClusterCommand| {
+        crate::state::apply_cluster(&mut group_0.table, Some(id(7, 7)), command).unwrap()
     };
-    let first = send(&mut zero, &set);
-    change(&mut zero, bucket, document("cors", None)).unwrap();
-    assert_eq!(send(&mut zero, &set), first);
-    assert!(settings(&zero, bucket).documents.is_empty(), "a late duplicate does not bring it back");
+    let first = send(&mut group_0, &set);
+    change(&mut group_0, bucket, document("cors", None)).unwrap();
+    assert_eq!(send(&mut group_0, &set), first);
+    assert!(settings(&group_0, bucket).documents.is_empty(), "a late duplicate does not bring it back");
 }
 
 #[test]
-fn the_time_reaches_every_group_and_never_goes_back() {
-    let mut zero = Zero::new();
-    let mut replica = bare(GROUP);
-    let time = |zero: &Zero| query_cluster(&zero.table).unwrap().time_ms;
-    assert_eq!(time(&zero), 0);
+fn cluster_time_is_fenced_and_monotonic() {
+    let mut group_0 = GroupZero::new();
+    let mut replica = empty_replica(GROUP);
+    let time = |group_0: &GroupZero| query_cluster(&group_0.table).unwrap().time_ms;
+    assert_eq!(time(&group_0), 0);
     for (now_ms, expected) in [(500, 500), (400, 500), (500, 500), (501, 501)] {
-        let fences = query_cluster(&zero.table).unwrap().last_fence;
-        let before = time(&zero);
-        zero.run(ClusterCommand::SetTime { now_ms }).unwrap();
-        let told = query_cluster(&zero.table).unwrap().last_fence - fences;
-        assert_eq!((time(&zero), told), (expected, u64::from(expected > before)));
-        zero.drive(GROUP, &mut replica);
-        assert_eq!(replica.query(&IndexQuery::Time), IndexAnswer::Time(expected));
+        let fences = query_cluster(&group_0.table).unwrap().last_fence;
+        let before = time(&group_0);
+        group_0.run(ClusterCommand::SetTime { now_ms }).unwrap();
+        let new_fences = query_cluster(&group_0.table).unwrap().last_fence - fences;
+        assert_eq!((time(&group_0), new_fences), (expected, u64::from(expected > before)));
+        group_0.apply_fences(GROUP, &mut replica);
+        assert_eq!(replica.query(&IndexQuery::Time), IndexResponse::Time(expected));
     }
 }

@@ -4,12 +4,14 @@ use super::{
     BUCKET, GROUP, MIB, Replica, complete_command, create_command, delete_command, etag, id, key, manifest,
     part_command, put_command, stripe,
 };
-use crate::state::{are_lists_true, is_leaving_counted, is_trimmed, is_usage_true, split_at, split_off};
+use crate::state::{
+    is_leaving_counted, is_stripe_index_consistent, is_trimmed, is_usage_consistent, split_at, split_off,
+};
 use crate::table::Space;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    BucketUsage, Fence, IndexAnswer, IndexCommand, IndexQuery, IndexRefusal, ListEntry, ListRequest,
-    Precondition, Share, StripeFate, Usage,
+    BucketUsage, Fence, IndexCommand, IndexQuery, IndexRejection, IndexResponse, ListEntry, ListRequest,
+    Precondition, QuotaShare, StripeState, Usage,
 };
 use tenfour_types::limits::KEY_SLOTS;
 use tenfour_types::{Body, ConfigVersion, Extent, MetaGroupId, ObjectKey, StripeId, UploadId, key_slot};
@@ -35,8 +37,10 @@ fn names(count: usize, is_leaving: bool) -> Vec<String> {
 
 fn listed(replica: &Replica) -> Vec<String> {
     let request =
-        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, most: 1000 };
-    let IndexAnswer::List(page) = replica.query(&IndexQuery::List(request)) else { panic!("another answer") };
+        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, limit: 1000 };
+    let IndexResponse::List(page) = replica.query(&IndexQuery::List(request)) else {
+        panic!("another answer")
+    };
     page.entries.iter().map(ListEntry::sort_key).map(str::to_owned).collect()
 }
 
@@ -49,28 +53,29 @@ fn live(replicas: &[&Replica]) -> BTreeMap<StripeId, u32> {
 }
 
 fn used(replica: &Replica) -> BucketUsage {
-    let IndexAnswer::Usage(Some(usage)) = replica.query(&IndexQuery::Usage { buckets: vec![BUCKET] }) else {
+    let IndexResponse::Usage(Some(usage)) = replica.query(&IndexQuery::Usage { buckets: vec![BUCKET] })
+    else {
         panic!("not counted")
     };
     usage[0]
 }
 
 fn check(replica: &Replica) {
-    assert!(is_usage_true(&replica.table).unwrap());
-    assert!(are_lists_true(&replica.table).unwrap());
+    assert!(is_usage_consistent(&replica.table).unwrap());
+    assert!(is_stripe_index_consistent(&replica.table).unwrap());
 }
 
 /// Announces the split, counts what leaves while more is written, and divides the group.
 fn split(parent: &mut Replica, meanwhile: impl FnOnce(&mut Replica)) -> Replica {
-    parent.fence(Fence::SplitBegun { parent: GROUP, child: CHILD, slots: slots() });
-    parent.run(id(0, 0), IndexCommand::CountLeaving { most: 3 }).unwrap();
+    parent.fence(Fence::SplitStarted { parent: GROUP, child: CHILD, slots: slots() });
+    parent.run(id(0, 0), IndexCommand::CountLeaving { limit: 3 }).unwrap();
     meanwhile(parent);
     while !is_leaving_counted(&parent.table, CHILD).unwrap() {
-        parent.run(id(0, 0), IndexCommand::CountLeaving { most: 3 }).unwrap();
+        parent.run(id(0, 0), IndexCommand::CountLeaving { limit: 3 }).unwrap();
     }
     assert_eq!(split_at(&parent.table, CHILD).unwrap(), None);
-    let dealt = (0..KEY_SLOTS).map(|slot| if slot % 2 == 1 { CHILD } else { GROUP }).collect();
-    parent.fence(Fence::Split { parent: GROUP, child: CHILD, slots: dealt, since: ConfigVersion(0) });
+    let assignment = (0..KEY_SLOTS).map(|slot| if slot % 2 == 1 { CHILD } else { GROUP }).collect();
+    parent.fence(Fence::Split { parent: GROUP, child: CHILD, slots: assignment, since: ConfigVersion(0) });
     assert_eq!(split_at(&parent.table, CHILD).unwrap(), Some(parent.index));
     let mut child = Replica {
         table: parent.table.clone(),
@@ -89,17 +94,17 @@ fn trim(replica: &mut Replica) {
         if is_trimmed(&replica.table, ConfigVersion(0)).unwrap() {
             return;
         }
-        replica.run(id(0, 0), IndexCommand::Trim { most: 3 }).unwrap();
+        replica.run(id(0, 0), IndexCommand::Trim { limit: 3 }).unwrap();
         check(replica);
     }
     panic!("never trimmed");
 }
 
 #[test]
-fn each_half_has_its_keys_and_nothing_is_lost_or_there_twice() {
+fn split_partitions_keys_without_loss_or_duplicates() {
     let mut parent = Replica::new();
     parent.fence(Fence::Slots(vec![GROUP; usize::from(KEY_SLOTS)]));
-    parent.run(id(0, 0), IndexCommand::ListStripes { most: 9 }).unwrap();
+    parent.run(id(0, 0), IndexCommand::ListStripes { limit: 9 }).unwrap();
     parent.count(u32::MAX);
     let (stay, leave) = (names(9, false), names(9, true));
     let mut sequence = 0;
@@ -148,7 +153,7 @@ fn each_half_has_its_keys_and_nothing_is_lost_or_there_twice() {
         fences: parent.fences,
         changes: Vec::new(),
     };
-    whole.settle();
+    whole.release_all();
     let all = live(&[&whole]);
     for replica in [&parent, &child] {
         check(replica);
@@ -164,7 +169,7 @@ fn each_half_has_its_keys_and_nothing_is_lost_or_there_twice() {
         trim(&mut child);
     }
     for replica in [&mut parent, &mut child] {
-        replica.settle();
+        replica.release_all();
         check(replica);
     }
     assert_eq!(live(&[&parent, &child]), all, "every extent is counted in one of them");
@@ -175,17 +180,17 @@ fn each_half_has_its_keys_and_nothing_is_lost_or_there_twice() {
     let part = next();
     let command = part_command(part, &leave[2], uploads[1], 2, 5);
     child.run(part, command.clone()).unwrap();
-    let refused = next();
-    let again = part_command(refused, &leave[2], uploads[1], 2, 5);
+    let rejected = next();
+    let again = part_command(rejected, &leave[2], uploads[1], 2, 5);
     // Not recorded: the same command is sent again, to the right group.
     for _ in 0..2 {
-        let refusal = parent.run(refused, again.clone()).unwrap_err();
-        assert!(matches!(refusal, IndexRefusal::Malformed(_) | IndexRefusal::Moved), "{refusal}");
+        let error = parent.run(rejected, again.clone()).unwrap_err();
+        assert!(matches!(error, IndexRejection::Malformed(_) | IndexRejection::Moved), "{error}");
     }
 }
 
 #[test]
-fn what_was_decided_before_has_the_same_answer_in_both_and_the_new_group_takes_the_rest() {
+fn replies_survive_split_and_child_accepts_new_commands() {
     let mut parent = Replica::new();
     parent.count(u32::MAX);
     let name = &names(1, true)[0];
@@ -198,48 +203,49 @@ fn what_was_decided_before_has_the_same_answer_in_both_and_the_new_group_takes_t
     assert_eq!(child.object(name), None);
     assert_eq!(child.readable(name, first), Some(7), "for who began to read it before, also from the parent");
     let stripes = vec![stripe(first, 0, 7).0.id];
-    let fates = |replica: &Replica| match replica.query(&IndexQuery::Fates { stripes: stripes.clone() }) {
-        IndexAnswer::Fates(fates) => fates,
-        other => panic!("{other:?}"),
-    };
-    assert!(matches!(fates(&child)[..], [StripeFate::Named { .. }]));
+    let outcomes =
+        |replica: &Replica| match replica.query(&IndexQuery::StripeStates { stripes: stripes.clone() }) {
+            IndexResponse::StripeStates(outcomes) => outcomes,
+            other => panic!("{other:?}"),
+        };
+    assert!(matches!(outcomes(&child)[..], [StripeState::Referenced { .. }]));
     for replica in [&mut parent, &mut child] {
         trim(replica);
-        replica.settle();
+        replica.release_all();
         replica.watermark(1, 3, 0).unwrap();
-        assert_eq!(fates(replica), [StripeFate::Gone]);
+        assert_eq!(outcomes(replica), [StripeState::Garbage]);
     }
 }
 
 #[test]
-fn both_together_may_hold_what_the_group_might() {
+fn split_preserves_total_quota() {
     let mut parent = Replica::new();
     parent.count(u32::MAX);
     for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(4, true))) {
         let put = id(1, sequence);
         parent.run(put, put_command(put, name, 10, etag(1), Precondition::None)).unwrap();
     }
-    let share = Share { objects: Some(10), bytes: None };
-    parent.fence(Fence::Shares { bucket: BUCKET, revision: 4, shares: vec![(GROUP, share)] });
+    let share = QuotaShare { objects: Some(10), bytes: None };
+    parent.fence(Fence::QuotaShares { bucket: BUCKET, revision: 4, shares: vec![(GROUP, share)] });
     let child = split(&mut parent, |_| {});
-    let usage = |objects, most| BucketUsage {
+    let usage = |objects, limit| BucketUsage {
         used: Usage { objects, bytes: 10 * objects },
-        share: Share { objects: Some(most), bytes: None },
+        share: QuotaShare { objects: Some(limit), bytes: None },
         revision: 4,
     };
     assert_eq!([used(&parent), used(&child)], [usage(2, 4), usage(4, 6)]);
 }
 
 #[test]
-fn without_a_count_of_what_leaves_both_count_anew() {
+fn both_groups_recount_if_leaving_usage_is_unknown() {
     let mut parent = Replica::new();
     parent.count(u32::MAX);
     for (sequence, name) in (1..).zip(names(2, false).iter().chain(&names(3, true))) {
         let put = id(1, sequence);
         parent.run(put, put_command(put, name, 10, etag(1), Precondition::None)).unwrap();
     }
-    let dealt = (0..KEY_SLOTS).map(|slot| if slot % 2 == 1 { CHILD } else { GROUP }).collect();
-    parent.fence(Fence::Split { parent: GROUP, child: CHILD, slots: dealt, since: ConfigVersion(7) });
+    let assignment = (0..KEY_SLOTS).map(|slot| if slot % 2 == 1 { CHILD } else { GROUP }).collect();
+    parent.fence(Fence::Split { parent: GROUP, child: CHILD, slots: assignment, since: ConfigVersion(7) });
     let mut child = Replica {
         table: parent.table.clone(),
         index: parent.index,
@@ -257,6 +263,6 @@ fn without_a_count_of_what_leaves_both_count_anew() {
     let command = IndexCommand::DeleteObject { bucket: BUCKET, key: moved, precondition: Precondition::None };
     let envelope =
         tenfour_metadata_client::api::Envelope { id: id(1, 99), config: ConfigVersion(7), command };
-    assert_eq!(parent.apply(&envelope), Err(IndexRefusal::Moved));
+    assert_eq!(parent.apply(&envelope), Err(IndexRejection::Moved));
     assert!(child.apply(&envelope).is_ok(), "under the same name");
 }

@@ -53,18 +53,18 @@ fn stream(store: &impl Store) -> Vec<u8> {
     bytes
 }
 
-fn sled_store(folder: &std::path::Path) -> SledStore {
-    let database = sled::Config::default().path(folder).segment_size(16 << 20).open().unwrap();
-    let file = std::fs::File::open(folder.join("db")).unwrap();
+fn sled_store(dir: &std::path::Path) -> SledStore {
+    let database = sled::Config::default().path(dir).segment_size(16 << 20).open().unwrap();
+    let file = std::fs::File::open(dir.join("db")).unwrap();
     SledStore::open(database, "cluster", Arc::new(move || file.sync_data())).unwrap()
 }
 
 #[test]
-fn all_stores_give_the_same_replies_and_snapshots_and_take_each_others() {
-    let folder = tempfile::tempdir().unwrap();
+fn stores_produce_identical_replies_and_interchangeable_snapshots() {
+    let dir = tempfile::tempdir().unwrap();
     let memory = MemoryStore::new();
-    let fjall = FjallStore::open(&folder.path().join("fjall")).unwrap();
-    let sled = sled_store(&folder.path().join("sled"));
+    let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
+    let sled = sled_store(&dir.path().join("sled"));
     let replies = fill(&memory);
     assert!(replies.iter().filter(|reply| reply.is_ok()).count() > 1000);
     assert!(replies == fill(&fjall) && replies == fill(&sled));
@@ -73,27 +73,29 @@ fn all_stores_give_the_same_replies_and_snapshots_and_take_each_others() {
     assert!(snapshot == stream(&fjall) && snapshot == stream(&sled));
 
     let expected = memory.read(|table| digest(table)).unwrap();
-    for (name, into) in [("memory", &MemoryStore::new() as &dyn Taker), ("fjall", &fjall), ("sled", &sled)] {
-        let summary = into.take(&mut snapshot.as_slice());
+    for (name, into) in
+        [("memory", &MemoryStore::new() as &dyn SnapshotTarget), ("fjall", &fjall), ("sled", &sled)]
+    {
+        let summary = into.install_snapshot(&mut snapshot.as_slice());
         assert_eq!(summary, expected, "{name}");
         assert_eq!(into.digest(), expected, "{name}");
     }
     drop((fjall, sled));
-    let fjall = FjallStore::open(&folder.path().join("fjall")).unwrap();
-    let sled = sled_store(&folder.path().join("sled"));
+    let fjall = FjallStore::open(&dir.path().join("fjall")).unwrap();
+    let sled = sled_store(&dir.path().join("sled"));
     assert!(snapshot == stream(&fjall) && snapshot == stream(&sled), "after a restart too");
-    let blobs = folder.path().join("sled/blobs");
+    let blobs = dir.path().join("sled/blobs");
     assert_eq!(std::fs::read_dir(blobs).map_or(0, Iterator::count), 0, "no value left sled's log");
 }
 
 /// A store, whichever it is.
-trait Taker {
-    fn take(&self, snapshot: &mut &[u8]) -> [u8; 16];
+trait SnapshotTarget {
+    fn install_snapshot(&self, snapshot: &mut &[u8]) -> [u8; 16];
     fn digest(&self) -> [u8; 16];
 }
 
-impl<S: Store> Taker for S {
-    fn take(&self, snapshot: &mut &[u8]) -> [u8; 16] {
+impl<S: Store> SnapshotTarget for S {
+    fn install_snapshot(&self, snapshot: &mut &[u8]) -> [u8; 16] {
         self.install(snapshot).unwrap().digest
     }
     fn digest(&self) -> [u8; 16] {

@@ -1,22 +1,22 @@
 //! What buckets hold, and the shares of their quotas. That it is counted right after any history, the tests of the models see.
 
-use super::cluster::{Zero, bare};
+use super::cluster::{GroupZero, empty_replica};
 use super::versions::{delete_version, put_version};
 use super::*;
-use crate::state::{cluster_config, is_usage_true};
+use crate::state::{cluster_config, is_usage_consistent};
 use tenfour_metadata_client::api::cluster::{
-    BucketChange, ClusterCommand, ClusterDone, ClusterRefusal, Identities, IdentityChange, Quota, User,
+    BucketChange, ClusterCommand, ClusterDone, ClusterRejection, Identities, IdentityChange, Quota, User,
 };
-use tenfour_metadata_client::api::index::{IndexDone, IndexRefusal, Share};
+use tenfour_metadata_client::api::index::{IndexDone, IndexRejection, QuotaShare};
 use tenfour_types::{Attributes, BucketName, VersionRef, Versioning};
 
 fn share(replica: &mut Replica, objects: Option<u64>, bytes: Option<u64>) {
-    let shares = vec![(MetaGroupId(2), Share::default()), (GROUP, Share { objects, bytes })];
-    replica.fence(Fence::Shares { bucket: BUCKET, revision: 1, shares });
+    let shares = vec![(MetaGroupId(2), QuotaShare::default()), (GROUP, QuotaShare { objects, bytes })];
+    replica.fence(Fence::QuotaShares { bucket: BUCKET, revision: 1, shares });
 }
 
-fn refused(objects: u64, bytes: u64) -> IndexReply {
-    Err(IndexRefusal::QuotaExceeded(Usage { objects, bytes }))
+fn rejected(objects: u64, bytes: u64) -> IndexReply {
+    Err(IndexRejection::QuotaExceeded(Usage { objects, bytes }))
 }
 
 fn put(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> IndexReply {
@@ -24,32 +24,32 @@ fn put(replica: &mut Replica, sequence: u64, name: &str, size: u64) -> IndexRepl
 }
 
 #[test]
-fn a_group_takes_what_its_share_has_room_for_to_the_byte() {
+fn quota_share_is_enforced_to_the_byte() {
     let mut replica = Replica::new();
     replica.count(u32::MAX);
     share(&mut replica, Some(2), Some(10));
-    assert_eq!(put(&mut replica, 1, "a", 11), refused(1, 11));
+    assert_eq!(put(&mut replica, 1, "a", 11), rejected(1, 11));
     put(&mut replica, 2, "a", 7).unwrap();
-    assert_eq!(put(&mut replica, 3, "b", 4), refused(1, 4));
+    assert_eq!(put(&mut replica, 3, "b", 4), rejected(1, 4));
     assert_eq!(replica.rows(Space::Stripes), 1, "what is refused leaves nothing");
     put(&mut replica, 4, "a", 10).unwrap();
-    assert_eq!(put(&mut replica, 5, "a", 11), refused(0, 1));
+    assert_eq!(put(&mut replica, 5, "a", 11), rejected(0, 1));
     put(&mut replica, 6, "b", 0).unwrap();
-    assert_eq!(put(&mut replica, 7, "c", 0), refused(1, 0));
-    assert_eq!(put(&mut replica, 5, "a", 11), refused(0, 1), "it is remembered");
+    assert_eq!(put(&mut replica, 7, "c", 0), rejected(1, 0));
+    assert_eq!(put(&mut replica, 5, "a", 11), rejected(0, 1), "it is remembered");
 
     // With less room than there is in use, what makes it no more is taken still.
     share(&mut replica, Some(0), Some(0));
     put(&mut replica, 8, "a", 9).unwrap();
-    assert_eq!(put(&mut replica, 9, "a", 10), refused(0, 1));
+    assert_eq!(put(&mut replica, 9, "a", 10), rejected(0, 1));
     replica.run(id(1, 10), delete_command("a")).unwrap();
     assert_eq!(replica.used(), Some(Usage::object(0)));
-    replica.fence(Fence::Shares { bucket: BUCKET, revision: 2, shares: Vec::new() });
+    replica.fence(Fence::QuotaShares { bucket: BUCKET, revision: 2, shares: Vec::new() });
     put(&mut replica, 11, "a", 100).unwrap();
 }
 
 #[test]
-fn parts_take_room_when_they_come_and_none_when_they_become_the_object() {
+fn parts_count_on_upload_and_not_again_on_complete() {
     let mut replica = Replica::new();
     replica.count(u32::MAX);
     share(&mut replica, Some(1), Some(10 * MIB));
@@ -59,7 +59,7 @@ fn parts_take_room_when_they_come_and_none_when_they_become_the_object() {
         replica.run(id(1, sequence), part_command(id(1, sequence), "k", upload, number, size))
     };
     part(2, 1, 6 * MIB).unwrap();
-    assert_eq!(part(3, 2, 5 * MIB), refused(0, 5 * MIB));
+    assert_eq!(part(3, 2, 5 * MIB), rejected(0, 5 * MIB));
     part(4, 2, 4 * MIB).unwrap();
     part(5, 1, 5 * MIB).unwrap();
     assert_eq!(replica.used(), Some(Usage::parts(9 * MIB)));
@@ -70,14 +70,14 @@ fn parts_take_room_when_they_come_and_none_when_they_become_the_object() {
     replica.run(other.0, create_command("l")).unwrap();
     replica.run(id(1, 8), part_command(id(1, 8), "l", other, 1, 3)).unwrap();
     let complete = complete_command(id(1, 9), "l", other, &[(1, id(1, 8), 3)]);
-    assert_eq!(replica.run(id(1, 9), complete), refused(1, 0), "the parts stay, and can be completed later");
+    assert_eq!(replica.run(id(1, 9), complete), rejected(1, 0), "the parts stay, and can be completed later");
     replica.run(id(1, 10), delete_command("k")).unwrap();
     replica.run(id(1, 11), complete_command(id(1, 11), "l", other, &[(1, id(1, 8), 3)])).unwrap();
     assert_eq!(replica.used(), Some(Usage::object(3)));
 }
 
 #[test]
-fn replaced_versions_count_and_a_delete_is_never_refused() {
+fn replaced_versions_count_and_a_delete_is_never_rejected() {
     let mut replica = Replica::new();
     replica.count(u32::MAX);
     share(&mut replica, Some(2), Some(10));
@@ -87,7 +87,7 @@ fn replaced_versions_count_and_a_delete_is_never_refused() {
     };
     let Ok(IndexDone::Version(first)) = put(&mut replica, 1) else { panic!() };
     put(&mut replica, 2).unwrap();
-    assert_eq!(put(&mut replica, 3), refused(1, 5));
+    assert_eq!(put(&mut replica, 3), rejected(1, 5));
     replica.run(id(1, 4), delete_version("k", None)).unwrap();
     assert_eq!(
         replica.used(),
@@ -99,7 +99,7 @@ fn replaced_versions_count_and_a_delete_is_never_refused() {
 }
 
 #[test]
-fn a_table_that_is_older_than_the_counts_is_counted_while_it_changes() {
+fn usage_is_backfilled_during_concurrent_changes() {
     let mut replica = Replica::new();
     for sequence in 1..=40 {
         put(&mut replica, sequence, &format!("k{sequence}"), sequence).unwrap();
@@ -115,16 +115,16 @@ fn a_table_that_is_older_than_the_counts_is_counted_while_it_changes() {
         put(&mut replica, sequence, &format!("k{}", 3 * sequence % 60), 1).unwrap();
         replica.run(id(2, sequence), delete_command(&format!("k{}", 7 * sequence % 60))).unwrap();
         replica.run(id(2, 100 + sequence), part_command(id(2, 100 + sequence), "u", upload, 2, 5)).unwrap();
-        assert!(is_usage_true(&replica.table).unwrap());
+        assert!(is_usage_consistent(&replica.table).unwrap());
     }
     assert!(changes_meanwhile > 9, "{changes_meanwhile}");
     replica.count(u32::MAX);
     assert!(replica.used().is_some_and(|usage| usage.bytes > 1005 && usage.objects > 10));
-    assert!(is_usage_true(&replica.table).unwrap());
+    assert!(is_usage_consistent(&replica.table).unwrap());
 }
 
 #[test]
-fn an_upload_of_many_tiny_parts_takes_a_counting_command_of_its_own() {
+fn upload_with_many_parts_is_counted_in_its_own_step() {
     let mut replica = Replica::new();
     for (first, name) in [(1, "a"), (11, "b")] {
         let upload = UploadId(id(1, first));
@@ -143,34 +143,38 @@ fn an_upload_of_many_tiny_parts_takes_a_counting_command_of_its_own() {
 }
 
 #[test]
-fn a_quota_is_dealt_out_by_who_knows_the_last_dealing_and_goes_with_the_bucket() {
-    let mut zero = Zero::new();
-    let mut replica = bare(GROUP);
+fn quota_allocation_needs_latest_revision_and_is_removed_with_bucket() {
+    let mut zero = GroupZero::new();
+    let mut replica = empty_replica(GROUP);
     let name = BucketName::new("photos").unwrap();
     let create = ClusterCommand::CreateBucket { name, owner: "root".into(), created_ms: 1 };
     let Ok(ClusterDone::Bucket(bucket)) = zero.run(create) else { panic!("no bucket") };
     let bucket = bucket.id;
-    let deal_of = |quota, bucket, revision, bytes| {
-        let share = Share { objects: None, bytes: Some(bytes) };
-        ClusterCommand::DealQuota { bucket, quota, revision, shares: vec![(GROUP, share)] }
+    let allocate_quota = |quota, bucket, revision, bytes| {
+        let share = QuotaShare { objects: None, bytes: Some(bytes) };
+        ClusterCommand::DistributeQuota { bucket, quota, revision, shares: vec![(GROUP, share)] }
     };
     let old = Quota { bytes: Some(100), ..Quota::default() };
     let new = Quota { bytes: Some(60), ..Quota::default() };
     for quota in [old, new] {
-        let (name, text) = (Quota::OF_BUCKET.to_owned(), Some(quota.to_string()));
+        let (name, text) = (Quota::BUCKET_DOCUMENT.to_owned(), Some(quota.to_string()));
         let change = BucketChange::Document { name, text };
         zero.run(ClusterCommand::ChangeBucket { bucket, change }).unwrap();
     }
-    let deal = |bucket, revision, bytes| deal_of(new, bucket, revision, bytes);
-    assert_eq!(zero.run(deal_of(old, bucket, 0, 100)), Err(ClusterRefusal::QuotaDealt), "it was lowered");
-    assert_eq!(zero.run(deal(bucket, 0, 5)), Ok(ClusterDone::Done));
-    assert_eq!(zero.run(deal(bucket, 0, 50)), Err(ClusterRefusal::QuotaDealt));
-    assert_eq!(zero.run(deal(bucket, 1, 6)), Ok(ClusterDone::Done));
-    assert_eq!(zero.run(deal(BucketId(99), 0, 5)), Err(ClusterRefusal::NoSuchBucket));
-    zero.drive(GROUP, &mut replica);
+    let allocate = |bucket, revision, bytes| allocate_quota(new, bucket, revision, bytes);
+    assert_eq!(
+        zero.run(allocate_quota(old, bucket, 0, 100)),
+        Err(ClusterRejection::QuotaChanged),
+        "it was lowered"
+    );
+    assert_eq!(zero.run(allocate(bucket, 0, 5)), Ok(ClusterDone::Done));
+    assert_eq!(zero.run(allocate(bucket, 0, 50)), Err(ClusterRejection::QuotaChanged));
+    assert_eq!(zero.run(allocate(bucket, 1, 6)), Ok(ClusterDone::Done));
+    assert_eq!(zero.run(allocate(BucketId(99), 0, 5)), Err(ClusterRejection::NoSuchBucket));
+    zero.apply_fences(GROUP, &mut replica);
     replica.count(u32::MAX);
     let known = |replica: &Replica| match replica.query(&IndexQuery::Usage { buckets: vec![bucket] }) {
-        IndexAnswer::Usage(Some(usage)) => (usage[0].revision, usage[0].share.bytes),
+        IndexResponse::Usage(Some(usage)) => (usage[0].revision, usage[0].share.bytes),
         other => panic!("{other:?}"),
     };
     assert_eq!(known(&replica), (2, Some(6)));
@@ -179,31 +183,31 @@ fn a_quota_is_dealt_out_by_who_knows_the_last_dealing_and_goes_with_the_bucket()
         panic!()
     };
     zero.run(ClusterCommand::FinishCloseBucket { bucket, round, empty: true }).unwrap();
-    zero.drive(GROUP, &mut replica);
+    zero.apply_fences(GROUP, &mut replica);
     assert_eq!(known(&replica), (0, None));
 }
 
 #[test]
-fn a_user_has_as_many_buckets_as_the_quota_says_and_whoever_comes_after_has_none_of_it() {
-    let mut zero = Zero::new();
+fn user_bucket_quota_is_enforced_and_not_inherited() {
+    let mut zero = GroupZero::new();
     let user = || {
         let [access_key, secret_key, display_name] = ["eve", "secret", "eve"].map(str::to_owned);
         User { access_key, secret_key, display_name, enabled: true, root: false }
     };
     zero.run(ClusterCommand::PutUser { user: user() }).unwrap();
     let quota = Quota { buckets: Some(1), ..Quota::default() };
-    let documents = vec![(Quota::of_user("eve"), Some(quota.to_string()))];
+    let documents = vec![(Quota::user_document("eve"), Some(quota.to_string()))];
     let change = IdentityChange { documents, ..IdentityChange::default() };
     zero.run(ClusterCommand::ChangeIdentities { change }).unwrap();
-    let create = |zero: &mut Zero, name: &str| {
+    let create = |zero: &mut GroupZero, name: &str| {
         let name = BucketName::new(name).unwrap();
         zero.run(ClusterCommand::CreateBucket { name, owner: "eve".into(), created_ms: 1 })
     };
     create(&mut zero, "one").unwrap();
-    assert_eq!(create(&mut zero, "two"), Err(ClusterRefusal::TooManyBuckets));
+    assert_eq!(create(&mut zero, "two"), Err(ClusterRejection::TooManyBuckets));
     zero.run(ClusterCommand::RemoveUser { access_key: "eve".into() }).unwrap();
     zero.run(ClusterCommand::PutUser { user: user() }).unwrap();
-    let quotas = |identities: &Identities| Quota::of_users(identities).count();
+    let quotas = |identities: &Identities| Quota::user_quotas(identities).count();
     assert_eq!(quotas(&cluster_config(&zero.table).unwrap().identities), 0);
     for name in ["two", "three"] {
         create(&mut zero, name).unwrap();

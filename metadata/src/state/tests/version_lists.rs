@@ -1,6 +1,6 @@
 //! Listings of versions: every page against a naive one of the whole, and what it costs.
 
-use super::listing::Counting;
+use super::listing::CountingTable;
 use super::versions::{delete_version, put_version, versions};
 use super::*;
 use crate::state::keys;
@@ -27,18 +27,18 @@ fn replica_of(steps: &[(String, u8)]) -> Replica {
 }
 
 fn list(table: &dyn Table, request: &VersionsRequest) -> VersionPage {
-    match query_index(table, 1, &IndexQuery::Versions(request.clone())).unwrap().answer {
-        IndexAnswer::Versions(page) => page,
+    match query_index(table, 1, &IndexQuery::Versions(request.clone())).unwrap().response {
+        IndexResponse::Versions(page) => page,
         other => panic!("{other:?}"),
     }
 }
 
-fn request(delimiter: Option<&str>, most: u32) -> VersionsRequest {
+fn request(delimiter: Option<&str>, limit: u32) -> VersionsRequest {
     let (prefix, delimiter) = (String::new(), delimiter.map(str::to_owned));
-    VersionsRequest { bucket: BUCKET, prefix, delimiter, after: None, most, with_tags: true }
+    VersionsRequest { bucket: BUCKET, prefix, delimiter, after: None, limit, with_tags: true }
 }
 
-fn common(key: &str, request: &VersionsRequest) -> Option<String> {
+fn common_prefix(key: &str, request: &VersionsRequest) -> Option<String> {
     let delimiter = request.delimiter.as_deref().filter(|delimiter| !delimiter.is_empty())?;
     let at = key.strip_prefix(&request.prefix)?.find(delimiter)?;
     Some(key[..request.prefix.len() + at + delimiter.len()].to_owned())
@@ -48,7 +48,7 @@ fn common(key: &str, request: &VersionsRequest) -> Option<String> {
 fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionListEntry>, bool) {
     let is_after = |key: &str, id: VersionId| {
         let Some((after, version)) = &request.after else { return true };
-        if let Some(passed) = common(after, request) {
+        if let Some(passed) = common_prefix(after, request) {
             return !key.starts_with(&passed) && key > after.as_str();
         }
         let null = all.iter().find_map(|entry| match entry {
@@ -71,14 +71,15 @@ fn naive(all: &[VersionListEntry], request: &VersionsRequest) -> (Vec<VersionLis
         if !version.key.starts_with(&request.prefix) || !is_after(&version.key, version.attributes.id) {
             continue;
         }
-        let entry = common(&version.key, request).map_or(entry.clone(), VersionListEntry::CommonPrefix);
+        let entry =
+            common_prefix(&version.key, request).map_or(entry.clone(), VersionListEntry::CommonPrefix);
         if entries.last() != Some(&entry) {
             entries.push(entry);
         }
     }
-    let most = request.most as usize;
-    let more = most > 0 && entries.len() > most;
-    entries.truncate(most);
+    let limit = request.limit as usize;
+    let more = limit > 0 && entries.len() > limit;
+    entries.truncate(limit);
     (entries, more)
 }
 
@@ -115,7 +116,7 @@ proptest! {
         });
         let request = VersionsRequest { prefix, delimiter, after, ..request(None, most) };
         let page = list(&replica.table, &request);
-        prop_assert_eq!((page.entries, page.more), naive(&versions(&replica), &request));
+        prop_assert_eq!((page.entries, page.is_truncated), naive(&versions(&replica), &request));
     }
 
     #[test]
@@ -133,7 +134,7 @@ proptest! {
                 VersionListEntry::CommonPrefix(prefix) => (prefix.clone(), None),
             });
             pages.extend(page.entries);
-            if !page.more {
+            if !page.is_truncated {
                 break;
             }
         }
@@ -142,7 +143,7 @@ proptest! {
 }
 
 #[test]
-fn what_is_under_a_common_prefix_or_a_marker_is_not_read() {
+fn rows_under_common_prefix_or_marker_are_skipped() {
     let mut table = MemoryTable::default();
     for at in 0..20_000u64 {
         let (name, version) = (format!("p{}/{at:05}", at % 10), id(1, at));
@@ -152,26 +153,26 @@ fn what_is_under_a_common_prefix_or_a_marker_is_not_read() {
             is_marker: true,
             ..Attributes::default()
         };
-        let key = keys::kept(BUCKET, &name, attributes.id);
+        let key = keys::noncurrent(BUCKET, &name, attributes.id);
         VersionRow { attributes, manifest }.put(&mut table, key).unwrap();
     }
-    let counting = Counting { table: &table, seeks: Cell::new(0), rows: Cell::new(0) };
+    let counting = CountingTable { table: &table, seeks: Cell::new(0), rows: Cell::new(0) };
     let page = list(&counting, &request(Some("/"), 1000));
-    assert_eq!((page.entries.len(), page.more), (10, false));
+    assert_eq!((page.entries.len(), page.is_truncated), (10, false));
     let (seeks, rows) = (counting.seeks.take(), counting.rows.take());
     assert!(seeks <= 25 && rows <= 60, "{seeks} seeks, {rows} rows");
 
     let page = list(&counting, &request(None, 1000));
-    assert_eq!((page.entries.len(), page.more), (1000, true));
+    assert_eq!((page.entries.len(), page.is_truncated), (1000, true));
     assert!(counting.seeks.take() <= 5 && counting.rows.take() <= 1002);
 
     // A listing of objects does not see what is deleted.
     let objects =
-        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, most: 1000 };
-    let IndexAnswer::List(page) = query_index(&counting, 1, &IndexQuery::List(objects)).unwrap().answer
+        ListRequest { bucket: BUCKET, prefix: String::new(), delimiter: None, after: None, limit: 1000 };
+    let IndexResponse::List(page) = query_index(&counting, 1, &IndexQuery::List(objects)).unwrap().response
     else {
         panic!("another answer")
     };
-    assert_eq!((page.entries.len(), page.more), (0, false));
+    assert_eq!((page.entries.len(), page.has_more), (0, false));
     assert!(counting.rows.take() <= 1, "however many markers there are");
 }

@@ -2,13 +2,13 @@
 
 use super::model::into_shared_stripe;
 use super::*;
-use crate::state::index::dates::no_earlier;
-use crate::state::{are_lists_true, is_usage_true};
+use crate::state::index::dates::clamp_dates;
+use crate::state::{is_stripe_index_consistent, is_usage_consistent};
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use tenfour_metadata_client::api::index::{
-    AttributeChange, Conditions, EventKind, IndexDone, IndexRefusal, NewVersion, Notice, VersionEntry,
-    VersionListEntry, VersionsRequest,
+    AttributeChange, Conditions, EventKind, EventNotification, IndexDone, IndexRejection, NewVersion,
+    VersionEntry, VersionListEntry, VersionsRequest,
 };
 use tenfour_types::{Attributes, Retention, RetentionMode, VersionId, VersionRef, Versioning};
 
@@ -26,12 +26,12 @@ enum Op {
     Create { name: usize },
     Part { upload: usize, number: u32, bytes: u64 },
     Complete { upload: usize, kind: usize },
-    Again { which: usize },
+    Repeat { which: usize },
     Watermark { lease: u64 },
     Versioning { keeps: bool },
-    Later,
-    Forget { upto: u64 },
-    Count { most: u32 },
+    AdvanceTime,
+    AcknowledgeEvents { upto: u64 },
+    Count { limit: u32 },
 }
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
@@ -47,12 +47,12 @@ fn ops() -> impl Strategy<Value = Vec<Op>> {
         3 => (upload.clone(), 1..3u32, prop_oneof![Just(3), Just(6 * MIB)])
             .prop_map(|(upload, number, bytes)| Op::Part { upload, number, bytes }),
         3 => (upload, 0..9usize).prop_map(|(upload, kind)| Op::Complete { upload, kind }),
-        5 => (0..64usize).prop_map(|which| Op::Again { which }),
+        5 => (0..64usize).prop_map(|which| Op::Repeat { which }),
         4 => (1..3u64).prop_map(|lease| Op::Watermark { lease }),
         3 => prop_oneof![3 => Just(true), 1 => Just(false)].prop_map(|keeps| Op::Versioning { keeps }),
-        2 => Just(Op::Later),
-        1 => (0..9u64).prop_map(|upto| Op::Forget { upto }),
-        3 => (1..4u32).prop_map(|most| Op::Count { most }),
+        2 => Just(Op::AdvanceTime),
+        1 => (0..9u64).prop_map(|upto| Op::AcknowledgeEvents { upto }),
+        3 => (1..4u32).prop_map(|limit| Op::Count { limit }),
     ];
     prop::collection::vec(op, 1..100)
 }
@@ -68,7 +68,7 @@ struct Version {
 }
 
 impl Version {
-    fn of(manifest: &Manifest, attributes: Attributes) -> Self {
+    fn from_manifest(manifest: &Manifest, attributes: Attributes) -> Self {
         let Manifest { version: command, size, etag, modified_ms, .. } = *manifest;
         Self { command, size, etag, modified_ms, attributes }
     }
@@ -80,7 +80,7 @@ impl Version {
 }
 
 /// A version that is gone, and may be read still.
-struct Gone {
+struct RemovedVersion {
     name: String,
     version: Version,
     /// The log index at which.
@@ -96,38 +96,38 @@ struct Model {
     uploads: BTreeMap<UploadId, (String, Parts)>,
     completed: BTreeMap<UploadId, (CommandId, ETag, VersionId)>,
     replies: BTreeMap<CommandId, IndexReply>,
-    gone: Vec<Gone>,
+    removed: Vec<RemovedVersion>,
     events: Vec<(String, VersionId, EventKind)>,
-    forgotten: usize,
+    acknowledged: usize,
     now_ms: u64,
     index: u64,
 }
 
 impl Model {
     /// `made` is the id that the group gave to a new version: any that nobody has is right.
-    fn apply(&mut self, envelope: &Envelope<IndexCommand>, made: VersionId, index: u64) -> IndexReply {
+    fn apply(&mut self, envelope: &Envelope<IndexCommand>, assigned_id: VersionId, index: u64) -> IndexReply {
         // Not recorded: what is below a number is delivered, however often that is said.
         if matches!(envelope.command, IndexCommand::ForgetEvents { .. }) {
-            return self.run(envelope, made);
+            return self.run(envelope, assigned_id);
         }
         if let Some(reply) = self.replies.get(&envelope.id) {
             return reply.clone();
         }
         self.index = index;
         // What comes of dates is tried beside that.
-        let command = no_earlier(&envelope.command, self.now_ms).into_owned();
-        let reply = self.run(&Envelope { command, ..*envelope }, made);
+        let command = clamp_dates(&envelope.command, self.now_ms).into_owned();
+        let reply = self.run(&Envelope { command, ..*envelope }, assigned_id);
         self.replies.insert(envelope.id, reply.clone());
         reply
     }
 
-    fn run(&mut self, envelope: &Envelope<IndexCommand>, made: VersionId) -> IndexReply {
+    fn run(&mut self, envelope: &Envelope<IndexCommand>, assigned_id: VersionId) -> IndexReply {
         match &envelope.command {
             IndexCommand::PutObject { key, precondition, manifest, .. } => {
                 satisfies(self.current(key.as_str()), precondition)?;
                 self.add(
                     key.as_str(),
-                    Version::of(manifest, Attributes::default()),
+                    Version::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
                     None,
                 )?;
@@ -135,10 +135,10 @@ impl Model {
             }
             IndexCommand::PutVersion { key, precondition, manifest, new, .. } => {
                 satisfies(self.current(key.as_str()), precondition)?;
-                let attributes = Attributes { id: made, ..new.attributes.clone() };
-                let kind = new.notice.as_ref().map(|notice| notice.kind);
-                self.add(key.as_str(), Version::of(manifest, attributes), new, kind)?;
-                Ok(IndexDone::Version(made))
+                let attributes = Attributes { id: assigned_id, ..new.attributes.clone() };
+                let kind = new.notification.as_ref().map(|notification| notification.kind);
+                self.add(key.as_str(), Version::from_manifest(manifest, attributes), new, kind)?;
+                Ok(IndexDone::Version(assigned_id))
             }
             IndexCommand::DeleteObject { key, precondition, .. } => {
                 satisfies(self.current(key.as_str()), precondition)?;
@@ -162,26 +162,26 @@ impl Model {
                 let at = at.filter(|at| version.is_some() || !self.keys[name][*at].attributes.is_marker);
                 let found = at.map(|at| &self.keys[name][at]);
                 satisfies(found, &conditions.object)?;
-                let is = |wanted: Option<u64>, value: fn(&Version) -> u64| {
-                    wanted.is_none() || found.is_none() || wanted == found.map(value)
+                let is = |requested: Option<u64>, value: fn(&Version) -> u64| {
+                    requested.is_none() || found.is_none() || requested == found.map(value)
                 };
-                let is_alone = self.keys.get(name).is_none_or(|versions| versions.len() < 2);
+                let is_only_version = self.keys.get(name).is_none_or(|versions| versions.len() < 2);
                 if !is(conditions.size, |version| version.size)
                     || !is(conditions.modified_s, |version| version.modified_ms / 1000)
-                    || (conditions.is_alone && !is_alone)
-                    || (conditions.is_replaced && at.is_none_or(|at| at == 0))
+                    || (conditions.is_only_version && !is_only_version)
+                    || (conditions.is_noncurrent && at.is_none_or(|at| at == 0))
                     || conditions
                         .tags
                         .as_ref()
                         .is_some_and(|tags| found.is_some_and(|version| version.attributes.tags != *tags))
                 {
-                    return Err(IndexRefusal::PreconditionFailed);
+                    return Err(IndexRejection::PreconditionFailed);
                 }
-                let kind = marker.notice.as_ref().map(|notice| notice.kind);
+                let kind = marker.notification.as_ref().map(|notification| notification.kind);
                 if version.is_none() && marker.versioning != Versioning::Off {
-                    let version = Version::marker(envelope.id, *deleted_ms, made);
+                    let version = Version::marker(envelope.id, *deleted_ms, assigned_id);
                     self.add(name, version, marker, kind.map(|_| EventKind::MarkerCreated))?;
-                    return Ok(IndexDone::VersionDeleted { id: Some(made), is_marker: true });
+                    return Ok(IndexDone::VersionDeleted { id: Some(assigned_id), is_marker: true });
                 }
                 let Some(at) = at else {
                     return Ok(IndexDone::VersionDeleted { id: None, is_marker: false });
@@ -191,14 +191,14 @@ impl Model {
                 self.events.extend(kind.map(|kind| (name.to_owned(), id, kind)));
                 Ok(IndexDone::VersionDeleted { id: Some(id), is_marker })
             }
-            IndexCommand::ChangeAttributes { key, version, change, notice, .. } => {
+            IndexCommand::ChangeAttributes { key, version, change, notice: notification, .. } => {
                 let now_ms = self.now_ms;
                 let missing =
-                    if version.is_some() { IndexRefusal::NoSuchVersion } else { IndexRefusal::NoSuchKey };
+                    if version.is_some() { IndexRejection::NoSuchVersion } else { IndexRejection::NoSuchKey };
                 let at = self.position(key.as_str(), *version).ok_or(missing.clone())?;
                 let attributes = &mut self.keys.get_mut(key.as_str()).unwrap()[at].attributes;
                 if attributes.is_marker {
-                    return Err(if version.is_some() { IndexRefusal::IsMarker } else { missing });
+                    return Err(if version.is_some() { IndexRejection::IsMarker } else { missing });
                 }
                 match change {
                     AttributeChange::Tags(tags) => attributes.tags = tags.clone(),
@@ -207,14 +207,16 @@ impl Model {
                         (attributes.legal_hold, attributes.hold_was_set) = (*is_held, true);
                     }
                     AttributeChange::Retention { retention, bypass_governance } => {
-                        if !attributes.may_become(*retention, now_ms, *bypass_governance) {
-                            return Err(IndexRefusal::Locked);
+                        if !attributes.can_change_retention(*retention, now_ms, *bypass_governance) {
+                            return Err(IndexRejection::Locked);
                         }
                         attributes.retention = *retention;
                     }
                 }
                 let id = attributes.id;
-                self.events.extend(notice.iter().map(|notice| (key.as_str().to_owned(), id, notice.kind)));
+                self.events.extend(
+                    notification.iter().map(|notification| (key.as_str().to_owned(), id, notification.kind)),
+                );
                 Ok(IndexDone::Version(id))
             }
             IndexCommand::CreateUpload { key, .. } => {
@@ -222,7 +224,7 @@ impl Model {
                 Ok(IndexDone::Done)
             }
             IndexCommand::PutPart { upload, part, .. } => {
-                let (_, parts) = self.uploads.get_mut(upload).ok_or(IndexRefusal::NoSuchUpload)?;
+                let (_, parts) = self.uploads.get_mut(upload).ok_or(IndexRejection::NoSuchUpload)?;
                 parts.insert(part.number, (part.version, part.size));
                 Ok(IndexDone::Done)
             }
@@ -233,7 +235,7 @@ impl Model {
                 self.complete(
                     *upload,
                     key.as_str(),
-                    Version::of(manifest, Attributes::default()),
+                    Version::from_manifest(manifest, Attributes::default()),
                     &NewVersion::default(),
                 )?;
                 Ok(IndexDone::Completed { version: manifest.version, etag: manifest.etag })
@@ -242,12 +244,16 @@ impl Model {
                 if let Some(&(version, etag, id)) = self.completed.get(upload) {
                     return Ok(IndexDone::CompletedVersion { version, etag, id });
                 }
-                let attributes = Attributes { id: made, ..new.attributes.clone() };
-                self.complete(*upload, key.as_str(), Version::of(manifest, attributes), new)?;
-                Ok(IndexDone::CompletedVersion { version: manifest.version, etag: manifest.etag, id: made })
+                let attributes = Attributes { id: assigned_id, ..new.attributes.clone() };
+                self.complete(*upload, key.as_str(), Version::from_manifest(manifest, attributes), new)?;
+                Ok(IndexDone::CompletedVersion {
+                    version: manifest.version,
+                    etag: manifest.etag,
+                    id: assigned_id,
+                })
             }
             IndexCommand::ForgetEvents { below, .. } => {
-                self.forgotten = self.forgotten.max((*below as usize).min(self.events.len()));
+                self.acknowledged = self.acknowledged.max((*below as usize).min(self.events.len()));
                 Ok(IndexDone::Done)
             }
             other => panic!("not sent here: {other:?}"),
@@ -260,20 +266,20 @@ impl Model {
         name: &str,
         version: Version,
         new: &NewVersion,
-    ) -> Result<(), IndexRefusal> {
-        let (_, parts) = self.uploads.get(&upload).ok_or(IndexRefusal::NoSuchUpload)?;
+    ) -> Result<(), IndexRejection> {
+        let (_, parts) = self.uploads.get(&upload).ok_or(IndexRejection::NoSuchUpload)?;
         if parts.is_empty() {
-            return Err(IndexRefusal::Malformed(
+            return Err(IndexRejection::Malformed(
                 "a completed object consists of its upload's parts, and its version is the command's id"
                     .into(),
             ));
         }
         let small = parts.iter().rev().skip(1).rfind(|(_, (_, bytes))| *bytes < 5 * MIB);
         if let Some((number, _)) = small {
-            return Err(IndexRefusal::PartTooSmall(*number));
+            return Err(IndexRejection::PartTooSmall(*number));
         }
         let completed = (version.command, version.etag, version.attributes.id);
-        self.add(name, version, new, new.notice.as_ref().map(|notice| notice.kind))?;
+        self.add(name, version, new, new.notification.as_ref().map(|notification| notification.kind))?;
         self.uploads.remove(&upload);
         self.completed.insert(upload, completed);
         Ok(())
@@ -286,7 +292,7 @@ impl Model {
         version: Version,
         new: &NewVersion,
         event: Option<EventKind>,
-    ) -> Result<(), IndexRefusal> {
+    ) -> Result<(), IndexRejection> {
         let id = version.attributes.id;
         let keeps = new.versioning == Versioning::Enabled;
         let null = self.position(name, Some(VersionRef::Null)).filter(|_| !keeps);
@@ -305,8 +311,8 @@ impl Model {
             newest.attributes.replaced_ms = version.modified_ms;
         }
         if let Some(at) = null {
-            let gone = versions.remove(at);
-            self.gone.push(Gone { name: name.to_owned(), version: gone, at: self.index });
+            let removed = versions.remove(at);
+            self.removed.push(RemovedVersion { name: name.to_owned(), version: removed, at: self.index });
         }
         versions.insert(0, version);
         self.events.extend(event.map(|kind| (name.to_owned(), id, kind)));
@@ -314,23 +320,23 @@ impl Model {
     }
 
     /// Deletes a version for ever.
-    fn remove(&mut self, name: &str, at: usize, bypass: bool) -> Result<(), IndexRefusal> {
+    fn remove(&mut self, name: &str, at: usize, bypass: bool) -> Result<(), IndexRejection> {
         self.check_lock(&self.keys[name][at], bypass)?;
         let versions = self.keys.get_mut(name).unwrap();
-        let gone = versions.remove(at);
+        let removed = versions.remove(at);
         if let Some(newest) = versions.first_mut() {
             newest.attributes.replaced_ms = 0;
         }
-        self.gone.push(Gone { name: name.to_owned(), version: gone, at: self.index });
+        self.removed.push(RemovedVersion { name: name.to_owned(), version: removed, at: self.index });
         Ok(())
     }
 
-    fn check_lock(&self, version: &Version, bypass: bool) -> Result<(), IndexRefusal> {
+    fn check_lock(&self, version: &Version, bypass: bool) -> Result<(), IndexRejection> {
         let Attributes { legal_hold, retention, .. } = &version.attributes;
         let is_retained = retention.is_some_and(|retention| {
             retention.until_ms > self.now_ms && !(bypass && retention.mode == RetentionMode::Governance)
         });
-        if *legal_hold || is_retained { Err(IndexRefusal::Locked) } else { Ok(()) }
+        if *legal_hold || is_retained { Err(IndexRejection::Locked) } else { Ok(()) }
     }
 
     fn position(&self, name: &str, version: Option<VersionRef>) -> Option<usize> {
@@ -346,7 +352,7 @@ impl Model {
         self.keys.get(name)?.first().filter(|version| !version.attributes.is_marker)
     }
 
-    fn lives(&self, command: CommandId) -> bool {
+    fn is_live(&self, command: CommandId) -> bool {
         self.keys.values().flatten().any(|version| version.command == command)
     }
 
@@ -374,23 +380,25 @@ impl Model {
     }
 }
 
-fn satisfies(there: Option<&Version>, precondition: &Precondition) -> Result<(), IndexRefusal> {
+fn satisfies(existing: Option<&Version>, precondition: &Precondition) -> Result<(), IndexRejection> {
     let (holds, needs_one) = match precondition {
         Precondition::None => (true, false),
-        Precondition::Absent => (there.is_none(), false),
-        Precondition::Present => (there.is_some(), true),
-        Precondition::Match(tags) => (there.is_some_and(|version| tags.contains(&version.etag)), true),
-        Precondition::Version(command) => (there.is_some_and(|version| version.command == *command), false),
+        Precondition::Absent => (existing.is_none(), false),
+        Precondition::Present => (existing.is_some(), true),
+        Precondition::Match(tags) => (existing.is_some_and(|version| tags.contains(&version.etag)), true),
+        Precondition::Version(command) => {
+            (existing.is_some_and(|version| version.command == *command), false)
+        }
     };
-    match (holds, there) {
+    match (holds, existing) {
         (true, _) => Ok(()),
-        (false, None) if needs_one => Err(IndexRefusal::NoSuchKey),
-        (false, _) => Err(IndexRefusal::PreconditionFailed),
+        (false, None) if needs_one => Err(IndexRejection::NoSuchKey),
+        (false, _) => Err(IndexRejection::PreconditionFailed),
     }
 }
 
 /// A replica, its model, and what was sent so far.
-struct Trial {
+struct Harness {
     replica: Replica,
     model: Model,
     versioning: Versioning,
@@ -400,7 +408,7 @@ struct Trial {
     next: u64,
 }
 
-impl Trial {
+impl Harness {
     fn new() -> Self {
         let (mut replica, model) = (Replica::new(), Model { now_ms: NOW_MS, ..Model::default() });
         replica.fence(Fence::Time(NOW_MS));
@@ -410,7 +418,7 @@ impl Trial {
 
     fn step(&mut self, op: &Op) {
         match *op {
-            Op::Again { which } => {
+            Op::Repeat { which } => {
                 let again = self.sent.len().checked_sub(1 + which).and_then(|at| self.sent.get(at)).cloned();
                 again.iter().for_each(|envelope| self.compare(envelope));
             }
@@ -419,11 +427,11 @@ impl Trial {
                 self.replica.watermark(lease, 0, index).unwrap();
                 self.reads_below[lease as usize - 1] = index;
             }
-            Op::Count { most } => self.replica.count(most),
+            Op::Count { limit } => self.replica.count(limit),
             Op::Versioning { keeps } => {
                 self.versioning = if keeps { Versioning::Enabled } else { Versioning::Suspended };
             }
-            Op::Later => {
+            Op::AdvanceTime => {
                 self.model.now_ms += RETAINED_MS / 2;
                 self.replica.fence(Fence::Time(self.model.now_ms));
                 self.replica.fence(Fence::Time(self.model.now_ms - 1));
@@ -438,13 +446,13 @@ impl Trial {
                 }
             }
         }
-        self.same_versions();
-        assert!(is_usage_true(&self.replica.table).unwrap(), "after {op:?}");
+        self.assert_same_versions();
+        assert!(is_usage_consistent(&self.replica.table).unwrap(), "after {op:?}");
     }
 
     fn compare(&mut self, envelope: &Envelope<IndexCommand>) {
         let reply = self.replica.apply(envelope);
-        let made = match reply {
+        let assigned_id = match reply {
             Ok(
                 IndexDone::Version(id)
                 | IndexDone::CompletedVersion { id, .. }
@@ -452,17 +460,17 @@ impl Trial {
             ) => id,
             _ => VersionId::default(),
         };
-        let expected = self.model.apply(envelope, made, self.replica.index);
+        let expected = self.model.apply(envelope, assigned_id, self.replica.index);
         if reply != expected {
             // A completed upload is forgotten when the version that it became is gone and let go.
             let is_forgotten = match expected {
                 Ok(IndexDone::Completed { version, .. } | IndexDone::CompletedVersion { version, .. }) => {
-                    !self.model.lives(version)
+                    !self.model.is_live(version)
                 }
                 _ => false,
             };
             assert!(
-                is_forgotten && reply == Err(IndexRefusal::NoSuchUpload),
+                is_forgotten && reply == Err(IndexRejection::NoSuchUpload),
                 "{envelope:?}: {reply:?}, not {expected:?}"
             );
             self.model.replies.insert(envelope.id, reply);
@@ -478,7 +486,7 @@ impl Trial {
                 let put = put_command(id, NAMES[name], size, etag(id.sequence % 3), precondition);
                 let new = self.new_version(id, kind, EventKind::Put);
                 let is_plain = self.versioning == Versioning::Off
-                    && new.notice.is_none()
+                    && new.notification.is_none()
                     && new.attributes == Attributes::default();
                 match put {
                     IndexCommand::PutObject { bucket, key, precondition, manifest, stripes } if !is_plain => {
@@ -488,9 +496,9 @@ impl Trial {
                 }
             }
             Op::Delete { name, which, condition, bypass } => {
-                let version = self.which(NAMES[name], which);
+                let version = self.pick_version(NAMES[name], which);
                 let marker = self.new_version(id, 0, EventKind::Deleted);
-                if self.versioning == Versioning::Off && version.is_none() && marker.notice.is_none() {
+                if self.versioning == Versioning::Off && version.is_none() && marker.notification.is_none() {
                     return Some(delete_command(NAMES[name]));
                 }
                 let at = self.model.position(NAMES[name], version);
@@ -501,8 +509,8 @@ impl Trial {
                     size: (condition == 7).then(|| {
                         found.map_or(0, |found| found.size + u64::from(id.sequence.is_multiple_of(3)))
                     }),
-                    is_alone: condition == 8,
-                    is_replaced: condition == 9,
+                    is_only_version: condition == 8,
+                    is_noncurrent: condition == 9,
                     tags: (condition == 10).then(|| {
                         let found = found.filter(|_| !id.sequence.is_multiple_of(3));
                         found.map(|found| found.attributes.tags.clone()).unwrap_or_default()
@@ -533,8 +541,8 @@ impl Trial {
                     5 => AttributeChange::Grants(Some("[]".into())),
                     _ => AttributeChange::Retention { retention: None, bypass_governance: bypass },
                 };
-                let notice = notice(id, EventKind::TagsPut);
-                let version = self.which(NAMES[name], which);
+                let notice = notification(id, EventKind::TagsPut);
+                let version = self.pick_version(NAMES[name], which);
                 IndexCommand::ChangeAttributes { bucket, key: key(NAMES[name]), version, change, notice }
             }
             Op::Create { name } => {
@@ -561,7 +569,7 @@ impl Trial {
                     complete => complete,
                 }
             }
-            Op::Forget { upto } => IndexCommand::ForgetEvents {
+            Op::AcknowledgeEvents { upto } => IndexCommand::ForgetEvents {
                 target: TARGET.into(),
                 below: upto + 1,
                 error: String::new(),
@@ -583,34 +591,42 @@ impl Trial {
             _ => none,
         };
         let (versioning, nonce) = (self.versioning, 1 + id.sequence * 7919);
-        NewVersion { versioning, nonce, attributes, notice: notice(id, event), is_retained_by_default: false }
+        NewVersion {
+            versioning,
+            nonce,
+            attributes,
+            notification: notification(id, event),
+            is_retained_by_default: false,
+        }
     }
 
-    fn precondition(&self, there: Option<&Version>, which: usize) -> Precondition {
+    fn precondition(&self, existing: Option<&Version>, which: usize) -> Precondition {
         match which {
             1 => Precondition::Absent,
             2 => Precondition::Present,
             3 => Precondition::Match(vec![etag(1)]),
-            4 => Precondition::Version(there.map_or(id(9, 9), |version| version.command)),
+            4 => Precondition::Version(existing.map_or(id(9, 9), |version| version.command)),
             5 => Precondition::Version(id(9, 9)),
             _ => Precondition::None,
         }
     }
 
     /// No version, the null one, one of the newest, or one that is gone.
-    fn which(&self, name: &str, which: usize) -> Option<VersionRef> {
-        let of = |version: &Version| VersionRef::Id(version.attributes.id);
+    fn pick_version(&self, name: &str, which: usize) -> Option<VersionRef> {
+        let from_manifest = |version: &Version| VersionRef::Id(version.attributes.id);
         match which {
             0 | 1 => None,
             2 => Some(VersionRef::Null),
-            3 => Some(self.model.gone.last().map_or(VersionRef::Null, |gone| of(&gone.version))),
-            _ => self.model.keys.get(name).and_then(|versions| versions.get(which - 4)).map(of),
+            3 => Some(
+                self.model.removed.last().map_or(VersionRef::Null, |removed| from_manifest(&removed.version)),
+            ),
+            _ => self.model.keys.get(name).and_then(|versions| versions.get(which - 4)).map(from_manifest),
         }
     }
 
     /// One of the newest uploads.
-    fn upload(&self, back: usize) -> Option<(UploadId, &'static str)> {
-        self.uploads.len().checked_sub(1 + back).and_then(|at| self.uploads.get(at)).copied()
+    fn upload(&self, age: usize) -> Option<(UploadId, &'static str)> {
+        self.uploads.len().checked_sub(1 + age).and_then(|at| self.uploads.get(at)).copied()
     }
 
     fn readable(&self, name: &str, version: &Version) -> Option<u64> {
@@ -622,32 +638,32 @@ impl Trial {
             id,
             range,
         };
-        let IndexAnswer::Segments(segments) = self.replica.query(&query) else { panic!("another answer") };
+        let IndexResponse::Segments(segments) = self.replica.query(&query) else { panic!("another answer") };
         segments.map(|segments| covered(&segments))
     }
 
-    fn same_versions(&self) {
+    fn assert_same_versions(&self) {
         assert_eq!(versions(&self.replica), self.model.entries());
         for name in NAMES {
             let current = self.model.current(name).map(|version| (version.command, version.size));
             assert_eq!(self.replica.object(name), current, "{name:?}");
             for version in self.model.keys.get(name).into_iter().flatten() {
                 let id = Some(VersionRef::Id(version.attributes.id));
-                let of = |version| IndexQuery::Version {
+                let from_manifest = |version| IndexQuery::Version {
                     bucket: BUCKET,
                     key: key(name),
                     version,
                     range: None,
                     part: None,
                 };
-                let IndexAnswer::Object(Some(view)) = self.replica.query(&of(id)) else {
+                let IndexResponse::Object(Some(view)) = self.replica.query(&from_manifest(id)) else {
                     panic!("{version:?}")
                 };
                 assert_eq!((view.manifest.version, &view.attributes), (version.command, &version.attributes));
                 if version.attributes.id.is_null() {
                     assert_eq!(
-                        self.replica.query(&of(Some(VersionRef::Null))),
-                        IndexAnswer::Object(Some(view))
+                        self.replica.query(&from_manifest(Some(VersionRef::Null))),
+                        IndexResponse::Object(Some(view))
                     );
                 }
                 assert_eq!(self.readable(name, version), Some(version.size));
@@ -655,32 +671,31 @@ impl Trial {
         }
         // Who reads a version that is gone goes on.
         let floor = self.reads_below.into_iter().min().unwrap_or(0);
-        for Gone { name, version, at } in &self.model.gone {
+        for RemovedVersion { name, version, at } in &self.model.removed {
             let is_readable = *at > floor && !version.attributes.is_marker;
             assert_eq!(self.readable(name, version), is_readable.then_some(version.size), "{version:?}");
         }
         let is_empty = self.model.keys.values().all(Vec::is_empty) && self.model.uploads.is_empty();
         assert_eq!(
             self.replica.query(&IndexQuery::IsEmpty { bucket: BUCKET }),
-            IndexAnswer::IsEmpty(is_empty)
+            IndexResponse::IsEmpty(is_empty)
         );
-        let IndexAnswer::Events(page) =
-            self.replica.query(&IndexQuery::Events { target: TARGET.into(), most: 500 })
+        let IndexResponse::Events(page) =
+            self.replica.query(&IndexQuery::Events { target: TARGET.into(), limit: 500 })
         else {
             panic!()
         };
-        let events = page
-            .events
-            .into_iter()
-            .map(|event| (event.number, event.key.as_str().to_owned(), event.version, event.notice.kind));
-        let waiting = (0u64..).zip(&self.model.events).skip(self.model.forgotten);
+        let events = page.events.into_iter().map(|event| {
+            (event.number, event.key.as_str().to_owned(), event.version, event.notification.kind)
+        });
+        let waiting = (0u64..).zip(&self.model.events).skip(self.model.acknowledged);
         let waiting = waiting.map(|(number, (name, id, kind))| (number, name.clone(), *id, *kind));
         assert!(events.eq(waiting), "{:?}", self.model.events);
     }
 
     /// When all readers have gone on, the stripe table holds exactly the bytes of all versions and open uploads.
-    fn settle(&mut self) {
-        self.replica.settle();
+    fn release_and_check(&mut self) {
+        self.replica.release_all();
         let versions: u64 = self.model.keys.values().flatten().map(|version| version.size).sum();
         let parts: u64 =
             self.model.uploads.values().flat_map(|(_, parts)| parts.values()).map(|(_, bytes)| bytes).sum();
@@ -689,14 +704,14 @@ impl Trial {
         self.replica.count(u32::MAX);
         let objects = self.model.keys.values().map(Vec::len).sum::<usize>() as u64;
         assert_eq!(self.replica.used(), Some(Usage { objects, bytes: versions + parts }));
-        assert!(are_lists_true(&self.replica.table).unwrap());
+        assert!(is_stripe_index_consistent(&self.replica.table).unwrap());
         assert_eq!(self.replica.rows(Space::Past), 0);
         // A null version that is kept has a row more, which says where.
-        let is_kept_null = |(at, version): &(usize, &Version)| {
+        let is_noncurrent_null = |(at, version): &(usize, &Version)| {
             version.attributes.id.is_null() && (*at > 0 || version.attributes.is_marker)
         };
         let count = |versions: &Vec<Version>| {
-            versions.len() + versions.iter().enumerate().filter(is_kept_null).count()
+            versions.len() + versions.iter().enumerate().filter(is_noncurrent_null).count()
         };
         assert_eq!(self.replica.rows(Space::Objects), self.model.keys.values().map(count).sum::<usize>());
     }
@@ -705,9 +720,9 @@ impl Trial {
 /// Who is told of all events.
 const TARGET: &str = "queue";
 
-fn notice(id: CommandId, kind: EventKind) -> Option<Notice> {
-    let is_told = id.sequence.is_multiple_of(3);
-    is_told.then(|| Notice {
+fn notification(id: CommandId, kind: EventKind) -> Option<EventNotification> {
+    let is_notified = id.sequence.is_multiple_of(3);
+    is_notified.then(|| EventNotification {
         kind,
         user: "user".into(),
         address: "::1".into(),
@@ -727,19 +742,19 @@ pub(super) fn versions(replica: &Replica) -> Vec<VersionListEntry> {
         prefix: String::new(),
         delimiter: None,
         after: None,
-        most: 1000,
+        limit: 1000,
         with_tags: true,
     };
     match replica.query(&IndexQuery::Versions(request)) {
-        IndexAnswer::Versions(page) => page.entries,
+        IndexResponse::Versions(page) => page.entries,
         other => panic!("{other:?}"),
     }
 }
 
 fn replay(ops: &[Op]) -> Replica {
-    let mut trial = Trial::new();
+    let mut trial = Harness::new();
     ops.iter().for_each(|op| trial.step(op));
-    trial.settle();
+    trial.release_and_check();
     trial.replica
 }
 
@@ -782,7 +797,7 @@ pub(super) fn delete_version(name: &str, version: Option<VersionRef>) -> IndexCo
 }
 
 #[test]
-fn a_locked_version_is_freed_by_the_clusters_time_alone() {
+fn only_cluster_time_expires_retention() {
     let mut replica = Replica::new();
     let retention = Some(Retention { mode: RetentionMode::Compliance, until_ms: 500 });
     let locked = Attributes { retention, ..Attributes::default() };
@@ -792,42 +807,42 @@ fn a_locked_version_is_freed_by_the_clusters_time_alone() {
         panic!("no version")
     };
     let delete = || delete_version("k", Some(VersionRef::Id(version)));
-    assert_eq!(replica.run(id(1, 2), delete()), Err(IndexRefusal::Locked), "nobody said what time it is");
+    assert_eq!(replica.run(id(1, 2), delete()), Err(IndexRejection::Locked), "nobody said what time it is");
     replica.fence(Fence::Time(499));
-    assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRefusal::Locked));
+    assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked));
     // Neither does a command that knows of no versions destroy it.
     let plain = replica.run(id(1, 4), delete_command("k"));
-    assert!(matches!(plain, Err(IndexRefusal::Malformed(_))), "{plain:?}");
+    assert!(matches!(plain, Err(IndexRejection::Malformed(_))), "{plain:?}");
     let put = replica.apply(&put_envelope(id(1, 5), "k", 3, etag(2)));
-    assert!(matches!(put, Err(IndexRefusal::Malformed(_))), "{put:?}");
+    assert!(matches!(put, Err(IndexRejection::Malformed(_))), "{put:?}");
     replica.fence(Fence::Time(500));
     replica.fence(Fence::Time(3));
-    assert_eq!(replica.query(&IndexQuery::Time), IndexAnswer::Time(500), "it never goes back");
-    assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRefusal::Locked), "its sender was told so");
-    let gone = IndexDone::VersionDeleted { id: Some(version), is_marker: false };
-    assert_eq!(replica.run(id(1, 6), delete()), Ok(gone.clone()));
-    assert_eq!(replica.run(id(1, 6), delete()), Ok(gone), "and so it is when it is sent again");
+    assert_eq!(replica.query(&IndexQuery::Time), IndexResponse::Time(500), "it never goes back");
+    assert_eq!(replica.run(id(1, 3), delete()), Err(IndexRejection::Locked), "its sender was told so");
+    let removed = IndexDone::VersionDeleted { id: Some(version), is_marker: false };
+    assert_eq!(replica.run(id(1, 6), delete()), Ok(removed.clone()));
+    assert_eq!(replica.run(id(1, 6), delete()), Ok(removed), "and so it is when it is sent again");
 }
 
 #[test]
-fn a_bucket_whose_objects_are_all_deleted_is_not_empty_before_its_versions_are() {
+fn bucket_with_only_noncurrent_versions_is_not_empty() {
     let mut replica = Replica::new();
     replica.run(id(1, 1), put_version(id(1, 1), "k", Versioning::Enabled, Attributes::default())).unwrap();
     replica.run(id(1, 2), delete_version("k", None)).unwrap();
     assert_eq!(replica.object("k"), None);
     let is_empty = |replica: &Replica| replica.query(&IndexQuery::IsEmpty { bucket: BUCKET });
     for sequence in 3..5 {
-        assert_eq!(is_empty(&replica), IndexAnswer::IsEmpty(false));
+        assert_eq!(is_empty(&replica), IndexResponse::IsEmpty(false));
         let VersionListEntry::Version(newest) = versions(&replica).remove(0) else { panic!() };
         let newest = Some(VersionRef::Id(newest.attributes.id));
         replica.run(id(1, sequence), delete_version("k", newest)).unwrap();
     }
-    assert_eq!(is_empty(&replica), IndexAnswer::IsEmpty(true));
+    assert_eq!(is_empty(&replica), IndexResponse::IsEmpty(true));
     assert_eq!(replica.rows(Space::Objects), 0);
 }
 
 #[test]
-fn an_object_without_attributes_is_stored_as_processes_of_level_2_store_it() {
+fn object_without_attributes_uses_level_2_format() {
     use tenfour_types::Wire;
     let mut replica = Replica::new();
     let put = put_envelope(id(1, 1), "k", 5, etag(1));
@@ -856,22 +871,22 @@ fn an_object_without_attributes_is_stored_as_processes_of_level_2_store_it() {
 }
 
 #[test]
-fn under_numbers_that_no_bucket_has_there_is_nothing() {
+fn reserved_bucket_ids_are_empty() {
     let mut replica = Replica::new();
     replica.apply(&put_envelope(id(1, 1), "k", 5, etag(1))).unwrap();
     replica.run(id(1, 2), put_version(id(1, 2), "k", Versioning::Enabled, Attributes::default())).unwrap();
     for bit in [61, 62, 63] {
         let bucket = BucketId(BUCKET.0 | 1 << bit);
         let object = IndexQuery::Object { bucket, key: key("k"), range: None };
-        assert_eq!(replica.query(&object), IndexAnswer::Object(None));
-        assert_eq!(replica.query(&IndexQuery::IsEmpty { bucket }), IndexAnswer::IsEmpty(true));
+        assert_eq!(replica.query(&object), IndexResponse::Object(None));
+        assert_eq!(replica.query(&IndexQuery::IsEmpty { bucket }), IndexResponse::IsEmpty(true));
         let delete = IndexCommand::DeleteObject { bucket, key: key("k"), precondition: Precondition::None };
-        assert!(matches!(replica.run(id(1, bit), delete), Err(IndexRefusal::Malformed(_))));
+        assert!(matches!(replica.run(id(1, bit), delete), Err(IndexRejection::Malformed(_))));
     }
 }
 
 #[test]
-fn a_stripe_is_counted_right_when_a_put_lets_go_of_others_in_it() {
+fn live_bytes_are_correct_when_put_releases_objects_in_same_stripe() {
     let mut replica = Replica::new();
     let (row, whole) = stripe(id(1, 900), 0, 100);
     let put = |sequence: u64, name| {
@@ -896,6 +911,6 @@ fn a_stripe_is_counted_right_when_a_put_lets_go_of_others_in_it() {
     for sequence in 5..40 {
         replica.run(id(1, sequence), put(sequence, "b")).unwrap();
     }
-    replica.settle();
+    replica.release_all();
     assert_eq!(replica.live(), [(row.id, 5)]);
 }

@@ -32,9 +32,9 @@ use std::time::{Duration, Instant};
 /// A segment takes no more entries when it has grown to this, bytes.
 const SEGMENT_BYTES: u64 = 8 << 20;
 const LENGTH_BYTES: usize = 4;
-const HEAD_BYTES: usize = LENGTH_BYTES + CRC_BYTES;
+const HEADER_BYTES: usize = LENGTH_BYTES + CRC_BYTES;
 /// After the archive could not be written to, nothing is for so long.
-const REST_AFTER_FAILURE: Duration = Duration::from_secs(60);
+const FAILURE_BACKOFF: Duration = Duration::from_secs(60);
 
 /// The archive of one group. A clone is the same one.
 #[derive(Clone)]
@@ -52,14 +52,14 @@ struct Shared {
 
 #[derive(Default)]
 struct Writer {
-    open: Option<Open>,
+    open: Option<OpenSegment>,
     /// The entry that follows those that were written.
     next: Option<u64>,
-    rests_until: Option<Instant>,
+    paused_until: Option<Instant>,
 }
 
 /// The segment that is written.
-struct Open {
+struct OpenSegment {
     file: File,
     first: u64,
     bytes: u64,
@@ -75,8 +75,8 @@ impl GroupArchive {
     /// Blocks for no longer than it takes to hand them to the operating system; if that fails, they are not in it, and nobody else fails.
     pub(crate) fn append(&self, entries: &[Entry]) {
         let (shared, mut writer) = (&*self.0, self.0.writer.lock());
-        let rests = writer.rests_until.is_some_and(|until| Instant::now() < until);
-        if rests || !shared.segments.is_wanted() {
+        let is_paused = writer.paused_until.is_some_and(|until| Instant::now() < until);
+        if is_paused || !shared.segments.is_enabled() {
             return;
         }
         if let Err(error) = shared.write(&mut writer, entries) {
@@ -84,7 +84,7 @@ impl GroupArchive {
             // What comes next does not follow, and until then nobody may count on what is there.
             shared.begin.store(u64::MAX, Ordering::Release);
             *writer =
-                Writer { next: Some(0), rests_until: Some(Instant::now() + REST_AFTER_FAILURE), open: None };
+                Writer { next: Some(0), paused_until: Some(Instant::now() + FAILURE_BACKOFF), open: None };
         }
     }
 
@@ -95,8 +95,8 @@ impl GroupArchive {
     }
 
     /// Somebody needs the entries from here on, who cannot be served yet: they go last.
-    pub(crate) fn need(&self, from: Option<u64>) {
-        self.0.segments.need(self.0.group, from);
+    pub(crate) fn pin_from(&self, from: Option<u64>) {
+        self.0.segments.pin_from(self.0.group, from);
     }
 
     pub(crate) fn reader(&self) -> ArchiveReader {
@@ -118,9 +118,9 @@ impl Shared {
             let is_full =
                 writer.open.as_ref().is_none_or(|open| open.bytes + records.len() as u64 >= SEGMENT_BYTES);
             if is_gap || is_full {
-                self.put(writer, &mut records)?;
-                let file = self.segments.begin(self.group, index, is_gap)?;
-                writer.open = Some(Open { file, first: index, bytes: 0 });
+                self.write_records(writer, &mut records)?;
+                let file = self.segments.create(self.group, index, is_gap)?;
+                writer.open = Some(OpenSegment { file, first: index, bytes: 0 });
                 if is_gap || writer.next.is_none() {
                     self.begin.store(index, Ordering::Release);
                 }
@@ -128,14 +128,14 @@ impl Shared {
             push_record(&mut records, self.group, entry)?;
             writer.next = Some(index + 1);
         }
-        self.put(writer, &mut records)
+        self.write_records(writer, &mut records)
     }
 
-    fn put(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
+    fn write_records(&self, writer: &mut Writer, records: &mut Vec<u8>) -> io::Result<()> {
         let (Some(open), Some(next)) = (&mut writer.open, writer.next) else { return Ok(()) };
         open.file.write_all(records)?;
         open.bytes += records.len() as u64;
-        self.segments.has_grown(self.group, open.first, records.len() as u64)?;
+        self.segments.record_write(self.group, open.first, records.len() as u64)?;
         self.end.store(next, Ordering::Release);
         records.clear();
         Ok(())
@@ -172,9 +172,9 @@ mod tests {
         Entry { log_id, payload: EntryPayload::Normal(batch.build()) }
     }
 
-    fn open(folder: &Path, bytes_max: u64) -> Arc<Segments> {
-        let segments = Segments::open(folder);
-        segments.allow(bytes_max);
+    fn open(dir: &Path, bytes_max: u64) -> Arc<Segments> {
+        let segments = Segments::open(dir);
+        segments.set_limit(bytes_max);
         Arc::new(segments)
     }
 
@@ -192,9 +192,9 @@ mod tests {
     }
 
     #[test]
-    fn it_gives_back_what_was_applied_also_over_segments_and_starts() {
-        let folder = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(folder.path(), 1 << 30));
+    fn entries_are_readable_across_segments_and_restarts() {
+        let dir = tempfile::tempdir().unwrap();
+        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         let other = GroupArchive::new(2, Arc::clone(&archive.0.segments));
         for index in 10..40 {
             archive.append(&[entry(index, 500_000)]);
@@ -209,7 +209,7 @@ mod tests {
         drop((archive, other));
 
         // The tables were older than that, and entries are applied once more.
-        let archive = GroupArchive::new(1, open(folder.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         assert!(read(&archive, 10, 100).is_empty(), "it is not known yet where the log goes on");
         archive.append(&[entry(35, 10), entry(36, 10), entry(37, 10)]);
         assert_eq!(read(&archive, 10, 100), (10..38).collect::<Vec<_>>());
@@ -218,38 +218,38 @@ mod tests {
     }
 
     #[test]
-    fn behind_a_snapshot_it_begins_anew() {
-        let folder = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(folder.path(), 1 << 30));
+    fn archive_restarts_after_snapshot() {
+        let dir = tempfile::tempdir().unwrap();
+        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         archive.append(&[entry(1, 10), entry(2, 10)]);
         archive.append(&[entry(90, 10), entry(91, 10)]);
         assert_eq!((read(&archive, 1, 100), read(&archive, 90, 100)), (vec![], vec![90, 91]));
         // A start that did not see the gap finds it as it reads.
         drop(archive);
-        let archive = GroupArchive::new(1, open(folder.path(), 1 << 30));
+        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         archive.append(&[entry(200, 10)]);
         assert_eq!(read(&archive, 90, 300), [90, 91]);
     }
 
     #[test]
-    fn nobody_counts_on_an_archive_that_cannot_be_written_to() {
-        let folder = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(folder.path(), 1 << 30));
+    fn unwritable_archive_covers_nothing() {
+        let dir = tempfile::tempdir().unwrap();
+        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         (0..9).for_each(|index| archive.append(&[entry(index, 1_000_000)]));
         assert!(archive.covers(3));
         // The segment is full, and the next one cannot be begun.
-        std::fs::remove_dir_all(folder.path().join("archive")).unwrap();
-        std::fs::write(folder.path().join("archive"), "").unwrap();
+        std::fs::remove_dir_all(dir.path().join("archive")).unwrap();
+        std::fs::write(dir.path().join("archive"), "").unwrap();
         archive.append(&[entry(9, 10)]);
         assert!(!archive.covers(3));
     }
 
     #[test]
-    fn damaged_entries_are_missing_and_so_is_what_is_behind_them() {
-        let folder = tempfile::tempdir().unwrap();
-        let archive = GroupArchive::new(1, open(folder.path(), 1 << 30));
+    fn reading_stops_at_damaged_entry() {
+        let dir = tempfile::tempdir().unwrap();
+        let archive = GroupArchive::new(1, open(dir.path(), 1 << 30));
         (0..10).for_each(|index| archive.append(&[entry(index, 100)]));
-        let path = std::fs::read_dir(folder.path().join("archive")).unwrap().next().unwrap().unwrap().path();
+        let path = std::fs::read_dir(dir.path().join("archive")).unwrap().next().unwrap().unwrap().path();
         let mut bytes = std::fs::read(&path).unwrap();
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
@@ -259,34 +259,34 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_segment_of_all_groups_goes_first_but_for_what_somebody_needs() {
-        let folder = tempfile::tempdir().unwrap();
-        let segments = open(folder.path(), 3 * SEGMENT_BYTES);
+    fn oldest_unpinned_segment_is_evicted_first() {
+        let dir = tempfile::tempdir().unwrap();
+        let segments = open(dir.path(), 3 * SEGMENT_BYTES);
         let archives = [1, 2].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
-        archives[0].need(Some(0));
+        archives[0].pin_from(Some(0));
         // Five segments of each.
         for index in 0..45 {
             archives.iter().for_each(|archive| archive.append(&[entry(index, 1_000_000)]));
         }
         assert!(segments.bytes() <= 7 * SEGMENT_BYTES, "{}", segments.bytes());
         assert!(archives[0].covers(0) && !archives[1].covers(0));
-        archives[0].need(None);
-        segments.allow(2 * SEGMENT_BYTES);
+        archives[0].pin_from(None);
+        segments.set_limit(2 * SEGMENT_BYTES);
         assert!(!archives[0].covers(0));
-        segments.allow(0);
+        segments.set_limit(0);
         assert_eq!((segments.bytes(), segments.count(1)), (0, 0));
         archives[0].append(&[entry(45, 10)]);
         assert_eq!(segments.count(1), 0, "it is not wanted");
     }
 
     #[test]
-    fn where_there_is_no_room_at_all_the_segments_that_are_written_go_too() {
-        let folder = tempfile::tempdir().unwrap();
-        let segments = open(folder.path(), 1 << 30);
+    fn open_segments_are_evicted_when_no_space_is_left() {
+        let dir = tempfile::tempdir().unwrap();
+        let segments = open(dir.path(), 1 << 30);
         let archives = [1, 2, 3].map(|group| GroupArchive::new(group, Arc::clone(&segments)));
         archives.iter().for_each(|archive| archive.append(&[entry(7, 1_000_000)]));
         // As on a disk that fills up.
-        segments.allow(400_000);
+        segments.set_limit(400_000);
         assert_eq!(segments.bytes(), 0);
         let held = archives[0].0.writer.lock().open.as_ref().map(|open| open.file.metadata().unwrap().len());
         assert_eq!(held, Some(0), "whoever has it open keeps no space");

@@ -1,6 +1,6 @@
 //! Reads a group's archive, one entry after the other.
 
-use super::{GroupArchive, HEAD_BYTES, LENGTH_BYTES, key};
+use super::{GroupArchive, HEADER_BYTES, LENGTH_BYTES, key};
 use crate::raft_types::Entry;
 use crate::store::checksum::checksum;
 use std::fs::File;
@@ -14,16 +14,16 @@ const ENTRY_BYTES_MAX: usize = 2 * RAFT_ENTRY_BYTES_MAX;
 /// Reads on where it was, without a search.
 pub(crate) struct ArchiveReader {
     archive: GroupArchive,
-    open: Option<Open>,
+    open: Option<OpenSegment>,
 }
 
 /// A segment, before its entry `next`.
-struct Open {
+struct OpenSegment {
     file: BufReader<File>,
     first: u64,
     next: u64,
     /// Where the segment behind it begins, if there was one.
-    behind: Option<u64>,
+    next_segment: Option<u64>,
 }
 
 impl ArchiveReader {
@@ -55,31 +55,36 @@ impl ArchiveReader {
     }
 
     fn entry(&mut self, index: u64) -> io::Result<(Entry, usize)> {
-        let goes_on = self.open.as_ref().is_some_and(|open| open.next == index && open.behind != Some(index));
-        if !goes_on {
+        let is_sequential =
+            self.open.as_ref().is_some_and(|open| open.next == index && open.next_segment != Some(index));
+        if !is_sequential {
             self.open = Some(self.find(index)?);
         }
         let group = self.archive.0.group;
         let open = self.open.as_mut().ok_or(ErrorKind::NotFound)?;
-        match open.record(group, index) {
+        match open.read_record(group, index) {
             // It was the last segment when it was opened, and is full by now.
-            Err(error) if error.kind() == ErrorKind::UnexpectedEof && open.behind.is_none() => {
+            Err(error) if error.kind() == ErrorKind::UnexpectedEof && open.next_segment.is_none() => {
                 let found = self.find(index)?;
                 let open = self.open.insert(found);
-                if open.first == index { open.record(group, index) } else { Err(error) }
+                if open.first == index { open.read_record(group, index) } else { Err(error) }
             }
             read => read,
         }
     }
 
-    fn find(&self, index: u64) -> io::Result<Open> {
+    fn find(&self, index: u64) -> io::Result<OpenSegment> {
         let shared = &*self.archive.0;
-        let (first, behind) = shared.segments.find(shared.group, index).ok_or(ErrorKind::NotFound)?;
+        let (first, next_segment) = shared.segments.find(shared.group, index).ok_or(ErrorKind::NotFound)?;
         let file = File::open(shared.segments.path((shared.group, first)))?;
-        let mut open =
-            Open { file: BufReader::with_capacity(BUFFER_BYTES, file), first, next: first, behind };
+        let mut open = OpenSegment {
+            file: BufReader::with_capacity(BUFFER_BYTES, file),
+            first,
+            next: first,
+            next_segment,
+        };
         while open.next < index {
-            let (length, _) = open.head()?;
+            let (length, _) = open.read_header()?;
             open.file.seek_relative(length as i64)?;
             open.next += 1;
         }
@@ -87,18 +92,18 @@ impl ArchiveReader {
     }
 }
 
-impl Open {
+impl OpenSegment {
     /// Length and checksum of the next record.
-    fn head(&mut self) -> io::Result<(usize, [u8; HEAD_BYTES - LENGTH_BYTES])> {
-        let (mut length, mut crc) = ([0; LENGTH_BYTES], [0; HEAD_BYTES - LENGTH_BYTES]);
+    fn read_header(&mut self) -> io::Result<(usize, [u8; HEADER_BYTES - LENGTH_BYTES])> {
+        let (mut length, mut crc) = ([0; LENGTH_BYTES], [0; HEADER_BYTES - LENGTH_BYTES]);
         self.file.read_exact(&mut length)?;
         self.file.read_exact(&mut crc)?;
         let length = u32::from_le_bytes(length) as usize;
         if length > ENTRY_BYTES_MAX { Err(ErrorKind::InvalidData.into()) } else { Ok((length, crc)) }
     }
 
-    fn record(&mut self, group: u16, index: u64) -> io::Result<(Entry, usize)> {
-        let (length, crc) = self.head()?;
+    fn read_record(&mut self, group: u16, index: u64) -> io::Result<(Entry, usize)> {
+        let (length, crc) = self.read_header()?;
         let mut bytes = vec![0; length];
         self.file.read_exact(&mut bytes)?;
         self.next += 1;

@@ -35,8 +35,8 @@ fn entry(group: u16, index: u64) -> Entry {
     Entry { log_id, payload: EntryPayload::Normal(batch_of(group, index).build()) }
 }
 
-fn open(folder: &Path) -> Vec<LogStore> {
-    let database = Arc::new(Database::open(folder).unwrap());
+fn open(dir: &Path) -> Vec<LogStore> {
+    let database = Arc::new(Database::open(dir).unwrap());
     let mut loaded = database.load().unwrap();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let stores = (0..GROUPS).map(|group| {
@@ -48,11 +48,11 @@ fn open(folder: &Path) -> Vec<LogStore> {
 /// Appends until it is killed; `group index` on standard output for each acknowledged entry.
 #[test]
 fn child_that_appends() {
-    let Some(folder) = std::env::var_os(CHILD) else { return };
+    let Some(dir) = std::env::var_os(CHILD) else { return };
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
         let mut tasks = Vec::new();
-        for (group, mut store) in open(Path::new(&folder)).into_iter().enumerate() {
+        for (group, mut store) in open(Path::new(&dir)).into_iter().enumerate() {
             tasks.push(tokio::spawn(async move {
                 store.save_vote(&Vote::new(group as u64 + 5, 1)).await.unwrap();
                 for index in 0.. {
@@ -98,9 +98,9 @@ fn run(program: &str, arguments: &[&str]) -> bool {
     ran.is_ok_and(|status| status.success())
 }
 
-struct Killed(Child);
+struct KillOnDrop(Child);
 
-impl Drop for Killed {
+impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -109,10 +109,10 @@ impl Drop for Killed {
 
 #[test]
 fn every_acknowledged_entry_survives_a_power_cut() {
-    let folder = tempfile::tempdir().unwrap();
-    let (image, copy) = (folder.path().join("disk"), folder.path().join("copy"));
+    let dir = tempfile::tempdir().unwrap();
+    let (image, copy) = (dir.path().join("disk"), dir.path().join("copy"));
     std::fs::File::create(&image).unwrap().set_len(IMAGE_BYTES).unwrap();
-    let at = folder.path().join("mounted");
+    let at = dir.path().join("mounted");
     let made = run("mkfs.ext4", &["-q", "-F", path(&image)]);
     let Some(mounted) = made.then(|| Mounted::new(&image, &at)).flatten() else {
         let needs = "the power-cut test needs root, mkfs.ext4 and loop devices; run it where they are";
@@ -125,7 +125,7 @@ fn every_acknowledged_entry_survives_a_power_cut() {
         .env(CHILD, at.join("log"))
         .stdout(Stdio::piped())
         .spawn()
-        .map(Killed)
+        .map(KillOnDrop)
         .unwrap();
     let mut lines = BufReader::new(child.0.stdout.take().unwrap()).lines();
     let until = Instant::now() + Duration::from_millis(2500);
@@ -151,7 +151,7 @@ fn every_acknowledged_entry_survives_a_power_cut() {
     drop(child);
     drop(mounted);
 
-    let copied = folder.path().join("after");
+    let copied = dir.path().join("after");
     let _mounted = Mounted::new(&copy, &copied).expect("the copy cannot be mounted");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     for (group, mut store) in open(&copied.join("log")).into_iter().enumerate() {

@@ -1,6 +1,6 @@
 //! openraft's own suite for stores, run over the log store and the state machine with both kinds of tables.
 
-use crate::raft::{Machine, Tables};
+use crate::raft::{StateMachine, Tables};
 use crate::raft_types::{StorageError, TypeConfig};
 use crate::store::{Database, LogStore, Writer};
 use crate::table::{FjallStore, SledStore};
@@ -14,26 +14,26 @@ struct Builder {
     group: u16,
 }
 
-pub(super) fn open(folder: &Path, group: u16) -> (LogStore, Machine) {
-    let database = Arc::new(Database::open(&folder.join("log")).unwrap());
+pub(super) fn open(dir: &Path, group: u16) -> (LogStore, StateMachine) {
+    let database = Arc::new(Database::open(&dir.join("log")).unwrap());
     let loaded = database.load().unwrap().remove(&group).unwrap_or_default();
     let writer = Writer::start(Arc::clone(&database)).unwrap();
     let tables = if group == 0 {
         let (sled, sync) = database.shared();
         Tables::Cluster(SledStore::open(sled, "cluster", sync).unwrap())
     } else {
-        Tables::Index(FjallStore::open(&folder.join("tables")).unwrap())
+        Tables::Index(FjallStore::open(&dir.join("tables")).unwrap())
     };
-    let machine = Machine::open(MetaGroupId(group), tables, folder).unwrap();
+    let machine = StateMachine::open(MetaGroupId(group), tables, dir).unwrap();
     (LogStore::new(group, database, writer, loaded), machine)
 }
 
-impl StoreBuilder<TypeConfig, LogStore, Machine, TempDir> for Builder {
-    async fn build(&self) -> Result<(TempDir, LogStore, Machine), StorageError> {
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
+    async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError> {
         // In memory where there is such a place: the suite opens a hundred stores, and what they sync is another test's business.
-        let folder = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
-        let (log, machine) = open(folder.path(), self.group);
-        Ok((folder, log, machine))
+        let dir = tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap();
+        let (log, machine) = open(dir.path(), self.group);
+        Ok((dir, log, machine))
     }
 }
 
@@ -68,38 +68,38 @@ mod reopened {
     }
 
     /// Votes, appends 0 to 19, purges up to 4, cuts off from 15 on.
-    async fn fill(folder: &Path) {
-        let (mut log, _machine) = open(folder, 1);
+    async fn fill(dir: &Path) {
+        let (mut log, _machine) = open(dir, 1);
         log.save_vote(&Vote::new(3, 1)).await.unwrap();
         log.blocking_append((0..20).map(|index| entry(index, 40_000))).await.unwrap();
         log.purge(id(4)).await.unwrap();
         log.truncate(id(15)).await.unwrap();
     }
 
-    async fn ends(log: &mut LogStore) -> (Option<LogId>, Option<LogId>) {
+    async fn log_bounds(log: &mut LogStore) -> (Option<LogId>, Option<LogId>) {
         let state = log.get_log_state().await.unwrap();
         (state.last_purged_log_id, state.last_log_id)
     }
 
     #[tokio::test]
-    async fn a_leader_that_starts_again_has_voted_and_leads_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut log, machine) = open(folder.path(), 1);
+    async fn restarted_leader_keeps_vote_but_not_leadership() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, machine) = open(dir.path(), 1);
         log.save_vote(&Vote::new_committed(3, 1)).await.unwrap();
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new_committed(3, 1)));
         drop((log, machine));
-        released(folder.path()).await;
-        let (mut log, _machine) = open(folder.path(), 1);
+        wait_for_release(dir.path()).await;
+        let (mut log, _machine) = open(dir.path(), 1);
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
     }
 
     #[tokio::test]
-    async fn a_log_is_as_it_was_when_it_is_opened_again() {
-        let folder = tempfile::tempdir().unwrap();
-        fill(folder.path()).await;
-        released(folder.path()).await;
-        let (mut log, _machine) = open(folder.path(), 1);
-        assert_eq!(ends(&mut log).await, (Some(id(4)), Some(id(14))));
+    async fn log_survives_reopen() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path()).await;
+        wait_for_release(dir.path()).await;
+        let (mut log, _machine) = open(dir.path(), 1);
+        assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
         assert_eq!(log.read_vote().await.unwrap(), Some(Vote::new(3, 1)));
         let entries = log.try_get_log_entries(0..100).await.unwrap();
         assert_eq!(entries, (5..15).map(|index| entry(index, 40_000)).collect::<Vec<_>>());
@@ -108,60 +108,60 @@ mod reopened {
     }
 
     #[tokio::test]
-    async fn entries_that_are_gone_from_the_end_are_missed() {
-        let folder = tempfile::tempdir().unwrap();
-        fill(folder.path()).await;
-        released(folder.path()).await;
-        let database = Database::open(&folder.path().join("log")).unwrap();
+    async fn lost_tail_is_detected() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path()).await;
+        wait_for_release(dir.path()).await;
+        let database = Database::open(&dir.path().join("log")).unwrap();
         database.remove_entries(1, 14, u64::MAX).unwrap();
         let error = database.load().err().unwrap();
         assert!(matches!(error, StoreError::Damaged { .. }), "{error}");
     }
 
     #[tokio::test]
-    async fn a_replica_that_ends_while_it_installs_a_snapshot_still_has_its_log() {
-        let folder = tempfile::tempdir().unwrap();
-        fill(folder.path()).await;
+    async fn log_survives_crash_during_snapshot_install() {
+        let dir = tempfile::tempdir().unwrap();
+        fill(dir.path()).await;
         for is_installed in [false, true] {
-            released(folder.path()).await;
-            let (mut log, mut machine) = open(folder.path(), 1);
-            assert_eq!(ends(&mut log).await, (Some(id(4)), Some(id(14))));
+            wait_for_release(dir.path()).await;
+            let (mut log, mut machine) = open(dir.path(), 1);
+            assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
             // openraft does not wait for the snapshot with this.
             log.purge(id(50)).await.unwrap();
-            assert_eq!(ends(&mut log).await, (Some(id(50)), Some(id(50))));
+            assert_eq!(log_bounds(&mut log).await, (Some(id(50)), Some(id(50))));
             if is_installed {
                 machine.apply([Entry { log_id: id(50), payload: EntryPayload::Blank }]).await.unwrap();
             }
         }
-        released(folder.path()).await;
-        let (mut log, mut machine) = open(folder.path(), 1);
-        assert_eq!(ends(&mut log).await, (Some(id(4)), Some(id(14))));
+        wait_for_release(dir.path()).await;
+        let (mut log, mut machine) = open(dir.path(), 1);
+        assert_eq!(log_bounds(&mut log).await, (Some(id(4)), Some(id(14))));
         StorageHelper::new(&mut log, &mut machine).get_initial_state().await.unwrap();
         log.blocking_append([entry(51, 1)]).await.unwrap();
         drop((log, machine));
-        released(folder.path()).await;
-        let (mut log, _machine) = open(folder.path(), 1);
-        assert_eq!(ends(&mut log).await, (Some(id(50)), Some(id(51))));
+        wait_for_release(dir.path()).await;
+        let (mut log, _machine) = open(dir.path(), 1);
+        assert_eq!(log_bounds(&mut log).await, (Some(id(50)), Some(id(51))));
     }
 
     #[tokio::test]
-    async fn a_log_goes_on_behind_tables_of_others_whatever_term_it_ended_in() {
+    async fn log_continues_after_fetched_tables_from_any_term() {
         let applied = LogId::new(openraft::CommittedLeaderId::new(2, 1), 15);
         for end in [10, 20] {
-            let folder = tempfile::tempdir().unwrap();
-            let (mut log, _machine) = open(folder.path(), 1);
+            let dir = tempfile::tempdir().unwrap();
+            let (mut log, _machine) = open(dir.path(), 1);
             log.blocking_append((0..end).map(|index| entry(index, 100))).await.unwrap();
-            log.follow(Some(applied)).await.unwrap();
-            assert_eq!(ends(&mut log).await, (Some(applied), Some(applied)));
+            log.truncate_conflicts(Some(applied)).await.unwrap();
+            assert_eq!(log_bounds(&mut log).await, (Some(applied), Some(applied)));
             log.blocking_append([entry(16, 100)]).await.unwrap();
             assert_eq!(log.try_get_log_entries(0..100).await.unwrap(), [entry(16, 100)]);
         }
     }
 
     #[tokio::test]
-    async fn what_is_read_for_a_follower_fits_a_message_also_where_memory_begins() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut log, _machine) = open(folder.path(), 1);
+    async fn follower_read_fits_message_across_cache_boundary() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _machine) = open(dir.path(), 1);
         log.blocking_append((0..12).map(|index| entry(index, 1_040_000))).await.unwrap();
         // With this the oldest leave the memory.
         log.blocking_append([entry(12, 1)]).await.unwrap();
@@ -173,9 +173,9 @@ mod reopened {
     }
 
     #[tokio::test]
-    async fn a_follower_is_sent_what_follows_or_nothing() {
-        let folder = tempfile::tempdir().unwrap();
-        let (mut log, _machine) = open(folder.path(), 1);
+    async fn follower_read_is_contiguous_or_empty() {
+        let dir = tempfile::tempdir().unwrap();
+        let (mut log, _machine) = open(dir.path(), 1);
         log.blocking_append((0..20).map(|index| entry(index, 100))).await.unwrap();
         let mut reader = log.get_log_reader().await;
         log.purge(id(4)).await.unwrap();
@@ -194,9 +194,9 @@ mod reopened {
     }
 
     /// The writer's thread lets go of the database a moment after the last handle is gone.
-    async fn released(folder: &Path) {
+    async fn wait_for_release(dir: &Path) {
         for _ in 0..200 {
-            if Database::open(&folder.join("log")).is_ok() {
+            if Database::open(&dir.join("log")).is_ok() {
                 return;
             }
             tokio::time::sleep(std::time::Duration::from_millis(10)).await;

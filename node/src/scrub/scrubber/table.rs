@@ -7,28 +7,31 @@
 use super::{ScrubError, Scrubber};
 use crate::scrub::progress::Finding;
 use crate::store::ShardKey;
-use crate::stripe_table::{Fallback, Rows, row_of};
+use crate::stripe_table::{Fallback, RowScan, row_of};
 use tenfour_metadata_client::api::index::StripeSelector;
 use tenfour_placement::ClusterMap;
 use tenfour_types::{GroupId, ShardIndex, StripeRow, TargetId};
 use tokio::time::{Instant, sleep};
 
 /// A walk over the rows that concern the target.
-pub(super) struct Table {
-    rows: Rows,
+pub(super) struct TableScan {
+    rows: RowScan,
     /// Shards of the last page that the index lacks, as long as nobody has looked again.
-    lacking: Vec<ShardKey>,
+    missing: Vec<ShardKey>,
 }
 
 impl Scrubber {
     /// Compares the next page, or what an error left of the last one; whether that was all.
     pub(super) async fn compare(&mut self) -> Result<bool, ScrubError> {
-        let began = Instant::now();
+        let started = Instant::now();
         let mut table = match self.table.take() {
             Some(table) => table,
             None => {
                 let selectors = selectors(&*self.metadata.refresh_map().await?, self.target.id());
-                Table { rows: Rows::at(&self.metadata, selectors, Fallback::All), lacking: Vec::new() }
+                TableScan {
+                    rows: RowScan::new(&self.metadata, selectors, Fallback::All),
+                    missing: Vec::new(),
+                }
             }
         };
         let compared = self.compare_page(&mut table).await;
@@ -37,38 +40,39 @@ impl Scrubber {
         if is_last {
             self.table = None;
         }
-        self.leave_time_to_mend().await;
+        self.wait_for_repair().await;
         // Half of the time is left to whoever else asks.
-        sleep(began.elapsed()).await;
+        sleep(started.elapsed()).await;
         Ok(is_last)
     }
 
-    async fn compare_page(&self, table: &mut Table) -> Result<bool, ScrubError> {
-        if table.lacking.is_empty() {
+    async fn compare_page(&self, table: &mut TableScan) -> Result<bool, ScrubError> {
+        if table.missing.is_empty() {
             let Some(page) = table.rows.next().await? else { return Ok(true) };
             let (map, target) = (self.metadata.map(), self.target.id());
-            let named = page.iter().flat_map(|row| named(&map, row, target)).collect();
-            table.lacking = self.target.look(|target| target.lacking(named)).await??;
+            let expected = page.iter().flat_map(|row| expected_shards(&map, row, target)).collect();
+            table.missing = self.target.run_blocking(|target| target.missing(expected)).await??;
         }
-        if !table.lacking.is_empty() {
-            self.confirm(&table.lacking).await?;
-            table.lacking.clear();
+        if !table.missing.is_empty() {
+            self.confirm(&table.missing).await?;
+            table.missing.clear();
         }
         Ok(false)
     }
 
     /// Rows and map may have changed since they were read.
-    async fn confirm(&self, lacking: &[ShardKey]) -> Result<(), ScrubError> {
+    async fn confirm(&self, missing: &[ShardKey]) -> Result<(), ScrubError> {
         let mut rows = Vec::new();
-        for key in lacking {
+        for key in missing {
             rows.extend(row_of(&self.metadata, key.stripe).await?.map(|row| (*key, row)));
         }
         let map = self.metadata.refresh_map().await?;
-        let is_named = |(key, row): &(ShardKey, StripeRow)| named(&map, row, self.target.id()).contains(key);
-        let still = rows.into_iter().filter(is_named).map(|(key, _)| key).collect();
-        for key in self.target.look(|target| target.lacking(still)).await?? {
-            self.target.miss(key);
-            self.found(&key, Finding::Missing);
+        let is_expected =
+            |(key, row): &(ShardKey, StripeRow)| expected_shards(&map, row, self.target.id()).contains(key);
+        let still = rows.into_iter().filter(is_expected).map(|(key, _)| key).collect();
+        for key in self.target.run_blocking(|target| target.missing(still)).await?? {
+            self.target.mark_missing(key);
+            self.report_finding(&key, Finding::Missing);
         }
         Ok(())
     }
@@ -78,12 +82,15 @@ impl Scrubber {
 fn selectors(map: &ClusterMap, target: TargetId) -> Vec<StripeSelector> {
     let groups = (0..).map(GroupId).zip(&map.groups);
     let groups = groups.filter(|(_, row)| row.slots.iter().any(|slot| slot.target == target));
-    groups.map(|(group, _)| StripeSelector::Group(group)).chain([StripeSelector::AwayOn(target)]).collect()
+    groups
+        .map(|(group, _)| StripeSelector::Group(group))
+        .chain([StripeSelector::OverrideOn(target)])
+        .collect()
 }
 
 /// The shards of a stripe that must be on the target.
-fn named(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<ShardKey> {
-    let is_here = |index: &ShardIndex| match row.override_of(*index) {
+fn expected_shards(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<ShardKey> {
+    let is_local = |index: &ShardIndex| match row.override_for(*index) {
         Some(elsewhere) => elsewhere == target,
         None => map
             .row(row.group)
@@ -91,7 +98,7 @@ fn named(map: &ClusterMap, row: &StripeRow, target: TargetId) -> Vec<ShardKey> {
             .is_some_and(|slot| slot.target == target && slot.sources.is_empty()),
     };
     let key = |index: ShardIndex| ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-    ShardIndex::all().filter(is_here).map(key).collect()
+    ShardIndex::all().filter(is_local).map(key).collect()
 }
 
 #[cfg(test)]
@@ -101,7 +108,7 @@ mod tests {
     use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, Override, StripeId};
 
     #[test]
-    fn a_shard_must_be_at_its_override_else_at_home_once_the_slot_is_whole() {
+    fn shard_is_expected_at_override_or_at_repaired_home() {
         let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
         let mut map = ClusterMap {
             groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
@@ -120,7 +127,7 @@ mod tests {
             overrides,
         };
         let on = |map: &ClusterMap, target| {
-            named(map, &row, TargetId(target))
+            expected_shards(map, &row, TargetId(target))
                 .iter()
                 .map(|key| (key.index.get(), key.digest.0[0]))
                 .collect::<Vec<_>>()
@@ -131,7 +138,7 @@ mod tests {
         assert_eq!(on(&map, 4), [(3, 3)], "repair is still bringing the other one");
         assert_eq!(on(&map, 14), []);
         let group = StripeSelector::Group(GroupId(0));
-        assert_eq!(selectors(&map, TargetId(4)), [group, StripeSelector::AwayOn(TargetId(4))]);
-        assert_eq!(selectors(&map, TargetId(14)), [StripeSelector::AwayOn(TargetId(14))]);
+        assert_eq!(selectors(&map, TargetId(4)), [group, StripeSelector::OverrideOn(TargetId(4))]);
+        assert_eq!(selectors(&map, TargetId(14)), [StripeSelector::OverrideOn(TargetId(14))]);
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Nobody waits for this: who is refused computes by himself. So it takes memory only where there is some now.
 
-use super::{Answer, End, FETCHES_MAX, Session};
+use super::{FETCHES_MAX, Session, SessionError, StorageResponse};
 use crate::store::{Fetched, fetch_buffer_bytes};
 use tenfour_rdma::{Buffer, Remote};
 use tenfour_types::limits::SHARD_BYTES_MAX;
@@ -11,7 +11,7 @@ use tenfour_types::{ShardIndex, StripeRow};
 
 /// One part of so many of the staging memory stays free: two nodes that compute for each other would else wait for what they hold themselves, and
 /// clients with them.
-const FREE_PART: usize = 8;
+const RESERVE_DIVISOR: usize = 8;
 
 impl Session {
     pub(super) async fn compute(
@@ -20,37 +20,37 @@ impl Session {
         row: StripeRow,
         index: ShardIndex,
         into: Remote,
-    ) -> Result<(), End> {
+    ) -> Result<(), SessionError> {
         let bytes = row.shard_bytes();
-        let is_short = self.pool.free_bytes() < self.pool.capacity_bytes() / FREE_PART + bytes;
-        let is_crowded = is_short || !self.waiting.is_empty() || self.fetching >= FETCHES_MAX;
-        let refusal = |error| FromNode::Fetched { request, result: Err(error) };
+        let is_short = self.pool.free_bytes() < self.pool.capacity_bytes() / RESERVE_DIVISOR + bytes;
+        let is_overloaded = is_short || !self.waiting.is_empty() || self.fetching >= FETCHES_MAX;
+        let rejection = |error| FromNode::Fetched { request, result: Err(error) };
         if into.bytes as usize != bytes || bytes > SHARD_BYTES_MAX {
-            return self.send(&refusal(ShardError::Malformed)).await;
+            return self.send(&rejection(ShardError::Malformed)).await;
         }
-        let memory = if is_crowded { None } else { self.pool.try_lease(fetch_buffer_bytes(bytes)) };
+        let memory = if is_overloaded { None } else { self.pool.try_lease(fetch_buffer_bytes(bytes)) };
         let (Some(helper), Some(memory)) = (self.inner.helper(), memory) else {
-            return self.send(&refusal(ShardError::Overloaded)).await;
+            return self.send(&rejection(ShardError::Overloaded)).await;
         };
         let pending = self.pending();
         self.fetching += 1;
         // It ends by itself: each of the shards that it asks for comes within a time, or does not.
         tokio::spawn(async move {
             let result = helper.compute(row, index, memory).await;
-            pending.send(Answer::Computed { request, into, result });
+            pending.send(StorageResponse::Computed { request, into, result });
         });
         Ok(())
     }
 
-    pub(super) async fn computed(
+    pub(super) async fn on_computed(
         &mut self,
         request: u32,
         into: Remote,
         result: Result<Fetched<Buffer>, ShardError>,
-    ) -> Result<(), End> {
+    ) -> Result<(), SessionError> {
         self.fetching = self.fetching.saturating_sub(1);
         match result {
-            Ok(fetched) => self.pass_on(request, into, fetched).await,
+            Ok(fetched) => self.send_shard(request, into, fetched).await,
             Err(error) => self.send(&FromNode::Fetched { request, result: Err(error) }).await,
         }
     }

@@ -12,16 +12,16 @@ const SEGMENTS_BEFORE_CHECKPOINT: u64 = 16;
 /// While the appender waits for a checkpoint it asks for one again every so often: the one under way may be older.
 const CHECKPOINT_POLL: Duration = Duration::from_millis(50);
 /// A target that closes waits so long for a checkpoint under way. Without a last one, the next start only reads more.
-const LAST_CHECKPOINT_WITHIN: Duration = Duration::from_secs(5);
+const FINAL_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn checkpoint_if_due(&self) {
         let rows = self.shared.index.recent_rows();
-        let behind = {
+        let segments_behind = {
             let state = self.shared.space.lock();
             state.position().order.saturating_sub(state.checkpointed_order)
         };
-        if rows < ROWS_BEFORE_CHECKPOINT && behind < SEGMENTS_BEFORE_CHECKPOINT {
+        if rows < ROWS_BEFORE_CHECKPOINT && segments_behind < SEGMENTS_BEFORE_CHECKPOINT {
             return;
         }
         self.checkpoint();
@@ -47,33 +47,33 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return false;
         }
         let position = state.position();
-        state.checkpoint = self.shared.index.freeze(position, || state.note());
+        state.checkpoint = self.shared.index.freeze(position, || state.checkpoint_meta());
         self.shared.space.work.notify_one();
         state.checkpoint.is_some()
     }
 
     /// Leaves one of the whole log, also where an earlier one is still being written.
-    pub(super) fn last_checkpoint(&self) {
-        let begun = Instant::now();
-        while !self.try_checkpoint() && begun.elapsed() < LAST_CHECKPOINT_WITHIN {
+    pub(super) fn final_checkpoint(&self) {
+        let started = Instant::now();
+        while !self.try_checkpoint() && started.elapsed() < FINAL_CHECKPOINT_TIMEOUT {
             let mut state = self.shared.space.lock();
-            if !self.checkpoints_go_on(&state) {
+            if !self.can_checkpoint(&state) {
                 return;
             }
             self.shared.space.ready.wait_for(&mut state, CHECKPOINT_POLL);
         }
     }
 
-    fn checkpoints_go_on(&self, state: &State<D::File>) -> bool {
+    fn can_checkpoint(&self, state: &State<D::File>) -> bool {
         let is_in_service = !self.shared.health.is_poisoned() && !self.shared.index.is_broken();
-        !state.stopping && !state.checkpoint_waits && is_in_service
+        !state.stopping && !state.is_checkpoint_blocked && is_in_service
     }
 
     /// Waits until the log up to here is in the index for good, then lets maintenance look for space again.
     pub(super) fn checkpoint_now(&self) {
-        let wanted = self.shared.space.lock().position().order;
-        self.wait_until(|state| state.checkpointed_order >= wanted);
-        self.shared.space.lock().look_again();
+        let requested = self.shared.space.lock().position().order;
+        self.wait_until(|state| state.checkpointed_order >= requested);
+        self.shared.space.lock().clear_full();
     }
 
     fn wait_for_checkpoint(&self) {
@@ -84,7 +84,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         loop {
             self.checkpoint();
             let mut state = self.shared.space.lock();
-            if done(&state) || !self.checkpoints_go_on(&state) {
+            if done(&state) || !self.can_checkpoint(&state) {
                 return;
             }
             self.shared.space.ready.wait_for(&mut state, CHECKPOINT_POLL);
@@ -105,16 +105,23 @@ mod tests {
     use tenfour_types::{ClusterId, NodeId, TargetId};
 
     #[test]
-    fn no_checkpoint_goes_past_records_whose_write_failed() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(&folder.path().join("index"));
+    fn checkpoint_never_passes_failed_write() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(&dir.path().join("index"));
         let (cluster, target, node) = (ClusterId([9; 16]), TargetId(7), NodeId(3));
-        let superblock = Superblock { cluster, target, node, life: 5, segment_bytes: 1 << 20 };
+        let superblock = Superblock { cluster, target, node, generation: 5, segment_bytes: 1 << 20 };
         let held = create(&disk, superblock).unwrap();
         let recovered = recover(&disk, &superblock, 16 << 20, &Progress::default(), usize::MAX);
         let Recovered { index, space, torn } = recovered.unwrap();
-        let health = Arc::new(Health::new(target, folder.path().to_owned(), Arc::new(|_| {})));
-        let shared = Arc::new(Shared { disk, held, index, space, health, rebuilding: Progress::default() });
+        let health = Arc::new(Health::new(target, dir.path().to_owned(), Arc::new(|_| {})));
+        let shared = Arc::new(Shared {
+            disk,
+            superblock_file: held,
+            index,
+            space,
+            health,
+            rebuild_progress: Progress::default(),
+        });
         let queue = Arc::new(Queue::new(1));
         let appender = Appender::<_, AlignedBuffer>::new(Arc::clone(&shared), queue, torn).unwrap();
         shared.health.poison("writing records", &"no");

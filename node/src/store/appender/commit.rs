@@ -27,17 +27,17 @@ pub struct StoreOutcome<M> {
 }
 
 /// Called once, on a storage thread: it must only pass the outcome on.
-pub type StoreAnswer<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
-/// As [`StoreAnswer`], for deletions.
-pub type DeleteAnswer = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
+pub type StoreCallback<M> = Box<dyn FnOnce(StoreOutcome<M>) + Send>;
+/// As [`StoreCallback`], for deletions.
+pub type DeleteCallback = Box<dyn FnOnce(Result<Durable, ShardError>) + Send>;
 
 /// Records that will be written and flushed together.
 pub(in crate::store) struct Batch<F, M> {
-    pub(in crate::store) place: Option<BatchPosition<F>>,
+    pub(in crate::store) position: Option<BatchPosition<F>>,
     records: Vec<Record<M>>,
     keys: HashSet<ShardKey>,
     /// Shards that are durable already, or in `records`.
-    repeated: Vec<(M, StoreAnswer<M>)>,
+    duplicates: Vec<(M, StoreCallback<M>)>,
     bytes: usize,
 }
 
@@ -49,7 +49,7 @@ pub(in crate::store) struct BatchPosition<F> {
 struct Record<M> {
     verified: Verified<M>,
     update: IndexUpdate,
-    answer: StoreAnswer<M>,
+    callback: StoreCallback<M>,
 }
 
 /// What the index is told of a record once it is durable.
@@ -63,23 +63,23 @@ pub(in crate::store) struct IndexUpdate {
 
 impl<F, M: RecordMemory> Batch<F, M> {
     pub(in crate::store) fn new() -> Self {
-        Self { place: None, records: Vec::new(), keys: HashSet::new(), repeated: Vec::new(), bytes: 0 }
+        Self { position: None, records: Vec::new(), keys: HashSet::new(), duplicates: Vec::new(), bytes: 0 }
     }
 
     pub(in crate::store) fn is_empty(&self) -> bool {
-        self.records.is_empty() && self.repeated.is_empty()
+        self.records.is_empty() && self.duplicates.is_empty()
     }
 
     pub(in crate::store) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    pub(in crate::store) fn holds(&self, key: &ShardKey) -> bool {
+    pub(in crate::store) fn contains(&self, key: &ShardKey) -> bool {
         self.keys.contains(key)
     }
 
-    pub(in crate::store) fn repeat(&mut self, memory: M, answer: StoreAnswer<M>) {
-        self.repeated.push((memory, answer));
+    pub(in crate::store) fn add_duplicate(&mut self, memory: M, callback: StoreCallback<M>) {
+        self.duplicates.push((memory, callback));
     }
 
     pub(in crate::store) fn add(
@@ -87,12 +87,12 @@ impl<F, M: RecordMemory> Batch<F, M> {
         verified: Verified<M>,
         row: IndexRow,
         replaces: Option<IndexRow>,
-        answer: StoreAnswer<M>,
+        callback: StoreCallback<M>,
     ) {
         let update = IndexUpdate { key: verified.key(), row, replaces };
         self.bytes += verified.bytes().len();
         self.keys.insert(update.key);
-        self.records.push(Record { verified, update, answer });
+        self.records.push(Record { verified, update, callback });
     }
 
     /// Writes all records as they lie, one after the other.
@@ -100,12 +100,12 @@ impl<F, M: RecordMemory> Batch<F, M> {
         self,
         engine: &mut D::Engine,
         shared: &Shared<D>,
-    ) -> Result<Written<F, M>, Failed<M>> {
-        let Some(place) = &self.place else { return Ok(Written(self)) };
+    ) -> Result<Written<F, M>, FailedBatch<M>> {
+        let Some(position) = &self.position else { return Ok(Written(self)) };
         let parts: Vec<&[u8]> = self.records.iter().map(|record| record.verified.bytes()).collect();
         let timing = &shared.health.timing;
-        let written = timing.writes.run(|| engine.write(&place.file, u64::from(place.offset), &parts));
-        match timing.counted(written) {
+        let written = timing.writes.run(|| engine.write(&position.file, u64::from(position.offset), &parts));
+        match timing.count_errors(written) {
             Ok(()) => Ok(Written(self)),
             // No space is an error like any other here: the space was written before.
             Err(error) => {
@@ -115,9 +115,9 @@ impl<F, M: RecordMemory> Batch<F, M> {
         }
     }
 
-    pub(in crate::store) fn fail(self, error: ShardError) -> Failed<M> {
-        let records = self.records.into_iter().map(|record| (record.verified.into_memory(), record.answer));
-        Failed { answers: records.chain(self.repeated).collect(), error }
+    pub(in crate::store) fn fail(self, error: ShardError) -> FailedBatch<M> {
+        let records = self.records.into_iter().map(|record| (record.verified.into_memory(), record.callback));
+        FailedBatch { callbacks: records.chain(self.duplicates).collect(), error }
     }
 }
 
@@ -130,10 +130,10 @@ impl<F, M: RecordMemory> Written<F, M> {
         self,
         engine: &mut D::Engine,
         shared: &Shared<D>,
-    ) -> Result<Flushed<F, M>, Failed<M>> {
-        if let Some(place) = &self.0.place
+    ) -> Result<Flushed<F, M>, FailedBatch<M>> {
+        if let Some(position) = &self.0.position
             && !is_planted(Bug::AckBeforeFsync)
-            && let Err(error) = flush_counted(engine, place.file.as_ref(), shared)
+            && let Err(error) = flush_counted(engine, position.file.as_ref(), shared)
         {
             shared.health.poison("flushing records", &error);
             return Err(self.0.fail(ShardError::TargetOut));
@@ -150,43 +150,44 @@ impl<F, M: RecordMemory> Flushed<F, M> {
     pub(in crate::store) fn confirm<D: Disk<File = F>>(
         self,
         shared: &Shared<D>,
-    ) -> Result<Confirmed<M>, Failed<M>> {
-        if let Err(why) = shared.check_folder() {
-            shared.health.poison("looking at the folder", &why);
+    ) -> Result<Confirmed<M>, FailedBatch<M>> {
+        if let Err(reason) = shared.check_dir() {
+            shared.health.poison("looking at the folder", &reason);
         }
         if shared.health.is_poisoned() {
             return Err(self.0.fail(ShardError::TargetOut));
         }
         let rows = self.0.records.iter().map(|record| record.update).collect();
-        let records = self.0.records.into_iter().map(|record| (record.verified.into_memory(), record.answer));
-        Ok(Confirmed { rows, answers: records.chain(self.0.repeated).collect() })
+        let records =
+            self.0.records.into_iter().map(|record| (record.verified.into_memory(), record.callback));
+        Ok(Confirmed { rows, callbacks: records.chain(self.0.duplicates).collect() })
     }
 }
 
 /// Durable; to be noted in the index, then answered.
 pub(in crate::store) struct Confirmed<M> {
     pub(in crate::store) rows: Vec<IndexUpdate>,
-    answers: Vec<(M, StoreAnswer<M>)>,
+    callbacks: Vec<(M, StoreCallback<M>)>,
 }
 
 impl<M> Confirmed<M> {
-    pub(in crate::store) fn answer(self) {
-        for (memory, answer) in self.answers {
-            answer(StoreOutcome { memory, result: Ok(Durable(())) });
+    pub(in crate::store) fn complete(self) {
+        for (memory, callback) in self.callbacks {
+            callback(StoreOutcome { memory, result: Ok(Durable(())) });
         }
     }
 }
 
 /// Not durable; every one of the group is told.
-pub(in crate::store) struct Failed<M> {
-    answers: Vec<(M, StoreAnswer<M>)>,
+pub(in crate::store) struct FailedBatch<M> {
+    callbacks: Vec<(M, StoreCallback<M>)>,
     error: ShardError,
 }
 
-impl<M> Failed<M> {
-    pub(in crate::store) fn answer(self) {
-        for (memory, answer) in self.answers {
-            answer(StoreOutcome { memory, result: Err(self.error) });
+impl<M> FailedBatch<M> {
+    pub(in crate::store) fn complete(self) {
+        for (memory, callback) in self.callbacks {
+            callback(StoreOutcome { memory, result: Err(self.error) });
         }
     }
 }
@@ -195,31 +196,31 @@ impl<M> Failed<M> {
 pub(in crate::store) fn write_durably<D: Disk>(
     engine: &mut D::Engine,
     shared: &Shared<D>,
-    place: &BatchPosition<D::File>,
+    position: &BatchPosition<D::File>,
     records: &[&[u8]],
     what: &str,
 ) -> Result<Durable, ShardError> {
     let timing = &shared.health.timing;
-    let written = timing.writes.run(|| engine.write(&place.file, u64::from(place.offset), records));
+    let written = timing.writes.run(|| engine.write(&position.file, u64::from(position.offset), records));
     if let Err(error) =
-        timing.counted(written).and_then(|()| flush_counted(engine, place.file.as_ref(), shared))
+        timing.count_errors(written).and_then(|()| flush_counted(engine, position.file.as_ref(), shared))
     {
         shared.health.poison(what, &error);
     }
-    if let Err(why) = shared.check_folder() {
-        shared.health.poison("looking at the folder", &why);
+    if let Err(reason) = shared.check_dir() {
+        shared.health.poison("looking at the folder", &reason);
     }
     if shared.health.is_poisoned() { Err(ShardError::TargetOut) } else { Ok(Durable(())) }
 }
 
 /// A deletion of nothing: nothing has to become durable.
-pub(in crate::store) fn nothing_to_bury(tombstones: &[Tombstone]) -> Option<Durable> {
+pub(in crate::store) fn durable_if_empty(tombstones: &[Tombstone]) -> Option<Durable> {
     tombstones.is_empty().then_some(Durable(()))
 }
 
 fn flush_counted<D: Disk>(engine: &mut D::Engine, file: &D::File, shared: &Shared<D>) -> std::io::Result<()> {
     let timing = &shared.health.timing;
-    timing.counted(timing.flushes.run(|| engine.flush(file)))?;
+    timing.count_errors(timing.flushes.run(|| engine.flush(file)))?;
     shared.health.flushes.fetch_add(1, Ordering::Relaxed);
     Ok(())
 }

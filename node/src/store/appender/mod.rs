@@ -9,8 +9,8 @@ mod checkpoint;
 pub(super) mod commit;
 mod moves;
 
-pub(super) use backfill::Stretch;
-pub(super) use moves::{Moves, Moving};
+pub(super) use backfill::BackfillBatch;
+pub(super) use moves::{MoveBatch, MovedRecord};
 
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine};
 use crate::store::index::{IndexRow, ROWS_IN_MEMORY_MAX};
@@ -20,10 +20,10 @@ use crate::store::segment::FIRST_RECORD;
 use crate::store::shared::Shared;
 use crate::store::space::{Allocation, Purpose};
 use commit::{
-    Batch, BatchPosition, DeleteAnswer, Durable, IndexUpdate, StoreAnswer, StoreOutcome, nothing_to_bury,
-    write_durably,
+    Batch, BatchPosition, DeleteCallback, Durable, IndexUpdate, StoreCallback, StoreOutcome,
+    durable_if_empty, write_durably,
 };
-use moves::MovesAnswer;
+use moves::MoveResultSender;
 use std::sync::Arc;
 use tenfour_erasure::crc64;
 use tenfour_types::record::Stamp;
@@ -36,24 +36,24 @@ pub(super) const BATCH_BYTES_MAX: usize = 16 << 20;
 /// The group, possibly a new one, and the place: segment, offset, stamp.
 type Placed<F, M> = (Batch<F, M>, Result<(u32, u32, Stamp), ShardError>);
 
-pub(super) enum Append<M> {
-    Store(Verified<M>, StoreAnswer<M>),
-    Delete(Vec<ShardKey>, DeleteAnswer),
+pub(super) enum AppendJob<M> {
+    Store(Verified<M>, StoreCallback<M>),
+    Delete(Vec<ShardKey>, DeleteCallback),
     /// From the target's own compactor.
-    Move(Moves, MovesAnswer),
+    Move(MoveBatch, MoveResultSender),
     /// From there too: what was read of segments that the index lacks. Without anything it is only looked whether a checkpoint is due.
-    Backfill(Option<Stretch>, MovesAnswer),
+    Backfill(Option<BackfillBatch>, MoveResultSender),
 }
 
-impl<M: RecordMemory> Append<M> {
-    pub(super) fn refuse(self, error: ShardError) {
+impl<M: RecordMemory> AppendJob<M> {
+    pub(super) fn reject(self, error: ShardError) {
         match self {
-            Self::Store(record, answer) => {
-                answer(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+            Self::Store(record, callback) => {
+                callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
             }
-            Self::Delete(_, answer) => answer(Err(error)),
+            Self::Delete(_, callback) => callback(Err(error)),
             // Nobody waits who has gone.
-            Self::Move(_, answer) | Self::Backfill(_, answer) => drop(answer.send(Err(error))),
+            Self::Move(_, callback) | Self::Backfill(_, callback) => drop(callback.send(Err(error))),
         }
     }
 }
@@ -61,7 +61,7 @@ impl<M: RecordMemory> Append<M> {
 pub(super) struct Appender<D: Disk, M> {
     pub(super) shared: Arc<Shared<D>>,
     pub(super) engine: D::Engine,
-    queue: Arc<Queue<Append<M>>>,
+    queue: Arc<Queue<AppendJob<M>>>,
     pub(super) next_sequence: u64,
     /// Where recovery found what is left of records, in the segment that is appended to.
     torn: Vec<u32>,
@@ -70,7 +70,7 @@ pub(super) struct Appender<D: Disk, M> {
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn new(
         shared: Arc<Shared<D>>,
-        queue: Arc<Queue<Append<M>>>,
+        queue: Arc<Queue<AppendJob<M>>>,
         torn: Vec<u32>,
     ) -> std::io::Result<Self> {
         let (engine, next_sequence) = (shared.disk.engine()?, shared.space.lock().next_sequence);
@@ -83,50 +83,50 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if let Err(error) = self.erase_torn() {
             self.shared.health.poison("erasing what is left of records", &error);
         }
-        self.shared.space.rest();
+        self.shared.space.end_append();
         while self.queue.take(&mut jobs, BATCH_JOBS_MAX) {
-            if self.shared.index.is_broken() || !self.shared.space.begin() {
-                jobs.drain(..).for_each(|job| job.refuse(ShardError::Overloaded));
+            if self.shared.index.is_broken() || !self.shared.space.begin_append() {
+                jobs.drain(..).for_each(|job| job.reject(ShardError::Overloaded));
                 continue;
             }
             self.append(&mut jobs);
             self.checkpoint_if_due();
-            self.shared.space.rest();
+            self.shared.space.end_append();
         }
         if !self.shared.index.is_broken() {
-            self.last_checkpoint();
+            self.final_checkpoint();
         }
     }
 
-    fn append(&mut self, jobs: &mut Vec<Append<M>>) {
+    fn append(&mut self, jobs: &mut Vec<AppendJob<M>>) {
         let mut batch = Batch::new();
         // Backfill first, while no group is begun: what is stored now is a later copy of it.
-        jobs.sort_by_key(|job| !matches!(job, Append::Backfill(..)));
+        jobs.sort_by_key(|job| !matches!(job, AppendJob::Backfill(..)));
         for job in jobs.drain(..) {
             match job {
-                Append::Backfill(stretch, answer) => {
-                    let outdone = stretch.map_or(Ok(Vec::new()), |stretch| self.fill(stretch));
-                    drop(answer.send(outdone));
-                    self.checkpoint_if_filled();
+                AppendJob::Backfill(stretch, callback) => {
+                    let outdone = stretch.map_or(Ok(Vec::new()), |stretch| self.apply_backfill(stretch));
+                    drop(callback.send(outdone));
+                    self.checkpoint_if_backfilled();
                 }
-                Append::Store(record, answer) => {
-                    batch = self.store(batch, record, answer);
+                AppendJob::Store(record, callback) => {
+                    batch = self.store(batch, record, callback);
                     if batch.bytes() >= BATCH_BYTES_MAX {
                         self.commit(batch);
                         batch = Batch::new();
                     }
                 }
-                Append::Delete(keys, answer) => {
+                AppendJob::Delete(keys, callback) => {
                     // A commit of its own: a store before it must be in the index, one after it must not find what it removes.
                     self.commit(batch);
                     batch = Batch::new();
-                    answer(self.delete(&keys));
+                    callback(self.delete(&keys));
                 }
-                Append::Move(moves, answer) => {
+                AppendJob::Move(moves, callback) => {
                     self.commit(batch);
                     batch = Batch::new();
                     let is_last = moves.records.is_empty();
-                    drop(answer.send(self.relocate(moves)));
+                    drop(callback.send(self.relocate(moves)));
                     if is_last {
                         // A segment that was emptied can be used again once the index says so for good.
                         self.checkpoint();
@@ -142,21 +142,21 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         &mut self,
         mut batch: Batch<D::File, M>,
         mut record: Verified<M>,
-        answer: StoreAnswer<M>,
+        callback: StoreCallback<M>,
     ) -> Batch<D::File, M> {
         let key = record.key();
-        if batch.holds(&key) {
-            batch.repeat(record.into_memory(), answer);
+        if batch.contains(&key) {
+            batch.add_duplicate(record.into_memory(), callback);
             return batch;
         }
-        let located = self.shared.locate_listed(&key);
+        let located = self.shared.locate_indexed(&key);
         if let Err(error @ (ShardError::TargetOut | ShardError::Overloaded)) = located {
-            answer(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+            callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
             return batch;
         }
         let is_marked = self.shared.index.take_damaged(&key);
         if located.is_ok() && !is_marked {
-            batch.repeat(record.into_memory(), answer);
+            batch.add_duplicate(record.into_memory(), callback);
             return batch;
         }
         let replaces = located.ok();
@@ -168,7 +168,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 if is_marked {
                     self.shared.index.mark_damaged(key);
                 }
-                answer(StoreOutcome { memory: record.into_memory(), result: Err(error) });
+                callback(StoreOutcome { memory: record.into_memory(), result: Err(error) });
                 return batch;
             }
         };
@@ -180,9 +180,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             sequence: stamp.sequence,
         };
         if record.stamp(stamp) {
-            batch.add(record, row, replaces, answer);
+            batch.add(record, row, replaces, callback);
         } else {
-            answer(StoreOutcome { memory: record.into_memory(), result: Err(ShardError::Malformed) });
+            callback(StoreOutcome { memory: record.into_memory(), result: Err(ShardError::Malformed) });
         }
         batch
     }
@@ -207,17 +207,17 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             }
             // What is appended now could not be noted.
             if self.shared.index.recent_rows() >= ROWS_IN_MEMORY_MAX
-                && self.shared.space.lock().checkpoint_waits
+                && self.shared.space.lock().is_checkpoint_blocked
             {
                 return (batch, Err(ShardError::TargetFull));
             }
             match self.shared.space.allocate(length, purpose) {
-                Allocation::At { number, life, offset, file } => {
-                    if batch.place.is_none() {
-                        batch.place = Some(BatchPosition { file, offset });
+                Allocation::At { number, generation, offset, file } => {
+                    if batch.position.is_none() {
+                        batch.position = Some(BatchPosition { file, offset });
                     }
                     let (sequence, record_bytes) = (self.next_sequence, length);
-                    let stamp = Stamp { segment: life, sequence, record_bytes, offset };
+                    let stamp = Stamp { segment: generation, sequence, record_bytes, offset };
                     self.next_sequence += 1;
                     return (batch, Ok((number, offset, stamp)));
                 }
@@ -230,7 +230,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
                 Allocation::NextSegment => {
                     self.commit(batch);
                     batch = Batch::new();
-                    self.shared.space.turn();
+                    self.shared.space.roll_segment();
                 }
                 Allocation::NotYet => {
                     self.commit(batch);
@@ -249,7 +249,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             return;
         }
         if self.shared.health.is_poisoned() {
-            return batch.fail(ShardError::TargetOut).answer();
+            return batch.fail(ShardError::TargetOut).complete();
         }
         let shared = Arc::clone(&self.shared);
         let committed = batch
@@ -258,24 +258,24 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
             .and_then(|flushed| flushed.confirm(&shared));
         match committed {
             Ok(confirmed) => {
-                self.note(&confirmed.rows);
-                confirmed.answer();
+                self.update_index(&confirmed.rows);
+                confirmed.complete();
             }
-            Err(failed) => failed.answer(),
+            Err(failed) => failed.complete(),
         }
     }
 
-    pub(super) fn note(&self, rows: &[IndexUpdate]) {
+    pub(super) fn update_index(&self, rows: &[IndexUpdate]) {
         let Shared { index, space, .. } = &*self.shared;
         let mut state = space.lock();
         for IndexUpdate { row, replaces, .. } in rows {
             if let Some(old) = replaces {
-                state.count(old, false);
+                state.account(old, false);
             }
-            state.count(row, true);
+            state.account(row, true);
         }
         state.next_sequence = self.next_sequence;
-        index.apply(rows.iter().map(|noted| (noted.key, Some(noted.row))));
+        index.apply(rows.iter().map(|update| (update.key, Some(update.row))));
     }
 
     /// Buries copies: durable tombstones first, then the index forgets them.
@@ -287,22 +287,22 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
-        let mut buried = Vec::new();
+        let mut tombstoned = Vec::new();
         for key in keys {
             match self.shared.locate(key) {
-                Ok(row) => buried.push((*key, row)),
+                Ok(row) => tombstoned.push((*key, row)),
                 // What is still listed lies in a segment that is gone, or has begun another life.
                 Err(ShardError::NotFound | ShardError::Damaged) => self.shared.index.apply([(*key, None)]),
                 Err(error) => return Err(error),
             }
         }
-        buried.sort_unstable_by_key(|(_, row)| row.sequence);
-        buried.dedup_by_key(|(key, _)| *key);
-        let tombstones = self.tombstones(&buried);
-        let mut proof = nothing_to_bury(&tombstones);
-        let at_once = self.shared.space.buried_at_once();
-        for (entries, rows) in tombstones.chunks(at_once).zip(buried.chunks(at_once)) {
-            proof = Some(self.bury(entries, rows, Purpose::Tombstone)?);
+        tombstoned.sort_unstable_by_key(|(_, row)| row.sequence);
+        tombstoned.dedup_by_key(|(key, _)| *key);
+        let tombstones = self.tombstones(&tombstoned);
+        let mut proof = durable_if_empty(&tombstones);
+        let batch_size = self.shared.space.tombstone_batch_size();
+        for (entries, rows) in tombstones.chunks(batch_size).zip(tombstoned.chunks(batch_size)) {
+            proof = Some(self.write_tombstones(entries, rows, Purpose::Tombstone)?);
         }
         for key in keys {
             self.shared.index.take_damaged(key);
@@ -324,16 +324,17 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         self.engine.flush(&file)
     }
 
-    pub(super) fn tombstones(&self, buried: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
+    pub(super) fn tombstones(&self, tombstoned: &[(ShardKey, IndexRow)]) -> Vec<Tombstone> {
         let state = self.shared.space.lock();
-        let life = |row: &IndexRow| state.segments.get(&row.segment).map_or(0, |segment| segment.header.life);
-        buried
+        let generation =
+            |row: &IndexRow| state.segments.get(&row.segment).map_or(0, |segment| segment.header.generation);
+        tombstoned
             .iter()
-            .map(|(key, row)| Tombstone { key: *key, life: life(row), sequence: row.sequence })
+            .map(|(key, row)| Tombstone { key: *key, generation: generation(row), sequence: row.sequence })
             .collect()
     }
 
-    pub(super) fn bury(
+    pub(super) fn write_tombstones(
         &mut self,
         entries: &[Tombstone],
         rows: &[(ShardKey, IndexRow)],
@@ -343,7 +344,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let bytes = (records.len() * BLOCK_BYTES) as u32;
         let (batch, placed) = self.allocate(Batch::new(), bytes, purpose);
         let (segment, _, first) = placed?;
-        let place = batch.place.ok_or(ShardError::TargetOut)?;
+        let place = batch.position.ok_or(ShardError::TargetOut)?;
         let offsets = (first.offset..).step_by(BLOCK_BYTES);
         for ((sequence, offset), record) in (first.sequence..).zip(offsets).zip(&mut records) {
             let record_bytes = BLOCK_BYTES as u32;
@@ -356,9 +357,9 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         let durable = write_durably(&mut self.engine, &self.shared, &place, &parts, "writing tombstones")?;
         let Shared { index, space, .. } = &*self.shared;
         let mut state = space.lock();
-        state.add_burials(segment, entries.iter().map(|entry| entry.life));
+        state.add_tombstone_refs(segment, entries.iter().map(|entry| entry.generation));
         for (_, row) in rows {
-            state.count(row, false);
+            state.account(row, false);
         }
         state.next_sequence = self.next_sequence;
         index.apply(rows.iter().map(|(key, _)| (*key, None)));

@@ -15,37 +15,37 @@ use tenfour_types::record::Stamp;
 use tenfour_types::shard_service::ShardError;
 
 /// A record that was read and found good, and where.
-pub(in crate::store) struct Moving {
+pub(in crate::store) struct MovedRecord {
     pub(in crate::store) row: IndexRow,
     pub(in crate::store) record: Verified<AlignedBuffer>,
 }
 
 /// What is appended again, in this order.
 #[derive(Default)]
-pub(in crate::store) struct Moves {
+pub(in crate::store) struct MoveBatch {
     /// Together no longer than a segment.
-    pub(in crate::store) records: Vec<Moving>,
+    pub(in crate::store) records: Vec<MovedRecord>,
     /// Copies to be buried: those whose successors are durable, and those of tombstones that move.
-    pub(in crate::store) buried: Vec<Tombstone>,
+    pub(in crate::store) tombstones: Vec<Tombstone>,
 }
 
 /// The old copies of what was moved: to be buried with the next moves.
-pub(in crate::store) type MovesAnswer = SyncSender<Result<Vec<Tombstone>, ShardError>>;
+pub(in crate::store) type MoveResultSender = SyncSender<Result<Vec<Tombstone>, ShardError>>;
 
 impl<D: Disk, M: RecordMemory> Appender<D, M> {
-    pub(super) fn relocate(&mut self, moves: Moves) -> Result<Vec<Tombstone>, ShardError> {
+    pub(super) fn relocate(&mut self, moves: MoveBatch) -> Result<Vec<Tombstone>, ShardError> {
         // What a tombstone buries must not be read after it.
         if self.shared.index.is_partial() {
             return Err(ShardError::Overloaded);
         }
         let left = self.move_records(moves.records)?;
-        for entries in moves.buried.chunks(self.shared.space.buried_at_once()) {
-            self.bury(entries, &[], Purpose::MovedTombstone)?;
+        for entries in moves.tombstones.chunks(self.shared.space.tombstone_batch_size()) {
+            self.write_tombstones(entries, &[], Purpose::MovedTombstone)?;
         }
         Ok(left)
     }
 
-    fn move_records(&mut self, found: Vec<Moving>) -> Result<Vec<Tombstone>, ShardError> {
+    fn move_records(&mut self, found: Vec<MovedRecord>) -> Result<Vec<Tombstone>, ShardError> {
         let mut records = Vec::with_capacity(found.len());
         for moving in found {
             // Those that were buried or stored again since they were read stay where they are.
@@ -59,7 +59,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         }
         let (batch, placed) = self.allocate(Batch::new(), bytes, Purpose::Move);
         let (segment, mut offset, first) = placed?;
-        let place = batch.place.ok_or(ShardError::TargetOut)?;
+        let place = batch.position.ok_or(ShardError::TargetOut)?;
         let mut moved = Vec::with_capacity(records.len());
         for (sequence, moving) in (first.sequence..).zip(&mut records) {
             let (key, record_bytes) = (moving.record.key(), moving.record.bytes().len() as u32);
@@ -75,7 +75,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
         write_durably(&mut self.engine, &self.shared, &place, &parts, "moving records")?;
         let old: Vec<_> = records.iter().map(|moving| (moving.record.key(), moving.row)).collect();
         let left = self.tombstones(&old);
-        self.note(&moved);
+        self.update_index(&moved);
         self.shared.space.moved_bytes.fetch_add(u64::from(bytes), Ordering::Relaxed);
         Ok(left)
     }

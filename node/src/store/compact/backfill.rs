@@ -8,12 +8,12 @@
 
 use super::Compactor;
 use crate::disk::Disk;
-use crate::store::appender::{Append, Stretch};
-use crate::store::errors::lacks_descriptors;
+use crate::store::appender::{AppendJob, BackfillBatch};
+use crate::store::errors::is_out_of_descriptors;
 use crate::store::index::{Gap, ROWS_BEFORE_CHECKPOINT};
 use crate::store::queue::Queue;
 use crate::store::record::{RecordMemory, ShardKey, Tombstone};
-use crate::store::scan::{Entry, Found, Scan};
+use crate::store::scan::{Entry, ScannedRecord, SegmentScanner};
 use crate::store::segment::{FIRST_RECORD, SegmentHeader, file_name};
 use crate::store::shared::Shared;
 use std::sync::atomic::Ordering;
@@ -22,53 +22,53 @@ use std::time::{Duration, Instant};
 use tenfour_types::shard_service::ShardError;
 
 /// Shards whose records are noted together: those that are stored meanwhile wait for them.
-const SHARDS_AT_ONCE: usize = 256;
+const BATCH_SHARDS: usize = 256;
 /// It reads for so long; then, beside requests, it does not for so many times as long as that took.
-const READS_FOR: Duration = Duration::from_millis(20);
-const REST_FACTOR: u32 = 3;
-const REST_MAX: Duration = Duration::from_secs(1);
+const TIME_SLICE: Duration = Duration::from_millis(20);
+const IDLE_FACTOR: u32 = 3;
+const IDLE_MAX: Duration = Duration::from_secs(1);
 /// A segment of which a part cannot be read is read so often. With more than so many of them it is the disk that is going.
-const TRIES: u32 = 3;
+const ATTEMPTS_MAX: u32 = 3;
 const UNREADABLE_MAX: usize = 8;
 /// Until rows that wait for a checkpoint have become fewer, or what went wrong has passed.
-const TRY_AGAIN: Duration = Duration::from_millis(50);
+const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 /// Copies that are remembered to be buried.
-const OWED_MAX: usize = 64 << 10;
+const PENDING_TOMBSTONES_MAX: usize = 64 << 10;
 
-type Noting<M> = Queue<Append<M>>;
+type AppendQueue<M> = Queue<AppendJob<M>>;
 
 impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// Goes on until the index lacks nothing, or something goes wrong.
     pub(super) fn backfill(&mut self) {
         if let Err(error) = self.read_gap() {
             tracing::debug!(%error, "segments are read into the index later");
-            pause(&self.shared, TRY_AGAIN);
+            pause(&self.shared, RETRY_INTERVAL);
         }
     }
 
     fn read_gap(&mut self) -> Result<(), ShardError> {
         // Answered when what is torn has been erased.
-        note(&self.queue, None)?;
+        submit(&self.queue, None)?;
         let (unread, generation) = {
             let state = self.shared.space.lock();
-            (state.unread(), self.shared.index.generation())
+            (state.unindexed_segments(), self.shared.index.generation())
         };
         let Some((gap, segments)) = unread else { return Ok(()) };
-        self.shared.rebuilding.begin(segments.len());
+        self.shared.rebuild_progress.begin(segments.len());
         tracing::info!(segments = segments.len(), "segments are read into the index, which lacks them");
-        let (mut left, mut unreadable) = (Some(gap), 0);
+        let (mut remaining_gap, mut unreadable) = (Some(gap), 0);
         for header in &segments {
-            let Some(gap) = left else { break };
-            let mut read = Read { left: Some(gap), has_unread: true };
-            for tries_left in (0..TRIES).rev() {
+            let Some(gap) = remaining_gap else { break };
+            let mut read = SegmentOutcome { remaining_gap: Some(gap), has_unreadable: true };
+            for tries_left in (0..ATTEMPTS_MAX).rev() {
                 read = self.read_segment((gap, generation), header, tries_left == 0)?;
-                if !read.has_unread {
+                if !read.has_unreadable {
                     break;
                 }
-                pause(&self.shared, TRY_AGAIN);
+                pause(&self.shared, RETRY_INTERVAL);
             }
-            left = read.left;
-            unreadable += usize::from(read.has_unread);
+            remaining_gap = read.remaining_gap;
+            unreadable += usize::from(read.has_unreadable);
             if unreadable > UNREADABLE_MAX {
                 // What nobody can read would be taken for dead, and written over.
                 self.shared
@@ -76,12 +76,13 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     .poison("reading segments into the index", &"too many of them cannot be read");
                 return Err(ShardError::TargetOut);
             }
-            self.shared.rebuilding.segment_read();
+            self.shared.rebuild_progress.segment_read();
         }
-        if let Some(gap) = left {
+        if let Some(gap) = remaining_gap {
             // The last ones are not there.
-            let nothing = Stretch { gap, generation, left: None, segment: 0, found: Vec::new() };
-            note(&self.queue, Some(nothing))?;
+            let empty_batch =
+                BackfillBatch { gap, generation, remaining_gap: None, segment: 0, found: Vec::new() };
+            submit(&self.queue, Some(empty_batch))?;
         }
         tracing::info!("the index has all that the segments hold");
         Ok(())
@@ -93,26 +94,26 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         (gap, generation): (Gap, u64),
         header: &SegmentHeader,
         is_last_try: bool,
-    ) -> Result<Read, ShardError> {
-        let Self { shared, engine, queue, owed, .. } = self;
+    ) -> Result<SegmentOutcome, ShardError> {
+        let Self { shared, engine, queue, pending_tombstones, .. } = self;
         let opened = shared.disk.open(&file_name(header.number));
         let opened = opened.and_then(|file| Ok((shared.disk.length(&file)?, file)));
         let (length, file) = opened.map_err(|error| {
-            if lacks_descriptors(&error) {
+            if is_out_of_descriptors(&error) {
                 return ShardError::Overloaded;
             }
             shared.health.poison("reading segments into the index", &error);
             ShardError::TargetOut
         })?;
-        let mut scan = Scan::new(engine, &file, length, *header, FIRST_RECORD, false);
-        let mut pace = Pace::begin(shared);
+        let mut scan = SegmentScanner::new(engine, &file, length, *header, FIRST_RECORD, false);
+        let mut throttle = Throttle::new(shared);
         loop {
             // What follows its end was written since, and may not be durable yet.
-            let is_lacking = |found: &Found| header.order < gap.to || found.offset < gap.end;
+            let is_in_gap = |found: &ScannedRecord| header.order < gap.to || found.offset < gap.end;
             let (mut found, mut shards, mut is_read) = (Vec::new(), 0, false);
-            while shards < SHARDS_AT_ONCE {
-                shared.rebuilding.step().map_err(|_| ShardError::TargetOut)?;
-                let Some(record) = scan.next_record().filter(is_lacking) else {
+            while shards < BATCH_SHARDS {
+                shared.rebuild_progress.step().map_err(|_| ShardError::TargetOut)?;
+                let Some(record) = scan.next_record().filter(is_in_gap) else {
                     is_read = true;
                     break;
                 };
@@ -122,58 +123,60 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                     shards += 1;
                 }
                 found.push(record);
-                pace.rest(shared);
+                throttle.yield_if_busy(shared);
             }
-            let has_unread = scan.has_unread();
-            let is_through = is_read && (is_last_try || !has_unread);
-            let left = if is_through { gap.after(header.order) } else { Some(gap) };
-            let stretch = Stretch { gap, generation, left, segment: header.number, found };
-            let outdone = note(queue, Some(stretch))?;
-            owed.extend(outdone.into_iter().take(OWED_MAX.saturating_sub(owed.len())));
+            let has_unreadable = scan.has_unreadable();
+            let is_done = is_read && (is_last_try || !has_unreadable);
+            let remaining_gap = if is_done { gap.after(header.order) } else { Some(gap) };
+            let batch = BackfillBatch { gap, generation, remaining_gap, segment: header.number, found };
+            let outdone = submit(queue, Some(batch))?;
+            pending_tombstones.extend(
+                outdone.into_iter().take(PENDING_TOMBSTONES_MAX.saturating_sub(pending_tombstones.len())),
+            );
             while shared.index.recent_rows() >= ROWS_BEFORE_CHECKPOINT {
-                pause(shared, TRY_AGAIN);
-                note(queue, None)?;
+                pause(shared, RETRY_INTERVAL);
+                submit(queue, None)?;
             }
             if is_read {
-                return Ok(Read { left, has_unread });
+                return Ok(SegmentOutcome { remaining_gap, has_unreadable });
             }
         }
     }
 }
 
 /// What came of reading a segment.
-struct Read {
+struct SegmentOutcome {
     /// What the index lacks now.
-    left: Option<Gap>,
+    remaining_gap: Option<Gap>,
     /// A part of the segment cannot be read.
-    has_unread: bool,
+    has_unreadable: bool,
 }
 
 /// Leaves the disk to others.
-struct Pace {
-    began: Instant,
+struct Throttle {
+    started: Instant,
     requests: u64,
 }
 
-impl Pace {
-    fn begin<D: Disk>(shared: &Shared<D>) -> Self {
-        Self { began: Instant::now(), requests: shared.health.requests.load(Ordering::Relaxed) }
+impl Throttle {
+    fn new<D: Disk>(shared: &Shared<D>) -> Self {
+        Self { started: Instant::now(), requests: shared.health.requests.load(Ordering::Relaxed) }
     }
 
     /// Rests after a while, if something was asked for meanwhile.
-    fn rest<D: Disk>(&mut self, shared: &Shared<D>) {
-        let took = self.began.elapsed();
-        if took >= READS_FOR {
+    fn yield_if_busy<D: Disk>(&mut self, shared: &Shared<D>) {
+        let took = self.started.elapsed();
+        if took >= TIME_SLICE {
             if shared.health.requests.load(Ordering::Relaxed) != self.requests {
-                pause(shared, (took * REST_FACTOR).min(REST_MAX));
+                pause(shared, (took * IDLE_FACTOR).min(IDLE_MAX));
             }
-            *self = Self::begin(shared);
+            *self = Self::new(shared);
         }
     }
 }
 
 /// The shards that a record speaks of.
-fn keys(found: &Found) -> Vec<ShardKey> {
+fn keys(found: &ScannedRecord) -> Vec<ShardKey> {
     match &found.entry {
         Entry::Shard(shard) => vec![ShardKey::from(shard)],
         Entry::Tombstones(entries) => entries.iter().map(|entry| entry.key).collect(),
@@ -182,10 +185,13 @@ fn keys(found: &Found) -> Vec<ShardKey> {
 }
 
 /// Has the appender note it.
-fn note<M: RecordMemory>(queue: &Noting<M>, stretch: Option<Stretch>) -> Result<Vec<Tombstone>, ShardError> {
-    let (answer, answered) = sync_channel(1);
-    queue.push_patient(Append::Backfill(stretch, answer)).map_err(|_| ShardError::Overloaded)?;
-    answered.recv().map_err(|_| ShardError::TargetOut)?
+fn submit<M: RecordMemory>(
+    queue: &AppendQueue<M>,
+    batch: Option<BackfillBatch>,
+) -> Result<Vec<Tombstone>, ShardError> {
+    let (response, responded) = sync_channel(1);
+    queue.push_background(AppendJob::Backfill(batch, response)).map_err(|_| ShardError::Overloaded)?;
+    responded.recv().map_err(|_| ShardError::TargetOut)?
 }
 
 fn pause<D: Disk>(shared: &Shared<D>, time: Duration) {

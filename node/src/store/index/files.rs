@@ -4,16 +4,16 @@
 //! not tell is that a damaged journal has cost it the last rows of one keyspace and not of the other. So each checkpoint stands in both, and
 //! counts only when they agree. Invariant: nothing here panics, whatever the files hold.
 
-use super::Frozen;
-use super::format::{Checkpoint, SegmentSummary, is_marked};
+use super::FrozenRows;
+use super::format::{Checkpoint, SegmentSummary, is_mirrored};
 use crate::store::record::ShardKey;
 use fjall::{Database, Keyspace, KeyspaceCreateOptions, PersistMode};
 use std::collections::BTreeMap;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
-use tenfour_metadata_client::folder::keep_keyspaces;
-use tenfour_metadata_client::integrity::{check_tables, journal::cut_torn_tail};
+use tenfour_metadata_client::dir::sync_keyspaces;
+use tenfour_metadata_client::integrity::{check_tables, journal::truncate_torn_tail};
 
 const CACHE_BYTES: u64 = 16 << 20;
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
@@ -27,50 +27,51 @@ const CHECKPOINT: &str = "checkpoint";
 const SEGMENT: &str = "segment";
 
 /// Open until dropped, which waits for fjall's threads.
-pub(super) struct Files(Option<Open>);
+pub(super) struct IndexFiles(Option<OpenDatabase>);
 
-struct Open {
+struct OpenDatabase {
     database: Database,
     rows: Keyspace,
     meta: Keyspace,
 }
 
-impl Open {
+impl OpenDatabase {
     /// Records that lived at the last checkpoint.
-    fn lives(&self) -> Result<u64, fjall::Error> {
+    fn live_records(&self) -> Result<u64, fjall::Error> {
         let mut records = 0;
-        for note in self.meta.prefix(SEGMENT) {
-            records += SegmentSummary::from_bytes(0, &note.value()?).map_or(0, |noted| noted.live.records);
+        for entry in self.meta.prefix(SEGMENT) {
+            records +=
+                SegmentSummary::from_bytes(0, &entry.value()?).map_or(0, |summary| summary.live.records);
         }
         Ok(records)
     }
 }
 
 /// What fjall does, with an error in the place of a panic.
-fn guarded<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
+fn catch_panic<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
     let done = catch_unwind(AssertUnwindSafe(work));
     done.unwrap_or_else(|_| Err(io::Error::other("reading it panicked").into()))
 }
 
-impl Drop for Files {
+impl Drop for IndexFiles {
     fn drop(&mut self) {
         // What is damaged may panic once more.
         let open = self.0.take();
-        let _ = guarded(|| {
+        let _ = catch_panic(|| {
             drop(open);
             Ok(())
         });
     }
 }
 
-impl Files {
-    pub(super) fn open(folder: &Path) -> Result<Self, fjall::Error> {
-        guarded(|| {
-            if folder.try_exists()? {
-                check_tables(folder)?;
-                cut_torn_tail(folder)?;
+impl IndexFiles {
+    pub(super) fn open(dir: &Path) -> Result<Self, fjall::Error> {
+        catch_panic(|| {
+            if dir.try_exists()? {
+                check_tables(dir)?;
+                truncate_torn_tail(dir)?;
             }
-            let database = Database::builder(folder)
+            let database = Database::builder(dir)
                 .cache_size(CACHE_BYTES)
                 .worker_threads(WORKERS)
                 .max_cached_files(Some(OPEN_FILES_MAX))
@@ -78,49 +79,52 @@ impl Files {
                 .open()?;
             let options = || KeyspaceCreateOptions::default().max_memtable_size(MEMTABLE_BYTES_MAX);
             let (rows, meta) = (database.keyspace("rows", options)?, database.keyspace("meta", options)?);
-            keep_keyspaces(folder)?;
-            Ok(Self(Some(Open { database, rows, meta })))
+            sync_keyspaces(dir)?;
+            Ok(Self(Some(OpenDatabase { database, rows, meta })))
         })
     }
 
-    fn ask<T>(&self, ask: impl FnOnce(&Open) -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
-        guarded(|| ask(self.0.as_ref().ok_or(fjall::Error::Unrecoverable)?))
+    fn with_database<T>(
+        &self,
+        operation: impl FnOnce(&OpenDatabase) -> Result<T, fjall::Error>,
+    ) -> Result<T, fjall::Error> {
+        catch_panic(|| operation(self.0.as_ref().ok_or(fjall::Error::Unrecoverable)?))
     }
 
     /// The last checkpoint.
     pub(super) fn checkpoint(&self) -> Result<Option<Checkpoint>, fjall::Error> {
-        Ok(self.kept(CHECKPOINT)?.and_then(|value| Checkpoint::from_bytes(&value)))
+        Ok(self.load_value(CHECKPOINT)?.and_then(|value| Checkpoint::from_bytes(&value)))
     }
 
     /// Whether the rows are those of the last checkpoint. Of one that an earlier version wrote only that not all of them are lost can be told.
-    pub(super) fn are_whole(&self) -> Result<bool, fjall::Error> {
-        let checkpoint = self.kept(CHECKPOINT)?;
-        self.ask(|open| match checkpoint {
+    pub(super) fn is_complete(&self) -> Result<bool, fjall::Error> {
+        let checkpoint = self.load_value(CHECKPOINT)?;
+        self.with_database(|open| match checkpoint {
             None => Ok(open.rows.is_empty()?),
             // Of a later version.
             Some(checkpoint) if Checkpoint::from_bytes(&checkpoint).is_none() => Ok(false),
-            Some(checkpoint) if is_marked(&checkpoint) => {
+            Some(checkpoint) if is_mirrored(&checkpoint) => {
                 Ok(open.rows.get(CHECKPOINT)?.is_some_and(|mark| *mark == *checkpoint))
             }
-            Some(_) => Ok(!open.rows.is_empty()? || open.lives()? == 0),
+            Some(_) => Ok(!open.rows.is_empty()? || open.live_records()? == 0),
         })
     }
 
     pub(super) fn row(&self, key: &ShardKey) -> Result<Option<Vec<u8>>, fjall::Error> {
-        self.ask(|open| Ok(open.rows.get(key.to_bytes())?.map(|value| value.to_vec())))
+        self.with_database(|open| Ok(open.rows.get(key.to_bytes())?.map(|value| value.to_vec())))
     }
 
     /// At most so many rows after a name, as they are stored.
     pub(super) fn rows_after(
         &self,
         after: Option<ShardKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(ShardKey, Vec<u8>)>, fjall::Error> {
         let mut start = after.map_or_else(Vec::new, |key| key.to_bytes().to_vec());
         if after.is_some() {
             start.push(0);
         }
-        self.ask(|open| {
+        self.with_database(|open| {
             let mut found = Vec::new();
             for row in open.rows.range(start..) {
                 let (key, value) = row.into_inner()?;
@@ -128,7 +132,7 @@ impl Files {
                 if let Some(key) = ShardKey::from_bytes(&key) {
                     found.push((key, value.to_vec()));
                 }
-                if found.len() >= most {
+                if found.len() >= limit {
                     break;
                 }
             }
@@ -138,7 +142,7 @@ impl Files {
 
     /// Reads everything, so that what is damaged says so.
     pub(super) fn read_all(&self) -> Result<(), fjall::Error> {
-        self.ask(|open| {
+        self.with_database(|open| {
             [&open.rows, &open.meta]
                 .into_iter()
                 .flat_map(Keyspace::iter)
@@ -146,8 +150,8 @@ impl Files {
         })
     }
 
-    pub(super) fn write(&self, target_life: u64, frozen: &Frozen) -> Result<(), fjall::Error> {
-        self.ask(|open| {
+    pub(super) fn write(&self, target_generation: u64, frozen: &FrozenRows) -> Result<(), fjall::Error> {
+        self.with_database(|open| {
             let mut batch = open.database.batch().durability(Some(PersistMode::SyncData));
             for (key, row) in frozen.rows.iter() {
                 match row {
@@ -155,38 +159,40 @@ impl Files {
                     None => batch.remove(&open.rows, key.to_bytes()),
                 }
             }
-            for noted in &frozen.notes.segments {
-                batch.insert(&open.meta, segment_key(noted.segment), noted.to_bytes());
+            for summary in &frozen.meta.segments {
+                batch.insert(&open.meta, segment_key(summary.segment), summary.to_bytes());
             }
-            let (position, lives_below, gap) = (frozen.position, frozen.notes.lives_below, frozen.notes.gap);
-            let checkpoint = Checkpoint { target_life, position, lives_below, gap }.to_bytes();
+            let (position, lives_below, gap) =
+                (frozen.position, frozen.meta.generations_below, frozen.meta.gap);
+            let checkpoint =
+                Checkpoint { target_generation, position, generations_below: lives_below, gap }.to_bytes();
             batch.insert(&open.rows, CHECKPOINT, checkpoint.clone());
             batch.insert(&open.meta, CHECKPOINT, checkpoint);
             batch.commit()
         })
     }
 
-    pub(super) fn kept(&self, name: &str) -> Result<Option<Vec<u8>>, fjall::Error> {
-        self.ask(|open| Ok(open.meta.get(name)?.map(|value| value.to_vec())))
+    pub(super) fn load_value(&self, name: &str) -> Result<Option<Vec<u8>>, fjall::Error> {
+        self.with_database(|open| Ok(open.meta.get(name)?.map(|value| value.to_vec())))
     }
 
-    pub(super) fn keep(&self, name: &str, value: &[u8]) -> Result<(), fjall::Error> {
-        self.ask(|open| open.meta.insert(name, value))
+    pub(super) fn save_value(&self, name: &str, value: &[u8]) -> Result<(), fjall::Error> {
+        self.with_database(|open| open.meta.insert(name, value))
     }
 
     /// What the checkpoints have noted of each segment last.
-    pub(super) fn notes(&self) -> Result<BTreeMap<u32, SegmentSummary>, fjall::Error> {
-        self.ask(|open| {
-            let mut notes = BTreeMap::new();
-            for note in open.meta.prefix(SEGMENT) {
-                let (key, value) = note.into_inner()?;
+    pub(super) fn segment_summaries(&self) -> Result<BTreeMap<u32, SegmentSummary>, fjall::Error> {
+        self.with_database(|open| {
+            let mut segment_summaries = BTreeMap::new();
+            for entry in open.meta.prefix(SEGMENT) {
+                let (key, value) = entry.into_inner()?;
                 let number = key.strip_prefix(SEGMENT.as_bytes()).and_then(|number| number.try_into().ok());
-                let noted = number
+                let summary = number
                     .map(u32::from_be_bytes)
                     .and_then(|number| SegmentSummary::from_bytes(number, &value));
-                notes.extend(noted.map(|noted| (noted.segment, noted)));
+                segment_summaries.extend(summary.map(|summary| (summary.segment, summary)));
             }
-            Ok(notes)
+            Ok(segment_summaries)
         })
     }
 

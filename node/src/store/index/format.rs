@@ -47,7 +47,7 @@ pub(in crate::store) struct Gap {
 
 impl Gap {
     /// Whether something of the life of this order may be lacking.
-    pub(in crate::store) fn has(&self, order: u64) -> bool {
+    pub(in crate::store) fn contains(&self, order: u64) -> bool {
         (self.from..=self.to).contains(&order)
     }
 
@@ -59,7 +59,7 @@ impl Gap {
 
 /// What lives in a segment.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(in crate::store) struct Live {
+pub(in crate::store) struct LiveStats {
     pub(in crate::store) order: u64,
     pub(in crate::store) records: u64,
     pub(in crate::store) bytes: u64,
@@ -68,10 +68,10 @@ pub(in crate::store) struct Live {
 /// Up to where the segments are in fjall, and whose they are.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(in crate::store) struct Checkpoint {
-    pub(in crate::store) target_life: u64,
+    pub(in crate::store) target_generation: u64,
     pub(in crate::store) position: Position,
     /// The notes have the headers of all lives with a lower order. `None` as long as an earlier version may open the target.
-    pub(in crate::store) lives_below: Option<u64>,
+    pub(in crate::store) generations_below: Option<u64>,
     /// What the index lacks of what lies before the position.
     pub(in crate::store) gap: Option<Gap>,
 }
@@ -80,18 +80,18 @@ pub(in crate::store) struct Checkpoint {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(in crate::store) struct SegmentSummary {
     pub(in crate::store) segment: u32,
-    pub(in crate::store) live: Live,
+    pub(in crate::store) live: LiveStats,
     pub(in crate::store) header: Option<SegmentHeader>,
-    pub(in crate::store) buries_in: Vec<u64>,
+    pub(in crate::store) tombstoned_generations: Vec<u64>,
 }
 
 /// What a checkpoint says beside the rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(in crate::store) struct Notes {
+pub(in crate::store) struct CheckpointMeta {
     /// Of the segments that have changed since the checkpoint before.
     pub(in crate::store) segments: Vec<SegmentSummary>,
     /// As in [`Checkpoint`].
-    pub(in crate::store) lives_below: Option<u64>,
+    pub(in crate::store) generations_below: Option<u64>,
     /// As in [`Checkpoint`].
     pub(in crate::store) gap: Option<Gap>,
 }
@@ -123,31 +123,31 @@ fn versioned(bytes: &[u8]) -> Option<Fields<'_>> {
 }
 
 /// Length of a checkpoint that stands in one keyspace only, as earlier versions write it.
-const LONE_CHECKPOINT_BYTES: usize = 29;
+const LEGACY_CHECKPOINT_BYTES: usize = 29;
 
 /// Whether the checkpoint stands beside the rows too.
-pub(in crate::store) fn is_marked(checkpoint: &[u8]) -> bool {
-    checkpoint.len() > LONE_CHECKPOINT_BYTES
+pub(in crate::store) fn is_mirrored(checkpoint: &[u8]) -> bool {
+    checkpoint.len() > LEGACY_CHECKPOINT_BYTES
 }
 
 impl Checkpoint {
     pub(in crate::store) fn to_bytes(self) -> Vec<u8> {
-        let Self { target_life, position, lives_below, gap } = self;
-        let mut out = vec![match (gap, lives_below) {
+        let Self { target_generation, position, generations_below, gap } = self;
+        let mut out = vec![match (gap, generations_below) {
             (Some(_), _) => VERSION_WITH_GAP,
             (None, Some(_)) => VERSION_WITH_HEADERS,
             (None, None) => VERSION,
         }];
-        out.extend_from_slice(&target_life.to_le_bytes());
+        out.extend_from_slice(&target_generation.to_le_bytes());
         out.extend_from_slice(&position.order.to_le_bytes());
         out.extend_from_slice(&position.offset.to_le_bytes());
         out.extend_from_slice(&position.next_sequence.to_le_bytes());
         out.push(1);
         match gap {
-            None => out.extend(lives_below.iter().flat_map(|order| order.to_le_bytes())),
+            None => out.extend(generations_below.iter().flat_map(|order| order.to_le_bytes())),
             Some(Gap { from, to, end }) => {
                 // No life has the order 0.
-                for order in [lives_below.unwrap_or(0), from, to] {
+                for order in [generations_below.unwrap_or(0), from, to] {
                     out.extend_from_slice(&order.to_le_bytes());
                 }
                 out.extend_from_slice(&end.to_le_bytes());
@@ -159,11 +159,11 @@ impl Checkpoint {
     pub(in crate::store) fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (version, body) = bytes.split_first()?;
         let mut fields = Fields(body);
-        let target_life = u64::from_le_bytes(fields.take()?);
+        let target_generation = u64::from_le_bytes(fields.take()?);
         let order = u64::from_le_bytes(fields.take()?);
         let offset = u32::from_le_bytes(fields.take()?);
         let position = Position { order, offset, next_sequence: u64::from_le_bytes(fields.take()?) };
-        let (lives_below, gap) = match *version {
+        let (generations_below, gap) = match *version {
             VERSION => (None, None),
             VERSION_WITH_HEADERS => {
                 fields.take::<1>()?;
@@ -171,24 +171,24 @@ impl Checkpoint {
             }
             VERSION_WITH_GAP => {
                 fields.take::<1>()?;
-                let lives_below = Some(u64::from_le_bytes(fields.take()?)).filter(|order| *order > 0);
+                let generations_below = Some(u64::from_le_bytes(fields.take()?)).filter(|order| *order > 0);
                 let (from, to) = (u64::from_le_bytes(fields.take()?), u64::from_le_bytes(fields.take()?));
-                (lives_below, Some(Gap { from, to, end: u32::from_le_bytes(fields.take()?) }))
+                (generations_below, Some(Gap { from, to, end: u32::from_le_bytes(fields.take()?) }))
             }
             _ => return None,
         };
-        Some(Self { target_life, position, lives_below, gap })
+        Some(Self { target_generation, position, generations_below, gap })
     }
 }
 
 impl SegmentSummary {
     pub(in crate::store) fn to_bytes(&self) -> Vec<u8> {
-        let Live { order, records, bytes } = self.live;
+        let LiveStats { order, records, bytes } = self.live;
         let mut out = match &self.header {
             Some(header) => [&[VERSION_WITH_HEADERS][..], &header.to_bytes()].concat(),
             None => [&[VERSION][..], &order.to_le_bytes()].concat(),
         };
-        for number in [records, bytes].iter().chain(&self.buries_in) {
+        for number in [records, bytes].iter().chain(&self.tombstoned_generations) {
             out.extend_from_slice(&number.to_le_bytes());
         }
         out
@@ -206,8 +206,8 @@ impl SegmentSummary {
             _ => return None,
         };
         let mut number = || fields.take().map(u64::from_le_bytes);
-        let live = Live { order, records: number()?, bytes: number()? };
-        Some(Self { segment, live, header, buries_in: std::iter::from_fn(number).collect() })
+        let live = LiveStats { order, records: number()?, bytes: number()? };
+        Some(Self { segment, live, header, tombstoned_generations: std::iter::from_fn(number).collect() })
     }
 }
 
@@ -216,11 +216,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_checkpoint_says_what_the_index_lacks_and_no_part_of_it_is_taken_for_one() {
+    fn checkpoint_round_trips_gap_and_truncation_is_rejected() {
         let position = Position { order: 9, offset: 4096, next_sequence: 77 };
         let gap = Gap { from: 3, to: 8, end: 12_288 };
-        for (lives_below, gap) in [(None, None), (Some(10), None), (None, Some(gap)), (Some(10), Some(gap))] {
-            let checkpoint = Checkpoint { target_life: 5, position, lives_below, gap };
+        for (generations_below, gap) in
+            [(None, None), (Some(10), None), (None, Some(gap)), (Some(10), Some(gap))]
+        {
+            let checkpoint = Checkpoint { target_generation: 5, position, generations_below, gap };
             let bytes = checkpoint.to_bytes();
             assert_eq!(Checkpoint::from_bytes(&bytes), Some(checkpoint));
             if gap.is_some() {
@@ -232,7 +234,7 @@ mod tests {
     #[test]
     fn a_gap_ends_with_its_last_segment() {
         let gap = Gap { from: 3, to: 5, end: 4096 };
-        assert!(!gap.has(2) && gap.has(3) && gap.has(5) && !gap.has(6));
+        assert!(!gap.contains(2) && gap.contains(3) && gap.contains(5) && !gap.contains(6));
         assert_eq!(gap.after(3), Some(Gap { from: 4, ..gap }));
         assert_eq!(gap.after(5), None);
     }

@@ -19,7 +19,7 @@
 //!                                            then, u64 each, the lives of the segments that its tombstones refer to
 //! ```
 //!
-//! An index that is rebuilt lacks rows meanwhile: that it has none says nothing then ([`Index::was_whole_since`]).
+//! An index that is rebuilt lacks rows meanwhile: that it has none says nothing then ([`Index::was_complete_since`]).
 //!
 //! Invariant: a row is added only after what it points to is durable.
 
@@ -27,15 +27,15 @@ mod copies;
 mod files;
 mod format;
 
-pub use copies::{Held, Page};
+pub use copies::{Page, StoredCopy};
 #[cfg(any(test, feature = "fuzzing"))]
 pub(super) use format::Checkpoint;
 pub use format::IndexRow;
-pub(super) use format::{Gap, Live, Notes, Position, SegmentSummary};
+pub(super) use format::{CheckpointMeta, Gap, LiveStats, Position, SegmentSummary};
 
-use crate::store::errors::lacks_descriptors;
+use crate::store::errors::is_out_of_descriptors;
 use crate::store::record::ShardKey;
-use files::Files;
+use files::IndexFiles;
 use parking_lot::{MappedRwLockReadGuard, Mutex, RwLock, RwLockReadGuard};
 use std::collections::{BTreeMap, HashMap};
 use std::fs;
@@ -55,7 +55,7 @@ const DAMAGED_MAX: usize = 64 << 10;
 const DAMAGED_INDEXES_MAX: u32 = 8;
 
 /// Said of an index that is damaged, with the reason.
-pub(super) const REBUILT: &str =
+pub(super) const REBUILD_MESSAGE: &str =
     "the index is damaged or lost, and is rebuilt from the shards on the disk: nothing is lost";
 
 pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;
@@ -71,21 +71,21 @@ struct Layers {
 }
 
 /// Rows that wait to be written, with what belongs to them.
-pub(super) struct Frozen {
+pub(super) struct FrozenRows {
     pub(super) rows: Arc<Rows>,
     pub(super) position: Position,
-    pub(super) notes: Notes,
+    pub(super) meta: CheckpointMeta,
 }
 
 pub(super) struct Index {
-    folder: PathBuf,
+    dir: PathBuf,
     /// None while they are opened again, or rebuilt.
-    files: RwLock<Option<Files>>,
+    files: RwLock<Option<IndexFiles>>,
     /// They are damaged, and not read any more.
     is_broken: AtomicBool,
     /// See [`Index::generation`].
     generation: AtomicU64,
-    target_life: u64,
+    target_generation: u64,
     layers: RwLock<Layers>,
     /// And whether a stripe may name the shard.
     damaged: Mutex<HashMap<ShardKey, bool>>,
@@ -103,30 +103,33 @@ pub(super) enum RebuildReason {
 impl Index {
     /// Opens the index, which may be gone and is then empty; else why it has to be rebuilt: it is damaged, or not this target's. That is left
     /// to the caller, who may find out that it is the disk.
-    pub(super) fn open(folder: &Path, target_life: u64) -> Result<Result<Self, RebuildReason>, fjall::Error> {
-        let opened = Self::open_once(folder, target_life).and_then(|index| Ok((index.is_ours()?, index)));
+    pub(super) fn open(
+        dir: &Path,
+        target_generation: u64,
+    ) -> Result<Result<Self, RebuildReason>, fjall::Error> {
+        let opened = Self::open_once(dir, target_generation).and_then(|index| Ok((index.is_ours()?, index)));
         match opened {
             Ok((true, index)) => Ok(Ok(index)),
             Ok((false, _)) => Ok(Err(RebuildReason::Mismatch)),
-            Err(error) if lacks_descriptors(&error) => Err(error),
+            Err(error) if is_out_of_descriptors(&error) => Err(error),
             Err(error) => Ok(Err(RebuildReason::Damaged(error))),
         }
     }
 
     /// Begins a new index.
-    pub(super) fn open_anew(folder: &Path, target_life: u64) -> Result<Self, fjall::Error> {
-        put_aside(folder)?;
-        Self::open_once(folder, target_life)
+    pub(super) fn create(dir: &Path, target_generation: u64) -> Result<Self, fjall::Error> {
+        discard(dir)?;
+        Self::open_once(dir, target_generation)
     }
 
     /// Another one in its place, with nothing in it.
-    pub(super) fn begun_anew(self) -> Result<Self, fjall::Error> {
+    pub(super) fn recreate(self) -> Result<Self, fjall::Error> {
         self.close();
-        Self::open_anew(&self.folder, self.target_life)
+        Self::create(&self.dir, self.target_generation)
     }
 
-    fn open_once(folder: &Path, target_life: u64) -> Result<Self, fjall::Error> {
-        let files = Files::open(folder)?;
+    fn open_once(dir: &Path, target_generation: u64) -> Result<Self, fjall::Error> {
+        let files = IndexFiles::open(dir)?;
         let checkpoint = files.checkpoint()?;
         let written = checkpoint.map(|checkpoint| checkpoint.position);
         let is_partial = checkpoint.is_some_and(|checkpoint| checkpoint.gap.is_some());
@@ -134,11 +137,11 @@ impl Index {
         let (files, is_broken, damaged) =
             (RwLock::new(Some(files)), AtomicBool::new(false), Mutex::default());
         let generation = AtomicU64::new(u64::from(is_partial));
-        Ok(Self { folder: folder.to_owned(), files, is_broken, generation, target_life, layers, damaged })
+        Ok(Self { dir: dir.to_owned(), files, is_broken, generation, target_generation, layers, damaged })
     }
 
     /// While they are opened again or rebuilt, the error is that of files that cannot be opened now: whoever asks may come back.
-    fn files(&self) -> Result<MappedRwLockReadGuard<'_, Files>, fjall::Error> {
+    fn files(&self) -> Result<MappedRwLockReadGuard<'_, IndexFiles>, fjall::Error> {
         let closed = || fjall::Error::from(io::Error::from_raw_os_error(libc::EMFILE));
         if self.is_broken() {
             return Err(closed());
@@ -150,7 +153,7 @@ impl Index {
     /// written before has to be there. After an error they are closed, and this can be called again.
     pub(super) fn reopen(&self) -> Result<(), fjall::Error> {
         self.close();
-        let files = Files::open(&self.folder)?;
+        let files = IndexFiles::open(&self.dir)?;
         files.read_all()?;
         if files.checkpoint()?.map(|checkpoint| checkpoint.position) < self.layers.read().written {
             return Err(fjall::Error::Unrecoverable);
@@ -175,13 +178,13 @@ impl Index {
     pub(super) fn discard_if_broken(&self) -> io::Result<()> {
         let old = self.files.write().take_if(|_| self.is_broken());
         match old.map(drop) {
-            Some(()) => put_aside(&self.folder),
+            Some(()) => discard(&self.dir),
             None => Ok(()),
         }
     }
 
     /// They are damaged: nothing is read from them any more. Whether that is news.
-    pub(super) fn give_up(&self) -> bool {
+    pub(super) fn mark_broken(&self) -> bool {
         !self.is_broken.swap(true, Ordering::AcqRel)
     }
 
@@ -201,7 +204,7 @@ impl Index {
     }
 
     /// Whether it has lacked no row since this was its generation. Only then does it say something that a row was not there.
-    pub(super) fn was_whole_since(&self, generation: u64) -> bool {
+    pub(super) fn was_complete_since(&self, generation: u64) -> bool {
         generation.is_multiple_of(2) && self.generation() == generation
     }
 
@@ -211,7 +214,7 @@ impl Index {
     }
 
     /// Goes on with the files and rows of another one, which was begun beside it. What is known of damaged copies stays known.
-    pub(super) fn take_over(&self, rebuilt: Self) {
+    pub(super) fn replace_with(&self, rebuilt: Self) {
         let mut layers = self.layers.write();
         let checkpoints = layers.checkpoints + 1;
         *layers = Layers { checkpoints, ..rebuilt.layers.into_inner() };
@@ -222,8 +225,10 @@ impl Index {
 
     fn is_ours(&self) -> Result<bool, fjall::Error> {
         let files = self.files()?;
-        let is_ours = files.checkpoint()?.is_none_or(|checkpoint| checkpoint.target_life == self.target_life);
-        Ok(is_ours && files.are_whole()?)
+        let is_ours = files
+            .checkpoint()?
+            .is_none_or(|checkpoint| checkpoint.target_generation == self.target_generation);
+        Ok(is_ours && files.is_complete()?)
     }
 
     /// Where the copy lies, as far as the index knows.
@@ -249,16 +254,16 @@ impl Index {
     pub(super) fn written_rows(
         &self,
         after: Option<ShardKey>,
-        most: usize,
+        limit: usize,
     ) -> Result<Vec<(ShardKey, Vec<u8>)>, fjall::Error> {
-        self.files()?.rows_after(after, most)
+        self.files()?.rows_after(after, limit)
     }
 
     /// Shows the rows that are not written, older ones first.
-    pub(super) fn each_new_row(&self, show: &mut dyn FnMut(&ShardKey, &Option<IndexRow>)) {
+    pub(super) fn for_each_unwritten_row(&self, visit: &mut dyn FnMut(&ShardKey, &Option<IndexRow>)) {
         let layers = self.layers.read();
         let frozen = layers.frozen.iter().flat_map(|rows| rows.iter());
-        frozen.chain(&layers.recent).for_each(|(key, row)| show(key, row));
+        frozen.chain(&layers.recent).for_each(|(key, row)| visit(key, row));
     }
 
     /// Notes where copies lie now, or that they are gone.
@@ -272,38 +277,42 @@ impl Index {
     }
 
     /// Freezes the new rows; `None` while others are still being written.
-    pub(super) fn freeze(&self, position: Position, note: impl FnOnce() -> Notes) -> Option<Frozen> {
+    pub(super) fn freeze(
+        &self,
+        position: Position,
+        make_meta: impl FnOnce() -> CheckpointMeta,
+    ) -> Option<FrozenRows> {
         let mut layers = self.layers.write();
         if layers.frozen.is_some() {
             return None;
         }
         let rows = Arc::new(std::mem::take(&mut layers.recent));
         layers.frozen = Some(Arc::clone(&rows));
-        Some(Frozen { rows, position, notes: note() })
+        Some(FrozenRows { rows, position, meta: make_meta() })
     }
 
     /// Writes frozen rows and makes them durable. After an error the rows stay in memory, and the files have to be opened again.
-    pub(super) fn write(&self, frozen: &Frozen) -> Result<(), fjall::Error> {
-        self.files()?.write(self.target_life, frozen)?;
+    pub(super) fn write(&self, frozen: &FrozenRows) -> Result<(), fjall::Error> {
+        self.files()?.write(self.target_generation, frozen)?;
         let mut layers = self.layers.write();
         layers.frozen = None;
         layers.checkpoints += 1;
         layers.written = Some(frozen.position);
         drop(layers);
-        if frozen.notes.gap.is_none() && self.is_partial() {
+        if frozen.meta.gap.is_none() && self.is_partial() {
             self.generation.fetch_add(1, Ordering::AcqRel);
         }
         Ok(())
     }
 
     /// What was kept under a name; a lost index has lost it too.
-    pub(super) fn kept(&self, name: &str) -> Result<Option<Vec<u8>>, fjall::Error> {
-        self.files()?.kept(name)
+    pub(super) fn load_value(&self, name: &str) -> Result<Option<Vec<u8>>, fjall::Error> {
+        self.files()?.load_value(name)
     }
 
     /// Keeps a value under a name. Not flushed: a power cut may bring the one before it back.
-    pub(super) fn keep(&self, name: &str, value: &[u8]) -> Result<(), fjall::Error> {
-        self.files()?.keep(name, value)
+    pub(super) fn save_value(&self, name: &str, value: &[u8]) -> Result<(), fjall::Error> {
+        self.files()?.save_value(name, value)
     }
 
     /// The last checkpoint.
@@ -317,8 +326,8 @@ impl Index {
     }
 
     /// What was noted of each segment when it had changed last.
-    pub(super) fn notes(&self) -> Result<BTreeMap<u32, SegmentSummary>, fjall::Error> {
-        self.files()?.notes()
+    pub(super) fn segment_summaries(&self) -> Result<BTreeMap<u32, SegmentSummary>, fjall::Error> {
+        self.files()?.segment_summaries()
     }
 
     /// Remembers that the copy on the disk is damaged, or gone: a store of the same shard must not be taken for a repetition.
@@ -330,17 +339,17 @@ impl Index {
     }
 
     /// No stripe names the shard: it need not be stored again. A damaged copy stays known as one as long as it is there.
-    pub(super) fn set_aside(&self, key: &ShardKey, is_there: bool) {
+    pub(super) fn mark_unreferenced(&self, key: &ShardKey, is_present: bool) {
         let mut damaged = self.damaged.lock();
         match damaged.get_mut(key) {
-            Some(is_named) if is_there => *is_named = false,
+            Some(is_referenced) if is_present => *is_referenced = false,
             _ => drop(damaged.remove(key)),
         }
     }
 
     /// The shards whose copies were found damaged or gone, not stored again since, and not set aside.
     pub(super) fn damaged(&self) -> Vec<ShardKey> {
-        self.damaged.lock().iter().filter(|(_, is_named)| **is_named).map(|(key, _)| *key).collect()
+        self.damaged.lock().iter().filter(|(_, is_referenced)| **is_referenced).map(|(key, _)| *key).collect()
     }
 
     /// Whether the copy was found damaged, and not stored again since.
@@ -358,9 +367,9 @@ impl Index {
 
 /// Removes an index. First it gets another name: somebody may still be reading it, and must not write into the next one. What cannot be
 /// removed now stays under that name, and is tried again the next time.
-fn put_aside(folder: &Path) -> io::Result<()> {
+fn discard(dir: &Path) -> io::Result<()> {
     let names = (1..=DAMAGED_INDEXES_MAX).map(|number| {
-        let mut name = folder.as_os_str().to_owned();
+        let mut name = dir.as_os_str().to_owned();
         name.push(format!(".damaged-{number}"));
         PathBuf::from(name)
     });
@@ -373,11 +382,11 @@ fn put_aside(folder: &Path) -> io::Result<()> {
             }
         }
     }
-    if !folder.try_exists()? {
+    if !dir.try_exists()? {
         return Ok(());
     }
     let aside = free.ok_or_else(|| io::Error::other("damaged indexes cannot be removed"))?;
-    fs::rename(folder, &aside)?;
+    fs::rename(dir, &aside)?;
     if let Err(error) = remove(&aside) {
         tracing::info!(folder = %aside.display(), %error, "what is left of a damaged index is removed later");
     }
@@ -385,8 +394,8 @@ fn put_aside(folder: &Path) -> io::Result<()> {
 }
 
 /// Removes a folder, which need not be there.
-fn remove(folder: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(folder) {
+fn remove(dir: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         removed => removed,
     }
@@ -397,16 +406,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_reads_for_one_gap_notices_when_another_takes_its_place() {
-        let folder = tempfile::tempdir().unwrap();
-        let index = Index::open(&folder.path().join("index"), 1).unwrap().unwrap();
+    fn new_gap_changes_index_generation() {
+        let dir = tempfile::tempdir().unwrap();
+        let index = Index::open(&dir.path().join("index"), 1).unwrap().unwrap();
         let whole = index.generation();
-        assert!(index.was_whole_since(whole));
+        assert!(index.was_complete_since(whole));
         index.begin_gap();
         let first = index.generation();
         index.begin_gap();
         assert!(index.is_partial() && index.generation() != first);
-        index.write(&index.freeze(Position::default(), Notes::default).unwrap()).unwrap();
-        assert!(!index.is_partial() && !index.was_whole_since(whole));
+        index.write(&index.freeze(Position::default(), CheckpointMeta::default).unwrap()).unwrap();
+        assert!(!index.is_partial() && !index.was_complete_since(whole));
     }
 }

@@ -2,7 +2,7 @@
 //! little would wait for those who want much.
 
 use super::Job;
-use crate::store::queue::{Queue, Refused};
+use crate::store::queue::{PushError, Queue};
 use std::sync::Arc;
 
 /// Fetches of more go with the long ones, bytes: objects that are no longer are stored whole in a stripe with others.
@@ -20,14 +20,15 @@ impl<M> Lanes<M> {
     /// With room for so many jobs in each.
     pub(in crate::store) fn new(capacity: usize) -> Self {
         let short = Arc::new(Queue::new(capacity));
-        Self { long: Arc::new(Queue::beside(&short)), short }
+        Self { long: Arc::new(Queue::sibling(&short)), short }
     }
 
     /// Adds a job; gives it back when its queue is full or closed.
-    pub(in crate::store) fn push(&self, job: Job<M>, is_patient: bool) -> Result<(), Refused<Job<M>>> {
-        let is_short = matches!(&job, Job::Fetch { wanted, .. } if wanted.bytes <= SHORT_BYTES_MAX);
-        match (is_patient, is_short) {
-            (true, _) => self.long.push_patient(job),
+    pub(in crate::store) fn push(&self, job: Job<M>, is_background: bool) -> Result<(), PushError<Job<M>>> {
+        let is_short =
+            matches!(&job, Job::Fetch { request: requested, .. } if requested.bytes <= SHORT_BYTES_MAX);
+        match (is_background, is_short) {
+            (true, _) => self.long.push_background(job),
             (false, true) => self.short.push(job),
             (false, false) => self.long.push(job),
         }
@@ -53,19 +54,24 @@ impl<M> Lanes<M> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::store::reader::Wanted;
+    use crate::store::reader::FetchRange;
     use crate::store::record::ShardKey;
     use tenfour_types::{Digest, LeaseId, MetaGroupId, ShardIndex, StripeId};
 
     #[test]
-    fn who_wants_little_waits_for_nobody_who_wants_much() {
+    fn short_reads_do_not_wait_for_long_ones() {
         let lanes = Lanes::<Vec<u8>>::new(2);
         let stripe = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(2), counter: 3 };
         let key = ShardKey { stripe, index: ShardIndex::new(0).unwrap(), digest: Digest([0; _]) };
-        let push = |bytes: u32, is_patient: bool| {
-            let wanted = Wanted { key, offset: 0, bytes };
-            let job = Job::Fetch { wanted, unverified: false, memory: Vec::new(), answer: Box::new(|_| {}) };
-            lanes.push(job, is_patient).is_ok()
+        let push = |bytes: u32, is_background: bool| {
+            let requested = FetchRange { key, offset: 0, bytes };
+            let job = Job::Fetch {
+                request: requested,
+                unverified: false,
+                memory: Vec::new(),
+                callback: Box::new(|_| {}),
+            };
+            lanes.push(job, is_background).is_ok()
         };
         assert!(push(SHORT_BYTES_MAX + 1, false) && push(SHORT_BYTES_MAX + 1, false));
         assert!(!push(SHORT_BYTES_MAX + 1, false), "its queue is full");

@@ -3,17 +3,17 @@
 //! Nothing is answered that was not checked against its own header, its table's digest and the CRC of each block touched, but for blocks that
 //! the peer verifies itself; the stamp and the header say whether it is the record that was meant. Only the blocks asked for are read, and the first of the
 //! record, which holds header and table. A copy that cannot be read is to be rebuilt, elsewhere on the disk, as a damaged one is; a target
-//! on which that happens to several copies is taken out of service ([`Unreadable`]). One that is out of service is still read: each block proves
+//! on which that happens to several copies is taken out of service ([`ReadFailures`]). One that is out of service is still read: each block proves
 //! itself, and it may hold the last good copy. But none of its copies is called whole, since who hears that lets others go.
 
 mod lanes;
 mod unreadable;
 
 pub(super) use lanes::Lanes;
-pub(super) use unreadable::Unreadable;
+pub(super) use unreadable::ReadFailures;
 
 use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, Read};
-use crate::store::errors::lacks_descriptors;
+use crate::store::errors::is_out_of_descriptors;
 use crate::store::index::IndexRow;
 use crate::store::queue::Queue;
 use crate::store::record::{RecordMemory, ShardKey};
@@ -33,13 +33,13 @@ use tenfour_types::shard_service::{ShardError, ShardTable};
 /// Jobs that are read side by side.
 const BATCH_JOBS_MAX: usize = 32;
 /// Long ones of them, where short ones came lately: the disk has a queue too, in which these would wait behind all that it was told before.
-const LONG_JOBS_BESIDE_SHORT: usize = 2;
+const LONG_BATCH_UNDER_CONTENTION: usize = 2;
 /// Short ones count for so long.
-const LATELY: Duration = Duration::from_secs(1);
+const CONTENTION_WINDOW: Duration = Duration::from_secs(1);
 /// Whole copies that may wait to be verified.
 const VERIFIES_MAX: usize = 4096;
 /// A whole copy is read so often before it counts as unreadable.
-const READS_MAX: usize = 3;
+const READ_ATTEMPTS: usize = 3;
 
 /// Memory that a fetch of so many bytes needs: the range and the record's first block, each up to whole disk blocks.
 pub const fn fetch_buffer_bytes(bytes: usize) -> usize {
@@ -57,13 +57,13 @@ pub struct Fetched<M> {
 }
 
 /// Called once, on a storage thread: it must only pass the outcome on.
-pub type FetchAnswer<M> = Box<dyn FnOnce(Result<Fetched<M>, (M, ShardError)>) + Send>;
-/// As [`FetchAnswer`], for a copy that was read and verified as a whole.
-pub type VerifyAnswer = Box<dyn FnOnce(Result<(), ShardError>) + Send>;
+pub type FetchCallback<M> = Box<dyn FnOnce(Result<Fetched<M>, (M, ShardError)>) + Send>;
+/// As [`FetchCallback`], for a copy that was read and verified as a whole.
+pub type VerifyCallback = Box<dyn FnOnce(Result<(), ShardError>) + Send>;
 
 /// What to fetch.
 #[derive(Clone, Copy, Debug)]
-pub struct Wanted {
+pub struct FetchRange {
     /// Of which shard.
     pub key: ShardKey,
     /// First payload byte, a multiple of `CRC_BLOCK_BYTES`.
@@ -74,20 +74,20 @@ pub struct Wanted {
 
 pub(super) enum Job<M> {
     Fetch {
-        wanted: Wanted,
+        request: FetchRange,
         /// Whoever asked verifies the blocks.
         unverified: bool,
         memory: M,
-        answer: FetchAnswer<M>,
+        callback: FetchCallback<M>,
     },
-    Verify(ShardKey, VerifyAnswer),
+    Verify(ShardKey, VerifyCallback),
 }
 
 impl<M> Job<M> {
-    pub(super) fn refuse(self, error: ShardError) {
+    pub(super) fn reject(self, error: ShardError) {
         match self {
-            Self::Fetch { memory, answer, .. } => answer(Err((memory, error))),
-            Self::Verify(_, answer) => answer(Err(error)),
+            Self::Fetch { memory, callback, .. } => callback(Err((memory, error))),
+            Self::Verify(_, callback) => callback(Err(error)),
         }
     }
 }
@@ -97,18 +97,18 @@ pub(super) struct Reader<D: Disk, M> {
     pub(super) engine: D::Engine,
     pub(super) queue: Arc<Queue<Job<M>>>,
     pub(super) target: TargetId,
-    pub(super) unreadable: Unreadable,
+    pub(super) unreadable: ReadFailures,
 }
 
 /// A fetch on its way.
-struct Started<F, M> {
-    wanted: Wanted,
+struct PendingFetch<F, M> {
+    request: FetchRange,
     unverified: bool,
     memory: M,
-    answer: FetchAnswer<M>,
+    callback: FetchCallback<M>,
     row: IndexRow,
     file: Arc<F>,
-    life: u64,
+    generation: u64,
     /// In memory: where the payload bytes asked for will lie.
     range: Range<usize>,
     /// On disk: where the second read begins, and in memory what it fills; none when one read gets all.
@@ -122,23 +122,24 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let (mut jobs, mut verifies) = (Vec::new(), VecDeque::new());
         let mut scratch = None;
         loop {
-            let most = self.jobs_at_once();
+            let limit = self.batch_size();
             if !verifies.is_empty() {
-                self.queue.take_waiting(&mut jobs, most);
-            } else if !self.queue.take(&mut jobs, most) {
+                self.queue.try_take(&mut jobs, limit);
+            } else if !self.queue.take(&mut jobs, limit) {
                 return;
             }
             let mut started = Vec::new();
             for job in jobs.drain(..) {
                 match job {
-                    Job::Fetch { wanted, unverified, memory, answer } => match self.start(wanted, &memory) {
-                        Ok(plan) => started.push(plan.with(unverified, memory, answer)),
-                        Err(error) => answer(Err((memory, error))),
+                    Job::Fetch { request, unverified, memory, callback } => match self.plan(request, &memory)
+                    {
+                        Ok(plan) => started.push(plan.into_pending(unverified, memory, callback)),
+                        Err(error) => callback(Err((memory, error))),
                     },
-                    Job::Verify(_, answer) if verifies.len() >= VERIFIES_MAX => {
-                        answer(Err(ShardError::Overloaded));
+                    Job::Verify(_, callback) if verifies.len() >= VERIFIES_MAX => {
+                        callback(Err(ShardError::Overloaded));
                     }
-                    Job::Verify(key, answer) => verifies.push_back((key, answer)),
+                    Job::Verify(key, callback) => verifies.push_back((key, callback)),
                 }
             }
             self.read(&mut started);
@@ -146,22 +147,26 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 self.finish(fetch);
             }
             // Scrub and repair ask for these: whoever fetches waits for one at most.
-            if let Some((key, answer)) = verifies.pop_front() {
+            if let Some((key, callback)) = verifies.pop_front() {
                 let scratch = scratch.get_or_insert_with(|| AlignedBuffer::zeroed(RECORD_BYTES_MAX));
-                answer(self.verify(&key, scratch));
+                callback(self.verify(&key, scratch));
             }
         }
     }
 
-    fn jobs_at_once(&self) -> usize {
-        if self.queue.is_beside_others(LATELY) { LONG_JOBS_BESIDE_SHORT } else { BATCH_JOBS_MAX }
+    fn batch_size(&self) -> usize {
+        if self.queue.is_sibling_busy(CONTENTION_WINDOW) {
+            LONG_BATCH_UNDER_CONTENTION
+        } else {
+            BATCH_JOBS_MAX
+        }
     }
 
     /// Finds the copy and plans the reads.
-    fn start(&self, wanted: Wanted, memory: &M) -> Result<Plan<D::File>, ShardError> {
-        let row = self.shared.locate(&wanted.key)?;
-        let (file, life) = self.open(row.segment)?;
-        let plan = Plan::new(wanted, row, file, life).ok_or(ShardError::Malformed)?;
+    fn plan(&self, request: FetchRange, memory: &M) -> Result<ReadPlan<D::File>, ShardError> {
+        let row = self.shared.locate(&request.key)?;
+        let (file, generation) = self.open(row.segment)?;
+        let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Malformed)?;
         if plan.memory_bytes() > memory.len() {
             return Err(ShardError::Malformed);
         }
@@ -171,12 +176,12 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
     fn open(&self, segment: u32) -> Result<(Arc<D::File>, u64), ShardError> {
         self.shared.open_segment(segment).map_err(|error| match error.kind() {
             ErrorKind::NotFound => ShardError::Damaged,
-            _ if lacks_descriptors(&error) => ShardError::Overloaded,
+            _ if is_out_of_descriptors(&error) => ShardError::Overloaded,
             _ => ShardError::Disk,
         })
     }
 
-    fn read(&mut self, started: &mut [Started<D::File, M>]) {
+    fn read(&mut self, started: &mut [PendingFetch<D::File, M>]) {
         let mut reads = Vec::with_capacity(2 * started.len());
         for fetch in started.iter_mut() {
             let offset = u64::from(fetch.row.offset);
@@ -193,49 +198,49 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         let timing = &self.shared.health.timing;
         timing.reads.run(|| self.engine.read(&mut reads));
         let mut results =
-            reads.into_iter().map(|read| timing.counted(read.result)).collect::<Vec<_>>().into_iter();
+            reads.into_iter().map(|read| timing.count_errors(read.result)).collect::<Vec<_>>().into_iter();
         for fetch in started {
             let count = if fetch.second.is_some() { 2 } else { 1 };
             fetch.result = results.by_ref().take(count).fold(Ok(()), io::Result::and);
         }
     }
 
-    fn finish(&mut self, fetch: Started<D::File, M>) {
+    fn finish(&mut self, fetch: PendingFetch<D::File, M>) {
         match self.check(&fetch) {
-            Ok(table) => (fetch.answer)(Ok(Fetched { memory: fetch.memory, range: fetch.range, table })),
+            Ok(table) => (fetch.callback)(Ok(Fetched { memory: fetch.memory, range: fetch.range, table })),
             // The copy may have moved, or gone, between the look-up and the read.
-            Err(error) if self.shared.locate(&fetch.wanted.key) == Ok(fetch.row) => {
+            Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::Disk) {
-                    tracing::warn!(target_id = %self.target, key = ?fetch.wanted.key, row = ?fetch.row, %error, "a bad copy");
-                    self.shared.index.mark_damaged(fetch.wanted.key);
+                    tracing::warn!(target_id = %self.target, key = ?fetch.request.key, row = ?fetch.row, %error, "a bad copy");
+                    self.shared.index.mark_damaged(fetch.request.key);
                 }
-                (fetch.answer)(Err((fetch.memory, error)));
+                (fetch.callback)(Err((fetch.memory, error)));
             }
-            Err(_) => match self.start(fetch.wanted, &fetch.memory) {
+            Err(_) => match self.plan(fetch.request, &fetch.memory) {
                 Ok(plan) => {
-                    let mut again = [plan.with(fetch.unverified, fetch.memory, fetch.answer)];
-                    self.read(&mut again);
-                    let [again] = again;
-                    match self.check(&again) {
+                    let mut retry = [plan.into_pending(fetch.unverified, fetch.memory, fetch.callback)];
+                    self.read(&mut retry);
+                    let [retry] = retry;
+                    match self.check(&retry) {
                         Ok(table) => {
-                            (again.answer)(Ok(Fetched { memory: again.memory, range: again.range, table }));
+                            (retry.callback)(Ok(Fetched { memory: retry.memory, range: retry.range, table }));
                         }
-                        Err(error) => (again.answer)(Err((again.memory, error))),
+                        Err(error) => (retry.callback)(Err((retry.memory, error))),
                     }
                 }
-                Err(error) => (fetch.answer)(Err((fetch.memory, error))),
+                Err(error) => (fetch.callback)(Err((fetch.memory, error))),
             },
         }
     }
 
     /// Checks what was read for a fetch.
-    fn check(&self, fetch: &Started<D::File, M>) -> Result<ShardTable, ShardError> {
-        let Started { memory, wanted, row, life, range, .. } = fetch;
+    fn check(&self, fetch: &PendingFetch<D::File, M>) -> Result<ShardTable, ShardError> {
+        let PendingFetch { memory, request, row, generation, range, .. } = fetch;
         read_result(&fetch.result)?;
-        let table = check_head(memory, wanted, row, *life, self.target)?;
-        if !fetch.unverified || self.shared.index.is_marked_damaged(&wanted.key) {
-            check_blocks(memory, wanted, range, &table)?;
-        } else if !self.shared.is_life(row.segment, *life) {
+        let table = check_header(memory, request, row, *generation, self.target)?;
+        if !fetch.unverified || self.shared.index.is_marked_damaged(&request.key) {
+            check_blocks(memory, request, range, &table)?;
+        } else if !self.shared.is_current_generation(row.segment, *generation) {
             // The segment is written anew: what was read behind the head may be other records' already.
             return Err(ShardError::Damaged);
         }
@@ -257,10 +262,10 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             return Err(ShardError::TargetOut);
         }
         let located = self.shared.locate(key);
-        let mut checked = self.read_whole(key, located, scratch);
-        for _ in 1..READS_MAX {
+        let mut checked = self.read_record(key, located, scratch);
+        for _ in 1..READ_ATTEMPTS {
             if checked == Err(ShardError::Disk) {
-                checked = self.read_whole(key, located, scratch);
+                checked = self.read_record(key, located, scratch);
             }
         }
         match checked {
@@ -271,7 +276,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             Err(error @ (ShardError::Damaged | ShardError::Disk)) if self.shared.locate(key) == located => {
                 self.shared.index.mark_damaged(*key);
                 if let (Ok(row), ShardError::Disk) = (located, error)
-                    && self.unreadable.are_too_many(&row, Instant::now())
+                    && self.unreadable.record_and_check(&row, Instant::now())
                 {
                     self.shared.health.poison("reading shards", &"too many of them cannot be read");
                 }
@@ -281,71 +286,91 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
         checked
     }
 
-    fn read_whole(
+    fn read_record(
         &mut self,
         key: &ShardKey,
         located: Result<IndexRow, ShardError>,
         scratch: &mut AlignedBuffer,
     ) -> Result<(), ShardError> {
         let row = located?;
-        let (file, life) = self.open(row.segment)?;
-        let wanted = Wanted { key: *key, offset: 0, bytes: row.payload_bytes };
-        let plan = Plan::new(wanted, row, file, life).ok_or(ShardError::Damaged)?;
+        let (file, generation) = self.open(row.segment)?;
+        let request = FetchRange { key: *key, offset: 0, bytes: row.payload_bytes };
+        let plan = ReadPlan::new(request, row, file, generation).ok_or(ShardError::Damaged)?;
         let into = scratch.get_mut(..plan.first_bytes).ok_or(ShardError::Damaged)?;
         let (timing, engine) = (&self.shared.health.timing, &mut self.engine);
         let read =
             timing.reads.run(|| crate::disk::read_one(engine, &plan.file, u64::from(row.offset), into));
-        read_result(&timing.counted(read))?;
-        let table = check_head(scratch, &plan.wanted, &plan.row, plan.life, self.target)?;
-        check_blocks(scratch, &plan.wanted, &plan.range, &table)
+        read_result(&timing.count_errors(read))?;
+        let table = check_header(scratch, &plan.request, &plan.row, plan.generation, self.target)?;
+        check_blocks(scratch, &plan.request, &plan.range, &table)
     }
 }
 
 /// Which bytes of the disk go where.
-struct Plan<F> {
-    wanted: Wanted,
+struct ReadPlan<F> {
+    request: FetchRange,
     row: IndexRow,
     file: Arc<F>,
-    life: u64,
+    generation: u64,
     range: Range<usize>,
     second: Option<(u64, Range<usize>)>,
     first_bytes: usize,
 }
 
-impl<F> Plan<F> {
+impl<F> ReadPlan<F> {
     /// `None` when the range is not one that can be verified.
-    fn new(wanted: Wanted, row: IndexRow, file: Arc<F>, life: u64) -> Option<Self> {
+    fn new(request: FetchRange, row: IndexRow, file: Arc<F>, generation: u64) -> Option<Self> {
         let (offset, bytes, payload) =
-            (wanted.offset as usize, wanted.bytes as usize, row.payload_bytes as usize);
+            (request.offset as usize, request.bytes as usize, row.payload_bytes as usize);
         let end = offset.checked_add(bytes)?;
         let whole_blocks =
             offset.is_multiple_of(CRC_BLOCK_BYTES) && (end.is_multiple_of(CRC_BLOCK_BYTES) || end == payload);
         if bytes == 0 || end > payload || !whole_blocks {
             return None;
         }
-        let start = header_bytes(payload) + offset;
-        let disk_end = (start + bytes).next_multiple_of(BLOCK_BYTES).min(record_bytes(payload));
-        let disk_start = start / BLOCK_BYTES * BLOCK_BYTES;
+        let plan = header_bytes(payload) + offset;
+        let disk_end = (plan + bytes).next_multiple_of(BLOCK_BYTES).min(record_bytes(payload));
+        let disk_start = plan / BLOCK_BYTES * BLOCK_BYTES;
         if disk_start <= BLOCK_BYTES {
-            let (range, second, first_bytes) = (start..start + bytes, None, disk_end);
-            return Some(Self { wanted, row, file, life, range, second, first_bytes });
+            let (range, second, first_bytes) = (plan..plan + bytes, None, disk_end);
+            return Some(Self { request, row, file, generation, range, second, first_bytes });
         }
-        let into = BLOCK_BYTES + start - disk_start;
+        let into = BLOCK_BYTES + plan - disk_start;
         let second = Some((
             u64::from(row.offset) + disk_start as u64,
             BLOCK_BYTES..BLOCK_BYTES + disk_end - disk_start,
         ));
-        Some(Self { wanted, row, file, life, range: into..into + bytes, second, first_bytes: BLOCK_BYTES })
+        Some(Self {
+            request,
+            row,
+            file,
+            generation,
+            range: into..into + bytes,
+            second,
+            first_bytes: BLOCK_BYTES,
+        })
     }
 
     fn memory_bytes(&self) -> usize {
         self.second.as_ref().map_or(self.first_bytes, |(_, range)| range.end)
     }
 
-    fn with<M>(self, unverified: bool, memory: M, answer: FetchAnswer<M>) -> Started<F, M> {
-        let Self { wanted, row, file, life, range, second, first_bytes } = self;
+    fn into_pending<M>(self, unverified: bool, memory: M, callback: FetchCallback<M>) -> PendingFetch<F, M> {
+        let Self { request, row, file, generation, range, second, first_bytes } = self;
         let result = Ok(());
-        Started { wanted, unverified, memory, answer, row, file, life, range, second, first_bytes, result }
+        PendingFetch {
+            request,
+            unverified,
+            memory,
+            callback,
+            row,
+            file,
+            generation,
+            range,
+            second,
+            first_bytes,
+            result,
+        }
     }
 }
 
@@ -361,22 +386,22 @@ fn read_result(result: &io::Result<()>) -> Result<(), ShardError> {
 }
 
 /// Stamp, header and table: everything must be of this very copy.
-fn check_head(
+fn check_header(
     memory: &[u8],
-    wanted: &Wanted,
+    request: &FetchRange,
     row: &IndexRow,
-    life: u64,
+    generation: u64,
     target: TargetId,
 ) -> Result<ShardTable, ShardError> {
     let damaged = ShardError::Damaged;
     let stamp = Stamp::read(memory, crc64).map_err(|_| damaged)?;
     let header = ShardHeader::read(memory, crc64).map_err(|_| damaged)?;
-    let is_meant = stamp.segment == life
+    let is_expected = stamp.segment == generation
         && stamp.sequence == row.sequence
-        && ShardKey::from(&header) == wanted.key
+        && ShardKey::from(&header) == request.key
         && header.payload_bytes == row.payload_bytes
         && header.target == target;
-    if !is_meant {
+    if !is_expected {
         return Err(damaged);
     }
     let block_sums = header.read_table(memory).map_err(|_| damaged)?;
@@ -386,12 +411,12 @@ fn check_head(
 /// The blocks that were read.
 fn check_blocks(
     memory: &[u8],
-    wanted: &Wanted,
+    request: &FetchRange,
     range: &Range<usize>,
     table: &ShardTable,
 ) -> Result<(), ShardError> {
     let bytes = memory.get(range.clone()).ok_or(ShardError::Damaged)?;
-    let first = wanted.offset as usize / CRC_BLOCK_BYTES;
-    let is_sound = verify_blocks(bytes, first, &table.block_sums).is_ok();
-    if is_sound || is_planted(Bug::DigestIgnored) { Ok(()) } else { Err(ShardError::Damaged) }
+    let first = request.offset as usize / CRC_BLOCK_BYTES;
+    let is_intact = verify_blocks(bytes, first, &table.block_sums).is_ok();
+    if is_intact || is_planted(Bug::DigestIgnored) { Ok(()) } else { Err(ShardError::Damaged) }
 }

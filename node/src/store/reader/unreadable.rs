@@ -6,18 +6,18 @@
 use crate::store::index::IndexRow;
 use std::time::{Duration, Instant};
 
-/// Different copies that may be unreadable within [`WITHIN`]; one more, and the target is taken out of service.
+/// Different copies that may be unreadable within [`WINDOW`]; one more, and the target is taken out of service.
 const COPIES_MAX: usize = 8;
-const WITHIN: Duration = Duration::from_secs(24 * 3600);
+const WINDOW: Duration = Duration::from_secs(24 * 3600);
 
 /// Where copies lay that could not be read, and when that was noticed.
 #[derive(Default)]
-pub(in crate::store) struct Unreadable(Vec<(u32, u32, Instant)>);
+pub(in crate::store) struct ReadFailures(Vec<(u32, u32, Instant)>);
 
-impl Unreadable {
+impl ReadFailures {
     /// Notes that a copy cannot be read, and says whether the disk is to be given up.
-    pub(in crate::store) fn are_too_many(&mut self, copy: &IndexRow, now: Instant) -> bool {
-        self.0.retain(|(.., noticed)| now.saturating_duration_since(*noticed) < WITHIN);
+    pub(in crate::store) fn record_and_check(&mut self, copy: &IndexRow, now: Instant) -> bool {
+        self.0.retain(|(.., noticed)| now.saturating_duration_since(*noticed) < WINDOW);
         if self.0.iter().all(|(segment, offset, _)| (*segment, *offset) != (copy.segment, copy.offset)) {
             self.0.push((copy.segment, copy.offset, now));
         }
@@ -30,13 +30,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_disk_is_given_up_for_many_bad_places_within_a_day_not_for_one_that_is_tried_often() {
-        let (began, hour) = (Instant::now(), Duration::from_secs(3600));
+    fn only_distinct_failures_within_a_day_fail_the_disk() {
+        let (started, hour) = (Instant::now(), Duration::from_secs(3600));
         let at = |offset| IndexRow { segment: 1, offset, payload_bytes: 1, sequence: 1 };
-        let mut unreadable = Unreadable::default();
-        assert!((0..100).all(|_| !unreadable.are_too_many(&at(0), began)));
-        assert!((1..8).all(|offset| !unreadable.are_too_many(&at(offset), began + hour)));
-        assert!(unreadable.are_too_many(&at(8), began + 2 * hour));
-        assert!(!unreadable.are_too_many(&at(9), began + 25 * hour), "the others are a day old");
+        let mut unreadable = ReadFailures::default();
+        assert!((0..100).all(|_| !unreadable.record_and_check(&at(0), started)));
+        assert!((1..8).all(|offset| !unreadable.record_and_check(&at(offset), started + hour)));
+        assert!(unreadable.record_and_check(&at(8), started + 2 * hour));
+        assert!(!unreadable.record_and_check(&at(9), started + 25 * hour), "the others are a day old");
     }
 }

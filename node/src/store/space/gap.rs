@@ -13,18 +13,19 @@ const ROW_BYTES: u64 = 64;
 
 impl<F> State<F> {
     /// Whether the index lacks what a life of this order holds, or would lack it again after a crash.
-    pub(in crate::store) fn lacks(&self, order: u64) -> bool {
-        [self.gap, self.checkpointed_gap].iter().flatten().any(|gap| gap.has(order))
+    pub(in crate::store) fn is_unindexed(&self, order: u64) -> bool {
+        [self.gap, self.checkpointed_gap].iter().flatten().any(|gap| gap.contains(order))
     }
 
     /// What the rows can take on the disk that the index lacks: as much as if each record were as short as any.
-    pub(in crate::store) fn lacking_rows_bytes(&self, segment_bytes: u64) -> u64 {
-        let lacking = self.segments.values().filter(|segment| self.lacks(segment.header.order)).count();
-        lacking as u64 * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64) * ROW_BYTES
+    pub(in crate::store) fn unindexed_rows_bytes(&self, segment_bytes: u64) -> u64 {
+        let unindexed =
+            self.segments.values().filter(|segment| self.is_unindexed(segment.header.order)).count();
+        unindexed as u64 * (segment_bytes / record_bytes(SHARD_BYTES_MIN) as u64) * ROW_BYTES
     }
 
     /// Begins to count anew for an index that lacks everything that was written so far.
-    pub(in crate::store) fn lack_all(&mut self) {
+    pub(in crate::store) fn mark_all_unindexed(&mut self) {
         self.gap = match &self.active {
             Some(_) => {
                 let end = self.position();
@@ -40,18 +41,19 @@ impl<F> State<F> {
         self.segments.values_mut().for_each(|segment| *segment = Segment::new(segment.header));
         self.totals = (0, 0);
         self.dead = self.segments.keys().copied().collect();
-        self.unnoted = self.segments.keys().copied().collect();
-        (self.checkpoint, self.checkpoint_waits) = (None, false);
+        self.dirty = self.segments.keys().copied().collect();
+        (self.checkpoint, self.is_checkpoint_blocked) = (None, false);
         (self.checkpointed_order, self.checkpointed_gap) = (0, None);
     }
 
     /// What the index lacks, and the segments that hold it, in the order in which they were written.
-    pub(in crate::store) fn unread(&self) -> Option<(Gap, Vec<SegmentHeader>)> {
+    pub(in crate::store) fn unindexed_segments(&self) -> Option<(Gap, Vec<SegmentHeader>)> {
         let gap = self.gap?;
         let headers = self.segments.values().map(|segment| segment.header);
-        let mut unread: Vec<SegmentHeader> = headers.filter(|header| gap.has(header.order)).collect();
-        unread.sort_unstable_by_key(|header| header.order);
-        Some((gap, unread))
+        let mut unindexed_segments: Vec<SegmentHeader> =
+            headers.filter(|header| gap.contains(header.order)).collect();
+        unindexed_segments.sort_unstable_by_key(|header| header.order);
+        Some((gap, unindexed_segments))
     }
 }
 
@@ -60,29 +62,36 @@ mod tests {
     use super::*;
     use crate::store::index::IndexRow;
     use crate::store::segment::FIRST_RECORD;
-    use crate::store::space::Head;
+    use crate::store::space::WriteHead;
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
     #[test]
-    fn a_segment_that_the_index_lacks_begins_no_other_life_however_dead_it_seems() {
+    fn unindexed_segment_is_never_recycled() {
         let mut state = State::<()>::new(BTreeMap::new(), 0);
         for number in 0..6 {
             let order = u64::from(number) + 1;
-            let (floor, target_life, segment_bytes) = (0, 0, 8 << 20);
-            state.begin(SegmentHeader { life: order, order, floor, target_life, segment_bytes, number });
+            let (floor, target_generation, segment_bytes) = (0, 0, 8 << 20);
+            state.start_generation(SegmentHeader {
+                generation: order,
+                order,
+                min_sequence: floor,
+                target_generation,
+                segment_bytes,
+                number,
+            });
         }
         let (end, limit) = (FIRST_RECORD + 4096, 8 << 20);
         // The last one was made ahead.
-        state.active = Some(Head { number: 4, file: Arc::new(()), end, zeroed: limit, limit });
+        state.active = Some(WriteHead { number: 4, file: Arc::new(()), end, zeroed: limit, limit });
         state.checkpointed_order = 5;
         assert_eq!(state.recyclable(), [0, 1, 2, 3, 5]);
         let copy = IndexRow { segment: 1, offset: FIRST_RECORD, payload_bytes: 64, sequence: 1 };
-        state.count(&copy, true);
-        state.lack_all();
+        state.account(&copy, true);
+        state.mark_all_unindexed();
         assert_eq!((state.totals, state.recyclable()), ((0, 0), vec![5]));
-        let (gap, unread) = state.unread().unwrap();
-        assert_eq!((gap, unread.len()), (Gap { from: 0, to: 5, end }, 5));
+        let (gap, unindexed_segments) = state.unindexed_segments().unwrap();
+        assert_eq!((gap, unindexed_segments.len()), (Gap { from: 0, to: 5, end }, 5));
         // What a checkpoint says counts, and not what is read.
         state.checkpointed_order = 5;
         state.checkpointed_gap = gap.after(1);

@@ -9,11 +9,11 @@ mod spare;
 mod state;
 mod victims;
 
-pub(super) use state::{Head, Segment, State};
+pub(super) use state::{Segment, State, WriteHead};
 
 use crate::config::MOVED_BYTES_PER_SECOND_DEFAULT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
-use state::Room;
+use state::Placement;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 
@@ -50,7 +50,7 @@ pub(super) enum Purpose {
 pub(super) enum Allocation<F> {
     At {
         number: u32,
-        life: u64,
+        generation: u64,
         offset: u32,
         file: Arc<F>,
     },
@@ -75,7 +75,7 @@ impl<F> Space<F> {
             dead_bytes: AtomicU64::new(0),
         };
         // Tombstones go on where they went, or the segment would never be done with and emptied.
-        space.lock().free = space.kept_from(Purpose::Tombstone);
+        space.lock().free = space.reserved_segments(Purpose::Tombstone);
         space
     }
 
@@ -91,12 +91,12 @@ impl<F> Space<F> {
     /// Takes the place for a record of so many bytes.
     pub(super) fn allocate(&self, bytes: u32, purpose: Purpose) -> Allocation<F> {
         let mut state = self.lock();
-        match state.room(bytes, purpose, self.kept_from(purpose)) {
-            Room::Here => {}
-            Room::Next => return Allocation::NextSegment,
-            Room::Full => return Allocation::Full,
-            later @ (Room::Later | Room::Spare) => {
-                state.wants_spare |= matches!(later, Room::Spare);
+        match state.placement(bytes, purpose, self.reserved_segments(purpose)) {
+            Placement::Here => {}
+            Placement::Next => return Allocation::NextSegment,
+            Placement::Full => return Allocation::Full,
+            later @ (Placement::Later | Placement::Spare) => {
+                state.needs_spare |= matches!(later, Placement::Spare);
                 self.work.notify_one();
                 return Allocation::NotYet;
             }
@@ -109,18 +109,18 @@ impl<F> Space<F> {
         if runs_low {
             self.work.notify_one();
         }
-        let life = segments.get(&number).map_or(0, |segment| segment.header.life);
-        Allocation::At { number, life, offset, file }
+        let generation = segments.get(&number).map_or(0, |segment| segment.header.generation);
+        Allocation::At { number, generation, offset, file }
     }
 
     /// Waits until [`Space::allocate`] has something new to say.
     pub(super) fn wait(&self, bytes: u32, purpose: Purpose) {
         let mut state = self.lock();
         while !state.stopping {
-            match state.room(bytes, purpose, self.kept_from(purpose)) {
-                Room::Later => {}
-                Room::Spare => state.wants_spare = true,
-                Room::Here | Room::Next | Room::Full => return,
+            match state.placement(bytes, purpose, self.reserved_segments(purpose)) {
+                Placement::Later => {}
+                Placement::Spare => state.needs_spare = true,
+                Placement::Here | Placement::Next | Placement::Full => return,
             }
             self.work.notify_one();
             self.ready.wait(&mut state);
@@ -128,7 +128,7 @@ impl<F> Space<F> {
     }
 
     /// Makes the next segment the one that is appended to.
-    pub(super) fn turn(&self) {
+    pub(super) fn roll_segment(&self) {
         let mut state = self.lock();
         if let Some(next) = state.next.take() {
             state.active = Some(next);

@@ -2,53 +2,54 @@
 
 use super::Purpose;
 use crate::disk::BLOCK_BYTES;
-use crate::store::index::{Frozen, Gap, IndexRow, Live, Notes, Position, SegmentSummary};
+use crate::store::index::{CheckpointMeta, FrozenRows, Gap, IndexRow, LiveStats, Position, SegmentSummary};
 use crate::store::segment::{FIRST_RECORD, SegmentHeader};
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque};
 use std::sync::Arc;
 use tenfour_types::record::{RECORD_BYTES_MAX, record_bytes};
 
 /// Bytes that are moved with one flush at most, unless a single record is longer.
-pub(super) const MOVED_AT_ONCE_MAX: u32 = 2 << 20;
+pub(super) const MOVE_BATCH_BYTES_MAX: u32 = 2 << 20;
 /// Space zeroed ahead of the last record, bytes: about as much as the target holds, within these.
-const AHEAD_BYTES_MIN: u32 = 4 << 20;
-const AHEAD_BYTES_MAX: u32 = 32 << 20;
+const ZERO_AHEAD_BYTES_MIN: u32 = 4 << 20;
+const ZERO_AHEAD_BYTES_MAX: u32 = 32 << 20;
 // What is placed at once would wait for ever for more than the half that is zeroed first.
-const _: () =
-    assert!(AHEAD_BYTES_MIN / 2 >= MOVED_AT_ONCE_MAX && MOVED_AT_ONCE_MAX as usize >= RECORD_BYTES_MAX);
+const _: () = assert!(
+    ZERO_AHEAD_BYTES_MIN / 2 >= MOVE_BATCH_BYTES_MAX && MOVE_BATCH_BYTES_MAX as usize >= RECORD_BYTES_MAX
+);
 /// Open segment files kept; the least recently opened goes first.
 const OPEN_FILES_MAX: usize = 64;
 
 pub(in crate::store) struct State<F> {
     pub(in crate::store) segments: BTreeMap<u32, Segment>,
     /// The lives of the segments.
-    pub(in crate::store) lives: HashSet<u64>,
+    pub(in crate::store) generations: HashSet<u64>,
     /// Segments in which nothing lives.
     pub(super) dead: BTreeSet<u32>,
     /// Records and bytes that live in all of them.
     pub(super) totals: (u64, u64),
-    pub(in crate::store) active: Option<Head<F>>,
-    pub(in crate::store) next: Option<Head<F>>,
+    pub(in crate::store) active: Option<WriteHead<F>>,
+    pub(in crate::store) next: Option<WriteHead<F>>,
     /// There is no segment for shards.
     pub(in crate::store) full: bool,
     /// Nor one to move records into, or for tombstones.
-    pub(in crate::store) quite_full: bool,
+    pub(in crate::store) completely_full: bool,
     /// Segments that could begin a life when one did last, or more that were found since.
     pub(in crate::store) free: u64,
     /// Segment files that the disk has room for, as it was looked at last.
     pub(in crate::store) files_left: u64,
     /// What the index took on the disk when it had all rows: one that is rebuilt needs as much again. `None`: it has lacked some since the start.
-    pub(in crate::store) whole_index_bytes: Option<u64>,
+    pub(in crate::store) full_index_bytes: Option<u64>,
     /// There is no room for tombstones, or to move records into, but in the segment that is kept for that.
-    pub(in crate::store) wants_spare: bool,
+    pub(in crate::store) needs_spare: bool,
     pub(in crate::store) stopping: bool,
     /// Records are being appended. From the beginning on: what recovery found torn is erased first.
     pub(in crate::store) is_appending: bool,
     /// The index is rebuilt from what lies here: nothing is appended.
     pub(in crate::store) is_rebuilding: bool,
-    pub(in crate::store) checkpoint: Option<Frozen>,
+    pub(in crate::store) checkpoint: Option<FrozenRows>,
     /// The checkpoint waits for room on the disk.
-    pub(in crate::store) checkpoint_waits: bool,
+    pub(in crate::store) is_checkpoint_blocked: bool,
     /// The order of the last checkpoint's segment: everything in segments below it is in the index for good, but for the gap.
     pub(in crate::store) checkpointed_order: u64,
     /// What the index lacks.
@@ -59,9 +60,9 @@ pub(in crate::store) struct State<F> {
     /// The order of the next life, also while its segment is being made ready.
     pub(in crate::store) next_order: u64,
     /// Segments of which the index does not have all that is known here.
-    pub(in crate::store) unnoted: BTreeSet<u32>,
+    pub(in crate::store) dirty: BTreeSet<u32>,
     /// Checkpoints say what the segments' headers say.
-    pub(in crate::store) notes_headers: bool,
+    pub(in crate::store) checkpoints_headers: bool,
     pub(super) files: HashMap<u32, Arc<F>>,
     pub(super) opened: VecDeque<u32>,
 }
@@ -70,21 +71,21 @@ pub(in crate::store) struct State<F> {
 #[derive(Clone, Debug)]
 pub(in crate::store) struct Segment {
     pub(in crate::store) header: SegmentHeader,
-    pub(in crate::store) live: Live,
+    pub(in crate::store) live: LiveStats,
     /// Lives of segments that tombstones in this one refer to.
-    pub(in crate::store) buries_in: HashSet<u64>,
+    pub(in crate::store) tombstoned_generations: HashSet<u64>,
 }
 
 impl Segment {
     /// With nothing in it.
     pub(in crate::store) fn new(header: SegmentHeader) -> Self {
-        let live = Live { order: header.order, ..Live::default() };
-        Self { header, live, buries_in: HashSet::new() }
+        let live = LiveStats { order: header.order, ..LiveStats::default() };
+        Self { header, live, tombstoned_generations: HashSet::new() }
     }
 }
 
 /// The segment that is appended to, or the one that will be.
-pub(in crate::store) struct Head<F> {
+pub(in crate::store) struct WriteHead<F> {
     pub(in crate::store) number: u32,
     pub(in crate::store) file: Arc<F>,
     /// Where the next record begins.
@@ -95,21 +96,21 @@ pub(in crate::store) struct Head<F> {
     pub(in crate::store) limit: u32,
 }
 
-impl<F> Head<F> {
+impl<F> WriteHead<F> {
     /// Kept for tombstones while there is no next segment.
     pub(super) fn reserve(&self) -> u32 {
         self.limit / 16 / BLOCK_BYTES as u32 * BLOCK_BYTES as u32
     }
 
     /// Whether the next segment is to be made, once so many bytes are placed: before what stops at the reserve waits for it.
-    pub(in crate::store) fn runs_out(&self, bytes: u32) -> bool {
+    pub(in crate::store) fn needs_next_segment(&self, bytes: u32) -> bool {
         let left = self.limit.saturating_sub(self.end.saturating_add(bytes));
-        left < AHEAD_BYTES_MAX.max(self.reserve() + MOVED_AT_ONCE_MAX)
+        left < ZERO_AHEAD_BYTES_MAX.max(self.reserve() + MOVE_BATCH_BYTES_MAX)
     }
 }
 
 /// Where there is room for a record.
-pub(super) enum Room {
+pub(super) enum Placement {
     Here,
     Next,
     Later,
@@ -123,10 +124,10 @@ impl<F> State<F> {
         let next_order = segments.values().map(|segment| segment.header.order + 1).max().unwrap_or(1);
         let is_dead = |(_, segment): &(&u32, &Segment)| segment.live.records == 0;
         Self {
-            lives: segments.values().map(|segment| segment.header.life).collect(),
+            generations: segments.values().map(|segment| segment.header.generation).collect(),
             dead: segments.iter().filter(is_dead).map(|(number, _)| *number).collect(),
-            unnoted: segments.keys().copied().collect(),
-            notes_headers: false,
+            dirty: segments.keys().copied().collect(),
+            checkpoints_headers: false,
             totals: segments
                 .values()
                 .fold((0, 0), |all, segment| (all.0 + segment.live.records, all.1 + segment.live.bytes)),
@@ -134,16 +135,16 @@ impl<F> State<F> {
             active: None,
             next: None,
             full: false,
-            quite_full: false,
+            completely_full: false,
             free: 0,
             files_left: u64::MAX,
-            whole_index_bytes: None,
-            wants_spare: false,
+            full_index_bytes: None,
+            needs_spare: false,
             stopping: false,
             is_appending: true,
             is_rebuilding: false,
             checkpoint: None,
-            checkpoint_waits: false,
+            is_checkpoint_blocked: false,
             checkpointed_order: 0,
             gap: None,
             checkpointed_gap: None,
@@ -154,38 +155,38 @@ impl<F> State<F> {
         }
     }
 
-    pub(super) fn room(&self, bytes: u32, purpose: Purpose, kept: u64) -> Room {
-        let fits = |head: &Head<F>, reserve: u32| {
+    pub(super) fn placement(&self, bytes: u32, purpose: Purpose, reserved: u64) -> Placement {
+        let fits = |head: &WriteHead<F>, reserve: u32| {
             head.end.saturating_add(bytes) <= head.limit.saturating_sub(reserve)
         };
-        let room_in = |head: &Head<F>| {
-            if head.end.saturating_add(bytes) <= head.zeroed { Room::Here } else { Room::Later }
+        let placement_in = |head: &WriteHead<F>| {
+            if head.end.saturating_add(bytes) <= head.zeroed { Placement::Here } else { Placement::Later }
         };
         let is_tombstone = matches!(purpose, Purpose::Tombstone | Purpose::MovedTombstone);
         // The next segment is as good as free.
-        let is_barred = self.free + u64::from(self.next.is_some()) < kept;
+        let is_barred = self.free + u64::from(self.next.is_some()) < reserved;
         match (&self.active, &self.next) {
-            (Some(_), _) if is_barred => Room::Full,
-            (Some(head), Some(_)) if fits(head, 0) => room_in(head),
-            (_, Some(_)) if purpose == Purpose::Shard && self.free < kept => Room::Full,
+            (Some(_), _) if is_barred => Placement::Full,
+            (Some(head), Some(_)) if fits(head, 0) => placement_in(head),
+            (_, Some(_)) if purpose == Purpose::Shard && self.free < reserved => Placement::Full,
             // Also for a tombstone that may not go there: only a segment that is done with can be emptied.
-            (_, Some(_)) => Room::Next,
-            (Some(head), None) if is_tombstone && fits(head, 0) => room_in(head),
-            (Some(head), None) if fits(head, head.reserve()) => room_in(head),
-            (_, None) if purpose != Purpose::Shard && !self.quite_full => Room::Spare,
-            (_, None) if self.full => Room::Full,
-            (_, None) => Room::Later,
+            (_, Some(_)) => Placement::Next,
+            (Some(head), None) if is_tombstone && fits(head, 0) => placement_in(head),
+            (Some(head), None) if fits(head, head.reserve()) => placement_in(head),
+            (_, None) if purpose != Purpose::Shard && !self.completely_full => Placement::Spare,
+            (_, None) if self.full => Placement::Full,
+            (_, None) => Placement::Later,
         }
     }
 
     /// How much is to be zeroed ahead, bytes. A new target that zeroed as much as a busy one would keep its first writer waiting, and those of
     /// other targets on the same disk.
-    pub(in crate::store) fn ahead(&self) -> u32 {
-        let Some(head) = &self.active else { return AHEAD_BYTES_MIN };
+    pub(in crate::store) fn zero_ahead_bytes(&self) -> u32 {
+        let Some(head) = &self.active else { return ZERO_AHEAD_BYTES_MIN };
         let filled = self.segments.len().saturating_sub(1 + usize::from(self.next.is_some()));
         let held =
             head.end.saturating_add(head.limit.saturating_mul(u32::try_from(filled).unwrap_or(u32::MAX)));
-        held.clamp(AHEAD_BYTES_MIN, AHEAD_BYTES_MAX).next_power_of_two()
+        held.clamp(ZERO_AHEAD_BYTES_MIN, ZERO_AHEAD_BYTES_MAX).next_power_of_two()
     }
 
     /// Whether maintenance has something to do once so many bytes are placed.
@@ -193,8 +194,9 @@ impl<F> State<F> {
         let (no_next, full) = (self.next.is_none(), self.full);
         self.active.as_ref().is_none_or(|head| {
             let end = head.end.saturating_add(bytes);
-            let zeroes = head.zeroed.saturating_sub(end) < self.ahead() && head.zeroed < head.limit;
-            zeroes || (no_next && !full && head.runs_out(bytes))
+            let zeroes =
+                head.zeroed.saturating_sub(end) < self.zero_ahead_bytes() && head.zeroed < head.limit;
+            zeroes || (no_next && !full && head.needs_next_segment(bytes))
         })
     }
 
@@ -203,30 +205,31 @@ impl<F> State<F> {
         let current = self.position().order;
         let waits = |segment: &Segment| {
             let order = segment.header.order;
-            (self.checkpointed_order..current).contains(&order) && !self.lacks(order)
+            (self.checkpointed_order..current).contains(&order) && !self.is_unindexed(order)
         };
-        !self.checkpoint_waits && self.dead.iter().filter_map(|number| self.segments.get(number)).any(waits)
+        !self.is_checkpoint_blocked
+            && self.dead.iter().filter_map(|number| self.segments.get(number)).any(waits)
     }
 
     /// Begins a life of a segment, and ends the one that it had before; whether it had one.
-    pub(in crate::store) fn begin(&mut self, header: SegmentHeader) -> bool {
+    pub(in crate::store) fn start_generation(&mut self, header: SegmentHeader) -> bool {
         let before = self.segments.insert(header.number, Segment::new(header));
         if let Some(before) = &before {
-            self.lives.remove(&before.header.life);
+            self.generations.remove(&before.header.generation);
             self.totals = (self.totals.0 - before.live.records, self.totals.1 - before.live.bytes);
         }
-        self.lives.insert(header.life);
+        self.generations.insert(header.generation);
         self.dead.insert(header.number);
-        self.unnoted.insert(header.number);
+        self.dirty.insert(header.number);
         self.next_order = self.next_order.max(header.order + 1);
         before.is_some()
     }
 
     /// From now on checkpoints say what the segments' headers say.
-    pub(in crate::store) fn note_headers(&mut self) {
-        if !self.notes_headers {
-            self.notes_headers = true;
-            self.unnoted = self.segments.keys().copied().collect();
+    pub(in crate::store) fn enable_header_checkpoints(&mut self) {
+        if !self.checkpoints_headers {
+            self.checkpoints_headers = true;
+            self.dirty = self.segments.keys().copied().collect();
         }
     }
 
@@ -236,24 +239,28 @@ impl<F> State<F> {
     }
 
     /// Notes that tombstones in a segment refer to these lives.
-    pub(in crate::store) fn add_burials(&mut self, number: u32, lives: impl Iterator<Item = u64>) {
+    pub(in crate::store) fn add_tombstone_refs(
+        &mut self,
+        number: u32,
+        generations: impl Iterator<Item = u64>,
+    ) {
         if let Some(segment) = self.segments.get_mut(&number) {
-            segment.buries_in.extend(lives);
-            self.unnoted.insert(number);
+            segment.tombstoned_generations.extend(generations);
+            self.dirty.insert(number);
         }
     }
 
     /// What this life of a segment buried is buried by others now.
-    pub(in crate::store) fn forget_burials(&mut self, header: &SegmentHeader) {
+    pub(in crate::store) fn clear_tombstone_refs(&mut self, header: &SegmentHeader) {
         let segment = self.segments.get_mut(&header.number);
-        if let Some(segment) = segment.filter(|segment| segment.header.life == header.life) {
-            segment.buries_in.clear();
-            self.unnoted.insert(header.number);
+        if let Some(segment) = segment.filter(|segment| segment.header.generation == header.generation) {
+            segment.tombstoned_generations.clear();
+            self.dirty.insert(header.number);
         }
     }
 
     /// Keeps an open file.
-    pub(in crate::store) fn keep_file(&mut self, number: u32, file: Arc<F>) {
+    pub(in crate::store) fn cache_file(&mut self, number: u32, file: Arc<F>) {
         if self.files.insert(number, file).is_none() {
             self.opened.push_back(number);
         }
@@ -265,13 +272,13 @@ impl<F> State<F> {
     }
 
     /// Counts a copy in, or out. One of an earlier life of its segment, which an old index may still list, is in no count.
-    pub(in crate::store) fn count(&mut self, copy: &IndexRow, comes: bool) {
+    pub(in crate::store) fn account(&mut self, copy: &IndexRow, is_added: bool) {
         let record_bytes = record_bytes(copy.payload_bytes as usize) as u64;
         let segment = self.segments.get_mut(&copy.segment);
-        if let Some(segment) = segment.filter(|segment| copy.sequence >= segment.header.floor) {
-            self.unnoted.insert(copy.segment);
+        if let Some(segment) = segment.filter(|segment| copy.sequence >= segment.header.min_sequence) {
+            self.dirty.insert(copy.segment);
             let live = &mut segment.live;
-            if comes {
+            if is_added {
                 live.records += 1;
                 live.bytes += record_bytes;
                 self.totals = (self.totals.0 + 1, self.totals.1 + record_bytes);
@@ -283,30 +290,34 @@ impl<F> State<F> {
                 self.totals = (self.totals.0 - records, self.totals.1 - bytes);
                 if live.records == 0 {
                     self.dead.insert(copy.segment);
-                    self.look_again();
+                    self.clear_full();
                 }
             }
         }
     }
 
     /// There may be a free segment now.
-    pub(in crate::store) fn look_again(&mut self) {
-        (self.full, self.quite_full) = (false, false);
+    pub(in crate::store) fn clear_full(&mut self) {
+        (self.full, self.completely_full) = (false, false);
     }
 
     /// What the next checkpoint says of the segments: of those that have changed since the last one. Lives that have ended need not be
     /// remembered.
-    pub(in crate::store) fn note(&mut self) -> Notes {
-        let unnoted = std::mem::take(&mut self.unnoted);
-        let note = |segment: &Segment| SegmentSummary {
+    pub(in crate::store) fn checkpoint_meta(&mut self) -> CheckpointMeta {
+        let dirty = std::mem::take(&mut self.dirty);
+        let summary = |segment: &Segment| SegmentSummary {
             segment: segment.header.number,
             live: segment.live,
-            header: self.notes_headers.then_some(segment.header),
-            buries_in: segment.buries_in.intersection(&self.lives).copied().collect(),
+            header: self.checkpoints_headers.then_some(segment.header),
+            tombstoned_generations: segment
+                .tombstoned_generations
+                .intersection(&self.generations)
+                .copied()
+                .collect(),
         };
-        Notes {
-            segments: unnoted.iter().filter_map(|number| self.segments.get(number)).map(note).collect(),
-            lives_below: self.notes_headers.then_some(self.next_order),
+        CheckpointMeta {
+            segments: dirty.iter().filter_map(|number| self.segments.get(number)).map(summary).collect(),
+            generations_below: self.checkpoints_headers.then_some(self.next_order),
             gap: self.gap,
         }
     }
@@ -335,12 +346,11 @@ impl<F> State<F> {
         let current = self.position().order;
         let is_free = |segment: &Segment| {
             !self.is_head(segment.header.number)
-                && !self.lacks(segment.header.order)
+                && !self.is_unindexed(segment.header.order)
                 && (segment.header.order < self.checkpointed_order || segment.header.order > current)
-                && segment
-                    .buries_in
-                    .iter()
-                    .all(|life| *life == segment.header.life || !self.lives.contains(life))
+                && segment.tombstoned_generations.iter().all(|generation| {
+                    *generation == segment.header.generation || !self.generations.contains(generation)
+                })
         };
         self.dead.iter().copied().filter(|number| self.segments.get(number).is_some_and(is_free)).collect()
     }
@@ -351,75 +361,80 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_lives_on_the_target_is_the_sum_of_its_segments() {
+    fn totals_equal_sum_of_segments() {
         let mut state = State::<()>::new(BTreeMap::new(), 0);
-        let header = |number, life| SegmentHeader {
-            life,
-            order: life,
-            floor: 0,
-            target_life: 0,
+        let header = |number, generation| SegmentHeader {
+            generation,
+            order: generation,
+            min_sequence: 0,
+            target_generation: 0,
             segment_bytes: 8 << 20,
             number,
         };
         let copy =
             |segment, payload_bytes| IndexRow { segment, offset: FIRST_RECORD, payload_bytes, sequence: 1 };
-        state.begin(header(1, 1));
-        state.begin(header(2, 2));
+        state.start_generation(header(1, 1));
+        state.start_generation(header(2, 2));
         let copies = [copy(1, 5_000), copy(2, 70_000), copy(2, 1)];
-        copies.iter().for_each(|copy| state.count(copy, true));
-        state.count(&copies[1], false);
+        copies.iter().for_each(|copy| state.account(copy, true));
+        state.account(&copies[1], false);
         let bytes = [5_000, 1].map(|bytes| record_bytes(bytes) as u64).iter().sum();
         assert_eq!(
             (state.totals, State::<()>::new(state.segments.clone(), 0).totals),
             ((2, bytes), (2, bytes))
         );
-        state.begin(header(2, 3));
+        state.start_generation(header(2, 3));
         assert_eq!(state.totals, (1, record_bytes(5_000) as u64), "what was in an earlier life is gone");
     }
 
     #[test]
-    fn a_checkpoint_notes_the_segments_that_have_changed_since_the_last_one() {
+    fn checkpoint_includes_only_changed_segments() {
         let header = |number, order| SegmentHeader {
-            life: 100 + order,
+            generation: 100 + order,
             order,
-            floor: 0,
-            target_life: 0,
+            min_sequence: 0,
+            target_generation: 0,
             segment_bytes: 8 << 20,
             number,
         };
         let mut state = State::<()>::new(BTreeMap::new(), 0);
         for number in 0..1000 {
-            state.begin(header(number, u64::from(number) + 1));
+            state.start_generation(header(number, u64::from(number) + 1));
         }
-        let noted = |state: &mut State<()>| -> Vec<u32> {
-            state.note().segments.iter().map(|noted| noted.segment).collect()
+        let summarised = |state: &mut State<()>| -> Vec<u32> {
+            state.checkpoint_meta().segments.iter().map(|summarised| summarised.segment).collect()
         };
-        assert_eq!((noted(&mut state).len(), noted(&mut state)), (1000, vec![]));
+        assert_eq!((summarised(&mut state).len(), summarised(&mut state)), (1000, vec![]));
         let copy = IndexRow { segment: 5, offset: FIRST_RECORD, payload_bytes: 64, sequence: 1 };
-        state.count(&copy, true);
-        state.add_burials(7, [105].into_iter());
-        state.begin(header(9, 1001));
-        assert_eq!(noted(&mut state), [5, 7, 9]);
-        state.count(&copy, false);
-        state.forget_burials(&header(7, 8));
-        assert_eq!(noted(&mut state), [5, 7]);
-        state.note_headers();
-        let Notes { segments, lives_below, .. } = state.note();
+        state.account(&copy, true);
+        state.add_tombstone_refs(7, [105].into_iter());
+        state.start_generation(header(9, 1001));
+        assert_eq!(summarised(&mut state), [5, 7, 9]);
+        state.account(&copy, false);
+        state.clear_tombstone_refs(&header(7, 8));
+        assert_eq!(summarised(&mut state), [5, 7]);
+        state.enable_header_checkpoints();
+        let CheckpointMeta { segments, generations_below: lives_below, .. } = state.checkpoint_meta();
         assert_eq!((segments.len(), lives_below), (1000, Some(1002)), "their headers are new to the index");
-        assert!(segments.iter().all(|noted| noted.header == Some(state.segments[&noted.segment].header)));
+        assert!(
+            segments
+                .iter()
+                .all(|summarised| summarised.header == Some(state.segments[&summarised.segment].header))
+        );
     }
 
     #[test]
-    fn who_waits_for_the_next_segment_has_it_made_however_long_a_segment_is() {
+    fn waiter_triggers_next_segment_at_any_segment_size() {
         for limit in [1 << 20, 64 << 20, 512 << 20, 1 << 30] {
             let mut state = State::<()>::new(BTreeMap::new(), 0);
             for end in (FIRST_RECORD..limit).step_by(64 << 10) {
-                let head = Head { number: 0, file: Arc::new(()), end, zeroed: limit, limit };
-                let runs_out = head.runs_out(0);
+                let head = WriteHead { number: 0, file: Arc::new(()), end, zeroed: limit, limit };
+                let needs_next_segment = head.needs_next_segment(0);
                 state.active = Some(head);
                 for purpose in [Purpose::Shard, Purpose::Move, Purpose::Tombstone] {
-                    let is_placed = matches!(state.room(MOVED_AT_ONCE_MAX, purpose, 0), Room::Here);
-                    assert!(is_placed || runs_out, "{purpose:?} at {end} of {limit}");
+                    let is_placed =
+                        matches!(state.placement(MOVE_BATCH_BYTES_MAX, purpose, 0), Placement::Here);
+                    assert!(is_placed || needs_next_segment, "{purpose:?} at {end} of {limit}");
                 }
             }
         }

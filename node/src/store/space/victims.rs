@@ -3,10 +3,10 @@
 //! Invariant: when what lives in them has been appended again, fewer segments are in use than before, also when each new one ends with
 //! room that is too small for the next record. So making space ends by itself, however large the records are beside a segment.
 
-use super::state::MOVED_AT_ONCE_MAX;
+use super::state::MOVE_BATCH_BYTES_MAX;
 use super::{Segment, Space, State};
 use crate::disk::BLOCK_BYTES;
-use crate::store::index::Live;
+use crate::store::index::LiveStats;
 use crate::store::record::TOMBSTONES_MAX;
 use crate::store::segment::{FIRST_RECORD, SegmentHeader};
 use std::sync::atomic::Ordering;
@@ -19,24 +19,24 @@ const TOMBSTONE_RECORDS_MAX: usize = 16;
 
 impl<F> Space<F> {
     /// Bytes that are moved with one flush, unless a single record is longer: little beside a segment, since they go into one.
-    pub(in crate::store) fn moved_at_once(&self) -> u32 {
-        ((self.segment_bytes - FIRST_RECORD) / 32).min(MOVED_AT_ONCE_MAX)
+    pub(in crate::store) fn move_batch_bytes(&self) -> u32 {
+        ((self.segment_bytes - FIRST_RECORD) / 32).min(MOVE_BATCH_BYTES_MAX)
     }
 
     /// Copies that are buried with one flush: their tombstones are little beside the reserve for them.
-    pub(in crate::store) fn buried_at_once(&self) -> usize {
-        (self.moved_at_once() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX) * TOMBSTONES_MAX
+    pub(in crate::store) fn tombstone_batch_size(&self) -> usize {
+        (self.move_batch_bytes() as usize / BLOCK_BYTES).clamp(1, TOMBSTONE_RECORDS_MAX) * TOMBSTONES_MAX
     }
 
     /// Notes how much is dead, for who asks without the lock.
-    pub(in crate::store) fn note_dead(&self, state: &State<F>) {
+    pub(in crate::store) fn publish_dead_bytes(&self, state: &State<F>) {
         self.dead_bytes.store(state.dead_bytes(self), Ordering::Relaxed);
     }
 }
 
 impl<F> State<F> {
     /// Whether the target is about to be full.
-    pub(in crate::store) fn is_pressed(&self, space: &Space<F>) -> bool {
+    pub(in crate::store) fn is_nearly_full(&self, space: &Space<F>) -> bool {
         self.free_segments(space) <= space.spare_segments() + space.segments_max() / 16
     }
 
@@ -45,19 +45,19 @@ impl<F> State<F> {
     pub(in crate::store) fn victims(
         &self,
         space: &Space<F>,
-        is_worth_it: impl Fn(u64, u64) -> bool,
+        is_eligible: impl Fn(u64, u64) -> bool,
     ) -> Vec<SegmentHeader> {
         let usable = u64::from(space.segment_bytes - FIRST_RECORD);
-        let most = if self.is_pressed(space) { usable / 16 * 15 } else { usable / 2 };
+        let live_bytes_max = if self.is_nearly_full(space) { usable / 16 * 15 } else { usable / 2 };
         let is_candidate = |segment: &&Segment| {
-            let Segment { header, live, buries_in } = segment;
-            live.bytes <= most
+            let Segment { header, live, tombstoned_generations: buries_in } = segment;
+            live.bytes <= live_bytes_max
                 && (live.records > 0 || !buries_in.is_empty())
-                && is_worth_it(header.life, live.records)
+                && is_eligible(header.generation, live.records)
         };
-        let mut candidates: Vec<&Segment> = self.done_with().filter(is_candidate).collect();
+        let mut candidates: Vec<&Segment> = self.sealed_segments().filter(is_candidate).collect();
         candidates.sort_unstable_by_key(|segment| segment.live.bytes);
-        let (mut kept, mut longest, mut worth) = (0, u64::from(space.moved_at_once()), 0);
+        let (mut kept, mut longest, mut worth) = (0, u64::from(space.move_batch_bytes()), 0);
         for (before, segment) in (0..).zip(candidates.iter().take(VICTIMS_MAX)) {
             kept += segment.live.bytes;
             longest = longest.max(longest_record(segment.live));
@@ -71,11 +71,11 @@ impl<F> State<F> {
     /// Bytes of segments that are done with which neither live nor can be used again.
     fn dead_bytes(&self, space: &Space<F>) -> u64 {
         let usable = u64::from(space.segment_bytes - FIRST_RECORD);
-        self.done_with().map(|segment| usable.saturating_sub(segment.live.bytes)).sum()
+        self.sealed_segments().map(|segment| usable.saturating_sub(segment.live.bytes)).sum()
     }
 
     /// The segments that are full, and cannot begin another life yet.
-    fn done_with(&self) -> impl Iterator<Item = &Segment> {
+    fn sealed_segments(&self) -> impl Iterator<Item = &Segment> {
         let (current, free) = (self.position().order, self.recyclable());
         self.segments.values().filter(move |Segment { header, .. }| {
             !self.is_head(header.number)
@@ -86,7 +86,7 @@ impl<F> State<F> {
 }
 
 /// What the longest record of a segment takes at most: the others take a block each.
-fn longest_record(live: Live) -> u64 {
+fn longest_record(live: LiveStats) -> u64 {
     let others = live.records.saturating_sub(1) * BLOCK_BYTES as u64;
     live.bytes.saturating_sub(others).min(RECORD_BYTES_MAX as u64)
 }
@@ -97,7 +97,7 @@ mod tests {
     use crate::store::open::{Recovered, recover};
     use crate::store::progress::Progress;
     use crate::store::shared::{Health, Shared};
-    use crate::store::view::View;
+    use crate::store::view::TargetView;
     use crate::store::{Superblock, superblock};
     use std::sync::Arc;
     use std::sync::mpsc::channel;
@@ -105,20 +105,27 @@ mod tests {
     use tenfour_types::{ClusterId, NodeId, TargetId};
 
     #[test]
-    fn who_asks_how_much_is_dead_waits_for_nobody_who_works_with_the_segments() {
-        let folder = tempfile::tempdir().unwrap();
-        let (disk, target) = (FaultyDisk::new(folder.path()), TargetId(1));
+    fn dead_bytes_does_not_take_the_lock() {
+        let dir = tempfile::tempdir().unwrap();
+        let (disk, target) = (FaultyDisk::new(dir.path()), TargetId(1));
         let (cluster, node) = (ClusterId([1; 16]), NodeId(1));
-        let superblock = Superblock { cluster, target, node, life: 1, segment_bytes: 1 << 20 };
+        let superblock = Superblock { cluster, target, node, generation: 1, segment_bytes: 1 << 20 };
         let held = superblock::create(&disk, superblock).unwrap();
         let Recovered { index, space, .. } =
             recover(&disk, &superblock, 4 << 20, &Progress::default(), usize::MAX).unwrap();
-        let health = Arc::new(Health::new(target, disk.folder(), Arc::new(|_| {})));
-        let shared = Arc::new(Shared { disk, held, index, space, health, rebuilding: Progress::default() });
-        let (answer, answered) = channel();
-        let asked = Arc::clone(&shared);
+        let health = Arc::new(Health::new(target, disk.dir(), Arc::new(|_| {})));
+        let shared = Arc::new(Shared {
+            disk,
+            superblock_file: held,
+            index,
+            space,
+            health,
+            rebuild_progress: Progress::default(),
+        });
+        let (response, responded) = channel();
+        let shared_clone = Arc::clone(&shared);
         let _works = shared.space.lock();
-        std::thread::spawn(move || answer.send(asked.dead_bytes()));
-        assert_eq!(answered.recv_timeout(Duration::from_secs(60)), Ok(0));
+        std::thread::spawn(move || response.send(shared_clone.dead_bytes()));
+        assert_eq!(responded.recv_timeout(Duration::from_secs(60)), Ok(0));
     }
 }

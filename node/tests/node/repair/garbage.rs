@@ -2,8 +2,8 @@
 //! deleted on the word of a metadata service that may not know.
 
 use super::*;
-use tenfour_metadata_client::api::cluster::{CollectProgress, Founding};
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::cluster::{GcProgress, StateMark};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 use tenfour_node::Collector;
 use tenfour_types::StripeId;
 
@@ -28,12 +28,12 @@ impl Cluster {
     }
 
     /// The copies that the stripe table names.
-    async fn named(&self) -> Copies {
+    async fn referenced(&self) -> Copies {
         let map = self.metadata.refresh_map().await.unwrap();
         let of = |row: StripeRow| {
             let map = Arc::clone(&map);
             ShardIndex::all().map(move |index| {
-                let target = row.override_of(index).or(map.home(&row, index)).unwrap();
+                let target = row.override_for(index).or(map.home(&row, index)).unwrap();
                 (target, ShardKey { stripe: row.id, index, digest: row.digests[index.get()] })
             })
         };
@@ -41,30 +41,30 @@ impl Cluster {
     }
 
     /// Waits until metadata has let go of all stripes but so many.
-    async fn let_go(&self, stripes: usize) {
-        let began = Instant::now();
+    async fn wait_for_release(&self, stripes: usize) {
+        let started = Instant::now();
         while self.rows().await.len() > stripes {
-            assert!(began.elapsed() < HEALED_WITHIN);
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 
     /// Waits until the disks hold what is named, and nothing else.
-    async fn tidy(&self) {
-        let began = Instant::now();
+    async fn wait_until_collected(&self) {
+        let started = Instant::now();
         loop {
             let before = self.metadata.refresh_map().await.unwrap();
-            let (found, named) = (self.copies(), self.named().await);
-            if found == named {
+            let (found, referenced) = (self.copies(), self.referenced().await);
+            if found == referenced {
                 return;
             }
             // A shard whose slot is moving need not be at home yet: the balancer moves some slots after others.
             let is_whole =
                 before.groups.iter().flat_map(|row| &row.slots).all(|slot| slot.sources.is_empty());
-            let lost: Vec<_> = named.difference(&found).collect();
+            let lost: Vec<_> = referenced.difference(&found).collect();
             let is_still = is_whole && self.metadata.map().epoch == before.epoch;
             assert!(lost.is_empty() || !is_still, "needed, and gone: {lost:?}");
-            assert!(began.elapsed() < HEALED_WITHIN, "not needed: {:?}", found.difference(&named));
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "not needed: {:?}", found.difference(&referenced));
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -81,7 +81,7 @@ impl Cluster {
     }
 
     /// Stores a shard that no commit names.
-    async fn stray(&mut self, stripe: StripeId, target: u32) {
+    async fn store_orphan(&mut self, stripe: StripeId, target: u32) {
         let shard = payload(9, SHARD_BYTES_MIN);
         let (sums, index) = (block_sums(&shard), ShardIndex::new(3).unwrap());
         let digest = shard_digest(stripe, index, shard.len() as u32, &sums);
@@ -91,22 +91,22 @@ impl Cluster {
     }
 }
 
-fn all(collectors: &[Collector]) -> Vec<CollectProgress> {
+fn progress_of(collectors: &[Collector]) -> Vec<GcProgress> {
     collectors.iter().map(Collector::progress).collect()
 }
 
 /// Every node has looked at everything so often.
-async fn rounds(collectors: &[Collector], more: u64) {
-    let before = all(collectors);
-    let began = Instant::now();
-    while all(collectors).iter().zip(&before).any(|(now, before)| now.rounds < before.rounds + more) {
-        assert!(began.elapsed() < HEALED_WITHIN, "{:?}", all(collectors));
+async fn wait_for_rounds(collectors: &[Collector], more: u64) {
+    let before = progress_of(collectors);
+    let started = Instant::now();
+    while progress_of(collectors).iter().zip(&before).any(|(now, before)| now.rounds < before.rounds + more) {
+        assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", progress_of(collectors));
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[test]
-fn what_was_replaced_deleted_or_never_committed_goes_and_what_a_commit_may_still_name_stays() {
+fn garbage_is_collected_and_open_stripes_are_kept() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
@@ -115,131 +115,135 @@ fn what_was_replaced_deleted_or_never_committed_goes_and_what_a_commit_may_still
         let collectors = cluster.collectors();
         // Under way: a commit may come. And beside a good shard: a second copy, as a hedged write leaves it.
         let open = cluster.lease.stripe(tenfour_types::MetaGroupId(1));
-        cluster.stray(open.id(), 5).await;
+        cluster.store_orphan(open.id(), 5).await;
         let committed = cluster.rows().await[0].id;
         let home =
             cluster.metadata.map().home(&cluster.rows().await[0], ShardIndex::new(3).unwrap()).unwrap();
-        cluster.stray(committed, home.0 % 14 + 1).await;
+        cluster.store_orphan(committed, home.0 % 14 + 1).await;
         for number in 0..5 {
             cluster.put(number, 4032).await;
             cluster.delete(number + 10).await;
         }
         cluster.lease.publish().await.unwrap();
-        rounds(&collectors, 2).await;
+        wait_for_rounds(&collectors, 2).await;
         let is_open = |(_, key): &(TargetId, ShardKey)| key.stripe == open.id();
         assert_eq!(cluster.copies().iter().filter(|copy| is_open(copy)).count(), 1);
-        assert_eq!(all(&collectors).iter().map(|each| each.copies_open).sum::<u64>(), 1);
+        assert_eq!(progress_of(&collectors).iter().map(|each| each.copies_open).sum::<u64>(), 1);
         drop(open);
-        cluster.let_go(15).await;
+        cluster.wait_for_release(15).await;
         cluster.lease.publish().await.unwrap();
-        cluster.tidy().await;
+        cluster.wait_until_collected().await;
         assert_eq!(cluster.rows().await.len(), 15);
         // Copies are counted a moment after they are gone: in the same round.
-        rounds(&collectors, 1).await;
-        let buried: u64 = all(&collectors).iter().map(|each| each.copies_buried).sum();
-        assert_eq!(buried, 10 * 14 + 2);
+        wait_for_rounds(&collectors, 1).await;
+        let tombstoned: u64 = progress_of(&collectors).iter().map(|each| each.copies_buried).sum();
+        assert_eq!(tombstoned, 10 * 14 + 2);
 
         // A straggler's record comes when its lease is long dead.
         let late = cluster.metadata.lease("gone").await.unwrap();
         let stripe = late.stripe(tenfour_types::MetaGroupId(2)).id();
         late.end().await.unwrap();
-        cluster.stray(stripe, 7).await;
-        cluster.tidy().await;
+        cluster.store_orphan(stripe, 7).await;
+        cluster.wait_until_collected().await;
         drop(collectors);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn shards_that_repair_brings_home_leave_nothing_behind_and_lose_nothing() {
+fn shards_moved_home_leave_no_copies_and_lose_nothing() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.collectors();
-        cluster.beat_of([3, 9], false).await;
+        cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
-        cluster.beat_of([3, 9], true).await;
+        cluster.set_heartbeats([3, 9], true).await;
         let repairs: Vec<_> =
             cluster.nodes.values().map(|running| running.node.repair(cluster.metadata.clone())).collect();
         for number in 0..5 {
             cluster.delete(number).await;
         }
-        cluster.let_go(15).await;
-        cluster.healed().await;
-        cluster.tidy().await;
+        cluster.wait_for_release(15).await;
+        cluster.wait_until_repaired().await;
+        cluster.wait_until_collected().await;
         // A slot that moves leaves its copies to be collected once it is whole elsewhere, and finds none when it comes back.
         for state in [NodeState::Out, NodeState::Up] {
             let move_slots = ClusterCommand::SetNodeState { node: NodeId(7), state };
             cluster.metadata.cluster(move_slots).await.unwrap().unwrap();
-            cluster.healed().await;
-            cluster.tidy().await;
+            cluster.wait_until_repaired().await;
+            cluster.wait_until_collected().await;
         }
         drop((repairs, collectors));
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn nothing_is_deleted_on_the_word_of_a_state_that_the_disks_do_not_know() {
+fn unknown_metadata_state_deletes_nothing() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.collectors();
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
-        cluster.tidy().await;
-        let founding = match cluster.metadata.cluster_query(ClusterQuery::Founding).await.unwrap() {
-            ClusterAnswer::Founding(Some(founding)) => founding,
+        cluster.wait_until_collected().await;
+        let mark = match cluster.metadata.cluster_query(ClusterQuery::StateMark).await.unwrap() {
+            ClusterResponse::StateMark(Some(mark)) => mark,
             other => panic!("{other:?}"),
         };
         // As a service that lost everything, or was restored: another mark, and objects that it does not know.
-        let found = async |replaces: Founding, founding| {
-            let command = ClusterCommand::Found { replaces: Some(replaces.mark), founding };
+        let found = async |replaces: StateMark, mark| {
+            let command = ClusterCommand::SetStateMark { replaces: Some(replaces.mark), state_mark: mark };
             cluster.metadata.cluster(command).await.unwrap().unwrap();
         };
-        let other = Founding { mark: 1, adopts_all: false };
-        found(founding, other).await;
+        let other = StateMark { mark: 1, adopts_all: false };
+        found(mark, other).await;
         let before = cluster.copies();
         for number in 0..10 {
             cluster.delete(number).await;
         }
-        cluster.let_go(10).await;
-        while all(&collectors).iter().any(|each| each.targets_barred == 0) {
-            rounds(&collectors, 1).await;
+        cluster.wait_for_release(10).await;
+        while progress_of(&collectors).iter().any(|each| each.targets_barred == 0) {
+            wait_for_rounds(&collectors, 1).await;
         }
         assert_eq!(cluster.copies(), before);
-        found(other, Founding { mark: 2, adopts_all: true }).await;
-        cluster.tidy().await;
+        found(other, StateMark { mark: 2, adopts_all: true }).await;
+        cluster.wait_until_collected().await;
         assert_eq!(cluster.copies().len(), 10 * 14);
         drop(collectors);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn a_node_whose_disks_served_before_joins_no_metadata_that_was_begun_anew() {
+fn node_with_used_disks_rejects_reinitialised_metadata() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let collectors = cluster.collectors();
-        rounds(&collectors, 1).await;
+        wait_for_rounds(&collectors, 1).await;
         drop(collectors);
         // One handle throughout, as in a node that runs: it keeps the map of the service that is lost.
         let (node, metadata) = (&cluster.nodes[&5].node, &cluster.metadata);
-        let forgotten = async || node.forgotten(metadata).await.unwrap();
+        let forgotten = async || node.unknown_to_metadata(metadata).await.unwrap();
         assert_eq!(forgotten().await, None);
         let listen = cluster.server.local_addr();
         cluster.server.shutdown().await;
-        let anew;
-        (cluster.server, anew) = begin_metadata(&cluster.folder.path().join("anew"), listen).await;
+        let again;
+        (cluster.server, again) = start_metadata(&cluster.dir.path().join("anew"), listen).await;
         assert_eq!(forgotten().await, Some(TargetId(5)));
         for (adopts_all, expected) in [(false, Some(TargetId(5))), (true, None)] {
             let replaces = (adopts_all).then_some(1);
-            let founding = Founding { mark: 1 + u128::from(adopts_all), adopts_all };
-            anew.cluster(ClusterCommand::Found { replaces, founding }).await.unwrap().unwrap();
+            let mark = StateMark { mark: 1 + u128::from(adopts_all), adopts_all };
+            again
+                .cluster(ClusterCommand::SetStateMark { replaces, state_mark: mark })
+                .await
+                .unwrap()
+                .unwrap();
             assert_eq!(forgotten().await, expected);
         }
-        drop(anew);
-        cluster.end().await;
+        drop(again);
+        cluster.shut_down().await;
     });
 }

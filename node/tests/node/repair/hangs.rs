@@ -1,25 +1,21 @@
 //! A disk that hangs keeps its node from nothing but what belongs on that disk.
 
 use super::*;
-use tenfour_metadata_client::api::cluster::Pace;
+use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::index::SlotMove;
 use tenfour_node::disk::{Faults, FaultyDisk};
 use tenfour_node::store::Verified;
 use tenfour_types::GroupId;
 
 /// Node 15, with two disks that hang when they are told to.
-async fn start_on_two_disks(folder: &Path) -> (Node, [(TargetId, FaultyDisk); 2]) {
+async fn start_on_two_disks(dir: &Path) -> (Node, [(TargetId, FaultyDisk); 2]) {
     let targets = [15, 16].map(TargetId);
-    let folder_of = |id: TargetId| folder.join(format!("target-{}", id.0));
-    let disks = targets.map(|id| (id, FaultyDisk::new(&folder_of(id))));
+    let dir_of = |id: TargetId| dir.join(format!("target-{}", id.0));
+    let disks = targets.map(|id| (id, FaultyDisk::new(&dir_of(id))));
     let mut config = NodeConfig::new(CLUSTER, key(), NodeId(15));
-    config.fabric = vec![Endpoint::Shm(folder.join("15.sock")).into()];
-    let configured = targets.map(|id| TargetConfig {
-        id,
-        folder: folder_of(id),
-        capacity_bytes: CAPACITY_BYTES,
-        create: true,
-    });
+    config.fabric = vec![Endpoint::Shm(dir.join("15.sock")).into()];
+    let configured =
+        targets.map(|id| TargetConfig { id, dir: dir_of(id), capacity_bytes: CAPACITY_BYTES, create: true });
     (config.targets, config.segment_bytes, config.staging_bytes) = (configured.to_vec(), 8 << 20, 16 << 20);
     config.collect.pause = Duration::from_millis(200);
     let shared = disks.clone();
@@ -29,30 +25,32 @@ async fn start_on_two_disks(folder: &Path) -> (Node, [(TargetId, FaultyDisk); 2]
 }
 
 #[test]
-fn shards_come_to_the_other_disks_of_a_node_while_one_of_them_hangs() {
+fn hung_disk_does_not_block_repair_of_other_disks() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
         // A node with two disks comes, and no slot moves there by itself.
-        let (node, disks) = start_on_two_disks(cluster.folder.path()).await;
+        let (node, disks) = start_on_two_disks(cluster.dir.path()).await;
         let targets = disks.each_ref().map(|(id, _)| *id);
-        let advertised = |at: &Endpoint| Advertised::by_this_process(at.clone()).to_string();
+        let advertised = |at: &Endpoint| Advertised::local(at.clone()).to_string();
         let register = ClusterCommand::RegisterNode {
             node: NodeId(15),
             endpoints: node.endpoints().iter().map(advertised).collect(),
             rack: "r".to_owned(),
             targets: targets.map(|id| (id, 1)).to_vec(),
         };
-        let pace = Pace { slots: Some(0), bytes_per_second: None };
+        let pace = RebalanceRate { slots: Some(0), bytes_per_second: None };
         let admit = ClusterCommand::AdmitNodes { nodes: vec![NodeId(15)] };
-        for command in [ClusterCommand::SetPace { pace }, register, admit] {
+        for command in [ClusterCommand::SetRebalanceRate { rate: pace }, register, admit] {
             cluster.metadata.cluster(command).await.unwrap().unwrap();
         }
-        cluster.beating.lock().unwrap().insert(15);
+        cluster.live_nodes.lock().unwrap().insert(15);
 
-        disks.iter().for_each(|(_, disk)| crate::support::settle_for(disk, Duration::from_millis(300)));
+        disks
+            .iter()
+            .for_each(|(_, disk)| crate::support::wait_until_idle_for(disk, Duration::from_millis(300)));
         disks[0].1.set_faults(Faults { flush_delay: Duration::from_secs(100), ..Faults::default() });
         let (map, index) = (cluster.metadata.refresh_map().await.unwrap(), ShardIndex::new(0).unwrap());
         let moves = [0, 1].map(GroupId).into_iter().zip(targets).map(|(group, to)| {
@@ -66,31 +64,31 @@ fn shards_come_to_the_other_disks_of_a_node_while_one_of_them_hangs() {
             let map = cluster.metadata.refresh_map().await.unwrap();
             map.row(GroupId(group)).unwrap().slot(index).sources.is_empty()
         };
-        let began = Instant::now();
+        let started = Instant::now();
         while !is_whole(1).await {
-            assert!(began.elapsed() < 2 * HEALED_WITHIN, "it waits for the disk that hangs");
+            assert!(started.elapsed() < 2 * REPAIR_TIMEOUT, "it waits for the disk that hangs");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert!(!is_whole(0).await);
         disks[0].1.set_faults(Faults::default());
         while !is_whole(0).await {
-            assert!(began.elapsed() < 3 * HEALED_WITHIN);
+            assert!(started.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         drop(repair);
-        cluster.beating.lock().unwrap().remove(&15);
+        cluster.live_nodes.lock().unwrap().remove(&15);
         node.shutdown().await;
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn garbage_is_collected_on_the_other_disks_of_a_node_while_one_of_them_hangs() {
+fn hung_disk_does_not_block_gc_of_other_disks() {
     run(async |provider| {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let listen = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let (server, metadata) = begin_metadata(&folder.path().join("meta"), listen).await;
-        let (node, disks) = start_on_two_disks(folder.path()).await;
+        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen).await;
+        let (node, disks) = start_on_two_disks(dir.path()).await;
         let lease = metadata.lease("gone").await.unwrap();
         let stripe = lease.stripe(metadata.index_groups()[0]).id();
         lease.end().await.unwrap();
@@ -106,21 +104,21 @@ fn garbage_is_collected_on_the_other_disks_of_a_node_while_one_of_them_hangs() {
             memory[start..start + shard.len()].copy_from_slice(&shard);
             let record = Verified::verify(memory, start + shard.len());
             let record = record.unwrap_or_else(|(_, error)| panic!("{error}"));
-            node.target(*target).unwrap().stored(record).await.unwrap();
-            crate::support::settle_for(disk, Duration::from_millis(300));
+            node.target(*target).unwrap().store_async(record).await.unwrap();
+            crate::support::wait_until_idle_for(disk, Duration::from_millis(300));
         }
         disks[0].1.set_faults(Faults { flush_delay: Duration::from_secs(100), ..Faults::default() });
         let collector = node.collect(metadata.clone());
         let copies = |at: usize| node.target(disks[at].0).unwrap().status().shards;
-        let began = Instant::now();
+        let started = Instant::now();
         while copies(1) > 0 {
-            assert!(began.elapsed() < 2 * HEALED_WITHIN, "it waits for the disk that hangs");
+            assert!(started.elapsed() < 2 * REPAIR_TIMEOUT, "it waits for the disk that hangs");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(copies(0), 1);
         disks[0].1.set_faults(Faults::default());
         while copies(0) > 0 {
-            assert!(began.elapsed() < 3 * HEALED_WITHIN);
+            assert!(started.elapsed() < 3 * REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         drop(collector);

@@ -6,7 +6,7 @@ use std::path::Path;
 /// Node 5 loses its disk and gets another one.
 pub(super) async fn lose_a_disk(cluster: &mut Cluster) {
     cluster.stop_node(5).await;
-    crate::support::remove_folder(&cluster.target_folder(5));
+    crate::support::remove_dir(&cluster.target_dir(5));
     let replace = ClusterCommand::ReplaceTarget { node: NodeId(5), target: TargetId(5) };
     let replaced = cluster.metadata.cluster(replace).await.unwrap().unwrap();
     let ClusterDone::Target(id) = replaced else { panic!("{replaced:?}") };
@@ -14,7 +14,7 @@ pub(super) async fn lose_a_disk(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_lost_target_is_made_anew_from_the_others_also_when_repair_is_cut_off_and_begun_again() {
+fn lost_target_is_rebuilt_across_repair_restart() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
@@ -31,18 +31,18 @@ fn a_lost_target_is_made_anew_from_the_others_also_when_repair_is_cut_off_and_be
         let before = first.progress().shards_rebuilt;
         drop(first);
         let repair = cluster.nodes[&5].node.repair(cluster.metadata.clone());
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         let after = repair.progress();
         // One that was being stored when the first was dropped may be counted by neither.
         assert!(before + after.shards_rebuilt <= 20 && after.shards_left == 0, "{before} and {after:?}");
         assert!(after.bytes_read >= 9 * after.bytes_rebuilt, "a shard is computed from ten: {after:?}");
         drop(repair);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn while_too_many_nodes_are_away_nothing_is_read_in_vain() {
+fn nothing_is_read_while_too_many_nodes_are_down() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
@@ -53,24 +53,24 @@ fn while_too_many_nodes_are_away_nothing_is_read_in_vain() {
         }
         lose_a_disk(&mut cluster).await;
         let repair = cluster.nodes[&5].node.repair(cluster.metadata.clone());
-        let began = Instant::now();
+        let started = Instant::now();
         while repair.progress().shards_left == 0 {
-            assert!(began.elapsed() < HEALED_WITHIN);
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         for node in 1..=4 {
             cluster.start_node(node, node).await;
         }
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         let done = repair.progress();
         assert_eq!((done.shards_rebuilt, done.bytes_read), (20, 10 * done.bytes_rebuilt));
         drop(repair);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn a_stripe_that_cannot_be_rebuilt_is_read_ever_more_rarely_and_keeps_no_other_waiting() {
+fn unrepairable_stripe_backs_off_without_blocking_others() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for number in 0..2 {
@@ -81,7 +81,7 @@ fn a_stripe_that_cannot_be_rebuilt_is_read_ever_more_rarely_and_keeps_no_other_w
             let home = map.home(row, index).unwrap();
             let target = cluster.nodes[&map.node_of(home).unwrap().0].node.target(home).unwrap();
             let key = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-            target.deleted(vec![key]).await.unwrap();
+            target.delete_async(vec![key]).await.unwrap();
             (target, key)
         };
         let mut lost = Vec::new();
@@ -89,7 +89,7 @@ fn a_stripe_that_cannot_be_rebuilt_is_read_ever_more_rarely_and_keeps_no_other_w
             lost.push(lose(&rows[0], index).await);
         }
         let (target, key) = &lost[0];
-        target.miss(*key);
+        target.mark_missing(*key);
         let node = &cluster.nodes[&map.node_of(target.id()).unwrap().0].node;
         let repair = node.repair(cluster.metadata.clone());
         // All that is left of it is read each time.
@@ -106,19 +106,19 @@ fn a_stripe_that_cannot_be_rebuilt_is_read_ever_more_rarely_and_keeps_no_other_w
 
         let index = ShardIndex::all().find(|index| map.home(&rows[1], *index) == Some(target.id())).unwrap();
         let (target, key) = lose(&rows[1], index).await;
-        target.miss(key);
-        let began = Instant::now();
-        while target.verified(key).await != Ok(()) {
-            assert!(began.elapsed() < HEALED_WITHIN / 2, "it waits for the other one's turn");
+        target.mark_missing(key);
+        let started = Instant::now();
+        while target.verify_async(key).await != Ok(()) {
+            assert!(started.elapsed() < REPAIR_TIMEOUT / 2, "it waits for the other one's turn");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         drop((repair, target, lost));
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn what_poisoned_disks_still_give_is_brought_to_others_when_too_little_else_is_left() {
+fn poisoned_disks_are_read_as_last_resort() {
     run_on(Provider::Tcp, async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
@@ -133,9 +133,9 @@ fn what_poisoned_disks_still_give_is_brought_to_others_when_too_little_else_is_l
         assert!(rows.iter().all(|row| map.redundancy(row).survives.is_none()));
         let nodes = cluster.nodes.values();
         let repairs: Vec<_> = nodes.map(|running| running.node.repair(cluster.metadata.clone())).collect();
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         drop(repairs);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
@@ -143,24 +143,24 @@ fn what_poisoned_disks_still_give_is_brought_to_others_when_too_little_else_is_l
 async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
     let map = cluster.metadata.refresh_map().await.unwrap();
     let two_of = |row: StripeRow| {
-        row.overrides.iter().find_map(|away| {
-            let own = ShardIndex::all().find(|index| map.home(&row, *index) == Some(away.target))?;
+        row.overrides.iter().find_map(|entry| {
+            let own = ShardIndex::all().find(|index| map.home(&row, *index) == Some(entry.target))?;
             let key =
                 |index: ShardIndex| ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-            Some((away.target, vec![key(away.index), key(own)], row.shard_bytes() as u64))
+            Some((entry.target, vec![key(entry.index), key(own)], row.shard_bytes() as u64))
         })
     };
     let (target, keys, bytes) = cluster.rows().await.into_iter().find_map(two_of).unwrap();
     let node = &cluster.nodes[&map.node_of(target).unwrap().0].node;
     let target = node.target(target).unwrap();
-    target.deleted(keys.clone()).await.unwrap();
-    keys.iter().for_each(|key| target.miss(*key));
+    target.delete_async(keys.clone()).await.unwrap();
+    keys.iter().for_each(|key| target.mark_missing(*key));
     let repair = node.repair(cluster.metadata.clone());
-    let began = Instant::now();
+    let started = Instant::now();
     // No longer called damaged from the moment at which it is being stored.
     for key in keys {
-        while target.verified(key).await != Ok(()) {
-            assert!(began.elapsed() < HEALED_WITHIN);
+        while target.verify_async(key).await != Ok(()) {
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
@@ -169,7 +169,7 @@ async fn lose_two_shards_of_a_stripe(cluster: &Cluster) {
 }
 
 #[test]
-fn shards_that_went_elsewhere_come_home_and_a_node_that_stays_away_is_done_without() {
+fn overridden_shards_return_home_and_absent_node_is_replaced() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let repairs = |cluster: &Cluster| {
@@ -180,15 +180,15 @@ fn shards_that_went_elsewhere_come_home_and_a_node_that_stays_away_is_done_witho
                 .collect::<Vec<_>>()
         };
         // Two nodes are away while objects are written: their shards go beside others'.
-        cluster.beat_of([3, 9], false).await;
+        cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
         assert!(cluster.rows().await.iter().all(|row| row.overrides.len() >= 2));
         lose_two_shards_of_a_stripe(&cluster).await;
-        cluster.beat_of([3, 9], true).await;
+        cluster.set_heartbeats([3, 9], true).await;
         let running = repairs(&cluster);
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         let read: u64 = running.iter().map(|repair| repair.progress().bytes_read).sum();
         let made: u64 = running.iter().map(|repair| repair.progress().bytes_rebuilt).sum();
         assert_eq!(read, made, "they were copied, not computed");
@@ -199,16 +199,16 @@ fn shards_that_went_elsewhere_come_home_and_a_node_that_stays_away_is_done_witho
         let out = ClusterCommand::SetNodeState { node: NodeId(7), state: NodeState::Out };
         cluster.metadata.cluster(out).await.unwrap().unwrap();
         let running = repairs(&cluster);
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         let busy = running.iter().filter(|repair| repair.progress().shards_rebuilt > 0).count();
         assert!(busy > 3, "{busy} nodes had a part in it");
         drop(running);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn a_shard_is_made_anew_although_parity_was_wrong_when_it_was_stored() {
+fn shard_is_rebuilt_despite_wrong_stored_parity() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         // Which ten are taken first differs from stripe to stripe: of most, the wrong one is among them.
@@ -224,37 +224,37 @@ fn a_shard_is_made_anew_although_parity_was_wrong_when_it_was_stored() {
             let node = &cluster.nodes[&map.node_of(home).unwrap().0].node;
             let target = node.target(home).unwrap();
             let key = ShardKey { stripe: row.id, index, digest: row.digests[0] };
-            target.deleted(vec![key]).await.unwrap();
-            target.miss(key);
+            target.delete_async(vec![key]).await.unwrap();
+            target.mark_missing(key);
             repairs.push(node.repair(cluster.metadata.clone()));
             lost.push((target, key));
         }
-        let began = Instant::now();
+        let started = Instant::now();
         for (target, key) in lost {
-            while target.verified(key).await != Ok(()) {
-                assert!(began.elapsed() < HEALED_WITHIN, "{key:?}");
+            while target.verify_async(key).await != Ok(()) {
+                assert!(started.elapsed() < REPAIR_TIMEOUT, "{key:?}");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
         drop(repairs);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 /// The parity that was stored wrong is itself lost: it cannot be made again, and does not keep others from it.
 #[test]
-fn a_shard_is_made_anew_beside_one_that_cannot_be() {
+fn shard_is_rebuilt_alongside_unrepairable_one() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         let map = cluster.metadata.refresh_map().await.unwrap();
         let [last_data, parity] = [9, 10].map(|index| ShardIndex::new(index).unwrap());
         let first = map.row(tenfour_types::GroupId(0)).unwrap();
-        let away = map.node_of(first.slot(last_data).target).unwrap().0;
+        let entry = map.node_of(first.slot(last_data).target).unwrap().0;
         // While its node is away, the data shard goes beside the parity shard.
-        cluster.beat_of([away, away], false).await;
+        cluster.set_heartbeats([entry, entry], false).await;
         cluster.put_changed(0, 4032, |shards| shards[parity.get()][7] ^= 1).await;
         let row = cluster.rows().await.remove(0);
-        let target = row.override_of(last_data).unwrap();
+        let target = row.override_for(last_data).unwrap();
         assert_eq!(map.home(&row, parity), Some(target));
         let node = &cluster.nodes[&map.node_of(target).unwrap().0].node;
         let target = node.target(target).unwrap();
@@ -263,24 +263,24 @@ fn a_shard_is_made_anew_beside_one_that_cannot_be() {
             index,
             digest: row.digests[index.get()],
         });
-        target.deleted(keys.to_vec()).await.unwrap();
-        keys.iter().for_each(|key| target.miss(*key));
+        target.delete_async(keys.to_vec()).await.unwrap();
+        keys.iter().for_each(|key| target.mark_missing(*key));
         let repair = node.repair(cluster.metadata.clone());
-        let began = Instant::now();
-        while target.verified(keys[0]).await != Ok(()) {
-            assert!(began.elapsed() < HEALED_WITHIN);
+        let started = Instant::now();
+        while target.verify_async(keys[0]).await != Ok(()) {
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        assert!(target.verified(keys[1]).await.is_err(), "wrong bytes were stored");
+        assert!(target.verify_async(keys[1]).await.is_err(), "wrong bytes were stored");
         drop(repair);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 /// Flips a bit of each copy of these bytes in a target's segments, and says how many there were.
-fn rot(folder: &Path, bytes: &[u8]) -> usize {
+fn corrupt(dir: &Path, bytes: &[u8]) -> usize {
     let mut found = 0;
-    for entry in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {
+    for entry in std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()) {
         if !entry.file_name().unwrap().to_string_lossy().starts_with("segment-") {
             continue;
         }
@@ -295,7 +295,7 @@ fn rot(folder: &Path, bytes: &[u8]) -> usize {
 }
 
 #[test]
-fn a_copy_that_was_found_damaged_is_made_anew_where_it_is() {
+fn damaged_copy_is_rebuilt_in_place() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
@@ -309,7 +309,7 @@ fn a_copy_that_was_found_damaged_is_made_anew_where_it_is() {
         // The object's number is not in the row: its bytes are one of those that were written.
         let rotten: usize = (0..20)
             .map(|number| {
-                rot(&cluster.target_folder(node), &payload(number * 100 + 4, row.shard_bytes())[..64])
+                corrupt(&cluster.target_dir(node), &payload(number * 100 + 4, row.shard_bytes())[..64])
             })
             .sum();
         assert!(rotten >= 1);
@@ -318,25 +318,25 @@ fn a_copy_that_was_found_damaged_is_made_anew_where_it_is() {
         let target = cluster.nodes[&node].node.target(home).unwrap();
         let verify = async || {
             let shard = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-            target.verified(shard).await
+            target.verify_async(shard).await
         };
         assert!(verify().await.is_err(), "it is rotten");
         assert!(target.damaged().iter().any(|damaged| damaged.stripe == row.id));
-        let began = Instant::now();
+        let started = Instant::now();
         while verify().await.is_err() {
-            assert!(began.elapsed() < HEALED_WITHIN);
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         assert_eq!(target.damaged(), []);
         drop(repairs);
         drop(target);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 /// What is computed from ten shards is checked, not the ten: when it is wrong, they are, and the rotten one is rebuilt as well.
 #[test]
-fn a_shard_is_made_anew_from_others_of_which_one_has_rotted_unseen() {
+fn shard_is_rebuilt_despite_undetected_rot_in_a_source() {
     const STRIPES: u64 = 8;
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
@@ -348,32 +348,32 @@ fn a_shard_is_made_anew_from_others_of_which_one_has_rotted_unseen() {
         let (mut lost, mut rotted) = (Vec::new(), 0);
         for row in cluster.rows().await {
             let [home, other] = [missing, rotten].map(|index| map.home(&row, index).unwrap());
-            let folder = cluster.target_folder(map.node_of(other).unwrap().0);
+            let dir = cluster.target_dir(map.node_of(other).unwrap().0);
             rotted += (0..STRIPES)
-                .map(|number| rot(&folder, &payload(number * 100 + 4, 40_000)[..64]))
+                .map(|number| corrupt(&dir, &payload(number * 100 + 4, 40_000)[..64]))
                 .sum::<usize>();
             let target = cluster.nodes[&map.node_of(home).unwrap().0].node.target(home).unwrap();
             let key = ShardKey { stripe: row.id, index: missing, digest: row.digests[missing.get()] };
-            target.deleted(vec![key]).await.unwrap();
-            target.miss(key);
+            target.delete_async(vec![key]).await.unwrap();
+            target.mark_missing(key);
             lost.push((target, key));
         }
         assert_eq!((lost.len(), rotted), (STRIPES as usize, STRIPES as usize));
         let repairs: Vec<_> =
             cluster.nodes.values().map(|running| running.node.repair(cluster.metadata.clone())).collect();
-        let began = Instant::now();
+        let started = Instant::now();
         for (target, key) in lost {
-            while target.verified(key).await != Ok(()) {
-                assert!(began.elapsed() < HEALED_WITHIN, "{key:?}");
+            while target.verify_async(key).await != Ok(()) {
+                assert!(started.elapsed() < REPAIR_TIMEOUT, "{key:?}");
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
         // Ten of the thirteen are read, other ones of each stripe: most of the rotten copies are among them.
         while repairs.iter().map(|repair| repair.progress().shards_rebuilt).sum::<u64>() <= STRIPES {
-            assert!(began.elapsed() < HEALED_WITHIN, "no rotten copy was found");
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "no rotten copy was found");
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         drop(repairs);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }

@@ -2,10 +2,10 @@
 
 mod garbage;
 mod hangs;
+mod helpers;
 mod homes;
 mod scrub;
 mod spread;
-mod together;
 
 use crate::support::{CLUSTER, payload};
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use tenfour_erasure::{block_sums, crc64};
 use tenfour_metadata::{MetadataServer, MetadataServerConfig};
 use tenfour_metadata_client::api::cluster::{ClusterDone, Heartbeat};
 use tenfour_metadata_client::api::{
-    Bucket, ClusterCommand, Envelope, IndexAnswer, IndexCommand, IndexQuery, Precondition, User,
+    Bucket, ClusterCommand, Envelope, IndexCommand, IndexQuery, IndexResponse, Precondition, User,
 };
 use tenfour_metadata_client::{Lease, Metadata, MetadataConfig};
 use tenfour_node::store::ShardKey;
@@ -36,7 +36,7 @@ use tenfour_types::{
     StripeRow, TargetId, Wire,
 };
 
-const HEALED_WITHIN: Duration = Duration::from_secs(30);
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Long beside what a busy machine makes of a heartbeat.
 const DOWN_AFTER: Duration = Duration::from_secs(4);
@@ -50,7 +50,7 @@ fn key() -> ClusterKey {
 }
 
 /// A metadata service that knows nothing yet.
-async fn begin_metadata(folder: &Path, listen: SocketAddr) -> (MetadataServer, Metadata) {
+async fn start_metadata(dir: &Path, listen: SocketAddr) -> (MetadataServer, Metadata) {
     let config = MetadataServerConfig {
         node_down_after: DOWN_AFTER,
         node_out_after: None,
@@ -62,7 +62,7 @@ async fn begin_metadata(folder: &Path, listen: SocketAddr) -> (MetadataServer, M
             enabled: true,
             root: true,
         }),
-        ..MetadataServerConfig::new(1, CLUSTER, key(), [(1, listen)].into(), listen, folder.to_owned())
+        ..MetadataServerConfig::new(1, CLUSTER, key(), [(1, listen)].into(), listen, dir.to_owned())
     };
     let server = MetadataServer::start(config).await.unwrap();
     loop {
@@ -74,47 +74,48 @@ async fn begin_metadata(folder: &Path, listen: SocketAddr) -> (MetadataServer, M
 }
 
 /// A node, and the connection that writes to it.
-struct Running {
+struct RunningNode {
     node: Node,
     connection: Connection,
     slots: Vec<tenfour_rdma::Remote>,
 }
 
 struct Cluster {
-    folder: tempfile::TempDir,
+    dir: tempfile::TempDir,
     provider: Provider,
     server: MetadataServer,
     metadata: Metadata,
     lease: Lease,
     bucket: Bucket,
     domain: Domain,
-    nodes: BTreeMap<u32, Running>,
+    nodes: BTreeMap<u32, RunningNode>,
     /// Nodes whose signs of life are sent.
-    beating: Arc<Mutex<BTreeSet<u32>>>,
+    live_nodes: Arc<Mutex<BTreeSet<u32>>>,
     /// Nodes that say that their disks are full.
     full: Arc<Mutex<BTreeSet<u32>>>,
-    beats: tokio::task::JoinHandle<()>,
+    heartbeat_task: tokio::task::JoinHandle<()>,
     /// Of nodes that start from now on.
     scrub: ScrubConfig,
 }
 
 impl Cluster {
     async fn start(provider: Provider) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let listen = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let (server, metadata) = begin_metadata(&folder.path().join("meta"), listen).await;
+        let (server, metadata) = start_metadata(&dir.path().join("meta"), listen).await;
         let name = BucketName::new("bucket").unwrap();
         let create = ClusterCommand::CreateBucket { name, owner: ROOT.to_owned(), created_ms: 1 };
         let ClusterDone::Bucket(bucket) = metadata.cluster(create).await.unwrap().unwrap() else { panic!() };
         metadata.refresh_config().await.unwrap();
         let lease = metadata.lease("test").await.unwrap();
         let domain = Domain::open(DomainConfig::new(provider, "writer", key(), 64 << 20)).unwrap();
-        let (nodes, beating) = (BTreeMap::new(), Arc::<Mutex<BTreeSet<u32>>>::default());
+        let (nodes, live_nodes) = (BTreeMap::new(), Arc::<Mutex<BTreeSet<u32>>>::default());
         let full = Arc::<Mutex<BTreeSet<u32>>>::default();
-        let beats = tokio::spawn(beat(metadata.clone(), Arc::clone(&beating), Arc::clone(&full)));
+        let is_alive =
+            tokio::spawn(send_heartbeats(metadata.clone(), Arc::clone(&live_nodes), Arc::clone(&full)));
         let scrub = ScrubConfig::default();
         let mut cluster = Self {
-            folder,
+            dir,
             provider,
             server,
             metadata,
@@ -122,9 +123,9 @@ impl Cluster {
             bucket,
             domain,
             nodes,
-            beating,
+            live_nodes,
             full,
-            beats,
+            heartbeat_task: is_alive,
             scrub,
         };
         for number in 1..=14 {
@@ -136,8 +137,8 @@ impl Cluster {
         cluster
     }
 
-    fn target_folder(&self, number: u32) -> std::path::PathBuf {
-        self.folder.path().join(format!("target-{number}"))
+    fn target_dir(&self, number: u32) -> std::path::PathBuf {
+        self.dir.path().join(format!("target-{number}"))
     }
 
     /// Starts a node with one target, and registers it.
@@ -145,14 +146,14 @@ impl Cluster {
         let map = self.metadata.refresh_map().await.unwrap();
         let mut config = NodeConfig::new(CLUSTER, key(), NodeId(number));
         let endpoint = match self.provider {
-            Provider::Shm => Endpoint::Shm(self.folder.path().join(format!("{number}.sock"))),
+            Provider::Shm => Endpoint::Shm(self.dir.path().join(format!("{number}.sock"))),
             _ => "tcp:127.0.0.1:0".parse().unwrap(),
         };
         config.fabric = vec![endpoint.into()];
-        let folder = self.target_folder(number);
-        std::fs::create_dir_all(&folder).unwrap();
+        let dir = self.target_dir(number);
+        std::fs::create_dir_all(&dir).unwrap();
         let (id, create) = (TargetId(target), !map.targets.contains_key(&TargetId(target)));
-        config.targets = vec![TargetConfig { id, folder, capacity_bytes: CAPACITY_BYTES, create }];
+        config.targets = vec![TargetConfig { id, dir, capacity_bytes: CAPACITY_BYTES, create }];
         config.segment_bytes = 8 << 20;
         config.staging_bytes = 16 << 20;
         config.collect.pause = Duration::from_millis(200);
@@ -161,38 +162,38 @@ impl Cluster {
         let endpoints = node.endpoints().iter();
         let register = ClusterCommand::RegisterNode {
             node: NodeId(number),
-            endpoints: endpoints.map(|at| Advertised::by_this_process(at.clone()).to_string()).collect(),
+            endpoints: endpoints.map(|at| Advertised::local(at.clone()).to_string()).collect(),
             rack: "r".to_owned(),
             targets: vec![(id, 1)],
         };
         self.metadata.cluster(register).await.unwrap().unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NodeId(number), stores: true };
+        let hello = Hello { cluster: CLUSTER, node: NodeId(number), will_store: true };
         let options = ConnectOptions { private_data: hello.to_bytes(), deadline: Duration::from_secs(5) };
         let connection = self.domain.connect(&node.endpoints()[0], options).await.unwrap();
         let Some(FromNode::Slots { slots, .. }) = next(&connection).await else { panic!() };
-        self.nodes.insert(number, Running { node, connection, slots });
-        self.beating.lock().unwrap().insert(number);
+        self.nodes.insert(number, RunningNode { node, connection, slots });
+        self.live_nodes.lock().unwrap().insert(number);
     }
 
     async fn stop_node(&mut self, number: u32) {
-        self.beating.lock().unwrap().remove(&number);
+        self.live_nodes.lock().unwrap().remove(&number);
         self.nodes.remove(&number).unwrap().node.shutdown().await;
     }
 
     /// The nodes fall silent, or beat again, and the map says so.
-    async fn beat_of(&self, nodes: [u32; 2], beats: bool) {
+    async fn set_heartbeats(&self, nodes: [u32; 2], is_alive: bool) {
         for node in nodes {
-            let mut beating = self.beating.lock().unwrap();
-            let _ = if beats { beating.insert(node) } else { beating.remove(&node) };
+            let mut live_nodes = self.live_nodes.lock().unwrap();
+            let _ = if is_alive { live_nodes.insert(node) } else { live_nodes.remove(&node) };
         }
-        let wanted = if beats { NodeState::Up } else { NodeState::Down };
-        let began = Instant::now();
+        let requested = if is_alive { NodeState::Up } else { NodeState::Down };
+        let started = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
-            if nodes.iter().all(|node| map.nodes[&NodeId(*node)].state == wanted) {
+            if nodes.iter().all(|node| map.nodes[&NodeId(*node)].state == requested) {
                 return;
             }
-            assert!(began.elapsed() < HEALED_WITHIN, "{wanted:?}");
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "{requested:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
@@ -213,10 +214,10 @@ impl Cluster {
             (0..DATA_SHARDS as u64).map(|shard| payload(number * 100 + shard, shard_bytes)).collect();
         let mut parity = vec![vec![0; shard_bytes]; PARITY_SHARDS];
         let views: Vec<&[u8]> = data.iter().map(Vec::as_slice).collect();
-        let mut places: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
+        let mut outputs: Vec<&mut [u8]> = parity.iter_mut().map(Vec::as_mut_slice).collect();
         let codec = tenfour_erasure::best();
-        let (data_views, parity_places) = (views.as_slice().try_into().unwrap(), places.as_mut_slice());
-        codec.encode(data_views, parity_places.try_into().unwrap(), None).unwrap();
+        let (data_views, parity_outputs) = (views.as_slice().try_into().unwrap(), outputs.as_mut_slice());
+        codec.encode(data_views, parity_outputs.try_into().unwrap(), None).unwrap();
         let mut shards: Vec<Vec<u8>> = data.into_iter().chain(parity).collect();
         change(&mut shards);
         let mut row = StripeRow {
@@ -236,8 +237,8 @@ impl Cluster {
             let target = if map.is_usable(home) {
                 home
             } else {
-                let beside = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
-                map.home(&row, beside).unwrap()
+                let neighbour = ShardIndex::new((index.get() + 1) % TOTAL_SHARDS).unwrap();
+                map.home(&row, neighbour).unwrap()
             };
             if target != home {
                 row.overrides.push(Override { index, target });
@@ -272,7 +273,7 @@ impl Cluster {
             manifest,
             stripes: vec![row],
         };
-        ticket.named();
+        ticket.mark_commit_sent();
         let envelope = Envelope { id, config: self.metadata.config().version, command: put };
         self.metadata.commit(meta_group, envelope).await.unwrap().unwrap();
         command.decided();
@@ -297,9 +298,9 @@ impl Cluster {
     async fn rows(&self) -> Vec<StripeRow> {
         let mut rows = Vec::new();
         for group in self.metadata.index_groups() {
-            let query = IndexQuery::Stripes { after: None, most: 4096 };
-            match self.metadata.query(group, query).await.unwrap().answer {
-                IndexAnswer::Stripes(page) => rows.extend(page),
+            let query = IndexQuery::Stripes { after: None, limit: 4096 };
+            match self.metadata.query(group, query).await.unwrap().response {
+                IndexResponse::Stripes(page) => rows.extend(page),
                 other => panic!("{other:?}"),
             }
         }
@@ -308,8 +309,8 @@ impl Cluster {
 
     /// Waits until the map says that every slot is whole and no stripe has an override, and looks for every shard on its home's disk: by
     /// one map, since the balancer may move more slots at any time.
-    async fn healed(&self) {
-        let began = Instant::now();
+    async fn wait_until_repaired(&self) {
+        let started = Instant::now();
         loop {
             let map = self.metadata.refresh_map().await.unwrap();
             let rows = self.rows().await;
@@ -324,7 +325,7 @@ impl Cluster {
                 assert!(!is_still, "{missing:?}");
             }
             assert!(
-                began.elapsed() < HEALED_WITHIN,
+                started.elapsed() < REPAIR_TIMEOUT,
                 "{:?}",
                 rows.iter().map(|row| map.redundancy(row)).collect::<Vec<_>>()
             );
@@ -343,7 +344,7 @@ impl Cluster {
                 let home = map.home(row, index).unwrap();
                 let running = &self.nodes[&map.node_of(home).unwrap().0];
                 let shard = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-                if let Err(error) = running.node.target(home).unwrap().verified(shard).await {
+                if let Err(error) = running.node.target(home).unwrap().verify_async(shard).await {
                     return Some((row.id, home, error));
                 }
             }
@@ -351,8 +352,8 @@ impl Cluster {
         None
     }
 
-    async fn end(mut self) {
-        self.beats.abort();
+    async fn shut_down(mut self) {
+        self.heartbeat_task.abort();
         for number in self.nodes.keys().copied().collect::<Vec<_>>() {
             self.stop_node(number).await;
         }
@@ -362,9 +363,13 @@ impl Cluster {
 }
 
 /// Signs of life, as the processes of nodes send them.
-async fn beat(metadata: Metadata, beating: Arc<Mutex<BTreeSet<u32>>>, full: Arc<Mutex<BTreeSet<u32>>>) {
+async fn send_heartbeats(
+    metadata: Metadata,
+    live_nodes: Arc<Mutex<BTreeSet<u32>>>,
+    full: Arc<Mutex<BTreeSet<u32>>>,
+) {
     loop {
-        let nodes = beating.lock().unwrap().clone();
+        let nodes = live_nodes.lock().unwrap().clone();
         for node in nodes {
             let used_bytes = if full.lock().unwrap().contains(&node) { CAPACITY_BYTES } else { 0 };
             let target = TargetStatus {
@@ -394,14 +399,14 @@ async fn next(connection: &Connection) -> Option<FromNode> {
     }
 }
 
-fn run<F: Future<Output = ()>>(each: impl Fn(Provider) -> F) {
-    run_on(Provider::Shm, each);
+fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
+    run_on(Provider::Shm, test);
 }
 
-fn run_on<F: Future<Output = ()>>(provider: Provider, each: impl Fn(Provider) -> F) {
+fn run_on<F: Future<Output = ()>>(provider: Provider, test: impl Fn(Provider) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     runtime.block_on(async {
-        tokio::time::timeout(Duration::from_secs(120), each(provider)).await.expect("in time");
+        tokio::time::timeout(Duration::from_secs(120), test(provider)).await.expect("in time");
     });
 }
 

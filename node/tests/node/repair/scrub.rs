@@ -26,8 +26,8 @@ impl Record {
 }
 
 /// The shards that a target's segment files hold, in their order.
-fn records(folder: &Path) -> Vec<Record> {
-    let names = std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+fn records(dir: &Path) -> Vec<Record> {
+    let names = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path());
     let is_segment = |path: &PathBuf| path.file_name().unwrap().to_string_lossy().starts_with("segment-");
     let mut found = Vec::new();
     for file in names.filter(is_segment) {
@@ -45,7 +45,7 @@ fn records(folder: &Path) -> Vec<Record> {
 
 /// Damages shards on four nodes, each in ways of its own, so that no stripe loses more than four; says how many on each.
 async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
-    let records_of = |node: u32| records(&cluster.target_folder(node));
+    let records_of = |node: u32| records(&cluster.target_dir(node));
     let mut bad = BTreeMap::new();
 
     let rotten: Vec<Record> = records_of(1).into_iter().step_by(3).collect();
@@ -69,7 +69,7 @@ async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
     let torn = all.iter().find(|record| record.bytes > 8192).unwrap();
     torn.write(torn.bytes / 8192 * 4096, &vec![0; torn.bytes - torn.bytes / 8192 * 4096]);
     let lost = all.iter().find(|record| record.key() != torn.key()).unwrap().key();
-    cluster.nodes[&3].node.target(TargetId(3)).unwrap().deleted(vec![lost]).await.unwrap();
+    cluster.nodes[&3].node.target(TargetId(3)).unwrap().delete_async(vec![lost]).await.unwrap();
     bad.insert(3, 2);
 
     let all = records_of(4);
@@ -79,7 +79,7 @@ async fn damage(cluster: &Cluster) -> BTreeMap<u32, u64> {
 }
 
 #[test]
-fn whatever_a_disk_did_to_its_shards_is_found_in_one_cycle_and_nothing_good_is_written_anew() {
+fn one_cycle_finds_all_damage_and_rewrites_no_intact_shard() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
@@ -87,13 +87,13 @@ fn whatever_a_disk_did_to_its_shards_is_found_in_one_cycle_and_nothing_good_is_w
         }
         let bad = damage(&cluster).await;
         assert!(bad[&1] >= 6 && bad[&4] == 20, "{bad:?}");
-        let start = |running: &Running| {
+        let start = |running: &RunningNode| {
             let metadata = &cluster.metadata;
             (running.node.repair(metadata.clone()), running.node.scrub(metadata))
         };
         let running: BTreeMap<u32, _> = cluster.nodes.iter().map(|(id, node)| (*id, start(node))).collect();
-        running.values().for_each(|(_, scrub)| scrub.wish(1));
-        let began = Instant::now();
+        running.values().for_each(|(_, scrub)| scrub.request_cycle(1));
+        let started = Instant::now();
         let expected = |node: &u32| bad.get(node).copied().unwrap_or(0);
         while !running.iter().all(|(node, (repair, scrub))| {
             let scrubbed = scrub.progress();
@@ -102,7 +102,7 @@ fn whatever_a_disk_did_to_its_shards_is_found_in_one_cycle_and_nothing_good_is_w
                 && scrubbed.left == 0
                 && repair.progress().shards_rebuilt >= expected(node)
         }) {
-            assert!(began.elapsed() < HEALED_WITHIN);
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub)) in &running {
@@ -111,14 +111,14 @@ fn whatever_a_disk_did_to_its_shards_is_found_in_one_cycle_and_nothing_good_is_w
             assert_eq!(found.missing, u64::from(*node == 3), "node {node}: {found:?}");
             assert_eq!(repair.progress().shards_rebuilt, expected, "node {node}");
         }
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         drop(running);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn a_cycle_ends_though_more_is_written_than_it_may_read() {
+fn cycle_ends_when_writes_outpace_scrub() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
@@ -129,47 +129,47 @@ fn a_cycle_ends_though_more_is_written_than_it_may_read() {
         cluster.stop_node(1).await;
         cluster.start_node(1, 1).await;
         let scrub = cluster.nodes[&1].node.scrub(&cluster.metadata);
-        scrub.wish(1);
-        let began = Instant::now();
+        scrub.request_cycle(1);
+        let started = Instant::now();
         let mut number = 100;
         while scrub.progress().fulfilled < 1 {
             cluster.put(number, 100_032).await;
             number += 1;
-            assert!(began.elapsed() < HEALED_WITHIN / 2, "{:?}", scrub.progress());
+            assert!(started.elapsed() < REPAIR_TIMEOUT / 2, "{:?}", scrub.progress());
         }
         assert!(scrub.progress().whole <= 20, "it read what was written meanwhile: {:?}", scrub.progress());
         drop(scrub);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
 #[test]
-fn while_an_index_is_rebuilt_no_shard_is_called_missing_rebuilt_or_buried() {
+fn index_rebuild_causes_no_false_missing_repair_or_gc() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
         cluster.stop_node(5).await;
-        let index = cluster.target_folder(5).join("index");
+        let index = cluster.target_dir(5).join("index");
         flush(&index, &["rows", "meta"]).unwrap();
         cluster.start_node(5, 5).await;
         for path in files(&index.join("keyspaces")) {
             let length = path.metadata().unwrap().len();
             (0..length).step_by(64).for_each(|at| flip(&path, at));
         }
-        let start = |running: &Running| {
+        let start = |running: &RunningNode| {
             let (node, metadata) = (&running.node, &cluster.metadata);
             (node.repair(metadata.clone()), node.scrub(metadata), node.collect(metadata.clone()))
         };
         let running: BTreeMap<u32, _> = cluster.nodes.iter().map(|(id, node)| (*id, start(node))).collect();
-        running.values().for_each(|(_, scrub, _)| scrub.wish(1));
-        let began = Instant::now();
+        running.values().for_each(|(_, scrub, _)| scrub.request_cycle(1));
+        let started = Instant::now();
         while !running
             .values()
             .all(|(_, scrub, collector)| scrub.progress().fulfilled == 1 && collector.progress().rounds > 0)
         {
-            assert!(began.elapsed() < HEALED_WITHIN);
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         for (node, (repair, scrub, collector)) in &running {
@@ -178,8 +178,8 @@ fn while_an_index_is_rebuilt_no_shard_is_called_missing_rebuilt_or_buried() {
             assert_eq!(repair.progress().shards_rebuilt, 0, "node {node}");
             assert_eq!(collector.progress().copies_buried, 0, "node {node}");
         }
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         drop(running);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }

@@ -1,9 +1,9 @@
 //! Shards that cannot go home do not stay where one lost node takes several of a stripe along.
 
 use super::*;
-use tenfour_metadata_client::api::cluster::Pace;
+use tenfour_metadata_client::api::cluster::RebalanceRate;
 use tenfour_metadata_client::api::index::SlotMove;
-use tenfour_metadata_client::api::{ClusterAnswer, ClusterQuery};
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
 
 impl Cluster {
     async fn change(&self, command: ClusterCommand) {
@@ -11,31 +11,31 @@ impl Cluster {
     }
 
     /// Waits until metadata has heard from so many nodes that their disks are full.
-    async fn hears_of_full(&self, nodes: usize) {
-        let began = Instant::now();
+    async fn wait_for_full_reports(&self, nodes: usize) {
+        let started = Instant::now();
         loop {
-            let answer = self.metadata.cluster_query(ClusterQuery::Status).await.unwrap();
-            let ClusterAnswer::Status(status) = answer else { panic!("{answer:?}") };
+            let response = self.metadata.cluster_query(ClusterQuery::Status).await.unwrap();
+            let ClusterResponse::Status(status) = response else { panic!("{response:?}") };
             let targets = || status.targets.values().flatten();
             if targets().filter(|target| target.used_bytes > 0).count() == nodes && targets().count() == 16 {
                 return;
             }
-            assert!(began.elapsed() < HEALED_WITHIN, "{:?}", status.targets);
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", status.targets);
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
 }
 
 #[test]
-fn shards_whose_homes_are_full_go_on_to_nodes_that_have_none_of_their_stripe() {
+fn shards_with_full_homes_spread_to_unused_nodes() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
         // They are written beside others'.
-        cluster.beat_of([3, 9], false).await;
+        cluster.set_heartbeats([3, 9], false).await;
         for (number, bytes) in sizes() {
             cluster.put(number, bytes).await;
         }
-        cluster.beat_of([3, 9], true).await;
+        cluster.set_heartbeats([3, 9], true).await;
         cluster.full.lock().unwrap().extend([3, 9]);
         let map = cluster.metadata.refresh_map().await.unwrap();
         let survive = |map: &ClusterMap, rows: &[StripeRow]| {
@@ -45,33 +45,35 @@ fn shards_whose_homes_are_full_go_on_to_nodes_that_have_none_of_their_stripe() {
 
         // Two nodes come, and no slot moves to them.
         cluster
-            .change(ClusterCommand::SetPace { pace: Pace { slots: Some(0), bytes_per_second: None } })
+            .change(ClusterCommand::SetRebalanceRate {
+                rate: RebalanceRate { slots: Some(0), bytes_per_second: None },
+            })
             .await;
         for number in 15..=16 {
             cluster.start_node(number, number).await;
         }
         cluster.change(ClusterCommand::AdmitNodes { nodes: vec![NodeId(15), NodeId(16)] }).await;
-        cluster.hears_of_full(2).await;
+        cluster.wait_for_full_reports(2).await;
         let repairs = [15, 16].map(|node| cluster.nodes[&node].node.repair(cluster.metadata.clone()));
-        let began = Instant::now();
+        let started = Instant::now();
         let rows = loop {
             let (map, rows) = (cluster.metadata.refresh_map().await.unwrap(), cluster.rows().await);
             if survive(&map, &rows) == BTreeSet::from([Some(4)]) {
                 break rows;
             }
-            assert!(began.elapsed() < HEALED_WITHIN, "{:?}", survive(&map, &rows));
+            assert!(started.elapsed() < REPAIR_TIMEOUT, "{:?}", survive(&map, &rows));
             tokio::time::sleep(Duration::from_millis(100)).await;
         };
         for row in &rows {
-            for away in &row.overrides {
-                let index = away.index;
+            for entry in &row.overrides {
+                let index = entry.index;
                 let shard = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-                let node = &cluster.nodes[&away.target.0].node;
-                assert_eq!(node.target(away.target).unwrap().verified(shard).await, Ok(()), "{away:?}");
+                let node = &cluster.nodes[&entry.target.0].node;
+                assert_eq!(node.target(entry.target).unwrap().verify_async(shard).await, Ok(()), "{entry:?}");
             }
         }
         drop(repairs);
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }
 
@@ -80,24 +82,24 @@ fn shards_whose_homes_are_full_go_on_to_nodes_that_have_none_of_their_stripe() {
 fn a_slot_keeps_its_sources_until_misplaced_shards_have_left_its_new_node() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        cluster.beat_of([3, 3], false).await;
+        cluster.set_heartbeats([3, 3], false).await;
         cluster.put(0, 4032).await;
-        cluster.beat_of([3, 3], true).await;
+        cluster.set_heartbeats([3, 3], true).await;
         let (row, map) = (cluster.rows().await.remove(0), cluster.metadata.refresh_map().await.unwrap());
-        let away = row.overrides[0];
-        let others = [Some(away.target), map.home(&row, away.index)];
+        let entry = row.overrides[0];
+        let others = [Some(entry.target), map.home(&row, entry.index)];
         let index = ShardIndex::all().find(|index| !others.contains(&map.home(&row, *index))).unwrap();
         let from = map.home(&row, index).unwrap();
-        let step = SlotMove { group: row.group, index, from, to: away.target };
+        let step = SlotMove { group: row.group, index, from, to: entry.target };
         let moves = ClusterCommand::MoveSlots { epoch: map.epoch, moves: vec![step] };
         cluster.metadata.cluster(moves).await.unwrap().unwrap();
 
-        let (number, began) = (map.node_of(away.target).unwrap().0, Instant::now());
+        let (number, started) = (map.node_of(entry.target).unwrap().0, Instant::now());
         let first = cluster.nodes[&number].node.repair(cluster.metadata.clone());
-        let target = cluster.nodes[&number].node.target(away.target).unwrap();
+        let target = cluster.nodes[&number].node.target(entry.target).unwrap();
         let key = ShardKey { stripe: row.id, index, digest: row.digests[index.get()] };
-        while target.verified(key).await != Ok(()) {
-            assert!(began.elapsed() < HEALED_WITHIN);
+        while target.verify_async(key).await != Ok(()) {
+            assert!(started.elapsed() < REPAIR_TIMEOUT);
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -112,8 +114,8 @@ fn a_slot_keeps_its_sources_until_misplaced_shards_have_left_its_new_node() {
         let others = cluster.nodes.iter().filter(|(other, _)| **other != number);
         let others: Vec<_> =
             others.map(|(_, running)| running.node.repair(cluster.metadata.clone())).collect();
-        cluster.healed().await;
+        cluster.wait_until_repaired().await;
         drop((first, others, target));
-        cluster.end().await;
+        cluster.shut_down().await;
     });
 }

@@ -4,8 +4,8 @@ use super::*;
 use std::io::Read;
 use std::sync::Arc;
 use tenfour_erasure::{block_sums, crc64};
-use tenfour_metadata_client::backup::{Catalogue, Part, Sealer, piece};
-use tenfour_node::offline_recovery::{Disks, NodePlace};
+use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot, Sealer, chunk_stripe_id};
+use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
 use tenfour_types::limits::{DATA_SHARDS, PARITY_SHARDS};
 use tenfour_types::record::{header_bytes, shard_digest};
 use tenfour_types::{LeaseId, MetaGroupId, ShardIndex, StripeId};
@@ -16,10 +16,10 @@ async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>)
     bytes.resize(shard_bytes * DATA_SHARDS, 0);
     let mut parity = vec![0; shard_bytes * PARITY_SHARDS];
     let data: Vec<&[u8]> = bytes.chunks(shard_bytes).collect();
-    let mut places: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
-    let (data, places) =
-        (data.as_slice().try_into().unwrap(), places.as_mut_slice().try_into().expect("four"));
-    tenfour_erasure::best().encode(data, places, None).unwrap();
+    let mut outputs: Vec<&mut [u8]> = parity.chunks_mut(shard_bytes).collect();
+    let (data, outputs) =
+        (data.as_slice().try_into().unwrap(), outputs.as_mut_slice().try_into().expect("four"));
+    tenfour_erasure::best().encode(data, outputs, None).unwrap();
     for (index, payload) in ShardIndex::all().zip(bytes.chunks(shard_bytes).chain(parity.chunks(shard_bytes)))
     {
         let (sums, payload_bytes) = (block_sums(payload), shard_bytes as u32);
@@ -32,35 +32,35 @@ async fn store_stripe(client: &mut Client, stripe: StripeId, mut bytes: Vec<u8>)
             start + shard_bytes
         };
         client.write(0, fill).await;
-        assert_eq!(client.stored().await.unwrap(), (0, Ok(())));
+        assert_eq!(client.next_stored().await.unwrap(), (0, Ok(())));
     }
 }
 
 #[test]
-fn who_restores_the_metadata_reads_its_backup_through_the_nodes_and_nobody_else_is_served_meanwhile() {
+fn backups_only_node_serves_restore_and_rejects_others() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        let part = Part { group: MetaGroupId(0), applied: 3, first: 1, pieces: 1, bytes: 9 };
+        let part = GroupSnapshot { group: MetaGroupId(0), applied: 3, first_chunk: 1, chunks: 1, bytes: 9 };
         let catalogue = Catalogue { cluster: CLUSTER, number: 7, taken_ms: 1, parts: vec![part] };
         let mut client = cluster.client(provider).await;
         let sealer = Sealer::new(&key(), CLUSTER);
         for (number, content) in [(1, b"the state".to_vec()), (0, catalogue.to_bytes())] {
-            let stripe = piece(7, number);
-            store_stripe(&mut client, stripe, sealer.close(stripe, &content).unwrap()).await;
+            let stripe = chunk_stripe_id(7, number);
+            store_stripe(&mut client, stripe, sealer.seal(stripe, &content).unwrap()).await;
         }
         assert_eq!(client.store(1, 4096).await, Ok(()));
         drop(client);
-        for only_backups in [false, true] {
-            cluster.config.only_backups = only_backups;
+        for backups_only in [false, true] {
+            cluster.config.backups_only = backups_only;
             cluster.restart().await;
-            let gateway = Hello { cluster: CLUSTER, node: NODE, stores: true };
+            let gateway = Hello { cluster: CLUSTER, node: NODE, will_store: true };
             let served = Client::connect(cluster.node(), provider, &gateway).await;
-            assert_eq!(matches!(served, Err(ConnectError::Rejected)), only_backups);
+            assert_eq!(matches!(served, Err(ConnectError::Rejected)), backups_only);
             let endpoints = cluster.node().endpoints().to_vec();
             let nobody = Endpoint::Shm("/nowhere/node.sock".into());
-            let places = [("there", endpoints), ("away", vec![nobody])]
-                .map(|(name, endpoints)| NodePlace { name: name.to_owned(), endpoints });
-            let (disks, failed) = Disks::of_nodes(CLUSTER, key(), &places).await.unwrap();
+            let outputs = [("there", endpoints), ("away", vec![nobody])]
+                .map(|(name, endpoints)| NodeAddress { name: name.to_owned(), endpoints });
+            let (disks, failed) = RecoveryDisks::from_nodes(CLUSTER, key(), &outputs).await.unwrap();
             assert_eq!((disks.count(), failed.len(), failed[0].0.as_str()), (1, 1, "away"));
             let (disks, catalogue) = (Arc::new(disks), catalogue.clone());
             let read = tokio::task::spawn_blocking(move || {
@@ -70,7 +70,7 @@ fn who_restores_the_metadata_reads_its_backup_through_the_nodes_and_nobody_else_
                 let mut state = Vec::new();
                 disks.snapshot(7, &part).read_to_end(&mut state).unwrap();
                 assert_eq!(state, b"the state");
-                let in_use = disks.in_use();
+                let in_use = disks.used_ids();
                 assert_eq!((in_use.lease, in_use.backup), (LeaseId(5), 7));
                 assert_eq!(in_use.targets, [(NODE, TARGET)]);
                 assert_eq!(disks.shards().count(), 1, "backups are no objects");

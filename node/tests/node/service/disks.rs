@@ -5,30 +5,30 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 use tenfour_node::StartError;
-use tenfour_node::disk::{Call, Faults, FaultyDisk, RealDisk};
+use tenfour_node::disk::{DiskOp, Faults, FaultyDisk, RealDisk};
 use tenfour_node::store::SUPERBLOCK;
 use tenfour_placement::ClusterMap;
 use tenfour_types::ClusterId;
 use tenfour_types::limits::SHARD_BYTES_MIN;
 
 #[test]
-fn a_poisoned_target_answers_so_and_is_reported() {
+fn poisoned_target_returns_error_and_is_reported() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(&folder.path().join("index"));
-        let config = config(&folder, Provider::Shm);
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(&dir.path().join("index"));
+        let config = config(&dir, Provider::Shm);
         let shared = disk.clone();
         let node = Node::start_on(config, move |_| Ok(shared.clone())).await.unwrap();
         let mut client =
-            Client::connect(&node, Provider::Shm, &Hello { cluster: CLUSTER, node: NODE, stores: true })
+            Client::connect(&node, Provider::Shm, &Hello { cluster: CLUSTER, node: NODE, will_store: true })
                 .await
                 .unwrap();
         assert_eq!(client.store(1, 4096).await, Ok(()));
         let mut poisoned = node.poisoned();
         assert!(poisoned.borrow_and_update().is_empty());
         // The zeroes ahead are done: what fails is the record's own flush.
-        crate::support::settle(&disk);
+        crate::support::wait_until_idle(&disk);
         disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
         assert_eq!(client.store(2, 4096).await, Err(ShardError::TargetOut));
         poisoned.changed().await.unwrap();
@@ -42,14 +42,14 @@ fn a_poisoned_target_answers_so_and_is_reported() {
 }
 
 #[test]
-fn a_full_disk_says_so_and_is_read() {
+fn full_disk_rejects_writes_and_serves_reads() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(&folder.path().join("index"));
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(&dir.path().join("index"));
         let shared = disk.clone();
-        let node = Node::start_on(config(&folder, Provider::Shm), move |_| Ok(shared.clone())).await.unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NODE, stores: true };
+        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone())).await.unwrap();
+        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(0, SHARD_BYTES_MAX).await, Ok(()));
         disk.set_faults(Faults { space_bytes: Some(0), ..Faults::default() });
@@ -67,49 +67,49 @@ fn a_full_disk_says_so_and_is_read() {
 }
 
 #[test]
-fn a_slow_disk_keeps_nobody_from_the_others_of_its_node() {
+fn slow_disk_does_not_block_other_disks() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, Provider::Shm);
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, Provider::Shm);
         let slow = TargetConfig { id: TargetId(8), ..config.targets[0].clone() };
         config.targets.push(slow);
-        let disk = |name: &str| FaultyDisk::new(&folder.path().join(name));
+        let disk = |name: &str| FaultyDisk::new(&dir.path().join(name));
         let disks = [(TARGET, disk("fast")), (TargetId(8), disk("slow"))];
         let shared = disks.clone();
         let disk_of = move |target: &TargetConfig| {
             Ok(shared.iter().find(|(id, _)| *id == target.id).unwrap().1.clone())
         };
         let node = Node::start_on(config, disk_of).await.unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NODE, stores: true };
+        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        disks.iter().for_each(|(_, disk)| crate::support::settle(disk));
+        disks.iter().for_each(|(_, disk)| crate::support::wait_until_idle(disk));
         let delay = Duration::from_millis(300);
         disks[1].1.set_faults(Faults { flush_delay: delay, read_delay: delay, ..Faults::default() });
         client.write(0, |buffer| write_record(buffer, 2, 4096, TargetId(8)).1).await;
         client.write(1, |buffer| write_record(buffer, 3, 4096, TARGET).1).await;
-        assert_eq!(client.stored().await, Some((1, Ok(()))));
-        assert_eq!(client.stored().await, Some((0, Ok(()))));
+        assert_eq!(client.next_stored().await, Some((1, Ok(()))));
+        assert_eq!(client.next_stored().await, Some((0, Ok(()))));
         node.shutdown().await;
     });
 }
 
 #[test]
-fn a_peer_whose_store_died_with_its_thread_is_not_left_waiting() {
+fn storage_thread_panic_does_not_hang_peer() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FaultyDisk::new(&folder.path().join("index"));
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(&dir.path().join("index"));
         let shared = disk.clone();
-        let node = Node::start_on(config(&folder, Provider::Shm), move |_| Ok(shared.clone())).await.unwrap();
-        let hello = Hello { cluster: CLUSTER, node: NODE, stores: true };
+        let node = Node::start_on(config(&dir, Provider::Shm), move |_| Ok(shared.clone())).await.unwrap();
+        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(1, 4096).await, Ok(()));
-        crate::support::settle_for(&disk, Duration::from_millis(300));
-        disk.set_faults(Faults { panic_at: Some(Call::Write), ..Faults::default() });
+        crate::support::wait_until_idle_for(&disk, Duration::from_millis(300));
+        disk.set_faults(Faults { panic_at: Some(DiskOp::Write), ..Faults::default() });
         client.write(0, |buffer| write_record(buffer, 2, 4096, TARGET).1).await;
-        assert_eq!(client.stored().await, None, "the connection ends");
+        assert_eq!(client.next_stored().await, None, "the connection ends");
         node.poisoned().wait_for(|poisoned| *poisoned == [TARGET]).await.unwrap();
         let mut client = Client::connect(&node, Provider::Shm, &hello).await.unwrap();
         assert_eq!(client.store(3, 4096).await, Err(ShardError::TargetOut));
@@ -118,58 +118,58 @@ fn a_peer_whose_store_died_with_its_thread_is_not_left_waiting() {
 }
 
 #[test]
-fn an_empty_folder_is_no_known_target() {
+fn empty_directory_is_rejected_for_existing_target() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, Provider::Shm);
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, Provider::Shm);
         config.targets[0].create = false;
-        let refused = Node::start(config.clone()).await.err();
-        assert!(refused.as_ref().unwrap().to_string().contains("no superblock"), "{refused:?}");
+        let rejected = Node::start(config.clone()).await.err();
+        assert!(rejected.as_ref().unwrap().to_string().contains("no superblock"), "{rejected:?}");
         config.targets[0].create = true;
         for _ in 0..2 {
             Node::start(config.clone()).await.unwrap().shutdown().await;
         }
         config.cluster = ClusterId([1; 16]);
-        let refused = Node::start(config.clone()).await.err();
-        assert!(refused.as_ref().unwrap().to_string().contains("belongs to cluster"), "{refused:?}");
+        let rejected = Node::start(config.clone()).await.err();
+        assert!(rejected.as_ref().unwrap().to_string().contains("belongs to cluster"), "{rejected:?}");
         config.staging_bytes = 1 << 20;
         assert!(matches!(Node::start(config).await.err(), Some(StartError::Config(_))));
     });
 }
 
 #[test]
-fn a_target_that_cannot_be_opened_keeps_no_other_from_being_served() {
+fn failed_target_does_not_block_others() {
     run(|provider| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, provider);
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, provider);
         let good = config.targets[0].clone();
         let other = |id, name: &str, create| {
-            let folder = folder.path().join(name);
-            std::fs::create_dir_all(&folder).unwrap();
-            TargetConfig { id: TargetId(id), folder, create, ..good.clone() }
+            let dir = dir.path().join(name);
+            std::fs::create_dir_all(&dir).unwrap();
+            TargetConfig { id: TargetId(id), dir, create, ..good.clone() }
         };
         // Two new ones, of which one is then wiped; and one whose folder turns out to hold the other, which is not in its own.
         config.targets = vec![good.clone(), other(20, "wiped", true), other(21, "taken", true)];
         Node::start(config.clone()).await.unwrap().shutdown().await;
-        std::fs::remove_dir_all(folder.path().join("wiped")).unwrap();
-        let gone = TargetConfig { folder: folder.path().join("gone"), ..other(23, "unused", false) };
-        let [wiped, lent] = [(20, "wiped"), (21, "empty")].map(|(id, name)| other(id, name, false));
-        config.targets = vec![good.clone(), wiped, lent, other(22, "taken", false), gone];
+        std::fs::remove_dir_all(dir.path().join("wiped")).unwrap();
+        let missing = TargetConfig { dir: dir.path().join("gone"), ..other(23, "unused", false) };
+        let [wiped, borrowed] = [(20, "wiped"), (21, "empty")].map(|(id, name)| other(id, name, false));
+        config.targets = vec![good.clone(), wiped, borrowed, other(22, "taken", false), missing];
         config.missing_for = Duration::ZERO;
         let node = Node::start(config.clone()).await.unwrap();
         let mut lost = node.poisoned().wait_for(|lost| lost.len() >= 2).await.unwrap().clone();
         lost.sort_unstable();
         assert_eq!(lost, [TargetId(20), TargetId(23)]);
-        let unopened: Vec<_> = node.unopened().iter().map(|(target, _)| *target).collect();
+        let unopened: Vec<_> = node.unopened_targets().iter().map(|(target, _)| *target).collect();
         assert_eq!(unopened, [20, 21, 22, 23].map(TargetId));
-        assert!(node.unopened()[0].1.contains("no superblock"), "{:?}", node.unopened());
-        assert!(node.unopened()[2].1.contains("21"), "{:?}", node.unopened());
+        assert!(node.unopened_targets()[0].1.contains("no superblock"), "{:?}", node.unopened_targets());
+        assert!(node.unopened_targets()[2].1.contains("21"), "{:?}", node.unopened_targets());
         assert_eq!(node.misplaced(), [TargetId(21)]);
         let healthy = |status: &tenfour_types::shard_service::TargetStatus| status.healthy;
         assert_eq!(node.targets().iter().filter(|status| healthy(status)).count(), 1);
         assert_eq!(node.targets().len(), 5);
-        let hello = Hello { cluster: CLUSTER, node: NODE, stores: true };
+        let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
         let mut client = Client::connect(&node, provider, &hello).await.unwrap();
         assert_eq!(client.store(1, SHARD_BYTES_MIN).await, Ok(()));
         drop(client);
@@ -180,21 +180,21 @@ fn a_target_that_cannot_be_opened_keeps_no_other_from_being_served() {
 }
 
 #[tokio::test]
-async fn a_mount_point_that_nobody_may_write_to_is_a_missing_disk() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(&folder, Provider::Shm);
+async fn unwritable_mount_point_counts_as_missing_disk() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(&dir, Provider::Shm);
     let bare = TargetConfig {
         id: TargetId(20),
-        folder: folder.path().join("bare"),
+        dir: dir.path().join("bare"),
         create: false,
         ..config.targets[0].clone()
     };
-    std::fs::create_dir(&bare.folder).unwrap();
+    std::fs::create_dir(&bare.dir).unwrap();
     config.targets.push(bare);
     config.missing_for = Duration::ZERO;
     let disk = |target: &TargetConfig| match target.id {
         TargetId(20) => Err(std::io::ErrorKind::PermissionDenied.into()),
-        _ => RealDisk::open(&target.folder),
+        _ => RealDisk::open(&target.dir),
     };
     let node = Node::start_on(config, disk).await.unwrap();
     let lost = node.poisoned().wait_for(|lost| !lost.is_empty()).await.unwrap().clone();
@@ -203,15 +203,15 @@ async fn a_mount_point_that_nobody_may_write_to_is_a_missing_disk() {
 }
 
 #[test]
-fn a_disk_that_takes_long_to_open_keeps_no_other_from_being_served() {
+fn slow_opening_disk_does_not_block_others() {
     const SLOW: TargetId = TargetId(20);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, Provider::Shm);
-        let slow = folder.path().join("slow");
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, Provider::Shm);
+        let slow = dir.path().join("slow");
         std::fs::create_dir(&slow).unwrap();
-        config.targets.push(TargetConfig { id: SLOW, folder: slow, ..config.targets[0].clone() });
+        config.targets.push(TargetConfig { id: SLOW, dir: slow, ..config.targets[0].clone() });
         config.map = Arc::new(ClusterMap { epoch: Epoch(7), ..ClusterMap::default() });
         let (open, held) = mpsc::channel::<()>();
         let held = Mutex::new(held);
@@ -220,13 +220,13 @@ fn a_disk_that_takes_long_to_open_keeps_no_other_from_being_served() {
             if target.id == SLOW {
                 held.lock().unwrap().recv().unwrap();
             }
-            RealDisk::open(&target.folder)
+            RealDisk::open(&target.dir)
         }));
-        let (hello, began) = (Hello { cluster: CLUSTER, node: NODE, stores: true }, Instant::now());
+        let (hello, started) = (Hello { cluster: CLUSTER, node: NODE, will_store: true }, Instant::now());
         let mut client = loop {
             match Client::connect_to(&endpoint, Provider::Shm, &hello).await {
                 Ok(client) => break client,
-                Err(error) => assert!(began.elapsed() < Duration::from_secs(60), "{error}"),
+                Err(error) => assert!(started.elapsed() < Duration::from_secs(60), "{error}"),
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
@@ -236,28 +236,28 @@ fn a_disk_that_takes_long_to_open_keeps_no_other_from_being_served() {
         let node = starting.await.unwrap().unwrap();
         let later = client.store_for(2, 4096, SLOW).await;
         assert_eq!(later, Err(ShardError::Overloaded), "it may be there in a moment");
-        let out = node.disks_out();
+        let out = node.offline_disks();
         assert_eq!(out.iter().map(|disk| (disk.target, disk.is_late)).collect::<Vec<_>>(), [(SLOW, true)]);
         assert!(
             out[0].folder.ends_with("slow") && !node.is_opening(),
             "the node is there, with the other one"
         );
-        assert_eq!((node.poisoned().borrow().len(), node.unopened().len()), (0, 0));
+        assert_eq!((node.poisoned().borrow().len(), node.unopened_targets().len()), (0, 0));
         open.send(()).unwrap();
-        node.opened().wait_for(|targets| targets.contains_key(&SLOW)).await.unwrap();
+        node.open_targets().wait_for(|targets| targets.contains_key(&SLOW)).await.unwrap();
         assert_eq!(client.store_for(2, 4096, SLOW).await, Ok(()));
-        assert!(node.targets().iter().all(|target| target.healthy) && node.disks_out().is_empty());
+        assert!(node.targets().iter().all(|target| target.healthy) && node.offline_disks().is_empty());
         drop(client);
         node.shutdown().await;
     });
 }
 
 #[test]
-fn a_disk_that_does_not_answer_is_lost_alone() {
+fn only_the_hung_disk_is_marked_lost() {
     const HUNG: TargetId = TargetId(20);
     run(|provider| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, provider);
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, provider);
         config.targets.push(TargetConfig { id: HUNG, ..config.targets[0].clone() });
         config.hung_after = Duration::from_millis(100);
         let (open, held) = mpsc::channel::<()>();
@@ -267,12 +267,12 @@ fn a_disk_that_does_not_answer_is_lost_alone() {
                 let _ = held.lock().unwrap().recv();
                 return Err(std::io::ErrorKind::TimedOut.into());
             }
-            RealDisk::open(&target.folder)
+            RealDisk::open(&target.dir)
         };
         let node = Node::start_on(config, disk).await.unwrap();
         node.poisoned().wait_for(|lost| lost.contains(&HUNG)).await.unwrap();
         assert!(node.targets().iter().any(|target| target.target == TARGET && target.healthy));
-        let out = node.disks_out();
+        let out = node.offline_disks();
         assert!(
             matches!(&out[..], [disk] if disk.target == HUNG && !disk.is_late),
             "an alert is due: {out:?}"
@@ -283,15 +283,15 @@ fn a_disk_that_does_not_answer_is_lost_alone() {
 }
 
 #[test]
-fn a_disk_that_is_mounted_after_its_node_started_is_not_lost() {
+fn late_mounted_disk_is_not_lost() {
     run(|provider| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, provider);
-        let [mounted, elsewhere] = ["late", "elsewhere"].map(|name| folder.path().join(name));
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, provider);
+        let [mounted, elsewhere] = ["late", "elsewhere"].map(|name| dir.path().join(name));
         std::fs::create_dir(&mounted).unwrap();
         config.targets.push(TargetConfig {
             id: TargetId(20),
-            folder: mounted.clone(),
+            dir: mounted.clone(),
             ..config.targets[0].clone()
         });
         Node::start(config.clone()).await.unwrap().shutdown().await;
@@ -299,75 +299,75 @@ fn a_disk_that_is_mounted_after_its_node_started_is_not_lost() {
         std::fs::rename(&mounted, &elsewhere).unwrap();
         std::fs::create_dir(&mounted).unwrap();
         let node = Node::start(config.clone()).await.unwrap();
-        assert_eq!(node.unopened().len(), 1);
+        assert_eq!(node.unopened_targets().len(), 1);
         // What is mounted hides the folder that was there.
         std::fs::remove_dir_all(&mounted).unwrap();
         std::fs::rename(&elsewhere, &mounted).unwrap();
-        node.opened().wait_for(|targets| targets.contains_key(&TargetId(20))).await.unwrap();
+        node.open_targets().wait_for(|targets| targets.contains_key(&TargetId(20))).await.unwrap();
         assert_eq!(*node.poisoned().borrow(), []);
-        assert!(node.unopened().is_empty() && node.targets().iter().all(|target| target.healthy));
+        assert!(node.unopened_targets().is_empty() && node.targets().iter().all(|target| target.healthy));
         node.shutdown().await;
     });
 }
 
 #[test]
-fn a_disk_that_is_in_use_when_its_node_starts_is_served_when_it_is_not() {
-    const HELD: TargetId = TargetId(20);
+fn locked_disk_is_served_once_released() {
+    const LOCKED: TargetId = TargetId(20);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, Provider::Shm);
-        let held = folder.path().join("held");
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, Provider::Shm);
+        let held = dir.path().join("held");
         std::fs::create_dir(&held).unwrap();
-        config.targets.push(TargetConfig { id: HELD, folder: held.clone(), ..config.targets[0].clone() });
+        config.targets.push(TargetConfig { id: LOCKED, dir: held.clone(), ..config.targets[0].clone() });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         // As by a process that was killed while another disk does not answer.
         let superblock = std::fs::File::open(held.join(SUPERBLOCK)).unwrap();
         superblock.lock().unwrap();
         let node = Node::start(config).await.unwrap();
-        let why = loop {
-            match node.unopened().pop() {
-                Some((_, why)) => break why,
+        let reason = loop {
+            match node.unopened_targets().pop() {
+                Some((_, reason)) => break reason,
                 None => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         };
-        assert!(why.contains("another process"), "{why}");
+        assert!(reason.contains("another process"), "{reason}");
         // By now it is tried again.
         tokio::time::sleep(Duration::from_secs(12)).await;
-        assert_eq!(node.unopened().len(), 1, "an alert is due");
+        assert_eq!(node.unopened_targets().len(), 1, "an alert is due");
         drop(superblock);
-        node.opened().wait_for(|targets| targets.contains_key(&HELD)).await.unwrap();
-        assert!(node.unopened().is_empty() && node.targets().iter().all(|target| target.healthy));
+        node.open_targets().wait_for(|targets| targets.contains_key(&LOCKED)).await.unwrap();
+        assert!(node.unopened_targets().is_empty() && node.targets().iter().all(|target| target.healthy));
         node.shutdown().await;
     });
 }
 
 #[test]
-fn a_disk_that_is_read_only_when_its_node_starts_is_lost_unless_that_is_mended_in_time() {
-    const BARRED: TargetId = TargetId(20);
+fn read_only_disk_is_lost_unless_fixed_in_time() {
+    const READ_ONLY: TargetId = TargetId(20);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, Provider::Shm);
-        let barred = folder.path().join("barred");
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, Provider::Shm);
+        let barred = dir.path().join("barred");
         std::fs::create_dir(&barred).unwrap();
-        config.targets.push(TargetConfig { id: BARRED, folder: barred, ..config.targets[0].clone() });
+        config.targets.push(TargetConfig { id: READ_ONLY, dir: barred, ..config.targets[0].clone() });
         Node::start(config.clone()).await.unwrap().shutdown().await;
         config.targets.iter_mut().for_each(|target| target.create = false);
         let is_read_only = Arc::new(AtomicBool::new(true));
         let start = |config: NodeConfig| {
             let is_read_only = Arc::clone(&is_read_only);
             Node::start_on(config, move |target| {
-                match target.id == BARRED && is_read_only.load(Ordering::Relaxed) {
+                match target.id == READ_ONLY && is_read_only.load(Ordering::Relaxed) {
                     true => Err(std::io::ErrorKind::ReadOnlyFilesystem.into()),
-                    false => RealDisk::open(&target.folder),
+                    false => RealDisk::open(&target.dir),
                 }
             })
         };
         let node = start(config.clone()).await.unwrap();
-        assert_eq!((node.unopened().len(), node.poisoned().borrow().len()), (1, 0));
+        assert_eq!((node.unopened_targets().len(), node.poisoned().borrow().len()), (1, 0));
         is_read_only.store(false, Ordering::Relaxed);
-        node.opened().wait_for(|targets| targets.contains_key(&BARRED)).await.unwrap();
+        node.open_targets().wait_for(|targets| targets.contains_key(&READ_ONLY)).await.unwrap();
         assert_eq!(*node.poisoned().borrow(), []);
         node.shutdown().await;
 
@@ -375,7 +375,7 @@ fn a_disk_that_is_read_only_when_its_node_starts_is_lost_unless_that_is_mended_i
         config.missing_for = Duration::ZERO;
         let node = start(config).await.unwrap();
         let mut poisoned = node.poisoned();
-        let lost = poisoned.wait_for(|lost| *lost == [BARRED]);
+        let lost = poisoned.wait_for(|lost| *lost == [READ_ONLY]);
         assert!(
             tokio::time::timeout(Duration::from_secs(30), lost).await.is_ok(),
             "nobody rebuilds its shards"

@@ -18,29 +18,28 @@ use tenfour_types::record::{RECORD_BYTES_MAX, ShardHeader};
 use tenfour_types::shard_service::{FromNode, Hello, ShardError, ShardRef, ShardTable, ToNode};
 use tenfour_types::{Epoch, TargetId, Wire};
 
-const EXPIRES: Duration = Duration::from_secs(30);
+const GRANT_TTL: Duration = Duration::from_secs(30);
 
 struct Cluster {
     node: Option<Node>,
     config: NodeConfig,
-    _folder: tempfile::TempDir,
+    _dir: tempfile::TempDir,
 }
 
 fn key() -> ClusterKey {
     ClusterKey::from_bytes([3; 32])
 }
 
-fn config(folder: &tempfile::TempDir, provider: Provider) -> NodeConfig {
+fn config(dir: &tempfile::TempDir, provider: Provider) -> NodeConfig {
     let mut config = NodeConfig::new(CLUSTER, key(), NODE);
     let endpoint = match provider {
-        Provider::Shm => Endpoint::Shm(folder.path().join("fabric.sock")),
+        Provider::Shm => Endpoint::Shm(dir.path().join("fabric.sock")),
         _ => "tcp:127.0.0.1:0".parse().unwrap(),
     };
     config.fabric = vec![endpoint.into()];
-    let target = folder.path().join("target");
+    let target = dir.path().join("target");
     std::fs::create_dir_all(&target).unwrap();
-    config.targets =
-        vec![TargetConfig { id: TARGET, folder: target, capacity_bytes: 256 << 20, create: true }];
+    config.targets = vec![TargetConfig { id: TARGET, dir: target, capacity_bytes: 256 << 20, create: true }];
     config.segment_bytes = 16 << 20;
     config.staging_bytes = 40 << 20;
     config
@@ -52,10 +51,10 @@ impl Cluster {
     }
 
     async fn start_with(provider: Provider, staging_bytes: usize) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let config = NodeConfig { staging_bytes, ..config(&folder, provider) };
+        let dir = tempfile::tempdir().unwrap();
+        let config = NodeConfig { staging_bytes, ..config(&dir, provider) };
         let node = Some(Node::start(config.clone()).await.unwrap());
-        Self { node, config, _folder: folder }
+        Self { node, config, _dir: dir }
     }
 
     fn node(&self) -> &Node {
@@ -63,7 +62,7 @@ impl Cluster {
     }
 
     async fn client(&self, provider: Provider) -> Client {
-        Client::connect(self.node(), provider, &Hello { cluster: CLUSTER, node: NODE, stores: true })
+        Client::connect(self.node(), provider, &Hello { cluster: CLUSTER, node: NODE, will_store: true })
             .await
             .unwrap()
     }
@@ -114,7 +113,7 @@ impl Client {
         }
     }
 
-    fn request(&mut self) -> u32 {
+    fn next_request_id(&mut self) -> u32 {
         self.next_request += 1;
         self.next_request
     }
@@ -133,7 +132,7 @@ impl Client {
     }
 
     /// The next `Stored`: its slot and result; the slot is granted again.
-    async fn stored(&mut self) -> Option<(u16, Result<(), ShardError>)> {
+    async fn next_stored(&mut self) -> Option<(u16, Result<(), ShardError>)> {
         match self.next().await? {
             FromNode::Stored { slot, result, next } => {
                 let old = std::mem::replace(&mut self.slots[usize::from(slot)], next);
@@ -150,7 +149,7 @@ impl Client {
 
     async fn store_for(&mut self, number: u64, bytes: usize, target: TargetId) -> Result<(), ShardError> {
         self.write(0, |buffer| write_record(buffer, number, bytes, target).1).await;
-        let (slot, result) = self.stored().await.unwrap();
+        let (slot, result) = self.next_stored().await.unwrap();
         assert_eq!(slot, 0);
         result
     }
@@ -161,9 +160,9 @@ impl Client {
         offset: u32,
         bytes: u32,
     ) -> Result<(Vec<u8>, ShardTable), ShardError> {
-        let request = self.request();
+        let request = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes as usize).await.unwrap();
-        let grant = self.connection.grant_write(buffer, 0..bytes as usize, EXPIRES).unwrap();
+        let grant = self.connection.grant_write(buffer, 0..bytes as usize, GRANT_TTL).unwrap();
         self.send(&ToNode::Fetch { request, shard, offset, bytes, into: grant.remote() }).await;
         match self.next().await.unwrap() {
             FromNode::Fetched { request: echoed, result } => {
@@ -176,12 +175,12 @@ impl Client {
     }
 
     /// What comes of asking for a whole shard by the map of an epoch.
-    async fn fetch_by(&mut self, epoch: u64, shard: ShardRef, bytes: usize) -> Result<(), ShardError> {
-        let request = self.request();
+    async fn fetch_at_epoch(&mut self, epoch: u64, shard: ShardRef, bytes: usize) -> Result<(), ShardError> {
+        let request = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes).await.unwrap();
-        let grant = self.connection.grant_write(buffer, 0..bytes, EXPIRES).unwrap();
+        let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL).unwrap();
         let (epoch, bytes, into) = (Epoch(epoch), bytes as u32, grant.remote());
-        self.send(&ToNode::FetchBy { epoch, request, shard, offset: 0, bytes, into }).await;
+        self.send(&ToNode::FetchAtEpoch { epoch, request, shard, offset: 0, bytes, into }).await;
         match self.next().await.unwrap() {
             FromNode::Fetched { result, .. } => result.map(|_| ()),
             other => panic!("expected Fetched, found {other:?}"),
@@ -194,9 +193,9 @@ impl Client {
         shard: ShardRef,
         bytes: usize,
     ) -> Result<(Vec<u8>, ShardTable), ShardError> {
-        let request = self.request();
+        let request = self.next_request_id();
         let buffer = self.domain.pool().lease(bytes).await.unwrap();
-        let grant = self.connection.grant_write(buffer, 0..bytes, EXPIRES).unwrap();
+        let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL).unwrap();
         let (epoch, bytes, into) = (self.epoch, bytes as u32, grant.remote());
         self.send(&ToNode::FetchUnverified { epoch, request, shard, offset: 0, bytes, into }).await;
         match self.next().await.unwrap() {
@@ -222,11 +221,11 @@ fn shard(number: u64, bytes: usize) -> ShardRef {
     ShardRef { stripe, index, target, digest }
 }
 
-fn run<F: Future<Output = ()>>(each: impl Fn(Provider) -> F) {
+fn run<F: Future<Output = ()>>(test: impl Fn(Provider) -> F) {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
     for provider in [Provider::Shm, Provider::Tcp] {
         runtime.block_on(async {
-            tokio::time::timeout(Duration::from_secs(15), each(provider)).await.expect("in time");
+            tokio::time::timeout(Duration::from_secs(15), test(provider)).await.expect("in time");
         });
     }
 }

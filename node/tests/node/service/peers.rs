@@ -8,7 +8,7 @@ use tenfour_types::limits::SHARD_BYTES_MIN;
 use tenfour_types::{ClusterId, NodeId};
 
 /// A map of an epoch in which `TARGET` is this node's, and the first slot of the only group is another's.
-fn map_by(epoch: u64, first: TargetId, node: NodeState) -> Arc<ClusterMap> {
+fn map_at_epoch(epoch: u64, first: TargetId, node: NodeState) -> Arc<ClusterMap> {
     let slot = |index| Slot { target: if index == 0 { first } else { TARGET }, sources: Vec::new() };
     let server = Server { endpoints: Vec::new(), rack: "r".to_owned(), state: node };
     let target = Target { node: NODE, weight: 1, state: TargetState::Up };
@@ -21,44 +21,44 @@ fn map_by(epoch: u64, first: TargetId, node: NodeState) -> Arc<ClusterMap> {
 }
 
 #[test]
-fn an_old_view_is_refused_where_something_has_moved_and_who_is_out_serves_nobody() {
+fn stale_epoch_is_rejected_after_move_and_out_node_serves_nothing() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let mut client = cluster.client(provider).await;
         let node = cluster.node();
         let bytes = SHARD_BYTES_MIN;
         // The helper's records are of epoch 1, the first map's.
-        node.follow(&map_by(1, TARGET, NodeState::Up));
+        node.set_map(&map_at_epoch(1, TARGET, NodeState::Up));
         assert_eq!(client.store(1, bytes).await, Ok(()));
-        node.follow(&map_by(2, TARGET, NodeState::Up));
+        node.set_map(&map_at_epoch(2, TARGET, NodeState::Up));
         assert_eq!(client.store(2, bytes).await, Ok(()), "nothing has moved");
-        node.follow(&map_by(3, TargetId(99), NodeState::Up));
+        node.set_map(&map_at_epoch(3, TargetId(99), NodeState::Up));
         assert_eq!(client.store(3, bytes).await, Err(ShardError::StaleEpoch));
         assert_eq!(
-            client.fetch_by(2, shard(2, bytes), bytes).await,
+            client.fetch_at_epoch(2, shard(2, bytes), bytes).await,
             Ok(()),
             "what is here is had by any map"
         );
-        assert_eq!(client.fetch_by(2, shard(3, bytes), bytes).await, Err(ShardError::StaleEpoch));
-        assert_eq!(client.fetch_by(3, shard(3, bytes), bytes).await, Err(ShardError::NotFound));
+        assert_eq!(client.fetch_at_epoch(2, shard(3, bytes), bytes).await, Err(ShardError::StaleEpoch));
+        assert_eq!(client.fetch_at_epoch(3, shard(3, bytes), bytes).await, Err(ShardError::NotFound));
         let gone = ShardRef { target: TargetId(98), ..shard(2, bytes) };
-        assert_eq!(client.fetch_by(2, gone, bytes).await, Err(ShardError::StaleEpoch));
-        assert_eq!(client.fetch_by(3, gone, bytes).await, Err(ShardError::UnknownTarget));
-        node.follow(&map_by(4, TargetId(99), NodeState::Out));
-        assert_eq!(client.fetch_by(4, shard(2, bytes), bytes).await, Err(ShardError::TargetOut));
+        assert_eq!(client.fetch_at_epoch(2, gone, bytes).await, Err(ShardError::StaleEpoch));
+        assert_eq!(client.fetch_at_epoch(3, gone, bytes).await, Err(ShardError::UnknownTarget));
+        node.set_map(&map_at_epoch(4, TargetId(99), NodeState::Out));
+        assert_eq!(client.fetch_at_epoch(4, shard(2, bytes), bytes).await, Err(ShardError::TargetOut));
         assert_eq!(client.fetch_whole(2, bytes).await, Err(ShardError::TargetOut));
     });
 }
 
 #[test]
-fn a_peer_that_breaks_the_protocol_loses_its_connection_and_nobody_else_does() {
+fn protocol_violation_closes_only_that_connection() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let mut good = cluster.client(provider).await;
-        for how in 0..4 {
+        for case in 0..4 {
             let mut bad = cluster.client(provider).await;
             let empty = bad.domain.pool().lease(64).await.unwrap().freeze().slice(0..0).unwrap();
-            match how {
+            match case {
                 0 => drop(bad.connection.post_send(Bytes::from_static(b"\x01\xff\xff\xff")).await),
                 1 => {
                     drop(bad.connection.post_write(empty, bad.slots[0].sub(0, 0).unwrap(), Some(9999)).await);
@@ -71,41 +71,41 @@ fn a_peer_that_breaks_the_protocol_loses_its_connection_and_nobody_else_does() {
                     bad.send(&ToNode::Verify { request: 1, shards }).await;
                 }
             }
-            assert_eq!(bad.next().await, None, "case {how}");
-            assert_eq!(good.store(how, 4096).await, Ok(()));
+            assert_eq!(bad.next().await, None, "case {case}");
+            assert_eq!(good.store(case, 4096).await, Ok(()));
             bad.slots.clear();
         }
     });
 }
 
 #[test]
-fn peers_of_another_cluster_or_for_another_node_are_refused() {
+fn peers_of_another_cluster_or_for_another_node_are_rejected() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let others = [(ClusterId([1; 16]), NODE), (CLUSTER, NodeId(99))].map(|(cluster, node)| Hello {
             cluster,
             node,
-            stores: true,
+            will_store: true,
         });
         for hello in others {
-            let refused = Client::connect(cluster.node(), provider, &hello).await.err();
-            assert!(matches!(refused, Some(ConnectError::Rejected)), "{refused:?}");
+            let rejected = Client::connect(cluster.node(), provider, &hello).await.err();
+            assert!(matches!(rejected, Some(ConnectError::Rejected)), "{rejected:?}");
         }
         let domain = Domain::open(DomainConfig::new(provider, "client", key(), 1 << 20)).unwrap();
-        let options = ConnectOptions { private_data: b"nonsense".to_vec(), deadline: EXPIRES };
-        let refused = domain.connect(&cluster.node().endpoints()[0], options).await.err();
-        assert!(matches!(refused, Some(ConnectError::Rejected)), "{refused:?}");
+        let options = ConnectOptions { private_data: b"nonsense".to_vec(), deadline: GRANT_TTL };
+        let rejected = domain.connect(&cluster.node().endpoints()[0], options).await.err();
+        assert!(matches!(rejected, Some(ConnectError::Rejected)), "{rejected:?}");
     });
 }
 
 #[test]
-fn clients_that_die_at_any_moment_leave_nothing_behind() {
+fn dying_clients_leak_nothing() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         // Each takes 16 slots of the 30 MiB there are for slots: the second would get fewer if the first one's were not returned.
         for round in 0..12_u64 {
             let client = loop {
-                let hello = Hello { cluster: CLUSTER, node: NODE, stores: true };
+                let hello = Hello { cluster: CLUSTER, node: NODE, will_store: true };
                 match Client::connect(cluster.node(), provider, &hello).await {
                     Ok(client) if client.slots.len() == 16 => break client,
                     // The one before is still being cleaned up.
@@ -127,7 +127,7 @@ fn clients_that_die_at_any_moment_leave_nothing_behind() {
 }
 
 #[test]
-fn twenty_gateways_are_let_in_and_the_first_get_all_the_slots_that_they_may_have() {
+fn twenty_gateways_are_admitted_and_the_first_get_full_slots() {
     run(async |provider| {
         let cluster = Cluster::start_with(provider, 96 << 20).await;
         let mut clients = Vec::new();
@@ -145,9 +145,11 @@ fn twenty_gateways_are_let_in_and_the_first_get_all_the_slots_that_they_may_have
 #[test]
 fn the_slots_of_a_peer_fit_into_one_message() {
     run(|provider| async move {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(&folder, provider);
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = config(&dir, provider);
         config.slots_per_peer = u16::MAX;
-        assert!(matches!(Node::start(config).await, Err(StartError::Config(why)) if why.contains("slots")));
+        assert!(
+            matches!(Node::start(config).await, Err(StartError::Config(reason)) if reason.contains("slots"))
+        );
     });
 }

@@ -24,10 +24,10 @@ fn lost_stripe() -> StripeRow {
 }
 
 #[test]
-fn a_shard_goes_there_and_back_and_survives_a_restart() {
+fn shard_round_trips_and_survives_restart() {
     run(async |provider| {
         let mut cluster = Cluster::start(provider).await;
-        cluster.node().follow(&Arc::new(ClusterMap { epoch: Epoch(6), ..ClusterMap::default() }));
+        cluster.node().set_map(&Arc::new(ClusterMap { epoch: Epoch(6), ..ClusterMap::default() }));
         let mut client = cluster.client(provider).await;
         assert_eq!((client.slots.len(), client.epoch), (16, Epoch(6)));
         let sizes = [SHARD_BYTES_MIN, 64, 100_032, SHARD_BYTES_MAX];
@@ -51,7 +51,7 @@ fn a_shard_goes_there_and_back_and_survives_a_restart() {
 }
 
 #[test]
-fn all_slots_at_once_share_flushes() {
+fn concurrent_stores_share_flushes() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let mut client = cluster.client(provider).await;
@@ -62,7 +62,7 @@ fn all_slots_at_once_share_flushes() {
             }
             let mut slots = Vec::new();
             for _ in 0..16 {
-                let (slot, result) = client.stored().await.unwrap();
+                let (slot, result) = client.next_stored().await.unwrap();
                 assert_eq!(result, Ok(()));
                 slots.push(slot);
             }
@@ -76,7 +76,7 @@ fn all_slots_at_once_share_flushes() {
 }
 
 #[test]
-fn many_fetches_at_once_are_all_answered() {
+fn concurrent_fetches_all_complete() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let mut client = cluster.client(provider).await;
@@ -88,7 +88,7 @@ fn many_fetches_at_once_are_all_answered() {
         let mut grants = Vec::new();
         for request in 0..40_u32 {
             let buffer = client.domain.pool().lease(bytes).await.unwrap();
-            let grant = client.connection.grant_write(buffer, 0..bytes, EXPIRES).unwrap();
+            let grant = client.connection.grant_write(buffer, 0..bytes, GRANT_TTL).unwrap();
             let shard = shard(u64::from(request % 4), bytes);
             client
                 .send(&ToNode::Fetch { request, shard, offset: 0, bytes: bytes as u32, into: grant.remote() })
@@ -107,7 +107,7 @@ fn many_fetches_at_once_are_all_answered() {
 }
 
 #[test]
-fn what_is_wrong_is_answered_and_the_slot_lives_on() {
+fn invalid_request_returns_error_and_slot_stays_usable() {
     run(async |provider| {
         let cluster = Cluster::start(provider).await;
         let mut client = cluster.client(provider).await;
@@ -125,7 +125,7 @@ fn what_is_wrong_is_answered_and_the_slot_lives_on() {
             (2000, ShardError::ChecksumMismatch),
         ] {
             client.write(0, flipped(at)).await;
-            assert_eq!(client.stored().await, Some((0, Err(expected))));
+            assert_eq!(client.next_stored().await, Some((0, Err(expected))));
         }
         for length in [0, 1, 127, 500] {
             client
@@ -134,7 +134,7 @@ fn what_is_wrong_is_answered_and_the_slot_lives_on() {
                     length
                 })
                 .await;
-            assert_eq!(client.stored().await, Some((0, Err(ShardError::Malformed))));
+            assert_eq!(client.next_stored().await, Some((0, Err(ShardError::Malformed))));
         }
         assert_eq!(client.fetch(shard(1, 4096), 0, 4096).await.unwrap_err(), ShardError::NotFound);
         assert_eq!(client.store(1, 4096).await, Ok(()));
@@ -148,13 +148,13 @@ fn what_is_wrong_is_answered_and_the_slot_lives_on() {
             )
             .await
             .unwrap();
-        assert_eq!(client.stored().await, Some((0, Err(ShardError::Malformed))));
+        assert_eq!(client.next_stored().await, Some((0, Err(ShardError::Malformed))));
         let unknown = ShardRef { target: TargetId(99), ..shard(1, 4096) };
         assert_eq!(client.fetch(unknown, 0, 4096).await.unwrap_err(), ShardError::UnknownTarget);
         assert_eq!(client.fetch(shard(1, 4096), 64, 4032).await.unwrap_err(), ShardError::Malformed);
         let other_digest = ShardRef { digest: tenfour_types::Digest([0; 16]), ..shard(1, 4096) };
         assert_eq!(client.fetch(other_digest, 0, 4096).await.unwrap_err(), ShardError::NotFound);
-        let request = client.request();
+        let request = client.next_request_id();
         client.send(&ToNode::Verify { request, shards: vec![shard(1, 4096), shard(2, 4096), unknown] }).await;
         let results = vec![Ok(()), Err(ShardError::NotFound), Err(ShardError::UnknownTarget)];
         assert_eq!(client.next().await, Some(FromNode::Verified { request, results }));
@@ -163,14 +163,14 @@ fn what_is_wrong_is_answered_and_the_slot_lives_on() {
         // Nobody here repairs, and so nobody computes for others.
         let (row, index) = (Box::new(lost_stripe()), ShardIndex::new(2).unwrap());
         let buffer = client.domain.pool().lease(4096).await.unwrap();
-        let grant = client.connection.grant_write(buffer, 0..SHARD_BYTES_MIN, EXPIRES).unwrap();
-        let refusal = |error| Some(FromNode::Fetched { request, result: Err(error) });
+        let grant = client.connection.grant_write(buffer, 0..SHARD_BYTES_MIN, GRANT_TTL).unwrap();
+        let rejection = |error| Some(FromNode::Fetched { request, result: Err(error) });
         let into = grant.remote();
-        client.send(&ToNode::Compute { request, row: row.clone(), index, into }).await;
-        assert_eq!(client.next().await, refusal(ShardError::Overloaded));
+        client.send(&ToNode::Reconstruct { request, row: row.clone(), index, into }).await;
+        assert_eq!(client.next().await, rejection(ShardError::Overloaded));
         let into = into.sub(0, 64).unwrap();
-        client.send(&ToNode::Compute { request, row, index, into }).await;
-        assert_eq!(client.next().await, refusal(ShardError::Malformed));
+        client.send(&ToNode::Reconstruct { request, row, index, into }).await;
+        assert_eq!(client.next().await, rejection(ShardError::Malformed));
         client.send(&ToNode::Status { request }).await;
         assert_eq!(
             client.next().await,
@@ -180,7 +180,7 @@ fn what_is_wrong_is_answered_and_the_slot_lives_on() {
 }
 
 #[test]
-fn blocks_are_left_to_a_reader_who_verifies_them_until_the_copy_is_known_to_be_damaged() {
+fn unverified_fetch_skips_checks_until_copy_is_marked_damaged() {
     run(async |provider| {
         let (bytes, cluster) = (40_000, Cluster::start(provider).await);
         let target = cluster.node().target(TARGET).unwrap();
@@ -192,7 +192,7 @@ fn blocks_are_left_to_a_reader_who_verifies_them_until_the_copy_is_known_to_be_d
         let (found, table) = client.fetch_unverified(shard(1, bytes), bytes).await.unwrap();
         assert!((found, table.block_sums) == good);
 
-        let file = cluster.config.targets[0].folder.join(file_name(0));
+        let file = cluster.config.targets[0].dir.join(file_name(0));
         let file = File::options().read(true).write(true).open(file).unwrap();
         let flip = |at: usize| {
             let (mut byte, at) = ([0], u64::from(FIRST_RECORD) + at as u64);
@@ -203,7 +203,7 @@ fn blocks_are_left_to_a_reader_who_verifies_them_until_the_copy_is_known_to_be_d
         let (found, table) = client.fetch_unverified(shard(1, bytes), bytes).await.unwrap();
         assert!(found != good.0 && table.block_sums == good.1);
         assert_eq!(target.damaged(), []);
-        let (request, shards) = (client.request(), vec![shard(1, bytes)]);
+        let (request, shards) = (client.next_request_id(), vec![shard(1, bytes)]);
         client.send(&ToNode::Verify { request, shards }).await;
         let results = vec![Err(ShardError::Damaged)];
         assert_eq!(client.next().await, Some(FromNode::Verified { request, results }));

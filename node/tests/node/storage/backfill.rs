@@ -1,9 +1,9 @@
 //! A target that is served while its index is rebuilt: it stores, it gives what it knows of, and never says that it has not what it has not found yet.
 
 use super::{SEGMENT, SMALL};
-use crate::damaged::{once_whole, patiently};
+use crate::damaged::{after_rebuild, retry_while_busy};
 use crate::support::{
-    Bench, TestTarget, create, delete, fetch, key, open, open_early, settings, store, store_later, verify,
+    Fixture, TestTarget, create, delete, fetch, key, open, open_early, settings, start_store, store, verify,
     wait,
 };
 use std::time::Duration;
@@ -18,8 +18,8 @@ fn slow() -> Faults {
 }
 
 fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>) {
-    let answers: Vec<_> = numbers.map(|number| store_later(target, number, SMALL)).collect();
-    assert!(answers.iter().all(|answer| wait(answer) == Ok(())));
+    let responses: Vec<_> = numbers.map(|number| start_store(target, number, SMALL)).collect();
+    assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
 fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) -> Result<(), ShardError> {
@@ -27,53 +27,57 @@ fn remove(target: &TestTarget, numbers: impl Iterator<Item = u64>) -> Result<(),
 }
 
 /// What is there, and what is not, once the target knows.
-fn check(target: &TestTarget, there: impl Fn(u64) -> bool, numbers: std::ops::Range<u64>) {
-    let held = numbers.clone().filter(|number| there(*number));
+fn check(target: &TestTarget, is_present: impl Fn(u64) -> bool, numbers: std::ops::Range<u64>) {
+    let held = numbers.clone().filter(|number| is_present(*number));
     let mut expected: Vec<_> = held.map(|number| key(number, SMALL)).collect();
     expected.sort_unstable();
     for number in numbers {
-        let answer = if there(number) { Ok(()) } else { Err(ShardError::NotFound) };
-        assert_eq!(once_whole(target, || fetch(target, number, SMALL)), answer, "{number}");
+        let response = if is_present(number) { Ok(()) } else { Err(ShardError::NotFound) };
+        assert_eq!(after_rebuild(target, || fetch(target, number, SMALL)), response, "{number}");
     }
-    let listed = once_whole(target, || target.copies(None, 10_000)).unwrap().copies;
+    let listed = after_rebuild(target, || target.copies(None, 10_000)).unwrap().copies;
     assert_eq!(listed.iter().map(|held| held.key).collect::<Vec<_>>(), expected);
     assert_eq!(target.status().shards, expected.len() as u64);
     assert!(target.status().healthy);
 }
 
 #[test]
-fn while_its_index_is_rebuilt_a_target_stores_and_calls_nothing_missing() {
-    let (mut bench, wanted) = (Bench::new(), settings(SEGMENT, 100));
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn rebuilding_target_accepts_stores_and_never_reports_not_found() {
+    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 100));
+    let target = create(bench.disk.clone(), requested).unwrap();
     put(&target, 0..1000);
     assert_eq!(remove(&target, (0..1000).step_by(3)), Ok(()));
     drop(target);
     bench.cut_power(0, None);
     bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), wanted, 0).unwrap();
-    assert!(target.rebuilding().is_some() && !target.status().healthy);
-    let later = Err(ShardError::Overloaded);
+    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    assert!(target.rebuild_progress().is_some() && !target.status().healthy);
+    let overloaded = Err(ShardError::Overloaded);
     // The last that was written is the last that is found.
-    assert_eq!((fetch(&target, 998, SMALL), verify(&target, 998, SMALL)), (later, later));
-    assert_eq!((fetch(&target, 999, SMALL), fetch(&target, 5000, SMALL)), (later, later));
+    assert_eq!((fetch(&target, 998, SMALL), verify(&target, 998, SMALL)), (overloaded, overloaded));
+    assert_eq!((fetch(&target, 999, SMALL), fetch(&target, 5000, SMALL)), (overloaded, overloaded));
     assert_eq!((store(&target, 1000, SMALL), fetch(&target, 1000, SMALL)), (Ok(()), Ok(())));
     assert_eq!((store(&target, 997, SMALL), fetch(&target, 997, SMALL)), (Ok(()), Ok(())));
-    assert_eq!(remove(&target, [1000].into_iter()), later, "a copy that is not known yet would come back");
-    assert!(target.copies(None, 10).is_err() && target.lacking(vec![key(998, SMALL)]).is_err());
-    assert!(target.rebuilding().is_some(), "it is still at it");
+    assert_eq!(
+        remove(&target, [1000].into_iter()),
+        overloaded,
+        "a copy that is not known yet would come back"
+    );
+    assert!(target.copies(None, 10).is_err() && target.missing(vec![key(998, SMALL)]).is_err());
+    assert!(target.rebuild_progress().is_some(), "it is still at it");
     bench.disk.set_faults(Faults::default());
-    let there = |number: u64| number >= 1000 || !number.is_multiple_of(3);
-    check(&target, there, 0..1001);
+    let is_present = |number: u64| number >= 1000 || !number.is_multiple_of(3);
+    check(&target, is_present, 0..1001);
     assert_eq!(remove(&target, [997].into_iter()), Ok(()));
     drop(target);
-    let target = open(bench.disk.clone(), wanted).unwrap();
-    check(&target, |number| there(number) && number != 997, 0..1001);
+    let target = open(bench.disk.clone(), requested).unwrap();
+    check(&target, |number| is_present(number) && number != 997, 0..1001);
 }
 
 /// Waits until so many segments are read; how many there were to read.
-fn read(target: &TestTarget, segments: u64) -> u64 {
+fn wait_for_segments(target: &TestTarget, segments: u64) -> u64 {
     loop {
-        let progress = target.rebuilding().expect("it is not through yet");
+        let progress = target.rebuild_progress().expect("it is not through yet");
         match progress.segments() {
             (read, all) if all > 0 && read >= segments => return all,
             _ => std::thread::sleep(Duration::from_millis(5)),
@@ -82,84 +86,84 @@ fn read(target: &TestTarget, segments: u64) -> u64 {
 }
 
 #[test]
-fn a_restart_in_the_middle_goes_on_where_it_was() {
+fn rebuild_resumes_after_restart() {
     for level in [Level(2), Level::NEWEST] {
-        let (mut bench, wanted) = (Bench::new(), settings(SEGMENT, 100));
-        let target = create(bench.disk.clone(), wanted).unwrap();
+        let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 100));
+        let target = create(bench.disk.clone(), requested).unwrap();
         put(&target, 0..1500);
         assert_eq!(remove(&target, (0..1500).step_by(3)), Ok(()));
         drop(target);
         bench.cut_power(0, None);
         bench.disk.set_faults(slow());
-        let target = open_early(bench.disk.clone(), wanted, 0).unwrap();
-        target.follow_level(level);
-        let all = read(&target, 5);
+        let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+        target.set_level(level);
+        let all = wait_for_segments(&target, 5);
         put(&target, 1500..1510);
         drop(target);
-        let index = bench.index_folder();
+        let index = bench.index_dir();
         bench.cut_power(0, Some(&index));
         bench.disk.set_faults(slow());
-        let target = open_early(bench.disk.clone(), wanted, 0).unwrap();
+        let target = open_early(bench.disk.clone(), requested, 0).unwrap();
         assert_eq!(fetch(&target, 1501, SMALL), Ok(()), "what was stored meanwhile is known at once");
         assert_eq!(fetch(&target, 1499, SMALL), Err(ShardError::Overloaded));
-        let left = read(&target, 0);
+        let left = wait_for_segments(&target, 0);
         assert!(left + 5 <= all, "{left} of {all}");
         bench.disk.set_faults(Faults::default());
-        let there = |number: u64| number >= 1500 || !number.is_multiple_of(3);
-        check(&target, there, 0..1510);
+        let is_present = |number: u64| number >= 1500 || !number.is_multiple_of(3);
+        check(&target, is_present, 0..1510);
         drop(target);
-        check(&open(bench.disk.clone(), wanted).unwrap(), there, 0..1510);
+        check(&open(bench.disk.clone(), requested).unwrap(), is_present, 0..1510);
     }
 }
 
 #[test]
-fn a_start_that_reads_all_first_ends_what_another_had_begun() {
-    let (mut bench, wanted) = (Bench::new(), settings(SEGMENT, 100));
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn foreground_replay_finishes_interrupted_rebuild() {
+    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 100));
+    let target = create(bench.disk.clone(), requested).unwrap();
     put(&target, 0..1000);
     assert_eq!(remove(&target, 0..300), Ok(()));
     drop(target);
     bench.cut_power(0, None);
     bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), wanted, 0).unwrap();
-    read(&target, 3);
+    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    wait_for_segments(&target, 3);
     put(&target, 1000..1200);
     drop(target);
     bench.disk.set_faults(Faults::default());
-    let target = open(bench.disk.clone(), wanted).unwrap();
+    let target = open(bench.disk.clone(), requested).unwrap();
     assert_eq!(target.status().shards, 900);
     check(&target, |number| number >= 300, 0..1200);
 }
 
 #[test]
-fn no_segment_is_used_again_that_nobody_has_read() {
-    let (mut bench, wanted): (_, TargetSettings) = (Bench::new(), settings(SEGMENT, 12));
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn unindexed_segment_is_not_reused() {
+    let (mut bench, requested): (_, TargetSettings) = (Fixture::new(), settings(SEGMENT, 12));
+    let target = create(bench.disk.clone(), requested).unwrap();
     put(&target, 0..400);
     drop(target);
     bench.cut_power(0, None);
     bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), wanted, 0).unwrap();
+    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
     // More than there is room for.
-    let answers: Vec<_> = (1000..2000).map(|number| store_later(&target, number, SMALL)).collect();
+    let responses: Vec<_> = (1000..2000).map(|number| start_store(&target, number, SMALL)).collect();
     let stored: Vec<u64> = (1000..)
-        .zip(&answers)
-        .filter(|(_, answer)| wait(answer) == Ok(()))
+        .zip(&responses)
+        .filter(|(_, response)| wait(response) == Ok(()))
         .map(|(number, _)| number)
         .collect();
     bench.disk.set_faults(Faults::default());
     assert!(!stored.is_empty() && stored.len() < 1000, "{} fit", stored.len());
     for number in (0..400).chain(stored) {
-        assert_eq!(once_whole(&target, || fetch(&target, number, SMALL)), Ok(()), "{number}");
+        assert_eq!(after_rebuild(&target, || fetch(&target, number, SMALL)), Ok(()), "{number}");
     }
 }
 
 #[test]
-fn an_index_that_was_lost_before_the_start_finds_room_when_it_is_rebuilt() {
+fn space_is_reserved_for_rebuilding_a_lost_index() {
     // One segment of 64 is what the index can take.
-    let (segment_bytes, kept_from_shards) = (64 << 10, 3);
-    let (mut bench, wanted) = (Bench::new(), settings(segment_bytes, 1000));
-    let target = create(bench.disk.clone(), wanted).unwrap();
+    let (segment_bytes, spare_segments) = (64 << 10, 3);
+    let (mut bench, requested) = (Fixture::new(), settings(segment_bytes, 1000));
+    let target = create(bench.disk.clone(), requested).unwrap();
     put(&target, 0..2800);
     drop(target);
     bench.cut_power(0, None);
@@ -169,28 +173,28 @@ fn an_index_that_was_lost_before_the_start_finds_room_when_it_is_rebuilt() {
     let used = (1 << 50) - bench.disk.free_bytes().unwrap();
     let space_bytes = Some(used + 20 * u64::from(segment_bytes));
     bench.disk.set_faults(Faults { read_delay: Duration::from_millis(10), space_bytes, ..Faults::default() });
-    let target = open_early(bench.disk.clone(), wanted, 0).unwrap();
-    let room = target.status().capacity_bytes / u64::from(segment_bytes) + kept_from_shards - held;
-    assert!(target.rebuilding().is_some(), "it is still at it");
-    assert!((12..=16).contains(&room), "room for {room} more segments");
+    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
+    let space = target.status().capacity_bytes / u64::from(segment_bytes) + spare_segments - held;
+    assert!(target.rebuild_progress().is_some(), "it is still at it");
+    assert!((12..=16).contains(&space), "room for {space} more segments");
     bench.disk.set_faults(Faults::default());
     check(&target, |_| true, 0..2800);
 }
 
 #[test]
-fn a_copy_that_was_stored_again_before_the_first_was_found_is_there_once() {
-    let (mut bench, wanted) = (Bench::new(), settings(SEGMENT, 40));
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn shard_stored_again_during_rebuild_is_deduplicated() {
+    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 40));
+    let target = create(bench.disk.clone(), requested).unwrap();
     put(&target, 0..300);
     drop(target);
     bench.cut_power(0, None);
     bench.disk.set_faults(slow());
-    let target = open_early(bench.disk.clone(), wanted, 0).unwrap();
+    let target = open_early(bench.disk.clone(), requested, 0).unwrap();
     put(&target, 250..300);
     bench.disk.set_faults(Faults::default());
     check(&target, |_| true, 0..300);
     assert_eq!(remove(&target, 250..300), Ok(()));
-    assert_eq!(patiently(|| fetch(&target, 299, SMALL)), Err(ShardError::NotFound));
+    assert_eq!(retry_while_busy(|| fetch(&target, 299, SMALL)), Err(ShardError::NotFound));
     drop(target);
-    check(&open(bench.disk.clone(), wanted).unwrap(), |number| number < 250, 0..300);
+    check(&open(bench.disk.clone(), requested).unwrap(), |number| number < 250, 0..300);
 }

@@ -2,7 +2,7 @@
 
 use super::{SEGMENT, SMALL};
 use crate::support::{
-    Bench, TestTarget, copy_folder, create, delete, fetch, fetch_range, key, open, settings, store, verify,
+    Fixture, TestTarget, copy_dir, create, delete, fetch, fetch_range, key, open, settings, store, verify,
 };
 use std::time::Duration;
 use tenfour_node::disk::Faults;
@@ -13,13 +13,13 @@ use tenfour_types::record::record_bytes;
 use tenfour_types::shard_service::ShardError;
 
 #[test]
-fn a_flipped_bit_anywhere_in_a_record_is_damage_and_costs_that_record_only() {
+fn flipped_bit_damages_only_its_record() {
     let bytes = 40_000 / 64 * 64;
     let length = record_bytes(bytes);
     let offsets = [0, 9, 17, 25, 57, 64, 65, 90, 110, 120, 128, 140, 300, 5000, 30_000];
     for rebuild in [false, true] {
         for offset in offsets {
-            let mut bench = Bench::new();
+            let mut bench = Fixture::new();
             let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
             for number in 0..3 {
                 assert_eq!(store(&target, number, bytes), Ok(()));
@@ -51,7 +51,7 @@ fn a_flipped_bit_anywhere_in_a_record_is_damage_and_costs_that_record_only() {
 
 #[test]
 fn record_erased_as_torn_is_reported_to_repair() {
-    let (mut bench, bytes) = (Bench::new(), 40_000 / 64 * 64);
+    let (mut bench, bytes) = (Fixture::new(), 40_000 / 64 * 64);
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     (0..3).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     let in_payload = FIRST_RECORD as usize + record_bytes(bytes) + 30_000;
@@ -65,12 +65,12 @@ fn record_erased_as_torn_is_reported_to_repair() {
 }
 
 #[test]
-fn a_torn_copy_never_takes_the_place_of_the_good_one_before_it() {
-    let (mut bench, bytes) = (Bench::new(), 40_000 / 64 * 64);
+fn torn_copy_never_replaces_earlier_intact_copy() {
+    let (mut bench, bytes) = (Fixture::new(), 40_000 / 64 * 64);
     let target = create(bench.disk.clone(), settings(SEGMENT, 8)).unwrap();
     assert_eq!(store(&target, 1, bytes), Ok(()));
     // Another copy, as of a shard that is moved or rebuilt; whole ones lie behind it.
-    target.miss(key(1, bytes));
+    target.mark_missing(key(1, bytes));
     assert_eq!((store(&target, 1, bytes), store(&target, 2, SMALL)), (Ok(()), Ok(())));
     drop(target);
     let torn = FIRST_RECORD as usize + record_bytes(bytes) + 4096;
@@ -85,12 +85,12 @@ fn a_torn_copy_never_takes_the_place_of_the_good_one_before_it() {
 }
 
 #[test]
-fn what_cannot_be_read_at_a_start_is_neither_erased_nor_written_over() {
+fn unreadable_data_at_start_is_not_erased_or_overwritten() {
     let bytes = 40_000 / 64 * 64;
     let length = record_bytes(bytes);
     // In the payload of the second record, and in the head of the last one.
     for (bad, hit, marked) in [(length + 8192, 1, vec![key(1, bytes)]), (2 * length, 2, vec![])] {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
         (0..3).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
         drop(target);
@@ -110,9 +110,9 @@ fn what_cannot_be_read_at_a_start_is_neither_erased_nor_written_over() {
 }
 
 #[test]
-fn only_the_blocks_asked_for_decide() {
+fn only_requested_blocks_are_verified() {
     let bytes = 100_032;
-    let bench = Bench::new();
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, bytes), Ok(()));
     bench.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 50_000] ^= 1);
@@ -124,12 +124,12 @@ fn only_the_blocks_asked_for_decide() {
 
 #[test]
 fn stale_and_misdirected_records_are_recognised() {
-    let bench = Bench::new();
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     assert_eq!(store(&target, 2, SMALL), Ok(()));
     // A write that the disk acknowledged and never did: the space still holds zeroes.
-    bench.settle();
+    bench.wait_until_idle();
     bench.disk.set_faults(Faults { lose_write_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 3, SMALL), Ok(()));
     assert_eq!(fetch(&target, 3, SMALL), Err(ShardError::Damaged));
@@ -141,8 +141,8 @@ fn stale_and_misdirected_records_are_recognised() {
 }
 
 #[test]
-fn a_block_that_went_astray_costs_the_record_that_it_hit_and_none_behind_it() {
-    let mut bench = Bench::new();
+fn misdirected_block_damages_only_the_record_it_hit() {
+    let mut bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     drop(target);
@@ -157,8 +157,8 @@ fn a_block_that_went_astray_costs_the_record_that_it_hit_and_none_behind_it() {
 }
 
 #[test]
-fn a_read_error_is_that_reads_answer_and_nothing_more() {
-    let bench = Bench::new();
+fn read_error_fails_only_that_read() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     bench.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
@@ -171,16 +171,16 @@ fn a_read_error_is_that_reads_answer_and_nothing_more() {
 
 #[test]
 fn a_damaged_segment_header_loses_no_other_segment() {
-    let mut bench = Bench::new();
-    let wanted = settings(SEGMENT, 8);
-    let target = create(bench.disk.clone(), wanted).unwrap();
+    let mut bench = Fixture::new();
+    let requested = settings(SEGMENT, 8);
+    let target = create(bench.disk.clone(), requested).unwrap();
     for number in 0..150 {
         assert_eq!(store(&target, number, SMALL), Ok(()));
     }
     drop(target);
     bench.disk.damage(&file_name(0), |contents| contents[..4096].fill(0));
     bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), wanted).unwrap();
+    let target = open(bench.disk.clone(), requested).unwrap();
     assert!(
         (0..150).all(|number| fetch(&target, number, SMALL) == Ok(())),
         "the second copy of the header serves"
@@ -188,7 +188,7 @@ fn a_damaged_segment_header_loses_no_other_segment() {
     drop(target);
     bench.disk.damage(&file_name(0), |contents| contents[..8192].fill(0));
     bench.cut_power(0, None);
-    let target = open(bench.disk.clone(), wanted).unwrap();
+    let target = open(bench.disk.clone(), requested).unwrap();
     let lost = (0..150).filter(|number| fetch(&target, *number, SMALL) != Ok(())).count();
     assert_eq!(lost as u32, (SEGMENT - FIRST_RECORD) / record_bytes(SMALL) as u32);
     assert!(bench.disk.names().iter().any(|name| name.starts_with("damaged-")), "set aside, not removed");
@@ -197,9 +197,9 @@ fn a_damaged_segment_header_loses_no_other_segment() {
 }
 
 #[test]
-fn a_lost_segment_that_was_appended_to_takes_no_other_with_it_however_often_the_target_is_opened() {
-    let (mut bench, wanted) = (Bench::new(), settings(SEGMENT, 8));
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn lost_active_segment_affects_no_others_across_reopens() {
+    let (mut bench, requested) = (Fixture::new(), settings(SEGMENT, 8));
+    let target = create(bench.disk.clone(), requested).unwrap();
     let in_one = u64::from(SEGMENT - FIRST_RECORD) / record_bytes(SMALL) as u64;
     (0..in_one + 5).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     // The segment after it is made ahead.
@@ -207,59 +207,59 @@ fn a_lost_segment_that_was_appended_to_takes_no_other_with_it_however_often_the_
         std::thread::sleep(Duration::from_millis(10));
     }
     drop(target);
-    let checkpoint = bench.folder.path().join("checkpoint");
-    copy_folder(&bench.index_folder(), &checkpoint);
+    let checkpoint = bench.dir.path().join("checkpoint");
+    copy_dir(&bench.index_dir(), &checkpoint);
     bench.disk.damage(&file_name(1), |contents| contents[..8192].fill(0));
     for time in 0..3 {
-        let target = open(bench.disk.clone(), wanted).unwrap();
+        let target = open(bench.disk.clone(), requested).unwrap();
         assert_eq!(target.status().shards, in_one, "opened {time} times before");
         assert!((0..in_one).all(|number| fetch(&target, number, SMALL) == Ok(())));
     }
-    let target = open(bench.disk.clone(), wanted).unwrap();
+    let target = open(bench.disk.clone(), requested).unwrap();
     assert_eq!(store(&target, 1000, SMALL), Ok(()));
     drop(target);
     // As if it had crashed before there was another checkpoint.
     bench.cut_power(0, Some(&checkpoint));
-    let target = open(bench.disk.clone(), wanted).unwrap();
+    let target = open(bench.disk.clone(), requested).unwrap();
     assert!((0..in_one).chain([1000]).all(|number| fetch(&target, number, SMALL) == Ok(())));
 }
 
 #[test]
-fn a_segment_whose_headers_cannot_be_read_is_set_aside_and_a_disk_with_many_is_not_opened() {
-    let (bench, bytes, wanted) = (Bench::new(), 40_000 / 64 * 64, settings(SEGMENT, 40));
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn unreadable_header_quarantines_segment_and_many_fail_the_open() {
+    let (bench, bytes, requested) = (Fixture::new(), 40_000 / 64 * 64, settings(SEGMENT, 40));
+    let target = create(bench.disk.clone(), requested).unwrap();
     (0..60).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     drop(target);
     let open_failing = |segments, reads| {
         bench.disk.set_faults(Faults { fail_segment_reads: (segments, reads), ..Faults::default() });
-        let opened = open(bench.disk.clone(), wanted);
+        let opened = open(bench.disk.clone(), requested);
         bench.disk.set_faults(Faults::default());
         opened
     };
     let lost = |target: &TestTarget| (0..60).filter(|number| fetch(target, *number, bytes) != Ok(())).count();
-    let set_aside = || bench.disk.names().iter().filter(|name| name.starts_with("damaged-")).count();
+    let quarantined = || bench.disk.names().iter().filter(|name| name.starts_with("damaged-")).count();
     for too_many in [9, u32::MAX] {
         let error = open_failing(too_many, u32::MAX).err().unwrap();
         assert!(error.is_loss(), "out of service, and its shards are rebuilt: {error}");
     }
     // Both copies, once.
     let target = open_failing(1, 2).unwrap();
-    assert_eq!((lost(&target), set_aside()), (0, 0), "a fault that passed");
+    assert_eq!((lost(&target), quarantined()), (0, 0), "a fault that passed");
     drop(target);
     let in_one = (SEGMENT - FIRST_RECORD) as usize / record_bytes(bytes);
     let target = open_failing(1, u32::MAX).unwrap();
-    assert_eq!((lost(&target), set_aside()), (in_one, 1));
+    assert_eq!((lost(&target), quarantined()), (in_one, 1));
     // Another segment gets its number, and the same happens to that one.
     (60..120).for_each(|number| assert_eq!(store(&target, number, bytes), Ok(())));
     drop(target);
     assert!(bench.disk.names().contains(&file_name(0)));
     drop(open_failing(1, u32::MAX).unwrap());
-    assert_eq!(set_aside(), 2, "nothing is written over");
+    assert_eq!(quarantined(), 2, "nothing is written over");
 }
 
 #[test]
-fn a_copy_that_cannot_be_read_is_to_be_made_anew_and_a_disk_with_many_is_given_up() {
-    let bench = Bench::new();
+fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     (0..10).for_each(|number| assert_eq!(store(&target, number, SMALL), Ok(())));
     bench.disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
@@ -285,34 +285,34 @@ fn a_copy_that_cannot_be_read_is_to_be_made_anew_and_a_disk_with_many_is_given_u
 }
 
 #[test]
-fn a_shard_that_is_gone_or_that_no_stripe_names_is_marked_and_set_aside() {
-    let bench = Bench::new();
+fn missing_and_unreferenced_shards_are_marked() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    let (here, gone) = (key(1, SMALL), key(2, SMALL));
-    assert_eq!(target.lacking(vec![here, gone]), Ok(vec![gone]));
-    target.miss(gone);
-    assert_eq!(target.damaged(), [gone]);
+    let (present, missing) = (key(1, SMALL), key(2, SMALL));
+    assert_eq!(target.missing(vec![present, missing]), Ok(vec![missing]));
+    target.mark_missing(missing);
+    assert_eq!(target.damaged(), [missing]);
     assert_eq!(store(&target, 2, SMALL), Ok(()));
-    assert_eq!((target.damaged(), target.lacking(vec![gone])), (Vec::new(), Ok(Vec::new())));
+    assert_eq!((target.damaged(), target.missing(vec![missing])), (Vec::new(), Ok(Vec::new())));
 
     bench.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 200] ^= 1);
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Damaged));
-    assert_eq!(target.damaged(), [here]);
-    target.set_aside(&here);
+    assert_eq!(target.damaged(), [present]);
+    target.mark_unreferenced(&present);
     assert_eq!(target.damaged(), []);
     assert_eq!(store(&target, 1, SMALL), Ok(()), "it is still no repetition");
     assert_eq!(verify(&target, 1, SMALL), Ok(()));
 }
 
 #[test]
-fn where_not_all_damaged_copies_can_be_remembered_none_is_taken_for_good() {
-    let bench = Bench::new();
+fn no_copy_is_trusted_when_damage_list_overflows() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     for counter in 1000..1000 + (64 << 10) {
-        let here = key(1, SMALL);
-        target.miss(ShardKey { stripe: StripeId { counter, ..here.stripe }, ..here });
+        let present = key(1, SMALL);
+        target.mark_missing(ShardKey { stripe: StripeId { counter, ..present.stripe }, ..present });
     }
     bench.disk.damage(&file_name(0), |contents| contents[FIRST_RECORD as usize + 200] ^= 1);
     assert_eq!(verify(&target, 1, SMALL), Err(ShardError::Damaged));
@@ -321,20 +321,20 @@ fn where_not_all_damaged_copies_can_be_remembered_none_is_taken_for_good() {
 }
 
 #[test]
-fn what_a_lost_segment_held_is_listed_until_it_is_buried() {
-    let mut bench = Bench::new();
-    let wanted = settings(SEGMENT, 8);
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn lost_segments_copies_are_listed_until_tombstoned() {
+    let mut bench = Fixture::new();
+    let requested = settings(SEGMENT, 8);
+    let target = create(bench.disk.clone(), requested).unwrap();
     for number in 0..60 {
         assert_eq!(store(&target, number, SMALL), Ok(()));
     }
     drop(target);
     bench.disk.damage(&file_name(0), |contents| contents[..8192].fill(0));
-    let index = bench.index_folder();
+    let index = bench.index_dir();
     bench.cut_power(0, Some(&index));
-    let target = open(bench.disk.clone(), wanted).unwrap();
+    let target = open(bench.disk.clone(), requested).unwrap();
     assert_eq!(target.copies(None, 100).unwrap().copies.len(), 60);
-    assert_eq!(target.lacking(vec![key(0, SMALL)]), Ok(vec![key(0, SMALL)]), "scrub finds it missing");
+    assert_eq!(target.missing(vec![key(0, SMALL)]), Ok(vec![key(0, SMALL)]), "scrub finds it missing");
     assert_eq!(delete(&target, (0..60).map(|number| key(number, SMALL)).collect()), Ok(()));
     assert_eq!(target.copies(None, 100).unwrap().copies, []);
 }

@@ -2,22 +2,23 @@
 
 use super::{SEGMENT, SMALL};
 use crate::support::{
-    Bench, TARGET, create, delete, fetch, key, open, settings, store, store_later, verify, verify_later, wait,
+    Fixture, TARGET, create, delete, fetch, key, open, settings, start_store, start_verify, store, verify,
+    wait,
 };
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::RecvTimeoutError;
 use std::time::Duration;
-use tenfour_node::disk::{Call, Faults};
+use tenfour_node::disk::{DiskOp, Faults};
 use tenfour_node::store::Target;
 use tenfour_types::shard_service::ShardError;
 
 #[test]
-fn a_flush_precedes_every_acknowledgement_and_serves_all_that_arrived() {
-    let bench = Bench::new();
+fn group_flush_precedes_every_acknowledgement() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(4 << 20, 4)).unwrap();
     assert_eq!(store(&target, 0, SMALL), Ok(()));
-    bench.settle();
+    bench.wait_until_idle();
     let before = target.status().flushes;
     for number in 1..=20 {
         let (_, flushes) = bench.disk.counts();
@@ -27,15 +28,15 @@ fn a_flush_precedes_every_acknowledgement_and_serves_all_that_arrived() {
     assert_eq!(target.status().flushes - before, 20, "one after the other: a flush each");
     bench.disk.set_faults(Faults { flush_delay: Duration::from_millis(20), ..Faults::default() });
     let before = target.status().flushes;
-    let answers: Vec<_> = (100..200).map(|number| store_later(&target, number, SMALL)).collect();
-    assert!(answers.iter().all(|answer| wait(answer) == Ok(())));
+    let responses: Vec<_> = (100..200).map(|number| start_store(&target, number, SMALL)).collect();
+    assert!(responses.iter().all(|response| wait(response) == Ok(())));
     let flushes = target.status().flushes - before;
     assert!((1..=10).contains(&flushes), "100 stores at once took {flushes} flushes");
 }
 
 #[test]
-fn a_failed_flush_acknowledges_nothing_and_poisons_for_good() {
-    let mut bench = Bench::new();
+fn failed_flush_acknowledges_nothing_and_poisons_permanently() {
+    let mut bench = Fixture::new();
     let poisoned = Arc::new(AtomicU32::new(0));
     let count = Arc::clone(&poisoned);
     let on_poison = Arc::new(move |target| {
@@ -44,7 +45,7 @@ fn a_failed_flush_acknowledges_nothing_and_poisons_for_good() {
     });
     let target = Target::create(bench.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.settle();
+    bench.wait_until_idle();
     bench.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
     // The disk's next flush would succeed: the target must not try.
@@ -72,10 +73,10 @@ fn a_failed_flush_acknowledges_nothing_and_poisons_for_good() {
 #[test]
 fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
     for torn in [false, true] {
-        let mut bench = Bench::new();
+        let mut bench = Fixture::new();
         let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
         assert_eq!(store(&target, 1, SMALL), Ok(()));
-        bench.settle();
+        bench.wait_until_idle();
         let faults = Faults::default();
         bench.disk.set_faults(if torn {
             Faults { tear_write_after: Some(0), ..faults }
@@ -85,7 +86,7 @@ fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
         assert_eq!(store(&target, 2, 40_000), Err(ShardError::TargetOut));
         drop(target);
         for seed in 0..8 {
-            let mut again = Bench { disk: bench.disk.clone(), ..Bench::new() };
+            let mut again = Fixture { disk: bench.disk.clone(), ..Fixture::new() };
             again.cut_power(seed, None);
             let target = open(again.disk.clone(), settings(SEGMENT, 4)).unwrap();
             assert_eq!(fetch(&target, 1, SMALL), Ok(()));
@@ -98,21 +99,21 @@ fn a_failed_or_torn_write_poisons_and_leaves_no_half_shard() {
 }
 
 #[test]
-fn a_record_that_its_process_died_before_flushing_is_flushed_before_it_counts() {
-    let mut bench = Bench::new();
+fn recovery_flushes_unflushed_records() {
+    let mut bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.settle();
+    bench.wait_until_idle();
     bench.disk.set_faults(Faults { flush_delay: Duration::from_millis(300), ..Faults::default() });
     let (writes, _) = bench.disk.counts();
-    let answer = store_later(&target, 2, SMALL);
+    let response = start_store(&target, 2, SMALL);
     while bench.disk.counts().0 == writes {
         std::thread::sleep(Duration::from_millis(1));
     }
-    let died = bench.disk.after_process_death(&bench.folder.path().join("index-died"));
-    assert_eq!(wait(&answer), Ok(()));
+    let died = bench.disk.after_process_death(&bench.dir.path().join("index-died"));
+    assert_eq!(wait(&response), Ok(()));
     let lost =
-        Bench { disk: died.after_power_cut(0, &bench.folder.path().join("index-lost")), ..Bench::new() };
+        Fixture { disk: died.after_power_cut(0, &bench.dir.path().join("index-lost")), ..Fixture::new() };
     let target = open(lost.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(fetch(&target, 2, SMALL), Err(ShardError::NotFound), "it was flushed before the process died");
     bench.disk = died;
@@ -127,9 +128,9 @@ fn a_record_that_its_process_died_before_flushing_is_flushed_before_it_counts() 
 }
 
 #[test]
-fn a_storage_thread_that_panics_takes_its_target_out_and_leaves_nobody_waiting() {
-    for call in [Call::Create, Call::Write, Call::Read] {
-        let bench = Bench::new();
+fn storage_thread_panic_poisons_target_and_fails_waiters() {
+    for call in [DiskOp::Create, DiskOp::Write, DiskOp::Read] {
+        let bench = Fixture::new();
         let poisoned = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&poisoned);
         let on_poison = Arc::new(move |_| {
@@ -137,18 +138,18 @@ fn a_storage_thread_that_panics_takes_its_target_out_and_leaves_nobody_waiting()
         });
         let target = Target::create(bench.disk.clone(), settings(SEGMENT, 4), on_poison).unwrap();
         assert_eq!(store(&target, 0, SMALL), Ok(()));
-        bench.settle();
+        bench.wait_until_idle();
         bench.disk.set_faults(Faults { panic_at: Some(call), ..Faults::default() });
         // The job at hand is dropped with its thread; every other one is answered.
-        let answers: Vec<_> = (1..200)
+        let responses: Vec<_> = (1..200)
             .map(|number| match call {
-                Call::Read => verify_later(&target, 0, SMALL),
-                Call::Create | Call::Write => store_later(&target, number, SMALL),
+                DiskOp::Read => start_verify(&target, 0, SMALL),
+                DiskOp::Create | DiskOp::Write => start_store(&target, number, SMALL),
             })
             .collect();
-        let answers: Vec<_> =
-            answers.iter().map(|answer| answer.recv_timeout(Duration::from_secs(10))).collect();
-        assert!(answers.iter().all(|answer| *answer != Err(RecvTimeoutError::Timeout)), "{call:?}");
+        let responses: Vec<_> =
+            responses.iter().map(|response| response.recv_timeout(Duration::from_secs(10))).collect();
+        assert!(responses.iter().all(|response| *response != Err(RecvTimeoutError::Timeout)), "{call:?}");
         // Out first, then closed to readers too.
         for _ in 0..500 {
             if fetch(&target, 0, SMALL) == Err(ShardError::TargetOut) {
@@ -166,15 +167,15 @@ fn a_storage_thread_that_panics_takes_its_target_out_and_leaves_nobody_waiting()
 }
 
 #[test]
-fn a_record_whose_flush_failed_before_its_process_died_is_written_again_before_it_counts() {
-    let mut bench = Bench::new();
+fn recovery_rewrites_records_whose_flush_failed() {
+    let mut bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    bench.settle();
+    bench.wait_until_idle();
     bench.disk.set_faults(Faults { fail_flush_after: Some(0), ..Faults::default() });
     assert_eq!(store(&target, 2, SMALL), Err(ShardError::TargetOut));
     // Before anybody was told that the target is lost. The record can be read, and the next flush succeeds without writing it.
-    bench.disk = bench.disk.after_process_death(&bench.folder.path().join("index-died"));
+    bench.disk = bench.disk.after_process_death(&bench.dir.path().join("index-died"));
     let target = open(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 2, SMALL), Ok(()));
     assert_eq!(target.status().shards, 2, "the second is a repetition");
@@ -184,14 +185,14 @@ fn a_record_whose_flush_failed_before_its_process_died_is_written_again_before_i
 }
 
 #[test]
-fn whoever_fetches_does_not_wait_for_those_who_verify() {
-    let bench = Bench::new();
+fn fetches_do_not_wait_for_verifies() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     bench.disk.set_faults(Faults { read_delay: Duration::from_millis(5), ..Faults::default() });
-    let verifies: Vec<_> = (0..100).map(|_| verify_later(&target, 1, SMALL)).collect();
+    let verifies: Vec<_> = (0..100).map(|_| start_verify(&target, 1, SMALL)).collect();
     assert_eq!(fetch(&target, 1, SMALL), Ok(()));
-    let before = verifies.iter().filter(|answer| answer.try_recv().is_ok()).count();
+    let before = verifies.iter().filter(|response| response.try_recv().is_ok()).count();
     assert!(before < 30, "{before} copies were verified first");
     bench.disk.set_faults(Faults::default());
 }

@@ -2,8 +2,8 @@
 
 mod backfill;
 mod damage;
+mod dir;
 mod durable;
-mod folder;
 mod index;
 mod rebuild;
 mod shards;
@@ -19,7 +19,7 @@ const SMALL: usize = SHARD_BYTES_MIN;
 const SEGMENT: u32 = 256 << 10;
 
 /// Space that was freed is found within a second.
-fn store_until_there_is_room(target: &TestTarget, number: u64) -> Result<(), ShardError> {
+fn store_when_space_is_free(target: &TestTarget, number: u64) -> Result<(), ShardError> {
     let mut result = store(target, number, SMALL);
     for _ in 0..30 {
         if result != Err(ShardError::TargetFull) {

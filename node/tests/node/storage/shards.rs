@@ -2,7 +2,8 @@
 
 use super::{SEGMENT, SMALL};
 use crate::support::{
-    Bench, create, fetch, fetch_range, key, open, payload, record, settings, store, store_later, verify, wait,
+    Fixture, create, fetch, fetch_range, key, open, payload, record, settings, start_store, store, verify,
+    wait,
 };
 use tenfour_node::disk::RealDisk;
 use tenfour_node::store::{Target, TargetSettings};
@@ -13,11 +14,11 @@ use tenfour_types::shard_service::ShardError;
 
 #[test]
 fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     for plain in [false, true] {
-        let folder = folder.path().join(format!("plain-{plain}"));
-        std::fs::create_dir(&folder).unwrap();
-        let disk = || if plain { RealDisk::open_plain(&folder) } else { RealDisk::open(&folder) }.unwrap();
+        let dir = dir.path().join(format!("plain-{plain}"));
+        std::fs::create_dir(&dir).unwrap();
+        let disk = || if plain { RealDisk::open_plain(&dir) } else { RealDisk::open(&dir) }.unwrap();
         let settings = settings(8 << 20, 4);
         let sizes = [SMALL, 64, 16 << 10, (16 << 10) + 64, 100_032, SHARD_BYTES_MAX];
         let target = create(disk(), settings).unwrap();
@@ -35,12 +36,12 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
                 }
             }
         };
-        let answers: Vec<_> = sizes
+        let responses: Vec<_> = sizes
             .iter()
             .enumerate()
-            .map(|(number, bytes)| store_later(&target, number as u64, *bytes))
+            .map(|(number, bytes)| start_store(&target, number as u64, *bytes))
             .collect();
-        assert!(answers.iter().all(|answer| wait(answer) == Ok(())));
+        assert!(responses.iter().all(|response| wait(response) == Ok(())));
         check(&target);
         assert_eq!(target.status().shards, sizes.len() as u64);
         let used: usize = sizes.iter().map(|bytes| record_bytes(*bytes)).sum();
@@ -54,7 +55,7 @@ fn stored_shards_read_back_whole_and_in_ranges_on_every_kind_of_disk() {
 
 #[test]
 fn a_range_that_cannot_be_verified_is_malformed() {
-    let bench = Bench::new();
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, 40_000 / 64 * 64), Ok(()));
     let bytes = 40_000 / 64 * 64;
@@ -73,29 +74,29 @@ fn a_range_that_cannot_be_verified_is_malformed() {
 }
 
 #[test]
-fn the_same_shard_again_is_answered_without_a_second_copy() {
-    let bench = Bench::new();
+fn duplicate_store_writes_no_second_copy() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
-    let answers: Vec<_> = (0..10)
-        .map(|_| store_later(&target, 1, SMALL))
-        .chain((0..10).map(|_| store_later(&target, 2, SMALL)))
+    let responses: Vec<_> = (0..10)
+        .map(|_| start_store(&target, 1, SMALL))
+        .chain((0..10).map(|_| start_store(&target, 2, SMALL)))
         .collect();
-    assert!(answers.iter().all(|answer| wait(answer) == Ok(())));
+    assert!(responses.iter().all(|response| wait(response) == Ok(())));
     assert_eq!(target.status().shards, 2);
     assert_eq!(target.status().used_bytes, 2 * record_bytes(SMALL) as u64);
 }
 
 #[test]
-fn a_record_for_another_target_is_refused() {
-    let bench = Bench::new();
+fn a_record_for_another_target_is_rejected() {
+    let bench = Fixture::new();
     let target: Target<_> =
         create(bench.disk.clone(), TargetSettings { target: TargetId(8), ..settings(SEGMENT, 4) }).unwrap();
     assert_eq!(store(&target, 1, SMALL), Err(ShardError::UnknownTarget));
 }
 
 #[test]
-fn refused_records_are_told_why() {
+fn rejected_records_return_specific_errors() {
     let (good, _) = record(1, SMALL);
     let memory = good.into_memory();
     let try_bytes = |change: &dyn Fn(&mut [u8]), bytes: usize| {

@@ -1,8 +1,8 @@
 //! A target that is full, and space that is made where shards were buried.
 
-use super::{SEGMENT, SMALL, store_until_there_is_room};
+use super::{SEGMENT, SMALL, store_when_space_is_free};
 use crate::support::{
-    Bench, TestTarget, copy_folder, create, delete, fetch, key, open, settings, store, store_later, verify,
+    Fixture, TestTarget, copy_dir, create, delete, fetch, key, open, settings, start_store, store, verify,
     wait,
 };
 use std::time::Duration;
@@ -14,8 +14,8 @@ use tenfour_types::shard_service::ShardError;
 
 /// Stores these, all at once.
 fn put(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: usize) {
-    let answers: Vec<_> = numbers.map(|number| store_later(target, number, bytes)).collect();
-    assert!(answers.iter().all(|answer| wait(answer) == Ok(())));
+    let responses: Vec<_> = numbers.map(|number| start_store(target, number, bytes)).collect();
+    assert!(responses.iter().all(|response| wait(response) == Ok(())));
 }
 
 /// Deletes one shard, which takes a tombstone for itself; space for it is made within seconds, or a minute on a busy machine.
@@ -43,7 +43,7 @@ fn delete_all(target: &TestTarget, numbers: impl Iterator<Item = u64>, bytes: us
 }
 
 /// Waits until nothing is moved any more, and says how much was.
-fn moved_until_it_rests(target: &TestTarget) -> u64 {
+fn wait_for_compaction(target: &TestTarget) -> u64 {
     let mut moved = target.moved_bytes();
     for _ in 0..30 {
         // Twice as long as it takes to look for work.
@@ -56,8 +56,8 @@ fn moved_until_it_rests(target: &TestTarget) -> u64 {
 }
 
 #[test]
-fn a_full_target_says_so_before_the_disk_does_and_goes_on_reading() {
-    let bench = Bench::new();
+fn full_target_rejects_before_enospc_and_serves_reads() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 3)).unwrap();
     let mut stored = 0;
     while store(&target, stored, SMALL) == Ok(()) {
@@ -69,23 +69,23 @@ fn a_full_target_says_so_before_the_disk_does_and_goes_on_reading() {
     assert_eq!(store(&target, 5000, SMALL), Err(ShardError::TargetFull));
     let status = target.status();
     assert!(status.healthy);
-    let room = status.capacity_bytes * 9 / 10..=status.capacity_bytes;
-    assert!(room.contains(&status.used_bytes), "it is told that it is full: {status:?}");
+    let expected_range = status.capacity_bytes * 9 / 10..=status.capacity_bytes;
+    assert!(expected_range.contains(&status.used_bytes), "it is told that it is full: {status:?}");
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
     // And it can be emptied.
     assert_eq!(delete(&target, (0..stored).map(|number| key(number, SMALL)).collect()), Ok(()));
-    assert_eq!(store_until_there_is_room(&target, 5000), Ok(()));
+    assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
 }
 
 #[test]
-fn a_full_target_is_emptied_by_deletions_here_and_there() {
-    let bench = Bench::new();
+fn scattered_deletions_free_a_full_target() {
+    let bench = Fixture::new();
     let target = create(bench.disk.clone(), settings(SEGMENT, 64)).unwrap();
     let stored = fill(&target);
     // Ever so little of each segment.
     let is_deleted = |number: u64| number % 7 == 3;
     (0..stored).filter(|number| is_deleted(*number)).for_each(|number| delete_one(&target, number));
-    assert_eq!(store_until_there_is_room(&target, 5000), Ok(()));
+    assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
     for number in 0..stored {
         let expected = if is_deleted(number) { Err(ShardError::NotFound) } else { Ok(()) };
         assert_eq!(fetch(&target, number, SMALL), expected, "{number}");
@@ -93,9 +93,9 @@ fn a_full_target_is_emptied_by_deletions_here_and_there() {
 }
 
 #[test]
-fn a_restart_lets_no_shards_into_the_segments_that_are_kept_for_making_space() {
+fn spare_segments_stay_reserved_after_restart() {
     for segments in [8, 16] {
-        let bench = Bench::new();
+        let bench = Fixture::new();
         let target = create(bench.disk.clone(), settings(SEGMENT, segments)).unwrap();
         let stored = fill(&target);
         // More than the last segment has room for beside the shards.
@@ -108,12 +108,12 @@ fn a_restart_lets_no_shards_into_the_segments_that_are_kept_for_making_space() {
 }
 
 #[test]
-fn a_new_target_leaves_its_disk_to_those_who_wait_for_it() {
-    let folder = tempfile::tempdir().unwrap();
-    let target = create(RealDisk::open(folder.path()).unwrap(), settings(32 << 20, 4)).unwrap();
+fn new_target_zeroes_little_ahead() {
+    let dir = tempfile::tempdir().unwrap();
+    let target = create(RealDisk::open(dir.path()).unwrap(), settings(32 << 20, 4)).unwrap();
     assert_eq!(store(&target, 1, SMALL), Ok(()));
     std::thread::sleep(Duration::from_millis(300));
-    let files = std::fs::read_dir(folder.path()).unwrap().map(|file| file.unwrap().metadata().unwrap());
+    let files = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().metadata().unwrap());
     let bytes: u64 = files.filter(std::fs::Metadata::is_file).map(|file| file.len()).sum();
     assert!(bytes < 8 << 20, "zeroed ahead: {bytes} bytes");
     put(&target, 2..40, SHARD_BYTES_MAX);
@@ -122,7 +122,7 @@ fn a_new_target_leaves_its_disk_to_those_who_wait_for_it() {
 
 #[test]
 fn a_disk_that_runs_out_of_space_is_full_not_broken() {
-    let bench = Bench::new();
+    let bench = Fixture::new();
     let space_bytes = Some(u64::from(SEGMENT) * 6 + 10_000);
     bench.disk.set_faults(Faults { space_bytes, ..Faults::default() });
     let target = create(bench.disk.clone(), settings(SEGMENT, 100)).unwrap();
@@ -132,19 +132,19 @@ fn a_disk_that_runs_out_of_space_is_full_not_broken() {
     assert!((0..stored).all(|number| fetch(&target, number, SMALL) == Ok(())));
     // And it can be emptied, one by one.
     (0..stored).for_each(|number| delete_one(&target, number));
-    assert_eq!(store_until_there_is_room(&target, 5000), Ok(()));
+    assert_eq!(store_when_space_is_free(&target, 5000), Ok(()));
 }
 
 #[test]
-fn deleted_shards_stay_deleted_and_their_segments_live_again() {
-    let mut bench = Bench::new();
-    let wanted = settings(SEGMENT, 3);
-    let mut target = create(bench.disk.clone(), wanted).unwrap();
+fn deleted_shards_stay_deleted_and_segments_are_reused() {
+    let mut bench = Fixture::new();
+    let requested = settings(SEGMENT, 3);
+    let mut target = create(bench.disk.clone(), requested).unwrap();
     // Ten times what fits: impossible without recycling.
     for round in 0..30_u64 {
         let numbers = round * 50..(round + 1) * 50;
         for number in numbers.clone() {
-            assert_eq!(store_until_there_is_room(&target, number), Ok(()), "round {round}");
+            assert_eq!(store_when_space_is_free(&target, number), Ok(()), "round {round}");
         }
         assert!(numbers.clone().all(|number| fetch(&target, number, SMALL) == Ok(())));
         assert_eq!(delete(&target, numbers.clone().map(|number| key(number, SMALL)).collect()), Ok(()));
@@ -152,9 +152,9 @@ fn deleted_shards_stay_deleted_and_their_segments_live_again() {
         if round % 5 == 4 {
             drop(target);
             // Every other time the index is lost.
-            let index = bench.index_folder();
+            let index = bench.index_dir();
             bench.cut_power(round, (round % 2 == 0).then_some(index.as_path()));
-            target = open(bench.disk.clone(), wanted).unwrap();
+            target = open(bench.disk.clone(), requested).unwrap();
             assert_eq!(target.status().shards, 0);
             assert!(
                 (0..(round + 1) * 50)
@@ -165,16 +165,16 @@ fn deleted_shards_stay_deleted_and_their_segments_live_again() {
 }
 
 #[test]
-fn segments_in_which_little_lives_are_emptied_and_nothing_in_them_is_lost() {
-    let mut bench = Bench::new();
-    let wanted = settings(SEGMENT, 16);
-    let target = create(bench.disk.clone(), wanted).unwrap();
+fn sparse_segments_are_compacted_without_loss() {
+    let mut bench = Fixture::new();
+    let requested = settings(SEGMENT, 16);
+    let target = create(bench.disk.clone(), requested).unwrap();
     let lives = |number: &u64| number % 4 == 1;
     put(&target, 0..800, SMALL);
     delete_all(&target, (0..800).filter(|number| !lives(number)), SMALL);
     // Thirteen of sixteen segments are in use, none of them is dead, and these are ten more.
     for number in 1000..1600 {
-        assert_eq!(store_until_there_is_room(&target, number), Ok(()), "{number}");
+        assert_eq!(store_when_space_is_free(&target, number), Ok(()), "{number}");
     }
     let check = |target: &TestTarget| {
         for number in (0..800).chain(1000..1600) {
@@ -185,17 +185,17 @@ fn segments_in_which_little_lives_are_emptied_and_nothing_in_them_is_lost() {
         assert_eq!(target.status().shards, 800);
     };
     check(&target);
-    let moved = moved_until_it_rests(&target);
+    let moved = wait_for_compaction(&target);
     assert!(moved >= 100 * record_bytes(SMALL) as u64, "{moved} bytes moved");
     check(&target);
     drop(target);
     bench.cut_power(0, None);
-    check(&open(bench.disk.clone(), wanted).unwrap());
+    check(&open(bench.disk.clone(), requested).unwrap());
 }
 
 #[test]
-fn a_large_record_in_each_segment_is_not_moved_for_ever_and_a_full_target_can_be_emptied() {
-    let bench = Bench::new();
+fn compaction_of_large_records_terminates_and_frees_full_target() {
+    let bench = Fixture::new();
     let (large, small) = (120_000 / 64 * 64, 80_000 / 64 * 64);
     let target = create(bench.disk.clone(), settings(SEGMENT, 12)).unwrap();
     let mut pairs = 0;
@@ -206,7 +206,7 @@ fn a_large_record_in_each_segment_is_not_moved_for_ever_and_a_full_target_can_be
     assert!(pairs >= 9, "a segment is kept, the others hold a pair each: {pairs}");
     delete_all(&target, 1000..1000 + pairs, small);
     // Two of them fit into a segment, and a half: so some are moved, and then no more.
-    moved_until_it_rests(&target);
+    wait_for_compaction(&target);
     assert!((0..600).any(|_| {
         std::thread::sleep(Duration::from_millis(100));
         target.dead_bytes() > 0
@@ -214,21 +214,21 @@ fn a_large_record_in_each_segment_is_not_moved_for_ever_and_a_full_target_can_be
     assert!((0..pairs).all(|number| fetch(&target, number, large) == Ok(())));
     delete_all(&target, 0..pairs, large);
     for number in 2000..2400 {
-        assert_eq!(store_until_there_is_room(&target, number), Ok(()), "{number}");
+        assert_eq!(store_when_space_is_free(&target, number), Ok(()), "{number}");
     }
 }
 
 #[test]
-fn the_power_may_fail_while_records_move() {
+fn compaction_survives_power_cut() {
     for seed in 1..=10 {
-        let mut bench = Bench::new();
-        let wanted = settings(SEGMENT, 12);
-        let target = create(bench.disk.clone(), wanted).unwrap();
+        let mut bench = Fixture::new();
+        let requested = settings(SEGMENT, 12);
+        let target = create(bench.disk.clone(), requested).unwrap();
         put(&target, 0..500, SMALL);
         drop(target);
-        let old_index = bench.folder.path().join("old-index");
-        copy_folder(&bench.index_folder(), &old_index);
-        let target = open(bench.disk.clone(), wanted).unwrap();
+        let old_index = bench.dir.path().join("old-index");
+        copy_dir(&bench.index_dir(), &old_index);
+        let target = open(bench.disk.clone(), requested).unwrap();
         delete_all(&target, (0..500).filter(|number| number % 5 != 0), SMALL);
         bench.disk.set_faults(Faults { flush_delay: Duration::from_micros(500), ..Faults::default() });
         let limit = seed * 8 * record_bytes(SMALL) as u64;
@@ -242,7 +242,7 @@ fn the_power_may_fail_while_records_move() {
         // The index is lost, or older than all that.
         bench.cut_power(seed, (seed % 2 == 0).then_some(old_index.as_path()));
         drop(target);
-        let target = open(bench.disk.clone(), wanted).unwrap();
+        let target = open(bench.disk.clone(), requested).unwrap();
         for number in 0..500 {
             let expected = if number % 5 == 0 { Ok(()) } else { Err(ShardError::NotFound) };
             assert_eq!(fetch(&target, number, SMALL), expected, "{number}, seed {seed}");

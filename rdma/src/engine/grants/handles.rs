@@ -1,8 +1,8 @@
 //! Grants, as those who gave them hold them: what is written to can be looked at only when it can no longer be changed.
 
-use super::{ADDRESS_BASE, GrantTable, Handle, Key, Memory, Right};
+use super::{ADDRESS_BASE, GrantHandle, GrantKey, GrantTable, Memory, Right};
 use crate::memory::{Buffer, DeviceRegion, Frozen};
-use crate::wire::payload::Landed;
+use crate::wire::payload::EncryptedWrite;
 use crate::{GrantError, NotGranted, Remote};
 use std::fmt;
 use std::marker::PhantomData;
@@ -19,7 +19,7 @@ pub struct Open;
 /// There is no way to its bytes but [`Grant::seal`]: what a peer can still change cannot be looked at. Dropping it revokes
 /// it; the memory returns to the pool when no operation can touch it any more.
 pub struct Grant<S = Open> {
-    handle: Handle,
+    handle: GrantHandle,
     range: Range<usize>,
     state: PhantomData<S>,
 }
@@ -34,7 +34,7 @@ impl Grant<Open> {
     /// case.
     pub async fn seal(self) -> Sealed {
         let Self { mut handle, range, .. } = self;
-        let landed = handle.landed();
+        let writes = handle.encrypted_writes();
         let mut buffer = match handle.revoke(true) {
             Ok(Some(Memory::Writable(buffer))) => Some(buffer),
             // The engine returns the buffer whatever happens to it: `IncomingWrite` does so in its `drop`.
@@ -42,7 +42,7 @@ impl Grant<Open> {
             Ok(_) => None,
         };
         if let Some(written) = buffer.as_mut().and_then(|buffer| buffer.get_mut(range.clone())) {
-            decrypt(written, landed).await;
+            decrypt(written, writes).await;
         }
         Sealed { buffer, range }
     }
@@ -55,16 +55,16 @@ impl fmt::Debug for Grant<Open> {
 }
 
 /// Other tasks get their turn after so many bytes.
-const DECRYPTED_AT_ONCE: usize = 2 << 20;
+const DECRYPT_YIELD_BYTES: usize = 2 << 20;
 
-async fn decrypt(written: &mut [u8], landed: Vec<Landed>) {
+async fn decrypt(written: &mut [u8], writes: Vec<EncryptedWrite>) {
     let mut since_yield = 0;
-    for piece in landed {
-        since_yield += piece.bytes();
-        if !piece.open(written) {
+    for chunk in writes {
+        since_yield += chunk.bytes();
+        if !chunk.open(written) {
             tracing::warn!("what a peer wrote was changed on its way");
         }
-        if since_yield >= DECRYPTED_AT_ONCE {
+        if since_yield >= DECRYPT_YIELD_BYTES {
             since_yield = 0;
             tokio::task::yield_now().await;
         }
@@ -105,7 +105,7 @@ impl fmt::Debug for Sealed {
 
 /// The peer of one connection may READ exactly this range, until it is revoked, dropped or expired. The bytes cannot change.
 pub struct ReadGrant {
-    handle: Handle,
+    handle: GrantHandle,
 }
 
 impl ReadGrant {
@@ -126,7 +126,7 @@ impl fmt::Debug for ReadGrant {
 
 /// The peer of one connection may READ exactly this range of a device's memory, or WRITE to it, until it is ended, dropped or expired.
 pub struct DeviceGrant {
-    handle: Handle,
+    handle: GrantHandle,
 }
 
 impl DeviceGrant {
@@ -155,14 +155,15 @@ pub(crate) fn grant_device(
     table: &Arc<GrantTable>,
     region: &DeviceRegion,
     range: &Range<usize>,
-    right: Right,
+    access: Right,
     expires: Duration,
-    key: impl FnOnce(u64, u32, Right) -> Result<Key, GrantError>,
+    key: impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError>,
 ) -> Result<DeviceGrant, GrantError> {
-    let (start, bytes) = check(range, region.bytes())?;
+    let (start, bytes) = check_range(range, region.bytes())?;
     let address = ADDRESS_BASE + region.host().offset() as u64 + start;
-    let key = key(address, bytes, right)?;
-    let inserted = table.insert(Memory::OnDevice { _held: region.held() }, address, bytes, expires, key);
+    let key = key(address, bytes, access)?;
+    let inserted =
+        table.insert(Memory::OnDevice { _keepalive: region.keepalive() }, address, bytes, expires, key);
     let handle = inserted.map_err(|(error, _)| error)?;
     Ok(DeviceGrant { handle })
 }
@@ -173,14 +174,14 @@ pub(crate) fn grant_write(
     buffer: Buffer,
     range: Range<usize>,
     expires: Duration,
-    key: impl FnOnce(u64, u32, Right) -> Result<Key, GrantError>,
+    key: impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError>,
 ) -> Result<Grant<Open>, NotGranted> {
-    let named = check(&range, buffer.len()).and_then(|(start, bytes)| {
+    let checked = check_range(&range, buffer.len()).and_then(|(start, bytes)| {
         let address = ADDRESS_BASE + buffer.pool_offset() as u64 + start;
         Ok((address, bytes, key(address, bytes, Right::Write)?))
     });
-    let (address, bytes, key) = match named {
-        Ok(named) => named,
+    let (address, bytes, key) = match checked {
+        Ok(checked) => checked,
         Err(error) => return Err(NotGranted { error, buffer }),
     };
     match table.insert(Memory::Writable(buffer), address, bytes, expires, key) {
@@ -196,9 +197,9 @@ pub(crate) fn grant_read(
     source: &Frozen,
     range: Range<usize>,
     expires: Duration,
-    key: impl FnOnce(u64, u32, Right) -> Result<Key, GrantError>,
+    key: impl FnOnce(u64, u32, Right) -> Result<GrantKey, GrantError>,
 ) -> Result<ReadGrant, GrantError> {
-    let (_, bytes) = check(&range, source.len())?;
+    let (_, bytes) = check_range(&range, source.len())?;
     let source = source.slice(range).ok_or(GrantError::OutOfRange)?;
     let address = ADDRESS_BASE + source.pool_offset() as u64;
     let key = key(address, bytes, Right::Read)?;
@@ -208,11 +209,11 @@ pub(crate) fn grant_read(
 }
 
 /// For providers that check accesses in this process.
-pub(crate) fn random_key(_address: u64, _bytes: u32, _right: Right) -> Result<Key, GrantError> {
-    Ok(Key::Random)
+pub(crate) fn random_key(_address: u64, _bytes: u32, _right: Right) -> Result<GrantKey, GrantError> {
+    Ok(GrantKey::Random)
 }
 
-fn check(range: &Range<usize>, buffer_bytes: usize) -> Result<(u64, u32), GrantError> {
+fn check_range(range: &Range<usize>, buffer_bytes: usize) -> Result<(u64, u32), GrantError> {
     let bytes = range.end.checked_sub(range.start).ok_or(GrantError::OutOfRange)?;
     let bytes = u32::try_from(bytes).map_err(|_| GrantError::OutOfRange)?;
     if range.end > buffer_bytes {

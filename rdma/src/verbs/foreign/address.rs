@@ -12,7 +12,7 @@ use std::mem::zeroed;
 use std::ptr::NonNull;
 use std::sync::Arc;
 
-const HOPS: u8 = 64;
+const HOP_LIMIT: u8 = 64;
 /// Of a GID, the first bytes name the subnet.
 const PREFIX_BYTES: usize = 8;
 
@@ -58,29 +58,34 @@ impl Drop for AddressHandle {
 }
 
 /// The way to a target from this port, speaking from `gid`; else why there is none, in one line.
-pub(super) fn way_to(target: &DynamicTarget, port: &Port, gid: Gid) -> Result<ibv_ah_attr, &'static str> {
-    let there = target.gid.filter(|gid| *gid != [0; 16]);
-    if port.is_ethernet && there.is_none() {
+pub(super) fn address_attributes(
+    target: &DynamicTarget,
+    port: &Port,
+    gid: Gid,
+) -> Result<ibv_ah_attr, &'static str> {
+    let target_gid = target.gid.filter(|gid| *gid != [0; 16]);
+    if port.is_ethernet && target_gid.is_none() {
         return Err("the target has no GID, which it is reached by on Ethernet");
     }
     if !port.is_ethernet && target.lid == 0 {
         return Err("the target has no LID, which it is reached by on InfiniBand");
     }
     // SAFETY: a plain structure of numbers; zero is a valid value of each.
-    let mut way = unsafe { zeroed::<ibv_ah_attr>() };
-    way.port_num = port.number;
-    (way.grh.traffic_class, way.sl) = port.class;
+    let mut attributes = unsafe { zeroed::<ibv_ah_attr>() };
+    attributes.port_num = port.number;
+    (attributes.grh.traffic_class, attributes.sl) = port.class;
     if !port.is_ethernet {
-        way.dlid = target.lid;
+        attributes.dlid = target.lid;
     }
-    let is_here = |other: &[u8; 16]| !port.is_ethernet && other[..PREFIX_BYTES] == gid.bytes[..PREFIX_BYTES];
-    if let Some(there) = there.filter(|there| !is_here(there)) {
-        way.is_global = 1;
-        way.grh.dgid = ibv_gid { raw: there };
-        way.grh.sgid_index = gid.index;
-        way.grh.hop_limit = HOPS;
+    let is_same_subnet =
+        |other: &[u8; 16]| !port.is_ethernet && other[..PREFIX_BYTES] == gid.bytes[..PREFIX_BYTES];
+    if let Some(target_gid) = target_gid.filter(|target_gid| !is_same_subnet(target_gid)) {
+        attributes.is_global = 1;
+        attributes.grh.dgid = ibv_gid { raw: target_gid };
+        attributes.grh.sgid_index = gid.index;
+        attributes.grh.hop_limit = HOP_LIMIT;
     }
-    Ok(way)
+    Ok(attributes)
 }
 
 #[cfg(test)]
@@ -89,25 +94,33 @@ mod tests {
     use std::net::Ipv6Addr;
 
     #[test]
-    fn a_target_is_reached_by_what_its_network_goes_by() {
+    fn target_is_addressed_by_gid_or_lid() {
         let port = |is_ethernet| Port::for_tests(is_ethernet, (106, 3));
         let bytes = |address: &str| address.parse::<Ipv6Addr>().unwrap().octets();
-        let here = Gid { index: 3, bytes: bytes("fe80::1"), is_version_2: true };
+        let local_gid = Gid { index: 3, bytes: bytes("fe80::1"), is_version_2: true };
         let target = |gid: Option<&str>, lid| DynamicTarget { number: 7, key: 9, gid: gid.map(bytes), lid };
-        let way = way_to(&target(Some("::ffff:10.0.0.7"), 5), &port(true), here).unwrap();
-        assert_eq!((way.is_global, way.grh.sgid_index, way.dlid, way.port_num), (1, 3, 0, 1));
-        assert_eq!((way.grh.traffic_class, way.sl, way.grh.hop_limit), (106, 3, HOPS));
+        let attributes =
+            address_attributes(&target(Some("::ffff:10.0.0.7"), 5), &port(true), local_gid).unwrap();
+        assert_eq!(
+            (attributes.is_global, attributes.grh.sgid_index, attributes.dlid, attributes.port_num),
+            (1, 3, 0, 1)
+        );
+        assert_eq!(
+            (attributes.grh.traffic_class, attributes.sl, attributes.grh.hop_limit),
+            (106, 3, HOP_LIMIT)
+        );
         // SAFETY: every member is plain bytes.
-        assert_eq!(unsafe { way.grh.dgid.raw }[10..], [0xff, 0xff, 10, 0, 0, 7]);
-        let way = way_to(&target(Some("fe80::9"), 5), &port(false), here).unwrap();
-        assert_eq!((way.is_global, way.dlid, way.sl), (0, 5, 3), "the same subnet");
-        assert_eq!(way_to(&target(None, 5), &port(false), here).unwrap().is_global, 0);
-        let way = way_to(&target(Some("fec0::9"), 5), &port(false), here).unwrap();
-        assert_eq!((way.is_global, way.dlid), (1, 5), "another subnet");
-        let why_not =
-            |gid, lid, is_ethernet| way_to(&target(gid, lid), &port(is_ethernet), here).err().unwrap();
-        assert!(why_not(None, 5, true).contains("Ethernet"));
-        assert!(why_not(Some("::"), 5, true).contains("Ethernet"));
-        assert!(why_not(Some("::ffff:10.0.0.7"), 0, false).contains("InfiniBand"));
+        assert_eq!(unsafe { attributes.grh.dgid.raw }[10..], [0xff, 0xff, 10, 0, 0, 7]);
+        let attributes = address_attributes(&target(Some("fe80::9"), 5), &port(false), local_gid).unwrap();
+        assert_eq!((attributes.is_global, attributes.dlid, attributes.sl), (0, 5, 3), "the same subnet");
+        assert_eq!(address_attributes(&target(None, 5), &port(false), local_gid).unwrap().is_global, 0);
+        let attributes = address_attributes(&target(Some("fec0::9"), 5), &port(false), local_gid).unwrap();
+        assert_eq!((attributes.is_global, attributes.dlid), (1, 5), "another subnet");
+        let error_for = |gid, lid, is_ethernet| {
+            address_attributes(&target(gid, lid), &port(is_ethernet), local_gid).err().unwrap()
+        };
+        assert!(error_for(None, 5, true).contains("Ethernet"));
+        assert!(error_for(Some("::"), 5, true).contains("Ethernet"));
+        assert!(error_for(Some("::ffff:10.0.0.7"), 0, false).contains("InfiniBand"));
     }
 }

@@ -5,13 +5,13 @@
 //!
 //! Invariant: from the end of a transfer to the beginning of the next nothing can be posted, and nothing is moved.
 
-use super::super::cm::{NOT_READY_RETRIES, RETRIES, ack_timeout};
+use super::super::cm::{RETRIES, RNR_RETRIES, ack_timeout};
 use super::super::context::Context;
 use super::super::ffi::{CompletionQueue, ProtectionDomain};
-use super::super::queue_pair::{Posting, Request, enter_error};
+use super::super::queue_pair::{WorkKind, WorkRequest, enter_error};
 use super::super::return_code::check;
 use super::address::Destination;
-use super::mlx5::{Made, Mlx5, Setters};
+use super::mlx5::{Mlx5, RawQueuePair, Setters};
 use super::port::Port;
 use crate::foreign::ForeignError;
 use parking_lot::RwLock;
@@ -26,7 +26,7 @@ use std::mem::zeroed;
 const READS_MAX: i32 = 16;
 
 struct Handle {
-    made: Made,
+    raw: RawQueuePair,
     phase: Phase,
 }
 
@@ -40,20 +40,20 @@ enum Phase {
     /// As it was made, or reset.
     Reset,
     /// Ready to send, and nobody's.
-    Resting,
+    Idle,
     /// At work for a transfer.
-    Lent,
+    InUse,
     Destroyed,
 }
 
 /// See the module.
-pub(super) struct InitiatorPair {
+pub(super) struct InitiatorQueuePair {
     handle: RwLock<Handle>,
     number: u32,
     reads: u8,
 }
 
-impl InitiatorPair {
+impl InitiatorQueuePair {
     /// For so many requests at once.
     pub(super) fn create(
         context: Context,
@@ -61,9 +61,10 @@ impl InitiatorPair {
         queue: &CompletionQueue,
         requests: u32,
     ) -> Result<Self, ForeignError> {
-        let library = Mlx5::of(context).map_err(|error| ForeignError::NotSupported(error.to_string()))?;
+        let library =
+            Mlx5::for_device(context).map_err(|error| ForeignError::NotSupported(error.to_string()))?;
         let reads = context.attributes().map_err(ForeignError::Device)?.max_qp_init_rd_atom;
-        let made = library.create(context, domain, queue, requests).map_err(|error| match error.kind() {
+        let raw = library.create(context, domain, queue, requests).map_err(|error| match error.kind() {
             // What devices and kernels say that know of no such queue pairs.
             io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => {
                 ForeignError::NotSupported(format!("{} makes no DC queue pairs: {error}", context.name()))
@@ -71,8 +72,8 @@ impl InitiatorPair {
             _ => ForeignError::Device(error),
         })?;
         // SAFETY: a live queue pair, whose number never changes.
-        let number = unsafe { (*made.pair.as_ptr()).qp_num };
-        let handle = RwLock::new(Handle { made, phase: Phase::Reset });
+        let number = unsafe { (*raw.pair.as_ptr()).qp_num };
+        let handle = RwLock::new(Handle { raw, phase: Phase::Reset });
         Ok(Self { handle, number, reads: reads.clamp(1, READS_MAX) as u8 })
     }
 
@@ -81,60 +82,60 @@ impl InitiatorPair {
     }
 
     /// Begins a transfer.
-    pub(super) fn begin(&self, port: &Port) -> io::Result<()> {
+    pub(super) fn activate(&self, port: &Port) -> io::Result<()> {
         let mut handle = self.handle.write();
         match handle.phase {
-            Phase::Reset => self.get_ready(&handle, port)?,
-            Phase::Resting => {}
-            Phase::Lent | Phase::Destroyed => return Err(io::ErrorKind::NotConnected.into()),
+            Phase::Reset => self.transition_to_rts(&handle, port)?,
+            Phase::Idle => {}
+            Phase::InUse | Phase::Destroyed => return Err(io::ErrorKind::NotConnected.into()),
         }
-        handle.phase = Phase::Lent;
+        handle.phase = Phase::InUse;
         Ok(())
     }
 
-    fn get_ready(&self, handle: &Handle, port: &Port) -> io::Result<()> {
-        let modify = |wanted: &mut ibv_qp_attr, fields: mask| {
+    fn transition_to_rts(&self, handle: &Handle, port: &Port) -> io::Result<()> {
+        let modify = |requested: &mut ibv_qp_attr, fields: mask| {
             // SAFETY: a live queue pair and a structure of the right type.
-            check(unsafe { ibv_modify_qp(handle.made.pair.as_ptr(), wanted, fields.0 as i32) })
+            check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), requested, fields.0 as i32) })
         };
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
-        let mut wanted = unsafe { zeroed::<ibv_qp_attr>() };
-        wanted.qp_state = state::IBV_QPS_INIT;
-        wanted.port_num = port.number;
-        modify(&mut wanted, mask::IBV_QP_STATE | mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT)?;
-        wanted.qp_state = state::IBV_QPS_RTR;
-        wanted.path_mtu = port.mtu;
-        wanted.ah_attr.port_num = port.number;
-        wanted.ah_attr.sl = port.class.1;
+        let mut requested = unsafe { zeroed::<ibv_qp_attr>() };
+        requested.qp_state = state::IBV_QPS_INIT;
+        requested.port_num = port.number;
+        modify(&mut requested, mask::IBV_QP_STATE | mask::IBV_QP_PKEY_INDEX | mask::IBV_QP_PORT)?;
+        requested.qp_state = state::IBV_QPS_RTR;
+        requested.path_mtu = port.mtu;
+        requested.ah_attr.port_num = port.number;
+        requested.ah_attr.sl = port.class.1;
         let fields = mask::IBV_QP_STATE | mask::IBV_QP_PATH_MTU;
         // Older kernels take no service level here, and have that of each request's address.
-        modify(&mut wanted, fields | mask::IBV_QP_AV).or_else(|_| modify(&mut wanted, fields))?;
-        wanted.qp_state = state::IBV_QPS_RTS;
-        wanted.timeout = ack_timeout();
-        wanted.retry_cnt = RETRIES;
-        wanted.rnr_retry = NOT_READY_RETRIES;
-        wanted.max_rd_atomic = self.reads;
+        modify(&mut requested, fields | mask::IBV_QP_AV).or_else(|_| modify(&mut requested, fields))?;
+        requested.qp_state = state::IBV_QPS_RTS;
+        requested.timeout = ack_timeout();
+        requested.retry_cnt = RETRIES;
+        requested.rnr_retry = RNR_RETRIES;
+        requested.max_rd_atomic = self.reads;
         let fields = mask::IBV_QP_STATE
             | mask::IBV_QP_SQ_PSN
             | mask::IBV_QP_TIMEOUT
             | mask::IBV_QP_RETRY_CNT
             | mask::IBV_QP_RNR_RETRY
             | mask::IBV_QP_MAX_QP_RD_ATOMIC;
-        modify(&mut wanted, fields)
+        modify(&mut requested, fields)
     }
 
     /// Posts one READ or WRITE. What it names stays the pending operation's until its completion.
-    pub(super) fn post(&self, request: &Request, to: &Destination) -> io::Result<()> {
+    pub(super) fn post(&self, request: &WorkRequest, to: &Destination) -> io::Result<()> {
         let handle = self.handle.read();
-        if handle.phase != Phase::Lent {
+        if handle.phase != Phase::InUse {
             return Err(io::ErrorKind::NotConnected.into());
         }
         let (local, address, key, is_read) = match request.work {
-            Posting::Write { local, address, key, immediate: None } => (local, address, key, false),
-            Posting::Read { local, address, key } => (local, address, key, true),
+            WorkKind::Write { local, address, key, immediate: None } => (local, address, key, false),
+            WorkKind::Read { local, address, key } => (local, address, key, true),
             _ => return Err(io::ErrorKind::Unsupported.into()),
         };
-        let extended = handle.made.extended.as_ptr();
+        let extended = handle.raw.extended.as_ptr();
         // SAFETY: a live queue pair, which is ready to send; the memory is owned by the pending operation until its completion, or until the
         // queue pair is reset, and the address handle by the transfer.
         check(unsafe {
@@ -147,16 +148,16 @@ impl InitiatorPair {
                 ibv_wr_rdma_write(extended, key, address);
             }
             ibv_wr_set_sge(extended, local.key, local.address, local.bytes);
-            Setters::set(handle.made.setters, to.address.as_ptr(), to.target.number, to.target.key);
+            Setters::set(handle.raw.setters, to.address.as_ptr(), to.target.number, to.target.key);
             ibv_wr_complete(extended)
         })
     }
 
     /// Ends a transfer of which nothing is outstanding.
-    pub(super) fn rest(&self) {
+    pub(super) fn set_idle(&self) {
         let mut handle = self.handle.write();
-        if handle.phase == Phase::Lent {
-            handle.phase = Phase::Resting;
+        if handle.phase == Phase::InUse {
+            handle.phase = Phase::Idle;
         }
     }
 
@@ -164,22 +165,22 @@ impl InitiatorPair {
     pub(super) fn reset(&self) -> bool {
         {
             let handle = self.handle.read();
-            if handle.phase == Phase::Lent {
+            if handle.phase == Phase::InUse {
                 // SAFETY: a live queue pair. What is being posted ends sooner in the error state.
-                unsafe { enter_error(handle.made.pair) };
+                unsafe { enter_error(handle.raw.pair) };
             }
         }
         // Held until it is done: who comes second must not return before.
         let mut handle = self.handle.write();
-        if handle.phase != Phase::Lent {
+        if handle.phase != Phase::InUse {
             return true;
         }
         // SAFETY: a plain structure of numbers; zero is a valid value of each.
-        let mut wanted = unsafe { zeroed::<ibv_qp_attr>() };
-        wanted.qp_state = state::IBV_QPS_RESET;
+        let mut requested = unsafe { zeroed::<ibv_qp_attr>() };
+        requested.qp_state = state::IBV_QPS_RESET;
         let fields = mask::IBV_QP_STATE.0 as i32;
         // SAFETY: a live queue pair and a structure of the right type.
-        let reset = check(unsafe { ibv_modify_qp(handle.made.pair.as_ptr(), &raw mut wanted, fields) });
+        let reset = check(unsafe { ibv_modify_qp(handle.raw.pair.as_ptr(), &raw mut requested, fields) });
         if reset.is_ok() {
             handle.phase = Phase::Reset;
             return true;
@@ -195,12 +196,12 @@ impl InitiatorPair {
 
 fn destroy(handle: &mut Handle) -> bool {
     // SAFETY: a live queue pair, destroyed once: the phase tells.
-    let destroyed = check(unsafe { ibv_destroy_qp(handle.made.pair.as_ptr()) });
+    let destroyed = check(unsafe { ibv_destroy_qp(handle.raw.pair.as_ptr()) });
     handle.phase = Phase::Destroyed;
     destroyed.inspect_err(|error| tracing::error!(%error, "cannot destroy a queue pair")).is_ok()
 }
 
-impl Drop for InitiatorPair {
+impl Drop for InitiatorQueuePair {
     fn drop(&mut self) {
         let handle = self.handle.get_mut();
         if handle.phase != Phase::Destroyed {

@@ -6,11 +6,11 @@
 //! Invariant: an operation's memory is let go by its completion, or after the queue pair was destroyed or reset.
 
 use super::super::ffi::{Access, ProtectionDomain, Region};
-use super::super::queue_pair::{Local, Posting, Request};
+use super::super::queue_pair::{LocalBuffer, WorkKind, WorkRequest};
 use super::Shared;
-use super::carrier::Carrier;
-use super::pair::{RECEIVES, SENDS};
 use super::port::Gid;
+use super::queue_pair::{RECEIVES_MAX, SENDS_MAX};
+use super::transport::Transport;
 use crate::engine::grants::ADDRESS_BASE;
 use crate::foreign::{Arrival, ForeignError, PairAddress, RemoteAddress};
 use crate::memory::Pool;
@@ -25,36 +25,36 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
 
 /// Marks the number of a receive.
-const RECEIVE: u64 = 1 << 63;
+const RECEIVE_FLAG: u64 = 1 << 63;
 /// Completions taken at a time.
 const BATCH: usize = 8;
 /// A software device gets larger posts from a thread that may block, bytes.
-const POST_BYTES: usize = 64 << 10;
+const BLOCKING_POST_BYTES: usize = 64 << 10;
 
 /// What an operation needs until it is done.
-pub(super) enum Held {
+pub(super) enum OperationMemory {
     Buffer(Buffer),
     Frozen(Frozen),
 }
 
 /// Who waits for it.
-pub(super) enum Waiting {
+pub(super) enum Waiter {
     Buffer(oneshot::Sender<Result<Buffer, OperationError>>),
     Unit(oneshot::Sender<Result<(), OperationError>>),
 }
 
-impl Waiting {
+impl Waiter {
     fn fail(self, error: OperationError) {
         match self {
-            Self::Buffer(waiting) => drop(waiting.send(Err(error))),
-            Self::Unit(waiting) => drop(waiting.send(Err(error))),
+            Self::Buffer(waiter) => drop(waiter.send(Err(error))),
+            Self::Unit(waiter) => drop(waiter.send(Err(error))),
         }
     }
 }
 
 struct State {
     /// By number.
-    pending: HashMap<u64, (Held, Waiting)>,
+    pending: HashMap<u64, (OperationMemory, Waiter)>,
     next: u64,
     /// Receives that the device has, and arrivals that nobody has taken: together no more than there may be receives.
     receives: u32,
@@ -66,12 +66,12 @@ struct State {
 pub(super) struct Link {
     number: usize,
     state: Mutex<State>,
-    places: Semaphore,
+    permits: Semaphore,
     arrived: Notify,
     gid: Gid,
     psn: u32,
     /// Before its domain.
-    carrier: Carrier,
+    transport: Transport,
     domain: Arc<ProtectionDomain>,
     shared: Arc<Shared>,
 }
@@ -80,7 +80,7 @@ impl Link {
     pub(super) fn new(
         number: usize,
         shared: Arc<Shared>,
-        carrier: Carrier,
+        transport: Transport,
         domain: Arc<ProtectionDomain>,
         gid: Gid,
     ) -> Self {
@@ -89,17 +89,17 @@ impl Link {
             next: 0,
             receives: 0,
             arrivals: VecDeque::new(),
-            connected: carrier.is_connected(),
+            connected: transport.is_connected(),
             error: None,
         };
         Self {
             number,
             state: Mutex::new(state),
-            places: Semaphore::new(SENDS as usize),
+            permits: Semaphore::new(SENDS_MAX as usize),
             arrived: Notify::new(),
             gid,
             psn: rand::random_range(1..1 << 24),
-            carrier,
+            transport,
             domain,
             shared,
         }
@@ -107,7 +107,7 @@ impl Link {
 
     pub(super) fn local(&self) -> PairAddress {
         let port = &self.shared.port;
-        let (number, gid, psn) = (self.carrier.number(), self.gid.bytes, self.psn);
+        let (number, gid, psn) = (self.transport.number(), self.gid.bytes, self.psn);
         PairAddress { number, gid, psn, port: port.number, lid: port.lid }
     }
 
@@ -130,7 +130,7 @@ impl Link {
                 return Err(ForeignError::State);
             }
         }
-        self.carrier.connect(&self.shared.port, self.gid, self.psn, peer).map_err(|error| {
+        self.transport.connect(&self.shared.port, self.gid, self.psn, peer).map_err(|error| {
             self.fail(None, OperationError::Flushed);
             ForeignError::Peer(error)
         })
@@ -146,17 +146,17 @@ impl Link {
     /// Posts one operation: a READ into a buffer, or a WRITE of frozen memory.
     pub(super) async fn post(
         self: &Arc<Self>,
-        held: Held,
-        waiting: Waiting,
+        memory: OperationMemory,
+        waiter: Waiter,
         bytes: usize,
-        place: RemoteAddress,
+        remote: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<(), OperationError> {
-        let (offset, fits) = match &held {
-            Held::Buffer(buffer) => {
+        let (offset, fits) = match &memory {
+            OperationMemory::Buffer(buffer) => {
                 (buffer.pool_offset(), self.shared.pool.owns(buffer) && bytes <= buffer.len())
             }
-            Held::Frozen(frozen) => {
+            OperationMemory::Frozen(frozen) => {
                 (frozen.pool_offset(), self.shared.pool.owns_frozen(frozen) && bytes <= frozen.len())
             }
         };
@@ -164,22 +164,22 @@ impl Link {
         let is_shared = Arc::ptr_eq(&self.domain, &self.shared.domain);
         let length = u32::try_from(bytes).ok().filter(|_| fits && is_shared);
         let length = length.ok_or(OperationError::LocalProtection)?;
-        let local = Local {
+        let local = LocalBuffer {
             address: ADDRESS_BASE + offset as u64,
             bytes: length,
             key: self.shared.region.local_key(),
         };
-        let (address, key) = (place.address, place.key);
-        let work = match &held {
-            Held::Buffer(_) => Posting::Read { local, address, key },
-            Held::Frozen(_) => Posting::Write { local, address, key, immediate },
+        let (address, key) = (remote.address, remote.key);
+        let work = match &memory {
+            OperationMemory::Buffer(_) => WorkKind::Read { local, address, key },
+            OperationMemory::Frozen(_) => WorkKind::Write { local, address, key, immediate },
         };
-        self.places.acquire().await.map_err(|_| OperationError::Flushed)?.forget();
-        let id = self.enter(held, waiting)?;
-        let request = Request { id, signalled: true, work };
-        if self.shared.is_software && request.bytes() > POST_BYTES {
-            let is_write = matches!(request.work, Posting::Write { .. });
-            let mut writing = Writing(is_write.then_some(&**self));
+        self.permits.acquire().await.map_err(|_| OperationError::Flushed)?.forget();
+        let id = self.add_pending(memory, waiter)?;
+        let request = WorkRequest { id, signalled: true, work };
+        if self.shared.is_software && request.bytes() > BLOCKING_POST_BYTES {
+            let is_write = matches!(request.work, WorkKind::Write { .. });
+            let mut writing = WriteGuard(is_write.then_some(&**self));
             let link = self.clone();
             let posted = tokio::task::spawn_blocking(move || link.post_now(request)).await;
             writing.0 = None;
@@ -188,20 +188,20 @@ impl Link {
         self.post_now(request)
     }
 
-    fn enter(&self, held: Held, waiting: Waiting) -> Result<u64, OperationError> {
+    fn add_pending(&self, memory: OperationMemory, waiter: Waiter) -> Result<u64, OperationError> {
         let mut state = self.state.lock();
         if state.error.is_some() || !state.connected {
             return Err(OperationError::Flushed);
         }
         let id = state.next;
-        state.next = (id + 1) & !RECEIVE;
-        state.pending.insert(id, (held, waiting));
+        state.next = (id + 1) & !RECEIVE_FLAG;
+        state.pending.insert(id, (memory, waiter));
         Ok(id)
     }
 
-    fn post_now(&self, request: Request) -> Result<(), OperationError> {
+    fn post_now(&self, request: WorkRequest) -> Result<(), OperationError> {
         let id = request.id;
-        self.carrier.post(request).map_err(|error| {
+        self.transport.post(request).map_err(|error| {
             tracing::debug!(%error, "an operation was not posted");
             self.fail(Some(id), OperationError::RetryExceeded);
             OperationError::RetryExceeded
@@ -213,10 +213,10 @@ impl Link {
         if state.error.is_some() {
             return Err(OperationError::Flushed);
         }
-        if state.receives + state.arrivals.len() as u32 >= RECEIVES {
+        if state.receives + state.arrivals.len() as u32 >= RECEIVES_MAX {
             return Err(OperationError::ReceiverNotReady);
         }
-        self.carrier.post_receive(RECEIVE).map_err(|_| OperationError::LocalProtection)?;
+        self.transport.post_receive(RECEIVE_FLAG).map_err(|_| OperationError::LocalProtection)?;
         state.receives += 1;
         Ok(())
     }
@@ -240,40 +240,40 @@ impl Link {
     }
 
     /// The completion queue has rung.
-    pub(super) fn rung(&self) {
-        if let Err(error) = self.carrier.queue().arm() {
+    pub(super) fn on_completion_event(&self) {
+        if let Err(error) = self.transport.queue().arm() {
             tracing::error!(%error, "cannot arm a completion queue");
         }
         // What came before it was armed does not ring: the queue is emptied after.
         loop {
             // SAFETY: plain structures of numbers, for the library to fill in.
             let mut completions: [ibv_wc; BATCH] = unsafe { zeroed() };
-            let taken = self.carrier.queue().poll(&mut completions);
-            completions.iter().take(taken).for_each(|completion| self.complete(completion));
-            if taken < BATCH {
+            let count = self.transport.queue().poll(&mut completions);
+            completions.iter().take(count).for_each(|completion| self.complete(completion));
+            if count < BATCH {
                 return;
             }
         }
     }
 
     fn complete(&self, completion: &ibv_wc) {
-        let is_receive = completion.wr_id & RECEIVE != 0;
+        let is_receive = completion.wr_id & RECEIVE_FLAG != 0;
         if completion.status != status::IBV_WC_SUCCESS {
-            return self.fail((!is_receive).then_some(completion.wr_id), error_of(completion.status));
+            return self.fail((!is_receive).then_some(completion.wr_id), error_for_status(completion.status));
         }
         if is_receive {
             return self.received(completion);
         }
         let done = self.state.lock().pending.remove(&completion.wr_id);
-        let Some((held, waiting)) = done else { return };
-        self.places.add_permits(1);
-        match (held, waiting) {
-            (Held::Buffer(buffer), Waiting::Buffer(waiting)) => drop(waiting.send(Ok(buffer))),
-            (held, Waiting::Unit(waiting)) => {
-                drop(held);
-                let _ = waiting.send(Ok(()));
+        let Some((memory, waiter)) = done else { return };
+        self.permits.add_permits(1);
+        match (memory, waiter) {
+            (OperationMemory::Buffer(buffer), Waiter::Buffer(waiter)) => drop(waiter.send(Ok(buffer))),
+            (memory, Waiter::Unit(waiter)) => {
+                drop(memory);
+                let _ = waiter.send(Ok(()));
             }
-            (Held::Frozen(_), Waiting::Buffer(_)) => {}
+            (OperationMemory::Frozen(_), Waiter::Buffer(_)) => {}
         }
     }
 
@@ -299,24 +299,24 @@ impl Link {
             state.error.get_or_insert(error);
             (std::mem::take(&mut state.pending), is_idle)
         };
-        self.places.close();
+        self.permits.close();
         self.arrived.notify_waiters();
-        let is_over = self.carrier.end(is_idle);
-        for (id, (memory, waiting)) in pending {
-            if !is_over {
+        let stopped = self.transport.end(is_idle);
+        for (id, (memory, waiter)) in pending {
+            if !stopped {
                 std::mem::forget(memory);
             }
-            let is_it = number.is_none_or(|number| number == id);
-            waiting.fail(if is_it { error } else { OperationError::Flushed });
+            let is_failed_operation = number.is_none_or(|number| number == id);
+            waiter.fail(if is_failed_operation { error } else { OperationError::Flushed });
         }
     }
 }
 
 /// A WRITE that another thread is posting. Who gives up meanwhile has nothing to wait for it with, and it could land at any time after: the queue pair
 /// ends first.
-struct Writing<'a>(Option<&'a Link>);
+struct WriteGuard<'a>(Option<&'a Link>);
 
-impl Drop for Writing<'_> {
+impl Drop for WriteGuard<'_> {
     fn drop(&mut self) {
         if let Some(link) = self.0 {
             link.fail(None, OperationError::Flushed);
@@ -327,11 +327,11 @@ impl Drop for Writing<'_> {
 impl Drop for Link {
     fn drop(&mut self) {
         self.fail(None, OperationError::Flushed);
-        self.shared.forget(self.number);
+        self.shared.remove_link(self.number);
     }
 }
 
-fn error_of(outcome: status::Type) -> OperationError {
+fn error_for_status(outcome: status::Type) -> OperationError {
     match outcome {
         status::IBV_WC_WR_FLUSH_ERR => OperationError::Flushed,
         status::IBV_WC_REM_ACCESS_ERR => OperationError::RemoteAccess,

@@ -21,7 +21,7 @@ const HAS_FLAGS: u64 = 1;
 const HAS_DC: u64 = 1 << 1;
 /// `MLX5DV_QP_CREATE_DISABLE_SCATTER_TO_CQE`: short bytes that were read would come with their completion, and be copied to where the memory
 /// is for the device, not for this process.
-const IN_MEMORY_ONLY: u32 = 1 << 3;
+const DISABLE_SCATTER_TO_CQE: u32 = 1 << 3;
 /// `MLX5DV_DCTYPE_DCI`.
 const INITIATOR: c_uint = 2;
 
@@ -56,7 +56,7 @@ impl Setters {
     /// # Safety
     /// The pointer is a live queue pair's, between `ibv_wr_start` and `ibv_wr_complete`; the address handle is alive.
     pub(super) unsafe fn set(this: NonNull<Self>, address: *mut ibv_ah, target: u32, key: u64) {
-        // SAFETY: as the caller promises. `shapes_of` has seen that the function is there.
+        // SAFETY: as the caller promises. `raw_handles` has seen that the function is there.
         unsafe {
             if let Some(set) = (*this.as_ptr()).set_address {
                 set(this.as_ptr(), address, target, key);
@@ -78,7 +78,7 @@ pub(super) struct Mlx5 {
 }
 
 /// A queue pair of the device, in its three shapes. Whoever has it destroys it.
-pub(super) struct Made {
+pub(super) struct RawQueuePair {
     pub(super) pair: NonNull<ibv_qp>,
     pub(super) extended: NonNull<ibv_qp_ex>,
     pub(super) setters: NonNull<Setters>,
@@ -97,9 +97,9 @@ pub(super) enum Mlx5Error {
 
 impl Mlx5 {
     /// The library, if the device is one of its; else the reason, in one line.
-    pub(super) fn of(context: Context) -> Result<&'static Self, Mlx5Error> {
-        static FOUND: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
-        let found = FOUND.get_or_init(Self::load).as_ref().map_err(Clone::clone)?;
+    pub(super) fn for_device(context: Context) -> Result<&'static Self, Mlx5Error> {
+        static LOADED: OnceLock<Result<Mlx5, Mlx5Error>> = OnceLock::new();
+        let found = LOADED.get_or_init(Self::load).as_ref().map_err(Clone::clone)?;
         // SAFETY: an open context, whose device is alive.
         let is_supported = unsafe { (found.is_supported)((*context.0.as_ptr()).device) };
         if is_supported { Ok(found) } else { Err(Mlx5Error::OtherDevice(context.name())) }
@@ -134,30 +134,30 @@ impl Mlx5 {
         domain: &ProtectionDomain,
         queue: &CompletionQueue,
         requests: u32,
-    ) -> io::Result<Made> {
+    ) -> io::Result<RawQueuePair> {
         // SAFETY: a plain structure of numbers and pointers; zero is a valid value of each.
-        let mut wanted = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
-        wanted.send_cq = queue.as_ptr();
-        wanted.recv_cq = queue.as_ptr();
-        wanted.cap.max_send_wr = requests;
-        wanted.cap.max_send_sge = 1;
-        wanted.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
-        wanted.comp_mask = (mask::IBV_QP_INIT_ATTR_PD | mask::IBV_QP_INIT_ATTR_SEND_OPS_FLAGS).0;
-        wanted.pd = domain.as_ptr();
-        wanted.send_ops_flags =
+        let mut requested = unsafe { zeroed::<ibv_qp_init_attr_ex>() };
+        requested.send_cq = queue.as_ptr();
+        requested.recv_cq = queue.as_ptr();
+        requested.cap.max_send_wr = requests;
+        requested.cap.max_send_sge = 1;
+        requested.qp_type = ibv_qp_type::IBV_QPT_DRIVER;
+        requested.comp_mask = (mask::IBV_QP_INIT_ATTR_PD | mask::IBV_QP_INIT_ATTR_SEND_OPS_FLAGS).0;
+        requested.pd = domain.as_ptr();
+        requested.send_ops_flags =
             u64::from((operations::IBV_QP_EX_WITH_RDMA_WRITE | operations::IBV_QP_EX_WITH_RDMA_READ).0);
         let mut dynamic = Attributes {
             comp_mask: HAS_FLAGS | HAS_DC,
-            create_flags: IN_MEMORY_ONLY,
+            create_flags: DISABLE_SCATTER_TO_CQE,
             dynamic: DynamicAttributes { kind: INITIATOR, access_key: 0 },
             send_ops_flags: 0,
         };
         // SAFETY: an open context of a device of this library; the domain and the queue are the device's, and alive.
-        let pair = unsafe { (self.create_pair)(context.0.as_ptr(), &raw mut wanted, &raw mut dynamic) };
+        let pair = unsafe { (self.create_pair)(context.0.as_ptr(), &raw mut requested, &raw mut dynamic) };
         let pair = NonNull::new(pair).ok_or_else(io::Error::last_os_error)?;
         // SAFETY: made above; nobody else has it.
         unsafe {
-            self.shapes_of(pair).ok_or_else(|| {
+            self.raw_handles(pair).ok_or_else(|| {
                 ibv_destroy_qp(pair.as_ptr());
                 io::ErrorKind::Unsupported.into()
             })
@@ -166,12 +166,12 @@ impl Mlx5 {
 
     /// # Safety
     /// A live queue pair of this library's.
-    unsafe fn shapes_of(&self, pair: NonNull<ibv_qp>) -> Option<Made> {
+    unsafe fn raw_handles(&self, pair: NonNull<ibv_qp>) -> Option<RawQueuePair> {
         // SAFETY: as the caller promises; both structures live with the queue pair.
         unsafe {
             let extended = NonNull::new(ibv_qp_to_qp_ex(pair.as_ptr()))?;
             let setters = NonNull::new((self.setters_of)(extended.as_ptr()))?;
-            (*setters.as_ptr()).set_address.map(|_| Made { pair, extended, setters })
+            (*setters.as_ptr()).set_address.map(|_| RawQueuePair { pair, extended, setters })
         }
     }
 }
@@ -183,7 +183,7 @@ mod tests {
 
     /// As a compiler of C lays out the structures of `mlx5dv.h`.
     #[test]
-    fn the_structures_are_laid_out_as_the_library_has_them() {
+    fn struct_layout_matches_libmlx5() {
         assert_eq!(size_of::<Attributes>(), 40);
         assert_eq!(offset_of!(Attributes, dynamic) + offset_of!(DynamicAttributes, access_key), 24);
         assert_eq!(offset_of!(Attributes, send_ops_flags), 32);

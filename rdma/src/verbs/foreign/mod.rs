@@ -3,23 +3,23 @@
 //! A domain is one device, one protection domain and one pool, which is registered there for our own operations only. Each queue pair has a
 //! completion queue of its own, so that none can starve another; they ring one channel, which a task waits on ([`link`] handles what
 //! comes). [`port`] says which GID a queue pair speaks from, [`pair`] brings it up. Dynamically connected targets are reached by queue pairs that are
-//! lent ([`lending`]), where the device is one of mlx5 ([`mlx5`]).
+//! lent ([`initiator_pool`]), where the device is one of mlx5 ([`mlx5`]).
 //!
 //! Invariant: whatever the device could still touch is alive: a queue pair goes before what its operations hold, and before its
 //! completion queue and its protection domain. What cannot be taken from the device is leaked rather than freed.
 
 mod address;
-mod carrier;
 mod initiator;
-mod lending;
+mod initiator_pool;
 mod link;
 mod mlx5;
-mod pair;
 mod port;
+mod queue_pair;
+mod transport;
 
 use super::cm::port_of;
 use super::completion::ReadableChannel;
-use super::context::Opened;
+use super::context::OpenDevice;
 use super::device::{SYSFS, available, numa_node};
 use super::ffi::{Access, CompletionChannel, CompletionQueue, ProtectionDomain, Region};
 use crate::engine::grants::ADDRESS_BASE;
@@ -28,14 +28,13 @@ use crate::foreign::{
 };
 use crate::memory::Pool;
 use crate::{Buffer, Frozen, OpenError, OperationError};
-use address::{AddressHandle, Destination, way_to};
-use carrier::Carrier;
-use initiator::InitiatorPair;
-use lending::{Initiator, Initiators};
-use link::{Held, Link, Waiting};
-use pair::{ManualQueuePair, RECEIVES, SENDS};
+use address::{AddressHandle, Destination, address_attributes};
+use initiator::InitiatorQueuePair;
+use initiator_pool::{Initiator, InitiatorPool};
+use link::{Link, OperationMemory, Waiter};
 use parking_lot::{Mutex, RwLock};
 use port::{Gid, Port};
+use queue_pair::{ManualQueuePair, RECEIVES_MAX, SENDS_MAX};
 use std::collections::HashMap;
 use std::fmt;
 use std::io;
@@ -47,6 +46,7 @@ use tenfour_types::Scaled;
 use tokio::io::unix::AsyncFd;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
+use transport::Transport;
 
 /// One device with a pool, for queue pairs that are connected manually. Clones share it.
 #[derive(Clone)]
@@ -54,8 +54,8 @@ pub struct ForeignDomain(Arc<Shared>);
 
 /// Fields that hold what was made of others come first.
 pub(super) struct Shared {
-    initiators: Arc<Initiators>,
-    context: Opened,
+    initiators: Arc<InitiatorPool>,
+    context: OpenDevice,
     port: Port,
     region: Region,
     domain: Arc<ProtectionDomain>,
@@ -75,7 +75,7 @@ impl ForeignDomain {
         available()?;
         let bytes = config.pool_bytes;
         let failed = |source| OpenError::Device { bytes, source };
-        let (context, port) = device(&config).map_err(failed)?;
+        let (context, port) = find_device(&config).map_err(failed)?;
         let pool =
             Pool::create_for_devices(&format!("tenfour-{}", config.name), bytes, numa_node(&context.name()))
                 .map_err(|source| OpenError::Memory { bytes, source })?;
@@ -115,21 +115,26 @@ impl ForeignDomain {
     }
 
     /// A queue pair that is not connected yet, of an end that speaks to a GID like `peer`'s where that is known. Needs a runtime.
-    pub fn queue_pair(&self, admits: Admits, peer: Option<&[u8; 16]>) -> Result<ForeignPair, ForeignError> {
+    pub fn queue_pair(&self, access: Admits, peer: Option<&[u8; 16]>) -> Result<ForeignPair, ForeignError> {
         let shared = &self.0;
         shared.ensure_task().map_err(ForeignError::Device)?;
         let number = shared.next.fetch_add(1, Ordering::Relaxed);
         let made = || {
             let gid = shared.port.gid_for(peer).ok_or(io::ErrorKind::AddrNotAvailable)?;
-            let domain = match admits {
-                Admits::WritesOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
-                Admits::Nothing | Admits::Everything => shared.domain.clone(),
+            let domain = match access {
+                Admits::WriteOnly => Arc::new(ProtectionDomain::allocate(&shared.context)?),
+                Admits::None | Admits::ReadWrite => shared.domain.clone(),
             };
-            let queue =
-                CompletionQueue::create(*shared.context, SENDS + RECEIVES, &shared.channel, number, 0)?;
+            let queue = CompletionQueue::create(
+                *shared.context,
+                SENDS_MAX + RECEIVES_MAX,
+                &shared.channel,
+                number,
+                0,
+            )?;
             queue.arm()?;
-            let pair = ManualQueuePair::create(&domain, &queue, &shared.port, admits)?;
-            io::Result::Ok(shared.link(number, Carrier::Own(pair, queue), domain, gid))
+            let pair = ManualQueuePair::create(&domain, &queue, &shared.port, access)?;
+            io::Result::Ok(shared.add_link(number, Transport::Rc(pair, queue), domain, gid))
         };
         made().map_err(ForeignError::Device)
     }
@@ -139,19 +144,20 @@ impl ForeignDomain {
     pub async fn reach(&self, target: &DynamicTarget) -> Result<ForeignPair, ForeignError> {
         let (shared, target) = (self.0.clone(), *target);
         shared.ensure_task().map_err(ForeignError::Device)?;
-        let place = timeout(shared.operation_timeout, shared.initiators.places.clone().acquire_owned()).await;
-        let place = place.ok().and_then(Result::ok);
-        let place = place.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
+        let permit =
+            timeout(shared.operation_timeout, shared.initiators.permits.clone().acquire_owned()).await;
+        let permit = permit.ok().and_then(Result::ok);
+        let permit = permit.ok_or_else(|| ForeignError::Device(io::ErrorKind::TimedOut.into()))?;
         // The kernel may have to ask the network where the target is.
         let reached = tokio::task::spawn_blocking(move || {
             let gid = shared.port.gid_for(target.gid.as_ref()).ok_or(ForeignError::State)?;
-            let way = way_to(&target, &shared.port, gid);
-            let way = way.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
-            let address = AddressHandle::create(&shared.domain, way).map_err(ForeignError::Peer)?;
+            let attributes = address_attributes(&target, &shared.port, gid);
+            let attributes = attributes.map_err(|reason| ForeignError::NotSupported(reason.to_owned()))?;
+            let address = AddressHandle::create(&shared.domain, attributes).map_err(ForeignError::Peer)?;
             let to = Destination { address, target };
-            let lent = shared.initiators.lend(|| shared.initiator(), &shared.port, to, place)?;
-            let number = lent.initiator.number;
-            Ok(shared.link(number, Carrier::Lent(lent), shared.domain.clone(), gid))
+            let lease = shared.initiators.lease(|| shared.create_initiator(), &shared.port, to, permit)?;
+            let number = lease.initiator.number;
+            Ok(shared.add_link(number, Transport::Dc(lease), shared.domain.clone(), gid))
         });
         reached.await.map_err(|_| ForeignError::State)?
     }
@@ -164,10 +170,10 @@ impl fmt::Debug for ForeignDomain {
 }
 
 /// The device that the address leads to, or the first that serves.
-fn device(config: &ForeignConfig) -> io::Result<(Opened, Port)> {
+fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
     let class = (config.tunables.traffic_class, config.tunables.service_level);
     // They stay open meanwhile.
-    let all = Opened::all()?;
+    let all = OpenDevice::all()?;
     let Some(address) = config.address else {
         for context in all {
             if let Some(port) = Port::first(*context, class)? {
@@ -177,11 +183,12 @@ fn device(config: &ForeignConfig) -> io::Result<(Opened, Port)> {
         let text = "no RDMA device of this machine has an active port with an address";
         return Err(io::Error::other(text));
     };
-    let none = |why: &str| io::Error::other(format!("no active RDMA device has the address {address}{why}"));
-    let (context, number) = port_of(address).map_err(|error| none(&format!(" ({error})")))?;
-    let context = all.into_iter().find(|opened| **opened == context).ok_or_else(|| none(""))?;
+    let not_found =
+        |reason: &str| io::Error::other(format!("no active RDMA device has the address {address}{reason}"));
+    let (context, number) = port_of(address).map_err(|error| not_found(&format!(" ({error})")))?;
+    let context = all.into_iter().find(|opened| **opened == context).ok_or_else(|| not_found(""))?;
     let port = Port::active(*context, number, Some(address), class)?;
-    Ok((context, port.ok_or_else(|| none(": its port is down"))?))
+    Ok((context, port.ok_or_else(|| not_found(": its port is down"))?))
 }
 
 impl Shared {
@@ -197,27 +204,27 @@ impl Shared {
     }
 
     /// A link whose completions come by this number.
-    fn link(
+    fn add_link(
         self: &Arc<Self>,
         number: usize,
-        carrier: Carrier,
+        transport: Transport,
         domain: Arc<ProtectionDomain>,
         gid: Gid,
     ) -> ForeignPair {
-        let link = Arc::new(Link::new(number, self.clone(), carrier, domain, gid));
+        let link = Arc::new(Link::new(number, self.clone(), transport, domain, gid));
         self.links.write().insert(number, Arc::downgrade(&link));
         ForeignPair(Arc::new(Owner(link)))
     }
 
-    fn initiator(&self) -> Result<Initiator, ForeignError> {
+    fn create_initiator(&self) -> Result<Initiator, ForeignError> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
-        let queue = CompletionQueue::create(*self.context, SENDS, &self.channel, number, 0);
+        let queue = CompletionQueue::create(*self.context, SENDS_MAX, &self.channel, number, 0);
         let queue = queue.map_err(ForeignError::Device)?;
-        let pair = InitiatorPair::create(*self.context, &self.domain, &queue, SENDS)?;
-        Ok(Initiator { pair, queue, _domain: self.domain.clone(), number })
+        let pair = InitiatorQueuePair::create(*self.context, &self.domain, &queue, SENDS_MAX)?;
+        Ok(Initiator { queue_pair: pair, queue, _domain: self.domain.clone(), number })
     }
 
-    fn forget(&self, number: usize) {
+    fn remove_link(&self, number: usize) {
         self.links.write().remove(&number);
     }
 }
@@ -233,14 +240,14 @@ impl Drop for Shared {
 async fn run(shared: Weak<Shared>, channel: AsyncFd<ReadableChannel>) {
     loop {
         let Ok(mut ready) = channel.readable().await else { return };
-        let Some(number) = channel.get_ref().0.take() else {
+        let Some(number) = channel.get_ref().0.take_event() else {
             ready.clear_ready();
             continue;
         };
         let Some(shared) = shared.upgrade() else { return };
         let link = shared.links.read().get(&number).and_then(Weak::upgrade);
         if let Some(link) = link {
-            link.rung();
+            link.on_completion_event();
         }
         tokio::task::yield_now().await;
     }
@@ -284,8 +291,8 @@ impl ForeignPair {
         bytes: usize,
         from: RemoteAddress,
     ) -> Result<ForeignCompletion<Buffer>, OperationError> {
-        let (told, outcome) = tokio::sync::oneshot::channel();
-        self.link().post(Held::Buffer(into), Waiting::Buffer(told), bytes, from, None).await?;
+        let (sender, outcome) = tokio::sync::oneshot::channel();
+        self.link().post(OperationMemory::Buffer(into), Waiter::Buffer(sender), bytes, from, None).await?;
         Ok(ForeignCompletion { outcome, pair: self.clone() })
     }
 
@@ -296,9 +303,9 @@ impl ForeignPair {
         to: RemoteAddress,
         immediate: Option<u32>,
     ) -> Result<ForeignCompletion<()>, OperationError> {
-        let (told, outcome) = tokio::sync::oneshot::channel();
+        let (sender, outcome) = tokio::sync::oneshot::channel();
         let bytes = source.len();
-        self.link().post(Held::Frozen(source), Waiting::Unit(told), bytes, to, immediate).await?;
+        self.link().post(OperationMemory::Frozen(source), Waiter::Unit(sender), bytes, to, immediate).await?;
         Ok(ForeignCompletion { outcome, pair: self.clone() })
     }
 
@@ -338,8 +345,9 @@ impl ForeignPair {
         access: Access,
     ) -> Result<Exposed<M>, ForeignError> {
         let region = self.link().register(offset, bytes, access).map_err(ForeignError::Device)?;
-        let place = RemoteAddress { address: ADDRESS_BASE + offset as u64, key: region.remote_key() };
-        Ok(Exposed { region: Some(region), memory: Some(memory), place, pair: self.clone() })
+        let remote_address =
+            RemoteAddress { address: ADDRESS_BASE + offset as u64, key: region.remote_key() };
+        Ok(Exposed { region: Some(region), memory: Some(memory), place: remote_address, pair: self.clone() })
     }
 
     /// Whether nothing can be moved over it any more.
@@ -377,10 +385,10 @@ impl<M> Exposed<M> {
     /// Takes the memory back. When it returns, the other end can neither read nor write it; `None` when the device did not let go of it,
     /// which costs the connection, and the memory.
     pub fn end(mut self) -> Option<M> {
-        if self.withdraw() { self.memory.take() } else { None }
+        if self.deregister() { self.memory.take() } else { None }
     }
 
-    fn withdraw(&mut self) -> bool {
+    fn deregister(&mut self) -> bool {
         let Some(region) = self.region.take() else { return true };
         let Err((region, error)) = region.deregister() else { return true };
         tracing::warn!(%error, "memory that is exposed is still in use: its queue pair ends");
@@ -398,7 +406,7 @@ impl<M> Exposed<M> {
 
 impl<M> Drop for Exposed<M> {
     fn drop(&mut self) {
-        self.withdraw();
+        self.deregister();
     }
 }
 

@@ -31,7 +31,7 @@ pub(super) struct Port {
     pub(super) class: (u8, u8),
     gids: Vec<Gid>,
     /// Which GID, unless the other end's family wants another.
-    wanted: Option<[u8; 16]>,
+    preferred_gid: Option<[u8; 16]>,
 }
 
 /// An entry of a port's table.
@@ -61,43 +61,43 @@ impl Port {
         class: (u8, u8),
     ) -> io::Result<Option<Self>> {
         let attributes = attributes(context, number)?;
-        let gids = table(context, number, attributes.gid_tbl_len);
+        let gids = gid_table(context, number, attributes.gid_tbl_len);
         let is_active = attributes.state == ibv_port_state::IBV_PORT_ACTIVE && !gids.is_empty();
         let (lid, mtu) = (attributes.lid, attributes.active_mtu.max(ibv_mtu::IBV_MTU_256));
-        let (is_ethernet, wanted) = (attributes.link_layer == ETHERNET, address.map(mapped));
-        Ok(is_active.then_some(Self { number, lid, is_ethernet, mtu, class, gids, wanted }))
+        let (is_ethernet, preferred_gid) = (attributes.link_layer == ETHERNET, address.map(address_to_gid));
+        Ok(is_active.then_some(Self { number, lid, is_ethernet, mtu, class, gids, preferred_gid }))
     }
 
     #[cfg(test)]
     pub(super) fn for_tests(is_ethernet: bool, class: (u8, u8)) -> Self {
         let (mtu, gids) = (ibv_mtu::IBV_MTU_1024, Vec::new());
-        Self { number: 1, lid: 0, is_ethernet, mtu, class, gids, wanted: None }
+        Self { number: 1, lid: 0, is_ethernet, mtu, class, gids, preferred_gid: None }
     }
 
     /// The GID to speak to another from; `None` says nothing of the other yet.
     pub(super) fn gid_for(&self, peer: Option<&[u8; 16]>) -> Option<Gid> {
-        choose(&self.gids, self.wanted.as_ref(), peer.filter(|gid| **gid != [0; 16]))
+        choose(&self.gids, self.preferred_gid.as_ref(), peer.filter(|gid| **gid != [0; 16]))
     }
 }
 
-fn choose(gids: &[Gid], wanted: Option<&[u8; 16]>, peer: Option<&[u8; 16]>) -> Option<Gid> {
-    let first = |is_it: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| is_it(gid)).copied();
+fn choose(gids: &[Gid], preferred_gid: Option<&[u8; 16]>, peer: Option<&[u8; 16]>) -> Option<Gid> {
+    let first = |predicate: &dyn Fn(&Gid) -> bool| gids.iter().find(|gid| predicate(gid)).copied();
     let of_family = |gid: &[u8; 16]| {
-        let (family, version_2) = (Family::of(gid), Family::of(gid) != Family::LinkLocal);
-        let found = first(&|gid| Family::of(&gid.bytes) == family && gid.is_version_2 == version_2);
-        found.or_else(|| first(&|gid| Family::of(&gid.bytes) == family))
+        let (family, version_2) = (Family::from_gid(gid), Family::from_gid(gid) != Family::LinkLocal);
+        let found = first(&|gid| Family::from_gid(&gid.bytes) == family && gid.is_version_2 == version_2);
+        found.or_else(|| first(&|gid| Family::from_gid(&gid.bytes) == family))
     };
     let ours = || {
-        let wanted = wanted.and_then(|wanted| {
-            let found = first(&|gid| gid.bytes == *wanted && gid.is_version_2);
-            found.or_else(|| first(&|gid| gid.bytes == *wanted))
+        let preferred_gid = preferred_gid.and_then(|preferred_gid| {
+            let found = first(&|gid| gid.bytes == *preferred_gid && gid.is_version_2);
+            found.or_else(|| first(&|gid| gid.bytes == *preferred_gid))
         });
-        wanted.or_else(|| of_family(&mapped(IpAddr::from([0, 0, 0, 0]))))
+        preferred_gid.or_else(|| of_family(&address_to_gid(IpAddr::from([0, 0, 0, 0]))))
     };
-    let chosen = match peer.map(Family::of) {
+    let chosen = match peer.map(Family::from_gid) {
         None => ours(),
         Some(family) => {
-            ours().filter(|gid| Family::of(&gid.bytes) == family).or_else(|| peer.and_then(of_family))
+            ours().filter(|gid| Family::from_gid(&gid.bytes) == family).or_else(|| peer.and_then(of_family))
         }
     };
     chosen.or_else(ours).or_else(|| first(&|gid| gid.is_version_2)).or_else(|| first(&|_| true))
@@ -111,7 +111,7 @@ enum Family {
 }
 
 impl Family {
-    fn of(gid: &[u8; 16]) -> Self {
+    fn from_gid(gid: &[u8; 16]) -> Self {
         match gid {
             [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, ..] => Self::Ipv4,
             [0xfe, second, ..] if second & 0xc0 == 0x80 => Self::LinkLocal,
@@ -121,7 +121,7 @@ impl Family {
 }
 
 /// An address as a GID.
-fn mapped(address: IpAddr) -> [u8; 16] {
+fn address_to_gid(address: IpAddr) -> [u8; 16] {
     match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().octets(),
         IpAddr::V6(address) => address.octets(),
@@ -136,8 +136,8 @@ fn attributes(context: Context, port: u8) -> io::Result<ibv_port_attr> {
     Ok(attributes)
 }
 
-fn table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
-    let folder = Path::new(SYSFS).join(context.name()).join(format!("ports/{port}/gid_attrs/types"));
+fn gid_table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
+    let dir = Path::new(SYSFS).join(context.name()).join(format!("ports/{port}/gid_attrs/types"));
     let mut found = Vec::new();
     for index in 0..entries.min(GIDS_MAX) {
         let mut gid = ibv_gid { raw: [0; 16] };
@@ -150,7 +150,7 @@ fn table(context: Context, port: u8, entries: i32) -> Vec<Gid> {
         // An entry that is free reads as zeros.
         let Ok(index) = u8::try_from(index) else { break };
         if bytes.iter().any(|byte| *byte != 0) {
-            let kind = std::fs::read_to_string(folder.join(index.to_string())).unwrap_or_default();
+            let kind = std::fs::read_to_string(dir.join(index.to_string())).unwrap_or_default();
             found.push(Gid { index, bytes, is_version_2: !kind.contains("v1") });
         }
     }
@@ -162,11 +162,11 @@ mod tests {
     use super::*;
 
     fn gid(index: u8, address: &str, is_version_2: bool) -> Gid {
-        Gid { index, bytes: mapped(address.parse().unwrap()), is_version_2 }
+        Gid { index, bytes: address_to_gid(address.parse().unwrap()), is_version_2 }
     }
 
     #[test]
-    fn a_gid_is_of_the_others_family_and_of_the_version_that_clients_use() {
+    fn gid_matches_peer_family_and_roce_version() {
         let gids = [
             gid(0, "fe80::1", false),
             gid(1, "fe80::1", true),
@@ -175,10 +175,10 @@ mod tests {
             gid(4, "10.0.0.2", true),
             gid(5, "2001:db8::1", true),
         ];
-        let index = |wanted: Option<&str>, peer: Option<&str>| {
-            let bytes = |text: &str| mapped(text.parse().unwrap());
-            let (wanted, peer) = (wanted.map(bytes), peer.map(bytes));
-            choose(&gids, wanted.as_ref(), peer.as_ref()).unwrap().index
+        let index = |preferred_gid: Option<&str>, peer: Option<&str>| {
+            let bytes = |text: &str| address_to_gid(text.parse().unwrap());
+            let (preferred_gid, peer) = (preferred_gid.map(bytes), peer.map(bytes));
+            choose(&gids, preferred_gid.as_ref(), peer.as_ref()).unwrap().index
         };
         assert_eq!(index(None, None), 3);
         assert_eq!(index(None, Some("10.0.0.9")), 3);

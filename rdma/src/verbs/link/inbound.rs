@@ -7,11 +7,11 @@
 //! nothing of its own has failed was moved there by a request of the peer.
 
 use super::state::{Phase, State};
-use super::{RECEIVE, VerbsLink};
+use super::{RECEIVE_FLAG, VerbsLink};
 use crate::engine::receive_queue::Received;
 use crate::verbs::device::RECEIVE_SLOTS;
-use crate::verbs::message::{Bye, Head, Kind, SLOT_BYTES};
-use crate::verbs::queue_pair::Local;
+use crate::verbs::message::{Bye, Header, Kind, SLOT_BYTES};
+use crate::verbs::queue_pair::LocalBuffer;
 use crate::{ConnectionError, OperationError};
 use bytes::Bytes;
 use rdma_sys::{ibv_wc, ibv_wc_opcode as opcode, ibv_wc_status as status};
@@ -21,14 +21,14 @@ use std::io;
 pub(in crate::verbs) const DATA_RECEIVES: u32 = 64;
 /// Consumed receives are given back at the latest after so many. The receives beyond `DATA_RECEIVES` bear what a peer can say
 /// without credits: `DATA_RECEIVES / CREDITS_EVERY` times credits, and its last word.
-const CREDITS_EVERY: u32 = 16;
-const _: () = assert!(DATA_RECEIVES / CREDITS_EVERY + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
+const CREDIT_BATCH: u32 = 16;
+const _: () = assert!(DATA_RECEIVES / CREDIT_BATCH + 1 < RECEIVE_SLOTS as u32 - DATA_RECEIVES);
 
 /// What a receive brought.
 enum Arrival {
     /// A fragment that is not the last.
-    Part,
-    Whole(Received),
+    Fragment,
+    Complete(Received),
     Bye(Bye),
     Nothing,
 }
@@ -51,8 +51,8 @@ impl VerbsLink {
     }
 
     fn post_receive(&self, state: &mut State, slot: usize) -> io::Result<()> {
-        let id = u64::from(self.number) << 32 | u64::from(RECEIVE | slot as u32);
-        let local = Local {
+        let id = u64::from(self.number) << 32 | u64::from(RECEIVE_FLAG | slot as u32);
+        let local = LocalBuffer {
             address: self.slots.address(slot),
             bytes: SLOT_BYTES as u32,
             key: self.slots.local_key(),
@@ -63,7 +63,7 @@ impl VerbsLink {
     }
 
     /// A receive of this connection has completed.
-    pub(super) fn received(&self, slot: usize, completion: &ibv_wc) {
+    pub(super) fn on_receive_completion(&self, slot: usize, completion: &ibv_wc) {
         if completion.status != status::IBV_WC_SUCCESS {
             self.state.lock().receives -= 1;
             return self.receive_failed(completion.status);
@@ -71,28 +71,28 @@ impl VerbsLink {
         let (arrival, credits) = {
             let mut state = self.state.lock();
             state.receives -= 1;
-            let taken = self.take(&mut state, slot, completion);
-            if state.phase != Phase::Silent
+            let parsed = self.parse_receive(&mut state, slot, completion);
+            if state.phase != Phase::Closed
                 && let Err(error) = self.post_receive(&mut state, slot)
             {
                 tracing::warn!(%error, "the device refused a receive");
             }
-            match taken {
-                Some(taken) => taken,
+            match parsed {
+                Some(parsed) => parsed,
                 None => {
                     drop(state);
-                    return self.refuse(OperationError::RemoteOperation);
+                    return self.reject(OperationError::RemoteOperation);
                 }
             }
         };
         let is_data = !matches!(arrival, Arrival::Nothing);
         match arrival {
-            Arrival::Whole(received) if self.pair.error().is_none() => self.pair.receives.push(received),
-            Arrival::Bye(bye) => self.hung_up(bye),
-            Arrival::Whole(_) | Arrival::Part | Arrival::Nothing => {}
+            Arrival::Complete(received) if self.pair.error().is_none() => self.pair.receives.push(received),
+            Arrival::Bye(bye) => self.on_peer_bye(bye),
+            Arrival::Complete(_) | Arrival::Fragment | Arrival::Nothing => {}
         }
         if is_data {
-            self.give_back_credits();
+            self.return_credits();
         }
         if credits > 0 {
             self.pump();
@@ -100,17 +100,17 @@ impl VerbsLink {
     }
 
     /// What is in a slot, and the credits that came along; `None` when the peer broke the protocol.
-    fn take(&self, state: &mut State, slot: usize, completion: &ibv_wc) -> Option<(Arrival, u32)> {
+    fn parse_receive(&self, state: &mut State, slot: usize, completion: &ibv_wc) -> Option<(Arrival, u32)> {
         if completion.opcode == opcode::IBV_WC_RECV_RDMA_WITH_IMM {
             // SAFETY: a completion with immediate data has this member set.
             let value = u32::from_be(unsafe { completion.imm_data_invalidated_rkey_union.imm_data });
             use_credit(state)?;
             let bytes = completion.byte_len;
-            return Some((Arrival::Whole(Received::Immediate { value, bytes }), 0));
+            return Some((Arrival::Complete(Received::Immediate { value, bytes }), 0));
         }
         // SAFETY: the receive has completed, and is posted again after this.
         let bytes = unsafe { self.slots.received(slot, completion.byte_len as usize) };
-        let (head, payload) = Head::decode(bytes)?;
+        let (head, payload) = Header::decode(bytes)?;
         let credits = u32::from(head.credits);
         state.credits += credits;
         if state.credits > u32::from(u16::MAX) {
@@ -125,14 +125,14 @@ impl VerbsLink {
                     return None;
                 }
                 if last && state.assembling.is_empty() {
-                    Arrival::Whole(Received::Message(Bytes::copy_from_slice(payload)))
+                    Arrival::Complete(Received::Message(Bytes::copy_from_slice(payload)))
                 } else {
                     state.assembling.extend_from_slice(payload);
                     match last {
                         true => {
-                            Arrival::Whole(Received::Message(std::mem::take(&mut state.assembling).into()))
+                            Arrival::Complete(Received::Message(std::mem::take(&mut state.assembling).into()))
                         }
-                        false => Arrival::Part,
+                        false => Arrival::Fragment,
                     }
                 }
             }
@@ -141,11 +141,11 @@ impl VerbsLink {
     }
 
     /// Tells the peer of receives that are ready again, when they are enough to be worth a SEND and are being used.
-    pub(super) fn give_back_credits(&self) {
-        if self.state.lock().owed < CREDITS_EVERY {
+    pub(super) fn return_credits(&self) {
+        if self.state.lock().owed < CREDIT_BATCH {
             return;
         }
-        if self.pair.receives.has_room() {
+        if self.pair.receives.has_space() {
             self.queue_credits();
         } else {
             // The connection's task does it when there is room.
@@ -156,26 +156,26 @@ impl VerbsLink {
     /// Whether credits are due that wait for room in the receive queue.
     pub(super) fn owes_credits(&self) -> bool {
         let state = self.state.lock();
-        state.owed >= CREDITS_EVERY && !state.credits_queued
+        state.owed >= CREDIT_BATCH && !state.credits_queued
     }
 
-    fn hung_up(&self, bye: Bye) {
+    fn on_peer_bye(&self, bye: Bye) {
         match bye {
             Bye::Closed => self.fail(ConnectionError::PeerClosed, OperationError::Flushed),
-            Bye::Mine(error) => self.fail(ConnectionError::Refused(error), OperationError::Flushed),
-            Bye::Yours(error) => self.fail(ConnectionError::Operation(error), error),
+            Bye::SenderError(error) => self.fail(ConnectionError::Rejected(error), OperationError::Flushed),
+            Bye::ReceiverError(error) => self.fail(ConnectionError::Operation(error), error),
         }
     }
 
     /// The peer did what it may not, and the device has not noticed.
-    fn refuse(&self, error: OperationError) {
-        self.fail(ConnectionError::Refused(error), OperationError::Flushed);
+    fn reject(&self, error: OperationError) {
+        self.fail(ConnectionError::Rejected(error), OperationError::Flushed);
     }
 
     fn receive_failed(&self, outcome: status::Type) {
         match outcome {
-            status::IBV_WC_WR_FLUSH_ERR | status::IBV_WC_REM_ACCESS_ERR => self.flushed(),
-            _ => self.refuse(OperationError::RemoteOperation),
+            status::IBV_WC_WR_FLUSH_ERR | status::IBV_WC_REM_ACCESS_ERR => self.on_flushed(),
+            _ => self.reject(OperationError::RemoteOperation),
         }
         self.work.notify_one();
     }
@@ -184,7 +184,7 @@ impl VerbsLink {
     pub(super) fn operation_failed(&self, outcome: status::Type, is_operation: bool) {
         let error = match outcome {
             status::IBV_WC_WR_FLUSH_ERR => {
-                self.flushed();
+                self.on_flushed();
                 self.work.notify_one();
                 return;
             }
@@ -207,7 +207,7 @@ impl VerbsLink {
     }
 
     /// The queue pair is in its error state. If nothing here has failed, a request of the peer was refused.
-    fn flushed(&self) {
-        self.refuse(OperationError::RemoteAccess);
+    fn on_flushed(&self) {
+        self.reject(OperationError::RemoteAccess);
     }
 }

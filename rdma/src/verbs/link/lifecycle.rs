@@ -18,11 +18,11 @@ use tenfour_types::Scaled;
 use tokio::time::{sleep_until, timeout};
 
 /// The last word, and what was posted before it, get so long to leave.
-const LAST_WORD: Duration = Duration::from_secs(2);
+const BYE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The flush gets so long.
-const DRAIN: Duration = Duration::from_secs(5);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often the drain is looked at when nothing tells of it.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 impl VerbsLink {
     /// Starts the connection's task; it ends with the connection.
@@ -35,13 +35,17 @@ impl VerbsLink {
         let Some(held) = self.pair.fail(reason, oldest) else { return };
         let bye = match reason {
             ConnectionError::Closed => Some(Bye::Closed),
-            ConnectionError::Operation(error @ OperationError::ReceiverNotReady) => Some(Bye::Mine(error)),
-            ConnectionError::Refused(error @ OperationError::RemoteOperation) => Some(Bye::Yours(error)),
+            ConnectionError::Operation(error @ OperationError::ReceiverNotReady) => {
+                Some(Bye::SenderError(error))
+            }
+            ConnectionError::Rejected(error @ OperationError::RemoteOperation) => {
+                Some(Bye::ReceiverError(error))
+            }
             // The queue pair is in its error state, or the peer does not listen.
             ConnectionError::PeerClosed
             | ConnectionError::PeerGone
             | ConnectionError::Operation(_)
-            | ConnectionError::Refused(_) => None,
+            | ConnectionError::Rejected(_) => None,
         };
         self.begin_closing(held, bye);
         self.pump();
@@ -49,21 +53,21 @@ impl VerbsLink {
     }
 
     /// A grant was made that expires after so long.
-    pub(crate) fn granted(&self, expires: Duration) {
-        let is_sooner = Instant::now().checked_add(expires).is_some_and(|at| at < *self.alarm.lock());
+    pub(crate) fn schedule_expiry(&self, expires: Duration) {
+        let is_sooner = Instant::now().checked_add(expires).is_some_and(|at| at < *self.next_wakeup.lock());
         if is_sooner {
             self.work.notify_one();
         }
     }
 
     /// Connection management says that the peer is gone; completions may know better, and come first.
-    fn disconnected(&self) {
-        self.room.queue.poll_all();
+    fn on_disconnected(&self) {
+        self.cq_reservation.queue.poll_all();
         if self.pair.error().is_some() {
             return;
         }
         if self.queue_pair.is_in_error() {
-            self.fail(ConnectionError::Refused(OperationError::RemoteAccess), OperationError::Flushed);
+            self.fail(ConnectionError::Rejected(OperationError::RemoteAccess), OperationError::Flushed);
         } else {
             self.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
         }
@@ -72,8 +76,8 @@ impl VerbsLink {
     /// When the oldest operation has waited long enough for a credit.
     fn not_ready_deadline(&self) -> Option<Instant> {
         let tunables = &self.pair.tunables;
-        let patience = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
-        self.state.lock().blocked_since.map(|since| since + patience)
+        let timeout = tunables.receiver_not_ready_timer * (tunables.receiver_not_ready_retries + 1);
+        self.state.lock().blocked_since.map(|since| since + timeout)
     }
 
     /// Fails the connection if it has waited long enough; an operation before it that is still with the device comes first.
@@ -95,7 +99,7 @@ impl VerbsLink {
     fn destroy(&self) {
         self.queue_pair.fail();
         self.pair.grants.drop_guards();
-        let closing = self.state.lock().left_open();
+        let closing = self.state.lock().take_unclosed_windows();
         drop(closing);
         self.queue_pair.destroy();
         self.device.links.remove(self.number);
@@ -105,8 +109,8 @@ impl VerbsLink {
             (std::mem::take(&mut state.held), std::mem::take(&mut state.posted))
         };
         for entry in &posted {
-            if let PostedKind::Bind(binding) = &entry.what {
-                binding.settle();
+            if let PostedKind::Bind(binding) = &entry.kind {
+                binding.mark_completed();
             }
         }
         drop((held, posted));
@@ -123,17 +127,17 @@ async fn run(link: Arc<VerbsLink>) {
             probe_at = Instant::now() + probe_every;
         }
         // Whatever is granted from here on makes this look again, if it expires before the alarm that is set below.
-        *link.alarm.lock() = probe_at;
+        *link.next_wakeup.lock() = probe_at;
         let expiry = link.pair.grants.expire_guards();
         link.check_not_ready();
-        if link.owes_credits() && link.pair.receives.has_room() {
+        if link.owes_credits() && link.pair.receives.has_space() {
             link.queue_credits();
         }
         let alarm = [expiry, link.not_ready_deadline()].into_iter().flatten().fold(probe_at, Instant::min);
-        *link.alarm.lock() = alarm;
+        *link.next_wakeup.lock() = alarm;
         tokio::select! {
-            event = link.cm.next() => match event {
-                Ok(Event::Disconnected) => link.disconnected(),
+            event = link.cm.next_event() => match event {
+                Ok(Event::Disconnected) => link.on_disconnected(),
                 Ok(Event::DeviceRemoved) | Err(_) => {
                     link.fail(ConnectionError::PeerGone, OperationError::RetryExceeded);
                 }
@@ -141,35 +145,36 @@ async fn run(link: Arc<VerbsLink>) {
             },
             () = link.work.notified() => {}
             () = sleep_until(alarm.into()) => {}
-            () = link.pair.receives.room(), if link.owes_credits() => {}
+            () = link.pair.receives.space(), if link.owes_credits() => {}
         }
     }
-    take_down(&link).await;
+    tear_down(&link).await;
 }
 
-async fn take_down(link: &Arc<VerbsLink>) {
+async fn tear_down(link: &Arc<VerbsLink>) {
     // Elapsed: the peer does not take it in; it learns from the disconnect.
-    let _ = timeout(LAST_WORD.scaled(), until(link, || link.state.lock().bye != ByeState::Pending)).await;
-    link.state.lock().phase = Phase::Silent;
-    let _ = timeout(DRAIN.scaled(), until(link, || !link.state.lock().posting)).await;
+    let _ =
+        timeout(BYE_TIMEOUT.scaled(), poll_until(link, || link.state.lock().bye != ByeState::Pending)).await;
+    link.state.lock().phase = Phase::Closed;
+    let _ = timeout(DRAIN_TIMEOUT.scaled(), poll_until(link, || !link.state.lock().posting)).await;
     link.cm.disconnect();
     link.queue_pair.fail();
-    if timeout(DRAIN.scaled(), until(link, || link.state.lock().is_drained())).await.is_err() {
+    if timeout(DRAIN_TIMEOUT.scaled(), poll_until(link, || link.state.lock().is_drained())).await.is_err() {
         tracing::debug!(connection = link.pair.id, "a queue pair was not flushed in time");
     }
     link.destroy();
-    link.ended.set();
+    link.shutdown.set();
 }
 
 /// Until it holds. Looks for completions itself, so that nobody else has to.
-async fn until(link: &VerbsLink, holds: impl Fn() -> bool) {
+async fn poll_until(link: &VerbsLink, condition: impl Fn() -> bool) {
     loop {
-        link.room.queue.poll_all();
-        if holds() {
+        link.cq_reservation.queue.poll_all();
+        if condition() {
             return;
         }
         // Elapsed: looks again.
-        let _ = timeout(LOOK, link.work.notified()).await;
+        let _ = timeout(POLL_INTERVAL, link.work.notified()).await;
     }
 }
 
@@ -180,7 +185,7 @@ impl Drop for VerbsLink {
             self.state.lock().held.extend(held);
         });
         self.destroy();
-        self.ended.set();
+        self.shutdown.set();
     }
 }
 

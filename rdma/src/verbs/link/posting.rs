@@ -5,16 +5,18 @@
 //! Invariant: a work request is entered in `posted` before it is posted.
 
 use super::state::{Control, Data, Outgoing, Phase, Posted, PostedKind, State};
-use super::{RECEIVE, VerbsLink};
-use crate::verbs::message::{HEAD_BYTES, Head, Kind};
-use crate::verbs::queue_pair::{CONTROL_REQUESTS, DATA_REQUESTS, INLINE_BYTES, Local, Posting, Request};
+use super::{RECEIVE_FLAG, VerbsLink};
+use crate::verbs::message::{HEADER_BYTES, Header, Kind};
+use crate::verbs::queue_pair::{
+    CONTROL_REQUESTS, DATA_REQUESTS, INLINE_BYTES, LocalBuffer, WorkKind, WorkRequest,
+};
 use crate::{ConnectionError, OperationError};
 use std::time::Instant;
 
 /// Work requests of one post.
-const CHAIN: usize = 16;
+const CHAIN_MAX: usize = 16;
 /// A software device gets larger posts from a thread that may block, bytes.
-const POST_BYTES: usize = 64 << 10;
+const BLOCKING_POST_BYTES: usize = 64 << 10;
 
 impl VerbsLink {
     /// Posts what can be posted, unless another thread is at it.
@@ -38,9 +40,9 @@ impl VerbsLink {
                     return;
                 }
             }
-            let bytes: usize = chain.iter().map(Request::bytes).sum();
+            let bytes: usize = chain.iter().map(WorkRequest::bytes).sum();
             if self.device.is_software
-                && bytes > POST_BYTES
+                && bytes > BLOCKING_POST_BYTES
                 && let (Ok(runtime), Some(link)) =
                     (tokio::runtime::Handle::try_current(), self.weak().upgrade())
             {
@@ -55,7 +57,7 @@ impl VerbsLink {
         }
     }
 
-    fn post_chain(&self, chain: &[Request]) {
+    fn post_chain(&self, chain: &[WorkRequest]) {
         let Err(posted) = self.queue_pair.post(chain) else { return };
         {
             // Nobody else posts: what was not posted is the end of the queue.
@@ -63,7 +65,7 @@ impl VerbsLink {
             for _ in posted..chain.len() {
                 if let Some(entry) = state.posted.pop_back() {
                     // Kept for the end of the connection, as it was not executed.
-                    drop(state.leave(entry, false));
+                    drop(state.retire(entry, false));
                 }
             }
         }
@@ -71,43 +73,45 @@ impl VerbsLink {
     }
 
     /// Moves what the device has room for from the queues into `posted` and a chain.
-    fn take_chain(&self, state: &mut State, chain: &mut Vec<Request>) {
-        while chain.len() < CHAIN
-            && state.phase != Phase::Silent
+    fn take_chain(&self, state: &mut State, chain: &mut Vec<WorkRequest>) {
+        while chain.len() < CHAIN_MAX
+            && state.phase != Phase::Closed
             && state.posted.len() - state.posted_data < CONTROL_REQUESTS
             && let Some(control) = state.control.pop_front()
         {
-            let (what, work) = match control {
-                Control::Bind(binding) => (PostedKind::Bind(binding.clone()), Posting::Bind(binding)),
+            let (kind, work) = match control {
+                Control::Bind(binding) => (PostedKind::Bind(binding.clone()), WorkKind::Bind(binding)),
                 Control::Unbind(closing) => {
-                    let work = Posting::Invalidate { key: closing.key };
+                    let work = WorkKind::Invalidate { key: closing.key };
                     (PostedKind::Unbind(closing), work)
                 }
                 Control::Credits => {
                     state.credits_queued = false;
-                    match self.repay(state) {
+                    match self.take_owed_credits(state) {
                         0 => {
                             // The receive queue may have filled since they were due: the connection's task gives them back when there is room.
                             self.work.notify_one();
                             continue;
                         }
-                        credits => (PostedKind::Credits, inline(Head { kind: Kind::Credits, credits }, &[])),
+                        credits => {
+                            (PostedKind::Credits, inline(Header { kind: Kind::Credits, credits }, &[]))
+                        }
                     }
                 }
                 Control::Probe => {
-                    let local = Local { address: 0, bytes: 0, key: 0 };
-                    (PostedKind::Probe, Posting::Write { local, address: 0, key: 0, immediate: None })
+                    let local = LocalBuffer { address: 0, bytes: 0, key: 0 };
+                    (PostedKind::Probe, WorkKind::Write { local, address: 0, key: 0, immediate: None })
                 }
                 Control::Bye(bye) => {
-                    (PostedKind::Bye, inline(Head { kind: Kind::Bye(bye), credits: 0 }, &[]))
+                    (PostedKind::Bye, inline(Header { kind: Kind::Bye(bye), credits: 0 }, &[]))
                 }
             };
-            let entry = Posted { through: 0, sequence: 0, slot: None, signalled: true, what };
-            self.enter(state, chain, entry, work);
+            let entry = Posted { through: 0, sequence: 0, slot: None, signalled: true, kind };
+            self.push_request(state, chain, entry, work);
         }
         state.blocked_since = state.blocked_since.filter(|_| state.credits == 0);
         // Not before all that waits of the above: a message must not arrive before the window that it tells of is open.
-        while chain.len() < CHAIN
+        while chain.len() < CHAIN_MAX
             && state.control.is_empty()
             && state.phase == Phase::Open
             && state.posted_data < DATA_REQUESTS
@@ -123,10 +127,10 @@ impl VerbsLink {
     fn take_data(
         &self,
         state: &mut State,
-        chain: &mut Vec<Request>,
+        chain: &mut Vec<WorkRequest>,
         outgoing: Outgoing,
     ) -> Result<(), Outgoing> {
-        let consumes = match &outgoing.what {
+        let consumes = match &outgoing.data {
             Data::Write { immediate, .. } => immediate.is_some(),
             Data::Read { .. } => false,
             Data::Fragment { .. } => true,
@@ -138,10 +142,10 @@ impl VerbsLink {
             }
             return Err(outgoing);
         }
-        let (slot, work) = match &outgoing.what {
+        let (slot, work) = match &outgoing.data {
             Data::Write { local, to, immediate } => (
                 None,
-                Posting::Write {
+                WorkKind::Write {
                     local: *local,
                     address: to.address,
                     key: to.key as u32,
@@ -149,62 +153,66 @@ impl VerbsLink {
                 },
             ),
             Data::Read { local, from } => {
-                (None, Posting::Read { local: *local, address: from.address, key: from.key as u32 })
+                (None, WorkKind::Read { local: *local, address: from.address, key: from.key as u32 })
             }
             Data::Fragment { bytes, last } => {
-                let is_inline = HEAD_BYTES + bytes.len() <= INLINE_BYTES;
+                let is_inline = HEADER_BYTES + bytes.len() <= INLINE_BYTES;
                 let slot = if is_inline { None } else { state.free_slots.pop() };
                 if slot.is_none() && !is_inline {
                     return Err(outgoing);
                 }
-                let head = Head { kind: Kind::Fragment { last: *last }, credits: self.repay(state) };
-                (slot, slot.map_or_else(|| inline(head, bytes), |slot| self.stage(slot, head, bytes)))
+                let header =
+                    Header { kind: Kind::Fragment { last: *last }, credits: self.take_owed_credits(state) };
+                (slot, slot.map_or_else(|| inline(header, bytes), |slot| self.stage(slot, header, bytes)))
             }
         };
         state.credits -= u32::from(consumes);
         let sequence = outgoing.sequence;
-        let is_last = match &outgoing.what {
+        let is_last = match &outgoing.data {
             Data::Fragment { last, .. } => *last,
             Data::Write { .. } | Data::Read { .. } => true,
         };
         let through = if is_last { sequence } else { sequence - 1 };
-        let entry = Posted { through, sequence, slot, signalled: outgoing.signalled, what: PostedKind::Data };
-        self.enter(state, chain, entry, work);
+        let entry = Posted { through, sequence, slot, signalled: outgoing.signalled, kind: PostedKind::Data };
+        self.push_request(state, chain, entry, work);
         Ok(())
     }
 
-    fn enter(&self, state: &mut State, chain: &mut Vec<Request>, entry: Posted, work: Posting) {
+    fn push_request(&self, state: &mut State, chain: &mut Vec<WorkRequest>, entry: Posted, work: WorkKind) {
         let number = state.oldest + state.posted.len() as u64;
-        state.posted_data += usize::from(matches!(entry.what, PostedKind::Data));
+        state.posted_data += usize::from(matches!(entry.kind, PostedKind::Data));
         let signalled = entry.signalled;
         state.posted.push_back(entry);
-        let id = u64::from(self.number) << 32 | u64::from(number as u32 & !RECEIVE);
-        chain.push(Request { id, signalled, work });
+        let id = u64::from(self.number) << 32 | u64::from(number as u32 & !RECEIVE_FLAG);
+        chain.push(WorkRequest { id, signalled, work });
     }
 
     /// Credits to give back with a SEND that goes now; none while nobody takes what has arrived.
-    fn repay(&self, state: &mut State) -> u16 {
-        if !self.pair.receives.has_room() {
+    fn take_owed_credits(&self, state: &mut State) -> u16 {
+        if !self.pair.receives.has_space() {
             return 0;
         }
         std::mem::take(&mut state.owed) as u16
     }
 
-    fn stage(&self, slot: usize, head: Head, payload: &[u8]) -> Posting {
+    fn stage(&self, slot: usize, header: Header, payload: &[u8]) -> WorkKind {
         // SAFETY: the slot was free, and is this request's from here to its completion.
-        let bytes = unsafe { self.slots.fill(slot, [&head.encode(), payload]) };
-        let local =
-            Local { address: self.slots.address(slot), bytes: bytes as u32, key: self.slots.local_key() };
-        Posting::Send { local }
+        let bytes = unsafe { self.slots.fill(slot, [&header.encode(), payload]) };
+        let local = LocalBuffer {
+            address: self.slots.address(slot),
+            bytes: bytes as u32,
+            key: self.slots.local_key(),
+        };
+        WorkKind::Send { local }
     }
 }
 
-fn inline(head: Head, payload: &[u8]) -> Posting {
+fn inline(header: Header, payload: &[u8]) -> WorkKind {
     let mut bytes = [0; INLINE_BYTES];
-    let length = HEAD_BYTES + payload.len();
-    bytes[..HEAD_BYTES].copy_from_slice(&head.encode());
-    if let Some(rest) = bytes.get_mut(HEAD_BYTES..length) {
+    let length = HEADER_BYTES + payload.len();
+    bytes[..HEADER_BYTES].copy_from_slice(&header.encode());
+    if let Some(rest) = bytes.get_mut(HEADER_BYTES..length) {
         rest.copy_from_slice(payload);
     }
-    Posting::SendInline { bytes, length }
+    WorkKind::SendInline { bytes, length }
 }

@@ -2,13 +2,13 @@
 //!
 //! Invariant: `posted` is in the order of posting; `oldest` numbers its first entry.
 
-use super::closing::Closing;
+use super::closing::ClosingWindow;
 use crate::Remote;
 use crate::engine::send_queue::Operation;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::device::{RECEIVE_SLOTS, SEND_SLOTS};
 use crate::verbs::message::Bye;
-use crate::verbs::queue_pair::Local;
+use crate::verbs::queue_pair::LocalBuffer;
 use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ pub(super) enum Phase {
     /// Only the last word may still be posted.
     Closing,
     /// Nothing is posted any more.
-    Silent,
+    Closed,
 }
 
 pub(super) struct State {
@@ -49,14 +49,14 @@ pub(super) struct State {
     /// What failed operations hold until the queue pair is gone.
     pub(super) held: Vec<Operation>,
     /// Windows that the device has not closed before the connection ended.
-    pub(super) closing: Vec<Closing>,
+    pub(super) closing: Vec<ClosingWindow>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ByeState {
     None,
     Pending,
-    Said,
+    Sent,
 }
 
 /// A work request that waits, with the operation that it belongs to.
@@ -64,18 +64,18 @@ pub(super) struct Outgoing {
     pub(super) sequence: u64,
     /// The last of its chain.
     pub(super) signalled: bool,
-    pub(super) what: Data,
+    pub(super) data: Data,
 }
 
 pub(super) enum Data {
-    Write { local: Local, to: Remote, immediate: Option<u32> },
-    Read { local: Local, from: Remote },
+    Write { local: LocalBuffer, to: Remote, immediate: Option<u32> },
+    Read { local: LocalBuffer, from: Remote },
     Fragment { bytes: Bytes, last: bool },
 }
 
 pub(super) enum Control {
     Bind(Arc<WindowBinding>),
-    Unbind(Closing),
+    Unbind(ClosingWindow),
     Credits,
     Probe,
     Bye(Bye),
@@ -89,13 +89,13 @@ pub(super) struct Posted {
     pub(super) slot: Option<usize>,
     /// The device tells when it has completed, and with it all before.
     pub(super) signalled: bool,
-    pub(super) what: PostedKind,
+    pub(super) kind: PostedKind,
 }
 
 pub(super) enum PostedKind {
     Data,
     Bind(Arc<WindowBinding>),
-    Unbind(Closing),
+    Unbind(ClosingWindow),
     Credits,
     Probe,
     Bye,
@@ -131,34 +131,34 @@ impl State {
 
     /// Whether the device will tell what became of an operation. Of those behind the last signalled request it tells nothing.
     pub(super) fn awaits_operation(&self) -> bool {
-        let mut told = self.posted.iter().rev().skip_while(|entry| !entry.signalled);
-        told.any(|entry| matches!(entry.what, PostedKind::Data))
+        let mut reported = self.posted.iter().rev().skip_while(|entry| !entry.signalled);
+        reported.any(|entry| matches!(entry.kind, PostedKind::Data))
     }
 }
 
 impl State {
     /// Gives back what a work request held that the device has no longer. A window that it has closed is the caller's to finish, without the
     /// lock.
-    pub(super) fn leave(&mut self, entry: Posted, is_executed: bool) -> Option<Closing> {
+    pub(super) fn retire(&mut self, entry: Posted, is_executed: bool) -> Option<ClosingWindow> {
         self.free_slots.extend(entry.slot);
-        match entry.what {
+        match entry.kind {
             PostedKind::Data => self.posted_data -= 1,
-            PostedKind::Bind(binding) => binding.settle(),
+            PostedKind::Bind(binding) => binding.mark_completed(),
             PostedKind::Unbind(closing) if is_executed => return Some(closing),
             PostedKind::Unbind(closing) => self.closing.push(closing),
             PostedKind::Credits | PostedKind::Probe => {}
-            PostedKind::Bye => self.bye = ByeState::Said,
+            PostedKind::Bye => self.bye = ByeState::Sent,
         }
         None
     }
 
     /// Windows that nobody will close any more.
-    pub(super) fn left_open(&mut self) -> Vec<Closing> {
+    pub(super) fn take_unclosed_windows(&mut self) -> Vec<ClosingWindow> {
         let waiting = std::mem::take(&mut self.control).into_iter().filter_map(|control| match control {
             Control::Unbind(closing) => Some(closing),
             // The device never had it: nobody is to wait for it.
             Control::Bind(binding) => {
-                binding.settle();
+                binding.mark_completed();
                 None
             }
             Control::Credits | Control::Probe | Control::Bye(_) => None,

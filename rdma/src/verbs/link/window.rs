@@ -13,11 +13,11 @@
 //! else's before that.
 
 use super::VerbsLink;
-use super::closing::{Closing, Window};
+use super::closing::{ClosingWindow, WindowGrant};
 use super::state::{Control, Phase};
 use crate::GrantError;
-use crate::engine::grants::{ADDRESS_BASE, Key, Right};
-use crate::memory::Host;
+use crate::engine::grants::{ADDRESS_BASE, GrantKey, Right};
+use crate::memory::AdoptedMemory;
 use crate::verbs::binding::WindowBinding;
 use crate::verbs::device::GrantMethod;
 use crate::verbs::dma_buf;
@@ -27,26 +27,26 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long whoever opens or closes a window looks for the completion: longer than a device needs that has nothing else to do.
-const SOON: Duration = Duration::from_micros(50);
+const SPIN_TIME: Duration = Duration::from_micros(50);
 /// The same where the work is done by a kernel thread.
-const SOON_SOFTWARE: Duration = Duration::from_millis(5);
+const SPIN_TIME_SOFTWARE: Duration = Duration::from_millis(5);
 /// Longest window, bytes. mlx5 refuses to open a longer one, and a refused post costs the connection.
 const BYTES_MAX: u32 = 1 << 31;
 /// Windows that a connection begins with; it keeps what it needs beyond them.
-const WINDOWS_AT_FIRST: usize = 16;
+const INITIAL_WINDOWS: usize = 16;
 
 impl VerbsLink {
     /// Allocates what grants will need; before the connection stands. A device that gives none now may do so later.
-    pub(in crate::verbs) fn stock_windows(&self) {
+    pub(in crate::verbs) fn preallocate_windows(&self) {
         if self.device.grant_method != GrantMethod::Region {
             let allocated =
-                (0..WINDOWS_AT_FIRST).map_while(|_| MemoryWindow::allocate(&self.device.domain).ok());
+                (0..INITIAL_WINDOWS).map_while(|_| MemoryWindow::allocate(&self.device.domain).ok());
             self.windows.lock().extend(allocated);
         }
     }
 
     /// The window that was closed longest ago, so that old keys come again as late as can be.
-    fn free_window(&self) -> io::Result<MemoryWindow> {
+    fn take_free_window(&self) -> io::Result<MemoryWindow> {
         let free = self.windows.lock().pop_front();
         free.map_or_else(|| MemoryWindow::allocate(&self.device.domain), Ok)
     }
@@ -57,14 +57,14 @@ impl VerbsLink {
         address: u64,
         bytes: u32,
         right: Right,
-        host: Option<Arc<Host>>,
-    ) -> Result<Key, GrantError> {
+        host: Option<Arc<AdoptedMemory>>,
+    ) -> Result<GrantKey, GrantError> {
         if self.pair.error().is_some() {
             return Err(GrantError::Disconnected);
         }
         if bytes == 0 {
             // There is nothing to touch; the device would refuse an empty window.
-            return Ok(Key::Random);
+            return Ok(GrantKey::Random);
         }
         if bytes > BYTES_MAX {
             return Err(GrantError::NoResources);
@@ -75,21 +75,30 @@ impl VerbsLink {
             GrantError::NoResources
         })?;
         if let Some(host) = counted {
-            host.counts().transfers(bytes as usize);
+            host.counts().record_transfer(bytes as usize);
         }
         Ok(key)
     }
 
-    fn try_open(&self, address: u64, bytes: u32, right: Right, host: Option<Arc<Host>>) -> io::Result<Key> {
+    fn try_open(
+        &self,
+        address: u64,
+        bytes: u32,
+        right: Right,
+        host: Option<Arc<AdoptedMemory>>,
+    ) -> io::Result<GrantKey> {
         let device = &self.device;
-        let mut window = Window { link: self.weak(), binding: None, region: None, beneath: None, host };
+        let mut window =
+            WindowGrant { link: self.weak(), binding: None, region: None, host_registration: None, host };
         let is_writable = window.host.as_ref().is_none_or(|host| host.is_writable());
         let is_on_device = window.host.as_ref().is_some_and(|host| host.dma_buf().is_some());
         // Windows cannot be bound to a DMA-BUF: the kernel takes no such wish for one (`UVERBS_METHOD_REG_DMABUF_MR` in its uverbs_std_types_mr.c).
         let method = if is_on_device { GrantMethod::Region } else { device.grant_method };
         match (method, &window.host) {
             (GrantMethod::Window, None) => {}
-            (GrantMethod::Window, Some(host)) => window.beneath = Some(device.host_registration(host)?),
+            (GrantMethod::Window, Some(host)) => {
+                window.host_registration = Some(device.host_registration(host)?)
+            }
             (GrantMethod::WindowOnRegion, _) => {
                 let access = if is_writable { Access::LocalAndWindows } else { Access::LocalReadAndWindows };
                 window.region = Some(self.register(&window, address, bytes, access)?);
@@ -103,22 +112,22 @@ impl VerbsLink {
                 let region = self.register(&window, address, bytes, access)?;
                 let key = u64::from(region.remote_key());
                 window.region = Some(region);
-                return Ok(Key::Device(key, Box::new(window)));
+                return Ok(GrantKey::Device(key, Box::new(window)));
             }
         }
-        let opened = self.free_window()?;
-        let shared = window.beneath.as_ref().map_or(&device.region, |beneath| beneath.region());
+        let opened = self.take_free_window()?;
+        let shared = window.host_registration.as_ref().map_or(&device.region, |beneath| beneath.region());
         let beneath = window.region.as_ref().unwrap_or(shared);
         let binding = WindowBinding::new(opened, beneath, (address, bytes), right);
         let key = u64::from(binding.key);
         window.binding = Some(binding.clone());
         self.post_binding(binding.clone());
-        self.look_until(|| binding.is_settled(), self.soon());
-        Ok(Key::Device(key, Box::new(window)))
+        self.spin_until(|| binding.is_completed(), self.soon());
+        Ok(GrantKey::Device(key, Box::new(window)))
     }
 
     /// A registration of exactly this range, which `window` is about to hold with its memory.
-    fn register(&self, window: &Window, address: u64, bytes: u32, access: Access) -> io::Result<Region> {
+    fn register(&self, window: &WindowGrant, address: u64, bytes: u32, access: Access) -> io::Result<Region> {
         let device = &self.device;
         let (base, begin) = match &window.host {
             None => (device.pool.mapping().base(), 0),
@@ -135,20 +144,20 @@ impl VerbsLink {
     }
 
     pub(super) fn soon(&self) -> Duration {
-        if self.device.is_software { SOON_SOFTWARE } else { SOON }
+        if self.device.is_software { SPIN_TIME_SOFTWARE } else { SPIN_TIME }
     }
 
     /// Looks for completions itself, so that no task of the runtime has to.
-    pub(super) fn look_until(&self, holds: impl Fn() -> bool, at_most: Duration) {
+    pub(super) fn spin_until(&self, condition: impl Fn() -> bool, timeout: Duration) {
         let started = Instant::now();
-        while !holds() && started.elapsed() < at_most {
-            self.room.queue.poll_all();
+        while !condition() && started.elapsed() < timeout {
+            self.cq_reservation.queue.poll_all();
             std::thread::yield_now();
         }
     }
 
     /// Has the device close a window; it comes back where the connection has ended, which executes nothing any more.
-    pub(super) fn post_closing(&self, closing: Closing) -> Option<Closing> {
+    pub(super) fn post_closing(&self, closing: ClosingWindow) -> Option<ClosingWindow> {
         {
             let mut state = self.state.lock();
             if state.phase != Phase::Open {

@@ -26,12 +26,12 @@ use zeroize::Zeroizing;
 pub(crate) const PUBLIC_BYTES: usize = 32;
 
 /// The key pair of one end, for one connection.
-pub(crate) struct Ephemeral {
+pub(crate) struct EphemeralKeyPair {
     private: PrivateKey,
     pub(crate) public: [u8; PUBLIC_BYTES],
 }
 
-impl Ephemeral {
+impl EphemeralKeyPair {
     /// Of the system's numbers: a process that was forked goes on with those of its parent.
     pub(crate) fn generate() -> Result<Self, Unspecified> {
         // Not AWS-LC's generator, whose slow first seeding unencrypted connections need not wait for.
@@ -65,7 +65,7 @@ pub(crate) fn records(secret: &Agreed, is_initiator: bool) -> Result<(Sealer, Op
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::document::{is_documented, vector};
+    use crate::document::{assert_documented, vector};
 
     fn documented(name: &str) -> [u8; 32] {
         let digits = vector(name);
@@ -73,14 +73,14 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_records_are_the_documented_ones() {
+    fn keys_and_records_match_documented_vectors() {
         let shared = documented("X25519");
         let agreed = Agreed(Salt::new(HKDF_SHA256, &documented("session")).extract(&shared));
         let mut sealer = records(&agreed, true).unwrap().0;
         let (mut first, mut second) = (Vec::new(), Vec::new());
         sealer.seal([&b"10-4"[..]], usize::MAX, &mut first);
         sealer.seal([&b"over"[..], b" and out"], usize::MAX, &mut second);
-        is_documented(&[
+        assert_documented(&[
             ("initiator to acceptor", &agreed.bytes("initiator to acceptor").unwrap()),
             ("acceptor to initiator", &agreed.bytes("acceptor to initiator").unwrap()),
             ("binding", &agreed.bytes("binding").unwrap()),
@@ -90,14 +90,14 @@ mod tests {
     }
 
     #[test]
-    fn two_ends_have_one_secret_and_a_third_has_another() {
-        let [left, right, third] = std::array::from_fn(|_| Ephemeral::generate().unwrap());
+    fn only_the_two_ends_share_the_secret() {
+        let [left, right, third] = std::array::from_fn(|_| EphemeralKeyPair::generate().unwrap());
         let (to_left, to_right) = (left.public, right.public);
-        let here = left.agree(&to_right, &[1; 32]).unwrap().bytes("binding").unwrap();
-        let there = right.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap();
-        assert_eq!(here, there);
-        assert_ne!(third.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap(), here);
-        let zero = Ephemeral::generate().unwrap().agree(&[0; 32], &[1; 32]);
+        let left_binding = left.agree(&to_right, &[1; 32]).unwrap().bytes("binding").unwrap();
+        let right_binding = right.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap();
+        assert_eq!(left_binding, right_binding);
+        assert_ne!(third.agree(&to_left, &[1; 32]).unwrap().bytes("binding").unwrap(), left_binding);
+        let zero = EphemeralKeyPair::generate().unwrap().agree(&[0; 32], &[1; 32]);
         assert!(zero.is_err(), "a key that has nothing to do with ours");
     }
 }

@@ -17,10 +17,10 @@ use std::ops::Range;
 
 /// Longest plain text of a record.
 pub(crate) const PLAIN_BYTES_MAX: usize = 16 << 10;
-const HEAD_BYTES: usize = 4;
+const HEADER_BYTES: usize = 4;
 const TAG_BYTES: usize = 16;
 /// What a record takes beside its plain text.
-const MORE_BYTES: usize = HEAD_BYTES + TAG_BYTES;
+const OVERHEAD_BYTES: usize = HEADER_BYTES + TAG_BYTES;
 /// Records that are received at once.
 const RECEIVED_MAX: usize = 8;
 
@@ -37,43 +37,43 @@ impl Sealer {
     pub fn seal<'a>(
         &mut self,
         parts: impl IntoIterator<Item = &'a [u8]>,
-        most: usize,
+        limit: usize,
         out: &mut Vec<u8>,
     ) -> usize {
-        let (mut parts, mut part, mut taken) = (parts.into_iter(), &[][..], 0);
-        while taken < most {
+        let (mut parts, mut part, mut consumed) = (parts.into_iter(), &[][..], 0);
+        while consumed < limit {
             let begin = out.len();
-            out.extend_from_slice(&[0; HEAD_BYTES]);
-            let mut room = PLAIN_BYTES_MAX;
-            while room > 0 {
+            out.extend_from_slice(&[0; HEADER_BYTES]);
+            let mut space = PLAIN_BYTES_MAX;
+            while space > 0 {
                 if part.is_empty() {
                     match parts.next() {
                         Some(next) => part = next,
                         None => break,
                     }
                 }
-                let (now, later) = part.split_at(part.len().min(room));
+                let (now, later) = part.split_at(part.len().min(space));
                 out.extend_from_slice(now);
-                (part, room) = (later, room - now.len());
+                (part, space) = (later, space - now.len());
             }
-            let bytes = PLAIN_BYTES_MAX - room;
+            let bytes = PLAIN_BYTES_MAX - space;
             if bytes == 0 {
                 out.truncate(begin);
                 break;
             }
             self.close(out, begin, bytes);
-            taken += bytes;
+            consumed += bytes;
         }
-        taken
+        consumed
     }
 
     /// Encrypts the last bytes of `out`, behind the place for the head, which begins there.
     #[allow(clippy::expect_used)] // AES-GCM refuses only what is far longer than a record.
     fn close(&mut self, out: &mut Vec<u8>, begin: usize, bytes: usize) {
-        let (head, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
-        let (place, plain) = out[begin..].split_at_mut(HEAD_BYTES);
-        place.copy_from_slice(&head);
-        let tag = key.seal_in_place_separate_tag(nonce, Aad::from(head), plain).expect("a record is short");
+        let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
+        let (place, plain) = out[begin..].split_at_mut(HEADER_BYTES);
+        place.copy_from_slice(&header);
+        let tag = key.seal_in_place_separate_tag(nonce, Aad::from(header), plain).expect("a record is short");
         out.extend_from_slice(tag.as_ref());
     }
 }
@@ -90,7 +90,7 @@ pub struct Opener {
 
 impl Opener {
     pub(crate) fn new(keys: RecordKeys) -> Self {
-        let buffer = vec![0; RECEIVED_MAX * (PLAIN_BYTES_MAX + MORE_BYTES)].into_boxed_slice();
+        let buffer = vec![0; RECEIVED_MAX * (PLAIN_BYTES_MAX + OVERHEAD_BYTES)].into_boxed_slice();
         Self { keys, buffer, received: 0..0, plain: 0..0 }
     }
 
@@ -117,22 +117,22 @@ impl Opener {
     /// Decrypts the next record, if all of it is there.
     fn open(&mut self) -> io::Result<bool> {
         let received = &mut self.buffer[self.received.clone()];
-        let Some((head, rest)) = received.split_first_chunk_mut::<HEAD_BYTES>() else { return Ok(false) };
-        let bytes = u32::from_le_bytes(*head) as usize;
+        let Some((header, rest)) = received.split_first_chunk_mut::<HEADER_BYTES>() else { return Ok(false) };
+        let bytes = u32::from_le_bytes(*header) as usize;
         if !(1..=PLAIN_BYTES_MAX).contains(&bytes) {
-            return Err(forged());
+            return Err(authentication_error());
         }
         let Some(record) = rest.get_mut(..bytes + TAG_BYTES) else { return Ok(false) };
         let (key, nonce) = self.keys.next();
-        key.open_in_place(nonce, Aad::from(*head), record).map_err(|_| forged())?;
-        let begin = self.received.start + HEAD_BYTES;
+        key.open_in_place(nonce, Aad::from(*header), record).map_err(|_| authentication_error())?;
+        let begin = self.received.start + HEADER_BYTES;
         self.plain = begin..begin + bytes;
-        self.received.start += bytes + MORE_BYTES;
+        self.received.start += bytes + OVERHEAD_BYTES;
         Ok(true)
     }
 }
 
-fn forged() -> io::Error {
+fn authentication_error() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "what came is not the next record that the peer sent")
 }
 
@@ -143,17 +143,17 @@ mod tests {
     use aws_lc_rs::hkdf::{HKDF_SHA256, Prk};
     use proptest::prelude::*;
 
-    fn ends() -> (Sealer, Opener) {
+    fn cipher_pair() -> (Sealer, Opener) {
         let keys = || RecordKeys::new(Prk::new_less_safe(HKDF_SHA256, &[7; 32]));
         (Sealer::new(keys()), Opener::new(keys()))
     }
 
     /// All that the stream says, received in pieces of at most so many bytes.
-    fn open(opener: &mut Opener, mut stream: &[u8], piece: usize) -> io::Result<Vec<u8>> {
+    fn open(opener: &mut Opener, mut stream: &[u8], chunk: usize) -> io::Result<Vec<u8>> {
         let mut all = Vec::new();
         loop {
             let plain = opener.fill(|into| {
-                let bytes = piece.min(into.len()).min(stream.len());
+                let bytes = chunk.min(into.len()).min(stream.len());
                 let (now, later) = stream.split_at(bytes);
                 into[..bytes].copy_from_slice(now);
                 stream = later;
@@ -177,7 +177,7 @@ mod tests {
         ) {
             let parts: Vec<Vec<u8>> = parts.iter().map(|bytes| vec![*bytes as u8; *bytes]).collect();
             let all = parts.concat();
-            let ((mut sealer, mut opener), mut stream, mut taken) = (ends(), Vec::new(), 0);
+            let ((mut sealer, mut opener), mut stream, mut taken) = (cipher_pair(), Vec::new(), 0);
             while taken < all.len() {
                 let rest = parts.iter().scan(taken, |skip, part| {
                     let skipped = part.len().min(*skip);
@@ -193,7 +193,7 @@ mod tests {
 
         #[test]
         fn any_other_bytes_end_the_stream(at in any::<prop::sample::Index>(), bit in 0u8..8) {
-            let ((mut sealer, mut opener), mut stream) = (ends(), Vec::new());
+            let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
             sealer.seal([&[3; 1000][..]], usize::MAX, &mut stream);
             stream[at.index(1020)] ^= 1 << bit;
             prop_assert!(open(&mut opener, &stream, usize::MAX).is_err());
@@ -201,34 +201,34 @@ mod tests {
     }
 
     #[test]
-    fn a_record_that_is_left_out_repeated_or_exchanged_ends_the_stream() {
-        let mut sealer = ends().0;
+    fn dropped_repeated_or_swapped_record_fails() {
+        let mut sealer = cipher_pair().0;
         let records: [Vec<u8>; 3] = std::array::from_fn(|number| {
             let mut record = Vec::new();
             sealer.seal([&[number as u8; 100][..]], usize::MAX, &mut record);
             record
         });
-        let said = |order: &[usize]| {
+        let reordered = |order: &[usize]| {
             let stream: Vec<u8> = order.iter().flat_map(|number| records[*number].clone()).collect();
-            open(&mut ends().1, &stream, usize::MAX).map(|plain| plain.len())
+            open(&mut cipher_pair().1, &stream, usize::MAX).map(|plain| plain.len())
         };
-        assert_eq!(said(&[0, 1, 2]).unwrap(), 300);
+        assert_eq!(reordered(&[0, 1, 2]).unwrap(), 300);
         for order in [&[0, 2][..], &[0, 0], &[1, 0], &[0, 1, 1]] {
-            assert_eq!(said(order).unwrap_err().kind(), io::ErrorKind::InvalidData, "{order:?}");
+            assert_eq!(reordered(order).unwrap_err().kind(), io::ErrorKind::InvalidData, "{order:?}");
         }
-        let cut = open(&mut ends().1, &records[0][..90], usize::MAX).unwrap_err();
+        let cut = open(&mut cipher_pair().1, &records[0][..90], usize::MAX).unwrap_err();
         assert_eq!(cut.kind(), io::ErrorKind::UnexpectedEof);
     }
 
     #[test]
-    fn a_key_is_replaced_in_time_at_both_ends() {
-        let ((mut sealer, mut opener), mut stream) = (ends(), Vec::new());
+    fn both_ends_rotate_keys_in_step() {
+        let ((mut sealer, mut opener), mut stream) = (cipher_pair(), Vec::new());
         (sealer.0.number, opener.keys.number) = (RECORDS_PER_KEY - 1, RECORDS_PER_KEY - 1);
         for part in [b"last", b"next", b"more"] {
             sealer.seal([&part[..]], usize::MAX, &mut stream);
         }
         assert_eq!(open(&mut opener, &stream, 5).unwrap(), b"lastnextmore");
-        let (_, mut old) = ends();
+        let (_, mut old) = cipher_pair();
         old.keys.number = RECORDS_PER_KEY + 1;
         assert!(open(&mut old, &stream[48..], 5).is_err(), "the first key does not open the last record");
     }

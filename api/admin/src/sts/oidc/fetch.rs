@@ -21,10 +21,10 @@ use tokio::time::timeout;
 /// Longest document, bytes.
 const DOCUMENT_BYTES_MAX: usize = 256 << 10;
 /// An answer is there after so long, its end included.
-const WITHIN: Duration = Duration::from_secs(5);
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
 /// So many addresses of a host are tried.
 const ADDRESSES_MAX: usize = 4;
-/// Leaves part of [`WITHIN`] for the response.
+/// Leaves part of [`FETCH_TIMEOUT`] for the response.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Limit for a lookup whose result is optional, because the proxy can resolve the name.
 const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ pub enum FetchError {
 }
 
 /// A form that is sent to a provider.
-pub struct Post {
+pub struct FormPost {
     /// It.
     pub form: String,
     /// Who sends it.
@@ -63,41 +63,42 @@ pub enum Resource<'a> {
     /// The signing keys.
     Keys,
     /// The response to a form.
-    Form(&'a Post),
+    Form(&'a FormPost),
 }
 
 /// Requests a resource at a URL that the issuer names.
 pub async fn request(url: &str, issuer: Issuer<'_>, resource: Resource<'_>) -> Result<Bytes, FetchError> {
     let uri: Uri = url.parse().map_err(|_| FetchError::Address(url.to_owned()))?;
     let address = (host(&uri).to_owned(), port(&uri));
-    let found = async { Ok(lookup_host(address).await?.collect()) };
-    fetch(url, issuer, found, resource).await
+    let resolved = async { Ok(lookup_host(address).await?.collect()) };
+    fetch(url, issuer, resolved, resource).await
 }
 
 /// The same, where these are the addresses of the host.
 async fn fetch(
     url: &str,
     issuer: Issuer<'_>,
-    found: impl Future<Output = io::Result<Vec<SocketAddr>>>,
+    resolved: impl Future<Output = io::Result<Vec<SocketAddr>>>,
     resource: Resource<'_>,
 ) -> Result<Bytes, FetchError> {
     let uri: Uri = url.parse().map_err(|_| FetchError::Address(url.to_owned()))?;
-    let is_provider_here = issuer.url.parse().is_ok_and(|provider| is_here(&provider));
-    if !is_allowed(&uri, is_provider_here) {
+    let is_provider_local = issuer.url.parse().is_ok_and(|provider| is_localhost(&provider));
+    if !is_allowed(&uri, is_provider_local) {
         return Err(FetchError::Address(url.to_owned()));
     }
-    let failed = |why: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), why.to_string());
-    let asked = async {
-        let is_guarded = !issuer.allows_local && !is_provider_here;
+    let failed = |reason: &(dyn Display + Sync)| FetchError::Failed(url.to_owned(), reason.to_string());
+    let exchange = async {
+        let is_guarded = !issuer.allows_local && !is_provider_local;
         let addresses = if !is_guarded && is_proxied(&uri) {
             // Leave the name to the proxy, unless it stands for this machine.
-            let found = timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), found).await.ok().and_then(Result::ok);
-            found.filter(|found| found.iter().any(|address| is_local(address.ip())))
+            let resolved =
+                timeout(OPTIONAL_LOOKUP_TIMEOUT.scaled(), resolved).await.ok().and_then(Result::ok);
+            resolved.filter(|resolved| resolved.iter().any(|address| is_local(address.ip())))
         } else {
-            let found = found.await.map_err(|error| failed(&error))?;
+            let resolved = resolved.await.map_err(|error| failed(&error))?;
             let is_good = |address: &SocketAddr| !is_guarded || !is_local(address.ip());
-            let good: Vec<_> = found.iter().copied().filter(is_good).take(ADDRESSES_MAX).collect();
-            if let (None, Some(address)) = (good.first(), found.first()) {
+            let good: Vec<_> = resolved.iter().copied().filter(is_good).take(ADDRESSES_MAX).collect();
+            if let (None, Some(address)) = (good.first(), resolved.first()) {
                 return Err(FetchError::Local(url.to_owned(), address.ip()));
             }
             Some(good)
@@ -106,7 +107,7 @@ async fn fetch(
             issuer.client(&uri, addresses, CONNECT_TIMEOUT.scaled()).await.map_err(|error| failed(&error))?;
         get(&client, &uri, issuer, resource).await.map_err(|error| failed(&error))
     };
-    timeout(WITHIN.scaled(), asked).await.map_err(|_| failed(&"no answer in time"))?
+    timeout(FETCH_TIMEOUT.scaled(), exchange).await.map_err(|_| failed(&"no answer in time"))?
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -145,36 +146,36 @@ async fn get(
         Resource::Discovery | Resource::Keys => (Request::get(uri), Bytes::new()),
     };
     request = request.header(header::HOST, authority).header(header::ACCEPT, accept);
-    if let Resource::Form(Post { authorization: Some(authorization), .. }) = resource {
+    if let Resource::Form(FormPost { authorization: Some(authorization), .. }) = resource {
         request = request.header(header::AUTHORIZATION, authorization);
     } else if !matches!(resource, Resource::Form(_))
         && let Some(token) = issuer.bearer_token(uri).await?
     {
         request = request.header(header::AUTHORIZATION, token);
     }
-    let answer = client.send(request.body(Full::new(body))?).await?;
+    let response = client.send(request.body(Full::new(body))?).await?;
     // A redirection too: it is not followed.
-    if answer.status() != StatusCode::OK {
-        return Err(GetError::Status(answer.status()));
+    if response.status() != StatusCode::OK {
+        return Err(GetError::Status(response.status()));
     }
-    let body = Limited::new(answer.into_body(), DOCUMENT_BYTES_MAX).collect().await;
+    let body = Limited::new(response.into_body(), DOCUMENT_BYTES_MAX).collect().await;
     Ok(body.map_err(GetError::Body)?.to_bytes())
 }
 
 /// Whether an address may be asked, for a provider on this machine or elsewhere.
-fn is_allowed(uri: &Uri, is_provider_here: bool) -> bool {
+fn is_allowed(uri: &Uri, is_provider_local: bool) -> bool {
     if uri.authority().is_none_or(|at| at.as_str().contains('@')) {
         return false;
     }
     match uri.scheme_str() {
-        Some("https") => is_provider_here || !is_here(uri),
-        Some("http") => is_provider_here && is_here(uri),
+        Some("https") => is_provider_local || !is_localhost(uri),
+        Some("http") => is_provider_local && is_localhost(uri),
         _ => false,
     }
 }
 
 /// Whether an address is said to be one of this machine alone.
-fn is_here(uri: &Uri) -> bool {
+fn is_localhost(uri: &Uri) -> bool {
     let Some(host) = uri.host() else { return false };
     let address: Option<IpAddr> = host.trim_matches(['[', ']']).parse().ok();
     let address = address.map(|address| address.to_canonical());
@@ -193,9 +194,11 @@ mod tests {
     }
 
     #[test]
-    fn only_https_is_asked_and_this_machine_for_its_own_providers() {
-        let by = |url: &str, is_here| url.parse().is_ok_and(|uri| is_allowed(&uri, is_here));
-        assert!(by("https://id.example/realms/a", false) && by("https://id.example/realms/a", true));
+    fn https_is_required_except_for_local_providers() {
+        let allowed = |url: &str, is_localhost| url.parse().is_ok_and(|uri| is_allowed(&uri, is_localhost));
+        assert!(
+            allowed("https://id.example/realms/a", false) && allowed("https://id.example/realms/a", true)
+        );
         for url in [
             "http://localhost:1/",
             "http://127.0.0.1:80/",
@@ -203,7 +206,7 @@ mod tests {
             "https://127.0.0.1/",
             "https://[::ffff:127.0.0.1]/",
         ] {
-            assert!(by(url, true) && !by(url, false), "{url}");
+            assert!(allowed(url, true) && !allowed(url, false), "{url}");
         }
         for url in [
             "http://id.example/",
@@ -215,12 +218,12 @@ mod tests {
             "ftp://localhost/",
             "/path",
         ] {
-            assert!(!by(url, true) && !by(url, false), "{url}");
+            assert!(!allowed(url, true) && !allowed(url, false), "{url}");
         }
     }
 
     #[test]
-    fn some_addresses_are_another_machine_s_for_each() {
+    fn loopback_and_link_local_addresses_are_local() {
         let local = |address: &str| is_local(address.parse().unwrap());
         for address in
             ["127.0.0.1", "127.9.9.9", "169.254.1.1", "0.0.0.0", "::1", "::", "fe80::1", "::ffff:127.0.0.1"]
@@ -233,44 +236,47 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_name_stands_for_decides_and_not_the_name() {
+    async fn resolved_address_is_checked_not_hostname() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = server.local_addr().unwrap();
-        let found = || std::future::ready(io::Result::Ok(vec![at]));
+        let resolved = || std::future::ready(io::Result::Ok(vec![at]));
         let url = "https://id.example/keys";
-        let refused =
-            fetch(url, issuer("https://id.example", false), found(), Resource::Keys).await.unwrap_err();
-        assert_eq!(refused, FetchError::Local(url.to_owned(), at.ip()));
-        assert!(refused.to_string().contains("local_identity_providers"), "{refused}");
+        let rejected =
+            fetch(url, issuer("https://id.example", false), resolved(), Resource::Keys).await.unwrap_err();
+        assert_eq!(rejected, FetchError::Local(url.to_owned(), at.ip()));
+        assert!(rejected.to_string().contains("local_identity_providers"), "{rejected}");
         // Where that is wished, it is asked, by TLS; nobody was before.
-        let asked = async {
+        let exchange = async {
             let (mut client, _) = server.accept().await.unwrap();
             client.read_u8().await.unwrap()
         };
-        let (first, failed) =
-            tokio::join!(asked, fetch(url, issuer("https://id.example", true), found(), Resource::Keys));
+        let (first, failed) = tokio::join!(
+            exchange,
+            fetch(url, issuer("https://id.example", true), resolved(), Resource::Keys)
+        );
         assert_eq!(first, 22, "a handshake");
         assert!(matches!(failed, Err(FetchError::Failed(..))), "{failed:?}");
     }
 
     #[tokio::test]
-    async fn documents_are_read_and_redirections_are_not_followed() {
+    async fn fetches_documents_without_following_redirects() {
         let server = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let at = server.local_addr().unwrap();
         let answering = async {
-            for answer in [
+            for response in [
                 "200 OK\r\ncontent-length: 2\r\n\r\n{}",
                 "302 Found\r\nlocation: /b\r\ncontent-length: 0\r\n\r\n",
             ] {
                 let (mut client, _) = server.accept().await.unwrap();
-                let mut asked = [0; 1024];
-                let read = client.read(&mut asked).await.unwrap();
-                let asked = String::from_utf8_lossy(&asked[..read]).to_lowercase();
+                let mut exchange = [0; 1024];
+                let read = client.read(&mut exchange).await.unwrap();
+                let exchange = String::from_utf8_lossy(&exchange[..read]).to_lowercase();
                 assert!(
-                    asked.starts_with("get /a?b http/1.1\r\n") && asked.contains(&format!("host: {at}\r\n")),
-                    "{asked}"
+                    exchange.starts_with("get /a?b http/1.1\r\n")
+                        && exchange.contains(&format!("host: {at}\r\n")),
+                    "{exchange}"
                 );
-                client.write_all(format!("HTTP/1.1 {answer}").as_bytes()).await.unwrap();
+                client.write_all(format!("HTTP/1.1 {response}").as_bytes()).await.unwrap();
             }
         };
         let url = format!("http://{at}/a?b");

@@ -19,7 +19,7 @@ const KEYS_MAX: usize = 100;
 pub type Claims = Map<String, Value>;
 
 /// A token as it came; nothing of it is proved.
-pub struct Unverified<'a> {
+pub struct UnverifiedToken<'a> {
     signed: &'a str,
     signature: &'a str,
     header: Header,
@@ -35,7 +35,7 @@ struct Header {
     crit: Option<Value>,
 }
 
-impl<'a> Unverified<'a> {
+impl<'a> UnverifiedToken<'a> {
     /// Reads it; `None` when it is none.
     pub fn parse(token: &'a str) -> Option<Self> {
         let (signed, signature) = token.rsplit_once('.').filter(|_| token.len() <= TOKEN_BYTES_MAX)?;
@@ -58,14 +58,15 @@ impl<'a> Unverified<'a> {
 
     /// What it claims, if one of the keys signed it. `None` when none of them can have: there may be newer ones.
     pub fn verified_by(&self, keys: &[Key]) -> Option<Result<&Claims, WrongSignature>> {
-        let named = |key: &&Key| match (&self.header.kid, &key.id) {
-            (Some(wanted), Some(id)) => wanted == id,
+        let matches_key_id = |key: &&Key| match (&self.header.kid, &key.id) {
+            (Some(requested), Some(id)) => requested == id,
             (Some(_), None) => false,
             (None, _) => true,
         };
         let name = self.header.alg.as_str();
         let algorithm = if name == "Ed25519" { Algorithm::EdDSA } else { name.parse().ok()? };
-        let mut fitting = keys.iter().filter(named).filter(|key| key.takes(name, algorithm)).peekable();
+        let mut fitting =
+            keys.iter().filter(matches_key_id).filter(|key| key.supports(name, algorithm)).peekable();
         fitting.peek()?;
         let is_signed = fitting.any(|key| {
             jsonwebtoken::crypto::verify(self.signature, self.signed.as_bytes(), &key.material, algorithm)
@@ -107,16 +108,16 @@ struct Jwk {
 /// The keys in a provider's answer. Those of other kinds, or for other purposes, are left out.
 pub fn keys(document: &[u8]) -> Option<Vec<Key>> {
     #[derive(Deserialize)]
-    struct Set {
+    struct JwkSet {
         keys: Vec<Value>,
     }
-    let set: Set = serde_json::from_slice(document).ok()?;
-    let keys = set.keys.into_iter().filter_map(|key| Key::read(serde_json::from_value(key).ok()?));
+    let set: JwkSet = serde_json::from_slice(document).ok()?;
+    let keys = set.keys.into_iter().filter_map(|key| Key::from_jwk(serde_json::from_value(key).ok()?));
     Some(keys.take(KEYS_MAX).collect())
 }
 
 impl Key {
-    fn read(jwk: Jwk) -> Option<Self> {
+    fn from_jwk(jwk: Jwk) -> Option<Self> {
         if jwk.purpose.is_some_and(|purpose| purpose != "sig") {
             return None;
         }
@@ -128,7 +129,7 @@ impl Key {
         let (supported, material): (&[Algorithm], _) = match (jwk.kty.as_str(), jwk.crv.as_deref()) {
             // Some write a zero in front, for the sign.
             ("RSA", _) => {
-                let (n, e) = (without_zeros(&bytes(jwk.n)?), without_zeros(&bytes(jwk.e)?));
+                let (n, e) = (strip_leading_zeros(&bytes(jwk.n)?), strip_leading_zeros(&bytes(jwk.e)?));
                 (AlgorithmFamily::Rsa.algorithms(), DecodingKey::from_rsa_raw_components(&n, &e))
             }
             ("EC", Some("P-256")) => (&[Algorithm::ES256], point(bytes(jwk.x)?, bytes(jwk.y)?, 32)?),
@@ -139,12 +140,13 @@ impl Key {
         Some(Self { id: jwk.kid, algorithm: jwk.alg, supported, material })
     }
 
-    fn takes(&self, name: &str, algorithm: Algorithm) -> bool {
-        self.supported.contains(&algorithm) && self.algorithm.as_deref().is_none_or(|own| own == name)
+    fn supports(&self, name: &str, algorithm: Algorithm) -> bool {
+        self.supported.contains(&algorithm)
+            && self.algorithm.as_deref().is_none_or(|key_algorithm| key_algorithm == name)
     }
 }
 
-fn without_zeros(number: &[u8]) -> Vec<u8> {
+fn strip_leading_zeros(number: &[u8]) -> Vec<u8> {
     number.iter().copied().skip_while(|byte| *byte == 0).collect()
 }
 
@@ -172,14 +174,17 @@ mod tests {
 
     /// `None`: no key can have signed it.
     fn is_signed(token: &str, keys: &[Key]) -> Option<bool> {
-        Unverified::parse(token).expect("it is a token").verified_by(keys).map(|verified| verified.is_ok())
+        UnverifiedToken::parse(token)
+            .expect("it is a token")
+            .verified_by(keys)
+            .map(|verified| verified.is_ok())
     }
 
     #[test]
-    fn the_example_of_the_standard_is_verified_and_nothing_near_it() {
+    fn rfc_example_verifies_and_altered_tokens_fail() {
         let keys = key(json!({ "kty": "RSA", "n": N, "e": "AQAB" }));
         assert_eq!(is_signed(RS256, &keys), Some(true));
-        assert_eq!(Unverified::parse(RS256).unwrap().issuer(), Some("joe"));
+        assert_eq!(UnverifiedToken::parse(RS256).unwrap().issuer(), Some("joe"));
         let (signed, signature) = RS256.rsplit_once('.').unwrap();
         // It expires a second later.
         let other = format!("{}.{signature}", signed.replace("4MTkzODAs", "4MTkzODEs"));
@@ -195,7 +200,7 @@ mod tests {
     }
 
     #[test]
-    fn curves_sign_too_and_a_token_does_not_choose_its_algorithm() {
+    fn elliptic_curves_verify_and_algorithm_must_match_key() {
         let random = SystemRandom::new();
         let pair = EcdsaKeyPair::generate_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &random).unwrap();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, pair.as_ref()).unwrap();
@@ -214,7 +219,7 @@ mod tests {
             assert_eq!(is_signed(&token(&header, sign), &ec), None, "{header}");
         }
         let critical = token(&json!({ "alg": "ES256", "crit": ["b64"], "b64": false }), sign);
-        assert!(Unverified::parse(&critical).is_none());
+        assert!(UnverifiedToken::parse(&critical).is_none());
 
         let pair = Ed25519KeyPair::from_seed_unchecked(&[7; 32]).unwrap();
         let x = URL_SAFE_NO_PAD.encode(pair.public_key());
@@ -227,10 +232,10 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_token_is_none() {
+    fn malformed_tokens_do_not_parse() {
         for text in ["", ".", "..", "a.b.c", "e30.e30.", "e30.e30.e30.e30", &"a".repeat(TOKEN_BYTES_MAX + 1)]
         {
-            assert!(Unverified::parse(text).is_none(), "{text}");
+            assert!(UnverifiedToken::parse(text).is_none(), "{text}");
         }
     }
 }

@@ -12,7 +12,7 @@ pub use issuer::{IdentityProviderConfig, Issuer, IssuerError, Issuers};
 pub use jwt::Claims;
 
 use fetch::Resource;
-use jwt::{Key, Unverified};
+use jwt::{Key, UnverifiedToken};
 use parking_lot::Mutex as Lock;
 use serde::Deserialize;
 use serde_json::Value;
@@ -26,9 +26,9 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// Keys are read again when they are older.
-const KEYS_LIVE: Duration = Duration::from_secs(3600);
+const KEYS_TTL: Duration = Duration::from_secs(3600);
 /// Keys are not asked for more often than this, whether that succeeds or fails.
-const ASK_EVERY: Duration = Duration::from_secs(10);
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(10);
 /// Providers whose keys are kept; IAM has room for as many.
 const PROVIDERS_MAX: usize = 100;
 /// How far a provider's clock may be off, seconds.
@@ -36,7 +36,7 @@ const SKEW_SECONDS: u64 = 60;
 
 /// Why a token is not taken.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-pub enum Untrusted {
+pub enum TokenError {
     /// It is no token, or of no provider that is known.
     #[error("{0}")]
     Invalid(String),
@@ -50,38 +50,38 @@ pub enum Untrusted {
     },
     /// The provider's keys could not be read. Why is for the log: anybody can send tokens.
     #[error("The identity provider could not be reached, or did not answer as it should")]
-    Silent,
+    Unreachable,
 }
 
 /// Why a provider's keys are not known.
 #[derive(Debug, Error)]
-enum Unread {
+enum ProviderError {
     #[error(transparent)]
-    Silent(#[from] fetch::FetchError),
+    Unreachable(#[from] fetch::FetchError),
     #[error("{0}")]
-    Wrong(&'static str),
+    Malformed(&'static str),
 }
 
-impl From<Unread> for Untrusted {
-    fn from(error: Unread) -> Self {
+impl From<ProviderError> for TokenError {
+    fn from(error: ProviderError) -> Self {
         match error {
-            Unread::Silent(_) => Self::Silent,
-            Unread::Wrong(text) => invalid(text),
+            ProviderError::Unreachable(_) => Self::Unreachable,
+            ProviderError::Malformed(text) => invalid(text),
         }
     }
 }
 
-fn invalid(text: impl Into<String>) -> Untrusted {
-    Untrusted::Invalid(text.into())
+fn invalid(text: impl Into<String>) -> TokenError {
+    TokenError::Invalid(text.into())
 }
 
 /// What is said of other texts.
-pub const NO_TOKEN: &str =
+pub const INVALID_JWT_MESSAGE: &str =
     "The ID Token provided is not a valid JWT. (You may see this error if you sent an Access Token)";
 
 /// Who says that it issued a token; nothing proves it.
 pub fn issuer(token: &str) -> Option<String> {
-    Unverified::parse(token)?.issuer().map(str::to_owned)
+    UnverifiedToken::parse(token)?.issuer().map(str::to_owned)
 }
 
 /// What a token claims, if this provider issued it, for one of its clients, and it is valid now.
@@ -90,21 +90,21 @@ pub async fn claims(
     provider: &OidcProvider,
     now_s: u64,
     issuers: &Issuers,
-) -> Result<Claims, Untrusted> {
-    let token = Unverified::parse(token).ok_or_else(|| invalid(NO_TOKEN))?;
+) -> Result<Claims, TokenError> {
+    let token = UnverifiedToken::parse(token).ok_or_else(|| invalid(INVALID_JWT_MESSAGE))?;
     if token.issuer() != Some(provider.url.as_str()) {
         return Err(invalid("The token is of another identity provider"));
     }
-    let (known, issuer) = (Known::of(&provider.url), issuers.get(&provider.url));
+    let (known, issuer) = (KeyCache::for_provider(&provider.url), issuers.get(&provider.url));
     let mut keys = known.keys(false, issuer).await?;
     if token.verified_by(&keys).is_none() {
         keys = known.keys(true, issuer).await?;
     }
     let no_key = || invalid("Couldn't retrieve verification key from your identity provider");
     let verified = token.verified_by(&keys).ok_or_else(no_key)?;
-    let wrong = "The signature of the token is not that of its identity provider";
-    let claims = verified.map_err(|_| invalid(wrong))?;
-    in_time(claims, now_s)?;
+    let bad_signature = "The signature of the token is not that of its identity provider";
+    let claims = verified.map_err(|_| invalid(bad_signature))?;
+    check_validity_period(claims, now_s)?;
     if !audiences(claims).iter().any(|audience| provider.client_ids.contains(*audience)) {
         return Err(invalid("Incorrect token audience"));
     }
@@ -118,12 +118,12 @@ pub async fn claims(
 pub fn audiences(claims: &Claims) -> Vec<&str> {
     match claims.get("azp").and_then(Value::as_str) {
         Some(party) => vec![party],
-        None => texts(claims.get("aud")),
+        None => claim_strings(claims.get("aud")),
     }
 }
 
 /// The texts of a claim: it, or those of its list.
-pub fn texts(claim: Option<&Value>) -> Vec<&str> {
+pub fn claim_strings(claim: Option<&Value>) -> Vec<&str> {
     match claim {
         Some(Value::String(text)) => vec![text],
         Some(Value::Array(all)) => all.iter().filter_map(Value::as_str).collect(),
@@ -131,48 +131,48 @@ pub fn texts(claim: Option<&Value>) -> Vec<&str> {
     }
 }
 
-fn in_time(claims: &Claims, now_s: u64) -> Result<(), Untrusted> {
+fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> {
     // Providers write fractions too.
     let seconds =
         |name: &str| claims.get(name).and_then(Value::as_f64).map(|seconds| seconds.max(0.0) as u64);
     let expires = seconds("exp").ok_or_else(|| invalid("Missing a required claim: exp"))?;
     if expires.saturating_add(SKEW_SECONDS) <= now_s {
-        return Err(Untrusted::Expired { now: now_s, expires });
+        return Err(TokenError::Expired { now: now_s, expires });
     }
     let latest = now_s.saturating_add(SKEW_SECONDS);
-    if ["nbf", "iat"].into_iter().filter_map(seconds).any(|begins| begins > latest) {
+    if ["nbf", "iat"].into_iter().filter_map(seconds).any(|not_before| not_before > latest) {
         return Err(invalid("Token is not valid yet: the clock of its identity provider is ahead"));
     }
     Ok(())
 }
 
 /// What is known of a provider's keys.
-struct Known {
+struct KeyCache {
     url: String,
     state: Mutex<State>,
 }
 
 #[derive(Default)]
 struct State {
-    asked: Option<Instant>,
-    read: Option<(Instant, Arc<Vec<Key>>)>,
+    last_attempt: Option<Instant>,
+    cached: Option<(Instant, Arc<Vec<Key>>)>,
     /// Why they could not be read when they were asked for last.
-    error: Option<Untrusted>,
+    error: Option<TokenError>,
 }
 
 impl State {
-    fn keys(&self) -> Result<Arc<Vec<Key>>, Untrusted> {
-        match &self.read {
-            Some((at, keys)) if at.elapsed() < KEYS_LIVE.scaled() => Ok(keys.clone()),
-            _ => Err(self.error.clone().unwrap_or(Untrusted::Silent)),
+    fn keys(&self) -> Result<Arc<Vec<Key>>, TokenError> {
+        match &self.cached {
+            Some((at, keys)) if at.elapsed() < KEYS_TTL.scaled() => Ok(keys.clone()),
+            _ => Err(self.error.clone().unwrap_or(TokenError::Unreachable)),
         }
     }
 }
 
-impl Known {
+impl KeyCache {
     /// That of a provider: the same for all who ask, in the whole process.
-    fn of(url: &str) -> Arc<Self> {
-        static ALL: LazyLock<Lock<HashMap<String, Arc<Known>>>> = LazyLock::new(Lock::default);
+    fn for_provider(url: &str) -> Arc<Self> {
+        static ALL: LazyLock<Lock<HashMap<String, Arc<KeyCache>>>> = LazyLock::new(Lock::default);
         let mut all = ALL.lock();
         if let Some(known) = all.get(url) {
             return known.clone();
@@ -187,15 +187,16 @@ impl Known {
     }
 
     /// The keys; newer ones than are known, if that may be. Whoever waits for an answer has that one.
-    async fn keys(&self, wants_newer: bool, issuer: Issuer<'_>) -> Result<Arc<Vec<Key>>, Untrusted> {
+    async fn keys(&self, force_refresh: bool, issuer: Issuer<'_>) -> Result<Arc<Vec<Key>>, TokenError> {
         let mut state = self.state.lock().await;
-        let is_asked = state.asked.is_some_and(|at| at.elapsed() < ASK_EVERY.scaled());
-        if is_asked || !wants_newer && state.keys().is_ok() {
+        let recently_fetched =
+            state.last_attempt.is_some_and(|at| at.elapsed() < MIN_FETCH_INTERVAL.scaled());
+        if recently_fetched || !force_refresh && state.keys().is_ok() {
             return state.keys();
         }
-        state.asked = Some(Instant::now());
-        match read(issuer).await {
-            Ok(keys) => state.read = Some((Instant::now(), Arc::new(keys))),
+        state.last_attempt = Some(Instant::now());
+        match fetch_keys(issuer).await {
+            Ok(keys) => state.cached = Some((Instant::now(), Arc::new(keys))),
             Err(error) => {
                 tracing::warn!(provider = self.url, %error, "the keys of an identity provider could not be read");
                 state.error = Some(error.into());
@@ -220,23 +221,25 @@ struct Discovery {
 }
 
 /// Reads a provider's keys from the configured URL, or else from the one in its discovery document.
-async fn read(issuer: Issuer<'_>) -> Result<Vec<Key>, Unread> {
+async fn fetch_keys(issuer: Issuer<'_>) -> Result<Vec<Key>, ProviderError> {
     let keys = match issuer.config.and_then(|config| config.jwks_url.as_deref()) {
         // The operator chose this URL, so it is trusted like the issuer's own.
         Some(url) => fetch::request(url, Issuer { url, ..issuer }, Resource::Keys).await?,
         None => fetch::request(&discovery(issuer).await?.jwks_uri, issuer, Resource::Keys).await?,
     };
-    jwt::keys(&keys).ok_or(Unread::Wrong("The provider's keys are malformed"))
+    jwt::keys(&keys).ok_or(ProviderError::Malformed("The provider's keys are malformed"))
 }
 
-async fn discovery(issuer: Issuer<'_>) -> Result<Discovery, Unread> {
+async fn discovery(issuer: Issuer<'_>) -> Result<Discovery, ProviderError> {
     let url = issuer.url;
     let at = format!("{}/.well-known/openid-configuration", url.trim_end_matches('/'));
     let document = fetch::request(&at, issuer, Resource::Discovery).await?;
     let discovery: Discovery = serde_json::from_slice(&document)
-        .map_err(|_| Unread::Wrong("The provider's discovery document is malformed"))?;
+        .map_err(|_| ProviderError::Malformed("The provider's discovery document is malformed"))?;
     if discovery.issuer != url {
-        return Err(Unread::Wrong("The issuer in the provider's discovery document is not its address"));
+        return Err(ProviderError::Malformed(
+            "The issuer in the provider's discovery document is not its address",
+        ));
     }
     Ok(discovery)
 }

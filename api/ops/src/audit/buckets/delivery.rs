@@ -1,11 +1,11 @@
 //! Stores what was gathered: by the pipelines that store everything, in the name of the bucket's owner.
 
-use super::{BucketLogs, LogKeys, LogTarget, Series, Waiting};
+use super::{BucketLogs, LogKeyFormat, LogStream, LogTarget, PendingLines};
 use crate::dates::date;
-use crate::encryption::Encrypting;
+use crate::encryption::WriteEncryption;
 use crate::requester::LogDelivery;
 use crate::transfer::{
-    AccessError, Authorise, Destination, Digested, Source, SourceError, Summary, WriteError,
+    AccessError, Authorise, ComputedDigests, Destination, Source, SourceError, Summary, WriteError,
 };
 use crate::{Backend, OpError, now_ms};
 use std::time::Duration;
@@ -18,26 +18,27 @@ use tokio::sync::Notify;
 use tokio::time::sleep;
 
 /// What was gathered is stored so often, unless said otherwise.
-pub const DELIVER_EVERY: Duration = Duration::from_mins(5);
+pub const DELIVERY_INTERVAL: Duration = Duration::from_mins(5);
 
-const FOLDERS: &[BorrowedFormatItem<'_>] = format_description!("[year]/[month]/[day]");
-const TIME: &[BorrowedFormatItem<'_>] = format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
+const DATE_PATH_FORMAT: &[BorrowedFormatItem<'_>] = format_description!("[year]/[month]/[day]");
+const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
+    format_description!("[year]-[month]-[day]-[hour]-[minute]-[second]");
 
 /// Stores logs each time that much has been gathered or so much time has passed, and a last time when it is told to end.
 pub async fn deliver(
     backend: &dyn Backend,
     logs: &BucketLogs,
     region: &str,
-    every: Duration,
-    is_ending: &Notify,
+    interval: Duration,
+    shutdown: &Notify,
 ) {
     loop {
         let is_last = tokio::select! {
-            () = sleep(every) => false,
+            () = sleep(interval) => false,
             () = logs.0.is_due.notified() => false,
-            () = is_ending.notified() => true,
+            () = shutdown.notified() => true,
         };
-        logs.store(backend, region).await;
+        logs.flush(backend, region).await;
         if is_last {
             return;
         }
@@ -46,8 +47,8 @@ pub async fn deliver(
 
 impl BucketLogs {
     /// Stores all that was gathered. What cannot be stored now is kept for the next time, if that can help.
-    pub async fn store(&self, backend: &dyn Backend, region: &str) {
-        let Waiting { series, dropped, .. } = std::mem::take(&mut *self.0.waiting.lock());
+    pub async fn flush(&self, backend: &dyn Backend, region: &str) {
+        let PendingLines { series, dropped, .. } = std::mem::take(&mut *self.0.pending.lock());
         if dropped > 0 {
             tracing::warn!(
                 lines = dropped,
@@ -68,7 +69,7 @@ impl BucketLogs {
                 }
                 Err(error) => {
                     tracing::info!(source = %series.source, %error, "the log of a bucket is stored later");
-                    self.gather(series, &text);
+                    self.append(series, &text);
                 }
             }
         }
@@ -79,18 +80,18 @@ impl LogTarget {
     /// A new key for logs of `source`. `None` if the prefix is too long.
     pub fn key(&self, source: &BucketName, region: &str, at_ms: u64) -> Option<ObjectKey> {
         let at = date(at_ms);
-        let (time, unique) = (at.format(TIME).ok()?, rand::random::<u64>());
-        let folders = match self.keys {
-            LogKeys::Unsaid | LogKeys::Simple => String::new(),
-            LogKeys::ByEventTime | LogKeys::ByDeliveryTime => {
-                format!("{ACCOUNT}/{region}/{source}/{}/", at.format(FOLDERS).ok()?)
+        let (time, unique) = (at.format(TIME_FORMAT).ok()?, rand::random::<u64>());
+        let dirs = match self.keys {
+            LogKeyFormat::Unsaid | LogKeyFormat::Simple => String::new(),
+            LogKeyFormat::ByEventTime | LogKeyFormat::ByDeliveryTime => {
+                format!("{ACCOUNT}/{region}/{source}/{}/", at.format(DATE_PATH_FORMAT).ok()?)
             }
         };
-        ObjectKey::new(&format!("{}{folders}{time}-{unique:016X}", self.prefix)).ok()
+        ObjectKey::new(&format!("{}{dirs}{time}-{unique:016X}", self.prefix)).ok()
     }
 }
 
-impl Series {
+impl LogStream {
     fn key(&self, region: &str, now_ms: u64) -> Option<ObjectKey> {
         const DAY_MS: u64 = 86_400_000;
         self.target.key(&self.source, region, self.day.map_or(now_ms, |day| day * DAY_MS))
@@ -99,31 +100,32 @@ impl Series {
     async fn store(&self, backend: &dyn Backend, key: ObjectKey, text: &str) -> Result<(), WriteError> {
         let mut headers = Headers(vec![("content-type".to_owned(), "text/plain".to_owned())]);
         let target = BucketName::new(&self.target.bucket).map_err(|_| AccessError::NoSuchBucket)?;
-        let encrypting = Encrypting::by_default(backend, &target).await.map_err(|error| match error {
-            OpError::Write(error) => error,
-            error => WriteError::Metadata(error.to_string()),
-        })?;
-        encrypting.mark(&mut headers);
-        let who = Deliverer { series: self, target, key: key.clone() };
+        let encrypting =
+            WriteEncryption::for_bucket_default(backend, &target).await.map_err(|error| match error {
+                OpError::Write(error) => error,
+                error => WriteError::Metadata(error.to_string()),
+            })?;
+        encrypting.add_to_headers(&mut headers);
+        let authorizer = LogDeliveryAuthorizer { series: self, target, key: key.clone() };
         let to = Destination::Object { key, headers, precondition: Precondition::None };
-        let mut text = Text { rest: text.as_bytes(), size: text.len() as u64 };
-        encrypting.store(backend, &who, to, &mut text).await.map(drop)
+        let mut text = TextSource { rest: text.as_bytes(), size: text.len() as u64 };
+        encrypting.store(backend, &authorizer, to, &mut text).await.map(drop)
     }
 }
 
 /// May store logs where the owner of the bucket that they are of has a bucket, unless its policy denies that.
-struct Deliverer<'a> {
-    series: &'a Series,
+struct LogDeliveryAuthorizer<'a> {
+    series: &'a LogStream,
     target: BucketName,
     key: ObjectKey,
 }
 
-impl Authorise for Deliverer<'_> {
+impl Authorise for LogDeliveryAuthorizer<'_> {
     fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
         let target = config.buckets.get(&self.target);
         let target = target.ok_or(AccessError::NoSuchBucket)?;
         let is_denied =
-            LogDelivery::of(config, &self.series.source, target, &self.key) == LogDelivery::Denied;
+            LogDelivery::evaluate(config, &self.series.source, target, &self.key) == LogDelivery::Denied;
         if target.owner == self.series.owner && !is_denied {
             Ok(target.clone())
         } else {
@@ -136,13 +138,13 @@ impl Authorise for Deliverer<'_> {
     }
 }
 
-struct Text<'a> {
+struct TextSource<'a> {
     rest: &'a [u8],
     size: u64,
 }
 
 #[async_trait::async_trait]
-impl Source for Text<'_> {
+impl Source for TextSource<'_> {
     fn size(&self) -> u64 {
         self.size
     }
@@ -154,7 +156,7 @@ impl Source for Text<'_> {
         Ok(now.len())
     }
 
-    async fn finish(&mut self, digested: Digested) -> Result<Summary, SourceError> {
+    async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
         Ok(Summary { etag: digested.etag, checksums: Vec::new() })
     }
 }
@@ -164,22 +166,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_are_those_of_amazon_s_logs() {
+    fn keys_match_aws_log_format() {
         let key = |keys, day| {
             let target = LogTarget { bucket: "logs".into(), prefix: "p/".into(), keys };
             let series =
-                Series { source: BucketName::new("photos").unwrap(), owner: "a".into(), target, day };
+                LogStream { source: BucketName::new("photos").unwrap(), owner: "a".into(), target, day };
             let key = series.key("us-east-1", 784_111_777_000).unwrap();
             let (known, unique) = key.as_str().rsplit_once('-').unwrap();
             assert!(unique.len() == 16 && unique.chars().all(|next| next.is_ascii_hexdigit()), "{unique}");
             known.to_owned()
         };
-        assert_eq!(key(LogKeys::Simple, None), "p/1994-11-06-08-49-37");
-        let folders = "p/000000000000/us-east-1/photos";
-        assert_eq!(key(LogKeys::ByDeliveryTime, None), format!("{folders}/1994/11/06/1994-11-06-08-49-37"));
+        assert_eq!(key(LogKeyFormat::Simple, None), "p/1994-11-06-08-49-37");
+        let dirs = "p/000000000000/us-east-1/photos";
+        assert_eq!(key(LogKeyFormat::ByDeliveryTime, None), format!("{dirs}/1994/11/06/1994-11-06-08-49-37"));
         assert_eq!(
-            key(LogKeys::ByEventTime, Some(9074)),
-            format!("{folders}/1994/11/05/1994-11-05-00-00-00")
+            key(LogKeyFormat::ByEventTime, Some(9074)),
+            format!("{dirs}/1994/11/05/1994-11-05-00-00-00")
         );
     }
 }

@@ -1,6 +1,6 @@
 //! One line in Amazon's format: fields in a fixed order with a space between them, `-` for what is unknown.
 
-use super::super::record::{METHOD_MAX, REMARK_MAX, TEXT_MAX, cut};
+use super::super::record::{METHOD_MAX, SHORT_TEXT_MAX, TEXT_MAX, truncate};
 use crate::dates::date;
 use std::borrow::Cow;
 use std::fmt::Write as _;
@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 
-const TIME: &[BorrowedFormatItem<'_>] =
+const TIME_FORMAT: &[BorrowedFormatItem<'_>] =
     format_description!("[day]/[month repr:short]/[year]:[hour]:[minute]:[second] +0000");
 
 /// Subresources, and what Amazon's logs call them.
@@ -48,7 +48,7 @@ const SUBRESOURCES: [(&str, &str); 31] = [
 
 /// A request to a bucket, as its log tells it. Texts are as they were sent.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Seen<'a> {
+pub struct AccessLogEntry<'a> {
     /// When it came, milliseconds since 1970.
     pub time_ms: u64,
     /// From where.
@@ -93,52 +93,52 @@ pub struct Seen<'a> {
     pub tls: Option<&'a str>,
 }
 
-impl Seen<'_> {
+impl AccessLogEntry<'_> {
     pub(super) fn line(&self, owner: &str, bucket: &str) -> String {
-        let time = date(self.time_ms).format(TIME).unwrap_or_default();
+        let time = date(self.time_ms).format(TIME_FORMAT).unwrap_or_default();
         let number = |value: Option<u64>| value.map_or_else(|| "-".to_owned(), |value| value.to_string());
         let source = self.source.map(|address| address.to_canonical().to_string());
         let (method, url, version) = self.request;
-        let request = format!("{} {} {version}", cut(method, METHOD_MAX), cut(url, TEXT_MAX));
+        let request = format!("{} {} {version}", truncate(method, METHOD_MAX), truncate(url, TEXT_MAX));
         let mut line = String::with_capacity(512);
         // A String takes everything. The fields without a value: host id, access point, and whether a list of grants was needed.
         let _ = writeln!(
             line,
             "{} {} [{time}] {} {} {} {} {} \"{}\" {} {} {} {} {} {} \"{}\" \"{}\" {} - {} {} {} {} {} - -",
-            word(Some(owner)),
-            word(Some(bucket)),
-            word(source.as_deref()),
-            word(self.requester),
-            word(Some(self.request_id)),
-            word(Some(self.operation)),
-            word(self.key.filter(|key| !key.is_empty()).map(|key| cut(key, TEXT_MAX)).as_deref()),
+            unquoted(Some(owner)),
+            unquoted(Some(bucket)),
+            unquoted(source.as_deref()),
+            unquoted(self.requester),
+            unquoted(Some(self.request_id)),
+            unquoted(Some(self.operation)),
+            unquoted(self.key.filter(|key| !key.is_empty()).map(|key| truncate(key, TEXT_MAX)).as_deref()),
             quoted(Some(&request)),
             number(self.status.map(u64::from)),
-            word(self.error),
+            unquoted(self.error),
             number((self.bytes_sent > 0).then_some(self.bytes_sent)),
             number(self.object_size),
             self.total_ms,
             number(self.turn_around_ms),
-            quoted(remark(self.referer).as_deref()),
-            quoted(remark(self.user_agent).as_deref()),
-            word(self.version_id),
-            word(self.signature),
-            word(self.cipher),
-            word(self.authentication),
-            word(remark(self.host).as_deref()),
-            word(self.tls),
+            quoted(truncated(self.referer).as_deref()),
+            quoted(truncated(self.user_agent).as_deref()),
+            unquoted(self.version_id),
+            unquoted(self.signature),
+            unquoted(self.cipher),
+            unquoted(self.authentication),
+            unquoted(truncated(self.host).as_deref()),
+            unquoted(self.tls),
         );
         line
     }
 }
 
 /// What clients say of themselves.
-fn remark(text: Option<&str>) -> Option<Cow<'_, str>> {
-    text.map(|text| cut(text, REMARK_MAX))
+fn truncated(text: Option<&str>) -> Option<Cow<'_, str>> {
+    text.map(|text| truncate(text, SHORT_TEXT_MAX))
 }
 
 /// A field that ends at the next space.
-fn word(text: Option<&str>) -> Cow<'_, str> {
+fn unquoted(text: Option<&str>) -> Cow<'_, str> {
     escaped(text, |next| next == ' ' || next == '"')
 }
 
@@ -148,9 +148,9 @@ fn quoted(text: Option<&str>) -> Cow<'_, str> {
 }
 
 /// Nobody can end a field or a line by what he sends.
-fn escaped(text: Option<&str>, ends: impl Fn(char) -> bool) -> Cow<'_, str> {
+fn escaped(text: Option<&str>, is_delimiter: impl Fn(char) -> bool) -> Cow<'_, str> {
     let text = text.filter(|text| !text.is_empty()).unwrap_or("-");
-    let is_odd = |next: char| next.is_control() || ends(next);
+    let is_odd = |next: char| next.is_control() || is_delimiter(next);
     if !text.contains(is_odd) {
         return Cow::Borrowed(text);
     }
@@ -175,15 +175,15 @@ pub fn operation(method: &str, has_key: bool, query: Option<&str>, is_copy: bool
     let names =
         || query.unwrap_or_default().split('&').map(|pair| pair.split('=').next().unwrap_or_default());
     let has = |name: &str| names().any(|known| known == name);
-    let what = if has("uploadId") {
+    let resource = if has("uploadId") {
         if method == "PUT" { "PART" } else { "UPLOAD" }
     } else if has("tagging") {
         if has_key { "OBJECT_TAGGING" } else { "TAGGING" }
     } else {
-        let known = SUBRESOURCES.iter().find(|(name, _)| has(name)).map(|(_, what)| *what);
+        let known = SUBRESOURCES.iter().find(|(name, _)| has(name)).map(|(_, resource)| *resource);
         known.unwrap_or(if has_key { "OBJECT" } else { "BUCKET" })
     };
-    format!("REST.{}.{what}", if is_copy { "COPY".into() } else { cut(method, METHOD_MAX) })
+    format!("REST.{}.{resource}", if is_copy { "COPY".into() } else { truncate(method, METHOD_MAX) })
 }
 
 #[cfg(test)]
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn operations_have_amazon_s_names() {
+    fn operation_names_match_aws() {
         for (method, has_key, query, expected) in [
             ("GET", true, None, "REST.GET.OBJECT"),
             ("GET", false, Some("list-type=2&prefix=acl"), "REST.GET.BUCKET"),
@@ -209,8 +209,8 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_all_fields_whatever_a_client_says() {
-        let seen = Seen {
+    fn client_input_cannot_break_line_format() {
+        let seen = AccessLogEntry {
             time_ms: 784_111_777_000,
             source: Some("10.0.0.9".parse().unwrap()),
             request_id: "00AB",
@@ -222,7 +222,7 @@ mod tests {
             object_size: Some(5),
             total_ms: 7,
             user_agent: Some("one\" 200 \n[é"),
-            ..Seen::default()
+            ..AccessLogEntry::default()
         };
         assert_eq!(
             seen.line("alice smith", "photos"),

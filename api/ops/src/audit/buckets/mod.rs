@@ -6,8 +6,8 @@
 mod delivery;
 mod line;
 
-pub use delivery::{DELIVER_EVERY, deliver};
-pub use line::{Seen, operation};
+pub use delivery::{DELIVERY_INTERVAL, deliver};
+pub use line::{AccessLogEntry, operation};
 
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -37,12 +37,12 @@ pub struct LogTarget {
     pub prefix: String,
     /// What they look like.
     #[serde(default)]
-    pub keys: LogKeys,
+    pub keys: LogKeyFormat,
 }
 
 /// What keys of logs look like.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum LogKeys {
+pub enum LogKeyFormat {
     /// Nothing was said: simple ones.
     #[default]
     Unsaid,
@@ -56,15 +56,15 @@ pub enum LogKeys {
 
 impl LogTarget {
     /// Where the logs of a bucket with these settings go, if it has any.
-    pub fn of(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
+    pub fn from_settings(settings: &BucketSettings) -> Option<Arc<Option<Self>>> {
         let text = settings.documents.get(DOCUMENT)?;
-        Some(settings.memo.of(|| serde_json::from_str(text).ok()))
+        Some(settings.memo.get_or_init(|| serde_json::from_str(text).ok()))
     }
 }
 
 /// What lines have in common that go into one object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct Series {
+struct LogStream {
     source: BucketName,
     owner: String,
     target: LogTarget,
@@ -74,11 +74,11 @@ struct Series {
 
 /// Lines that were gathered and not stored. A clone is the same.
 #[derive(Clone, Default)]
-pub struct BucketLogs(Arc<Gathered>);
+pub struct BucketLogs(Arc<Shared>);
 
 #[derive(Default)]
-struct Gathered {
-    waiting: Mutex<Waiting>,
+struct Shared {
+    pending: Mutex<PendingLines>,
     /// There is enough for an object.
     is_due: Notify,
     /// All lines that no object has.
@@ -86,8 +86,8 @@ struct Gathered {
 }
 
 #[derive(Default)]
-struct Waiting {
-    series: BTreeMap<Series, String>,
+struct PendingLines {
+    series: BTreeMap<LogStream, String>,
     bytes: usize,
     /// Lines for which there was no room since the last time.
     dropped: u64,
@@ -104,19 +104,19 @@ pub struct BucketLog {
 impl BucketLogs {
     /// Counts the lines there that it drops.
     pub fn new(dropped: Arc<AtomicU64>) -> Self {
-        Self(Arc::new(Gathered { dropped, ..Gathered::default() }))
+        Self(Arc::new(Shared { dropped, ..Shared::default() }))
     }
 
     /// That of a bucket, if its owner wants one.
-    pub fn of(&self, bucket: &BucketName, config: &Config) -> Option<BucketLog> {
+    pub fn for_bucket(&self, bucket: &BucketName, config: &Config) -> Option<BucketLog> {
         let known = config.buckets.get(bucket)?;
-        let target = (*LogTarget::of(config.settings.get(&known.id)?)?).clone()?;
+        let target = (*LogTarget::from_settings(config.settings.get(&known.id)?)?).clone()?;
         Some(BucketLog { logs: self.clone(), source: bucket.clone(), owner: known.owner.clone(), target })
     }
 
     /// Whether everything was stored.
     pub fn is_empty(&self) -> bool {
-        self.0.waiting.lock().series.is_empty()
+        self.0.pending.lock().series.is_empty()
     }
 
     fn drop_lines(&self, lines: &str) -> u64 {
@@ -126,15 +126,15 @@ impl BucketLogs {
     }
 
     /// Keeps lines, if there is room, and says whether they are enough for an object now.
-    fn gather(&self, series: Series, lines: &str) -> bool {
-        let mut waiting = self.0.waiting.lock();
-        let of_series = waiting.series.get(&series).map_or(0, String::len);
-        if waiting.bytes + lines.len() > BYTES_MAX || of_series + lines.len() > SERIES_BYTES_MAX {
-            waiting.dropped += self.drop_lines(lines);
+    fn append(&self, series: LogStream, lines: &str) -> bool {
+        let mut pending = self.0.pending.lock();
+        let of_series = pending.series.get(&series).map_or(0, String::len);
+        if pending.bytes + lines.len() > BYTES_MAX || of_series + lines.len() > SERIES_BYTES_MAX {
+            pending.dropped += self.drop_lines(lines);
             return false;
         }
-        waiting.bytes += lines.len();
-        let text = waiting.series.entry(series).or_default();
+        pending.bytes += lines.len();
+        let text = pending.series.entry(series).or_default();
         let was_due = text.len() >= OBJECT_BYTES;
         text.push_str(lines);
         !was_due && text.len() >= OBJECT_BYTES
@@ -143,12 +143,12 @@ impl BucketLogs {
 
 impl BucketLog {
     /// Logs a request.
-    pub fn write(&self, seen: &Seen<'_>) {
+    pub fn write(&self, entry: &AccessLogEntry<'_>) {
         const DAY_MS: u64 = 86_400_000;
-        let day = (self.target.keys == LogKeys::ByEventTime).then_some(seen.time_ms / DAY_MS);
+        let day = (self.target.keys == LogKeyFormat::ByEventTime).then_some(entry.time_ms / DAY_MS);
         let Self { source, owner, target, .. } = self;
-        let series = Series { source: source.clone(), owner: owner.clone(), target: target.clone(), day };
-        if self.logs.gather(series, &seen.line(owner, source.as_str())) {
+        let series = LogStream { source: source.clone(), owner: owner.clone(), target: target.clone(), day };
+        if self.logs.append(series, &entry.line(owner, source.as_str())) {
             self.logs.0.is_due.notify_one();
         }
     }
@@ -159,38 +159,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_bucket_s_requests_leave_room_for_those_of_others() {
+    fn busy_bucket_does_not_starve_others() {
         let dropped = Arc::<AtomicU64>::default();
         let logs = BucketLogs::new(dropped.clone());
         let log = |name: &str| BucketLog {
             logs: logs.clone(),
             source: BucketName::new(name).unwrap(),
             owner: "a".into(),
-            target: LogTarget { bucket: "logs".into(), prefix: String::new(), keys: LogKeys::Simple },
+            target: LogTarget { bucket: "logs".into(), prefix: String::new(), keys: LogKeyFormat::Simple },
         };
         let long = "x".repeat(64 << 10);
-        let seen = Seen {
+        let entry = AccessLogEntry {
             operation: "REST.GET.OBJECT",
             key: Some(&long),
             request: (&long, &long, "HTTP/1.1"),
             referer: Some(&long),
             user_agent: Some(&long),
             host: Some(&long),
-            ..Seen::default()
+            ..AccessLogEntry::default()
         };
         let (busy, quiet) = (log("busy"), log("quiet"));
         for _ in 0..500 {
-            busy.write(&seen);
+            busy.write(&entry);
         }
         assert_eq!(dropped.load(Ordering::Relaxed), 0, "500 lines fit, whatever clients say");
         for _ in 0..5000 {
-            busy.write(&seen);
+            busy.write(&entry);
         }
         let before = dropped.load(Ordering::Relaxed);
         assert!(before > 0);
-        quiet.write(&seen);
+        quiet.write(&entry);
         assert_eq!(dropped.load(Ordering::Relaxed), before);
-        let waiting = logs.0.waiting.lock();
-        assert!(waiting.series.len() == 2 && waiting.series.values().all(|text| text.ends_with("- -\n")));
+        let pending = logs.0.pending.lock();
+        assert!(pending.series.len() == 2 && pending.series.values().all(|text| text.ends_with("- -\n")));
     }
 }

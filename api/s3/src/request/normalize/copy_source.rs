@@ -8,14 +8,14 @@ const COPY_SOURCE: HeaderName = HeaderName::from_static("x-amz-copy-source");
 
 /// The header, when it has to be written otherwise.
 pub fn change(headers: &HeaderMap) -> Option<(HeaderName, Option<HeaderValue>)> {
-    let given = headers.get(COPY_SOURCE)?;
+    let original = headers.get(COPY_SOURCE)?;
     let written = |byte: &u8| match byte {
         b'+' => "%20".to_owned(),
         byte if byte.is_ascii() => char::from(*byte).to_string(),
         byte => format!("%{byte:02X}"),
     };
-    let source: String = given.as_bytes().iter().map(written).collect();
-    let changed = HeaderValue::from_str(&source).ok().filter(|source| source != given)?;
+    let source: String = original.as_bytes().iter().map(written).collect();
+    let changed = HeaderValue::from_str(&source).ok().filter(|source| source != original)?;
     Some((COPY_SOURCE, Some(changed)))
 }
 
@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_plus_is_a_space() {
+    fn plus_is_decoded_as_space() {
         let read = |source: &str| {
             let source = HeaderValue::from_bytes(source.as_bytes()).unwrap();
             let (_, changed) = change(&HeaderMap::from_iter([(COPY_SOURCE, source)]))?;

@@ -22,21 +22,21 @@ const DATES: [(&str, bool); 7] = [
 
 /// What to put in the place of those that the library would refuse; nothing, for what means nothing.
 pub fn changes(headers: &HeaderMap) -> Vec<(HeaderName, Option<HeaderValue>)> {
-    let change = |(name, may_be_none): (&'static str, bool)| {
+    let change = |(name, ignore_if_invalid): (&'static str, bool)| {
         let mut values = headers.get_all(name).iter();
         let (Some(value), None) = (values.next(), values.next()) else { return None };
         let text = value.to_str().unwrap_or_default();
         if value.is_empty() || Timestamp::parse(TimestampFormat::HttpDate, text).is_ok() {
             return None;
         }
-        let date = rewritten(text).and_then(|date| HeaderValue::from_str(&date).ok());
-        (date.is_some() || may_be_none).then(|| (HeaderName::from_static(name), date))
+        let date = to_http_date(text).and_then(|date| HeaderValue::from_str(&date).ok());
+        (date.is_some() || ignore_if_invalid).then(|| (HeaderName::from_static(name), date))
     };
     DATES.into_iter().filter_map(change).collect()
 }
 
 /// The date as HTTP has it, to the second.
-pub fn rewritten(text: &str) -> Option<String> {
+pub fn to_http_date(text: &str) -> Option<String> {
     Some(http_date(u64::try_from(parse(text)?.unix_timestamp()).ok()?.saturating_mul(1000)))
 }
 
@@ -51,7 +51,9 @@ pub fn parse(text: &str) -> Option<OffsetDateTime> {
     let (second, rest) = http.split_once('.').unwrap_or((&http, ""));
     let zone = rest.trim_start_matches(|digit: char| digit.is_ascii_digit());
     let parsed = |text: &str| OffsetDateTime::parse(text, &Rfc2822).ok();
-    parsed(&format!("{second}{zone}")).or_else(|| parsed(&renewed(&http)?)).or_else(|| parse_iso(text))
+    parsed(&format!("{second}{zone}"))
+        .or_else(|| parsed(&reorder_obsolete_format(&http)?))
+        .or_else(|| parse_iso(text))
 }
 
 /// Parses ISO 8601, basic or extended. The time defaults to midnight, and the zone to UTC.
@@ -72,7 +74,7 @@ pub fn parse_iso(text: &str) -> Option<OffsetDateTime> {
 }
 
 /// A date in an older form of HTTP, in the order of today's.
-fn renewed(text: &str) -> Option<String> {
+fn reorder_obsolete_format(text: &str) -> Option<String> {
     let words: Vec<&str> = text.split_ascii_whitespace().collect();
     match *words {
         // Tuesday, 09-Aug-22 01:01:01 GMT
@@ -98,7 +100,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_become_those_of_http() {
+    fn dates_are_rewritten_as_http_dates() {
         for (name, _) in DATES {
             assert_eq!(changed(name, "Tue, 09 Aug 2022 01:01:01 GMT"), None, "{name}");
             assert_eq!(changed(name, ""), None, "{name}");
@@ -115,16 +117,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_date_goes_where_it_means_nothing() {
+    fn invalid_dates_are_removed_where_ignorable() {
         for text in ["0", "never", "Tue, 9 Aug", ".", "Tue Aug 9 2022 GMT", "T, 09-Aug-22 01:01:01 GMT"] {
             assert_eq!(changed("expires", text), Some(None), "{text}");
             assert_eq!(changed("if-modified-since", text), Some(None), "{text}");
             assert_eq!(changed("x-amz-copy-source-if-unmodified-since", text), None, "{text}");
         }
-        let mut twice = HeaderMap::new();
+        let mut duplicated = HeaderMap::new();
         for _ in 0..2 {
-            twice.append("expires", HeaderValue::from_static("0"));
+            duplicated.append("expires", HeaderValue::from_static("0"));
         }
-        assert_eq!(changes(&twice), []);
+        assert_eq!(changes(&duplicated), []);
     }
 }

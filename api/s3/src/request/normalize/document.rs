@@ -1,11 +1,11 @@
 //! The bodies of requests that are XML: which they are, and their way to the library when their signature was verified.
 
-use super::xml::plain;
-use crate::body::buffered::{is_framed, verify};
-use crate::body::expected::Expected;
+use super::xml::normalize;
+use crate::body::buffered::{is_aws_chunked, verify};
+use crate::body::expected::ExpectedDigests;
 use crate::errors::s3;
 use crate::query::Query;
-use crate::request::subresource::no_subresource;
+use crate::request::subresource::reject_unknown_subresource;
 use hyper::http::request::Parts;
 use hyper::{HeaderMap, Method};
 use s3s::{Body, S3Request, S3Result};
@@ -51,7 +51,7 @@ pub fn is_document(parts: &Parts) -> bool {
         Method::POST => has_any(&["delete", "uploadId"]),
         Method::PUT => {
             !parts.headers.contains_key("x-amz-copy-source")
-                && (has_any(&SUBRESOURCES) || no_subresource("CreateBucket", query).is_ok())
+                && (has_any(&SUBRESOURCES) || reject_unknown_subresource("CreateBucket", query).is_ok())
         }
         _ => false,
     }
@@ -59,19 +59,19 @@ pub fn is_document(parts: &Parts) -> bool {
 
 /// The document of a request as the library reads it. What digests and signatures are of is the body as it came.
 pub async fn read(request: &mut S3Request<Body>) -> S3Result<Body> {
-    let most = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
+    let max_bytes = usize::try_from(XML_BYTES_MAX).unwrap_or(usize::MAX);
     // What else may be wrong with it is answered where it is received.
-    let received = request.input.store_all_limited(most).await;
+    let received = request.input.store_all_limited(max_bytes).await;
     let xml = received.map_err(|_| s3(SourceError::SignatureMismatch))?;
-    if is_framed(&request.headers) {
-        let expected = Expected::of_document(&request.headers, request.uri.query()).map_err(s3)?;
+    if is_aws_chunked(&request.headers) {
+        let expected = ExpectedDigests::for_document(&request.headers, request.uri.query()).map_err(s3)?;
         let trailers = request.trailing_headers.as_ref().and_then(s3s::TrailingHeaders::take);
-        verify(&xml, &expected, &texts(&trailers.unwrap_or_default())).map_err(s3)?;
+        verify(&xml, &expected, &header_pairs(&trailers.unwrap_or_default())).map_err(s3)?;
     }
     if xml.is_empty() {
         return Ok(Body::empty());
     }
-    let document = plain(&xml).map_err(s3)?;
+    let document = normalize(&xml).map_err(s3)?;
     if let Some(tags) = bucket_tags(&document) {
         request.extensions.insert(tags);
     }
@@ -100,7 +100,7 @@ fn bucket_tags(document: &[u8]) -> Option<BucketTags> {
     Some(BucketTags(format!("<Tagging><TagSet>{tags}</TagSet></Tagging>")))
 }
 
-fn texts(headers: &HeaderMap) -> Vec<(String, String)> {
+fn header_pairs(headers: &HeaderMap) -> Vec<(String, String)> {
     let text = |value: &hyper::header::HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
     headers.iter().map(|(name, value)| (name.as_str().to_owned(), text(value))).collect()
 }
@@ -111,7 +111,7 @@ mod tests {
     use hyper::Request;
 
     #[test]
-    fn documents_are_told_from_other_bodies() {
+    fn xml_documents_are_distinguished_from_other_bodies() {
         let is = |method: &str, uri: &str| {
             is_document(&Request::builder().method(method).uri(uri).body(()).unwrap().into_parts().0)
         };

@@ -27,7 +27,7 @@ use s3s::route::S3Route;
 use s3s::service::S3Service;
 use s3s::{Body, S3ErrorCode, S3Request, S3Response, S3Result};
 use tenfour_ops::attributes::LOCK_UNTIL;
-use tenfour_ops::headers::{USER, is_kept};
+use tenfour_ops::headers::{USER_PREFIX, is_stored};
 use tenfour_ops::requester::Requester;
 
 /// The date that [`dates`] cares for.
@@ -51,7 +51,7 @@ const PARAMETERS: [(&str, Rewrite); 8] = [
     ("max-parts", remove_if_empty),
     ("max-uploads", remove_if_empty),
     ("part-number-marker", remove_if_empty),
-    ("response-expires", dates::rewritten),
+    ("response-expires", dates::to_http_date),
 ];
 
 fn lower_case(value: &str) -> Option<String> {
@@ -64,7 +64,7 @@ fn remove_if_empty(value: &str) -> Option<String> {
 
 /// Whether an `x-amz-*` header counts even without a value. Metadata may be empty, and without the others a PUT would store an empty object.
 pub fn keeps_empty_value(name: &str) -> bool {
-    name.starts_with(USER) || name == "x-amz-copy-source" || name.contains("rdma")
+    name.starts_with(USER_PREFIX) || name == "x-amz-copy-source" || name.contains("rdma")
 }
 
 /// The headers as operations and policies read them; `None` if that is how they were sent.
@@ -79,10 +79,10 @@ pub fn canonical(headers: &HeaderMap) -> Option<HeaderMap> {
         HeaderValue::try_from(rewrite(value.to_str().ok()?)?).ok().map(Some)
     };
     headers.iter().find_map(|(name, value)| change(name, value))?;
-    let changed = |(name, value): (&HeaderName, &HeaderValue)| {
+    let apply_changes = |(name, value): (&HeaderName, &HeaderValue)| {
         Some((name.clone(), change(name, value).unwrap_or_else(|| Some(value.clone()))?))
     };
-    Some(headers.iter().filter_map(changed).collect())
+    Some(headers.iter().filter_map(apply_changes).collect())
 }
 
 /// Marks such a request.
@@ -102,32 +102,35 @@ struct AsSent(HeaderMap);
 pub fn mark(parts: &mut request::Parts, has_document: bool) {
     let mut headers = dates::changes(&parts.headers);
     headers.extend(copy_source::change(&parts.headers));
-    headers.extend(unread(&parts.headers).map(|name| (name, None)));
+    headers.extend(unparsable_headers(&parts.headers).map(|name| (name, None)));
     let is_read = matches!(parts.method, Method::GET | Method::HEAD);
-    if is_read && is_meaningless(&parts.headers) {
+    if is_read && has_invalid_range(&parts.headers) {
         headers.push((RANGE, None));
     }
     let has_parameter = is_read
-        && parts.uri.query().is_some_and(|query| query.split('&').any(|pair| rewritten(pair).is_some()));
+        && parts
+            .uri
+            .query()
+            .is_some_and(|query| query.split('&').any(|pair| rewrite_parameter(pair).is_some()));
     if has_document || has_parameter || !headers.is_empty() || canonical(&parts.headers).is_some() {
         parts.extensions.insert(Changes { headers, has_document });
     }
 }
 
 /// Headers for an object to keep that the library would refuse. What is kept is read from those that were sent.
-fn unread(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
+fn unparsable_headers(headers: &HeaderMap) -> impl Iterator<Item = HeaderName> {
     let is_unread = |name: &&HeaderName| {
         let mut values = headers.get_all(*name).iter();
         // It takes words in metadata apart too, and refuses what only looks like one.
         let is_plain = |value: &HeaderValue| value.to_str().is_ok_and(|text| !text.contains("=?"));
         !values.next().is_some_and(is_plain) || values.next().is_some()
     };
-    let kept = headers.keys().filter(|name| is_kept(name.as_str()) && *name != EXPIRES_HEADER);
+    let kept = headers.keys().filter(|name| is_stored(name.as_str()) && *name != EXPIRES_HEADER);
     kept.filter(is_unread).cloned()
 }
 
 /// Whether there is a range that means nothing.
-fn is_meaningless(headers: &HeaderMap) -> bool {
+fn has_invalid_range(headers: &HeaderMap) -> bool {
     let mut ranges = headers.get_all(RANGE).iter();
     let (first, second) = (ranges.next(), ranges.next());
     // The library reads a suffix of no digits as one of no bytes.
@@ -160,7 +163,7 @@ impl S3Route for Normalized {
     }
 
     async fn call(&self, mut request: S3Request<Body>) -> S3Result<S3Response<Body>> {
-        let internal = |why: &str| s3(errors::refusal(S3ErrorCode::InternalError, why.to_owned()));
+        let internal = |reason: &str| s3(errors::rejection(S3ErrorCode::InternalError, reason.to_owned()));
         let signer = request.credentials.as_ref();
         let requester = signer.map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
         let requester = requester.unwrap_or_else(Requester::anonymous);
@@ -171,14 +174,14 @@ impl S3Route for Normalized {
             std::mem::take(&mut request.input)
         };
         let sent = canonical(&request.headers).unwrap_or(request.headers);
-        let mut again = Request::new(body);
-        *again.method_mut() = request.method;
-        *again.uri_mut() = unsigned(&request.uri).ok_or_else(|| internal("no URI is left"))?;
-        *again.headers_mut() = changed(sent.clone(), changes.headers);
-        *again.extensions_mut() = request.extensions;
-        again.extensions_mut().insert(requester);
-        again.extensions_mut().insert(AsSent(sent));
-        let response = self.0.call(again).await.map_err(|_| internal("the answer could not be made"))?;
+        let mut normalized = Request::new(body);
+        *normalized.method_mut() = request.method;
+        *normalized.uri_mut() = strip_signature(&request.uri).ok_or_else(|| internal("no URI is left"))?;
+        *normalized.headers_mut() = apply_changes(sent.clone(), changes.headers);
+        *normalized.extensions_mut() = request.extensions;
+        normalized.extensions_mut().insert(requester);
+        normalized.extensions_mut().insert(AsSent(sent));
+        let response = self.0.call(normalized).await.map_err(|_| internal("the answer could not be made"))?;
         let (parts, body) = response.into_parts();
         let mut response = S3Response::with_headers(body, parts.headers);
         (response.status, response.extensions) = (Some(parts.status), parts.extensions);
@@ -186,7 +189,7 @@ impl S3Route for Normalized {
     }
 }
 
-fn changed(mut headers: HeaderMap, changes: Vec<(HeaderName, Option<HeaderValue>)>) -> HeaderMap {
+fn apply_changes(mut headers: HeaderMap, changes: Vec<(HeaderName, Option<HeaderValue>)>) -> HeaderMap {
     headers.remove(AUTHORIZATION);
     for (name, value) in changes {
         match value {
@@ -198,7 +201,7 @@ fn changed(mut headers: HeaderMap, changes: Vec<(HeaderName, Option<HeaderValue>
 }
 
 /// The replacement for a `name=value` pair of a query that s3s would reject; empty to remove it.
-fn rewritten(pair: &str) -> Option<String> {
+fn rewrite_parameter(pair: &str) -> Option<String> {
     let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
     let (_, rewrite) = PARAMETERS.iter().find(|(known, _)| *known == name)?;
     let value = percent_decode(value, true)?;
@@ -209,7 +212,7 @@ fn rewritten(pair: &str) -> Option<String> {
 }
 
 /// The URI without a signature, and with its parameters as the library wants it.
-pub fn unsigned(uri: &Uri) -> Option<Uri> {
+pub fn strip_signature(uri: &Uri) -> Option<Uri> {
     let is_signature = |pair: &&str| {
         let name = pair.split('=').next().unwrap_or_default();
         let name = percent_decode(name, true).unwrap_or_default();
@@ -217,7 +220,8 @@ pub fn unsigned(uri: &Uri) -> Option<Uri> {
     };
     let query = uri.query().unwrap_or_default();
     let kept = query.split('&').filter(|pair| !pair.is_empty() && !is_signature(pair));
-    let kept: Vec<String> = kept.map(|pair| rewritten(pair).unwrap_or_else(|| pair.to_owned())).collect();
+    let kept: Vec<String> =
+        kept.map(|pair| rewrite_parameter(pair).unwrap_or_else(|| pair.to_owned())).collect();
     format!("{}?{}", uri.path(), kept.join("&")).parse().ok()
 }
 
@@ -236,7 +240,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_means_nothing_is_marked() {
+    fn only_invalid_ranges_are_marked() {
         for range in ["bytes=5-2", "bytes=0-1,4-5", "bytes=a-b", "lines=1-2", "bytes=-", "bytes"] {
             assert!(is_marked(Method::GET, &[range]), "{range}");
             assert!(is_marked(Method::HEAD, &[range]), "{range}");
@@ -250,9 +254,9 @@ mod tests {
     }
 
     #[test]
-    fn the_signature_is_taken_out_of_the_uri() {
+    fn signature_is_stripped_from_uri() {
         let signed = "/b/k?X-Amz-Signature=s&response-content-type=a&X%2DAmz-Date=d&Signature=x&partNumber=1";
-        let uri = unsigned(&signed.parse().unwrap()).unwrap();
+        let uri = strip_signature(&signed.parse().unwrap()).unwrap();
         assert_eq!(uri, "/b/k?response-content-type=a&partNumber=1");
     }
 
@@ -268,7 +272,7 @@ mod tests {
             let uri = format!("/b/k?X-Amz-Signature=s&response-expires={odd}");
             assert!(is_marked(Method::GET, &uri) && is_marked(Method::HEAD, &uri), "{odd}");
             assert!(!is_marked(Method::PUT, &uri), "{odd}");
-            assert_eq!(unsigned(&uri.parse().unwrap()).unwrap(), right, "{odd}");
+            assert_eq!(strip_signature(&uri.parse().unwrap()).unwrap(), right, "{odd}");
         }
         assert!(!is_marked(Method::GET, right) && !is_marked(Method::GET, "/b/k?response-expires=0"));
     }

@@ -4,7 +4,7 @@
 //! send them; a byte order mark and UTF-16 are; and whitespace around numbers, flags and ETags. What has no certain meaning is refused.
 
 use super::dates;
-use crate::errors::{self, Refusal};
+use crate::errors::{self, Rejection};
 use crate::request::unsupported;
 use bytes::Bytes;
 use quick_xml::escape::{minimal_escape, resolve_xml_entity};
@@ -16,7 +16,7 @@ use std::fmt::Display;
 use tenfour_ops::transient::TransientKind;
 
 /// A document may become so long, bytes: an `&` in CDATA becomes five.
-const WRITTEN_BYTES_MAX: usize = 8 << 20;
+const OUTPUT_BYTES_MAX: usize = 8 << 20;
 /// Root elements that older SDKs name after the type or the parameter, and the names that s3s expects.
 const ROOTS: [(&str, &str); 10] = [
     ("BucketLifecycleConfiguration", "LifecycleConfiguration"),
@@ -32,14 +32,14 @@ const ROOTS: [(&str, &str); 10] = [
 ];
 
 /// The document as the library reads it.
-pub fn plain(xml: &[u8]) -> Result<Bytes, Refusal> {
-    let text = decoded(xml)?;
+pub fn normalize(xml: &[u8]) -> Result<Bytes, Rejection> {
+    let text = decode_text(xml)?;
     let mut reader = Reader::from_str(&text);
-    let mut document = Document::default();
+    let mut document = DocumentWriter::default();
     loop {
         let event = reader.read_event();
-        let at = reader.error_position();
-        match event.map_err(|error| malformed(format!("{error}, at byte {at}")))? {
+        let offset = reader.error_position();
+        match event.map_err(|error| malformed(format!("{error}, at byte {offset}")))? {
             Event::Start(tag) => document.open(&tag)?,
             Event::End(tag) => document.close(tag.local_name().as_ref())?,
             Event::Empty(tag) => {
@@ -48,19 +48,22 @@ pub fn plain(xml: &[u8]) -> Result<Bytes, Refusal> {
             }
             Event::Text(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
             Event::CData(text) => document.text(&text.xml10_content().map_err(malformed)?)?,
-            Event::GeneralRef(name) => document.text(&resolved(&name.decode().map_err(malformed)?)?)?,
+            Event::GeneralRef(name) => document.text(&resolve_entity(&name.decode().map_err(malformed)?)?)?,
             Event::Decl(_) | Event::PI(_) | Event::Comment(_) | Event::DocType(_) => {}
             Event::Eof => return document.finish(),
         }
     }
 }
 
-fn malformed(why: impl Display) -> Refusal {
-    errors::refusal(S3ErrorCode::MalformedXML, format!("The XML you provided was not well-formed: {why}."))
+fn malformed(reason: impl Display) -> Rejection {
+    errors::rejection(
+        S3ErrorCode::MalformedXML,
+        format!("The XML you provided was not well-formed: {reason}."),
+    )
 }
 
 /// UTF-8, or UTF-16 with its mark.
-fn decoded(xml: &[u8]) -> Result<Cow<'_, str>, Refusal> {
+fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
     let utf16 = |rest: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, odd) = rest.as_chunks::<2>();
         let units: Vec<u16> = pairs.iter().map(|pair| unit(*pair)).collect();
@@ -75,7 +78,7 @@ fn decoded(xml: &[u8]) -> Result<Cow<'_, str>, Refusal> {
 }
 
 /// What a reference stands for: one of the five names, or a number, that of a character which XML 1.0 excludes too.
-fn resolved(name: &str) -> Result<Cow<'static, str>, Refusal> {
+fn resolve_entity(name: &str) -> Result<Cow<'static, str>, Rejection> {
     let number = name.strip_prefix('#').and_then(|number| match number.strip_prefix('x') {
         Some(digits) => u32::from_str_radix(digits, 16).ok(),
         None => number.parse().ok(),
@@ -87,17 +90,17 @@ fn resolved(name: &str) -> Result<Cow<'static, str>, Refusal> {
 
 /// What was read, and is written.
 #[derive(Default)]
-struct Document {
-    written: Option<Writer<Vec<u8>>>,
+struct DocumentWriter {
+    output: Option<Writer<Vec<u8>>>,
     depth: usize,
     text: String,
     /// Whether the innermost open element has no others in it.
     is_leaf: bool,
 }
 
-impl Document {
-    fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), Refusal> {
-        if self.depth == 0 && self.written.is_some() {
+impl DocumentWriter {
+    fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), Rejection> {
+        if self.depth == 0 && self.output.is_some() {
             return Err(malformed("it has more than one root"));
         }
         self.write_text()?;
@@ -106,7 +109,7 @@ impl Document {
         Ok(())
     }
 
-    fn close(&mut self, tag: &[u8]) -> Result<(), Refusal> {
+    fn close(&mut self, tag: &[u8]) -> Result<(), Rejection> {
         let name = name(tag, self.depth == 1)?;
         unsupported::check_element(&name, &self.text)?;
         if self.is_leaf {
@@ -118,7 +121,7 @@ impl Document {
         Ok(())
     }
 
-    fn text(&mut self, text: &str) -> Result<(), Refusal> {
+    fn text(&mut self, text: &str) -> Result<(), Rejection> {
         if self.depth > 0 {
             self.text.push_str(text);
         } else if !text.trim_matches(['\u{feff}', ' ', '\t', '\r', '\n']).is_empty() {
@@ -127,7 +130,7 @@ impl Document {
         Ok(())
     }
 
-    fn write_text(&mut self) -> Result<(), Refusal> {
+    fn write_text(&mut self) -> Result<(), Rejection> {
         if self.text.is_empty() {
             return Ok(());
         }
@@ -135,17 +138,17 @@ impl Document {
         self.write(Event::Text(BytesText::from_escaped(minimal_escape(text))))
     }
 
-    fn write(&mut self, event: Event<'_>) -> Result<(), Refusal> {
-        let writer = self.written.get_or_insert_with(|| Writer::new(Vec::new()));
+    fn write(&mut self, event: Event<'_>) -> Result<(), Rejection> {
+        let writer = self.output.get_or_insert_with(|| Writer::new(Vec::new()));
         writer.write_event(event).map_err(malformed)?;
-        if writer.get_ref().len() > WRITTEN_BYTES_MAX {
+        if writer.get_ref().len() > OUTPUT_BYTES_MAX {
             return Err(malformed("it is too long"));
         }
         Ok(())
     }
 
-    fn finish(self) -> Result<Bytes, Refusal> {
-        match self.written {
+    fn finish(self) -> Result<Bytes, Rejection> {
+        match self.output {
             Some(writer) if self.depth == 0 => Ok(writer.into_inner().into()),
             Some(_) => Err(malformed("it ends before its root does")),
             None => Err(malformed("it has no root")),
@@ -154,7 +157,7 @@ impl Document {
 }
 
 /// The name as the library knows it.
-fn name(local: &[u8], is_root: bool) -> Result<String, Refusal> {
+fn name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
     let name = std::str::from_utf8(local).map_err(malformed)?;
     if name.is_empty() || !name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter)) {
         return Err(malformed(format!("{name:?} is no name of an element")));
@@ -164,9 +167,9 @@ fn name(local: &[u8], is_root: bool) -> Result<String, Refusal> {
 }
 
 /// The content of an element that has no others, as the library wants it. Only names may begin or end with a space.
-fn value(name: &str, text: String) -> Result<String, Refusal> {
+fn value(name: &str, text: String) -> Result<String, Rejection> {
     let token = text.trim();
-    let refused = |what: &str| Err(malformed(format!("{token:?} in <{name}> is {what}")));
+    let invalid = |what: &str| Err(malformed(format!("{token:?} in <{name}> is {what}")));
     match name {
         "Quiet"
         | "BucketKeyEnabled"
@@ -177,7 +180,7 @@ fn value(name: &str, text: String) -> Result<String, Refusal> {
         | "RestrictPublicBuckets" => match token.to_ascii_lowercase().as_str() {
             "true" | "1" => Ok("true".to_owned()),
             "false" | "0" => Ok("false".to_owned()),
-            _ => refused("neither true nor false"),
+            _ => invalid("neither true nor false"),
         },
         // The library takes the digits at the beginning for the number.
         "PartNumber"
@@ -191,14 +194,14 @@ fn value(name: &str, text: String) -> Result<String, Refusal> {
         | "ObjectSizeLessThan"
         | "MaxAgeSeconds" => match token.trim_matches('"').parse::<i64>() {
             Ok(number) => Ok(number.to_string()),
-            Err(_) => refused("not a number"),
+            Err(_) => invalid("not a number"),
         },
         "Date" | "RetainUntilDate" => Ok(dates::rfc3339(token).unwrap_or_else(|| token.to_owned())),
-        "LastModifiedTime" => Ok(dates::rewritten(token).unwrap_or_else(|| token.to_owned())),
+        "LastModifiedTime" => Ok(dates::to_http_date(token).unwrap_or_else(|| token.to_owned())),
         "ETag" | "VersionId" | "LocationConstraint" | "EncryptionType" | "SSEAlgorithm" | "Mode"
         | "Status" | "ObjectLockEnabled" | "Payer" | "ObjectOwnership" => Ok(token.to_owned()),
         _ => match name.strip_prefix("Checksum") {
-            Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::refusal(
+            Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::rejection(
                 S3ErrorCode::InvalidRequest,
                 format!(
                     "<{name}> cannot be verified: parts keep CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Leave it out."
@@ -213,17 +216,17 @@ fn value(name: &str, text: String) -> Result<String, Refusal> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::response::xml::references;
+    use crate::response::xml::escape_references;
     use proptest::prelude::*;
 
     fn read(xml: impl AsRef<[u8]>) -> Result<String, String> {
-        let read = plain(xml.as_ref()).map_err(|refusal| refusal.message().to_owned())?;
+        let read = normalize(xml.as_ref()).map_err(|error| error.message().to_owned())?;
         Ok(String::from_utf8(read.to_vec()).unwrap())
     }
 
     #[test]
-    fn every_way_to_write_a_text_has_its_meaning() {
-        for (written, key) in [
+    fn all_text_encodings_are_decoded() {
+        for (output, key) in [
             ("a&amp;b", "a&amp;b"),
             ("a&#38;b", "a&amp;b"),
             ("a<![CDATA[&]]>b", "a&amp;b"),
@@ -233,15 +236,15 @@ mod tests {
             ("a\r\nb\rc&#13;&#xA;", "a\nb\nc\r\n"),
             ("&#x1;\u{1}&#0;\u{fffe}&#xFFFF;&#128512;", "\u{1}\u{1}\0\u{fffe}\u{ffff}😀"),
         ] {
-            assert_eq!(read(format!("<a><Key>{written}</Key></a>")), Ok(format!("<a><Key>{key}</Key></a>")));
+            assert_eq!(read(format!("<a><Key>{output}</Key></a>")), Ok(format!("<a><Key>{key}</Key></a>")));
         }
     }
 
     #[test]
-    fn names_are_known_with_prefixes_and_by_their_old_form() {
+    fn prefixed_and_legacy_names_are_recognized() {
         let prefixed = "<?xml version='1.0'?>\n<s3:Delete xmlns:s3=\"x\"><s3:Quiet> 1 </s3:Quiet><s3:Object/></s3:Delete>\n";
-        let plain = "<Delete><Quiet>true</Quiet><Object></Object></Delete>";
-        assert_eq!(read(prefixed).unwrap(), plain);
+        let normalize = "<Delete><Quiet>true</Quiet><Object></Object></Delete>";
+        assert_eq!(read(prefixed).unwrap(), normalize);
         let old = "<CompletedMultipartUpload><Part><PartNumber>\n7\n</PartNumber></Part></CompletedMultipartUpload>";
         let new =
             "<CompleteMultipartUpload><Part><PartNumber>7</PartNumber></Part></CompleteMultipartUpload>";
@@ -249,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn encodings_are_told_by_their_mark() {
+    fn encoding_is_detected_from_bom() {
         let text = "<Key>ä😀</Key>";
         assert_eq!(read(format!("\u{feff}{text}")).unwrap(), text);
         let units = || std::iter::once(0xfeff).chain(text.encode_utf16());
@@ -259,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_certain_meaning_is_refused() {
+    fn ambiguous_documents_are_rejected() {
         for xml in [
             "",
             "a",
@@ -277,7 +280,7 @@ mod tests {
         ] {
             assert!(read(xml).unwrap_err().starts_with("The XML you provided"), "{xml}");
         }
-        let longer = format!("<a><![CDATA[{}]]></a>", "&".repeat(WRITTEN_BYTES_MAX / 5));
+        let longer = format!("<a><![CDATA[{}]]></a>", "&".repeat(OUTPUT_BYTES_MAX / 5));
         assert!(read(longer).unwrap_err().contains("too long"));
         assert!(read("<ChecksumSHA512>a</ChecksumSHA512>").unwrap_err().contains("Leave it out"));
     }
@@ -288,8 +291,8 @@ mod tests {
         fn every_text_comes_back(text in "(\\PC|\\p{Cc}|[<&>\"'\\]\u{fffe}\u{ffff}\u{2028}]){0,20}") {
             let escaped = quick_xml::escape::escape(text.as_str());
             let answer = format!("<Delete><Object><Key>{escaped}</Key></Object></Delete>");
-            let written = references(Bytes::from(answer));
-            let read = plain(&written).unwrap();
+            let written = escape_references(Bytes::from(answer));
+            let read = normalize(&written).unwrap();
             let key = quick_xml::escape::minimal_escape(text.as_str());
             let expected = format!("<Delete><Object><Key>{key}</Key></Object></Delete>");
             prop_assert_eq!(std::str::from_utf8(&read), Ok(expected.as_str()));

@@ -1,53 +1,58 @@
 //! How a node leaves the cluster once nothing needs it, and the plan of `tenfour up` with it.
 
-use super::{POLL, emptied};
+use super::{POLL_INTERVAL, wait_until_empty};
 use anyhow::Result;
 use tenfour_daemon::connect::ClusterArguments;
-use tenfour_daemon::local::layout::{node_folder, remove_node};
+use tenfour_daemon::local::layout::{node_dir, remove_node};
 use tenfour_metadata_client::Metadata;
-use tenfour_report::orders::{self, OrderError, is_leaving, targets_of};
+use tenfour_report::node_actions::{self, NodeActionError, is_leaving, targets_of};
 use tenfour_types::{NodeId, TargetId};
 use tokio::time::sleep;
 
 /// Takes out a node that nothing needs; one that is on its way out is waited for, if that is wanted.
 pub(super) async fn remove(
     metadata: &Metadata,
-    which: &ClusterArguments,
+    cluster: &ClusterArguments,
     node: NodeId,
     wait: bool,
 ) -> Result<()> {
     let number = node.0;
     let map = metadata.refresh_map().await?;
-    if !map.nodes.contains_key(&node) && which.config.is_none() && remove_node(&which.data, number)? {
+    if !map.nodes.contains_key(&node) && cluster.config.is_none() && remove_node(&cluster.data, number)? {
         println!("node {number} was not in the cluster any more; its process is stopped");
         return Ok(());
     }
-    if wait && is_leaving(&map, node) && map.slots_named(&targets_of(&map, node)) > 0 {
-        emptied(metadata, node).await?;
+    if wait && is_leaving(&map, node) && map.slots_referencing(&targets_of(&map, node)) > 0 {
+        wait_until_empty(metadata, node).await?;
     }
-    let targets = orders::close(metadata, node).await?;
-    none_misplaced(metadata, node, &targets, wait).await?;
-    println!("{}", orders::take_out(metadata, node).await?);
-    if which.config.is_none() {
-        remove_node(&which.data, number)?;
-        println!("its process is stopped; {} can be deleted", node_folder(&which.data, number).display());
+    let targets = node_actions::close(metadata, node).await?;
+    wait_for_no_displaced_shards(metadata, node, &targets, wait).await?;
+    println!("{}", node_actions::remove_closed(metadata, node).await?);
+    if cluster.config.is_none() {
+        remove_node(&cluster.data, number)?;
+        println!("its process is stopped; {} can be deleted", node_dir(&cluster.data, number).display());
     }
     Ok(())
 }
 
 /// Waits, if that is wanted, until none of the node's targets holds a shard for another one.
-async fn none_misplaced(metadata: &Metadata, node: NodeId, targets: &[TargetId], wait: bool) -> Result<()> {
-    let mut told = String::new();
+async fn wait_for_no_displaced_shards(
+    metadata: &Metadata,
+    node: NodeId,
+    targets: &[TargetId],
+    wait: bool,
+) -> Result<()> {
+    let mut last_reported = String::new();
     loop {
-        match orders::none_misplaced(metadata, node, targets).await {
-            Err(OrderError::NotYet { why, .. }) if wait => {
-                if why != told {
-                    eprintln!("{why}");
-                    told = why;
+        match node_actions::ensure_no_misplaced_shards(metadata, node, targets).await {
+            Err(NodeActionError::NotYet { reason, .. }) if wait => {
+                if reason != last_reported {
+                    eprintln!("{reason}");
+                    last_reported = reason;
                 }
             }
             outcome => return Ok(outcome?),
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -1,23 +1,23 @@
 //! `tenfour admin node`: a cluster grows and shrinks.
 //!
-//! Each command gives one order ([`tenfour_report::orders`]) and says what follows from it; the cluster does the rest by itself, and `tenfour status`
+//! Each command gives one order ([`tenfour_report::node_actions`]) and says what follows from it; the cluster does the rest by itself, and `tenfour status`
 //! shows how far it is. What is done here beside that is to start and stop processes that `tenfour up` runs, and to wait.
 
 mod leave;
 
 use anyhow::{Result, bail};
 use std::time::Duration;
-use tenfour_daemon::connect::{ClusterArguments, READY_DEADLINE, connect};
+use tenfour_daemon::connect::{ClusterArguments, READY_TIMEOUT, connect};
 use tenfour_daemon::local::layout::add_nodes;
 use tenfour_metadata_client::Metadata;
 use tenfour_placement::ClusterMap;
-use tenfour_report::orders::{self, is_leaving, known, listed, targets_of, to_move};
-use tenfour_report::rebalancing::{self, waiting};
+use tenfour_report::node_actions::{self, describe_nodes, is_leaving, node_state, pending_slots, targets_of};
+use tenfour_report::rebalancing::{self, pending_nodes};
 use tenfour_types::{NodeId, Scaled};
 use tokio::time::{Instant, sleep};
 
 /// How often a command that waits looks again.
-const POLL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Subcommands of `tenfour admin node`.
 #[derive(clap::Subcommand, Clone, Debug)]
@@ -96,35 +96,35 @@ pub enum NodeCommand {
 
 pub(super) async fn run(command: NodeCommand) -> Result<()> {
     match command {
-        NodeCommand::Add { nodes, count, hold, which, wait } => {
-            let metadata = connect(&which.section()?).await?;
-            add(&metadata, &which, nodes, count, hold).await?;
-            if wait && !hold { settled(&metadata).await } else { Ok(()) }
+        NodeCommand::Add { nodes, count, hold, which: cluster, wait } => {
+            let metadata = connect(&cluster.section()?).await?;
+            add(&metadata, &cluster, nodes, count, hold).await?;
+            if wait && !hold { wait_until_balanced(&metadata).await } else { Ok(()) }
         }
-        NodeCommand::Drain { node, force, which, wait } => {
-            let metadata = connect(&which.section()?).await?;
-            println!("{}", orders::drain(&metadata, NodeId(node), force).await?);
-            if wait { emptied(&metadata, NodeId(node)).await } else { Ok(()) }
+        NodeCommand::Drain { node, force, which: cluster, wait } => {
+            let metadata = connect(&cluster.section()?).await?;
+            println!("{}", node_actions::drain(&metadata, NodeId(node), force).await?);
+            if wait { wait_until_empty(&metadata, NodeId(node)).await } else { Ok(()) }
         }
-        NodeCommand::Replace { old, new, which, wait } => {
-            let metadata = connect(&which.section()?).await?;
-            replace(&metadata, &which, NodeId(old), new).await?;
-            if wait { emptied(&metadata, NodeId(old)).await } else { Ok(()) }
+        NodeCommand::Replace { old, new, which: cluster, wait } => {
+            let metadata = connect(&cluster.section()?).await?;
+            replace(&metadata, &cluster, NodeId(old), new).await?;
+            if wait { wait_until_empty(&metadata, NodeId(old)).await } else { Ok(()) }
         }
-        NodeCommand::Remove { node, force, accept_loss, which, wait } => {
-            let metadata = connect(&which.section()?).await?;
+        NodeCommand::Remove { node, force, accept_loss, which: cluster, wait } => {
+            let metadata = connect(&cluster.section()?).await?;
             if force {
-                println!("{}", orders::give_up(&metadata, NodeId(node), accept_loss).await?);
+                println!("{}", node_actions::declare_lost(&metadata, NodeId(node), accept_loss).await?);
             }
             if force && !wait {
                 println!("when nothing needs it any more, `tenfour admin node remove {node}` takes it out");
                 return Ok(());
             }
-            leave::remove(&metadata, &which, NodeId(node), wait).await
+            leave::remove(&metadata, &cluster, NodeId(node), wait).await
         }
-        NodeCommand::Return { node, which } => {
-            let metadata = connect(&which.section()?).await?;
-            println!("{}", orders::return_to_service(&metadata, NodeId(node)).await?);
+        NodeCommand::Return { node, which: cluster } => {
+            let metadata = connect(&cluster.section()?).await?;
+            println!("{}", node_actions::return_to_service(&metadata, NodeId(node)).await?);
             Ok(())
         }
     }
@@ -132,12 +132,12 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
 
 async fn add(
     metadata: &Metadata,
-    which: &ClusterArguments,
+    cluster: &ClusterArguments,
     nodes: Vec<u32>,
     count: Option<u32>,
     hold: bool,
 ) -> Result<()> {
-    let is_local = which.config.is_none();
+    let is_local = cluster.config.is_none();
     if !is_local && (count.is_some() || hold) {
         bail!(
             "--count and --hold are for a cluster that `tenfour up` runs; here, start `tenfour node` on the new machines: they register and wait"
@@ -145,9 +145,11 @@ async fn add(
     }
     let nodes: Vec<NodeId> = match (nodes.is_empty(), is_local) {
         (false, _) => nodes.into_iter().map(NodeId).collect(),
-        (true, _) => match waiting(&*metadata.refresh_map().await?) {
-            there if !is_local || (!there.is_empty() && count.is_none() && !hold) => there,
-            _ => start(metadata, which, count.unwrap_or(1)).await?,
+        (true, _) => match pending_nodes(&*metadata.refresh_map().await?) {
+            waiting_nodes if !is_local || (!waiting_nodes.is_empty() && count.is_none() && !hold) => {
+                waiting_nodes
+            }
+            _ => start(metadata, cluster, count.unwrap_or(1)).await?,
         },
     };
     if nodes.is_empty() {
@@ -158,18 +160,18 @@ async fn add(
     if hold {
         println!(
             "{} serve and wait: `tenfour admin node add` lets them in, `tenfour admin node replace` puts one in another's place",
-            listed(&nodes)
+            describe_nodes(&nodes)
         );
         return Ok(());
     }
-    println!("{}", orders::add(metadata, nodes).await?);
+    println!("{}", node_actions::add(metadata, nodes).await?);
     Ok(())
 }
 
 /// Has `tenfour up` start more nodes, and waits until they have registered.
-async fn start(metadata: &Metadata, which: &ClusterArguments, count: u32) -> Result<Vec<NodeId>> {
-    let nodes: Vec<NodeId> = add_nodes(&which.data, count)?.into_iter().map(NodeId).collect();
-    let end = Instant::now() + READY_DEADLINE.scaled();
+async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> Result<Vec<NodeId>> {
+    let nodes: Vec<NodeId> = add_nodes(&cluster.data, count)?.into_iter().map(NodeId).collect();
+    let end = Instant::now() + READY_TIMEOUT.scaled();
     loop {
         let map = metadata.refresh_map().await?;
         let Some(late) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else { return Ok(nodes) };
@@ -177,35 +179,40 @@ async fn start(metadata: &Metadata, which: &ClusterArguments, count: u32) -> Res
             bail!(
                 "node {0} has not registered after {1} s; its log is in {2}; when it has, `tenfour admin node add {0}` lets it in",
                 late.0,
-                READY_DEADLINE.scaled().as_secs(),
-                which.data.join("logs").display()
+                READY_TIMEOUT.scaled().as_secs(),
+                cluster.data.join("logs").display()
             );
         }
-        sleep(POLL / 5).await;
+        sleep(POLL_INTERVAL / 5).await;
     }
 }
 
-async fn replace(metadata: &Metadata, which: &ClusterArguments, old: NodeId, new: Option<u32>) -> Result<()> {
-    known(&*metadata.refresh_map().await?, old)?;
+async fn replace(
+    metadata: &Metadata,
+    cluster: &ClusterArguments,
+    old: NodeId,
+    new: Option<u32>,
+) -> Result<()> {
+    node_state(&*metadata.refresh_map().await?, old)?;
     let new = match new {
         Some(new) => NodeId(new),
-        None if which.config.is_none() => match waiting(&*metadata.refresh_map().await?).first() {
-            Some(there) => *there,
-            None => start(metadata, which, 1).await?.first().copied().unwrap_or_default(),
+        None if cluster.config.is_none() => match pending_nodes(&*metadata.refresh_map().await?).first() {
+            Some(waiting_nodes) => *waiting_nodes,
+            None => start(metadata, cluster, 1).await?.first().copied().unwrap_or_default(),
         },
         None => bail!(
             "name the node that takes the place of node {}: it has to have registered, and to wait",
             old.0
         ),
     };
-    println!("{}", orders::replace(metadata, old, new).await?);
+    println!("{}", node_actions::replace(metadata, old, new).await?);
     Ok(())
 }
 
 /// Waits until no slot names a target of the node; an error when it is not to be empty, or not any more.
-async fn emptied(metadata: &Metadata, node: NodeId) -> Result<()> {
+async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
     wait_until(metadata, |map| {
-        let slots = map.slots_named(&targets_of(map, node));
+        let slots = map.slots_referencing(&targets_of(map, node));
         if slots > 0 && !is_leaving(map, node) {
             bail!(
                 "node {0} holds {slots} slots and keeps them: empty it with `tenfour admin node drain {0}`",
@@ -220,14 +227,14 @@ async fn emptied(metadata: &Metadata, node: NodeId) -> Result<()> {
 }
 
 /// Waits until every slot is whole where it belongs.
-async fn settled(metadata: &Metadata) -> Result<()> {
-    wait_until(metadata, |map| Ok(map.slots_moving() + to_move(map))).await?;
+async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
+    wait_until(metadata, |map| Ok(map.slots_moving() + pending_slots(map))).await?;
     println!("every shard is where it belongs");
     Ok(())
 }
 
 async fn wait_until(metadata: &Metadata, left: impl Fn(&ClusterMap) -> Result<usize>) -> Result<()> {
-    let (mut told, mut epoch) = (usize::MAX, None);
+    let (mut last_reported, mut epoch) = (usize::MAX, None);
     loop {
         let map = metadata.refresh_map().await?;
         if epoch.replace(map.epoch) != Some(map.epoch) {
@@ -235,14 +242,14 @@ async fn wait_until(metadata: &Metadata, left: impl Fn(&ClusterMap) -> Result<us
             if left == 0 {
                 return Ok(());
             }
-            if left < told / 10 * 9 {
+            if left < last_reported / 10 * 9 {
                 eprintln!("{left} slots are left");
-                told = left;
+                last_reported = left;
             }
             if map.slots_moving() == 0 && rebalancing::pace_and_rate(metadata).await?.pace.slots == Some(0) {
                 bail!("{left} slots are left, and none moves: `tenfour admin rebalance --resume` lets them");
             }
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

@@ -4,13 +4,13 @@ use anyhow::{Result, anyhow, bail};
 use std::time::SystemTime;
 use tenfour_daemon::table;
 use tenfour_metadata_client::backup::{Backup, Chain, Chains};
-use tenfour_node::offline_recovery::Found;
-use tenfour_ops::dates::{iso_date, read_iso_date};
+use tenfour_node::offline_recovery::FoundBackup;
+use tenfour_ops::dates::{iso_date, parse_iso_date};
 use tenfour_report::units::{ByteSize, Period, age};
 
 /// Which backups count.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Wanted {
+pub(super) struct BackupFilter {
     /// The one of this number.
     pub(super) number: Option<u64>,
     /// Those that were taken at this time or before, milliseconds since 1970.
@@ -18,8 +18,8 @@ pub(super) struct Wanted {
 }
 
 /// A moment as operators write it: a time such as 2026-12-24T09:30:00Z, or how long ago it was.
-pub(super) fn moment(text: &str) -> Result<u64> {
-    if let Some(ms) = read_iso_date(text) {
+pub(super) fn parse_time(text: &str) -> Result<u64> {
+    if let Some(ms) = parse_iso_date(text) {
         return Ok(ms);
     }
     let ago: Period = text.parse().map_err(|_| {
@@ -31,28 +31,28 @@ pub(super) fn moment(text: &str) -> Result<u64> {
     Ok(now.saturating_sub(ago.0).as_millis() as u64)
 }
 
-fn whole(found: &[Found]) -> impl Iterator<Item = &Backup> {
+fn complete_backups(found: &[FoundBackup]) -> impl Iterator<Item = &Backup> {
     found.iter().filter_map(|found| found.backup.as_ref().ok())
 }
 
 /// Shows which backups there are.
-pub(super) fn list(found: &[Found]) {
-    let chains = Chains::of(whole(found));
-    let row = |found: &Found| match &found.backup {
+pub(super) fn list(found: &[FoundBackup]) {
+    let chains = Chains::new(complete_backups(found));
+    let row = |found: &FoundBackup| match &found.backup {
         Ok(backup) => vec![
             found.number.to_string(),
             iso_date(backup.catalogue.taken_ms),
             format!("{} ago", age(backup.catalogue.taken_ms)),
             ByteSize(backup.catalogue.bytes()).to_string(),
-            if backup.is_full() { "all".to_owned() } else { format!("changes since {}", backup.after) },
-            match chains.to(found.number) {
+            if backup.is_full() { "all".to_owned() } else { format!("changes since {}", backup.parent) },
+            match chains.chain_to(found.number) {
                 Ok(_) => "whole".to_owned(),
                 Err(missing) => format!("cannot be restored without backup {missing}"),
             },
         ],
-        Err(why) => {
-            let nothing = || "-".to_owned();
-            vec![found.number.to_string(), nothing(), nothing(), nothing(), nothing(), why.to_string()]
+        Err(reason) => {
+            let dash = || "-".to_owned();
+            vec![found.number.to_string(), dash(), dash(), dash(), dash(), reason.to_string()]
         }
     };
     let rows: Vec<Vec<String>> = found.iter().map(row).collect();
@@ -63,14 +63,14 @@ pub(super) fn list(found: &[Found]) {
 ///
 /// A cluster that was founded a second time, over disks that hold backups of the first, numbered its own from 1 again: where numbers and times do
 /// not agree on which is the newest, nobody but the operator can say.
-pub(super) fn choose(found: &[Found], wanted: Wanted) -> Result<Chain> {
+pub(super) fn choose(found: &[FoundBackup], requested: BackupFilter) -> Result<Chain> {
     let counts = |backup: &Backup| {
-        wanted.number.is_none_or(|number| number == backup.catalogue.number)
-            && wanted.before_ms.is_none_or(|before| backup.catalogue.taken_ms <= before)
+        requested.number.is_none_or(|number| number == backup.catalogue.number)
+            && requested.before_ms.is_none_or(|before| backup.catalogue.taken_ms <= before)
     };
-    let chains = Chains::of(whole(found));
-    let restorable =
-        whole(found).filter(|backup| counts(backup) && chains.to(backup.catalogue.number).is_ok());
+    let chains = Chains::new(complete_backups(found));
+    let restorable = complete_backups(found)
+        .filter(|backup| counts(backup) && chains.chain_to(backup.catalogue.number).is_ok());
     let restorable: Vec<&Backup> = restorable.collect();
     let first = restorable.iter().max_by_key(|backup| backup.catalogue.number);
     // A full backup may have a higher number than an increment that was cut later. In one series, the log says which is the newest.
@@ -83,16 +83,16 @@ pub(super) fn choose(found: &[Found], wanted: Wanted) -> Result<Chain> {
         let same = restorable.iter().filter(|backup| is_of_one_series(first, backup));
         same.max_by_key(|backup| reach(backup)).or(Some(first))
     });
-    for Found { number, backup } in found {
+    for FoundBackup { number, backup } in found {
         if newest.is_some_and(|newest| *number <= newest.catalogue.number) {
             continue;
         }
         match backup {
-            Err(why) if wanted.number.is_none_or(|wanted| wanted == *number) => {
-                eprintln!("  backup {number} cannot be used: {why}");
+            Err(reason) if requested.number.is_none_or(|requested| requested == *number) => {
+                eprintln!("  backup {number} cannot be used: {reason}");
             }
             Ok(backup) if counts(backup) => {
-                if let Err(missing) = chains.to(*number) {
+                if let Err(missing) = chains.chain_to(*number) {
                     eprintln!(
                         "  backup {number} cannot be used without backup {missing}, which is missing or damaged"
                     );
@@ -102,15 +102,17 @@ pub(super) fn choose(found: &[Found], wanted: Wanted) -> Result<Chain> {
         }
     }
     let Some(newest) = newest else {
-        match (wanted, found.len()) {
-            (Wanted { number: Some(wanted), .. }, _) => {
-                bail!("there is no whole backup {wanted} on these disks; --list shows those that there are")
+        match (requested, found.len()) {
+            (BackupFilter { number: Some(requested), .. }, _) => {
+                bail!(
+                    "there is no whole backup {requested} on these disks; --list shows those that there are"
+                )
             }
             (_, 0) => bail!(
                 "these disks hold no backup of the metadata: none was ever taken, or too many disks are missing. \
                  Nothing was changed"
             ),
-            (Wanted { before_ms: Some(before), .. }, _) => bail!(
+            (BackupFilter { before_ms: Some(before), .. }, _) => bail!(
                 "no backup on these disks was taken before {} and can be used; --list shows those that there are. Nothing was changed",
                 iso_date(before)
             ),
@@ -129,50 +131,53 @@ pub(super) fn choose(found: &[Found], wanted: Wanted) -> Result<Chain> {
             later.number
         );
     }
-    chains.to(number).map_err(|missing| anyhow!("backup {missing} is missing"))
+    chains.chain_to(number).map_err(|missing| anyhow!("backup {missing} is missing"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use tenfour_metadata_client::backup::{Catalogue, Part};
-    use tenfour_node::offline_recovery::NotWhole;
+    use tenfour_metadata_client::backup::{Catalogue, GroupSnapshot};
+    use tenfour_node::offline_recovery::IncompleteBackup;
     use tenfour_types::{ClusterId, MetaGroupId};
 
     /// Backups by number, with the time at which those that are whole were taken.
-    fn chosen(backups: &[(u64, Option<u64>)], wanted: Option<u64>) -> Result<u64> {
+    fn choose_from(backups: &[(u64, Option<u64>)], requested: Option<u64>) -> Result<u64> {
         let found = |&(number, taken_ms): &(u64, Option<u64>)| {
-            let whole =
+            let complete_backups =
                 |taken_ms| Catalogue { cluster: ClusterId([1; 16]), number, taken_ms, parts: Vec::new() };
-            Found { number, backup: taken_ms.map(whole).map(Backup::from).ok_or(NotWhole::Unfinished) }
+            FoundBackup {
+                number,
+                backup: taken_ms.map(complete_backups).map(Backup::from).ok_or(IncompleteBackup::Unfinished),
+            }
         };
-        let found: Vec<Found> = backups.iter().map(found).collect();
-        let wanted = Wanted { number: wanted, before_ms: None };
-        choose(&found, wanted).map(|chain| chain.newest().catalogue.number)
+        let found: Vec<FoundBackup> = backups.iter().map(found).collect();
+        let requested = BackupFilter { number: requested, before_ms: None };
+        choose(&found, requested).map(|chain| chain.newest().catalogue.number)
     }
 
     #[test]
-    fn the_newest_backup_is_taken_unless_the_cluster_was_founded_twice() {
-        assert_eq!(chosen(&[(9, None), (8, Some(80)), (7, Some(70))], None).unwrap(), 8);
+    fn newest_backup_is_chosen_unless_bootstrapped_twice() {
+        assert_eq!(choose_from(&[(9, None), (8, Some(80)), (7, Some(70))], None).unwrap(), 8);
         let two_foundings = [(502, Some(80)), (501, Some(70)), (3, Some(95)), (2, Some(90))];
-        let why = chosen(&two_foundings, None).unwrap_err().to_string();
-        assert!(why.contains("backup 502 has") && why.contains("backup 3 was taken later"), "{why}");
-        assert_eq!(chosen(&two_foundings, Some(3)).unwrap(), 3);
-        assert_eq!(chosen(&two_foundings, Some(502)).unwrap(), 502);
+        let reason = choose_from(&two_foundings, None).unwrap_err().to_string();
+        assert!(reason.contains("backup 502 has") && reason.contains("backup 3 was taken later"), "{reason}");
+        assert_eq!(choose_from(&two_foundings, Some(3)).unwrap(), 3);
+        assert_eq!(choose_from(&two_foundings, Some(502)).unwrap(), 502);
     }
 
     /// A backup of one index group that was cut at this log index; an increment when it follows on another one.
-    fn backup(number: u64, applied: u64, after: Option<(u64, u64)>) -> Found {
-        let part = Part { group: MetaGroupId(1), applied, first: 1, pieces: 1, bytes: 1 };
+    fn backup(number: u64, applied: u64, after: Option<(u64, u64)>) -> FoundBackup {
+        let part = GroupSnapshot { group: MetaGroupId(1), applied, first_chunk: 1, chunks: 1, bytes: 1 };
         let catalogue =
             Catalogue { cluster: ClusterId([1; 16]), number, taken_ms: applied, parts: vec![part] };
         let since = after.map(|(_, since)| (MetaGroupId(1), since)).into_iter().collect();
         let after = after.map_or(0, |(after, _)| after);
-        Found { number, backup: Ok(Backup { catalogue, series: 7, after, since }) }
+        FoundBackup { number, backup: Ok(Backup { catalogue, series: 7, parent: after, since }) }
     }
 
     #[test]
-    fn a_moment_is_restored_by_the_newest_backup_before_it_that_has_all_it_needs() {
+    fn point_in_time_uses_newest_complete_chain_before_it() {
         let mut found = vec![
             backup(6, 55, None),
             backup(5, 60, Some((4, 40))),
@@ -180,23 +185,23 @@ mod tests {
             backup(3, 30, Some((1, 10))),
             backup(1, 10, None),
         ];
-        let chosen = |found: &[Found], before_ms| {
-            let chain = choose(found, Wanted { number: None, before_ms })?;
+        let choose_from = |found: &[FoundBackup], before_ms| {
+            let chain = choose(found, BackupFilter { number: None, before_ms })?;
             Ok::<_, anyhow::Error>(chain.backups().map(|backup| backup.catalogue.number).collect::<Vec<_>>())
         };
-        assert_eq!(chosen(&found, None).unwrap(), [6, 5], "the fifth was cut after the sixth");
-        assert_eq!(chosen(&found, Some(54)).unwrap(), [1, 3, 4]);
-        assert_eq!(chosen(&found, Some(30)).unwrap(), [1, 3]);
-        assert!(chosen(&found, Some(9)).unwrap_err().to_string().contains("before 1970-01-01"));
-        found[2].backup = Err(NotWhole::Missing { pieces: 1 });
-        assert_eq!(chosen(&found, Some(54)).unwrap(), [1, 3], "the moment before the damaged one");
+        assert_eq!(choose_from(&found, None).unwrap(), [6, 5], "the fifth was cut after the sixth");
+        assert_eq!(choose_from(&found, Some(54)).unwrap(), [1, 3, 4]);
+        assert_eq!(choose_from(&found, Some(30)).unwrap(), [1, 3]);
+        assert!(choose_from(&found, Some(9)).unwrap_err().to_string().contains("before 1970-01-01"));
+        found[2].backup = Err(IncompleteBackup::Missing { chunks: 1 });
+        assert_eq!(choose_from(&found, Some(54)).unwrap(), [1, 3], "the moment before the damaged one");
     }
 
     #[test]
-    fn moments_are_times_or_ages() {
-        assert_eq!(moment("1970-01-02T00:00:00Z").unwrap(), 86_400_000);
-        let (now, hour_ago) = (moment("0").unwrap(), moment("1h").unwrap());
+    fn times_parse_as_timestamps_or_ages() {
+        assert_eq!(parse_time("1970-01-02T00:00:00Z").unwrap(), 86_400_000);
+        let (now, hour_ago) = (parse_time("0").unwrap(), parse_time("1h").unwrap());
         assert!((3_599_000..=3_601_000).contains(&(now - hour_ago)));
-        assert!(moment("yesterday").unwrap_err().to_string().contains("2026-12-24"));
+        assert!(parse_time("yesterday").unwrap_err().to_string().contains("2026-12-24"));
     }
 }

@@ -4,14 +4,14 @@
 //! cluster of this machine nothing runs meanwhile: its folder is locked, and every target is. Of one of machines the nodes run, and no replica.
 
 mod choice;
-mod living;
-mod places;
+mod live_replicas;
+mod plan;
 mod report;
 
 use anyhow::{Context, Result, anyhow, bail};
-use choice::{Wanted, choose, list, moment};
-use living::Origin;
-use report::{Differences, tell, tell_of_keys};
+use choice::{BackupFilter, choose, list, parse_time};
+use live_replicas::RestoreSource;
+use report::{DifferenceLog, print_comparison, print_key_status};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use tenfour_daemon::config::ClusterSection;
 use tenfour_daemon::local::stopped::StoppedCluster;
 use tenfour_kms::master::MasterKeys;
 use tenfour_metadata::restore::{
-    Comparison, ReplicaPlace, RestoreError, Restored, Source, State, Survivor, is_unfounded, is_vacant,
-    restore, resume,
+    Comparison, ReplicaLocation, RestoreError, RestoreFrom, RestoreInput, Restored, Survivor,
+    is_uninitialised, is_vacant, restore, resume,
 };
-use tenfour_metadata_client::backup::{HeldShard, Part};
-use tenfour_node::offline_recovery::{Disks, NodePlace};
+use tenfour_metadata_client::backup::{GroupSnapshot, StoredShard};
+use tenfour_node::offline_recovery::{NodeAddress, RecoveryDisks};
 use tenfour_report::units::{ByteSize, age};
 use tenfour_types::HostPort;
 use tokio::runtime::Handle;
@@ -54,7 +54,7 @@ pub struct RestoreArguments {
     #[arg(long, value_name = "N")]
     backup: Option<u64>,
     /// The newest backup that was taken at this time or before: 2026-12-24T09:30:00Z, or how long ago it was, like 90min.
-    #[arg(long, value_name = "TIME", value_parser = moment, conflicts_with = "backup")]
+    #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "backup")]
     before: Option<u64>,
     /// Instead of a backup, take what the one replica has that is left, whose folder this is: the others are gone for good.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["backup", "before", "list"])]
@@ -74,57 +74,57 @@ pub struct RestoreArguments {
 }
 
 /// How the disks are read.
-enum Shards {
-    Folders(Vec<PathBuf>),
-    Nodes(Vec<NodePlace>),
+enum DiskSource {
+    Directories(Vec<PathBuf>),
+    Nodes(Vec<NodeAddress>),
     /// Not at all.
-    Nowhere,
+    Skipped,
 }
 
 /// What is restored, and where.
-struct Restoration {
+struct RestoreJob {
     section: ClusterSection,
     /// Those that are built here.
-    replicas: BTreeMap<u64, ReplicaPlace>,
+    replicas: BTreeMap<u64, ReplicaLocation>,
     /// Those that join them later.
     others: BTreeMap<u64, HostPort>,
-    shards: Shards,
+    shards: DiskSource,
     /// Where the ids of stripes go that the restored state and the disks do not agree on.
     report: PathBuf,
     /// The master keys of this machine's gateways.
     masters: Option<MasterKeys>,
     /// What to do when all is done.
-    next: String,
+    next_steps: String,
     lock: Option<StoppedCluster>,
 }
 
 /// Restores the metadata, or says why not.
 pub async fn run(arguments: RestoreArguments) -> Result<()> {
     let job = match &arguments.config {
-        Some(config) => places::of_machines(&arguments, config).await?,
-        None => places::of_this_machine(&arguments)?,
+        Some(config) => plan::for_multi_host_cluster(&arguments, config).await?,
+        None => plan::for_local_cluster(&arguments)?,
     };
     tokio::task::spawn_blocking(move || job.run(&arguments)).await?
 }
 
-impl Restoration {
+impl RestoreJob {
     /// Blocks.
     fn run(&self, arguments: &RestoreArguments) -> Result<()> {
         // What was left of a restoration from a backup is older than the replica that is to be taken now.
-        let is_wanted = |left: &Restored| arguments.from_replica.is_none() || left.is_of_replica();
+        let is_requested = |left: &Restored| arguments.from_replica.is_none() || left.is_from_replica();
         if !arguments.list
-            && let Some(restored) = resume(&self.replicas)?.filter(is_wanted)
-            && !self.is_overtaken(&restored)?
+            && let Some(restored) = resume(&self.replicas)?.filter(is_requested)
+            && !self.is_superseded(&restored)?
         {
             println!(
                 "a restoration had been cut off when all replicas were whole: it is finished, not started over"
             );
             self.publish(restored, arguments.replace || arguments.from_replica.is_some())?;
-            println!("{}", self.next);
+            println!("{}", self.next_steps);
             return Ok(());
         }
-        if let Some(folder) = &arguments.from_replica {
-            return self.run_from_replica(folder, arguments.yes);
+        if let Some(dir) = &arguments.from_replica {
+            return self.run_from_replica(dir, arguments.yes);
         }
         let disks = self.disks()?.context("the disks are needed: a backup is on them")?;
         let found = disks.backups();
@@ -132,13 +132,14 @@ impl Restoration {
             list(&found);
             return Ok(());
         }
-        let chain = choose(&found, Wanted { number: arguments.backup, before_ms: arguments.before })?;
+        let chain = choose(&found, BackupFilter { number: arguments.backup, before_ms: arguments.before })?;
         if !arguments.replace {
-            self.refuse_to_replace()?;
+            self.check_destinations_empty()?;
         }
         let catalogue = &chain.newest().catalogue;
-        let open: &mut dyn FnMut(u64, &Part) -> _ = &mut |number, part| Ok(disks.snapshot(number, part));
-        let state = State::Backup { chain: &chain, open };
+        let open: &mut dyn FnMut(u64, &GroupSnapshot) -> _ =
+            &mut |number, part| Ok(disks.snapshot(number, part));
+        let state = RestoreFrom::Backup { chain: &chain, open };
         let built = self.build(state, &self.others, Some(&disks)).map_err(|error| {
             match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
@@ -155,15 +156,15 @@ impl Restoration {
             age(catalogue.taken_ms),
             ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
         );
-        tell(&compared, "the backup", &differences);
-        tell_of_keys(&compared, self.masters.as_ref());
-        println!("{}", self.next);
+        print_comparison(&compared, "the backup", &differences);
+        print_key_status(&compared, self.masters.as_ref());
+        println!("{}", self.next_steps);
         Ok(())
     }
 
     /// Whether the cluster went on without the replicas that were left beside their places, and was backed up since: others have begun again meanwhile.
-    fn is_overtaken(&self, left: &Restored) -> Result<bool> {
-        let whole_ms = left.whole_ms()?;
+    fn is_superseded(&self, left: &Restored) -> Result<bool> {
+        let whole_ms = left.completed_ms()?;
         // Who cannot look at the disks finishes what there is.
         let Ok(Some(disks)) = self.disks() else { return Ok(false) };
         let found = disks.backups();
@@ -171,22 +172,23 @@ impl Restoration {
         Ok(whole.any(|backup| backup.catalogue.taken_ms > whole_ms))
     }
 
-    fn run_from_replica(&self, folder: &Path, is_sure: bool) -> Result<()> {
-        if !is_sure {
+    fn run_from_replica(&self, dir: &Path, is_confirmed: bool) -> Result<()> {
+        if !is_confirmed {
             bail!(
                 "what the replica in {} has becomes the metadata. What the others had and this one had not yet is lost for good: the last moments of \
                  writes, or more if it was behind. If another one, or only its disk, can be brought back, do that instead: then nothing is lost. To go \
                  on, add --yes",
-                folder.display()
+                dir.display()
             );
         }
-        let survivor = Survivor::open(folder, self.section.cluster_id()?)
+        let survivor = Survivor::open(dir, self.section.cluster_id()?)
             .context("is the replica stopped (`systemctl stop tenfour@meta`)?")?;
-        let others = self.others_of(&survivor)?;
+        let others = self.joining_replicas(&survivor)?;
         let (disks, known) = (self.disks()?, survivor.backups()?);
         let found = disks.as_ref().map(|disks| disks.backups()).unwrap_or_default();
         let whole = found.iter().filter_map(|found| Some(&found.backup.as_ref().ok()?.catalogue));
-        if let Some(newer) = whole.max_by_key(|whole| whole.number).filter(|whole| whole.number > known.begun)
+        if let Some(newer) =
+            whole.max_by_key(|whole| whole.number).filter(|whole| whole.number > known.last_started)
         {
             bail!(
                 "this replica was behind: it has not heard of backup {}, taken {} ago, which has more. Restore that: leave out --from-replica. To take \
@@ -195,33 +197,34 @@ impl Restoration {
                 age(newer.taken_ms)
             );
         }
-        let state = State::Replica(&survivor);
+        let state = RestoreFrom::Replica(&survivor);
         let (restored, compared, differences) = self.build(state, &others, disks.as_ref())?;
         drop(survivor);
         self.publish(restored, true)?;
-        println!("the metadata is what the replica in {} had", folder.display());
+        println!("the metadata is what the replica in {} had", dir.display());
         if let Some(backup) = known.newest() {
             println!("the newest backup that it had heard of was taken {} ago", age(backup.taken_ms));
         }
         if disks.is_some() {
-            tell(&compared, "this state", &differences);
+            print_comparison(&compared, "this state", &differences);
         }
-        tell_of_keys(&compared, self.masters.as_ref());
-        println!("{}", self.next);
+        print_key_status(&compared, self.masters.as_ref());
+        println!("{}", self.next_steps);
         Ok(())
     }
 
     /// Who joins the replica that goes on alone. It knows the members better than a file does that was written before they moved: refuses where some of
     /// them answer that can go on without it, or have more.
-    fn others_of(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
+    fn joining_replicas(&self, survivor: &Survivor) -> Result<BTreeMap<u64, HostPort>> {
         if self.lock.is_some() {
             return Ok(BTreeMap::new());
         }
-        let mut others = survivor.others()?;
-        let living = living::others(&self.section, &others, None, Origin::Replica);
-        living::refuse_second_best(survivor, &Handle::current().block_on(living)?)?;
+        let mut others = survivor.other_members()?;
+        let live_check =
+            live_replicas::responding_replicas(&self.section, &others, None, RestoreSource::Replica);
+        live_replicas::reject_if_behind(survivor, &Handle::current().block_on(live_check)?)?;
         let is_built = |id: &u64, at: &HostPort| {
-            self.replicas.contains_key(id) || self.replicas.values().any(|place| place.address == *at)
+            self.replicas.contains_key(id) || self.replicas.values().any(|location| location.address == *at)
         };
         others.retain(|id, at| !is_built(id, at));
         Ok(others)
@@ -230,45 +233,45 @@ impl Restoration {
     /// Builds the replicas, and says where it is noted what disks and state do not agree on.
     fn build(
         &self,
-        state: State<'_>,
+        state: RestoreFrom<'_>,
         others: &BTreeMap<u64, HostPort>,
-        disks: Option<&Arc<Disks>>,
+        disks: Option<&Arc<RecoveryDisks>>,
     ) -> Result<(Restored, Comparison, PathBuf)> {
-        let in_use = disks.map(|disks| disks.in_use()).unwrap_or_default();
-        let mut differences = Differences::create(&self.report)?;
+        let in_use = disks.map(|disks| disks.used_ids()).unwrap_or_default();
+        let mut differences = DifferenceLog::create(&self.report)?;
         let mut shards = disks.map(|disks| disks.shards());
-        let source = Source {
+        let source = RestoreInput {
             state,
             others,
             in_use: &in_use,
-            shards: shards.as_mut().map(|shards| shards as &mut dyn Iterator<Item = HeldShard>),
-            tell: &mut |notable| differences.note(&notable),
+            shards: shards.as_mut().map(|shards| shards as &mut dyn Iterator<Item = StoredShard>),
+            on_mismatch: &mut |notable| differences.record(&notable),
         };
         let (restored, compared) = restore(&self.replicas, source)?;
         Ok((restored, compared, differences.finish()?))
     }
 
-    fn disks(&self) -> Result<Option<Arc<Disks>>> {
+    fn disks(&self) -> Result<Option<Arc<RecoveryDisks>>> {
         let (cluster, key) = (self.section.cluster_id()?, self.section.cluster_key()?);
         let (disks, failed) = match &self.shards {
-            Shards::Nowhere => return Ok(None),
-            Shards::Folders(folders) => {
-                let (disks, failed) = Disks::open(cluster, key, folders);
-                let told = |(folder, error): (PathBuf, _)| (folder.display().to_string(), format!("{error}"));
-                (disks, failed.into_iter().map(told).collect::<Vec<_>>())
+            DiskSource::Skipped => return Ok(None),
+            DiskSource::Directories(dirs) => {
+                let (disks, failed) = RecoveryDisks::open(cluster, key, dirs);
+                let describe = |(dir, error): (PathBuf, _)| (dir.display().to_string(), format!("{error}"));
+                (disks, failed.into_iter().map(describe).collect::<Vec<_>>())
             }
-            Shards::Nodes(places) => Handle::current()
-                .block_on(Disks::of_nodes(cluster, key, places))
+            DiskSource::Nodes(addresses) => Handle::current()
+                .block_on(RecoveryDisks::from_nodes(cluster, key, addresses))
                 .context("there is no way to the nodes")?,
         };
-        for (place, why) in &failed {
-            eprintln!("  left out: {place}: {why}");
+        for (location, reason) in &failed {
+            eprintln!("  left out: {location}: {reason}");
         }
         if disks.count() == 0 {
             match &self.shards {
-                Shards::Nodes(places) => bail!(
+                DiskSource::Nodes(addresses) => bail!(
                     "none of the {} nodes gives what its disks hold: do they run? One that waits for metadata does so ten seconds after its start",
-                    places.len()
+                    addresses.len()
                 ),
                 _ => bail!(
                     "none of the {} folders of targets can be read: is the cluster stopped?",
@@ -280,38 +283,38 @@ impl Restoration {
     }
 
     /// Before hours are spent on it.
-    fn refuse_to_replace(&self) -> Result<()> {
-        for ReplicaPlace { folder, .. } in self.replicas.values() {
-            if !is_vacant(folder)? {
-                self.refuse_metadata_in(folder)?;
+    fn check_destinations_empty(&self) -> Result<()> {
+        for ReplicaLocation { dir, .. } in self.replicas.values() {
+            if !is_vacant(dir)? {
+                self.check_no_metadata_in(dir)?;
             }
         }
         Ok(())
     }
 
     /// A replica that was started on a host without metadata has left an empty store there, which nobody needs.
-    fn refuse_metadata_in(&self, folder: &Path) -> Result<()> {
-        if self.lock.is_none() && is_unfounded(folder)? { Ok(()) } else { Err(still_there(folder)) }
+    fn check_no_metadata_in(&self, dir: &Path) -> Result<()> {
+        if self.lock.is_none() && is_uninitialised(dir)? { Ok(()) } else { Err(metadata_exists_error(dir)) }
     }
 
     /// Puts the replicas into their places. Whatever is there is moved aside, if that is wanted: not before the new ones are whole.
     fn publish(&self, restored: Restored, replace: bool) -> Result<()> {
-        for folder in restored.in_the_way()? {
+        for dir in restored.occupied_dirs()? {
             if !replace {
-                self.refuse_metadata_in(folder)?;
+                self.check_no_metadata_in(dir)?;
             }
             let seconds = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
-            let aside = restored.set_aside(folder, seconds)?;
-            println!("  what was in {} is now in {}", folder.display(), aside.display());
+            let aside = restored.move_aside(dir, seconds)?;
+            println!("  what was in {} is now in {}", dir.display(), aside.display());
         }
         Ok(restored.publish()?)
     }
 }
 
-fn still_there(folder: &Path) -> anyhow::Error {
+fn metadata_exists_error(dir: &Path) -> anyhow::Error {
     anyhow!(
         "{} still holds metadata. While a majority of the replicas is whole, nothing is lost: start them. Where this is the only one that is left, go on \
          from what it has: --from-replica {0}. To go back to the backup all the same, add --replace: it moves what is there aside, and deletes nothing",
-        folder.display()
+        dir.display()
     )
 }

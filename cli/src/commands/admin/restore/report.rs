@@ -6,22 +6,22 @@ use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 use tenfour_daemon::report::keys;
 use tenfour_kms::master::MasterKeys;
-use tenfour_metadata::restore::{Comparison, Notable};
+use tenfour_metadata::restore::{Comparison, Mismatch};
 use tenfour_report::units::ByteSize;
 
 /// The file.
-pub(super) struct Differences {
+pub(super) struct DifferenceLog {
     path: PathBuf,
     out: BufWriter<File>,
 }
 
-impl Differences {
+impl DifferenceLog {
     /// Begins it there, or, where its folder is another user's, among the temporary files.
     pub(super) fn create(path: &Path) -> Result<Self> {
         let name = path.file_name().unwrap_or_default();
-        let places = [path.to_owned(), std::env::temp_dir().join(name)];
+        let candidates = [path.to_owned(), std::env::temp_dir().join(name)];
         let mut last = None;
-        for path in places {
+        for path in candidates {
             match File::create(&path) {
                 Ok(file) => return Ok(Self { path, out: BufWriter::new(file) }),
                 Err(error) => last = Some(error),
@@ -32,10 +32,10 @@ impl Differences {
     }
 
     /// What cannot be written is said at the end: the restoration goes on.
-    pub(super) fn note(&mut self, notable: &Notable) {
+    pub(super) fn record(&mut self, notable: &Mismatch) {
         let _ = match notable {
-            Notable::Unreadable(stripe) => writeln!(self.out, "unreadable {stripe}"),
-            Notable::Newer(stripe) => writeln!(self.out, "newer {stripe}"),
+            Mismatch::Unreadable(stripe) => writeln!(self.out, "unreadable {stripe}"),
+            Mismatch::Newer(stripe) => writeln!(self.out, "newer {stripe}"),
         };
     }
 
@@ -47,7 +47,7 @@ impl Differences {
 }
 
 /// What the restored state, such as `the backup`, does not know, and what it knows and is gone.
-pub(super) fn tell(compared: &Comparison, state: &str, differences: &Path) {
+pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: &Path) {
     let Comparison { stripes, unreadable, moved_shards, newer, newer_bytes, .. } = compared;
     println!("{stripes} stripes are known; {unreadable} of them cannot be read from these disks");
     if *moved_shards > 0 {
@@ -66,8 +66,8 @@ pub(super) fn tell(compared: &Comparison, state: &str, differences: &Path) {
 }
 
 /// Whether the encryption keys are back, and can be opened.
-pub(super) fn tell_of_keys(compared: &Comparison, masters: Option<&MasterKeys>) {
-    if let Some(keys) = keys::restored_in_words(&compared.config, masters) {
+pub(super) fn print_key_status(compared: &Comparison, masters: Option<&MasterKeys>) {
+    if let Some(keys) = keys::describe_restored(&compared.config, masters) {
         println!("{keys}");
     }
 }

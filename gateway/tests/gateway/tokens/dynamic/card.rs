@@ -1,11 +1,11 @@
 //! What runs where the stand-in for a card is; see the module above.
 
-use super::super::{DC, TOKEN, by_http, ok, outcome, put, upload, with_bucket};
+use super::super::{DC, TOKEN, ok, outcome, put, read_over_http, upload, with_bucket};
 use super::CLIENT;
-use crate::support::client::{Answer, Call};
+use crate::support::client::{Call, TestResponse};
 use crate::support::harness::pattern;
 use crate::support::model::Model;
-use crate::support::{ALICE, World};
+use crate::support::{ALICE, ModelServer};
 use futures::future::join_all;
 use hyper::StatusCode;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -22,17 +22,17 @@ use tenfour_s3::HttpConfig;
 const KEY: &str = "0xffeeddcc";
 const MEMORY_BYTES: usize = 32 << 20;
 
-async fn start(tokens: TokenConfig) -> World {
+async fn start(tokens: TokenConfig) -> ModelServer {
     let model = Model::default();
     model.add_user(ALICE.0, ALICE.1, false);
     // What does not answer is given up soon.
     let tunables = Tunables { operation_timeout: Duration::from_secs(1), ..Tunables::default() };
     let tokens = TokenConfig { memory_bytes: MEMORY_BYTES, tunables, ..tokens };
-    with_bucket(World::over(model, HttpConfig { tokens, ..HttpConfig::default() }).await).await
+    with_bucket(ModelServer::with_model(model, HttpConfig { tokens, ..HttpConfig::default() }).await).await
 }
 
 /// Everything that clients held is back.
-async fn is_empty_again(world: &World) {
+async fn wait_until_empty(world: &ModelServer) {
     for _ in 0..3000 {
         if world.tokens.session_count() == 0 && world.tokens.used_bytes() == 0 {
             return;
@@ -45,7 +45,7 @@ async fn is_empty_again(world: &World) {
 /// A process with memory that a descriptor leads to.
 struct Client {
     process: Child,
-    told: BufReader<ChildStdout>,
+    stdout: BufReader<ChildStdout>,
     memory: NamedTempFile,
     token: String,
 }
@@ -58,10 +58,10 @@ impl Client {
             Command::new(std::env::var_os(CLIENT).expect("the card's stand-in, which other tests start"));
         let process = process.arg(memory.path()).arg(key).stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut process = process.spawn().unwrap();
-        let mut told = BufReader::new(process.stdout.take().unwrap());
+        let mut stdout = BufReader::new(process.stdout.take().unwrap());
         let mut token = String::new();
-        told.read_line(&mut token).unwrap();
-        Self { process, told, memory, token: token.trim().to_owned() }
+        stdout.read_line(&mut token).unwrap();
+        Self { process, stdout, memory, token: token.trim().to_owned() }
     }
 
     fn with(bytes: &[u8]) -> Self {
@@ -69,10 +69,10 @@ impl Client {
     }
 
     /// Has it do something; how many initiators were made, and how often one was reset, by then.
-    fn tell(&mut self, word: &str) -> (u32, u32) {
-        writeln!(self.process.stdin.as_ref().unwrap(), "{word}").unwrap();
+    fn command(&mut self, instruction: &str) -> (u32, u32) {
+        writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
         let mut line = String::new();
-        self.told.read_line(&mut line).unwrap();
+        self.stdout.read_line(&mut line).unwrap();
         let numbers: Vec<u32> = line.split_whitespace().map(|number| number.parse().unwrap()).collect();
         (numbers[0], numbers[1])
     }
@@ -89,7 +89,7 @@ impl Client {
     }
 
     /// In order: nothing of the card is left.
-    fn end(mut self) {
+    fn stop(mut self) {
         drop(self.process.stdin.take());
         assert!(self.process.wait().unwrap().success());
     }
@@ -99,48 +99,47 @@ fn get(path: &str, token: &str) -> Call {
     Call::new("GET", path, ALICE).header(TOKEN, token)
 }
 
-fn is_served(answer: &Answer, reply: &str, bytes: usize) {
-    let header = |name: &str| answer.headers[name].to_str().unwrap();
+fn assert_served(response: &TestResponse, reply: &str, bytes: usize) {
+    let header = |name: &str| response.headers[name].to_str().unwrap();
     assert_eq!((header("x-amz-rdma-reply"), header("content-length")), (reply, "0"));
     assert_eq!(header("x-amz-rdma-bytes-transferred"), bytes.to_string());
     assert!(header("x-tenfour-transport").starts_with("http+verbs"));
-    assert!(answer.body.as_ref().unwrap().is_empty());
+    assert!(response.body.as_ref().unwrap().is_empty());
 }
 
 /// Clients take it for what it is, and go on over HTTP.
-async fn is_declined(world: &World, token: &str, because: &str) {
+async fn assert_declined(world: &ModelServer, token: &str, reason: &str) {
     let declined = put("/photos/new", token).send(world.address).await;
     assert_eq!(outcome(&declined), (501, "RDMANotSupported".into(), Some("501")), "{token}");
-    assert!(
-        declined.text().contains(because) && declined.text().contains("over HTTP"),
-        "{}",
-        declined.text()
-    );
-    assert_eq!(by_http(world, "/photos/new").await, None);
+    assert!(declined.text().contains(reason) && declined.text().contains("over HTTP"), "{}", declined.text());
+    assert_eq!(read_over_http(world, "/photos/new").await, None);
     ok(Call::new("PUT", "/photos/old", ALICE).body("by http"), world).await;
-    let got = ok(get("/photos/old", token), world).await;
-    assert_eq!((got.text().as_str(), &got.headers["x-amz-rdma-reply"]), ("by http", &"501".parse().unwrap()));
-    assert!(got.headers["x-tenfour-rdma-reason"].to_str().unwrap().contains(because));
+    let fetched = ok(get("/photos/old", token), world).await;
+    assert_eq!(
+        (fetched.text().as_str(), &fetched.headers["x-amz-rdma-reply"]),
+        ("by http", &"501".parse().unwrap())
+    );
+    assert!(fetched.headers["x-tenfour-rdma-reason"].to_str().unwrap().contains(reason));
 }
 
-async fn all_are_ok(world: &World, calls: Vec<Call>) {
-    let answers = join_all(calls.iter().map(|call| call.send(world.address))).await;
-    assert!(answers.iter().all(|answer| answer.status == StatusCode::OK));
+async fn assert_all_ok(world: &ModelServer, calls: Vec<Call>) {
+    let responses = join_all(calls.iter().map(|call| call.send(world.address))).await;
+    assert!(responses.iter().all(|response| response.status == StatusCode::OK));
 }
 
-async fn objects_go_both_ways(world: &World, sizes: &[usize]) {
+async fn round_trip_objects(world: &ModelServer, sizes: &[usize]) {
     for &size in sizes {
         let (bytes, path) = (pattern(size as u64, size), format!("/photos/{size}"));
         let (from, into) = (Client::with(&bytes), Client::with(&vec![0; size + 5]));
-        is_served(&ok(put(&path, &from.token), world).await, "200", size);
-        assert!(by_http(world, &path).await.unwrap() == bytes, "{size} in");
-        is_served(&ok(get(&path, &into.token), world).await, "200", size);
+        assert_served(&ok(put(&path, &from.token), world).await, "200", size);
+        assert!(read_over_http(world, &path).await.unwrap() == bytes, "{size} in");
+        assert_served(&ok(get(&path, &into.token), world).await, "200", size);
         let memory = into.memory();
         assert!(memory[..size] == bytes && memory[size..] == [0; 5], "{size} out");
-        from.end();
-        into.end();
+        from.stop();
+        into.stop();
     }
-    is_empty_again(world).await;
+    wait_until_empty(world).await;
 }
 
 mod ethernet {
@@ -148,62 +147,63 @@ mod ethernet {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the card's stand-in, which other tests start"]
-    async fn descriptors_in_dell_s_headers_are_served() {
+    async fn dell_descriptor_headers_are_served() {
         let world = start(TokenConfig::default()).await;
         for header in ["x-rdma-info", "x-amz-meta-rdma-token"] {
             let (from, into) = (Client::with(header.as_bytes()), Client::with(&vec![0; header.len()]));
             let put = Call::new("PUT", "/photos/k", ALICE).header("content-length", "0");
-            is_served(&ok(put.header(header, &from.token), &world).await, "200", header.len());
-            let got = ok(Call::new("GET", "/photos/k", ALICE).header(header, &into.token), &world).await;
+            assert_served(&ok(put.header(header, &from.token), &world).await, "200", header.len());
+            let fetched = ok(Call::new("GET", "/photos/k", ALICE).header(header, &into.token), &world).await;
             assert_eq!(into.memory(), header.as_bytes());
-            assert!(!got.headers.contains_key(header), "the descriptor must not be stored");
-            from.end();
-            into.end();
+            assert!(!fetched.headers.contains_key(header), "the descriptor must not be stored");
+            from.stop();
+            into.stop();
         }
         world.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the card's stand-in, which other tests start"]
-    async fn objects_of_every_size_go_both_ways() {
+    async fn objects_of_every_size_round_trip() {
         let world = start(TokenConfig::default()).await;
-        objects_go_both_ways(&world, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;
+        round_trip_objects(&world, &[1, 4096, 300_000, (1 << 20) + 1, 11 << 20]).await;
         let counters = world.tokens.counters();
         assert_eq!(counters.puts.load(Ordering::Relaxed), 5);
         assert_eq!(counters.gets.load(Ordering::Relaxed), 5);
         let client = Client::with(b"hello world");
         // Ranges and parts, and memory within a larger registration, as older clients say it.
-        is_served(&ok(put("/photos/k", &client.token), &world).await, "200", 11);
+        assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 11);
         let into = Client::with(&[b'.'; 8]);
-        is_served(&ok(get("/photos/k", &into.token).header("range", "bytes=6-"), &world).await, "206", 5);
+        assert_served(&ok(get("/photos/k", &into.token).header("range", "bytes=6-"), &world).await, "206", 5);
         assert_eq!(into.memory(), b"world...");
         assert_eq!(outcome(&get("/photos/k", &into.token).send(world.address).await).1, "InvalidRDMAToken");
         let begins = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let part = format!("{}:{:016x}:{:016x}", client.token, begins + 6, 4);
-        is_served(&ok(put("/photos/part", &part), &world).await, "200", 4);
-        assert_eq!(by_http(&world, "/photos/part").await.unwrap(), b"worl");
+        assert_served(&ok(put("/photos/part", &part), &world).await, "200", 4);
+        assert_eq!(read_over_http(&world, "/photos/part").await.unwrap(), b"worl");
         let id = upload(&world, "/photos/parts").await;
         let stored =
             ok(put(&format!("/photos/parts?partNumber=1&uploadId={id}"), &client.token), &world).await;
-        is_served(&stored, "200", 11);
+        assert_served(&stored, "200", 11);
         let wrong = put("/photos/k", &client.token).header("x-amz-checksum-crc32", "AAAAAA==");
         assert_eq!(outcome(&wrong.send(world.address).await).1, "BadDigest");
         // A body beside the descriptor is what counts.
-        let both = Call::new("PUT", "/photos/both", ALICE).header(TOKEN, &client.token).body("by http");
-        assert_eq!(ok(both, &world).await.headers["x-amz-rdma-reply"], "501");
-        assert_eq!(by_http(&world, "/photos/both").await.unwrap(), b"by http");
-        client.end();
-        into.end();
-        is_empty_again(&world).await;
+        let body_and_token =
+            Call::new("PUT", "/photos/both", ALICE).header(TOKEN, &client.token).body("by http");
+        assert_eq!(ok(body_and_token, &world).await.headers["x-amz-rdma-reply"], "501");
+        assert_eq!(read_over_http(&world, "/photos/both").await.unwrap(), b"by http");
+        client.stop();
+        into.stop();
+        wait_until_empty(&world).await;
         world.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the card's stand-in, which other tests start"]
-    async fn what_a_client_did_not_open_is_refused_and_the_initiator_recovers() {
+    async fn unregistered_memory_is_rejected_and_initiator_recovers() {
         let world = start(TokenConfig::default()).await;
         let mut client = Client::with(&pattern(1, 100_000));
-        let before = client.tell("count");
+        let before = client.command("count");
         let begins = u64::from_str_radix(&client.token[..16], 16).unwrap();
         let further = client.token_with(0, &format!("{:016x}", begins + 1));
         let longer = client.token_with(1, "000186a1");
@@ -212,87 +212,87 @@ mod ethernet {
         for token in [&further, &longer, &other_key, &other_target] {
             let failed = put("/photos/old", token).send(world.address).await;
             assert_eq!(outcome(&failed), (500, "RDMATransferFailed".into(), None), "{token}");
-            assert_eq!(by_http(&world, "/photos/old").await.unwrap(), b"old", "{token}");
+            assert_eq!(read_over_http(&world, "/photos/old").await.unwrap(), b"old", "{token}");
         }
-        is_served(&ok(put("/photos/k", &client.token), &world).await, "200", 100_000);
+        assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 100_000);
         for token in [&further, &other_key, &other_target] {
             let failed = get("/photos/k", token).send(world.address).await;
             assert_eq!(outcome(&failed), (500, "RDMATransferFailed".into(), None), "{token}");
         }
-        client.tell("close");
+        client.command("close");
         assert_eq!(outcome(&get("/photos/k", &client.token).send(world.address).await).0, 500);
         // Each failure was a reset; one that has just ended may come back too late for the next.
-        let after = client.tell("count");
+        let after = client.command("count");
         assert!(after.1 - before.1 == 8 && after.0 - before.0 <= 2, "{before:?} {after:?}");
         let other = Client::with(&pattern(2, 5000));
-        is_served(&ok(put("/photos/k", &other.token), &world).await, "200", 5000);
+        assert_served(&ok(put("/photos/k", &other.token), &world).await, "200", 5000);
         // Another key than the gateway's: nobody answers.
-        let stranger = Client::start(b"hello", "0x1234");
-        assert_eq!(outcome(&put("/photos/k", &stranger.token).send(world.address).await).0, 500);
+        let wrong_key = Client::start(b"hello", "0x1234");
+        assert_eq!(outcome(&put("/photos/k", &wrong_key.token).send(world.address).await).0, 500);
         let keyed = start(TokenConfig { dc_key: 0x1234, ..TokenConfig::default() }).await;
-        is_served(&ok(put("/photos/k", &stranger.token), &keyed).await, "200", 5);
-        for client in [client, other, stranger] {
-            client.end();
+        assert_served(&ok(put("/photos/k", &wrong_key.token), &keyed).await, "200", 5);
+        for client in [client, other, wrong_key] {
+            client.stop();
         }
-        is_empty_again(&world).await;
+        wait_until_empty(&world).await;
         keyed.stop().await;
         world.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the card's stand-in, which other tests start"]
-    async fn a_client_that_does_not_answer_costs_its_own_transfer() {
+    async fn unresponsive_client_fails_only_its_own_transfer() {
         let world = start(TokenConfig::default()).await;
         let mut silent = Client::with(&pattern(1, 3 << 20));
         let (from, into) = (Client::with(&pattern(2, 1 << 20)), Client::with(&vec![0; 1 << 20]));
-        is_served(&ok(put("/photos/large", &silent.token), &world).await, "200", 3 << 20);
-        silent.tell("stall");
+        assert_served(&ok(put("/photos/large", &silent.token), &world).await, "200", 3 << 20);
+        silent.command("stall");
         let (address, token) = (world.address, silent.token.clone());
         let (lost_put, lost_get) = (put("/photos/k", &token), get("/photos/large", &token));
         let lost = tokio::spawn(async move { tokio::join!(lost_put.send(address), lost_get.send(address)) });
-        is_served(&ok(put("/photos/k", &from.token), &world).await, "200", 1 << 20);
-        is_served(&ok(get("/photos/k", &into.token), &world).await, "200", 1 << 20);
+        assert_served(&ok(put("/photos/k", &from.token), &world).await, "200", 1 << 20);
+        assert_served(&ok(get("/photos/k", &into.token), &world).await, "200", 1 << 20);
         assert!(into.memory() == pattern(2, 1 << 20));
-        let (put_answer, get_answer) = lost.await.unwrap();
-        assert_eq!(outcome(&put_answer), (500, "RDMATransferFailed".into(), None));
-        assert_eq!(outcome(&get_answer), (500, "RDMATransferFailed".into(), None));
-        assert!(by_http(&world, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
+        let (put_response, get_response) = lost.await.unwrap();
+        assert_eq!(outcome(&put_response), (500, "RDMATransferFailed".into(), None));
+        assert_eq!(outcome(&get_response), (500, "RDMATransferFailed".into(), None));
+        assert!(read_over_http(&world, "/photos/k").await.unwrap() == pattern(2, 1 << 20));
         // Whoever hangs up gets nothing more, and holds nothing.
-        is_empty_again(&world).await;
-        let mut given_up = TcpStream::connect(address).unwrap();
-        given_up.write_all(get("/photos/large", &token).head(address).as_bytes()).unwrap();
+        wait_until_empty(&world).await;
+        let mut abandoned = TcpStream::connect(address).unwrap();
+        abandoned.write_all(get("/photos/large", &token).head(address).as_bytes()).unwrap();
         while world.tokens.used_bytes() == 0 {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        drop(given_up);
-        is_empty_again(&world).await;
-        silent.tell("go");
-        is_served(&ok(put("/photos/k", &silent.token), &world).await, "200", 3 << 20);
+        drop(abandoned);
+        wait_until_empty(&world).await;
+        silent.command("go");
+        assert_served(&ok(put("/photos/k", &silent.token), &world).await, "200", 3 << 20);
         for client in [silent, from, into] {
-            client.end();
+            client.stop();
         }
         world.stop().await;
     }
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     #[ignore = "needs the card's stand-in, which other tests start"]
-    async fn many_clients_at_once_have_an_initiator_each() {
+    async fn concurrent_clients_get_separate_initiators() {
         let world = start(TokenConfig::default()).await;
         let clients: Vec<Client> = (0..24).map(|i| Client::with(&pattern(i, 700_000))).collect();
         for _ in 0..3 {
             let puts = clients.iter().enumerate();
             let puts = puts.map(|(i, client)| put(&format!("/photos/{i}"), &client.token));
-            all_are_ok(&world, puts.collect()).await;
+            assert_all_ok(&world, puts.collect()).await;
             // Each gets its neighbour's.
             let gets = clients.iter().enumerate();
             let gets = gets.map(|(i, client)| get(&format!("/photos/{}", i ^ 1), &client.token));
-            all_are_ok(&world, gets.collect()).await;
+            assert_all_ok(&world, gets.collect()).await;
         }
         for (i, client) in clients.into_iter().enumerate() {
             assert!(client.memory() == pattern(i as u64 ^ 1, 700_000), "{i}");
-            client.end();
+            client.stop();
         }
-        is_empty_again(&world).await;
+        wait_until_empty(&world).await;
         world.stop().await;
     }
 
@@ -303,16 +303,16 @@ mod ethernet {
         let client = Client::with(b"hello");
         // On InfiniBand.
         let by_lid = client.token_with(3, "0005").replace(":1:", ":0:");
-        is_declined(&world, &by_lid, "Ethernet").await;
-        is_declined(&world, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
+        assert_declined(&world, &by_lid, "Ethernet").await;
+        assert_declined(&world, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
         // Where no way leads.
-        is_declined(&world, &client.token_with(6, "00000000000000000000ffffc0000201"), "does not reach")
+        assert_declined(&world, &client.token_with(6, "00000000000000000000ffffc0000201"), "does not reach")
             .await;
         // No memory at all.
-        is_declined(&world, &client.token_with(1, "00000000"), "no memory").await;
-        is_served(&ok(put("/photos/k", &client.token), &world).await, "200", 5);
-        client.end();
-        is_empty_again(&world).await;
+        assert_declined(&world, &client.token_with(1, "00000000"), "no memory").await;
+        assert_served(&ok(put("/photos/k", &client.token), &world).await, "200", 5);
+        client.stop();
+        wait_until_empty(&world).await;
         world.stop().await;
     }
 }
@@ -324,12 +324,12 @@ mod infiniband {
     #[ignore = "needs the card's stand-in, which other tests start"]
     async fn a_target_is_reached_by_its_lid() {
         let world = start(TokenConfig::default()).await;
-        objects_go_both_ways(&world, &[5, 2 << 20]).await;
+        round_trip_objects(&world, &[5, 2 << 20]).await;
         let client = Client::with(b"hello");
         let without_gid = client.token_with(5, "0");
-        is_served(&ok(put("/photos/k", &without_gid), &world).await, "200", 5);
-        is_declined(&world, &client.token_with(3, "0000"), "InfiniBand").await;
-        client.end();
+        assert_served(&ok(put("/photos/k", &without_gid), &world).await, "200", 5);
+        assert_declined(&world, &client.token_with(3, "0000"), "InfiniBand").await;
+        client.stop();
         world.stop().await;
     }
 }
@@ -341,8 +341,8 @@ mod lacking {
     #[ignore = "needs the card's stand-in, which other tests start"]
     async fn every_descriptor_is_declined() {
         let world = start(TokenConfig::default()).await;
-        is_declined(&world, DC, "mlx5").await;
-        is_empty_again(&world).await;
+        assert_declined(&world, DC, "mlx5").await;
+        wait_until_empty(&world).await;
         world.stop().await;
     }
 }
@@ -353,7 +353,7 @@ mod cuobject {
 
     struct Library {
         process: Child,
-        told: BufReader<ChildStdout>,
+        stdout: BufReader<ChildStdout>,
         memory: NamedTempFile,
     }
 
@@ -365,30 +365,30 @@ mod cuobject {
             let process =
                 Command::new(program).arg(memory.path()).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
             let mut process = process.unwrap();
-            let told = BufReader::new(process.stdout.take().unwrap());
-            Self { process, told, memory }
+            let stdout = BufReader::new(process.stdout.take().unwrap());
+            Self { process, stdout, memory }
         }
 
-        fn tell(&mut self, word: &str) -> String {
-            writeln!(self.process.stdin.as_ref().unwrap(), "{word}").unwrap();
+        fn command(&mut self, instruction: &str) -> String {
+            writeln!(self.process.stdin.as_ref().unwrap(), "{instruction}").unwrap();
             let mut line = String::new();
-            self.told.read_line(&mut line).unwrap();
+            self.stdout.read_line(&mut line).unwrap();
             line.trim().to_owned()
         }
 
         /// Has the library store or read all of its memory; each piece that it asks for is a request of ours. What it returns in the end.
-        async fn call(&mut self, world: &World, word: &str) -> String {
-            let mut line = self.tell(word);
+        async fn call(&mut self, world: &ModelServer, instruction: &str) -> String {
+            let mut line = self.command(instruction);
             while !line.starts_with('=') {
-                let piece: Vec<&str> = line.split(' ').collect();
-                let (token, offset, size) = (piece[0], piece[1].parse::<usize>().unwrap(), piece[2]);
+                let chunk: Vec<&str> = line.split(' ').collect();
+                let (token, offset, size) = (chunk[0], chunk[1].parse::<usize>().unwrap(), chunk[2]);
                 let bytes: usize = size.parse().unwrap();
-                let answer = match word {
+                let response = match instruction {
                     "put" => ok(put(&format!("/photos/{offset}"), token), world).await,
                     _ => ok(get(&format!("/photos/{offset}"), token), world).await,
                 };
-                is_served(&answer, "200", bytes);
-                line = self.tell(size);
+                assert_served(&response, "200", bytes);
+                line = self.command(size);
             }
             line
         }
@@ -403,13 +403,13 @@ mod cuobject {
         assert_eq!(from.call(&world, "put").await, "= 3000000");
         let mut into = Library::start(&vec![0; bytes.len()]);
         assert_eq!(into.call(&world, "get").await, "= 3000000");
-        assert_eq!(into.tell("save"), "=");
+        assert_eq!(into.command("save"), "=");
         assert!(std::fs::read(into.memory.path()).unwrap() == bytes);
         for mut library in [from, into] {
             drop(library.process.stdin.take());
             assert!(library.process.wait().unwrap().success());
         }
-        is_empty_again(&world).await;
+        wait_until_empty(&world).await;
         world.stop().await;
     }
 }

@@ -11,20 +11,20 @@ use tempfile::TempDir;
 /// Where the processes with the stand-in find the clients' program.
 const CLIENT: &str = "TENFOUR_DC_CLIENT";
 
-fn compile(into: &Path, words: &[&str]) {
+fn compile(into: &Path, arguments: &[&str]) {
     let sources = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/gateway/tokens/dynamic");
     let compiler = std::env::var("CC").unwrap_or_else(|_| "cc".to_owned());
     let common = ["-std=gnu11", "-Wall", "-Wextra", "-Werror", "-O1", "-o"];
     let mut command = Command::new(compiler);
-    let told =
-        command.current_dir(sources).args(common).arg(into).args(words).output().expect("a C compiler");
-    assert!(told.status.success(), "{}", String::from_utf8_lossy(&told.stderr));
+    let output =
+        command.current_dir(sources).args(common).arg(into).args(arguments).output().expect("a C compiler");
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 /// Runs the tests of a module of [`card`] where such a card is.
 fn with_card(kind: &str, module: &str) {
-    let folder = TempDir::new().unwrap();
-    let place = |name: &str| -> PathBuf { folder.path().join(name) };
+    let dir = TempDir::new().unwrap();
+    let place = |name: &str| -> PathBuf { dir.path().join(name) };
     let library = place("libmlx5.so.1");
     let text = library.to_str().unwrap();
     compile(&library, &["-fPIC", "-shared", "-Wl,-soname,libmlx5.so.1", "card.c", "-lpthread"]);
@@ -33,24 +33,24 @@ fn with_card(kind: &str, module: &str) {
     let mut tests = Command::new(std::env::current_exe().unwrap());
     tests.args(["--ignored", "--test-threads=1", &format!("tokens::dynamic::card::{module}::")]);
     tests.env("LD_PRELOAD", &library).env("TENFOUR_FABRIC", place("fabric")).env("TENFOUR_CARD", kind);
-    let told = tests.env(CLIENT, place("client")).output().unwrap();
-    let (out, errors) = (String::from_utf8_lossy(&told.stdout), String::from_utf8_lossy(&told.stderr));
+    let output = tests.env(CLIENT, place("client")).output().unwrap();
+    let (out, errors) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
     let has_run = out.contains("test result: ok. ") && !out.contains("test result: ok. 0 passed");
-    assert!(told.status.success() && has_run, "{out}\n{errors}");
+    assert!(output.status.success() && has_run, "{out}\n{errors}");
 }
 
 #[test]
-fn objects_go_in_and_out_of_clients_memory_on_ethernet() {
+fn dc_transfers_work_on_ethernet() {
     with_card("ethernet", "ethernet");
 }
 
 #[test]
-fn objects_go_in_and_out_of_clients_memory_on_infiniband() {
+fn dc_transfers_work_on_infiniband() {
     with_card("infiniband", "infiniband");
 }
 
 #[test]
-fn where_the_card_has_no_such_queue_pairs_clients_go_on_over_http() {
+fn clients_fall_back_to_http_without_dc_support() {
     with_card("no-dc", "lacking");
     with_card("other", "lacking");
 }

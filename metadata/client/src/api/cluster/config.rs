@@ -125,8 +125,8 @@ impl Config {
         &self,
         update: impl FnOnce(&Arc<T>, &Config) -> Arc<T>,
     ) -> Arc<T> {
-        self.memo.shared(|| {
-            let latest = self.lineage.of(Latest::<T>::default);
+        self.memo.get_or_init_shared(|| {
+            let latest = self.lineage.get_or_init(Latest::<T>::default);
             // Concurrent callers wait here, and then find nothing left to update.
             let mut latest = latest.lock();
             let value = update(&latest.1, &latest.0);

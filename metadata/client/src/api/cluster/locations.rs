@@ -23,7 +23,7 @@ pub struct GroupMove {
     /// The replica that takes its place.
     pub to: u64,
     /// It is not to move any more: where the new replica does not vote yet, it goes.
-    pub is_given_up: bool,
+    pub is_cancelled: bool,
 }
 
 /// Where the index groups are.
@@ -39,13 +39,13 @@ pub struct Locations {
 
 impl Locations {
     /// Whether a replica is one of a group's, as far as that is known.
-    pub fn may_have(&self, group: MetaGroupId, replica: u64) -> bool {
+    pub fn may_host(&self, group: MetaGroupId, replica: u64) -> bool {
         self.groups.get(&group).is_none_or(|location| location.replicas.contains(&replica))
     }
 
     /// Whether a group is known to be on other replicas than this one, and does not come to it.
     pub fn is_elsewhere(&self, group: MetaGroupId, replica: u64) -> bool {
         let comes = |current: &GroupMove| current.group == group && current.to == replica;
-        !self.may_have(group, replica) && !self.current.as_ref().is_some_and(comes)
+        !self.may_host(group, replica) && !self.current.as_ref().is_some_and(comes)
     }
 }

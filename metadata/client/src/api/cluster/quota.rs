@@ -20,28 +20,28 @@ pub struct Quota {
 
 impl Quota {
     /// The document of a bucket.
-    pub const OF_BUCKET: &str = DOCUMENT;
+    pub const BUCKET_DOCUMENT: &str = DOCUMENT;
 
     /// The document of a user.
-    pub fn of_user(access_key: &str) -> String {
+    pub fn user_document(access_key: &str) -> String {
         format!("{DOCUMENT}/{access_key}")
     }
 
     /// That of a bucket with these settings.
-    pub fn of(settings: &BucketSettings) -> Self {
-        settings.documents.get(Self::OF_BUCKET).map(|text| Self::read(text)).unwrap_or_default()
+    pub fn from_settings(settings: &BucketSettings) -> Self {
+        settings.documents.get(Self::BUCKET_DOCUMENT).map(|text| Self::parse(text)).unwrap_or_default()
     }
 
     /// Those of all users that have one, by their access keys.
-    pub fn of_users(identities: &Identities) -> impl Iterator<Item = (&str, Self)> {
-        let from = identities.documents.range(Self::of_user("")..);
+    pub fn user_quotas(identities: &Identities) -> impl Iterator<Item = (&str, Self)> {
+        let from = identities.documents.range(Self::user_document("")..);
         from.map_while(|(name, text)| {
-            Some((name.strip_prefix(DOCUMENT)?.strip_prefix('/')?, Self::read(text)))
+            Some((name.strip_prefix(DOCUMENT)?.strip_prefix('/')?, Self::parse(text)))
         })
     }
 
     /// The inverse of what it is written as: `bytes=5 objects=7`.
-    pub fn read(text: &str) -> Self {
+    pub fn parse(text: &str) -> Self {
         let mut quota = Self::default();
         for (name, value) in text.split_whitespace().filter_map(|word| word.split_once('=')) {
             let value = value.parse().ok();
@@ -56,7 +56,7 @@ impl Quota {
     }
 
     /// Whether it limits nothing.
-    pub fn is_none(&self) -> bool {
+    pub fn is_unlimited(&self) -> bool {
         *self == Self::default()
     }
 }
@@ -74,16 +74,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_are_read_as_they_are_written() {
+    fn quota_documents_round_trip() {
         let quotas = [
             Quota::default(),
             Quota { bytes: Some(u64::MAX), ..Quota::default() },
             Quota { bytes: Some(0), objects: Some(7), buckets: Some(2) },
         ];
         for quota in quotas {
-            assert_eq!(Quota::read(&quota.to_string()), quota);
+            assert_eq!(Quota::parse(&quota.to_string()), quota);
         }
-        assert_eq!(Quota::read("objects=7 parts=9 bytes"), Quota { objects: Some(7), ..Quota::default() });
+        assert_eq!(Quota::parse("objects=7 parts=9 bytes"), Quota { objects: Some(7), ..Quota::default() });
 
         let mut identities = Identities::default();
         for (name, text) in
@@ -92,7 +92,7 @@ mod tests {
             identities.documents.insert(name.to_owned(), text.to_owned());
         }
         let found: Vec<_> =
-            Quota::of_users(&identities).map(|(key, quota)| (key, quota.to_string())).collect();
+            Quota::user_quotas(&identities).map(|(key, quota)| (key, quota.to_string())).collect();
         assert_eq!(found, [("A", "buckets=1".to_owned()), ("b/c", "bytes=2".to_owned())]);
     }
 }

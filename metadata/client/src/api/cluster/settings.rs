@@ -10,7 +10,7 @@ pub const SETTING_BYTES_MAX: usize = 256 << 10;
 
 /// The documents that count against the limits of a bucket and its owner. Gateways keep each of the others, such as the policy, to some KiB. No shared
 /// limit applies to those, so that nobody can keep an administrator from restricting a bucket.
-const LIMITED: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
+const SIZE_LIMITED_DOCUMENTS: [&str; 4] = ["cors", "lifecycle", "notification", "tagging"];
 
 /// All settings of a bucket.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -36,7 +36,8 @@ impl BucketSettings {
 
     /// The size of the documents that count against the limits of the bucket and its owner.
     pub fn limited_bytes(&self) -> usize {
-        let limited = self.documents.iter().filter(|(name, _)| LIMITED.contains(&name.as_str()));
+        let limited =
+            self.documents.iter().filter(|(name, _)| SIZE_LIMITED_DOCUMENTS.contains(&name.as_str()));
         limited.map(|(name, text)| name.len() + text.len()).sum()
     }
 }

@@ -21,15 +21,15 @@ pub struct Grouping {
 
 impl Grouping {
     /// The groups that may have a row of a stripe which names this one: itself, and all that came out of it.
-    pub fn family(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
-        let mut family = vec![group];
+    pub fn with_descendants(&self, group: MetaGroupId) -> Vec<MetaGroupId> {
+        let mut with_descendants = vec![group];
         // A group has a higher number than the one that it came out of.
         for (child, parent) in &self.parents {
-            if family.contains(parent) {
-                family.push(*child);
+            if with_descendants.contains(parent) {
+                with_descendants.push(*child);
             }
         }
-        family
+        with_descendants
     }
 }
 
@@ -39,7 +39,7 @@ pub enum SplitPhase {
     /// The replicas copy the group, which serves all of its keys.
     Copying,
     /// The new group has half of the keys, and is being founded.
-    Founding,
+    Bootstrapping,
     /// Both serve, and each removes the rows of the other's keys.
     Trimming,
 }
@@ -71,14 +71,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_family_is_a_group_and_all_that_came_out_of_it() {
+    fn descendants_include_all_groups_split_from_a_group() {
         let parents =
             [(3, 1), (4, 2), (5, 3), (6, 1)].map(|(child, parent)| (MetaGroupId(child), MetaGroupId(parent)));
         let grouping = Grouping { since: ConfigVersion(9), parents: parents.into() };
-        let family =
-            |group| grouping.family(MetaGroupId(group)).into_iter().map(|group| group.0).collect::<Vec<_>>();
+        let with_descendants = |group| {
+            grouping.with_descendants(MetaGroupId(group)).into_iter().map(|group| group.0).collect::<Vec<_>>()
+        };
         assert_eq!(
-            [family(1), family(2), family(3), family(5)],
+            [with_descendants(1), with_descendants(2), with_descendants(3), with_descendants(5)],
             [vec![1, 3, 5, 6], vec![2, 4], vec![3, 5], vec![5]]
         );
     }

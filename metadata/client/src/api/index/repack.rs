@@ -20,7 +20,7 @@ pub struct Repackable {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RepackPage {
     /// Those among the rows that were looked at.
-    pub found: Vec<Repackable>,
+    pub candidates: Vec<Repackable>,
     /// The last of these rows, if there are more after it.
     pub after: Option<Vec<u8>>,
 }

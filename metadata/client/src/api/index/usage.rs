@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 /// Buckets that one query asks about at most.
-pub const USAGE_MAX: usize = 4096;
+pub const USAGE_BUCKETS_MAX: usize = 4096;
 
 /// What is stored: all versions count, delete markers as objects without bytes, and the parts of unfinished uploads by their bytes alone.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ impl Usage {
 
 /// A group's share of a bucket's quota: `None` where there is no limit.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Share {
+pub struct QuotaShare {
     /// How many objects there may be.
     pub objects: Option<u64>,
     /// How many bytes.
@@ -57,7 +57,7 @@ pub struct BucketUsage {
     /// What it holds there.
     pub used: Usage,
     /// How much it may.
-    pub share: Share,
+    pub share: QuotaShare,
     /// Which dealing of shares that is from.
     pub revision: u64,
 }

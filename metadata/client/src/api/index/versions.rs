@@ -18,7 +18,7 @@ pub struct NewVersion {
     /// What it has beside its bytes. Which version it is, and whether a marker, is for the group to say.
     pub attributes: Attributes,
     /// Who is to be told.
-    pub notice: Option<Notice>,
+    pub notification: Option<EventNotification>,
     /// Its retention is the bucket's default, which counts from when it is stored.
     pub is_retained_by_default: bool,
 }
@@ -33,9 +33,9 @@ pub struct Conditions {
     /// It has so many bytes.
     pub size: Option<u64>,
     /// The key has no other version.
-    pub is_alone: bool,
+    pub is_only_version: bool,
     /// The key has a newer version.
-    pub is_replaced: bool,
+    pub is_noncurrent: bool,
     /// It has these tags.
     pub tags: Option<Vec<(String, String)>>,
 }
@@ -60,7 +60,7 @@ pub enum AttributeChange {
 
 /// Says that a change is an event, and who made it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct Notice {
+pub struct EventNotification {
     /// What happens; of a deletion, whether it leaves a marker is for the group to say.
     pub kind: EventKind,
     /// The access key of whoever asked; empty for the cluster itself.
@@ -125,7 +125,7 @@ pub struct Event {
     /// Its ETag; `None` of a marker.
     pub etag: Option<ETag>,
     /// What happened, and who made it.
-    pub notice: Notice,
+    pub notification: EventNotification,
 }
 
 /// The oldest events that wait for a target, and what waits for all.
@@ -162,7 +162,7 @@ pub struct VersionsRequest {
     /// Versions after this key, or after this one of its versions.
     pub after: Option<(String, Option<VersionRef>)>,
     /// At most so many versions and common prefixes together, and at most `LIST_KEYS_MAX`.
-    pub most: u32,
+    pub limit: u32,
     /// With their tags.
     pub with_tags: bool,
 }
@@ -173,7 +173,7 @@ pub struct VersionPage {
     /// Versions and common prefixes.
     pub entries: Vec<VersionListEntry>,
     /// Whether there are more after the last entry.
-    pub more: bool,
+    pub is_truncated: bool,
 }
 
 /// One line of a listing of versions.

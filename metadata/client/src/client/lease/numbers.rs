@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 
 /// Numbers given out in order, and those of them whose fate is open, each with how many have a share in it.
 #[derive(Default)]
-pub(super) struct Numbers {
+pub(super) struct SequenceTracker {
     last: u64,
     open: BTreeMap<u64, usize>,
 }
 
-impl Numbers {
-    pub(super) fn take(&mut self) -> u64 {
+impl SequenceTracker {
+    pub(super) fn allocate(&mut self) -> u64 {
         self.last += 1;
         self.open.insert(self.last, 1);
         self.last
@@ -29,7 +29,7 @@ impl Numbers {
         }
     }
     /// All below are decided.
-    pub(super) fn below(&self) -> u64 {
+    pub(super) fn watermark(&self) -> u64 {
         self.open.first_key_value().map_or(self.next(), |(number, _)| *number)
     }
     /// What the next one will be.
@@ -43,16 +43,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_is_open_until_all_who_share_it_are_decided() {
-        let mut numbers = Numbers::default();
-        assert_eq!((numbers.take(), numbers.take(), numbers.below()), (1, 2, 1));
+    fn number_stays_open_until_all_shares_are_decided() {
+        let mut numbers = SequenceTracker::default();
+        assert_eq!((numbers.allocate(), numbers.allocate(), numbers.watermark()), (1, 2, 1));
         numbers.share(1);
         numbers.close(2);
         numbers.close(1);
-        assert_eq!(numbers.below(), 1);
+        assert_eq!(numbers.watermark(), 1);
         numbers.close(1);
-        assert_eq!(numbers.below(), 3);
+        assert_eq!(numbers.watermark(), 3);
         numbers.close(1);
-        assert_eq!(numbers.below(), 3);
+        assert_eq!(numbers.watermark(), 3);
     }
 }

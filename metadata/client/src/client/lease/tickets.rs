@@ -26,16 +26,16 @@ impl CommandTicket {
     fn close(&self) {
         let mut state = self.lease.shared.state.lock();
         state.commands.close(self.id.sequence);
-        state.news = true;
+        state.has_new_decisions = true;
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum TicketState {
     /// No commit that names it was sent.
     Open,
     /// A commit was sent, and its outcome is not known yet.
-    Named,
+    CommitSent,
     Closed,
 }
 
@@ -44,7 +44,7 @@ pub(super) enum Fate {
 pub struct StripeTicket {
     pub(super) id: StripeId,
     pub(super) lease: Lease,
-    pub(super) fate: Fate,
+    pub(super) state: TicketState,
 }
 
 impl StripeTicket {
@@ -57,37 +57,37 @@ impl StripeTicket {
         let mut state = self.lease.shared.state.lock();
         state.stripes.share(self.id.counter);
         drop(state);
-        Self { id: self.id, lease: self.lease.clone(), fate: Fate::Open }
+        Self { id: self.id, lease: self.lease.clone(), state: TicketState::Open }
     }
     /// A commit that names it is about to be sent: from here on dropping the ticket decides nothing.
-    pub fn named(&mut self) {
-        self.fate = Fate::Named;
+    pub fn mark_commit_sent(&mut self) {
+        self.state = TicketState::CommitSent;
     }
-    /// The commit that names it was refused, and will not be sent again: it is as before [`StripeTicket::named`], may be named
+    /// The commit that names it was refused, and will not be sent again: it is as before [`StripeTicket::mark_commit_sent`], may be named
     /// by another commit, and is given up when it is dropped. Only after an answer, never after
     /// [`crate::client::MetadataError::OutcomeUnknown`].
-    pub fn unnamed(&mut self) {
-        self.fate = Fate::Open;
+    pub fn mark_commit_rejected(&mut self) {
+        self.state = TicketState::Open;
     }
     /// The commit that names it succeeded.
     pub fn committed(mut self) {
         self.close();
     }
     /// No commit that names it happened, nor ever will: its shards are garbage.
-    pub fn given_up(mut self) {
+    pub fn abandon(mut self) {
         self.close();
     }
     fn close(&mut self) {
-        self.fate = Fate::Closed;
+        self.state = TicketState::Closed;
         let mut state = self.lease.shared.state.lock();
         state.stripes.close(self.id.counter);
-        state.news = true;
+        state.has_new_decisions = true;
     }
 }
 
 impl Drop for StripeTicket {
     fn drop(&mut self) {
-        if self.fate == Fate::Open {
+        if self.state == TicketState::Open {
             self.close();
         }
     }
@@ -107,7 +107,7 @@ impl ReadTicket {
     pub(super) fn move_to(&mut self, group: MetaGroupId, applied: u64) {
         let mut state = self.lease.shared.state.lock();
         state.group(group).hold(applied);
-        state.group(self.group).let_go(self.applied);
+        state.group(self.group).release(self.applied);
         (self.group, self.applied) = (group, applied);
     }
 }
@@ -129,7 +129,7 @@ impl Drop for ReadTicket {
     fn drop(&mut self) {
         let mut state = self.lease.shared.state.lock();
         state.reads.close(self.number);
-        state.group(self.group).let_go(self.applied);
-        state.news = true;
+        state.group(self.group).release(self.applied);
+        state.has_new_decisions = true;
     }
 }

@@ -5,7 +5,7 @@
 
 /// One group.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(super) struct Part {
+pub(super) struct GroupQuota {
     pub(super) used: u64,
     /// `None`: no limit.
     pub(super) share: Option<u64>,
@@ -17,7 +17,7 @@ pub(super) enum Step {
     /// Nothing: the shares are right.
     Settled,
     /// The shares have to be these; then it is to be seen what is there.
-    Deal(Vec<Option<u64>>),
+    Allocate(Vec<Option<u64>>),
     /// There is not room for so much.
     Full,
 }
@@ -27,10 +27,10 @@ fn sum(values: impl Iterator<Item = u64>) -> u64 {
 }
 
 /// The next step towards room for `need` more in the group at `at`.
-pub(super) fn next(quota: Option<u64>, parts: &[Part], (at, need): (usize, u64)) -> Step {
+pub(super) fn next_step(quota: Option<u64>, parts: &[GroupQuota], (at, need): (usize, u64)) -> Step {
     let Some(quota) = quota else {
         let is_free = parts.iter().all(|part| part.share.is_none());
-        return if is_free { Step::Settled } else { Step::Deal(vec![None; parts.len()]) };
+        return if is_free { Step::Settled } else { Step::Allocate(vec![None; parts.len()]) };
     };
     let rest = quota.saturating_sub(sum(parts.iter().map(|part| part.used)));
     if need > rest {
@@ -38,27 +38,27 @@ pub(super) fn next(quota: Option<u64>, parts: &[Part], (at, need): (usize, u64))
     }
     let count = parts.len().max(1) as u64;
     let is_limited = parts.iter().all(|part| part.share.is_some());
-    let may_hold = |part: &Part| part.share.unwrap_or(0).max(part.used);
-    let free = quota.checked_sub(sum(parts.iter().map(may_hold))).filter(|_| is_limited);
-    let room = parts.get(at).map_or(u64::MAX, |part| may_hold(part) - part.used);
-    let lack = need.saturating_sub(room);
-    let deal = |share: &dyn Fn(usize, &Part) -> u64| {
-        Step::Deal(parts.iter().enumerate().map(|(which, part)| Some(share(which, part))).collect())
+    let capacity = |part: &GroupQuota| part.share.unwrap_or(0).max(part.used);
+    let free = quota.checked_sub(sum(parts.iter().map(capacity))).filter(|_| is_limited);
+    let space = parts.get(at).map_or(u64::MAX, |part| capacity(part) - part.used);
+    let lack = need.saturating_sub(space);
+    let allocate = |share: &dyn Fn(usize, &GroupQuota) -> u64| {
+        Step::Allocate(parts.iter().enumerate().map(|(index, part)| Some(share(index, part))).collect())
     };
     match free {
         Some(_) if lack == 0 => Step::Settled,
         Some(free) if lack <= free => {
             let (each, left) = ((free - lack) / count, (free - lack) % count);
-            deal(&|which, part| may_hold(part) + each + if which == at { lack + left } else { 0 })
+            allocate(&|index, part| capacity(part) + each + if index == at { lack + left } else { 0 })
         }
         // More is there than there may be: nobody takes anything.
         None if rest == 0 && parts.iter().all(|part| part.share == Some(0)) => Step::Settled,
-        None if rest == 0 => deal(&|_, _| 0),
+        None if rest == 0 => allocate(&|_, _| 0),
         _ => {
             let each = (rest - need) / count;
-            deal(&|which, part| {
-                let wanted = part.used + each + if which == at { need } else { 0 };
-                part.share.map_or(wanted, |share| share.min(wanted))
+            allocate(&|index, part| {
+                let requested = part.used + each + if index == at { need } else { 0 };
+                part.share.map_or(requested, |share| share.min(requested))
             })
         }
     }
@@ -69,17 +69,17 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn may_hold(part: &Part) -> u64 {
+    fn capacity(part: &GroupQuota) -> u64 {
         part.share.map_or(u64::MAX, |share| share.max(part.used))
     }
 
     /// Follows the steps while nobody stores anything; how many there were, and whether there is room.
-    fn settle(quota: Option<u64>, parts: &mut [Part], need: (usize, u64)) -> (usize, bool) {
+    fn settle(quota: Option<u64>, parts: &mut [GroupQuota], need: (usize, u64)) -> (usize, bool) {
         for steps in 0..5 {
-            match next(quota, parts, need) {
+            match next_step(quota, parts, need) {
                 Step::Settled => return (steps, true),
                 Step::Full => return (steps, false),
-                Step::Deal(shares) => {
+                Step::Allocate(shares) => {
                     parts.iter_mut().zip(shares).for_each(|(part, share)| part.share = share);
                 }
             }
@@ -88,8 +88,8 @@ mod tests {
     }
 
     #[test]
-    fn one_group_can_have_all_that_is_left() {
-        let mut parts = [Part::default(); 4];
+    fn one_group_can_get_all_remaining_quota() {
+        let mut parts = [GroupQuota::default(); 4];
         assert_eq!(settle(Some(100), &mut parts, (0, 0)), (1, true));
         assert_eq!(parts.map(|part| part.share), [Some(25); 4]);
         parts[1].used = 10;
@@ -102,8 +102,8 @@ mod tests {
     }
 
     #[test]
-    fn where_more_is_stored_than_may_be_nothing_comes_until_enough_is_gone() {
-        let mut parts = [Part { used: 60, share: None }; 2];
+    fn over_quota_bucket_rejects_writes_until_usage_drops() {
+        let mut parts = [GroupQuota { used: 60, share: None }; 2];
         assert_eq!(settle(Some(100), &mut parts, (0, 0)), (1, true));
         assert_eq!(settle(Some(100), &mut parts, (0, 1)), (0, false));
         parts[1].used = 30;
@@ -118,7 +118,7 @@ mod tests {
         Remove(usize, u64),
         Quota(u64),
         /// Somebody deals, and is overtaken by a store in each pause.
-        Deal(usize, u64, Vec<(usize, u64)>),
+        Allocate(usize, u64, Vec<(usize, u64)>),
     }
 
     fn events() -> impl Strategy<Value = Vec<Event>> {
@@ -128,13 +128,13 @@ mod tests {
             2 => (group.clone(), bytes.clone()).prop_map(|(group, bytes)| Event::Remove(group, bytes)),
             1 => (50..200u64).prop_map(Event::Quota),
             4 => (group.clone(), bytes.clone(), prop::collection::vec((group, bytes), 0..6))
-                .prop_map(|(group, bytes, between)| Event::Deal(group, bytes, between)),
+                .prop_map(|(group, bytes, between)| Event::Allocate(group, bytes, between)),
         ];
         prop::collection::vec(event, 1..60)
     }
 
     /// As the state machine has it.
-    fn store(parts: &mut [Part], group: usize, bytes: u64) {
+    fn store(parts: &mut [GroupQuota], group: usize, bytes: u64) {
         let part = &mut parts[group];
         if part.share.is_none_or(|share| part.used + bytes <= share) {
             part.used += bytes;
@@ -144,7 +144,7 @@ mod tests {
     proptest! {
         #[test]
         fn the_groups_never_take_more_than_the_quota(events in events()) {
-            let (mut quota, mut parts) = (100, [Part::default(); 3]);
+            let (mut quota, mut parts) = (100, [GroupQuota::default(); 3]);
             settle(Some(quota), &mut parts, (0, 0));
             for event in events {
                 let before = sum(parts.iter().map(|part| part.used));
@@ -155,11 +155,11 @@ mod tests {
                         quota = new;
                         settle(Some(quota), &mut parts, (0, 0));
                     }
-                    Event::Deal(group, need, between) => {
+                    Event::Allocate(group, need, between) => {
                         for (of, bytes) in between {
                             let seen = parts;
                             store(&mut parts, of, bytes);
-                            if let Step::Deal(shares) = next(Some(quota), &seen, (group, need)) {
+                            if let Step::Allocate(shares) = next_step(Some(quota), &seen, (group, need)) {
                                 parts.iter_mut().zip(shares).for_each(|(part, share)| part.share = share);
                             }
                         }
@@ -174,7 +174,7 @@ mod tests {
                 }
                 let used = sum(parts.iter().map(|part| part.used));
                 prop_assert!(used <= quota.max(before), "{} of {}: {:?}", used, quota, parts);
-                prop_assert!(sum(parts.iter().map(may_hold)) <= quota.max(used), "{:?}", parts);
+                prop_assert!(sum(parts.iter().map(capacity)) <= quota.max(used), "{:?}", parts);
             }
         }
     }

@@ -10,8 +10,8 @@
 //!
 //! Who says so renews no lease, so a leader whose disk hangs is replaced nevertheless. Where anything is not as usual, openraft finds out.
 
-use super::{Pulse, has_majority, is_settled, leads};
-use crate::raft::network::fill;
+use super::{GroupLiveness, has_majority, is_leader, is_stable};
+use crate::raft::network::encode;
 use crate::raft_types::Vote;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
@@ -20,25 +20,25 @@ use tenfour_metadata_client::net::{GROUP_HEARTBEATS, Kind, Link};
 use tenfour_types::Level;
 use tokio::time::timeout;
 
-impl Pulse {
+impl GroupLiveness {
     /// Whether this replica led after this was called, and has applied all that was committed then. `false`: openraft has to find out.
-    pub(crate) async fn confirm(&self) -> bool {
+    pub(crate) async fn confirm_leadership(&self) -> bool {
         let metrics = self.raft.server_metrics().borrow().clone();
         let (vote, membership) = (metrics.vote, metrics.membership_config.membership());
         let committed = self.network.log.committed().filter(|last| last.leader_id == vote.leader_id);
-        let Some(committed) = committed.filter(|_| leads(&metrics) && is_settled(membership, metrics.id))
+        let Some(committed) = committed.filter(|_| is_leader(&metrics) && is_stable(membership, metrics.id))
         else {
             return false;
         };
-        let peers = self.peers(&metrics).filter(|_| Level::of_process() >= GROUP_HEARTBEATS);
+        let peers = self.peers(&metrics).filter(|_| Level::process_max() >= GROUP_HEARTBEATS);
         let Some(peers) = peers else { return false };
         let mut following = BTreeSet::from([metrics.id]);
         let followed = async {
-            let asked = peers.iter().map(|(id, link)| self.follower(vote, *id, link));
-            let mut asked: FuturesUnordered<_> = asked.collect();
+            let probes = peers.iter().map(|(id, link)| self.probe_follower(vote, *id, link));
+            let mut probes: FuturesUnordered<_> = probes.collect();
             while !has_majority(membership, |id| following.contains(id)) {
-                match asked.next().await {
-                    Some(follower) => following.extend(follower),
+                match probes.next().await {
+                    Some(probe_follower) => following.extend(probe_follower),
                     None => return false,
                 }
             }
@@ -53,10 +53,11 @@ impl Pulse {
     }
 
     /// The peer's id, if it says that it follows who leads by this vote.
-    async fn follower(&self, vote: Vote, id: u64, link: &Link) -> Option<u64> {
-        let pipe = link.pipe().await.ok().filter(|pipe| pipe.speaks >= GROUP_HEARTBEATS)?;
+    async fn probe_follower(&self, vote: Vote, id: u64, link: &Link) -> Option<u64> {
+        let pipe = link.connection().await.ok().filter(|pipe| pipe.max_level >= GROUP_HEARTBEATS)?;
         let (group, wait) = (self.network.group, self.heartbeat);
-        let answer = pipe.ask_within(wait, Kind::Follows, group, fill(&vote)).await.ok()?;
-        (answer.kind == Kind::Done && answer.decode() == Some(true)).then_some(id)
+        let response =
+            pipe.request_with_timeout(wait, Kind::ConfirmLeader, group, encode(&vote)).await.ok()?;
+        (response.kind == Kind::Done && response.decode() == Some(true)).then_some(id)
     }
 }

@@ -3,7 +3,7 @@
 use crate::config::Tunables;
 use crate::link::Link;
 use crate::verbs::link::DATA_RECEIVES;
-use crate::verbs::{VerbsListener, accept, greet};
+use crate::verbs::{VerbsListener, accept, handshake};
 use crate::{
     ClusterKey, ConnectOptions, Connection, ConnectionError, Domain, DomainConfig, Endpoint, Provider,
     WHILE_CONNECTED,
@@ -15,7 +15,7 @@ use tokio::time::{sleep, timeout};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn who_only_listens_notices_that_the_peers_machine_is_gone() {
+async fn idle_end_detects_loss_of_peer_host() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
     let open = |name, operation_timeout| {
@@ -32,7 +32,7 @@ async fn who_only_listens_notices_that_the_peers_machine_is_gone() {
     let accepted = async {
         let request = listener.accept().await.unwrap();
         let (session, setup, pending) =
-            greet(server.local(), server.devices().unwrap(), request, &key).await.unwrap();
+            handshake(server.local(), server.devices().unwrap(), request, &key).await.unwrap();
         let link = accept(server.local(), pending, session, setup, Vec::new()).await.unwrap();
         (Connection::new(server.reserve_connection().unwrap().open(Link::Verbs(link.clone()))), link)
     };
@@ -58,22 +58,22 @@ async fn who_only_listens_notices_that_the_peers_machine_is_gone() {
 /// They were due while another thread posted, and the receive queue was full when that was through.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn credits_that_met_a_full_receive_queue_go_back_when_it_has_room() {
+async fn deferred_credits_are_returned_when_queue_drains() {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
     let open = |name| Domain::open(DomainConfig::new(Provider::Verbs, name, key.clone(), 1 << 20)).unwrap();
-    let (near, far) = (open("near"), open("far"));
-    let mut listener = far.listen(&"verbs:10.77.0.1:0".parse().unwrap()).await.unwrap();
+    let (local, remote) = (open("near"), open("far"));
+    let mut listener = remote.listen(&"verbs:10.77.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_endpoint();
     let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
-    let (sender, receiver) = tokio::join!(near.connect(&at, ConnectOptions::default()), accepted);
+    let (sender, receiver) = tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
     let sender = sender.unwrap();
     let Link::Verbs(link) = receiver.link() else { panic!("it is a device's") };
     // So many that the queue has room when credits are due again, and none when the sender has used all of them.
     for _ in 0..230 {
         sender.send(Bytes::new()).await.unwrap();
     }
-    link.room.queue.poll_all();
+    link.cq_reservation.queue.poll_all();
     while std::mem::replace(&mut link.state.lock().posting, true) {
         sleep(Duration::from_millis(1)).await;
     }
@@ -84,7 +84,7 @@ async fn credits_that_met_a_full_receive_queue_go_back_when_it_has_room() {
     while link.state.lock().owed < DATA_RECEIVES {
         sleep(Duration::from_millis(1)).await;
     }
-    assert!(link.state.lock().credits_queued && !link.pair.receives.has_room());
+    assert!(link.state.lock().credits_queued && !link.pair.receives.has_space());
     // The connection's task has seen all that there was to see.
     sleep(Duration::from_millis(500)).await;
     link.state.lock().posting = false;

@@ -2,8 +2,8 @@
 
 use crate::config::{TRAFFIC_CLASS, Tunables};
 use crate::link::Link;
-use crate::verbs::device::TAKEN_FOR_A_CARD;
-use crate::verbs::ffi::COMMANDS;
+use crate::verbs::device::EMULATE_HARDWARE;
+use crate::verbs::ffi::FIRMWARE_COMMANDS;
 use crate::{
     Buffer, ClusterKey, ConnectOptions, Connection, Domain, DomainConfig, Provider, WHILE_CONNECTED,
 };
@@ -23,12 +23,12 @@ fn open(name: &str, key: &ClusterKey, tunables: Tunables) -> Domain {
 async fn connect(tunables: Tunables) -> ([Domain; 2], [Connection; 2]) {
     TimeScale::try_from(8.0).unwrap().set_for_process();
     let key = ClusterKey::generate();
-    let (near, far) = (open("near", &key, tunables.clone()), open("far", &key, Tunables::default()));
-    let mut listener = far.listen(&"verbs:10.77.0.1:0".parse().unwrap()).await.unwrap();
+    let (local, remote) = (open("near", &key, tunables.clone()), open("far", &key, Tunables::default()));
+    let mut listener = remote.listen(&"verbs:10.77.0.1:0".parse().unwrap()).await.unwrap();
     let at = listener.local_endpoint();
     let accepted = async { listener.accept().await.unwrap().accept(Vec::new()).await.unwrap() };
-    let (connected, accepted) = tokio::join!(near.connect(&at, ConnectOptions::default()), accepted);
-    ([near, far], [connected.unwrap(), accepted])
+    let (connected, accepted) = tokio::join!(local.connect(&at, ConnectOptions::default()), accepted);
+    ([local, remote], [connected.unwrap(), accepted])
 }
 
 fn filled(domain: &Domain, byte: u8) -> Buffer {
@@ -38,31 +38,31 @@ fn filled(domain: &Domain, byte: u8) -> Buffer {
 }
 
 /// As a PUT and a GET work: one end grants, the other writes and reads, and the grants end.
-async fn transfer([near, far]: &[Domain; 2], [ours, theirs]: &[Connection; 2], byte: u8) {
-    let grant = ours.grant_write(filled(near, 0), 0..BYTES, WHILE_CONNECTED).unwrap();
-    let written = theirs.post_write(filled(far, byte).freeze(), grant.remote(), None).await.unwrap();
+async fn transfer([local, remote]: &[Domain; 2], [ours, theirs]: &[Connection; 2], byte: u8) {
+    let grant = ours.grant_write(filled(local, 0), 0..BYTES, WHILE_CONNECTED).unwrap();
+    let written = theirs.post_write(filled(remote, byte).freeze(), grant.remote(), None).await.unwrap();
     written.await.unwrap();
     assert!(grant.seal().await.iter().all(|found| *found == byte));
-    let grant = ours.grant_read(filled(near, !byte).freeze(), 0..BYTES, WHILE_CONNECTED).unwrap();
-    let read = theirs.post_read(filled(far, 0), grant.remote()).await.unwrap();
+    let grant = ours.grant_read(filled(local, !byte).freeze(), 0..BYTES, WHILE_CONNECTED).unwrap();
+    let read = theirs.post_read(filled(remote, 0), grant.remote()).await.unwrap();
     assert!(read.await.unwrap().iter().all(|found| *found == !byte));
     grant.revoke();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn no_command_of_the_firmware_is_on_the_way_of_a_transfer() {
-    TAKEN_FOR_A_CARD.store(true, Ordering::Relaxed);
+async fn transfers_issue_no_firmware_commands() {
+    EMULATE_HARDWARE.store(true, Ordering::Relaxed);
     let (domains, ends) = connect(Tunables::default()).await;
-    TAKEN_FOR_A_CARD.store(false, Ordering::Relaxed);
+    EMULATE_HARDWARE.store(false, Ordering::Relaxed);
     transfer(&domains, &ends, 1).await;
-    let before = COMMANDS.load(Ordering::Relaxed);
+    let before = FIRMWARE_COMMANDS.load(Ordering::Relaxed);
     // More than a window has keys.
     for round in 0..=600_u32 {
         let within = Duration::from_secs(60);
         timeout(within, transfer(&domains, &ends, round as u8)).await.expect("no transfer takes so long");
     }
-    assert_eq!(COMMANDS.load(Ordering::Relaxed), before);
+    assert_eq!(FIRMWARE_COMMANDS.load(Ordering::Relaxed), before);
     let free = || domains.iter().all(|domain| domain.pool().free_bytes() == domain.pool().capacity_bytes());
     while !free() {
         tokio::time::sleep(Duration::from_millis(10)).await;
@@ -71,7 +71,7 @@ async fn no_command_of_the_firmware_is_on_the_way_of_a_transfer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn an_old_key_opens_nothing_to_the_next_grant() {
+async fn old_key_cannot_access_next_grant() {
     let (domains, [ours, theirs]) = connect(Tunables::default()).await;
     let old = ours.grant_write(filled(&domains[0], 0), 0..BYTES, WHILE_CONNECTED).unwrap();
     let remote = old.remote();
@@ -81,8 +81,8 @@ async fn an_old_key_opens_nothing_to_the_next_grant() {
         .collect();
     assert!(next.iter().all(|grant| grant.remote().key != remote.key));
     let written = theirs.post_write(filled(&domains[1], 9).freeze(), remote, None).await;
-    let refused = timeout(Duration::from_secs(60), async { written?.await }).await.expect("it is answered");
-    assert!(refused.is_err());
+    let rejected = timeout(Duration::from_secs(60), async { written?.await }).await.expect("it is answered");
+    assert!(rejected.is_err());
     for grant in next {
         assert!(grant.seal().await.iter().all(|found| *found == 0));
     }
@@ -90,7 +90,7 @@ async fn an_old_key_opens_nothing_to_the_next_grant() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs an RDMA device: tools/with-rxe"]
-async fn packets_have_the_traffic_class_of_the_end_that_connected() {
+async fn packets_use_initiators_traffic_class() {
     for traffic_class in [TRAFFIC_CLASS, 0x20] {
         let (_domains, ends) = connect(Tunables { traffic_class, ..Tunables::default() }).await;
         for end in &ends {
@@ -102,7 +102,7 @@ async fn packets_have_the_traffic_class_of_the_end_that_connected() {
 
 #[tokio::test]
 #[ignore = "needs a machine of its own: tools/with-rxe"]
-async fn a_pool_lies_in_huge_pages_that_were_set_aside() {
+async fn pool_uses_reserved_huge_pages() {
     let pages = "/proc/sys/vm/nr_hugepages";
     std::fs::write(pages, "4").unwrap();
     assert_eq!(std::fs::read_to_string(pages).unwrap().trim(), "4", "the machine has the memory");

@@ -1,0 +1,93 @@
+//! Who asks for what, under which policies.
+
+use std::sync::Arc;
+use tenfour_access::{
+    ACCOUNT, ApplicablePolicies, Context, Decision, NamedPolicy, Policy, Principal, PrincipalKind, Request,
+    decide,
+};
+
+/// A user of the cluster.
+pub fn user(name: &str) -> Principal {
+    Principal {
+        kind: PrincipalKind::User,
+        arn: format!("arn:aws:iam::{ACCOUNT}:user/{name}"),
+        role: None,
+        issuer: None,
+        id: format!("AIDA{name}"),
+        name: Some(name.to_owned()),
+        canonical_id: Some(format!("key-{name}")),
+    }
+}
+
+/// The session `job` of the role `reader`.
+pub fn session() -> Principal {
+    Principal {
+        kind: PrincipalKind::AssumedRole,
+        arn: format!("arn:aws:sts::{ACCOUNT}:assumed-role/reader/job"),
+        role: Some(format!("arn:aws:iam::{ACCOUNT}:role/reader")),
+        issuer: None,
+        id: "AROAreader:job".to_owned(),
+        name: None,
+        canonical_id: None,
+    }
+}
+
+/// The administrator.
+pub fn root() -> Principal {
+    let arn = format!("arn:aws:iam::{ACCOUNT}:root");
+    Principal { kind: PrincipalKind::Root, arn, name: None, ..user("root") }
+}
+
+pub fn context(keys: &[(&str, &str)]) -> Context {
+    let mut context = Context::default();
+    for (key, value) in keys {
+        context.add(key, *value);
+    }
+    context
+}
+
+/// All that has a say, as statements: `""` is no policy.
+#[derive(Clone, Copy, Default)]
+pub struct Scenario<'a> {
+    pub identity: &'a str,
+    pub boundary: &'a str,
+    pub session: &'a [&'a str],
+    pub bucket: &'a str,
+    pub owns: bool,
+    pub granted: bool,
+    pub restricts_public: bool,
+}
+
+/// A document of these statements.
+pub fn document(statements: &str) -> String {
+    format!(r#"{{"Version": "2012-10-17", "Statement": [{statements}]}}"#)
+}
+
+fn named(name: &str, statements: &str) -> Option<Arc<NamedPolicy>> {
+    let read = if name == "bucket" { Policy::parse_resource } else { Policy::parse_identity };
+    let policy = || read(&document(statements)).unwrap_or_else(|error| panic!("{error}: {statements}"));
+    (!statements.is_empty()).then(|| Arc::new(NamedPolicy { name: name.to_owned(), policy: policy() }))
+}
+
+impl Scenario<'_> {
+    pub fn decide(&self, principal: &Principal, action: &str, resource: &str, context: &Context) -> Decision {
+        let identity: Vec<_> = named("identity", self.identity).into_iter().collect();
+        let session: Vec<_> = self.session.iter().filter_map(|text| named("session", text)).collect();
+        let (boundary, bucket) = (named("boundary", self.boundary), named("bucket", self.bucket));
+        let rules = ApplicablePolicies {
+            identity: &identity,
+            boundary: boundary.as_deref(),
+            session: &session,
+            resource: bucket.as_deref(),
+            is_owner: self.owns,
+            acl_grant: self.granted.then_some("the list of grants"),
+            restricts_public: self.restricts_public,
+        };
+        decide(&rules, &Request { principal, action, resource, context })
+    }
+
+    /// Whether somebody may read an object of the bucket `data`.
+    pub fn can_get(&self, principal: &Principal) -> bool {
+        self.decide(principal, "s3:GetObject", "arn:aws:s3:::data/a", &Context::default()).is_allowed
+    }
+}

@@ -1,0 +1,85 @@
+//! What operators order of nodes, by the same code as `tenfour admin node`.
+
+use super::super::response::ApiError;
+use super::AdminError;
+use super::invalid;
+use super::route::NodeAction;
+use serde::Deserialize;
+use tenfour_metadata_client::Metadata;
+use tenfour_report::node_actions::{self, NodeActionError};
+use tenfour_types::NodeId;
+use tokio::runtime::Handle;
+use tokio::task::spawn_blocking;
+
+/// What an order may say beside the node's number.
+#[derive(Clone, Copy, Deserialize, Default, Debug)]
+#[serde(default, deny_unknown_fields)]
+pub struct NodeActionOptions {
+    /// Also if it costs redundancy or space; of a removal: the node is gone with its disks.
+    force: bool,
+    /// Also if objects are lost.
+    accept_loss: bool,
+    /// Which node takes the place.
+    by: Option<u32>,
+}
+
+/// Gives an order, and says what follows from it. It is followed to its end also when who gave it has gone.
+pub async fn run(
+    metadata: &Metadata,
+    node: NodeId,
+    action: NodeAction,
+    options: &NodeActionOptions,
+) -> Result<String, AdminError> {
+    let (metadata, options) = (metadata.clone(), *options);
+    // What would move is computed for it, which takes long in large clusters: other requests go on.
+    let task = spawn_blocking(move || Handle::current().block_on(execute(&metadata, node, action, options)));
+    match task.await {
+        Ok(outcome) => outcome,
+        Err(error) => Err(ApiError::new("InternalError", 500, error.to_string()).into()),
+    }
+}
+
+async fn execute(
+    metadata: &Metadata,
+    node: NodeId,
+    action: NodeAction,
+    options: NodeActionOptions,
+) -> Result<String, AdminError> {
+    let outcome = match action {
+        NodeAction::Add => node_actions::add(metadata, vec![node]).await,
+        NodeAction::Drain => node_actions::drain(metadata, node, options.force).await,
+        NodeAction::Replace => {
+            let by = options.by.ok_or_else(|| {
+                invalid(
+                    "Say which node takes its place, as {\"by\": 15}: one that has registered, and waits.",
+                )
+            })?;
+            node_actions::replace(metadata, node, NodeId(by)).await
+        }
+        NodeAction::Remove if options.force => {
+            let outcome = node_actions::declare_lost(metadata, node, options.accept_loss).await;
+            outcome
+                .map(|outcome| format!("{outcome}; remove it without `force` when nothing needs it any more"))
+        }
+        NodeAction::Remove => node_actions::remove(metadata, node).await,
+        NodeAction::Return => node_actions::return_to_service(metadata, node).await,
+    };
+    outcome.map_err(AdminError::from)
+}
+
+impl From<NodeActionError> for AdminError {
+    fn from(error: NodeActionError) -> Self {
+        let conflict = |code: &'static str, text: String| ApiError::new(code, 409, text);
+        match error {
+            NodeActionError::NeedsOverride { reason, flag: by } => {
+                Self { error: conflict("Costly", reason), override_field: Some(by.field()) }
+            }
+            NodeActionError::NotYet { reason, retry_hint: when } => {
+                conflict("NotYet", format!("{reason}: {when}")).into()
+            }
+            NodeActionError::Impossible(reason) => conflict("Impossible", reason).into(),
+            NodeActionError::Rejected(rejection) => conflict("Refused", rejection.to_string()).into(),
+            NodeActionError::Unknown(error) => ApiError::from(error).into(),
+        }
+    }
+}

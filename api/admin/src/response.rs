@@ -1,0 +1,165 @@
+//! Answers of the query protocol. All text is escaped as it is written.
+
+use crate::service::Service;
+use bytes::Bytes;
+use hyper::StatusCode;
+use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
+use quick_xml::escape::escape;
+use s3s::{Body, HttpResponse};
+use std::borrow::Cow;
+use tenfour_access::directory::IamError;
+use tenfour_ops::OpError;
+use tenfour_s3::errors::{Rejection, s3};
+use tenfour_s3::response::xml;
+
+const REQUEST_ID: HeaderName = HeaderName::from_static("x-amzn-requestid");
+
+/// Elements, one after the other: the content of an answer, or of an element in it.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Xml(String);
+
+impl Xml {
+    /// Nothing but a text. Characters that XML does not allow are replaced: one of them in a stored description would break a whole listing.
+    pub fn plain(text: &str) -> Self {
+        let is_forbidden = |character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}');
+        Self(escape(text).replace(is_forbidden, "\u{fffd}"))
+    }
+
+    /// With an element that has a text.
+    pub fn text(self, name: &str, text: impl AsRef<str>) -> Self {
+        self.element(name, Self::plain(text.as_ref()))
+    }
+
+    /// With an element that has a text, if there is one.
+    pub fn optional_text(self, name: &str, text: Option<impl AsRef<str>>) -> Self {
+        match text {
+            Some(text) => self.text(name, text),
+            None => self,
+        }
+    }
+
+    /// With these elements behind it.
+    pub fn append(mut self, more: Self) -> Self {
+        self.0.push_str(&more.0);
+        self
+    }
+
+    /// With an element that has others.
+    pub fn element(mut self, name: &str, content: Self) -> Self {
+        self.0.push_str(&format!("<{name}>{}</{name}>", content.0));
+        self
+    }
+
+    /// With a list: an element with a `member` for each.
+    pub fn members(self, name: &str, members: impl IntoIterator<Item = Self>) -> Self {
+        let list = members.into_iter().fold(Self::default(), |list, member| list.element("member", member));
+        self.element(name, list)
+    }
+
+    /// With a list of texts.
+    pub fn texts(self, name: &str, texts: impl IntoIterator<Item = impl AsRef<str>>) -> Self {
+        self.members(name, texts.into_iter().map(|text| Self::plain(text.as_ref())))
+    }
+}
+
+/// Why a call was refused or failed.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ApiError {
+    code: Cow<'static, str>,
+    status: u16,
+    message: Cow<'static, str>,
+}
+
+impl ApiError {
+    /// By Amazon's code and its HTTP status.
+    pub fn new(
+        code: impl Into<Cow<'static, str>>,
+        status: u16,
+        message: impl Into<Cow<'static, str>>,
+    ) -> Self {
+        Self { code: code.into(), status, message: message.into() }
+    }
+
+    /// Its code, its HTTP status, and its words.
+    pub fn parts(&self) -> (&str, u16, &str) {
+        (&self.code, self.status, &self.message)
+    }
+
+    /// Amazon's code.
+    #[cfg(test)]
+    pub fn code(&self) -> &str {
+        &self.code
+    }
+}
+
+impl From<Rejection> for ApiError {
+    fn from(error: Rejection) -> Self {
+        let (code, message) = (error.code().to_owned(), error.message().to_owned());
+        let status = s3(error).status_code().map_or(400, |status| status.as_u16());
+        match code.as_str() {
+            "InternalError" => Self::new("ServiceFailure", 500, message),
+            "SlowDown" => Self::new("Throttling", 400, message),
+            _ => Self::new(code, status, message),
+        }
+    }
+}
+
+impl From<IamError> for ApiError {
+    fn from(error: IamError) -> Self {
+        Self::new(error.code(), error.status(), error.to_string())
+    }
+}
+
+impl From<OpError> for ApiError {
+    fn from(error: OpError) -> Self {
+        Rejection::from(error).into()
+    }
+}
+
+/// The answer to a call that was done.
+pub(super) fn success_response(service: Service, action: &str, result: &Xml, id: &str) -> HttpResponse {
+    let metadata = Xml::default().text("RequestId", id);
+    let content = Xml::default()
+        .element(&format!("{action}Result"), result.clone())
+        .element("ResponseMetadata", metadata);
+    xml_response(service, &format!("{action}Response"), &content, StatusCode::OK, id)
+}
+
+/// The answer to one that was not.
+pub(super) fn error_response(service: Service, error: &ApiError, id: &str) -> HttpResponse {
+    let status = StatusCode::from_u16(error.status).unwrap_or(StatusCode::BAD_REQUEST);
+    let kind = if status.is_server_error() { "Receiver" } else { "Sender" };
+    let details = Xml::default().text("Type", kind).text("Code", &error.code).text("Message", &error.message);
+    let content = Xml::default().element("Error", details).text("RequestId", id);
+    xml_response(service, "ErrorResponse", &content, status, id)
+}
+
+fn xml_response(service: Service, root: &str, content: &Xml, status: StatusCode, id: &str) -> HttpResponse {
+    let text = format!("<{root} xmlns=\"{}\">{}</{root}>\n", service.namespace(), content.0);
+    let mut response = HttpResponse::new(Body::from(xml::escape_references(Bytes::from(text))));
+    *response.status_mut() = status;
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("text/xml"));
+    if let Ok(id) = HeaderValue::from_str(id) {
+        response.headers_mut().insert(REQUEST_ID, id);
+    }
+    response
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn text_is_escaped() {
+        let user = Xml::default().text("UserName", "a<b>&\"'\r");
+        let listed = Xml::default().members("Users", [user]).texts("Names", ["</member>"]);
+        let response = success_response(Service::Iam, "ListUsers", &listed, "ID");
+        let text = String::from_utf8(response.body().bytes().unwrap().to_vec()).unwrap();
+        assert_eq!(
+            text,
+            "<ListUsersResponse xmlns=\"https://iam.amazonaws.com/doc/2010-05-08/\"><ListUsersResult><Users><member>\
+             <UserName>a&lt;b&gt;&amp;&quot;&apos;&#xD;</UserName></member></Users><Names><member>&lt;/member&gt;</member></Names>\
+             </ListUsersResult><ResponseMetadata><RequestId>ID</RequestId></ResponseMetadata></ListUsersResponse>\n"
+        );
+    }
+}

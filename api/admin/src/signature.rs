@@ -1,0 +1,314 @@
+//! The signature of a call, which the S3 library cannot verify: version 4, in a header or in the query, over method, path, query, headers and body.
+//!
+//! A region is part of the scope, and any will do: IAM's is us-east-1, wherever the cluster says it is.
+
+use crate::response::ApiError;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, header};
+use s3s::auth::S3Auth;
+use tenfour_s3::errors::Rejection;
+use tenfour_s3::query::Query;
+use tenfour_s3::request::signature::CLOCK_SKEW_MAX_SECONDS;
+use tenfour_types::sigv4::{ALGORITHM, CanonicalRequest, SigningKey, canonical_query, sha256_hex};
+use time::format_description::BorrowedFormatItem;
+use time::macros::format_description;
+use time::{Duration, OffsetDateTime, PrimitiveDateTime};
+
+/// `20261123T071954Z`.
+const TIMESTAMP_FORMAT: &[BorrowedFormatItem<'_>] =
+    format_description!("[year][month][day]T[hour][minute][second]Z");
+/// Most headers that a signature may cover.
+const SIGNED_HEADERS_MAX: usize = 200;
+
+/// Who signed.
+pub struct Signer {
+    /// The access key.
+    pub access_key: String,
+    /// Its secret.
+    pub secret_key: String,
+}
+
+/// What a request says of its signature.
+struct SignatureParams {
+    access_key: String,
+    /// `date/region/service/aws4_request`.
+    scope: String,
+    signed_headers: Vec<String>,
+    signature: String,
+    timestamp: String,
+    /// How long it is valid, of one in the query.
+    expires: Option<Duration>,
+}
+
+/// Who signed a call; `None` when nobody did.
+pub async fn signer(
+    parts: &Parts,
+    body: &[u8],
+    service: &str,
+    users: &impl S3Auth,
+) -> Result<Option<Signer>, ApiError> {
+    let query = Query::parse(parts.uri.query()).ok_or_else(|| {
+        ApiError::new("MalformedQueryString", 400, "The query string is not percent-encoded UTF-8.")
+    })?;
+    let Some(claim) = claim(&parts.headers, &query)? else { return Ok(None) };
+    check_scope(&claim, service)?;
+    check_time(&claim, OffsetDateTime::now_utc())?;
+    let secret_key =
+        users.get_secret_key(&claim.access_key).await.map_err(|error| match error.code().as_str() {
+            "InvalidAccessKeyId" => unknown_key(),
+            code => ApiError::new(code.to_owned(), 503, error.message().unwrap_or_default().to_owned()),
+        })?;
+    let text = string_to_sign(parts, &query, &claim, body)?;
+    if !signature_matches(secret_key.expose(), &claim, &text) {
+        let text = "The request signature we calculated does not match the signature you provided. Check your AWS Secret Access \
+                    Key and signing method. Consult the service documentation for details.";
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+    }
+    Ok(Some(Signer { access_key: claim.access_key, secret_key: secret_key.expose().to_owned() }))
+}
+
+/// Nobody has the access key, or its user is disabled.
+pub fn unknown_key() -> ApiError {
+    ApiError::new("InvalidClientTokenId", 403, "The security token included in the request is invalid.")
+}
+
+/// What S3 says of a wrong token, as IAM and STS say it.
+pub fn token_error(error: Rejection) -> ApiError {
+    match error.code() {
+        "InvalidToken" | "InvalidAccessKeyId" => unknown_key(),
+        "ExpiredToken" => {
+            ApiError::new("ExpiredToken", 403, "The security token included in the request is expired")
+        }
+        _ => error.into(),
+    }
+}
+
+fn incomplete(text: impl Into<String>) -> ApiError {
+    ApiError::new("IncompleteSignature", 400, text.into())
+}
+
+fn claim(headers: &HeaderMap, query: &Query) -> Result<Option<SignatureParams>, ApiError> {
+    let mut authorizations = headers.get_all(header::AUTHORIZATION).iter();
+    let authorization = authorizations.next();
+    let in_query = query.has("X-Amz-Signature") || query.has("X-Amz-Credential");
+    if authorizations.next().is_some() || authorization.is_some() && in_query {
+        return Err(incomplete("A call has one signature."));
+    }
+    if let Some(value) = authorization {
+        let text = value.to_str().unwrap_or_default();
+        return parse_header_signature(text, headers).map(Some);
+    }
+    if in_query { parse_query_signature(query).map(Some) } else { Ok(None) }
+}
+
+fn parse_header_signature(text: &str, headers: &HeaderMap) -> Result<SignatureParams, ApiError> {
+    let fields = text
+        .strip_prefix(ALGORITHM)
+        .ok_or_else(|| incomplete(format!("Unsupported authorization: sign with {ALGORITHM}.")))?;
+    let field = |name: &str| {
+        let field = fields.split(',').map(str::trim).find_map(|field| field.strip_prefix(name));
+        let value = field.and_then(|field| field.strip_prefix('=')).filter(|value| !value.is_empty());
+        value.ok_or_else(|| incomplete(format!("Authorization header requires '{name}' parameter.")))
+    };
+    let timestamp = headers.get("x-amz-date").or_else(|| headers.get(header::DATE));
+    let timestamp = timestamp.and_then(|value| value.to_str().ok()).unwrap_or_default();
+    SignatureParams::new(field("Credential")?, field("SignedHeaders")?, field("Signature")?, timestamp, None)
+}
+
+fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
+    let value = |name: &str| {
+        query.get(name).ok_or_else(|| incomplete(format!("The query string requires '{name}'.")))
+    };
+    if value("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
+        return Err(incomplete(format!("Sign with {ALGORITHM}, and give each name once.")));
+    }
+    // As long as Amazon's signatures are valid unless they say so.
+    let expires = query.get("X-Amz-Expires").map_or(Some(900), |text| text.parse::<u32>().ok());
+    let expires = expires.filter(|seconds| *seconds <= 7 * 24 * 3600);
+    let expires =
+        expires.ok_or_else(|| incomplete("X-Amz-Expires is a number of seconds, a week at most."))?;
+    let expires = Some(Duration::seconds(i64::from(expires)));
+    let (credential, signature) = (value("X-Amz-Credential")?, value("X-Amz-Signature")?);
+    SignatureParams::new(credential, value("X-Amz-SignedHeaders")?, signature, value("X-Amz-Date")?, expires)
+}
+
+impl SignatureParams {
+    fn new(
+        credential: &str,
+        signed_headers: &str,
+        signature: &str,
+        timestamp: &str,
+        expires: Option<Duration>,
+    ) -> Result<Self, ApiError> {
+        let slash = credential.rmatch_indices('/').nth(3).map(|(at, _)| at);
+        let (access_key, scope) = slash
+            .and_then(|at| Some((credential.get(..at)?, credential.get(at + 1..)?)))
+            .filter(|(key, scope)| !key.is_empty() && scope.ends_with("/aws4_request"))
+            .ok_or_else(|| incomplete("Credential must be KEY/DATE/REGION/SERVICE/aws4_request."))?;
+        let signed_headers: Vec<String> = signed_headers.split(';').map(str::to_ascii_lowercase).collect();
+        if signed_headers.len() > SIGNED_HEADERS_MAX {
+            return Err(incomplete("Too many signed headers."));
+        }
+        Ok(Self {
+            access_key: access_key.to_owned(),
+            scope: scope.to_owned(),
+            signed_headers,
+            signature: signature.to_owned(),
+            timestamp: timestamp.to_owned(),
+            expires,
+        })
+    }
+}
+
+fn check_scope(claim: &SignatureParams, service: &str) -> Result<(), ApiError> {
+    let mut scope = claim.scope.split('/');
+    let (date, scoped_service) = (scope.next().unwrap_or_default(), scope.nth(1).unwrap_or_default());
+    let mismatch = |text: String| ApiError::new("SignatureDoesNotMatch", 403, text);
+    if scoped_service != service {
+        return Err(mismatch(format!("Credential should be scoped to correct service: '{service}'.")));
+    }
+    if claim.timestamp.split('T').next() != Some(date) {
+        let text = format!(
+            "Date in Credential scope does not match YYYYMMDD from ISO-8601 version of date from HTTP: {date}"
+        );
+        return Err(mismatch(text));
+    }
+    Ok(())
+}
+
+fn check_time(claim: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
+    let signed =
+        PrimitiveDateTime::parse(&claim.timestamp, TIMESTAMP_FORMAT).map(PrimitiveDateTime::assume_utc);
+    let signed = signed.map_err(|_| incomplete("X-Amz-Date must be like 20261123T071954Z."))?;
+    let skew = Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS));
+    let age = now - signed;
+    if age > claim.expires.unwrap_or(skew) {
+        let text = format!("Signature expired: {} is too long ago", claim.timestamp);
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+    }
+    if -age > skew {
+        let text = format!("Signature not yet current: {} is still later than here", claim.timestamp);
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+    }
+    Ok(())
+}
+
+/// What the signature is over.
+fn string_to_sign(
+    parts: &Parts,
+    query: &Query,
+    claim: &SignatureParams,
+    body: &[u8],
+) -> Result<String, ApiError> {
+    let is_signed = |name: &str| claim.signed_headers.iter().any(|signed| signed == name);
+    let steers = |name: &str| name == "host" || name.starts_with("x-amz-") && name != "x-amz-content-sha256";
+    if let Some(name) = parts.headers.keys().find(|name| steers(name.as_str()) && !is_signed(name.as_str())) {
+        let text = format!("'{name}' must be a 'SignedHeader' in the AWS Authorization.");
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+    }
+    let hash = sha256_hex(body);
+    let declared = parts.headers.get("x-amz-content-sha256").map(header::HeaderValue::as_bytes);
+    if declared.is_some_and(|declared| declared != hash.as_bytes()) {
+        let text = "The header x-amz-content-sha256 is not the SHA-256 of the body.";
+        return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
+    }
+    let names = claim.signed_headers.iter().map(String::as_str);
+    let values = names.clone().map(|name| canonical_header(&parts.headers, name));
+    let values = values.collect::<Result<Vec<_>, _>>()?;
+    let headers: Vec<_> = names.zip(values.iter().map(String::as_str)).collect();
+    let request = CanonicalRequest {
+        method: parts.method.as_str(),
+        path: parts.uri.path(),
+        query: &canonical_query(query.pairs().filter(|(name, _)| *name != "X-Amz-Signature")),
+        headers: &headers,
+        payload_hash: &hash,
+    };
+    Ok(request.string_to_sign(&claim.timestamp, &claim.scope))
+}
+
+fn canonical_header(headers: &HeaderMap, name: &str) -> Result<String, ApiError> {
+    let values: Option<Vec<String>> = headers
+        .get_all(name)
+        .iter()
+        .map(|value| {
+            let text = std::str::from_utf8(value.as_bytes()).ok()?;
+            Some(text.split(' ').filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" "))
+        })
+        .collect();
+    let values = values.ok_or_else(|| incomplete(format!("The header {name} is not UTF-8.")))?;
+    Ok(values.join(","))
+}
+
+/// Whether it is that of the secret, compared in constant time.
+fn signature_matches(secret_key: &str, claim: &SignatureParams, text: &str) -> bool {
+    let given = hex::decode(&claim.signature).unwrap_or_default();
+    SigningKey::for_scope(secret_key, &claim.scope).verify(text.as_bytes(), &given)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hyper::Request;
+
+    const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
+    const SCOPE: &str = "20150830/us-east-1/iam/aws4_request";
+    const SIGNATURE: &str = "5d672d79c15b13162d9279b0855cfba6789a8edb4c82c400e06b5924a6f2b5d7";
+
+    /// The example of Amazon's manual.
+    fn example(signed: &str) -> Parts {
+        let authorization = format!(
+            "{ALGORITHM} Credential=AKIDEXAMPLE/{SCOPE}, SignedHeaders={signed}, Signature={SIGNATURE}"
+        );
+        let request = Request::get("/?Action=ListUsers&Version=2010-05-08")
+            .header("host", "iam.amazonaws.com")
+            .header("content-type", "application/x-www-form-urlencoded; charset=utf-8")
+            .header("x-amz-date", "20150830T123600Z")
+            .header("authorization", authorization);
+        request.body(()).unwrap().into_parts().0
+    }
+
+    fn verifies(parts: &Parts, body: &[u8]) -> Result<bool, ApiError> {
+        let query = Query::parse(parts.uri.query()).unwrap();
+        let claim = claim(&parts.headers, &query)?.expect("it is signed");
+        Ok(signature_matches(SECRET, &claim, &string_to_sign(parts, &query, &claim, body)?))
+    }
+
+    #[test]
+    fn aws_documentation_example_verifies() {
+        let parts = example("content-type;host;x-amz-date");
+        assert_eq!(verifies(&parts, b""), Ok(true));
+        assert_eq!(verifies(&parts, b"more"), Ok(false));
+        let mut other = example("content-type;host;x-amz-date");
+        other.uri = "/?Action=ListRoles&Version=2010-05-08".parse().unwrap();
+        assert_eq!(verifies(&other, b""), Ok(false));
+    }
+
+    #[test]
+    fn control_headers_must_be_signed() {
+        for signed in ["content-type;x-amz-date", "content-type;host"] {
+            assert_eq!(verifies(&example(signed), b"").unwrap_err().code(), "SignatureDoesNotMatch");
+        }
+        let mut with_token = example("content-type;host;x-amz-date");
+        with_token.headers.insert("x-amz-security-token", "t".parse().unwrap());
+        assert_eq!(verifies(&with_token, b"").unwrap_err().code(), "SignatureDoesNotMatch");
+    }
+
+    #[test]
+    fn scope_and_time_are_checked() {
+        let parts = example("host");
+        let query = Query::parse(None).unwrap();
+        let mut claim = claim(&parts.headers, &query).unwrap().unwrap();
+        assert!(check_scope(&claim, "iam").is_ok() && check_scope(&claim, "sts").is_err());
+        let signed = OffsetDateTime::from_unix_timestamp(1_440_938_160).unwrap();
+        let check =
+            |claim: &SignatureParams, minutes| check_time(claim, signed + Duration::minutes(minutes)).is_ok();
+        assert_eq!(
+            [-16, -14, 0, 14, 16].map(|minutes| check(&claim, minutes)),
+            [false, true, true, true, false]
+        );
+        claim.expires = Some(Duration::minutes(1));
+        assert_eq!([-14, 0, 2].map(|minutes| check(&claim, minutes)), [true, true, false]);
+        claim.timestamp = "20150831T123600Z".into();
+        assert!(check_scope(&claim, "iam").is_err());
+    }
+}

@@ -1,0 +1,214 @@
+//! What a call asks for: how long, limited by which policies, with which tags. Bounds and errors are Amazon's.
+
+use super::super::call::Parameters;
+use super::super::caller::TRANSITIVE;
+use super::super::response::ApiError;
+use std::ops::RangeInclusive;
+use tenfour_access::{Context, Policy};
+
+/// Longest policy in a call, characters; all of them together fit the token or are refused.
+const POLICY_CHARACTERS_MAX: usize = 2048;
+/// Most managed policies.
+const POLICY_ARNS_MAX: usize = 10;
+/// Most tags.
+const TAGS_MAX: usize = 50;
+/// Tags of a session, as conditions know them.
+pub const PRINCIPAL_TAG: &str = "aws:PrincipalTag/";
+/// Who began it all, handed on always.
+pub const SOURCE_IDENTITY: &str = "aws:SourceIdentity";
+
+/// What stands in a `ValidationError`.
+pub fn invalid(name: &str, value: &str, constraint: &str) -> ApiError {
+    let text = format!(
+        "1 validation error detected: Value '{value}' at '{name}' failed to satisfy constraint: {constraint}"
+    );
+    ApiError::new("ValidationError", 400, text)
+}
+
+/// A name of letters, digits and `+=,.@-_`.
+pub fn name<'a>(
+    parameters: &'a Parameters,
+    parameter: &str,
+    length: RangeInclusive<usize>,
+) -> Result<&'a str, ApiError> {
+    let value = parameters.required(parameter)?;
+    let is_known = |character: char| character.is_ascii_alphanumeric() || "_+=,.@-".contains(character);
+    if !length.contains(&value.len()) {
+        let constraint = format!("Member must have length between {} and {}", length.start(), length.end());
+        return Err(invalid(parameter, value, &constraint));
+    }
+    match value.chars().all(is_known) {
+        true => Ok(value),
+        false => {
+            Err(invalid(parameter, value, "Member must satisfy regular expression pattern: [\\w+=,.@-]*"))
+        }
+    }
+}
+
+/// How many seconds the credentials are to be good.
+pub fn seconds(parameters: &Parameters, default: u64, bounds: RangeInclusive<u64>) -> Result<u64, ApiError> {
+    let Some(value) = parameters.get("DurationSeconds") else { return Ok(default.min(*bounds.end())) };
+    let constraint = || format!("Member must have value between {} and {}", bounds.start(), bounds.end());
+    let seconds = value.parse().ok().filter(|seconds| bounds.contains(seconds));
+    seconds.ok_or_else(|| invalid("durationSeconds", value, &constraint()))
+}
+
+/// The policy in a call, as it came.
+pub fn policy(parameters: &Parameters) -> Result<Option<String>, ApiError> {
+    let Some(text) = parameters.get("Policy") else { return Ok(None) };
+    if text.chars().count() > POLICY_CHARACTERS_MAX {
+        let constraint = format!("Member must have length less than or equal to {POLICY_CHARACTERS_MAX}");
+        return Err(invalid("policy", "…", &constraint));
+    }
+    Policy::parse_identity(text)
+        .map_err(|error| ApiError::new("MalformedPolicyDocument", 400, error.to_string()))?;
+    Ok(Some(text.to_owned()))
+}
+
+/// The ARNs of managed policies in a call.
+pub fn policy_arns(parameters: &Parameters) -> Result<Vec<&str>, ApiError> {
+    let arns = parameters.structures("PolicyArns", ["arn"]);
+    if arns.len() > POLICY_ARNS_MAX {
+        let constraint = format!("Member must have length less than or equal to {POLICY_ARNS_MAX}");
+        return Err(invalid("policyArns", "…", &constraint));
+    }
+    Ok(arns.into_iter().filter_map(|[arn]| arn).collect())
+}
+
+/// Tags of a session.
+#[derive(Default, Debug, PartialEq, Eq)]
+pub struct SessionTags {
+    /// Names and values.
+    pub all: Vec<(String, String)>,
+    /// The names of those that are handed on.
+    pub transitive: Vec<String>,
+}
+
+impl SessionTags {
+    /// Those in a call.
+    pub fn from_parameters(parameters: &Parameters) -> Result<Self, ApiError> {
+        let given = parameters.structures("Tags", ["Key", "Value"]);
+        let all: Vec<(String, String)> = given
+            .into_iter()
+            .map(|[key, value]| (key.unwrap_or_default().to_owned(), value.unwrap_or_default().to_owned()))
+            .collect();
+        let transitive = parameters.list("TransitiveTagKeys").into_iter().map(str::to_owned).collect();
+        Self { all, transitive }.validated()
+    }
+
+    /// The same, if they are within bounds.
+    pub fn validated(self) -> Result<Self, ApiError> {
+        let reject = |text: &str| Err(ApiError::new("ValidationError", 400, text.to_owned()));
+        if self.all.len() > TAGS_MAX || self.transitive.len() > TAGS_MAX {
+            return reject("A session has 50 tags at most.");
+        }
+        let is_valid_key =
+            |key: &str| (1..=128).contains(&key.chars().count()) && !key.to_lowercase().starts_with("aws:");
+        if self.all.iter().any(|(key, value)| !is_valid_key(key) || value.chars().count() > 256) {
+            return reject(
+                "A tag has a key of 1 to 128 characters, which does not begin with aws:, and a value of 256 at most.",
+            );
+        }
+        let mut keys: Vec<String> = self.all.iter().map(|(key, _)| key.to_lowercase()).collect();
+        keys.sort_unstable();
+        if keys.windows(2).any(|pair| pair[0] == pair[1]) {
+            return Err(ApiError::new(
+                "InvalidParameterValue",
+                400,
+                "Duplicate tag keys found. Please note that Tag keys are case insensitive.",
+            ));
+        }
+        if self.transitive.iter().any(|key| !keys.contains(&key.to_lowercase())) {
+            return reject("The specified transitive tag key must be included in the requested tags.");
+        }
+        Ok(self)
+    }
+
+    /// Says of a request what tags it wants.
+    pub fn add_to_context(&self, context: &mut Context) {
+        for (key, value) in &self.all {
+            context.add(&format!("aws:RequestTag/{key}"), value.clone());
+            context.add("aws:TagKeys", key.clone());
+        }
+        for key in &self.transitive {
+            context.add(TRANSITIVE, key.clone());
+        }
+    }
+
+    /// As the session will have them, with those that were handed on to it: these cannot be changed.
+    pub fn session_tags(&self, inherited: &[(String, String)]) -> Result<Vec<(String, String)>, ApiError> {
+        let is_tag = |name: &str, key: &str| {
+            name.strip_prefix(PRINCIPAL_TAG).is_some_and(|known| known.eq_ignore_ascii_case(key))
+        };
+        if self.all.iter().any(|(key, _)| inherited.iter().any(|(name, _)| is_tag(name, key))) {
+            let text = "One of the specified transitive tag keys can't be set because it conflicts with a transitive tag key from \
+                        the calling session.";
+            return Err(ApiError::new("InvalidParameterValue", 400, text));
+        }
+        let requested = self.all.iter().map(|(key, value)| (format!("{PRINCIPAL_TAG}{key}"), value.clone()));
+        let transitive = self.transitive.iter().map(|key| (TRANSITIVE.to_owned(), key.clone()));
+        Ok(inherited.iter().cloned().chain(requested).chain(transitive).collect())
+    }
+}
+
+/// What a session hands on to one that it begins: who began it all, and the tags that are named for it.
+pub fn inherited(context: &[(String, String)]) -> Vec<(String, String)> {
+    let transitive: Vec<&str> =
+        context.iter().filter(|(name, _)| name == TRANSITIVE).map(|(_, key)| key.as_str()).collect();
+    let is_handed_on = |name: &str| {
+        let tag = name.strip_prefix(PRINCIPAL_TAG);
+        name == TRANSITIVE
+            || name == SOURCE_IDENTITY
+            || tag.is_some_and(|tag| transitive.iter().any(|key| key.eq_ignore_ascii_case(tag)))
+    };
+    context.iter().filter(|(name, _)| is_handed_on(name)).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn call(pairs: &[(&str, &str)]) -> Parameters {
+        pairs.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn limits_match_aws() {
+        let seconds = |text| seconds(&call(&[("DurationSeconds", text)]), 3600, 900..=7200);
+        assert_eq!([seconds(""), seconds("900"), seconds("7200")], [Ok(3600), Ok(900), Ok(7200)]);
+        for bad in ["899", "7201", "-1", "1h", "99999999999999999999999"] {
+            assert_eq!(seconds(bad).unwrap_err().code(), "ValidationError", "{bad}");
+        }
+        let is_valid_name = |text| name(&call(&[("Name", text)]), "Name", 2..=8).is_ok();
+        assert!(
+            is_valid_name("a.b@c-_")
+                && !is_valid_name("a")
+                && !is_valid_name("")
+                && !is_valid_name("a b")
+                && !is_valid_name("a/b")
+                && !is_valid_name("123456789")
+        );
+    }
+
+    #[test]
+    fn only_transitive_tags_are_inherited() {
+        let tags = SessionTags::from_parameters(&call(&[
+            ("Tags.member.1.Key", "Team"),
+            ("Tags.member.1.Value", "a"),
+            ("Tags.member.2.Key", "Cost"),
+            ("Tags.member.2.Value", ""),
+            ("TransitiveTagKeys.member.1", "team"),
+        ]));
+        let mut session = tags.unwrap().session_tags(&[]).unwrap();
+        session.push((SOURCE_IDENTITY.to_owned(), "me".to_owned()));
+        let handed_on = inherited(&session);
+        let names: Vec<&str> = handed_on.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(names, ["aws:PrincipalTag/Team", TRANSITIVE, SOURCE_IDENTITY]);
+        let conflicting = SessionTags { all: vec![("TEAM".into(), "b".into())], transitive: Vec::new() };
+        assert_eq!(conflicting.session_tags(&handed_on).unwrap_err().code(), "InvalidParameterValue");
+        for tags in [("aws:a", "b"), ("", "b")] {
+            let tags = SessionTags { all: vec![(tags.0.into(), tags.1.into())], transitive: Vec::new() };
+            assert!(tags.validated().is_err());
+        }
+    }
+}

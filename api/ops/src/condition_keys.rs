@@ -1,0 +1,147 @@
+//! Condition keys of policies that have the values of an object's headers and tags, whatever carries them.
+
+use crate::attributes::{LEGAL_HOLD, LOCK_MODE, LOCK_UNTIL, OBJECT_TAGS_MAX, STORAGE_CLASS, TAGGING};
+use crate::now_ms;
+use tenfour_access::policy::COPY_SOURCE;
+use tenfour_metadata_client::api::Precondition;
+use tenfour_outbound::percent::percent_decode;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
+
+/// Headers, and the condition keys that have their values.
+const HEADERS: [(&str, &str); 21] = [
+    ("user-agent", "aws:UserAgent"),
+    ("referer", "aws:Referer"),
+    ("if-match", "s3:if-match"),
+    ("if-none-match", "s3:if-none-match"),
+    ("x-amz-acl", "s3:x-amz-acl"),
+    ("x-amz-content-sha256", "s3:x-amz-content-sha256"),
+    ("x-amz-grant-full-control", "s3:x-amz-grant-full-control"),
+    ("x-amz-grant-read", "s3:x-amz-grant-read"),
+    ("x-amz-grant-read-acp", "s3:x-amz-grant-read-acp"),
+    ("x-amz-grant-write", "s3:x-amz-grant-write"),
+    ("x-amz-grant-write-acp", "s3:x-amz-grant-write-acp"),
+    ("x-amz-metadata-directive", "s3:x-amz-metadata-directive"),
+    ("x-amz-object-ownership", "s3:x-amz-object-ownership"),
+    ("x-amz-server-side-encryption", "s3:x-amz-server-side-encryption"),
+    ("x-amz-server-side-encryption-aws-kms-key-id", "s3:x-amz-server-side-encryption-aws-kms-key-id"),
+    ("x-amz-server-side-encryption-customer-algorithm", "s3:x-amz-server-side-encryption-customer-algorithm"),
+    (STORAGE_CLASS, "s3:x-amz-storage-class"),
+    ("x-amz-website-redirect-location", "s3:x-amz-website-redirect-location"),
+    (LOCK_MODE, "s3:object-lock-mode"),
+    (LOCK_UNTIL, "s3:object-lock-retain-until-date"),
+    (LEGAL_HOLD, "s3:object-lock-legal-hold"),
+];
+const DAY_MS: i128 = 86_400_000;
+
+/// A condition key and a value.
+pub type ConditionValue = (String, String);
+
+/// Those of headers, by their lower-case names, or of what another protocol has in their place.
+pub fn from_headers<T: AsRef<str>>(header: impl Fn(&str) -> Option<T>) -> Vec<ConditionValue> {
+    let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
+    let fact = |(name, key): &(&str, &str)| Some(((*key).to_owned(), header(name)?));
+    let mut facts: Vec<_> = HEADERS.iter().filter_map(fact).collect();
+    facts.extend(
+        header("x-amz-copy-source").map(|source| (COPY_SOURCE.to_owned(), canonical_copy_source(&source))),
+    );
+    if let Some(until) = header(LOCK_UNTIL).and_then(|until| OffsetDateTime::parse(&until, &Rfc3339).ok()) {
+        let left_ms = until.unix_timestamp_nanos() / 1_000_000 - i128::from(now_ms());
+        // Of a day that has begun, all counts.
+        let days = (left_ms + DAY_MS - 1).div_euclid(DAY_MS);
+        facts.push(("s3:object-lock-remaining-retention-days".to_owned(), days.to_string()));
+    }
+    let tags = header(TAGGING).unwrap_or_default();
+    // No object is stored with more, and anybody may send many.
+    let tags = form_urlencoded::parse(tags.as_bytes()).take(OBJECT_TAGS_MAX + 1);
+    facts.extend(from_tags(tags.map(|(name, value)| (name.into_owned(), value.into_owned()))));
+    facts
+}
+
+/// `bucket/key`, however the header spells it and whichever version it names: else a client could choose a spelling that no `Deny` matches.
+fn canonical_copy_source(header: &str) -> String {
+    let path = header.split_once("?versionId=").map_or(header, |(path, _)| path);
+    // What cannot be decoded is copied by nobody.
+    let path = percent_decode(path, true).unwrap_or_else(|| path.to_owned());
+    path.strip_prefix('/').unwrap_or(&path).to_owned()
+}
+
+/// Those of tags that a request brings.
+pub fn from_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
+    let fact = |(name, value): (String, String)| {
+        [(format!("s3:RequestObjectTag/{name}"), value), ("s3:RequestObjectTagKeys".to_owned(), name)]
+    };
+    tags.flat_map(fact).collect()
+}
+
+/// Those of tags that a request puts on a bucket.
+pub fn from_resource_tags(tags: impl Iterator<Item = (String, String)>) -> Vec<ConditionValue> {
+    let fact = |(name, value): (String, String)| {
+        [(format!("aws:RequestTag/{name}"), value), ("aws:TagKeys".to_owned(), name)]
+    };
+    tags.flat_map(fact).collect()
+}
+
+/// That of a version that is named by its id.
+pub fn from_version(id: Option<&str>) -> Vec<ConditionValue> {
+    id.map(|id| ("s3:VersionId".to_owned(), id.to_owned())).into_iter().collect()
+}
+
+/// Those of what must hold of the object that a write replaces, as HTTP has it in headers.
+pub fn from_precondition(precondition: &Precondition) -> Vec<ConditionValue> {
+    let (key, value) = match precondition {
+        // Nobody asks for a version in that way from outside.
+        Precondition::None | Precondition::Version(_) => return Vec::new(),
+        Precondition::Absent => ("s3:if-none-match", "*".to_owned()),
+        Precondition::Present => ("s3:if-match", "*".to_owned()),
+        Precondition::Match(tags) => {
+            let tags: Vec<_> = tags.iter().map(|tag| format!("\"{tag}\"")).collect();
+            ("s3:if-match", tags.join(", "))
+        }
+    };
+    vec![(key.to_owned(), value)]
+}
+
+/// Whether a PUT makes an object, or only a part of one: policies that want conditional writes leave out what takes no condition.
+pub fn from_operation(operation: &str) -> Vec<ConditionValue> {
+    let makes_object = match operation {
+        "PutObject" | "PostObject" | "CopyObject" | "CompleteMultipartUpload" => true,
+        "CreateMultipartUpload" | "UploadPart" | "UploadPartCopy" => false,
+        _ => return Vec::new(),
+    };
+    vec![("s3:ObjectCreationOperation".to_owned(), makes_object.to_string())]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::dates::iso_date;
+
+    #[test]
+    fn remaining_retention_days_are_computed() {
+        let days = |ms: u64| {
+            let until = iso_date(now_ms() + ms);
+            let facts = from_headers(|name| (name == LOCK_UNTIL).then_some(until.as_str()));
+            facts.last().unwrap().1.clone()
+        };
+        assert_eq!([days(3_600_000), days(10 * 86_400_000)], ["1", "10"]);
+        assert!(from_headers(|_| None::<&str>).is_empty());
+    }
+
+    #[test]
+    fn copy_source_is_canonicalized() {
+        for sent in
+            ["b/secret/a ä", "/b/secret/a+ä", "%2Fb%2F%73ecret/a%20%C3%A4", "b/secret/a+ä?versionId=null"]
+        {
+            let facts = from_headers(|name| (name == "x-amz-copy-source").then_some(sent));
+            assert_eq!(facts, [("s3:x-amz-copy-source".to_owned(), "b/secret/a ä".to_owned())], "{sent}");
+        }
+    }
+
+    #[test]
+    fn tag_parsing_stops_past_the_limit() {
+        let tags = "a&".repeat(30_000);
+        let facts = from_headers(|name| (name == TAGGING).then_some(&tags));
+        assert_eq!(facts.len(), 2 * (OBJECT_TAGS_MAX + 1));
+    }
+}

@@ -1,0 +1,235 @@
+//! What clients ask for: in headers of HTTP, in fields of forms, or in what another protocol has in their place.
+
+use crate::rejection::Rejection;
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD as BASE64;
+use std::collections::BTreeMap;
+use tenfour_encryption::DataKey;
+use tenfour_erasure::Md5;
+use tenfour_kms::{CustomerKey, EncryptionRequest};
+
+/// `AES256` (SSE-S3) or `aws:kms` (SSE-KMS).
+pub const METHOD: &str = "x-amz-server-side-encryption";
+/// The key of SSE-KMS.
+pub const KEY_ID: &str = "x-amz-server-side-encryption-aws-kms-key-id";
+/// The context of SSE-KMS: JSON in base64.
+pub const CONTEXT: &str = "x-amz-server-side-encryption-context";
+/// Whether SSE-KMS is to use a key of the bucket.
+pub const BUCKET_KEY: &str = "x-amz-server-side-encryption-bucket-key-enabled";
+/// The method of SSE-S3 and SSE-C.
+pub const AES256: &str = "AES256";
+/// The method of SSE-KMS.
+pub const KMS: &str = "aws:kms";
+const KMS_DSSE: &str = "aws:kms:dsse";
+/// Longest context, bytes of JSON: it is kept beside each object.
+const CONTEXT_BYTES_MAX: usize = 4 << 10;
+
+/// The three headers by which a client gives its key (SSE-C).
+#[derive(Clone, Copy)]
+pub struct CustomerHeaders {
+    /// Always [`AES256`].
+    pub algorithm: &'static str,
+    /// 32 bytes in base64.
+    pub key: &'static str,
+    /// Their MD5 in base64.
+    pub md5: &'static str,
+}
+
+/// That of the object itself.
+pub const OBJECT_KEY_HEADERS: CustomerHeaders = CustomerHeaders {
+    algorithm: "x-amz-server-side-encryption-customer-algorithm",
+    key: "x-amz-server-side-encryption-customer-key",
+    md5: "x-amz-server-side-encryption-customer-key-md5",
+};
+/// That of the object that is copied.
+pub const COPY_SOURCE_KEY_HEADERS: CustomerHeaders = CustomerHeaders {
+    algorithm: "x-amz-copy-source-server-side-encryption-customer-algorithm",
+    key: "x-amz-copy-source-server-side-encryption-customer-key",
+    md5: "x-amz-copy-source-server-side-encryption-customer-key-md5",
+};
+
+/// Whether a header of this lower-case name speaks of encryption.
+pub fn is_encryption_header(name: &str) -> bool {
+    name.contains("-server-side-encryption")
+}
+
+fn invalid(text: impl Into<String>) -> Rejection {
+    Rejection::new("InvalidArgument", text.into())
+}
+
+/// What is said to who gives a key of its own, and asks for one of the cluster's too.
+pub fn conflicting_modes() -> Rejection {
+    invalid(
+        "Server Side Encryption with Customer provided key is incompatible with the encryption method specified",
+    )
+}
+
+/// How a new object is to be encrypted; `None` when its request does not say. `is_secret`: nobody on the way could read a key.
+pub fn parse_for_write<T: AsRef<str>>(
+    header: impl Fn(&str) -> Option<T>,
+    is_secure: bool,
+) -> Result<Option<EncryptionRequest>, Rejection> {
+    let header = |name: &str| header(name).map(|value| value.as_ref().to_owned());
+    let (method, key_id, context) = (header(METHOD), header(KEY_ID), header(CONTEXT));
+    if let Some(key) = customer_key(header, OBJECT_KEY_HEADERS, is_secure)? {
+        if method.is_some() || key_id.is_some() {
+            return Err(conflicting_modes());
+        }
+        return Ok(Some(EncryptionRequest::Customer(key)));
+    }
+    match method.as_deref() {
+        Some(KMS) => {
+            let bucket_key = header(BUCKET_KEY).is_some_and(|value| value.eq_ignore_ascii_case("true"));
+            let context = context.as_deref().map(parse_context).transpose()?;
+            Ok(Some(EncryptionRequest::Kms {
+                key_id: key_id.filter(|id| !id.is_empty()),
+                context,
+                bucket_key,
+            }))
+        }
+        Some(KMS_DSSE) => {
+            let text =
+                "Objects are not encrypted twice (aws:kms:dsse): ask for aws:kms, which is AES-256-GCM.";
+            Err(Rejection::new("NotImplemented", text))
+        }
+        None | Some(AES256) if key_id.is_some() || context.is_some() => Err(invalid(
+            "Server Side Encryption with AWS KMS managed key requires HTTP header x-amz-server-side-encryption : aws:kms",
+        )),
+        Some(AES256) => Ok(Some(EncryptionRequest::S3)),
+        None => Ok(None),
+        Some(_) => Err(invalid("The encryption method specified is not supported: it is AES256 or aws:kms.")),
+    }
+}
+
+/// The key that a client gives, if it gives one.
+pub fn customer_key<T: AsRef<str>>(
+    header: impl Fn(&str) -> Option<T>,
+    names: CustomerHeaders,
+    is_secure: bool,
+) -> Result<Option<CustomerKey>, Rejection> {
+    let (algorithm, key, md5) = (header(names.algorithm), header(names.key), header(names.md5));
+    if algorithm.is_none() && key.is_none() && md5.is_none() {
+        return Ok(None);
+    }
+    let must = |what: &str| {
+        invalid(format!(
+            "Requests specifying Server Side Encryption with Customer provided keys must {what}."
+        ))
+    };
+    if !is_secure {
+        return Err(Rejection::new(
+            "InvalidRequest",
+            must("be made over a secure connection").message().to_owned(),
+        ));
+    }
+    let key = key.ok_or_else(|| must("provide an appropriate secret key"))?;
+    let algorithm = algorithm.ok_or_else(|| must("provide a valid encryption algorithm"))?;
+    if algorithm.as_ref() != AES256 {
+        let text = "The Encryption request you specified is not valid. Supported value: AES256.";
+        return Err(Rejection::new("InvalidEncryptionAlgorithmError", text).with_status(400));
+    }
+    let md5 = md5.ok_or_else(|| must("provide the client calculated MD5 of the secret key"))?;
+    let bytes = BASE64.decode(key.as_ref()).ok().and_then(|bytes| <[u8; 32]>::try_from(bytes).ok());
+    let bytes = bytes.ok_or_else(|| invalid("The secret key was invalid for the specified algorithm."))?;
+    let key = CustomerKey(DataKey::new(bytes));
+    if key_md5(&key) != md5.as_ref() {
+        return Err(invalid("The calculated MD5 hash of the key did not match the hash that was provided."));
+    }
+    Ok(Some(key))
+}
+
+/// By which clients know their keys apart.
+pub fn key_md5(key: &CustomerKey) -> String {
+    let mut md5 = Md5::new();
+    md5.update(key.0.bytes());
+    BASE64.encode(md5.finish())
+}
+
+fn parse_context(text: &str) -> Result<String, Rejection> {
+    let json = BASE64.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok());
+    let pairs = json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
+    let json = pairs.ok_or_else(|| {
+        invalid(format!("{CONTEXT} has to be a JSON object with text for values, such as {{\"project\":\"a\"}}, in base64."))
+    })?;
+    if json.len() > CONTEXT_BYTES_MAX {
+        return Err(invalid(format!("{CONTEXT} is longer than {CONTEXT_BYTES_MAX} bytes.")));
+    }
+    Ok(json)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const KEY: &str = "AAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAAA=";
+    const MD5: &str = "cLyPS3KoaSFGi/joRB3OUQ==";
+
+    fn parse(pairs: &[(&str, &str)]) -> Result<Option<EncryptionRequest>, String> {
+        let header = |name: &str| pairs.iter().find(|(known, _)| *known == name).map(|(_, value)| *value);
+        parse_for_write(header, true).map_err(|error| format!("{}: {}", error.code(), error.message()))
+    }
+
+    fn assert_rejected(pairs: &[(&str, &str)], code: &str, text: &str) {
+        let error = parse(pairs).unwrap_err();
+        assert!(error.starts_with(code) && error.contains(text), "{pairs:?}: {error}");
+    }
+
+    #[test]
+    fn each_mode_is_parsed_from_its_headers() {
+        assert!(matches!(parse(&[]), Ok(None)));
+        assert!(matches!(parse(&[(METHOD, AES256)]), Ok(Some(EncryptionRequest::S3))));
+        let context = BASE64.encode("{\"a\":\"b\"}");
+        let kms = parse(&[(METHOD, KMS), (KEY_ID, "k"), (CONTEXT, &context), (BUCKET_KEY, "True")]);
+        let Ok(Some(EncryptionRequest::Kms { key_id, context, bucket_key: true })) = kms else {
+            panic!("{kms:?}")
+        };
+        assert_eq!((key_id.as_deref(), context.as_deref()), (Some("k"), Some("{\"a\":\"b\"}")));
+        let customer = parse(&[
+            (OBJECT_KEY_HEADERS.algorithm, AES256),
+            (OBJECT_KEY_HEADERS.key, KEY),
+            (OBJECT_KEY_HEADERS.md5, MD5),
+        ]);
+        let Ok(Some(EncryptionRequest::Customer(key))) = customer else { panic!("{customer:?}") };
+        assert_eq!(key_md5(&key), MD5);
+    }
+
+    #[test]
+    fn invalid_headers_are_rejected_like_s3() {
+        assert_rejected(&[(METHOD, "aes256")], "InvalidArgument", "not supported");
+        assert_rejected(&[(METHOD, KMS_DSSE)], "NotImplemented", "aws:kms");
+        assert_rejected(&[(METHOD, AES256), (KEY_ID, "k")], "InvalidArgument", "requires HTTP header");
+        assert_rejected(&[(KEY_ID, "k")], "InvalidArgument", "requires HTTP header");
+        for odd in ["{}", "e30", "WzFd", "eyJhIjoxfQ=="] {
+            assert_rejected(&[(METHOD, KMS), (CONTEXT, odd)], "InvalidArgument", "JSON");
+        }
+        let long = BASE64.encode(format!("{{\"a\":\"{}\"}}", "x".repeat(CONTEXT_BYTES_MAX)));
+        assert_rejected(&[(METHOD, KMS), (CONTEXT, &long)], "InvalidArgument", "longer");
+        let (algorithm, key, md5) = (
+            (OBJECT_KEY_HEADERS.algorithm, AES256),
+            (OBJECT_KEY_HEADERS.key, KEY),
+            (OBJECT_KEY_HEADERS.md5, MD5),
+        );
+        assert_rejected(&[algorithm, key, md5, (METHOD, AES256)], "InvalidArgument", "incompatible");
+        assert_rejected(&[algorithm, md5], "InvalidArgument", "appropriate secret key");
+        assert_rejected(&[key, md5], "InvalidArgument", "valid encryption algorithm");
+        assert_rejected(&[algorithm, key], "InvalidArgument", "client calculated MD5");
+        assert_rejected(
+            &[(OBJECT_KEY_HEADERS.algorithm, "AES128"), key, md5],
+            "InvalidEncryptionAlgorithmError",
+            "AES256",
+        );
+        assert_rejected(
+            &[algorithm, (OBJECT_KEY_HEADERS.key, "AAAA"), md5],
+            "InvalidArgument",
+            "secret key was invalid",
+        );
+        assert_rejected(
+            &[algorithm, key, (OBJECT_KEY_HEADERS.md5, "AAAA")],
+            "InvalidArgument",
+            "did not match",
+        );
+        let header = |name: &str| (name == OBJECT_KEY_HEADERS.key).then_some(KEY);
+        let error = parse_for_write(header, false).unwrap_err();
+        assert!(error.code() == "InvalidRequest" && error.message().contains("secure connection"));
+    }
+}

@@ -1,0 +1,63 @@
+//! Rules that were read once, for as long as their bucket's settings stay the same.
+
+use super::{DOCUMENT, Lifecycle};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_types::BucketId;
+
+/// Buckets whose rules are known at once.
+const CACHED_BUCKETS_MAX: usize = 1000;
+
+/// The rules of buckets that were asked for.
+#[derive(Default)]
+pub struct RulesCache(Mutex<BTreeMap<BucketId, CacheEntry>>);
+
+/// Rules, and the settings that they were read from.
+type CacheEntry = (Arc<BucketSettings>, Arc<Lifecycle>);
+
+impl RulesCache {
+    /// The rules of a bucket with these settings; `None` when it has none.
+    pub fn get(&self, bucket: BucketId, settings: &Arc<BucketSettings>) -> Option<Arc<Lifecycle>> {
+        let text = settings.documents.get(DOCUMENT)?;
+        let mut known = self.0.lock();
+        if let Some((read, rules)) = known.get_mut(&bucket)
+            && (Arc::ptr_eq(read, settings) || read.documents.get(DOCUMENT) == Some(text))
+        {
+            *read = Arc::clone(settings);
+            return Some(Arc::clone(rules));
+        }
+        let Some(rules) = Lifecycle::from_text(text).map(Arc::new) else {
+            tracing::error!(%bucket, "the bucket's lifecycle rules cannot be read: nothing in it expires");
+            return None;
+        };
+        if known.len() >= CACHED_BUCKETS_MAX {
+            known.clear();
+        }
+        known.insert(bucket, (Arc::clone(settings), Arc::clone(&rules)));
+        Some(rules)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Rule;
+    use super::*;
+
+    #[test]
+    fn rules_are_reparsed_only_after_a_change() {
+        let with = |id: &str| {
+            let rules = vec![Rule { id: id.into(), ..Rule::default() }];
+            let text = Lifecycle { rules, transition_minimum: None }.to_text();
+            let documents = BTreeMap::from([(DOCUMENT.to_owned(), text)]);
+            Arc::new(BucketSettings { documents, ..BucketSettings::default() })
+        };
+        let (known, bucket) = (RulesCache::default(), BucketId(1));
+        let first = known.get(bucket, &with("a")).expect("rules");
+        let same = known.get(bucket, &with("a")).expect("rules");
+        assert!(Arc::ptr_eq(&first, &same));
+        assert_eq!(known.get(bucket, &with("b")).expect("rules").rules[0].id, "b");
+        assert!(known.get(bucket, &Arc::default()).is_none());
+    }
+}

@@ -1,0 +1,365 @@
+//! Every error of the operations as S3 says it: code, and a text that tells what to do. The only place that maps them, for every front.
+//!
+//! A request whose outcome is unknown is `InternalError` (500 over HTTP), not `ServiceUnavailable`: S3 clients retry both, but 503
+//! says that nothing was done, which would be untrue. What carries `retry-after` did nothing.
+
+use crate::OpError;
+use crate::dates::http_date;
+use crate::transfer::{AccessError, ReadError, SourceError, WriteError};
+use std::borrow::Cow;
+use tenfour_access::directory::printable;
+use tenfour_kms::KeyError;
+use tenfour_metadata_client::api::ClusterRejection;
+pub use tenfour_types::native::Retry;
+use tenfour_types::{VersionId, native};
+
+/// Longest text that goes into a message of the native protocol, bytes.
+const TEXT_BYTES_MAX: usize = 1024;
+
+/// An answer that is not what was asked for.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Rejection {
+    code: Cow<'static, str>,
+    status: Option<u16>,
+    message: Cow<'static, str>,
+    headers: Vec<(&'static str, String)>,
+    retry: Retry,
+}
+
+impl Rejection {
+    /// With a code whose HTTP status is S3's own.
+    pub fn new(code: impl Into<Cow<'static, str>>, message: impl Into<Cow<'static, str>>) -> Self {
+        let (code, mut message) = (code.into(), message.into());
+        // Messages quote the request, and clients cannot parse XML with these characters.
+        if message.contains(|character| matches!(character, '\0'..='\x08' | '\x0b' | '\x0c' | '\x0e'..='\x1f' | '\u{fffe}' | '\u{ffff}')) {
+            message = Cow::Owned(printable(&message).into_owned());
+        }
+        Self { code, status: None, message, headers: Vec::new(), retry: Retry::Never }
+    }
+    /// The S3 code.
+    pub fn code(&self) -> &str {
+        &self.code
+    }
+    /// The text.
+    pub fn message(&self) -> &str {
+        &self.message
+    }
+    /// Whether it helps to ask again.
+    pub fn retry(&self) -> Retry {
+        self.retry
+    }
+    /// The HTTP status, where the code does not say it.
+    pub fn status(&self) -> Option<u16> {
+        self.status
+    }
+    /// Headers that go with it over HTTP.
+    pub fn headers(&self) -> &[(&'static str, String)] {
+        &self.headers
+    }
+    /// With a header.
+    pub fn header(mut self, name: &'static str, value: &str) -> Self {
+        self.headers.push((name, value.to_owned()));
+        self
+    }
+    /// With a status of its own.
+    pub fn with_status(self, status: u16) -> Self {
+        Self { status: Some(status), ..self }
+    }
+    /// Saying whether it helps to ask again.
+    pub fn with_retry(self, retry: Retry) -> Self {
+        Self { retry, ..self }
+    }
+}
+
+impl From<Rejection> for native::Refusal {
+    fn from(error: Rejection) -> Self {
+        let mut message = error.message.into_owned();
+        let end = (0..=TEXT_BYTES_MAX.min(message.len())).rev().find(|at| message.is_char_boundary(*at));
+        message.truncate(end.unwrap_or(0));
+        Self { code: error.code.into_owned(), message, retry: error.retry }
+    }
+}
+
+fn rejection(code: &'static str, message: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection::new(code, message)
+}
+
+fn custom(code: &'static str, status: u16, message: impl Into<Cow<'static, str>>) -> Rejection {
+    Rejection::new(code, message).with_status(status)
+}
+
+fn unavailable(reason: &str) -> Rejection {
+    let text = format!("{reason}. Nothing was changed; try again shortly.");
+    rejection("ServiceUnavailable", text).header("retry-after", "1").with_retry(Retry::Later)
+}
+
+/// Too much at once.
+pub fn slow_down() -> Rejection {
+    rejection("SlowDown", "Too many requests wait for memory. Please reduce your request rate.")
+        .header("retry-after", "1")
+        .with_retry(Retry::Later)
+}
+
+fn no_such_key() -> Rejection {
+    rejection("NoSuchKey", "The specified key does not exist.")
+}
+
+fn locked() -> Rejection {
+    rejection("AccessDenied", "Access Denied because object protected by object lock.")
+}
+
+fn no_such_version() -> Rejection {
+    rejection("NoSuchVersion", "The specified version does not exist.")
+}
+
+fn marker(id: VersionId, modified_ms: u64, has_version_id: bool) -> Rejection {
+    let rejected = if has_version_id {
+        let text =
+            "The specified method is not allowed against this resource: the version is a delete marker.";
+        rejection("MethodNotAllowed", text)
+            .header("allow", "DELETE")
+            .header("last-modified", &http_date(modified_ms))
+    } else {
+        no_such_key()
+    };
+    rejected.header("x-amz-delete-marker", "true").header("x-amz-version-id", &id.to_string())
+}
+
+fn no_such_upload() -> Rejection {
+    let text = "The specified upload does not exist. The upload ID may be invalid, or the upload may have been aborted \
+                or completed.";
+    rejection("NoSuchUpload", text)
+}
+
+fn precondition_failed() -> Rejection {
+    let text = "At least one of the pre-conditions you specified did not hold";
+    rejection("PreconditionFailed", text)
+}
+
+fn outcome_unknown() -> Rejection {
+    let text = "The metadata service did not answer in time. The change was either made as a whole or not at all: \
+                read it back, or send it again.";
+    rejection("InternalError", text).with_retry(Retry::OutcomeUnknown)
+}
+
+impl From<KeyError> for Rejection {
+    fn from(error: KeyError) -> Self {
+        match error {
+            // Who may mend it is told by the gateway's log and by `tenfour status`.
+            KeyError::NoMasterKey | KeyError::WrongMasterKey(_) => {
+                rejection("NotImplemented", error.to_string())
+            }
+            KeyError::NoSuchKey(id) => {
+                custom("KMS.NotFoundException", 400, format!("Key '{id}' does not exist"))
+            }
+            KeyError::Disabled(id) => custom("KMS.DisabledException", 400, format!("{id} is disabled.")),
+            KeyError::Denied(_) => rejection("AccessDenied", format!("Access Denied: {error}")),
+            KeyError::Unavailable(_) => unavailable(&error.to_string()),
+            KeyError::WrongCustomerKey => {
+                let text = "Access Denied: Requests specifying Server Side Encryption with Customer provided keys must provide the \
+                            correct secret key.";
+                rejection("AccessDenied", text)
+            }
+            KeyError::CustomerKeyNeeded => {
+                let text = "The object was stored using a form of Server Side Encryption. The correct parameters must be provided to \
+                            retrieve the object.";
+                rejection("InvalidRequest", text)
+            }
+            KeyError::Damaged | KeyError::Rejected(_) => rejection("InternalError", error.to_string()),
+        }
+    }
+}
+
+impl From<AccessError> for Rejection {
+    fn from(error: AccessError) -> Self {
+        match error {
+            AccessError::Denied => rejection("AccessDenied", "Access Denied"),
+            AccessError::NoSuchBucket => rejection("NoSuchBucket", "The specified bucket does not exist"),
+            AccessError::QuotaExceeded(reason) => custom("QuotaExceeded", 403, reason),
+        }
+    }
+}
+
+impl From<SourceError> for Rejection {
+    fn from(error: SourceError) -> Self {
+        match error {
+            SourceError::Truncated | SourceError::TooLong => {
+                let text =
+                    "You did not provide the number of bytes specified by the Content-Length HTTP header.";
+                rejection("IncompleteBody", text)
+            }
+            SourceError::Md5Mismatch => {
+                rejection("BadDigest", "The Content-MD5 you specified did not match what we received.")
+            }
+            SourceError::ChecksumMismatch(kind) => {
+                let kind = kind.to_uppercase();
+                rejection(
+                    "BadDigest",
+                    format!("The {kind} you specified did not match the calculated checksum."),
+                )
+            }
+            SourceError::SignatureMismatch => {
+                let text = "The provided 'x-amz-content-sha256' header, or the signature of a chunk, does not match what \
+                            was computed.";
+                custom("XAmzContentSHA256Mismatch", 400, text)
+            }
+            SourceError::Malformed(reason) => rejection("InvalidRequest", reason),
+            SourceError::NoMemory => slow_down(),
+            SourceError::TimedOut => {
+                let text =
+                    "Your socket connection to the server was not written to within the timeout period.";
+                rejection("RequestTimeout", text).with_retry(Retry::Later)
+            }
+        }
+    }
+}
+
+impl From<WriteError> for Rejection {
+    fn from(error: WriteError) -> Self {
+        match error {
+            WriteError::Access(error) => error.into(),
+            WriteError::Source(error) => error.into(),
+            WriteError::PreconditionFailed => precondition_failed(),
+            WriteError::NoSuchKey => no_such_key(),
+            WriteError::NoSuchUpload => no_such_upload(),
+            WriteError::Locked => locked(),
+            WriteError::LevelTooLow(reason) => rejection("NotImplemented", reason),
+            WriteError::TooLarge => {
+                let text =
+                    "Your proposed upload exceeds the maximum allowed size of one PUT: upload it in parts.";
+                rejection("EntityTooLarge", text)
+            }
+            WriteError::Full(reason) => {
+                let text =
+                    format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks with room.");
+                custom("InsufficientStorage", 507, text)
+            }
+            WriteError::Overloaded => slow_down(),
+            WriteError::Unavailable(_) | WriteError::Metadata(_) | WriteError::EncryptionChanged => {
+                unavailable(&error.to_string())
+            }
+            WriteError::OutcomeUnknown => outcome_unknown(),
+        }
+    }
+}
+
+impl From<ReadError> for Rejection {
+    fn from(error: ReadError) -> Self {
+        match error {
+            ReadError::Access(error) => error.into(),
+            ReadError::NoSuchKey => no_such_key(),
+            ReadError::NoSuchVersion => no_such_version(),
+            ReadError::Marker { id, modified_ms, has_version_id } => marker(id, modified_ms, has_version_id),
+            ReadError::Range { size } => rejection("InvalidRange", "The requested range is not satisfiable")
+                .header("content-range", &format!("bytes */{size}")),
+            ReadError::NoSuchPart => {
+                custom("InvalidPartNumber", 416, "The requested partnumber is not satisfiable")
+            }
+            ReadError::Overloaded => slow_down(),
+            ReadError::Unavailable(_) | ReadError::Metadata(_) => unavailable(&error.to_string()),
+            ReadError::Encrypted(_) => rejection("InternalError", error.to_string()),
+        }
+    }
+}
+
+impl From<ClusterRejection> for Rejection {
+    fn from(error: ClusterRejection) -> Self {
+        match error {
+            ClusterRejection::BucketExists => {
+                let text = "The requested bucket name is not available: somebody else has it. Select a different name.";
+                rejection("BucketAlreadyExists", text)
+            }
+            ClusterRejection::BucketOwnedByYou => {
+                let text =
+                    "Your previous request to create the named bucket succeeded and you already own it.";
+                rejection("BucketAlreadyOwnedByYou", text)
+            }
+            ClusterRejection::NoSuchBucket => AccessError::NoSuchBucket.into(),
+            ClusterRejection::NotClosing => OpError::BucketClosing.into(),
+            ClusterRejection::BucketNotEmpty => bucket_not_empty(),
+            ClusterRejection::TooManyBuckets => {
+                rejection("TooManyBuckets", "You have attempted to create more buckets than allowed")
+            }
+            ClusterRejection::NoSuchUser => AccessError::Denied.into(),
+            ClusterRejection::VersioningNeeded => {
+                let text = "An Object Lock configuration is present on this bucket, so the versioning state cannot be changed.";
+                custom("InvalidBucketState", 409, text)
+            }
+            ClusterRejection::VersioningOff => {
+                let text = "Versioning must be 'Enabled' on the bucket to apply a Object Lock configuration";
+                custom("InvalidBucketState", 409, text)
+            }
+            ClusterRejection::SettingTooLong
+            | ClusterRejection::BucketSettingsTooLarge
+            | ClusterRejection::OwnerSettingsFull { .. } => rejection("EntityTooLarge", error.to_string()),
+            other => rejection("InternalError", other.to_string()),
+        }
+    }
+}
+
+fn bucket_not_empty() -> Rejection {
+    let text = "The bucket you tried to delete is not empty: delete its objects first, with all versions and delete markers.";
+    rejection("BucketNotEmpty", text)
+}
+
+impl From<OpError> for Rejection {
+    fn from(error: OpError) -> Self {
+        match error {
+            OpError::Access(error) => error.into(),
+            OpError::Read(error) => error.into(),
+            OpError::Write(error) => error.into(),
+            OpError::Cluster(error) => error.into(),
+            OpError::Key(error) => error.into(),
+            OpError::BucketNotEmpty => bucket_not_empty(),
+            OpError::BucketClosing => {
+                let text = "The bucket is being deleted. Please try again.";
+                rejection("OperationAborted", text).with_retry(Retry::Later)
+            }
+            OpError::NoSuchKey => no_such_key(),
+            OpError::NoSuchUpload => no_such_upload(),
+            OpError::Locked => locked(),
+            OpError::IsMarker => {
+                let text = "The specified method is not allowed against this resource: the version is a delete marker.";
+                rejection("MethodNotAllowed", text)
+                    .header("allow", "DELETE")
+                    .header("x-amz-delete-marker", "true")
+            }
+            OpError::PreconditionFailed => precondition_failed(),
+            OpError::InvalidPart(number) => {
+                let text = format!(
+                    "Part {number} could not be found. It may not have been uploaded, or its entity tag or checksum \
+                     does not match."
+                );
+                rejection("InvalidPart", text)
+            }
+            OpError::InvalidPartOrder => {
+                let text = "The list of parts was not in ascending order. The parts list must be specified in order by \
+                            part number.";
+                rejection("InvalidPartOrder", text)
+            }
+            OpError::PartTooSmall(number) => {
+                let text =
+                    format!("Your proposed upload is smaller than the minimum allowed size: part {number}.");
+                rejection("EntityTooSmall", text)
+            }
+            OpError::TooLarge => rejection("EntityTooLarge", "The object would be larger than allowed."),
+            OpError::ChecksumMismatch(kind) => SourceError::ChecksumMismatch(kind).into(),
+            OpError::Invalid(reason) => rejection("InvalidRequest", reason),
+            OpError::LevelTooLow(reason) => rejection("NotImplemented", reason),
+            OpError::Metadata(reason) => {
+                unavailable(&format!("The metadata service cannot be reached: {reason}"))
+            }
+            OpError::OutcomeUnknown => outcome_unknown(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kms_denial_maps_to_access_denied() {
+        assert_eq!(Rejection::from(KeyError::Denied("no grant".into())).code(), "AccessDenied");
+    }
+}

@@ -1,0 +1,439 @@
+//! What somebody wants to do in a bucket.
+
+use super::bucket_policies::{BucketPolicies, PublicAccess, uses_object_tags};
+use super::{AccessQuery, RequestContext, Requester, identity_rules, overwrite};
+use crate::actions::{self, PUT_OBJECT, applies_to_existing_object, is_allowed_for_initiator};
+use crate::condition_keys::ConditionValue;
+use crate::stored_acls;
+use crate::transfer::{AccessError, Authorise, EventOrigin};
+use crate::{Backend, OpError};
+use parking_lot::Mutex;
+use std::borrow::Cow;
+use std::sync::Arc;
+use tenfour_access::{
+    ACCOUNT, ApplicablePolicies, Context, Decision, Identity, PrincipalKind, condition_keys,
+};
+use tenfour_metadata_client::api::cluster::BucketSettings;
+use tenfour_metadata_client::api::index::EventKind;
+use tenfour_metadata_client::api::{Bucket, Config};
+use tenfour_types::{Attributes, BucketName};
+
+/// A request for a bucket, or for an object in it.
+///
+/// One that names no action is granted to the bucket's owner and root alone: what nobody has mapped to an action is theirs.
+#[derive(Clone)]
+pub struct AccessRequest {
+    requester: Requester,
+    bucket: BucketName,
+    expected_owner: Option<String>,
+    event_kind: EventKind,
+    details: Arc<AccessDetails>,
+}
+
+#[derive(Default)]
+struct AccessDetails {
+    /// All of them must be allowed.
+    actions: Vec<&'static str>,
+    /// The operation's main action. It determines which condition keys the request has.
+    main_action: &'static str,
+    key: Option<String>,
+    resource: String,
+    /// Condition keys that the operation knows, and the head of the request does not say.
+    facts: Vec<(String, String)>,
+    /// Prefixes, in lower case, of the condition keys that must not come from the head of the request.
+    ignored: &'static [&'static str],
+    object: ObjectState,
+    /// The canonical id of whoever initiated the multipart upload that the request is for.
+    initiator: Option<String>,
+    /// Another request that has to be allowed as well.
+    prerequisite: Option<AccessRequest>,
+    /// What conditions may ask about it, for who asks.
+    context: Mutex<Option<(Arc<Identity>, Arc<Context>)>>,
+}
+
+/// What is known of the object that a request is for, where policies or lists of grants may speak of it.
+#[derive(Clone, Default)]
+enum ObjectState {
+    #[default]
+    Unknown,
+    Absent,
+    Present(Attributes),
+}
+
+impl AccessRequest {
+    pub(super) fn new(requester: Requester, bucket: BucketName, expected_owner: Option<&str>) -> Self {
+        let expected_owner = expected_owner.map(str::to_owned);
+        Self { requester, bucket, expected_owner, event_kind: EventKind::Put, details: Arc::default() }
+    }
+
+    /// The bucket's name.
+    pub fn bucket(&self) -> &BucketName {
+        &self.bucket
+    }
+
+    /// Who it is.
+    pub fn requester(&self) -> &Requester {
+        &self.requester
+    }
+
+    /// The same, of a request of which this is known.
+    pub fn with_arrival(self, arrival: Option<&RequestContext>) -> Self {
+        Self { requester: self.requester.with_arrival(arrival), ..self }
+    }
+
+    /// The same, for another object of the request, which gets its own line in the audit log.
+    pub fn logged_separately(&self, version_id: Option<&str>) -> Self {
+        let mut request = self.clone();
+        if let Some(arrival) = &mut request.requester.arrival {
+            arrival.trail = arrival.trail.branch(version_id);
+        }
+        request
+    }
+
+    /// The same, when an object that it stores comes about in another way than by a PUT.
+    pub fn with_event_kind(&self, kind: EventKind) -> Self {
+        Self { event_kind: kind, ..self.clone() }
+    }
+
+    /// The same, for these actions on an object, or on the bucket.
+    pub fn for_actions(&self, actions: &[&'static str], key: Option<&str>) -> Self {
+        let (actions, key) = (actions.to_vec(), key.map(str::to_owned));
+        let resource = self.resource(key.as_deref());
+        let main_action = actions.first().copied().unwrap_or_default();
+        self.with_details(AccessDetails { actions, main_action, key, resource, ..AccessDetails::default() })
+    }
+
+    /// The same, for another action as well.
+    pub fn and_action(&self, action: &'static str) -> Self {
+        self.with_details(AccessDetails {
+            actions: [&self.details.actions[..], &[action]].concat(),
+            ..self.details.copy()
+        })
+    }
+
+    /// The same, with condition keys that the head of the request does not say.
+    pub fn with_condition_keys(&self, facts: Vec<(String, String)>) -> Self {
+        if facts.is_empty() {
+            return self.clone();
+        }
+        self.with_details(AccessDetails {
+            facts: [&self.details.facts[..], &facts].concat(),
+            ..self.details.copy()
+        })
+    }
+
+    /// Like [`Self::with_condition_keys`], and drops the keys of the request's head that start with one of these lower-case prefixes. For headers that the
+    /// operation ignores: they must not satisfy a condition.
+    pub fn replacing_condition_keys(
+        &self,
+        ignored: &'static [&'static str],
+        facts: Vec<ConditionValue>,
+    ) -> Self {
+        let kept =
+            self.details.facts.iter().filter(|(key, _)| !has_prefix(&key.to_ascii_lowercase(), ignored));
+        self.with_details(AccessDetails {
+            ignored,
+            facts: kept.cloned().chain(facts).collect(),
+            ..self.details.copy()
+        })
+    }
+
+    /// Requires that another request is allowed too, whenever this one is authorized.
+    pub fn requiring(&self, prerequisite: Self) -> Self {
+        self.with_details(AccessDetails { prerequisite: Some(prerequisite), ..self.details.copy() })
+    }
+
+    /// Records who initiated the multipart upload.
+    pub fn initiated_by(&self, initiator: Option<String>) -> Self {
+        self.with_details(AccessDetails { initiator, ..self.details.copy() })
+    }
+
+    /// The same, when it is known which object it is for; `None`: there is none.
+    pub fn with_object(&self, object: Option<Attributes>) -> Self {
+        self.with_details(AccessDetails {
+            object: object.map_or(ObjectState::Absent, ObjectState::Present),
+            ..self.details.copy()
+        })
+    }
+
+    fn with_details(&self, details: AccessDetails) -> Self {
+        Self { details: Arc::new(details), ..self.clone() }
+    }
+
+    /// What belongs to the object that it is known to be for.
+    pub fn object_attributes(&self) -> Option<&Attributes> {
+        match &self.details.object {
+            ObjectState::Present(attributes) => Some(attributes),
+            ObjectState::Unknown | ObjectState::Absent => None,
+        }
+    }
+
+    /// Whether it was looked for the object, and there was none.
+    pub fn is_object_absent(&self) -> bool {
+        matches!(self.details.object, ObjectState::Absent)
+    }
+
+    /// Whether it was decided for an object that has other attributes, or for none.
+    pub fn is_stale_for(&self, object: &Attributes) -> bool {
+        match &self.details.object {
+            ObjectState::Unknown => false,
+            ObjectState::Absent => true,
+            ObjectState::Present(object_attributes) => object_attributes != object,
+        }
+    }
+
+    fn resource(&self, key: Option<&str>) -> String {
+        match key {
+            Some(key) => format!("arn:aws:s3:::{}/{key}", self.bucket),
+            None => format!("arn:aws:s3:::{}", self.bucket),
+        }
+    }
+
+    /// The bucket, by the cached version, or by the newest when that one refuses. For who signed nothing, that one was asked for before.
+    pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
+        match self.check(&backend.config()) {
+            Err(_) if !self.requester.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),
+            decided => Ok(decided?),
+        }
+    }
+
+    /// Whether the decision depends on the object, which has to be [looked at](AccessRequest::with_object) first.
+    pub fn depends_on_object(&self, config: &Config) -> bool {
+        let settings = config.buckets.get(&self.bucket).and_then(|bucket| config.settings.get(&bucket.id));
+        self.needs_object_state(config, settings.map(|settings| &**settings))
+    }
+
+    fn needs_object_state(&self, config: &Config, settings: Option<&BucketSettings>) -> bool {
+        let is_unknown = matches!(self.details.object, ObjectState::Unknown) && self.details.key.is_some();
+        // A PUT that brings tags or a list is about the new object, not about the one that is there.
+        is_unknown
+            && !self.details.actions.contains(&PUT_OBJECT)
+            && self.details.actions.iter().any(|action| applies_to_existing_object(action))
+            && (settings
+                .and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings))
+                .is_some_and(|policies| policies.uses_object_tags)
+                || settings.is_some_and(stored_acls::are_enabled)
+                || self
+                    .requester
+                    .session
+                    .iter()
+                    .any(|session| session.policies.iter().any(|text| uses_object_tags(text)))
+                || identity_policies_use_tags(config))
+    }
+
+    /// Whether who asks may also do this to the same object. Only asked: nothing is refused if not.
+    pub fn also_allows(&self, config: &Config, action: &'static str) -> bool {
+        self.with_details(AccessDetails { actions: vec![action], prerequisite: None, ..self.details.copy() })
+            .is_allowed(config)
+    }
+
+    /// Whether it is allowed. A denial is not recorded for the audit log.
+    pub fn is_allowed(&self, config: &Config) -> bool {
+        Self { requester: self.requester.unaudited(), ..self.clone() }.check(config).is_ok()
+    }
+
+    /// The attributes that a GET or HEAD may report. Tags, retention and legal hold each need a permission of their own.
+    pub fn visible<'a>(&self, config: &Config, attributes: &'a Attributes) -> Cow<'a, Attributes> {
+        let denies = |operation| {
+            let is_version = self.details.main_action == "s3:GetObjectVersion";
+            let request = self.with_object(Some(attributes.clone()));
+            !actions::for_operation(operation, is_version)
+                .unwrap_or_default()
+                .iter()
+                .all(|action| request.also_allows(config, action))
+        };
+        let mut visible = Cow::Borrowed(attributes);
+        if !attributes.tags.is_empty() && denies("GetObjectTagging") {
+            visible.to_mut().tags.clear();
+        }
+        if attributes.retention.is_some() && denies("GetObjectRetention") {
+            visible.to_mut().retention = None;
+        }
+        if (attributes.legal_hold || attributes.hold_was_set) && denies("GetObjectLegalHold") {
+            let visible = visible.to_mut();
+            (visible.legal_hold, visible.hold_was_set) = (false, false);
+        }
+        visible
+    }
+
+    /// Who asks, and the bucket, if both are there and the bucket's owner is the one that the client expects.
+    fn resolve(&self, config: &Config) -> Result<(Arc<Identity>, Bucket), AccessError> {
+        let identity = self.requester.identity(config)?;
+        let bucket = config.buckets.get(&self.bucket).ok_or(AccessError::NoSuchBucket)?;
+        // Clients name the account, those of release 0.1 the access key.
+        let is_expected = |owner: &String| *owner == bucket.owner || owner == ACCOUNT;
+        if self.expected_owner.as_ref().is_none_or(is_expected) {
+            Ok((identity, bucket.clone()))
+        } else {
+            Err(AccessError::Denied)
+        }
+    }
+
+    fn decide(&self, config: &Config, identity: &Arc<Identity>, bucket: &Bucket) -> bool {
+        let owns = identity.owner.as_ref() == Some(&bucket.owner);
+        let settings = config.settings.get(&bucket.id).map(|settings| &**settings);
+        let is_root = identity.principal.kind == PrincipalKind::Root;
+        let rejected = |reason: &str| Decision { is_allowed: false, reason: reason.to_owned() };
+        let query = |action| AccessQuery { action, resource: &self.details.resource };
+        if self.details.actions.is_empty() {
+            let is_limited = identity.boundary.is_some() || !identity.session.is_empty();
+            let is_allowed = !is_limited && (owns || is_root);
+            return is_allowed
+                || self.requester.record(
+                    identity,
+                    query(""),
+                    rejected("the owner and root alone may do that"),
+                );
+        }
+        if !is_root && self.needs_object_state(config, settings) {
+            let cause = rejected("policies speak of the object's tags, and it was not looked at");
+            return self.requester.record(identity, query(""), cause);
+        }
+        let policies = settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
+        if policies.as_ref().is_some_and(|policies| policies.policy.is_none() && !is_root) {
+            return self.requester.record(
+                identity,
+                query(""),
+                rejected("the bucket's policy cannot be read"),
+            );
+        }
+        self.details.actions.iter().all(|action| {
+            let is_initiator = identity.owner.is_some() && identity.owner == self.details.initiator;
+            let granted = if is_initiator && is_allowed_for_initiator(action) {
+                Some("the initiator of an upload may list its parts and abort it".to_owned())
+            } else {
+                settings.and_then(|settings| self.acl_grant(bucket, settings, identity, action))
+            };
+            let rules = ApplicablePolicies {
+                resource: policies.as_ref().and_then(|policies| policies.policy.as_ref()),
+                restricts_public: policies.as_ref().is_some_and(|policies| policies.restricts_public),
+                is_owner: owns,
+                acl_grant: granted.as_deref(),
+                ..identity_rules(identity)
+            };
+            self.requester.decide(&rules, identity, query(action), || self.context(config, identity))
+        })
+    }
+
+    /// Which access control list lets who asks do this: that of the bucket, or that of the object, which stands among its attributes.
+    fn acl_grant(
+        &self,
+        bucket: &Bucket,
+        settings: &BucketSettings,
+        identity: &Identity,
+        action: &str,
+    ) -> Option<String> {
+        // Who may put an object may say who else may use it.
+        let is_put = action == "s3:PutObjectAcl" && self.details.actions.contains(&PUT_OBJECT);
+        let action = if is_put { PUT_OBJECT } else { action };
+        let ignores_public = || PublicAccess::from_settings(settings).ignores_acls;
+        stored_acls::find_grant(
+            (bucket, settings),
+            self.object_attributes(),
+            identity,
+            action,
+            ignores_public,
+        )
+    }
+
+    fn context(&self, config: &Config, identity: &Arc<Identity>) -> Arc<Context> {
+        let mut known = self.details.context.lock();
+        if let Some((_, context)) = known.as_ref().filter(|(of, _)| Arc::ptr_eq(of, identity)) {
+            return context.clone();
+        }
+        let mut context = self.requester.context(config, identity);
+        // What the operation knows counts, not what the head says beside it.
+        context.retain(|key| !has_prefix(key, self.details.ignored));
+        overwrite(&mut context, &self.details.facts);
+        context.retain(|key| condition_keys::applies_to(key, self.details.main_action));
+        for (name, value) in self.object_attributes().iter().flat_map(|object| &object.tags) {
+            context.add(&format!("s3:ExistingObjectTag/{name}"), &**value);
+        }
+        let context = Arc::new(context);
+        *known = Some((identity.clone(), context.clone()));
+        context
+    }
+}
+
+impl AccessDetails {
+    fn copy(&self) -> Self {
+        Self {
+            actions: self.actions.clone(),
+            main_action: self.main_action,
+            key: self.key.clone(),
+            resource: self.resource.clone(),
+            facts: self.facts.clone(),
+            ignored: self.ignored,
+            object: self.object.clone(),
+            initiator: self.initiator.clone(),
+            prerequisite: self.prerequisite.clone(),
+            context: Mutex::default(),
+        }
+    }
+}
+
+fn has_prefix(key: &str, prefixes: &[&str]) -> bool {
+    prefixes.iter().any(|prefix| key.starts_with(prefix))
+}
+
+/// Whether a policy of anybody may bind something to the tags of objects.
+fn identity_policies_use_tags(config: &Config) -> bool {
+    /// The number of such documents.
+    #[derive(Default)]
+    struct TagPolicyCount(usize);
+    let count = |text: Option<&String>| usize::from(text.is_some_and(|text| uses_object_tags(text)));
+    let update = |known: &Arc<TagPolicyCount>, other: &Config| {
+        let changes = other.identities.documents.diff(&config.identities.documents);
+        Arc::new(TagPolicyCount(changes.fold(known.0, |sum, (_, old, new)| sum + count(new) - count(old))))
+    };
+    config.derive(update).0 > 0
+}
+
+impl Authorise for AccessRequest {
+    fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
+        let (identity, bucket) = self.resolve(config)?;
+        if let Some(prerequisite) = &self.details.prerequisite {
+            prerequisite.check(config)?;
+        }
+        if self.decide(config, &identity, &bucket) { Ok(bucket) } else { Err(AccessError::Denied) }
+    }
+
+    fn bucket_name(&self) -> Option<&BucketName> {
+        Some(&self.bucket)
+    }
+
+    fn writer(&self, config: &Config) -> Option<String> {
+        self.requester.identity(config).ok()?.principal.canonical_id.clone()
+    }
+
+    fn event_origin(&self) -> EventOrigin {
+        let arrival = self.requester.arrival.as_ref();
+        let address = arrival.and_then(|arrival| arrival.address);
+        let user = if self.requester.is_anonymous() { "anonymous" } else { &self.requester.access_key };
+        EventOrigin {
+            user: user.to_owned(),
+            address: address.map(|address| address.to_canonical().to_string()).unwrap_or_default(),
+            request: arrival.map(|arrival| arrival.id.to_string()).unwrap_or_default(),
+            event_kind: self.event_kind,
+        }
+    }
+}
+
+/// Gets as far as to what the decision depends on. Nothing that it finds is told to the client before the decision.
+pub struct LookupAccess<'a>(pub &'a AccessRequest);
+
+impl LookupAccess<'_> {
+    /// Refuses who is not known, and a bucket that is not there.
+    pub async fn resolve_bucket(&self, backend: &dyn Backend) -> Result<Bucket, OpError> {
+        match self.check(&backend.config()) {
+            Err(_) if !self.0.requester.is_anonymous() => Ok(self.check(&*backend.refresh_config().await?)?),
+            decided => Ok(decided?),
+        }
+    }
+}
+
+impl Authorise for LookupAccess<'_> {
+    fn check(&self, config: &Config) -> Result<Bucket, AccessError> {
+        self.0.resolve(config).map(|(_, bucket)| bucket)
+    }
+}

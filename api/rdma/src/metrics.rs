@@ -1,0 +1,115 @@
+//! What is counted of a request over RDMA. The native protocol has codes of errors, and no other status.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::counters::{
+    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, SlowRequest,
+};
+use tenfour_ops::now_ms;
+use tenfour_ops::rejection::Rejection;
+use tenfour_outbound::percent::percent_encode;
+use tenfour_types::BucketName;
+use tenfour_types::native::{self, Request, Response, VersionSelector};
+
+/// A request that came.
+pub(super) struct RequestMetricsRecorder {
+    operation: Operation,
+    bucket: Option<Arc<BucketCounters>>,
+    path: String,
+    received: u64,
+}
+
+/// How it ended.
+pub(super) struct Outcome {
+    status: u16,
+    error: Option<String>,
+    sent: u64,
+    first_byte: Duration,
+}
+
+impl RequestMetricsRecorder {
+    pub(super) fn new(requests: &RequestCounters, request: &Request, config: &Config) -> Self {
+        let (name, _) = VersionSelector::split(&request.bucket);
+        let itself = native::buckets::parse_resource(name);
+        let name = itself.unwrap_or(name);
+        let exists = |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
+        let bucket = requests.has_bucket_counters() && exists(name);
+        let received = match &request.operation {
+            native::Operation::Put { content, .. } | native::Operation::UploadPart { content, .. } => {
+                content.size
+            }
+            _ => 0,
+        };
+        Self {
+            operation: Operation::from_native(&request.operation, itself.is_some()),
+            bucket: bucket.then(|| requests.bucket(name, exists)).flatten(),
+            path: format!("/{name}/{}", request.key),
+            received,
+        }
+    }
+
+    /// Counts it, when its answer was sent.
+    pub(super) fn record(
+        &self,
+        requests: &RequestCounters,
+        started: Instant,
+        outcome: &Outcome,
+        id: impl FnOnce() -> String,
+    ) {
+        let took = started.elapsed();
+        let record = CompletedRequest {
+            operation: self.operation,
+            transport: RequestTransport::Rdma,
+            status: Some(outcome.status),
+            error: outcome.error.as_deref(),
+            first_byte: Some(outcome.first_byte),
+            duration: took,
+            received: if outcome.error.is_none() { self.received } else { 0 },
+            sent: outcome.sent,
+            bucket: self.bucket.as_deref(),
+        };
+        requests.record(&record, || SlowRequest {
+            time_ms: now_ms().saturating_sub(took.as_millis() as u64),
+            id: id(),
+            path: percent_encode(&self.path),
+            ..SlowRequest::default()
+        });
+    }
+}
+
+impl Outcome {
+    pub(super) fn from_result(result: &Result<Response, Rejection>, started: Instant) -> Self {
+        let (status, error, sent) = match result {
+            Ok(Response::Read { range: (first, end), .. }) => (200, None, end - first),
+            Ok(_) => (200, None, 0),
+            Err(rejection) => (http_status(rejection), Some(rejection.code().to_owned()), 0),
+        };
+        Self { status, error, sent, first_byte: started.elapsed() }
+    }
+}
+
+/// What S3 would say over HTTP, as far as it is counted.
+fn http_status(error: &Rejection) -> u16 {
+    error.status().unwrap_or(match error.code() {
+        "InternalError" => 500,
+        "NotImplemented" => 501,
+        "ServiceUnavailable" | "SlowDown" => 503,
+        _ => 400,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_ops::rejection::slow_down;
+
+    #[test]
+    fn server_errors_are_distinguished_from_client_errors() {
+        let of = |error: Rejection| Outcome::from_result(&Err(error), Instant::now()).status / 100;
+        assert_eq!(of(slow_down()), 5);
+        assert_eq!(of(Rejection::new("NoSuchKey", "")), 4);
+        assert_eq!(of(Rejection::new("InsufficientStorage", "").with_status(507)), 5);
+        assert_eq!(Outcome::from_result(&Ok(Response::Deleted), Instant::now()).status, 200);
+    }
+}

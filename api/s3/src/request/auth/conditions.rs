@@ -1,0 +1,191 @@
+//! What a request over HTTP says of itself, as conditions of policies ask for it.
+
+use crate::query::Query;
+use crate::request::headers::joined;
+use crate::request::hoisted::merge_amz_parameters;
+use crate::request::normalize::dates;
+use crate::request::signature::SignatureKind;
+use hyper::header::DATE;
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Uri};
+use tenfour_access::Context;
+use tenfour_ops::attributes::is_attribute;
+use tenfour_ops::condition_keys::{ConditionValue, from_headers};
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::ConditionSource;
+use time::OffsetDateTime;
+
+/// Parameters of the query, and the condition keys that have their values.
+const PARAMETERS: [(&str, &str); 4] = [
+    ("prefix", "s3:prefix"),
+    ("delimiter", "s3:delimiter"),
+    ("max-keys", "s3:max-keys"),
+    ("versionId", "s3:VersionId"),
+];
+
+/// Subresources whose PUT has in its body what others say in headers.
+const IN_BODY: [&str; 3] = ["tagging", "retention", "legal-hold"];
+
+/// A request as its client sent it, before anything in it is changed for the S3 library.
+pub struct HttpConditions {
+    headers: HeaderMap,
+    uri: Uri,
+    is_tls: bool,
+    is_control: bool,
+    signature: SignatureType,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SignatureType {
+    /// In a header, by version 4.
+    Header,
+    HeaderV2,
+    Presigned,
+    PresignedV2,
+    Form,
+    Anonymous,
+}
+
+impl HttpConditions {
+    /// What a request tells. Those that control RDMA name their object elsewhere, and say nothing of it in headers.
+    pub fn new(parts: &Parts, signature: &SignatureKind, is_tls: bool, is_control: bool) -> Self {
+        let signature = match signature {
+            SignatureKind::Header(_) => SignatureType::Header,
+            SignatureKind::HeaderV2 => SignatureType::HeaderV2,
+            SignatureKind::PresignedV4 => SignatureType::Presigned,
+            SignatureKind::PresignedV2 => SignatureType::PresignedV2,
+            SignatureKind::Form => SignatureType::Form,
+            SignatureKind::Anonymous => SignatureType::Anonymous,
+        };
+        Self { headers: parts.headers.clone(), uri: parts.uri.clone(), is_tls, is_control, signature }
+    }
+
+    /// When it was signed, as the client wrote it.
+    fn signed_at<'a>(&'a self, query: &'a Query) -> Option<&'a str> {
+        Some(match self.signature {
+            SignatureType::Presigned => query.get("X-Amz-Date")?,
+            SignatureType::Header | SignatureType::HeaderV2 => {
+                self.headers.get("x-amz-date").or_else(|| self.headers.get(DATE))?.to_str().ok()?
+            }
+            SignatureType::PresignedV2 | SignatureType::Form | SignatureType::Anonymous => return None,
+        })
+    }
+
+    /// Whether the operation does what a header of this name says, or it is about the client.
+    fn header_applies(&self, name: &str, query: &Query) -> bool {
+        match name {
+            "user-agent" | "referer" => true,
+            // A form has fields for it.
+            _ if self.is_control || self.signature == SignatureType::Form => false,
+            _ => !(is_attribute(name) && query.has_any(&IN_BODY)),
+        }
+    }
+}
+
+fn signature_age(signed_at: &str) -> Option<ConditionValue> {
+    let date = dates::parse(signed_at)?;
+    let signed_ms = u64::try_from((date - OffsetDateTime::UNIX_EPOCH).whole_milliseconds()).ok()?;
+    Some(("s3:signatureAge".to_owned(), now_ms().saturating_sub(signed_ms).to_string()))
+}
+
+/// The condition keys of a form's signature, which is in its body. `date` is the field `x-amz-date`, which only version 4 signs.
+pub fn form_signature_conditions(is_v2: bool, date: Option<&str>) -> Vec<ConditionValue> {
+    let version =
+        ("s3:signatureversion".to_owned(), if is_v2 { "AWS" } else { "AWS4-HMAC-SHA256" }.to_owned());
+    [version].into_iter().chain(date.filter(|_| !is_v2).and_then(signature_age)).collect()
+}
+
+impl ConditionSource for HttpConditions {
+    fn add_to(&self, context: &mut Context) {
+        context.add("aws:SecureTransport", self.is_tls.to_string());
+        let (kind, version) = match self.signature {
+            SignatureType::Header => (Some("REST-HEADER"), Some("AWS4-HMAC-SHA256")),
+            SignatureType::HeaderV2 => (Some("REST-HEADER"), Some("AWS")),
+            SignatureType::Presigned => (Some("REST-QUERY-STRING"), Some("AWS4-HMAC-SHA256")),
+            SignatureType::PresignedV2 => (Some("REST-QUERY-STRING"), Some("AWS")),
+            SignatureType::Form => (Some("POST"), None),
+            SignatureType::Anonymous => (None, None),
+        };
+        kind.into_iter().for_each(|kind| context.add("s3:authType", kind));
+        version.into_iter().for_each(|version| context.add("s3:signatureversion", version));
+        let Some(query) = Query::parse(self.uri.query()) else { return };
+        if let Some((key, age)) = self.signed_at(&query).and_then(signature_age) {
+            context.add(&key, age);
+        }
+        for (name, key) in PARAMETERS.into_iter().filter(|_| !self.is_control) {
+            query.get(name).into_iter().for_each(|value| context.add(key, value));
+        }
+        let mut headers = self.headers.clone();
+        let mut sha256 = None;
+        if self.signature == SignatureType::Presigned {
+            // One that moves what is not supported is refused.
+            let _ = merge_amz_parameters(&mut headers, &query);
+            sha256 = query.get("X-Amz-Content-Sha256").map(str::to_owned);
+        }
+        let header = |name: &str| {
+            let moved = || sha256.clone().filter(|_| name == "x-amz-content-sha256");
+            joined(&headers, name).or_else(moved).filter(|_| self.header_applies(name, &query))
+        };
+        for (name, value) in from_headers(header) {
+            context.add(&name, value);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::request::test_requests::parts;
+
+    fn context_for(uri: &str, headers: &[(&str, &str)], signature: &SignatureKind) -> Context {
+        let mut context = Context::default();
+        HttpConditions::new(&parts("GET", uri, headers), signature, true, false).add_to(&mut context);
+        context
+    }
+
+    #[test]
+    fn headers_and_query_become_condition_keys() {
+        let headers =
+            [("x-amz-tagging", "a=1&b+c=%C3%A4"), ("x-amz-acl", "private"), ("referer", "http://x/")];
+        let context = context_for("/b?prefix=&max-keys=7&versionId=3", &headers, &SignatureKind::PresignedV2);
+        let get = |key| context.get(key).map(|values| values.join(","));
+        for (key, value) in [
+            ("aws:SecureTransport", "true"),
+            ("aws:Referer", "http://x/"),
+            ("s3:prefix", ""),
+            ("s3:max-keys", "7"),
+            ("s3:VersionId", "3"),
+            ("s3:x-amz-acl", "private"),
+            ("s3:RequestObjectTag/b c", "ä"),
+            ("s3:RequestObjectTagKeys", "a,b c"),
+            ("s3:authType", "REST-QUERY-STRING"),
+            ("s3:signatureversion", "AWS"),
+        ] {
+            assert_eq!(get(key).as_deref(), Some(value), "{key}");
+        }
+        assert_eq!((get("s3:delimiter"), get("s3:signatureAge")), (None, None));
+    }
+
+    #[test]
+    fn headers_are_interpreted_as_the_operation_does() {
+        let tag = |uri, headers: &[(&str, &str)], kind| {
+            let context = context_for(uri, headers, kind);
+            context.get("s3:RequestObjectTag/a").map(|values| values.join(","))
+        };
+        let (v2, v4) = (&SignatureKind::HeaderV2, &SignatureKind::PresignedV4);
+        assert_eq!(tag("/b/k", &[("x-amz-tagging", "a=ä")], v2).as_deref(), Some("ä"));
+        assert_eq!(tag("/b/k", &[("x-amz-tagging", ""), ("x-amz-tagging", "a=1")], v2).as_deref(), Some("1"));
+        assert_eq!(tag("/b/k?X-Amz-Tagging=a%3D1", &[("x-amz-tagging", "")], v4).as_deref(), Some("1"));
+        assert_eq!(tag("/b/k?tagging", &[("x-amz-tagging", "a=1")], v2), None);
+        assert_eq!(tag("/b", &[("x-amz-tagging", "a=1")], &SignatureKind::Form), None);
+    }
+
+    #[test]
+    fn signed_query_parameters_count_as_headers() {
+        let uri = "/b/k?X-Amz-Acl=private&X-Amz-Date=20200101T000000Z";
+        let presigned = context_for(uri, &[], &SignatureKind::PresignedV4);
+        assert_eq!(presigned.get("s3:x-amz-acl").unwrap(), ["private"]);
+        assert!(presigned.get("s3:signatureAge").unwrap()[0].parse::<u64>().unwrap() > 86_400_000);
+        assert_eq!(context_for(uri, &[], &SignatureKind::Anonymous).get("s3:x-amz-acl"), None);
+    }
+}

@@ -1,0 +1,407 @@
+//! What is seen of a request and its answer, for the audit log and the logs of buckets: written when the last byte of the answer has gone, or when
+//! the client has.
+
+use crate::body::progress::BodyProgress;
+use crate::query::percent_decode;
+use crate::request::host;
+use crate::response::headers::TRANSPORT;
+use hyper::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_RANGE, HOST, HeaderValue, REFERER, USER_AGENT};
+use hyper::http::request::Parts;
+use hyper::{HeaderMap, Method, Uri, Version};
+use s3s::HttpResponse;
+use std::borrow::Cow;
+use std::net::SocketAddr;
+use std::time::Instant;
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::audit::buckets::{self, BucketLog, BucketLogs};
+use tenfour_ops::audit::{AuditLog, Record};
+use tenfour_ops::now_ms;
+use tenfour_ops::requester::RequestContext;
+use tokio_rustls::rustls::ServerConnection;
+
+/// What stands in place of a secret.
+const HIDDEN: &str = "HIDDEN";
+
+/// Who is at the other end of a connection.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    /// Its address.
+    pub address: SocketAddr,
+    /// Version and cipher, where it speaks TLS.
+    pub tls: Option<(&'static str, String)>,
+}
+
+impl Peer {
+    /// By its connection.
+    pub fn new(address: SocketAddr, tls: Option<&ServerConnection>) -> Self {
+        let agreed = |tls: &ServerConnection| {
+            let version = match tls.protocol_version()?.as_str()? {
+                "TLSv1_2" => "TLSv1.2",
+                "TLSv1_3" => "TLSv1.3",
+                other => other,
+            };
+            Some((version, cipher(tls.negotiated_cipher_suite()?.suite().as_str()?)))
+        };
+        Self { address, tls: tls.and_then(agreed) }
+    }
+}
+
+/// A cipher suite's name as OpenSSL and Amazon's logs write it.
+fn cipher(name: &str) -> String {
+    if let Some(rest) = name.strip_prefix("TLS13_") {
+        return format!("TLS_{rest}");
+    }
+    let name =
+        name.trim_start_matches("TLS_").replace("_WITH_", "-").replace("AES_", "AES").replace('_', "-");
+    name.strip_suffix("POLY1305-SHA256").map_or_else(|| name.clone(), |rest| format!("{rest}POLY1305"))
+}
+
+/// Where requests are logged.
+#[derive(Clone)]
+pub struct Logs {
+    /// All of them.
+    pub audit: AuditLog,
+    /// Those to buckets whose owners wish it.
+    pub buckets: BucketLogs,
+}
+
+/// A request on its way. It is logged when this is dropped.
+pub struct RequestRecord {
+    audit: AuditLog,
+    log: Option<BucketLog>,
+    time_ms: u64,
+    started: Instant,
+    arrival: RequestContext,
+    tls: Option<(&'static str, String)>,
+    progress: BodyProgress,
+    request: LoggedRequest,
+    response: Option<LoggedResponse>,
+    sent: u64,
+}
+
+struct LoggedRequest {
+    method: Method,
+    uri: Uri,
+    version: Version,
+    has_bucket_in_host: bool,
+    is_copy: bool,
+    bytes: Option<u64>,
+    object_bytes: Option<u64>,
+    authorization: Option<HeaderValue>,
+    host: Option<HeaderValue>,
+    referer: Option<HeaderValue>,
+    user_agent: Option<HeaderValue>,
+}
+
+struct LoggedResponse {
+    status: u16,
+    /// Nothing could be logged when the request came.
+    audit_unavailable: bool,
+    error: Option<String>,
+    access_key: Option<String>,
+    transport: Option<HeaderValue>,
+    version_id: Option<HeaderValue>,
+    object_size: Option<u64>,
+    first_byte_ms: u64,
+}
+
+fn number(headers: &HeaderMap, name: &str) -> Option<u64> {
+    headers.get(name)?.to_str().ok()?.parse().ok()
+}
+
+fn text(value: Option<&HeaderValue>) -> Option<Cow<'_, str>> {
+    value.map(|value| String::from_utf8_lossy(value.as_bytes()))
+}
+
+impl Logs {
+    /// Looks at a request, if somebody wants to know of it.
+    pub fn start_record(
+        &self,
+        parts: &Parts,
+        arrival: &RequestContext,
+        peer: &Peer,
+        progress: &BodyProgress,
+        (config, domain): (&Config, Option<&str>),
+    ) -> Option<Box<RequestRecord>> {
+        let place = || host::bucket_and_path(&parts.headers, &parts.uri, domain);
+        let log = if config.settings.is_empty() { None } else { place() };
+        let log = log.and_then(|(bucket, _)| self.buckets.for_bucket(&bucket, config));
+        if log.is_none() && !self.audit.is_enabled() {
+            return None;
+        }
+        let (headers, path) = (&parts.headers, parts.uri.path());
+        let bytes = number(headers, CONTENT_LENGTH.as_str());
+        let request = LoggedRequest {
+            method: parts.method.clone(),
+            uri: parts.uri.clone(),
+            version: parts.version,
+            has_bucket_in_host: place().is_some_and(|(_, key)| key.len() + 1 == path.len()),
+            is_copy: headers.contains_key("x-amz-copy-source"),
+            bytes,
+            object_bytes: number(headers, "x-amz-decoded-content-length").or(bytes),
+            authorization: headers.get(AUTHORIZATION).cloned(),
+            host: headers.get(HOST).cloned(),
+            referer: headers.get(REFERER).cloned(),
+            user_agent: headers.get(USER_AGENT).cloned(),
+        };
+        Some(Box::new(RequestRecord {
+            audit: self.audit.clone(),
+            log,
+            time_ms: now_ms(),
+            started: Instant::now(),
+            arrival: arrival.clone(),
+            tls: peer.tls.clone(),
+            progress: progress.clone(),
+            request,
+            response: None,
+            sent: 0,
+        }))
+    }
+}
+
+impl RequestRecord {
+    /// The answer begins.
+    pub fn record_response(&mut self, response: &HttpResponse, audit_unavailable: bool, config: &Config) {
+        let headers = response.headers();
+        let status = response.status();
+        let is_error = status.is_client_error() || status.is_server_error();
+        let range = headers.get(CONTENT_RANGE).and_then(|range| range.to_str().ok());
+        let whole = range.and_then(|range| range.rsplit('/').next()?.parse().ok());
+        let is_put = self.request.method == Method::PUT;
+        let size = if is_put { self.request.object_bytes } else { number(headers, CONTENT_LENGTH.as_str()) };
+        self.response = Some(LoggedResponse {
+            status: status.as_u16(),
+            audit_unavailable,
+            error: is_error.then(|| error_code(response)).flatten(),
+            access_key: self.request.claimed_key().filter(|key| is_public(key, config)),
+            transport: headers.get(TRANSPORT).cloned(),
+            version_id: headers.get("x-amz-version-id").cloned(),
+            object_size: whole.or(size).filter(|_| status.is_success()),
+            first_byte_ms: self.elapsed_ms(),
+        });
+    }
+
+    /// So many more bytes of the answer were taken.
+    pub fn sent(&mut self, bytes: usize) {
+        self.sent += bytes as u64;
+    }
+
+    fn elapsed_ms(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX)
+    }
+
+    fn audit(&self) {
+        let response = self.response.as_ref();
+        let transport = text(response.and_then(|response| response.transport.as_ref())).unwrap_or_default();
+        let transport = transport.split(';').next().unwrap_or_default();
+        let version_id = text(response.and_then(|response| response.version_id.as_ref()));
+        let user_agent = text(self.request.user_agent.as_ref());
+        let record = Record {
+            entry: 0,
+            time_ms: self.time_ms,
+            request_id: &self.arrival.id,
+            source: self.arrival.address,
+            transport: if transport.is_empty() { "http" } else { transport },
+            access_key: response.and_then(|response| response.access_key.as_deref()),
+            verdict: None,
+            version_id: version_id.as_deref(),
+            method: self.request.method.as_str(),
+            path: self.request.uri.path(),
+            status: response.map(|response| response.status),
+            error: response.and_then(|response| response.error.as_deref()),
+            bytes_in: self.request.bytes.filter(|_| self.progress.is_drained()),
+            bytes_out: self.sent,
+            duration: self.started.elapsed(),
+            user_agent: user_agent.as_deref(),
+            is_shed: response.is_some_and(|response| response.audit_unavailable),
+        };
+        self.audit.write_entries(&record, &self.arrival.trail().entries());
+    }
+
+    fn log(&self, log: &BucketLog) {
+        let (request, response) = (&self.request, self.response.as_ref());
+        let path = request.uri.path().trim_start_matches('/');
+        let key =
+            if request.has_bucket_in_host { path } else { path.split_once('/').map_or("", |(_, key)| key) };
+        let (method, query) = (request.method.as_str(), request.uri.query());
+        let verdict = self.arrival.verdict();
+        let principal = verdict.as_ref().map(|verdict| verdict.principal.as_str());
+        let (signature, authentication) = request.signature();
+        let object_size = response.and_then(|response| response.object_size).filter(|_| !key.is_empty());
+        let public_key = response.and_then(|response| response.access_key.as_deref());
+        let url = without_secrets(&request.uri.to_string(), public_key);
+        log.write(&buckets::AccessLogEntry {
+            time_ms: self.time_ms,
+            source: self.arrival.address,
+            requester: principal.or(public_key),
+            request_id: &self.arrival.id,
+            operation: &buckets::operation(method, !key.is_empty(), query, request.is_copy),
+            key: Some(key),
+            request: (method, &url, &format!("{:?}", request.version)),
+            status: response.map(|response| response.status),
+            error: response.and_then(|response| response.error.as_deref()),
+            bytes_sent: self.sent,
+            object_size,
+            total_ms: self.elapsed_ms(),
+            // When the last byte of a body came is not known.
+            turn_around_ms: response
+                .map(|response| response.first_byte_ms)
+                .filter(|_| request.bytes.unwrap_or(0) == 0),
+            referer: text(request.referer.as_ref()).map(|text| without_secrets(&text, public_key)).as_deref(),
+            user_agent: text(request.user_agent.as_ref()).as_deref(),
+            version_id: text(response.and_then(|response| response.version_id.as_ref())).as_deref(),
+            signature,
+            cipher: self.tls.as_ref().map(|(_, cipher)| cipher.as_str()),
+            authentication,
+            host: text(request.host.as_ref()).as_deref(),
+            tls: self.tls.as_ref().map(|(version, _)| *version),
+        });
+    }
+}
+
+impl Drop for RequestRecord {
+    fn drop(&mut self) {
+        if self.audit.is_enabled() {
+            self.audit();
+        }
+        if let Some(log) = &self.log {
+            self.log(log);
+        }
+    }
+}
+
+impl LoggedRequest {
+    /// The access key that the request names, whether its signature is right or not.
+    fn claimed_key(&self) -> Option<String> {
+        let authorization = self.authorization.as_ref().and_then(|value| value.to_str().ok());
+        match authorization {
+            Some(text) if text.starts_with("AWS ") => Some(text[4..].rsplit_once(':')?.0.to_owned()),
+            Some(text) => key_from_credential(text.split_once("Credential=")?.1.split([',', ' ']).next()?),
+            None => pairs(self.uri.query()?).find_map(|(name, value)| key_from_parameter(&name, value)),
+        }
+    }
+
+    fn signature(&self) -> (Option<&'static str>, Option<&'static str>) {
+        let version = |is_v2| Some(if is_v2 { "SigV2" } else { "SigV4" });
+        if let Some(value) = &self.authorization {
+            return (version(value.as_bytes().starts_with(b"AWS ")), Some("AuthHeader"));
+        }
+        let mut names = pairs(self.uri.query().unwrap_or_default()).map(|(name, _)| name);
+        let found = names.find(|name| ["X-Amz-Signature", "Signature"].contains(&name.as_ref()));
+        found.map_or((None, None), |name| (version(name == "Signature"), Some("QueryString")))
+    }
+}
+
+/// The access key before the scope of a credential. Keys may have slashes; the scope behind them has four parts.
+fn key_from_credential(credential: &str) -> Option<String> {
+    let end = credential.rmatch_indices('/').nth(3)?.0;
+    Some(credential[..end].to_owned())
+}
+
+/// The access key that a member of a query names.
+fn key_from_parameter(name: &str, value: &str) -> Option<String> {
+    match name {
+        "X-Amz-Credential" => key_from_credential(&percent_decode(value, true)?),
+        "AWSAccessKeyId" => percent_decode(value, true),
+        _ => None,
+    }
+}
+
+/// Whether a key is one that is known, or that of temporary credentials. Else it may be anything: also a secret key, by mistake.
+fn is_public(key: &str, config: &Config) -> bool {
+    let is_temporary =
+        || key.len() == 20 && key.starts_with("ASIA") && key.bytes().all(|next| next.is_ascii_alphanumeric());
+    config.users.contains_key(key) || is_temporary()
+}
+
+/// The names and values of a query: names decoded, values as they were sent.
+fn pairs(query: &str) -> impl Iterator<Item = (Cow<'_, str>, &str)> {
+    query.split('&').map(|pair| {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        (percent_decode(name, true).map_or(Cow::Borrowed(name), Cow::Owned), value)
+    })
+}
+
+/// A URL whose query tells no signature and no token, and no access key but one that is known to be public.
+fn without_secrets(url: &str, public_key: Option<&str>) -> String {
+    let Some((path, query)) = url.split_once('?') else { return url.to_owned() };
+    let is_secret = |name: &str, value: &str| {
+        let key = key_from_parameter(name, value);
+        if key.is_some() && key.as_deref() == public_key {
+            return false;
+        }
+        let name = name.to_ascii_lowercase();
+        [
+            "signature",
+            "security-token",
+            "webidentitytoken",
+            "rdma-token",
+            "customer-key",
+            "x-amz-credential",
+            "awsaccesskeyid",
+        ]
+        .iter()
+        .any(|secret| name.contains(secret))
+    };
+    let redacted = query.split('&').zip(pairs(query)).map(|(pair, (name, value))| {
+        if value.is_empty() || !is_secret(&name, value) {
+            Cow::Borrowed(pair)
+        } else {
+            format!("{name}={HIDDEN}").into()
+        }
+    });
+    format!("{path}?{}", redacted.collect::<Vec<_>>().join("&"))
+}
+
+/// The `<Code>` of an error, or what stands first in one that is JSON.
+pub fn error_code(response: &HttpResponse) -> Option<String> {
+    let body = response.body().bytes()?;
+    let text = std::str::from_utf8(&body).ok()?;
+    // JSON first: what follows in it may repeat what somebody sent.
+    let code = match text.strip_prefix("{\"code\":\"") {
+        Some(rest) => rest.split_once('"')?,
+        None => text.split_once("<Code>")?.1.split_once("</Code>")?,
+    };
+    Some(code.0.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ciphers_use_openssl_names() {
+        for (name, expected) in [
+            ("TLS13_AES_256_GCM_SHA384", "TLS_AES_256_GCM_SHA384"),
+            ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "ECDHE-RSA-AES128-GCM-SHA256"),
+            ("TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305_SHA256", "ECDHE-ECDSA-CHACHA20-POLY1305"),
+        ] {
+            assert_eq!(cipher(name), expected);
+        }
+    }
+
+    #[test]
+    fn query_secrets_are_redacted() {
+        let url = "/b/k?x-id=GetObject&X-Amz-Signature=ab&X%2DAmz%2DSecurity%2DToken=cd&Signature=e&acl&continuation-token=f";
+        let redacted = "/b/k?x-id=GetObject&X-Amz-Signature=HIDDEN&X-Amz-Security-Token=HIDDEN&Signature=HIDDEN&acl&continuation-token=f";
+        assert_eq!(without_secrets(url, None), redacted);
+        assert_eq!(without_secrets("/b/k", None), "/b/k");
+    }
+
+    #[test]
+    fn only_known_access_keys_are_logged() {
+        let v4 =
+            |key: &str| format!("/b/k?X-Amz-Credential={key}%2F20261122%2Fus-east-1%2Fs3%2Faws4_request");
+        let v2 = |key: &str| format!("/b/k?AWSAccessKeyId={key}");
+        for url in [v4("ALICE"), v2("ALICE")] {
+            assert_eq!(without_secrets(&url, Some("ALICE")), url);
+        }
+        let scope = "/b/k?X-Amz-Credential=alice-secret".to_owned();
+        for (url, public) in
+            [(v4("ALICE"), None), (v4("se%2Fcret"), Some("ALICE")), (v2("secret"), None), (scope, None)]
+        {
+            let redacted = without_secrets(&url, public);
+            assert!(redacted.ends_with("=HIDDEN"), "{redacted}");
+        }
+    }
+}

@@ -1,0 +1,194 @@
+//! A request from its head to the last byte of its answer: always counted, and told to the logs and to the trace that want to know of it.
+
+use super::request_log::{RequestRecord, error_code};
+use crate::body::progress::BodyProgress;
+use crate::request::host;
+use crate::request::signature::RequestRules;
+use crate::response::headers::TRANSPORT;
+use hyper::Method;
+use hyper::header::CONTENT_LENGTH;
+use hyper::http::request::Parts;
+use s3s::HttpResponse;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::Config;
+use tenfour_ops::counters::{
+    BucketCounters, CompletedRequest, Operation, RequestCounters, RequestTransport, ResourceKind, SlowRequest,
+};
+use tenfour_ops::now_ms;
+use tenfour_ops::trace::{self, FinishedRequest, TRACEPARENT, Trace, TraceParent, Tracer};
+use tenfour_types::BucketName;
+
+/// Paths of the gateway itself, which are no objects.
+const INTERNAL_PATH_PREFIX: &str = "/-/";
+
+/// Where requests are counted, and traced.
+#[derive(Clone)]
+pub struct Telemetry {
+    /// All of them.
+    pub requests: Arc<RequestCounters>,
+    /// Some of them.
+    pub tracer: Tracer,
+}
+
+/// A request on its way. It is counted when this is dropped.
+pub struct RequestTracker {
+    telemetry: Telemetry,
+    bucket: Option<Arc<BucketCounters>>,
+    operation: Operation,
+    method: Method,
+    path: String,
+    id: Arc<str>,
+    started: Instant,
+    length: u64,
+    response: Option<ResponseSummary>,
+    sent: u64,
+    log_record: Option<Box<RequestRecord>>,
+    trace: Option<Arc<Trace>>,
+}
+
+struct ResponseSummary {
+    status: u16,
+    transport: RequestTransport,
+    error: Option<String>,
+    first_byte: Duration,
+    received: u64,
+}
+
+impl Telemetry {
+    /// Begins to watch a request of this id, which came at `started`, and which the logs have `seen` if they want to.
+    pub fn track(
+        &self,
+        parts: &Parts,
+        id: &Arc<str>,
+        log_record: Option<Box<RequestRecord>>,
+        (rules, config): (&RequestRules, &Config),
+        started: Instant,
+    ) -> RequestTracker {
+        let bucket = || {
+            let (name, _) = host::bucket_and_path(&parts.headers, &parts.uri, rules.domain.as_deref())?;
+            let exists =
+                |name: &str| BucketName::new(name).is_ok_and(|name| config.buckets.contains_key(&name));
+            exists(name.as_str()).then(|| self.requests.bucket(name.as_str(), exists)).flatten()
+        };
+        let length = parts.headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
+        let parent = || parts.headers.get(TRACEPARENT).and_then(|value| TraceParent::parse(value.as_bytes()));
+        RequestTracker {
+            telemetry: self.clone(),
+            bucket: if self.requests.has_bucket_counters() { bucket() } else { None },
+            operation: operation(parts, rules),
+            method: parts.method.clone(),
+            path: parts.uri.path().to_owned(),
+            id: id.clone(),
+            started,
+            length: length.unwrap_or(0),
+            response: None,
+            sent: 0,
+            log_record,
+            trace: self.tracer.begin(parent),
+        }
+    }
+}
+
+fn operation(parts: &Parts, rules: &RequestRules) -> Operation {
+    let path = parts.uri.path();
+    let key = if host::is_virtual_hosted(&parts.headers, rules) {
+        path.strip_prefix('/')
+    } else if path.starts_with(INTERNAL_PATH_PREFIX) {
+        return Operation::Other;
+    } else {
+        path.strip_prefix('/')
+            .filter(|path| !path.is_empty())
+            .map(|path| path.split_once('/').map_or("", |(_, key)| key))
+    };
+    let place = match key {
+        None => ResourceKind::Service,
+        Some("") => ResourceKind::Bucket,
+        Some(_) => ResourceKind::Object,
+    };
+    let is_copy = parts.method == Method::PUT && parts.headers.contains_key("x-amz-copy-source");
+    Operation::from_http(parts.method.as_str(), place, parts.uri.query(), is_copy)
+}
+
+impl RequestTracker {
+    /// Its path, without a query.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// Its trace, if it has one.
+    pub fn trace(&self) -> Option<Arc<Trace>> {
+        self.trace.clone()
+    }
+
+    /// The answer begins.
+    pub fn record_response(
+        &mut self,
+        response: &HttpResponse,
+        progress: &BodyProgress,
+        audit_unavailable: bool,
+        config: impl FnOnce() -> Arc<Config>,
+    ) {
+        let status = response.status();
+        let is_error = status.is_client_error() || status.is_server_error();
+        let transport = response.headers().get(TRANSPORT);
+        let is_moved = transport.is_some_and(|value| value.as_bytes().starts_with(b"http+verbs"));
+        self.response = Some(ResponseSummary {
+            status: status.as_u16(),
+            transport: if is_moved { RequestTransport::HttpVerbs } else { RequestTransport::Http },
+            error: is_error.then(|| error_code(response)).flatten(),
+            first_byte: self.started.elapsed(),
+            received: if progress.is_drained() { self.length } else { 0 },
+        });
+        if let Some(log_record) = &mut self.log_record {
+            log_record.record_response(response, audit_unavailable, &config());
+        }
+    }
+
+    /// Does what makes the next bytes of the answer, within the trace.
+    pub fn in_trace<T>(&self, work: impl FnOnce() -> T) -> T {
+        trace::sync_scope(self.trace.as_ref(), work)
+    }
+
+    /// So many more bytes of the answer were taken.
+    pub fn sent(&mut self, bytes: usize) {
+        self.sent += bytes as u64;
+        if let Some(log_record) = &mut self.log_record {
+            log_record.sent(bytes);
+        }
+    }
+}
+
+impl Drop for RequestTracker {
+    fn drop(&mut self) {
+        let (response, took) = (self.response.as_ref(), self.started.elapsed());
+        let ended = CompletedRequest {
+            operation: self.operation,
+            transport: response.map_or(RequestTransport::Http, |response| response.transport),
+            status: response.map(|response| response.status),
+            error: response.and_then(|response| response.error.as_deref()),
+            first_byte: response.map(|response| response.first_byte),
+            duration: took,
+            received: response.map_or(0, |response| response.received),
+            sent: self.sent,
+            bucket: self.bucket.as_deref(),
+        };
+        self.telemetry.requests.record(&ended, || SlowRequest {
+            time_ms: now_ms().saturating_sub(took.as_millis() as u64),
+            id: self.id.to_string(),
+            path: self.path.clone(),
+            ..SlowRequest::default()
+        });
+        if let Some(trace) = &self.trace {
+            let finished = FinishedRequest {
+                operation: self.operation.name(),
+                request_id: self.id.to_string(),
+                method: self.method.to_string(),
+                path: self.path.clone(),
+                status: ended.status,
+                duration: took,
+            };
+            self.telemetry.tracer.end(trace, &finished);
+        }
+    }
+}

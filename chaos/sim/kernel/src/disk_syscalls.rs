@@ -1,0 +1,397 @@
+//! System calls on files and folders.
+
+use super::content::FileContent;
+use super::descriptors::{FIRST_FD, FileKind};
+use super::disk::{self, CAPACITY_BYTES, ROOT};
+use super::gate::real_syscall;
+use super::syscalls::{SyscallResult, error, to_syscall_result};
+use super::threads::pause;
+use super::user;
+use super::world::{World, with};
+
+/// How long a flush takes, nanoseconds.
+const FLUSH_NS: (u64, u64) = (80_000, 1_500_000);
+/// Names of files are not longer.
+const NAME_BYTES_MAX: usize = 255;
+
+/// Answers a call of this kind, or `None`.
+pub fn handle(number: libc::c_long, arguments: [usize; 6]) -> Option<SyscallResult> {
+    let [a, b, c, d, e, _] = arguments;
+    let descriptor = a as i32;
+    let is_real = descriptor < FIRST_FD && descriptor > 2;
+    let cwd = libc::AT_FDCWD;
+    Some(match number {
+        libc::SYS_open => open(cwd, a, b as i32),
+        libc::SYS_openat => open(descriptor, b, c as i32),
+        libc::SYS_ftruncate | libc::SYS_fstat | libc::SYS_fstatfs | libc::SYS_pwrite64 if is_real => {
+            real_syscall(number, arguments)
+        }
+        libc::SYS_read => at_position(descriptor, |world, inode, at| read(world, inode, at, &[(b, c)])),
+        libc::SYS_readv => {
+            let parts: Vec<_> = user::iovecs(b, c).collect();
+            at_position(descriptor, |world, inode, at| read(world, inode, at, &parts))
+        }
+        libc::SYS_pread64 => with_inode(descriptor, |world, inode| read(world, inode, d as u64, &[(b, c)])),
+        libc::SYS_preadv | libc::SYS_preadv2 => {
+            let parts: Vec<_> = user::iovecs(b, c).collect();
+            with_inode(descriptor, |world, inode| read(world, inode, d as u64, &parts))
+        }
+        libc::SYS_write => at_position(descriptor, |world, inode, at| write(world, inode, at, &[(b, c)])),
+        libc::SYS_writev => {
+            let parts: Vec<_> = user::iovecs(b, c).collect();
+            at_position(descriptor, |world, inode, at| write(world, inode, at, &parts))
+        }
+        libc::SYS_pwrite64 => with_inode(descriptor, |world, inode| write(world, inode, d as u64, &[(b, c)])),
+        libc::SYS_pwritev | libc::SYS_pwritev2 => {
+            let parts: Vec<_> = user::iovecs(b, c).collect();
+            with_inode(descriptor, |world, inode| write(world, inode, d as u64, &parts))
+        }
+        libc::SYS_lseek => seek(descriptor, b as i64, c as i32),
+        libc::SYS_fsync | libc::SYS_fdatasync | libc::SYS_sync_file_range => flush(descriptor),
+        libc::SYS_ftruncate => with_inode(descriptor, |world, inode| {
+            inject_fault(world, false)?;
+            world.disks.content(inode)?.resize(b as u64);
+            Ok(0)
+        }),
+        libc::SYS_fallocate => with_inode(descriptor, |world, inode| {
+            let is_longer = world.disks.content(inode)?.bytes < (c + d) as u64;
+            inject_fault(world, is_longer)?;
+            let content = world.disks.content(inode)?;
+            if b as i32 & libc::FALLOC_FL_KEEP_SIZE == 0 && content.bytes < (c + d) as u64 {
+                content.resize((c + d) as u64);
+            }
+            Ok(0)
+        }),
+        libc::SYS_flock => lock(descriptor, b as i32),
+        libc::SYS_fadvise64 | libc::SYS_fchmod | libc::SYS_fchown | libc::SYS_utimensat => 0,
+        libc::SYS_fstat => with_inode(descriptor, |world, inode| stat(world, inode, b)),
+        libc::SYS_newfstatat => with_path(descriptor, b, |world, inode| stat(world, inode, c)),
+        libc::SYS_stat | libc::SYS_lstat => with_path(cwd, a, |world, inode| stat(world, inode, b)),
+        // When its first `statx` fails, the standard library passes a null path to find out whether the call exists.
+        libc::SYS_statx if b == 0 => to_syscall_result(Err(libc::EFAULT)),
+        libc::SYS_statx => with_path(descriptor, b, |world, inode| statx(world, inode, e)),
+        libc::SYS_statfs => with_path(cwd, a, |world, inode| statfs(world, inode, b)),
+        libc::SYS_fstatfs => with_inode(descriptor, |world, inode| statfs(world, inode, b)),
+        libc::SYS_access => with_path(cwd, a, |_, _| Ok(0)),
+        libc::SYS_faccessat | libc::SYS_faccessat2 => with_path(descriptor, b, |_, _| Ok(0)),
+        libc::SYS_readlink => with_path(cwd, a, |_, _| Err(libc::EINVAL)),
+        libc::SYS_readlinkat => with_path(descriptor, b, |_, _| Err(libc::EINVAL)),
+        libc::SYS_getdents64 => getdents(descriptor, b, c),
+        libc::SYS_mkdir => mkdir(cwd, a),
+        libc::SYS_mkdirat => mkdir(descriptor, b),
+        libc::SYS_unlink => remove(cwd, a, false),
+        libc::SYS_rmdir => remove(cwd, a, true),
+        libc::SYS_unlinkat => remove(descriptor, b, c as i32 & libc::AT_REMOVEDIR != 0),
+        libc::SYS_rename => rename((cwd, a), (cwd, b), 0),
+        libc::SYS_renameat => rename((descriptor, b), (c as i32, d), 0),
+        libc::SYS_renameat2 => rename((descriptor, b), (c as i32, d), e as u32),
+        libc::SYS_copy_file_range | libc::SYS_sendfile => error(libc::ENOSYS),
+        libc::SYS_getcwd => {
+            user::put(a, *b"/\0");
+            2
+        }
+        _ => return None,
+    })
+}
+
+/// What a disk answers that is not well.
+fn inject_fault(world: &mut World, is_growing: bool) -> Result<(), i32> {
+    let machine = world.machine();
+    world.disks.inject_fault(machine, is_growing, &mut world.random)
+}
+
+/// The file or folder of a number.
+fn inode_of(world: &mut World, number: i32) -> Result<u64, i32> {
+    if number == libc::AT_FDCWD {
+        return Ok(ROOT);
+    }
+    let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+    match world.descriptors.get(open).map(|open| &open.kind) {
+        Some(FileKind::File { inode, .. }) => Ok(*inode),
+        _ => Err(libc::EINVAL),
+    }
+}
+
+fn with_inode(number: i32, work: impl FnOnce(&mut World, u64) -> Result<usize, i32>) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let inode = inode_of(world, number)?;
+        work(world, inode)
+    }))
+}
+
+fn with_path(
+    from: i32,
+    path: usize,
+    work: impl FnOnce(&mut World, u64) -> Result<usize, i32>,
+) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let from = inode_of(world, from)?;
+        let found = world.disks.resolve(from, user::c_str(path))?.inode.ok_or(libc::ENOENT)?;
+        work(world, found)
+    }))
+}
+
+fn at_position(number: i32, work: impl FnOnce(&mut World, u64, u64) -> Result<usize, i32>) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+        let (inode, at) = match world.descriptors.get(open).map(|open| &open.kind) {
+            Some(FileKind::File { inode, is_appending: true, .. }) => {
+                (*inode, world.disks.content(*inode)?.bytes)
+            }
+            Some(FileKind::File { inode, position, .. }) => (*inode, *position),
+            _ => return Err(libc::EINVAL),
+        };
+        let done = work(world, inode, at)?;
+        if let Some(FileKind::File { position, .. }) = world.descriptors.get(open).map(|open| &mut open.kind)
+        {
+            *position = at + done as u64;
+        }
+        Ok(done)
+    }))
+}
+
+fn open(from: i32, path: usize, flags: i32) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let from = inode_of(world, from)?;
+        let found = world.disks.resolve(from, user::c_str(path))?;
+        let has = |flag: i32| flags & flag == flag;
+        if has(libc::O_TMPFILE) {
+            return Err(libc::EOPNOTSUPP);
+        }
+        let inode = match found.inode {
+            Some(_) if has(libc::O_CREAT | libc::O_EXCL) => return Err(libc::EEXIST),
+            Some(inode) => {
+                if has(libc::O_DIRECTORY) {
+                    world.disks.dir(inode)?;
+                }
+                inode
+            }
+            None if has(libc::O_CREAT) => {
+                inject_fault(world, true)?;
+                let inode =
+                    world.disks.create_inode(disk::InodeKind::File(FileContent::default()), found.dir);
+                world.disks.update_entries(found.dir, &[(found.name, Some(inode))])?;
+                inode
+            }
+            None => return Err(libc::ENOENT),
+        };
+        if has(libc::O_TRUNC) {
+            world.disks.content(inode)?.resize(0);
+        }
+        world.disks.opened(inode);
+        let machine = world.machine();
+        let kind = FileKind::File { inode, position: 0, is_appending: has(libc::O_APPEND) };
+        let open = world.descriptors.create(kind);
+        Ok(world.descriptors.assign_fd(open, machine, true) as usize)
+    }))
+}
+
+fn read(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Result<usize, i32> {
+    inject_fault(world, false)?;
+    let content = world.disks.content(inode)?;
+    let mut done = 0;
+    for (address, length) in parts {
+        let read = content.read(at + done as u64, user::bytes_mut(*address, *length));
+        done += read;
+        if read < *length {
+            break;
+        }
+    }
+    Ok(done)
+}
+
+fn write(world: &mut World, inode: u64, at: u64, parts: &[(usize, usize)]) -> Result<usize, i32> {
+    let now = world.now;
+    let bytes: usize = parts.iter().map(|part| part.1).sum();
+    let is_longer = world.disks.content(inode)?.bytes < at + bytes as u64;
+    inject_fault(world, is_longer)?;
+    world.disks.get(inode)?.modified = now;
+    let content = world.disks.content(inode)?;
+    let mut done = 0;
+    for (address, length) in parts {
+        content.write(at + done as u64, user::bytes(*address, *length));
+        done += length;
+    }
+    Ok(done)
+}
+
+fn seek(number: i32, by: i64, whence: i32) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let inode = inode_of(world, number)?;
+        let end = world.disks.content(inode).map_or(0, |content| content.bytes);
+        let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+        match world.descriptors.get(open).map(|open| &mut open.kind) {
+            Some(FileKind::File { position, .. }) => {
+                let from = match whence {
+                    libc::SEEK_SET => 0,
+                    libc::SEEK_CUR => *position,
+                    libc::SEEK_END => end,
+                    _ => return Err(libc::EINVAL),
+                };
+                *position = from.checked_add_signed(by).ok_or(libc::EINVAL)?;
+                Ok(*position as usize)
+            }
+            _ => Err(libc::ESPIPE),
+        }
+    }))
+}
+
+/// What was written before this call is durable when it returns.
+fn flush(number: i32) -> SyscallResult {
+    let started = with(|world| {
+        let inode = inode_of(world, number)?;
+        inject_fault(world, false)?;
+        let is_needed = world.disks.content(inode).map_or(true, FileContent::begin_flush);
+        Ok((inode, world.random.between(FLUSH_NS.0, if is_needed { FLUSH_NS.1 } else { FLUSH_NS.0 * 2 })))
+    });
+    let (inode, duration) = match started {
+        Ok(started) => started,
+        Err(number) => return error(number),
+    };
+    pause(duration);
+    with(|world| match world.disks.content(inode) {
+        Ok(content) => content.end_flush(),
+        Err(_) => drop(world.disks.dir_flushed(inode)),
+    });
+    0
+}
+
+fn lock(number: i32, action: i32) -> SyscallResult {
+    with(|world| match (inode_of(world, number), world.descriptors.find(number)) {
+        (Ok(inode), Some(open)) => {
+            world.disks.lock(inode, open, action & libc::LOCK_UN == 0) as SyscallResult
+        }
+        _ => error(libc::EBADF),
+    })
+}
+
+/// Mode, length, names and time of change.
+fn attributes(world: &mut World, inode: u64) -> Result<(u32, u64, u64, u64), i32> {
+    let found = world.disks.get(inode)?;
+    Ok(match &found.kind {
+        disk::InodeKind::File(content) => (libc::S_IFREG | 0o600, content.bytes, found.links, found.modified),
+        disk::InodeKind::Directory(_) => (libc::S_IFDIR | 0o700, 4096, 2, found.modified),
+    })
+}
+
+fn stat(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
+    let (mode, bytes, links, changed) = attributes(world, inode)?;
+    let mut handle: libc::stat = user::zeroed();
+    (handle.st_dev, handle.st_ino, handle.st_mode, handle.st_nlink) = (1, inode, mode, links);
+    (handle.st_size, handle.st_blksize, handle.st_blocks) = (bytes as i64, 4096, bytes.div_ceil(512) as i64);
+    handle.st_mtime = (changed / 1_000_000_000) as i64;
+    user::put(into, handle);
+    Ok(0)
+}
+
+fn statx(world: &mut World, inode: u64, into: usize) -> Result<usize, i32> {
+    let (mode, bytes, links, changed) = attributes(world, inode)?;
+    let mut handle: libc::statx = user::zeroed();
+    (handle.stx_mask, handle.stx_dev_minor, handle.stx_ino) = (libc::STATX_BASIC_STATS, 1, inode);
+    (handle.stx_mode, handle.stx_nlink, handle.stx_size) = (mode as u16, links as u32, bytes);
+    (handle.stx_blksize, handle.stx_blocks) = (4096, bytes.div_ceil(512));
+    handle.stx_mtime.tv_sec = (changed / 1_000_000_000) as i64;
+    user::put(into, handle);
+    Ok(0)
+}
+
+fn statfs(world: &mut World, _: u64, into: usize) -> Result<usize, i32> {
+    let mut handle: libc::statfs = user::zeroed();
+    (handle.f_bsize, handle.f_frsize, handle.f_namelen) = (4096, 4096, NAME_BYTES_MAX as i64);
+    let is_full = world.disks.faults.get(&world.machine()) == Some(&disk::DiskFault::Full);
+    let (blocks, free) = (CAPACITY_BYTES / 4096, if is_full { 0 } else { CAPACITY_BYTES / 4096 });
+    (handle.f_blocks, handle.f_bfree, handle.f_bavail) = (blocks, free, free);
+    user::put(into, handle);
+    Ok(0)
+}
+
+/// `getdents64`: as many names as fit.
+fn getdents(number: i32, into: usize, capacity: usize) -> SyscallResult {
+    const HEADER_BYTES: usize = 19;
+    to_syscall_result(with(|world| {
+        let inode = inode_of(world, number)?;
+        let names: Vec<(String, u64)> =
+            world.disks.dir(inode)?.names.iter().map(|(name, inode)| (name.clone(), *inode)).collect();
+        let open = world.descriptors.find(number).ok_or(libc::EBADF)?;
+        let Some(FileKind::File { position, .. }) = world.descriptors.get(open).map(|open| &mut open.kind)
+        else {
+            return Err(libc::ENOTDIR);
+        };
+        let (mut filled, mut next) = (0, *position);
+        let mut listed = Vec::new();
+        for (name, inode) in names.iter().skip(next as usize) {
+            let bytes = (HEADER_BYTES + name.len() + 1).next_multiple_of(8);
+            if filled + bytes > capacity {
+                break;
+            }
+            next += 1;
+            listed.push((filled, bytes, name, *inode, next));
+            filled += bytes;
+        }
+        *position = next;
+        for (at, bytes, name, inode, next) in listed {
+            let is_dir = world.disks.dir(inode).is_ok();
+            let entry = user::bytes_mut(into + at, bytes);
+            entry.fill(0);
+            entry[..8].copy_from_slice(&inode.to_le_bytes());
+            entry[8..16].copy_from_slice(&next.to_le_bytes());
+            entry[16..18].copy_from_slice(&(bytes as u16).to_le_bytes());
+            entry[18] = if is_dir { libc::DT_DIR } else { libc::DT_REG };
+            entry[HEADER_BYTES..HEADER_BYTES + name.len()].copy_from_slice(name.as_bytes());
+        }
+        Ok(filled)
+    }))
+}
+
+fn mkdir(from: i32, path: usize) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let from = inode_of(world, from)?;
+        let found = world.disks.resolve(from, user::c_str(path))?;
+        if found.inode.is_some() {
+            return Err(libc::EEXIST);
+        }
+        let inode =
+            world.disks.create_inode(disk::InodeKind::Directory(disk::Directory::default()), found.dir);
+        world.disks.update_entries(found.dir, &[(found.name, Some(inode))])?;
+        Ok(0)
+    }))
+}
+
+fn remove(from: i32, path: usize, is_dir: bool) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let from = inode_of(world, from)?;
+        let found = world.disks.resolve(from, user::c_str(path))?;
+        let inode = found.inode.ok_or(libc::ENOENT)?;
+        match (world.disks.dir(inode), is_dir) {
+            (Ok(dir), true) if !dir.names.is_empty() => return Err(libc::ENOTEMPTY),
+            (Ok(_), false) => return Err(libc::EISDIR),
+            (Err(_), true) => return Err(libc::ENOTDIR),
+            _ => {}
+        }
+        world.disks.get(inode)?.links -= 1;
+        world.disks.update_entries(found.dir, &[(found.name, None)])?;
+        Ok(0)
+    }))
+}
+
+fn rename(from: (i32, usize), to: (i32, usize), flags: u32) -> SyscallResult {
+    to_syscall_result(with(|world| {
+        let (old, new) = (inode_of(world, from.0)?, inode_of(world, to.0)?);
+        let old = world.disks.resolve(old, user::c_str(from.1))?;
+        let new = world.disks.resolve(new, user::c_str(to.1))?;
+        let inode = old.inode.ok_or(libc::ENOENT)?;
+        if let Some(replaced) = new.inode.filter(|replaced| *replaced != inode) {
+            if flags & libc::RENAME_NOREPLACE != 0 {
+                return Err(libc::EEXIST);
+            }
+            world.disks.get(replaced)?.links -= 1;
+        }
+        if old.dir == new.dir {
+            world.disks.update_entries(old.dir, &[(old.name, None), (new.name, Some(inode))])?;
+        } else {
+            world.disks.update_entries(new.dir, &[(new.name, Some(inode))])?;
+            world.disks.update_entries(old.dir, &[(old.name, None)])?;
+        }
+        Ok(0)
+    }))
+}

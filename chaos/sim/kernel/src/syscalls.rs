@@ -1,0 +1,289 @@
+//! The system calls, by number: which part of the world answers.
+//!
+//! Calls about memory go to the real kernel, since pointers are real; they come from inside the allocator, so nothing here may allocate
+//! for them, or let another thread run. Every other call is simulated, and one that is not known ends the run.
+
+use super::descriptors::FileKind;
+use super::gate::real_syscall;
+use super::threads::{self, pause, wait};
+use super::world::with;
+use super::{abort, disk_syscalls, exit_process, killed, socket_syscalls, user};
+
+/// Numbers below are the real kernel's: memory with a file behind it.
+const REAL_BELOW: i32 = super::descriptors::FIRST_FD;
+
+/// Threads with such names serve every machine, since sled has one pool for a process: no machine takes them with it.
+const SHARED_POOL: &str = "sled-";
+
+/// An answer as the kernel gives it: an error is negative.
+pub type SyscallResult = isize;
+
+/// Answers a system call.
+pub fn handle(number: usize, arguments: [usize; 6]) -> SyscallResult {
+    let number = number as libc::c_long;
+    match number {
+        libc::SYS_mmap if arguments[4] as i32 >= REAL_BELOW => return error(libc::ENODEV),
+        libc::SYS_mmap
+        | libc::SYS_munmap
+        | libc::SYS_mremap
+        | libc::SYS_mprotect
+        | libc::SYS_madvise
+        | libc::SYS_brk
+        | libc::SYS_mbind
+        | libc::SYS_mlock
+        | libc::SYS_munlock
+        | libc::SYS_rseq
+        | libc::SYS_set_robust_list
+        | libc::SYS_memfd_create
+        | libc::SYS_sigaltstack => return real_syscall(number, arguments),
+        libc::SYS_exit => threads::exit(),
+        // The lock on what is printed is one for all machines here: who holds it is neither interrupted nor killed.
+        libc::SYS_write | libc::SYS_writev if matches!(arguments[0], 1 | 2) => {
+            return if killed::is_killed() { error(libc::EBADF) } else { dispatch(number, arguments) };
+        }
+        _ => {}
+    }
+    threads::tick();
+    killed::exit_if_safe(number, arguments);
+    let response = dispatch(number, arguments);
+    // It may have waited, and its machine may be gone since.
+    killed::exit_if_safe(number, arguments);
+    with(|world| {
+        let (thread, now) = (world.threads.current() as u64, world.now);
+        world.trace.step([now, thread, number as u64, response as u64]);
+        if world.trace.is_enabled() {
+            let machine = world.machine();
+            world.trace.line(
+                now,
+                "",
+                format_args!("machine {machine} thread {thread} call {number} -> {response}"),
+            );
+        }
+    });
+    response
+}
+
+/// As the kernel says that something went wrong.
+pub fn error(number: i32) -> SyscallResult {
+    -(number as SyscallResult)
+}
+
+/// A result as the kernel says it.
+pub fn to_syscall_result(result: Result<usize, i32>) -> SyscallResult {
+    result.map_or_else(error, |done| done as SyscallResult)
+}
+
+fn dispatch(number: libc::c_long, arguments: [usize; 6]) -> SyscallResult {
+    let [a, b, c, d, ..] = arguments;
+    let descriptor = a as i32;
+    match number {
+        libc::SYS_futex => futex(arguments),
+        libc::SYS_sched_yield => {
+            threads::yield_now();
+            0
+        }
+        libc::SYS_nanosleep => sleep(user::nanoseconds(a), false),
+        libc::SYS_clock_nanosleep => sleep(user::nanoseconds(c), b as i32 & libc::TIMER_ABSTIME != 0),
+        libc::SYS_getrandom => {
+            with(|world| world.random.fill(user::bytes_mut(a, b)));
+            b as SyscallResult
+        }
+        libc::SYS_epoll_create1 => {
+            install_descriptor(FileKind::Epoll(super::descriptors::EpollSet::default()), true)
+        }
+        libc::SYS_epoll_ctl => with(|world| match world.descriptors.find(descriptor) {
+            Some(set) => world.epoll_ctl(set, b as i32, c as i32, user::get(d)) as SyscallResult,
+            None => error(libc::EBADF),
+        }),
+        libc::SYS_epoll_wait | libc::SYS_epoll_pwait => epoll_wait(descriptor, b, c, d as i32),
+        libc::SYS_eventfd2 => {
+            install_descriptor(FileKind::Event(a as u64), b as i32 & libc::EFD_NONBLOCK == 0)
+        }
+        libc::SYS_close if descriptor < REAL_BELOW => real_syscall(number, arguments),
+        libc::SYS_close => with(|world| world.close(descriptor).map_or(error(libc::EBADF), |()| 0)),
+        libc::SYS_fcntl => fcntl(arguments),
+        libc::SYS_ioctl if b as u64 == libc::FIONBIO => {
+            let is_blocking = user::get::<i32>(c) == Some(0);
+            with(|world| {
+                match world.descriptors.find(descriptor).and_then(|open| world.descriptors.get(open)) {
+                    Some(open) => {
+                        open.is_blocking = is_blocking;
+                        0
+                    }
+                    None => error(libc::EBADF),
+                }
+            })
+        }
+        libc::SYS_ioctl => error(libc::ENOTTY),
+        libc::SYS_prctl => {
+            if a as i32 == libc::PR_SET_NAME && user::c_str(b).starts_with(SHARED_POOL) {
+                with(|world| world.threads.move_to(0));
+            }
+            0
+        }
+        libc::SYS_rt_sigprocmask => {
+            user::put(c, 0u64);
+            0
+        }
+        libc::SYS_exit_group => exit_process(a as i32),
+        libc::SYS_tgkill | libc::SYS_tkill | libc::SYS_kill => exit_process(128 + libc::SIGABRT),
+        libc::SYS_getpid => 1000 + with(|world| world.machine()) as SyscallResult,
+        libc::SYS_gettid => 10_000 + with(|world| world.threads.current()) as SyscallResult,
+        libc::SYS_getuid
+        | libc::SYS_geteuid
+        | libc::SYS_getgid
+        | libc::SYS_getegid
+        | libc::SYS_rt_sigaction => 0,
+        libc::SYS_io_uring_setup => error(libc::ENOSYS),
+        libc::SYS_sched_getaffinity => {
+            user::bytes_mut(c, b.min(8)).fill(0);
+            user::put(c, 1u8);
+            8
+        }
+        libc::SYS_prlimit64 => {
+            let unlimited = libc::rlimit { rlim_cur: libc::RLIM_INFINITY, rlim_max: libc::RLIM_INFINITY };
+            user::put(d, unlimited);
+            0
+        }
+        libc::SYS_sysinfo => {
+            let mut system: libc::sysinfo = user::zeroed();
+            (system.totalram, system.freeram, system.mem_unit) = (4 << 30, 3 << 30, 1);
+            user::put(a, system);
+            0
+        }
+        libc::SYS_uname => {
+            let mut system: libc::utsname = user::zeroed();
+            let name = format!("machine-{}", with(|world| world.machine()));
+            for (into, from) in system.nodename.iter_mut().zip(name.bytes()) {
+                *into = from as i8;
+            }
+            user::put(a, system);
+            0
+        }
+        _ => socket_syscalls::handle(number, arguments)
+            .or_else(|| disk_syscalls::handle(number, arguments))
+            .unwrap_or_else(|| abort(&format!("system call {number} {arguments:x?} is not simulated"))),
+    }
+}
+
+/// A number for something new.
+pub fn install_descriptor(kind: FileKind, is_blocking: bool) -> SyscallResult {
+    with(|world| {
+        let (machine, open) = (world.machine(), world.descriptors.create(kind));
+        world.descriptors.assign_fd(open, machine, is_blocking) as SyscallResult
+    })
+}
+
+fn futex([word, action, value, limit, ..]: [usize; 6]) -> SyscallResult {
+    let action = action as i32;
+    let is_the_kernels = action & libc::FUTEX_PRIVATE_FLAG == 0;
+    match action & !(libc::FUTEX_PRIVATE_FLAG | libc::FUTEX_CLOCK_REALTIME) {
+        libc::FUTEX_WAKE | libc::FUTEX_WAKE_BITSET => {
+            with(|world| world.threads.wake_sleepers(word, value) as SyscallResult)
+        }
+        plain @ (libc::FUTEX_WAIT | libc::FUTEX_WAIT_BITSET) => {
+            if user::get::<u32>(word) != Some(value as u32) {
+                return error(libc::EAGAIN);
+            }
+            let until = user::nanoseconds(limit).map(|limit| {
+                with(|world| {
+                    let clock = world.clock();
+                    match plain {
+                        libc::FUTEX_WAIT => clock.world_time_at(clock.reading_at(world.now) + limit),
+                        _ if action & libc::FUTEX_CLOCK_REALTIME != 0 => {
+                            clock.world_time_at(limit.saturating_sub(super::clock::wall_offset(clock)))
+                        }
+                        _ => clock.world_time_at(limit),
+                    }
+                })
+            });
+            with(|world| world.threads.sleep_on(word, is_the_kernels));
+            if wait(until) {
+                return 0;
+            }
+            with(|world| world.threads.stop_sleeping_on(word));
+            error(libc::ETIMEDOUT)
+        }
+        _ => abort(&format!("futex action {action} is not simulated")),
+    }
+}
+
+fn sleep(time: Option<u64>, is_absolute: bool) -> SyscallResult {
+    let Some(time) = time else { return error(libc::EFAULT) };
+    let until = with(|world| {
+        let clock = world.clock();
+        clock.world_time_at(if is_absolute { time } else { clock.reading_at(world.now) + time })
+    });
+    wait(Some(until));
+    0
+}
+
+fn epoll_wait(number: i32, into: usize, max_events: usize, milliseconds: i32) -> SyscallResult {
+    let Some(set) = with(|world| world.descriptors.find(number)) else { return error(libc::EBADF) };
+    let until = (milliseconds >= 0).then(|| {
+        with(|world| {
+            let clock = world.clock();
+            clock.world_time_at(clock.reading_at(world.now) + milliseconds as u64 * 1_000_000)
+        })
+    });
+    loop {
+        let Some(found) = with(|world| world.collect_events(set, max_events)) else {
+            return error(libc::EINVAL);
+        };
+        if !found.is_empty() || milliseconds == 0 {
+            for (place, event) in found.iter().enumerate() {
+                user::put(into + place * size_of::<libc::epoll_event>(), *event);
+            }
+            return found.len() as SyscallResult;
+        }
+        with(|world| world.add_epoll_waiter(set));
+        if !wait(until) {
+            with(|world| world.remove_epoll_waiter(set));
+            return 0;
+        }
+    }
+}
+
+fn fcntl([number, action, value, ..]: [usize; 6]) -> SyscallResult {
+    let (number, value) = (number as i32, value as i32);
+    if number < REAL_BELOW {
+        return real_syscall(libc::SYS_fcntl, [number as usize, action, value as usize, 0, 0, 0]);
+    }
+    with(|world| {
+        let Some(open) = world.descriptors.find(number) else { return error(libc::EBADF) };
+        let machine = world.machine();
+        let Some(found) = world.descriptors.get(open) else { return error(libc::EBADF) };
+        match action as i32 {
+            libc::F_DUPFD | libc::F_DUPFD_CLOEXEC => {
+                let is_blocking = found.is_blocking;
+                world.descriptors.assign_fd(open, machine, is_blocking) as SyscallResult
+            }
+            libc::F_GETFL => {
+                (libc::O_RDWR | if found.is_blocking { 0 } else { libc::O_NONBLOCK }) as SyscallResult
+            }
+            libc::F_SETFL => {
+                found.is_blocking = value & libc::O_NONBLOCK == 0;
+                0
+            }
+            libc::F_GETFD | libc::F_SETFD => 0,
+            _ => error(libc::EINVAL),
+        }
+    })
+}
+
+/// Does something until it would not have to wait, when calls wait.
+pub fn retry_blocking(number: i32, mut work: impl FnMut() -> SyscallResult) -> SyscallResult {
+    /// How often a call that waits looks again, nanoseconds.
+    const POLL_NS: u64 = 100_000;
+    let is_blocking = with(|world| {
+        let open = world.descriptors.find(number);
+        open.and_then(|open| world.descriptors.get(open)).is_some_and(|open| open.is_blocking)
+    });
+    loop {
+        let handle = work();
+        if handle != error(libc::EAGAIN) || !is_blocking {
+            return handle;
+        }
+        pause(POLL_NS);
+    }
+}

@@ -1,0 +1,56 @@
+//! Whether a right is gone everywhere at once when that was acknowledged, and there when it was given (I12).
+//!
+//! A request is judged by every state of its rights in which it may have been decided: the one that was acknowledged last before it began, and
+//! those that were asked for before it ended.
+
+use crate::checks::Violation;
+use crate::load::history::{Action, Outcome, Record};
+use std::collections::BTreeMap;
+
+/// Every request of a guest or visitor that should have been refused, or served.
+pub fn check(history: &[Record]) -> Vec<Violation> {
+    let mut buckets: BTreeMap<&str, (Vec<&Record>, Vec<&Record>)> = BTreeMap::new();
+    for record in history {
+        match record.action {
+            Action::Allow | Action::Forbid | Action::Share(_) => {
+                buckets.entry(&record.key).or_default().0.push(record);
+            }
+            Action::Use | Action::Visit(_) => buckets.entry(&record.key).or_default().1.push(record),
+            _ => {}
+        }
+    }
+    buckets.into_values().flat_map(|(changes, uses)| check_requests(changes, &uses)).collect()
+}
+
+fn check_requests(mut changes: Vec<&Record>, uses: &[&Record]) -> Vec<Violation> {
+    changes.sort_by_key(|change| change.began);
+    let is_certain = |change: &&Record| change.outcome == Outcome::Done;
+    // What nobody knows of may happen at any time from then on, or never, and what came after it says nothing.
+    let certain = changes.iter().take_while(|change| is_certain(change)).count();
+    let known = changes.get(..=certain).unwrap_or(&changes);
+    let wrong = |used: &&Record| {
+        let first = known.iter().rposition(|change| is_certain(change) && change.ended < used.began)?;
+        let mut possible = known.iter().skip(first).take_while(|change| change.began <= used.ended);
+        let problem = match used.outcome {
+            Outcome::Done if !possible.any(|change| allows(&change.action, &used.action)) => {
+                "was served, although that was forbidden"
+            }
+            Outcome::Refused if possible.all(|change| allows(&change.action, &used.action)) => {
+                "was refused, although it was allowed"
+            }
+            _ => return None,
+        };
+        let text = format!("{}: {} through {} {problem} before", used.key, used.action.kind(), used.endpoint);
+        Some(Violation { invariant: "I12", text, at: used.ended })
+    };
+    uses.iter().filter_map(wrong).collect()
+}
+
+/// Whether it is allowed once this was done.
+fn allows(change: &Action, request: &Action) -> bool {
+    match (change, request) {
+        (Action::Allow, Action::Use) => true,
+        (Action::Share(allowed), Action::Visit(operation)) => allowed.contains(operation),
+        _ => false,
+    }
+}

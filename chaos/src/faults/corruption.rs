@@ -1,0 +1,125 @@
+//! What a disk does to stored bytes without a word: bits change, a write never gets there, or gets to another place.
+//!
+//! Only segment files are touched: what they hold is what a target cannot rebuild by itself.
+
+use anyhow::{Context, Result, bail};
+use rand::RngExt;
+use rand::rngs::StdRng;
+use rand::seq::IndexedRandom;
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// Bits that are flipped at once: most of what a busy disk holds is of objects that were replaced, and few hit what is read.
+const FLIPS: usize = 1000;
+/// How many places are tried for some that hold data.
+const PROBES_MAX: usize = 10_000;
+/// What a disk writes as a whole, bytes.
+const BLOCK_BYTES: usize = 4096;
+/// Blocks that are lost at once, at most.
+const LOST_MAX: usize = 8;
+
+/// The segment files of a target, in their order.
+fn segments(target: &Path) -> Result<Vec<PathBuf>> {
+    let is_segment =
+        |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-"));
+    let entries = std::fs::read_dir(target).with_context(|| format!("cannot read {}", target.display()))?;
+    let mut segments: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_segment).collect();
+    segments.sort();
+    Ok(segments)
+}
+
+fn open(segment: &Path) -> Result<File> {
+    let opened = File::options().read(true).write(true).open(segment);
+    opened.with_context(|| format!("cannot open {}", segment.display()))
+}
+
+/// Flips bits where there is data; says how many.
+pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
+    let open = |path: PathBuf| {
+        let file = open(&path)?;
+        let bytes = file.metadata()?.len();
+        anyhow::Ok((file, bytes))
+    };
+    let segments = segments(target)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
+    let mut flipped = 0;
+    for _ in 0..PROBES_MAX {
+        let (file, bytes) = segments.choose(random).context("it has no segment")?;
+        let place = random.random_range(0..(*bytes).max(1));
+        let mut byte = [0];
+        if file.read_at(&mut byte, place)? == 1 && byte != [0] {
+            let bit = random.random_range(0..8);
+            file.write_all_at(&[byte[0] ^ 1 << bit], place)?;
+            flipped += 1;
+        }
+        if flipped == FLIPS {
+            break;
+        }
+    }
+    if flipped == 0 {
+        bail!("no data was found to change");
+    }
+    Ok(format!("{flipped} bits in {} segments", segments.len()))
+}
+
+/// What a target held at a moment.
+pub struct DiskSnapshot(BTreeMap<PathBuf, Vec<u8>>);
+
+impl DiskSnapshot {
+    /// Does it now.
+    pub fn take(target: &Path) -> Result<Self> {
+        let read = |path: PathBuf| Ok((path.clone(), std::fs::read(path)?));
+        Ok(Self(segments(target)?.into_iter().map(read).collect::<Result<_>>()?))
+    }
+
+    /// Some blocks that were written since are what they were then; of those that go astray, what was written is found elsewhere in their
+    /// segment. Says how many.
+    pub fn lose_writes(&self, misdirect: bool, random: &mut StdRng) -> Result<String> {
+        let mut written = Vec::new();
+        for (path, then) in &self.0 {
+            let now = std::fs::read(path).unwrap_or_default();
+            let blocks = then.chunks_exact(BLOCK_BYTES).zip(now.chunks_exact(BLOCK_BYTES)).enumerate();
+            let changed = blocks.filter(|(_, (then, now))| then != now);
+            written.extend(changed.map(|(at, (then, now))| (path, at, then, now.to_vec())));
+        }
+        let lost = written.sample(random, LOST_MAX).collect::<Vec<_>>();
+        for (path, at, then, now) in &lost {
+            let file = open(path)?;
+            if misdirect {
+                let last = written.iter().filter(|(other, ..)| other == path).map(|(_, at, ..)| *at).max();
+                let other_block = random.random_range(0..=last.unwrap_or(0));
+                file.write_all_at(now, (other_block * BLOCK_BYTES) as u64)?;
+            }
+            file.write_all_at(then, (at * BLOCK_BYTES) as u64)?;
+        }
+        if lost.is_empty() {
+            bail!("nothing was written meanwhile");
+        }
+        Ok(format!("{} of {} blocks", lost.len(), written.len()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use rand::SeedableRng;
+
+    #[test]
+    fn lost_writes_revert_and_misdirected_writes_move() {
+        let dir = tempfile::tempdir().unwrap();
+        let segment = dir.path().join("segment-0");
+        let is = |byte: u8| std::fs::read(&segment).unwrap().iter().filter(|found| **found == byte).count();
+        for misdirect in [false, true] {
+            std::fs::write(&segment, vec![1; 64 * BLOCK_BYTES]).unwrap();
+            let before = DiskSnapshot::take(dir.path()).unwrap();
+            assert!(before.lose_writes(misdirect, &mut StdRng::seed_from_u64(1)).is_err());
+            std::fs::write(&segment, [vec![1; 32 * BLOCK_BYTES], vec![2; 32 * BLOCK_BYTES]].concat())
+                .unwrap();
+            before.lose_writes(misdirect, &mut StdRng::seed_from_u64(1)).unwrap();
+            assert!((24 * BLOCK_BYTES..32 * BLOCK_BYTES).contains(&is(2)), "{}", is(2));
+            let is_misdirected = std::fs::read(&segment).unwrap()[..32 * BLOCK_BYTES].contains(&2);
+            assert_eq!(is_misdirected, misdirect);
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Clients that ask again when a request fails, as those of S3 do: what counts is whether it was served in the end, and how long that took.
+
+use crate::load::history::Outcome;
+use crate::load::workload::Worker;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// A request is tried again for so long.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// After this.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// How clients were served.
+#[derive(Clone, Debug, Default)]
+pub struct ClientStats {
+    /// What they asked for, retries left out.
+    pub requests: u64,
+    /// How often they had to ask again.
+    pub retries: u64,
+    /// The longest that one of them waited, with its retries.
+    pub max_latency: Duration,
+    /// What was never done, and why.
+    pub failed: Vec<String>,
+}
+
+impl ClientStats {
+    /// With what another one saw.
+    pub fn merge(mut self, other: Self) -> Self {
+        self.requests += other.requests;
+        self.retries += other.retries;
+        self.max_latency = self.max_latency.max(other.max_latency);
+        self.failed.extend(other.failed);
+        self
+    }
+}
+
+/// Works until it is told to stop.
+pub async fn run(mut worker: Worker, stop: watch::Receiver<bool>) -> ClientStats {
+    let mut stats = ClientStats::default();
+    while !*stop.borrow() {
+        let (key, mut action) = worker.next_request();
+        let started = Instant::now();
+        while let Outcome::Failed(reason) | Outcome::Unknown(reason) =
+            worker.perform(&key, action.clone()).await
+        {
+            if started.elapsed() >= RETRY_TIMEOUT {
+                let (kind, endpoint) = (action.kind(), &worker.endpoint.name);
+                stats.failed.push(format!("{kind} {key} through {endpoint}: {reason}"));
+                break;
+            }
+            stats.retries += 1;
+            action = worker.retry_action(action);
+            sleep(RETRY_DELAY).await;
+        }
+        stats.requests += 1;
+        stats.max_latency = stats.max_latency.max(started.elapsed());
+        worker.pause().await;
+    }
+    stats
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn merge_keeps_max_latency_and_all_failures() {
+        let one = ClientStats {
+            requests: 3,
+            retries: 1,
+            max_latency: Duration::from_secs(2),
+            failed: vec!["a".to_owned()],
+        };
+        let other =
+            ClientStats { requests: 4, max_latency: Duration::from_secs(1), ..ClientStats::default() };
+        let all = one.merge(other);
+        assert_eq!((all.requests, all.retries, all.max_latency.as_secs(), all.failed.len()), (7, 1, 2, 1));
+    }
+}

@@ -1,0 +1,170 @@
+//! The split while it lasts: which phase took how long, what the replicas needed for it, and who was killed.
+
+use super::tables::replicas;
+use crate::cluster::{Cluster, METAS};
+use crate::faults::InjectedFault;
+use crate::load::workload::Journal;
+use crate::resources::peak_kib;
+use crate::schedule::Kind;
+use anyhow::{Context, Result, bail};
+use rustix::process::{Pid, Signal, kill_process};
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use std::time::Duration;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::cluster::{Split, SplitPhase};
+use tenfour_report::splitting;
+use tenfour_types::MetaGroupId;
+use tokio::time::{Instant, sleep};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A leader is killed while the replicas copy: when the first of them has its copy, or after this.
+const KILL_AFTER: Duration = Duration::from_secs(30);
+
+/// What was seen of it.
+#[derive(Default)]
+pub(super) struct SplitProgress {
+    /// Each phase with the time that it took.
+    pub(super) phases: Vec<(SplitPhase, Duration)>,
+    /// The most memory of a metadata replica, KiB.
+    pub(super) memory_kib: u64,
+    /// The most that a replica's folder took on its disk, bytes.
+    pub(super) disk_bytes: u64,
+    /// The leaders that were killed.
+    pub(super) killed: Vec<InjectedFault>,
+}
+
+/// What a phase is, for people.
+pub(super) fn phase_name(phase: SplitPhase) -> &'static str {
+    match phase {
+        SplitPhase::Copying => "the replicas copied the group",
+        SplitPhase::Bootstrapping => "the new group began",
+        SplitPhase::Trimming => "each removed the other's rows",
+    }
+}
+
+impl SplitProgress {
+    /// Looks on until the split is complete. With `kills`, whoever leads the group is killed while it is copied, and while rows are removed.
+    pub(super) async fn watch(
+        cluster: &Cluster,
+        metadata: &Metadata,
+        journal: &Journal,
+        kill_leaders: bool,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let (mut seen, started) = (Self::default(), Instant::now());
+        let mut last = started;
+        loop {
+            let split = splitting::fetch(metadata).await;
+            let now = Instant::now();
+            let elapsed = now - std::mem::replace(&mut last, now);
+            seen.measure(cluster);
+            let reason = match split.map(|splits| splits.current) {
+                Ok(None) => return Ok(seen),
+                Ok(Some(split)) => {
+                    seen.record_phase(split.phase, elapsed);
+                    if kill_leaders && seen.may_kill(&split) {
+                        // Else nobody leads just then.
+                        seen.killed.extend(kill_leader(cluster, metadata, split.parent, journal).await);
+                    }
+                    format!("{split:?}")
+                }
+                // Where nobody leads just then.
+                Err(error) => error.to_string(),
+            };
+            if started.elapsed() > timeout {
+                bail!("the split is not complete after {} s: {reason}", timeout.as_secs());
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn record_phase(&mut self, phase: SplitPhase, elapsed: Duration) {
+        match self.phases.last_mut().filter(|(last, _)| *last == phase) {
+            Some((_, duration)) => *duration += elapsed,
+            None => {
+                if let Some((last, duration)) = self.phases.last() {
+                    println!("  {} in {:.0} s", phase_name(*last), duration.as_secs_f64());
+                }
+                self.phases.push((phase, elapsed));
+            }
+        }
+    }
+
+    fn may_kill(&self, split: &Split) -> bool {
+        let duration = self.phases.last().map_or(Duration::ZERO, |(_, duration)| *duration);
+        match split.phase {
+            SplitPhase::Copying => {
+                self.killed.is_empty() && (!split.copied.is_empty() || duration > KILL_AFTER)
+            }
+            SplitPhase::Bootstrapping => false,
+            SplitPhase::Trimming => self.killed.len() < 2,
+        }
+    }
+
+    fn measure(&mut self, cluster: &Cluster) {
+        let metas = cluster.pids().into_iter().filter(|(phase_name, _)| phase_name.starts_with("meta"));
+        let memory = metas.filter_map(|(_, pid)| peak_kib(pid)).max();
+        self.memory_kib = self.memory_kib.max(memory.unwrap_or(0));
+        self.disk_bytes = self.disk_bytes.max(largest_replica_bytes(cluster));
+    }
+}
+
+/// What the largest folder of a replica takes on its disk now, bytes.
+pub(super) fn largest_replica_bytes(cluster: &Cluster) -> u64 {
+    replicas(&cluster.dir).iter().map(|dir| disk_usage(dir)).max().unwrap_or(0)
+}
+
+/// Files may go meanwhile.
+fn disk_usage(dir: &Path) -> u64 {
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let bytes = entries.map(|entry| match entry.metadata() {
+        Ok(found) if found.is_dir() => disk_usage(&entry.path()),
+        Ok(found) => found.blocks() * 512,
+        Err(_) => 0,
+    });
+    bytes.sum()
+}
+
+async fn kill_leader(
+    cluster: &Cluster,
+    metadata: &Metadata,
+    group: MetaGroupId,
+    journal: &Journal,
+) -> Result<InjectedFault> {
+    let leader = metadata.status().await?.leader(group).context("nobody leads the group")?;
+    let victim = format!("meta-{leader}");
+    let pid = cluster.pids().get(&victim).copied();
+    let pid = pid.and_then(Pid::from_raw).with_context(|| format!("{victim} of {METAS} does not run"))?;
+    kill_process(pid, Signal::KILL)?;
+    println!("  {victim} was killed, which led the group");
+    let at = journal.now();
+    Ok(InjectedFault { kind: Kind::KillMeta, victim, at, until: at, note: String::new(), happened: true })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn leader_is_killed_once_per_long_phase() {
+        let split = |phase, copied: &[u64]| Split {
+            parent: MetaGroupId(1),
+            child: MetaGroupId(3),
+            phase,
+            copied: copied.iter().copied().collect(),
+        };
+        let mut seen = SplitProgress::default();
+        seen.record_phase(SplitPhase::Copying, Duration::from_secs(1));
+        assert!(!seen.may_kill(&split(SplitPhase::Copying, &[])));
+        assert!(seen.may_kill(&split(SplitPhase::Copying, &[2])));
+        seen.record_phase(SplitPhase::Copying, KILL_AFTER);
+        assert!(seen.may_kill(&split(SplitPhase::Copying, &[])));
+        let (kind, victim, note) = (Kind::KillMeta, "meta-1".to_owned(), String::new());
+        seen.killed.push(InjectedFault { kind, victim, at: 0, until: 0, note, happened: true });
+        assert!(!seen.may_kill(&split(SplitPhase::Copying, &[2])));
+        assert!(!seen.may_kill(&split(SplitPhase::Bootstrapping, &[1, 2, 3])));
+        assert!(seen.may_kill(&split(SplitPhase::Trimming, &[1, 2, 3])));
+        assert_eq!(seen.phases, [(SplitPhase::Copying, Duration::from_secs(1) + KILL_AFTER)]);
+    }
+}

@@ -1,0 +1,129 @@
+//! What has to hold of the objects after the split: each is in one of the two groups, is counted there, is listed, and is answered for.
+
+use super::objects::{BUCKET, Objects, etag, key};
+use crate::checks::Violation;
+use crate::cluster::{Cluster, KEYS};
+use anyhow::{Context, Result, bail};
+use std::collections::BTreeMap;
+use tenfour_client::S3;
+use tenfour_client::native::parse_etag;
+use tenfour_metadata_client::Metadata;
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse, ListEntry, ListRequest};
+use tenfour_types::limits::LIST_KEYS_MAX;
+use tenfour_types::{MetaGroupId, key_slot};
+
+/// Objects that clients ask for, evenly chosen.
+const HEAD_SAMPLES: u64 = 1000;
+/// Parts of the bucket that they list, and the numbers that each has room for: two digits.
+const LIST_SAMPLES: u64 = 50;
+const NUMBERS_PER_LIST: u64 = 100;
+
+/// What breaks a promise, and how many objects each group has.
+pub(super) async fn check(
+    cluster: &Cluster,
+    metadata: &Metadata,
+    objects: &Objects,
+) -> Result<(BTreeMap<MetaGroupId, u64>, Vec<Violation>)> {
+    metadata.refresh_config().await?;
+    let groups = metadata.index_groups();
+    let listed = futures::future::try_join_all(groups.iter().map(|group| list(metadata, *group, objects)));
+    let (mut found, mut listed_of, mut violations) = (0, BTreeMap::new(), Vec::new());
+    for (group, (count, misplaced)) in groups.iter().zip(listed.await?) {
+        let counted = usage_count(metadata, *group, objects).await?;
+        if counted != count {
+            let text = format!("{group} has {count} of the objects, and counts {counted}");
+            violations.push(Violation::new("I2", text));
+        }
+        violations.extend(
+            misplaced.map(|key| Violation::new("I2", format!("{group} lists {key}, which is another's"))),
+        );
+        found += count;
+        if count > 0 {
+            listed_of.insert(*group, count);
+        }
+    }
+    if found != objects.count {
+        let text = format!("{} objects were stored, and the groups have {found}", objects.count);
+        violations.push(Violation::new("I1", text));
+    }
+    violations.extend(sample_requests(cluster, objects).await?);
+    Ok((listed_of, violations))
+}
+
+/// How many of them a group lists, and the first whose key is another group's. No key is there twice: each has one slot, and each slot one group.
+async fn list(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Result<(u64, Option<String>)> {
+    let (slots, mut after) = (metadata.config().slots.clone(), None);
+    let (mut count, mut misplaced) = (0, None);
+    loop {
+        let request = ListRequest {
+            bucket: objects.bucket,
+            prefix: String::new(),
+            delimiter: None,
+            after,
+            limit: LIST_KEYS_MAX as u32,
+        };
+        let IndexResponse::List(page) = metadata.query(group, IndexQuery::List(request)).await?.response
+        else {
+            bail!("{group} gave another answer than a listing")
+        };
+        let is_misplaced = |key: &&str| slots.get(usize::from(key_slot(objects.bucket, key))) != Some(&group);
+        let first = page.entries.iter().map(ListEntry::sort_key).find(is_misplaced).map(str::to_owned);
+        misplaced = misplaced.or(first);
+        count += page.entries.len() as u64;
+        after = page.entries.last().map(|last| last.sort_key().to_owned());
+        if !page.has_more || after.is_none() {
+            return Ok((count, misplaced));
+        }
+    }
+}
+
+async fn usage_count(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Result<u64> {
+    let query = IndexQuery::Usage { buckets: vec![objects.bucket] };
+    let IndexResponse::Usage(Some(usage)) = metadata.query(group, query).await?.response else {
+        bail!("{group} does not know what it has")
+    };
+    Ok(usage.iter().map(|usage| usage.used.objects).sum())
+}
+
+/// What clients see of some, through all gateways in turn.
+async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Violation>> {
+    let clients: Vec<S3> = cluster
+        .http
+        .iter()
+        .map(|address| S3::new(address, "us-east-1", BUCKET, KEYS.0, KEYS.1))
+        .collect::<Result<_, _>>()?;
+    let mut clients = clients.iter().cycle();
+    let mut client = || clients.next().context("no gateway serves HTTP");
+    let mut found = Vec::new();
+    for number in evenly_spaced(objects, HEAD_SAMPLES) {
+        let Some(number) = (number..objects.end).find(|number| objects.contains(*number)) else { continue };
+        let key = key(number);
+        match client()?.ask("HEAD", Some(key.as_str()), &[], &[], String::new()).await {
+            Ok(response) if response.header("etag").and_then(parse_etag) == Some(etag()) => {}
+            Ok(response) => {
+                let text = format!("HEAD {key}: the ETag {:?}", response.header("etag"));
+                found.push(Violation::new("I3", text));
+            }
+            Err(error) => found.push(Violation::new("I1", format!("HEAD {key}: {error}"))),
+        }
+    }
+    for number in evenly_spaced(objects, LIST_SAMPLES) {
+        let first = number - number % NUMBERS_PER_LIST;
+        let existing = (first..first + NUMBERS_PER_LIST).filter(|number| objects.contains(*number));
+        let (expected, mut prefix) = (existing.map(key).collect::<Vec<_>>(), key(first));
+        prefix.truncate(prefix.len() - 2);
+        let listed = client()?.list(&prefix, None, None).await?;
+        let listed: Vec<String> = listed.objects.into_iter().map(|(key, _)| key).collect();
+        if listed != expected {
+            let text = format!("LIST {prefix}: {} keys, not {}", listed.len(), expected.len());
+            found.push(Violation::new("I2", text));
+        }
+    }
+    Ok(found)
+}
+
+/// So many numbers, as far as there are as many.
+fn evenly_spaced(objects: &Objects, parts: u64) -> impl Iterator<Item = u64> {
+    let end = objects.end;
+    (0..parts.min(end)).map(move |part| part * end / parts.min(end))
+}

@@ -1,0 +1,142 @@
+//! Replicas that answer while others are about to be founded in their place: then nothing may be lost at all.
+
+use anyhow::{Result, bail};
+use std::collections::{BTreeMap, BTreeSet};
+use tenfour_daemon::config::ClusterSection;
+use tenfour_metadata::restore::{Survivor, running_replicas};
+use tenfour_metadata_client::{GroupStatus, MetadataConfig, MetadataStatus, ReplicaStatus};
+use tenfour_types::HostPort;
+
+/// What is about to be founded.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum RestoreSource {
+    Backup,
+    /// The replica of this host.
+    Replica,
+}
+
+/// The replicas of the cluster that answer, but for the one at `own`. Refuses when they can go on by themselves. Those that have moved are not where
+/// the file has them: `section` names the places where replicas were seen last.
+pub(super) async fn responding_replicas(
+    section: &ClusterSection,
+    peers: &BTreeMap<u64, HostPort>,
+    own_address: Option<&HostPort>,
+    source: RestoreSource,
+) -> Result<Vec<ReplicaStatus>> {
+    let addresses: BTreeSet<&HostPort> = peers.values().chain(&section.metadata).collect();
+    let addresses: Vec<HostPort> = addresses.into_iter().cloned().collect();
+    let config = MetadataConfig::new(section.cluster_id()?, section.cluster_key()?, addresses);
+    match running_replicas(&config).await {
+        Some(status) => check_status(status, own_address, source),
+        None => Ok(Vec::new()),
+    }
+}
+
+fn check_status(
+    status: MetadataStatus,
+    own_address: Option<&HostPort>,
+    source: RestoreSource,
+) -> Result<Vec<ReplicaStatus>> {
+    if status.replicas.iter().any(|(address, _)| Some(address) == own_address) {
+        bail!("the replica that this host has runs: stop it first (`systemctl stop tenfour@meta`)");
+    }
+    // Who knows of no voters has an empty folder, and waits.
+    let is_member =
+        |replica: &ReplicaStatus| replica.groups.iter().any(|group: &GroupStatus| !group.voters.is_empty());
+    let replicas = status.replicas.into_iter().map(|(_, replica)| replica).filter(is_member);
+    // One that has several addresses answers several times.
+    let members: BTreeMap<u64, ReplicaStatus> = replicas.map(|replica| (replica.replica, replica)).collect();
+    // Not all who answer vote in each group.
+    let is_majority_with = |extra: usize| {
+        let mut groups = members.values().flat_map(|replica| &replica.groups);
+        groups.all(|group| {
+            let responding = group.voters.iter().filter(|voter| members.contains_key(voter)).count();
+            group.voters.is_empty() || responding + extra > group.voters.len() / 2
+        })
+    };
+    let numbers: Vec<String> = members.keys().map(u64::to_string).collect();
+    let numbers = numbers.join(" and ");
+    match source {
+        _ if members.is_empty() => {}
+        RestoreSource::Backup if is_majority_with(0) => bail!(
+            "replicas {numbers} answer, and are a majority: nothing is lost. Start this one with an empty folder and `replace_lost = true`, and it \
+             joins them"
+        ),
+        RestoreSource::Replica if is_majority_with(1) => bail!(
+            "replica {numbers} answers, and is a majority together with this one: nothing is lost. Start this one as it is"
+        ),
+        RestoreSource::Backup => bail!(
+            "replica {numbers} answers, and has more than any backup: take what it has, by `tenfour admin restore-metadata --from-replica FOLDER` on \
+             its host. To go back to a backup all the same, stop it first"
+        ),
+        RestoreSource::Replica => {}
+    }
+    Ok(members.into_values().collect())
+}
+
+/// Refuses to take what a replica has when another one that answers has more.
+pub(super) fn reject_if_behind(survivor: &Survivor, responding_replicas: &[ReplicaStatus]) -> Result<()> {
+    for (group, end) in survivor.log_ends() {
+        let is_ahead = |other: &&ReplicaStatus| {
+            other.groups.iter().any(|view| view.group == group && view.last_log_index > end)
+        };
+        if let Some(other) = responding_replicas.iter().find(is_ahead) {
+            bail!(
+                "replica {} answers, and has more of metadata group {group} than this one: take what that one has, on its host; or stop it first",
+                other.replica
+            );
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_types::MetaGroupId;
+
+    /// Who answers, of so many voters, and whether the one at our own address is among them.
+    fn check_with(
+        replicas: &[u64],
+        voters: u64,
+        own_address: u64,
+        source: RestoreSource,
+    ) -> Result<usize, String> {
+        let address = |replica: u64| HostPort::from(([127, 0, 0, 1], replica as u16));
+        let group = |voters: u64| GroupStatus {
+            group: MetaGroupId(0),
+            leader: None,
+            term: 1,
+            voters: (1..=voters).collect(),
+            learners: Vec::new(),
+            last_log_index: 9,
+            applied_index: 9,
+            purged_index: 0,
+        };
+        let status =
+            |replica, voters| (address(replica), ReplicaStatus { replica, groups: vec![group(voters)] });
+        // One more waits with an empty folder.
+        let replicas = replicas.iter().map(|replica| status(*replica, voters)).chain([status(77, 0)]);
+        let status = MetadataStatus { replicas: replicas.collect(), unreachable: Vec::new() };
+        check_status(status, Some(&address(own_address)), source)
+            .map(|responding_replicas| responding_replicas.len())
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn restore_is_rejected_while_a_majority_survives() {
+        assert_eq!(check_with(&[], 3, 1, RestoreSource::Backup), Ok(0));
+        assert!(check_with(&[2, 3], 3, 1, RestoreSource::Backup).unwrap_err().contains("are a majority"));
+        assert!(check_with(&[2], 3, 1, RestoreSource::Backup).unwrap_err().contains("--from-replica"));
+        let learns = check_with(&[2, 4], 3, 1, RestoreSource::Backup).unwrap_err();
+        assert!(
+            learns.contains("--from-replica"),
+            "one that does not vote is no part of a majority: {learns}"
+        );
+        assert!(
+            check_with(&[2], 3, 1, RestoreSource::Replica).unwrap_err().contains("Start this one as it is")
+        );
+        assert!(check_with(&[1], 3, 1, RestoreSource::Replica).unwrap_err().contains("stop it first"));
+        assert_eq!(check_with(&[2], 5, 1, RestoreSource::Replica), Ok(1));
+    }
+}

@@ -1,0 +1,215 @@
+//! What is to be restored, and where: a cluster of this machine, or one of machines, of which this is one that keeps metadata.
+
+use super::live_replicas::{self, RestoreSource};
+use super::{DiskSource, RestoreArguments, RestoreJob};
+use anyhow::{Context, Result, bail};
+use rustix::process::geteuid;
+use std::collections::BTreeMap;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
+use tenfour_daemon::config::{self, ClusterSection, MetaFile, NodeFile, SharedConfig, read_table};
+use tenfour_daemon::connect::cluster_section_of;
+use tenfour_daemon::local::keys::last_gateway_keys;
+use tenfour_daemon::local::lost_metadata::ensure_no_intact_majority;
+use tenfour_daemon::local::stopped::StoppedCluster;
+use tenfour_daemon::mounts::{require_declared_mounts, require_mounted};
+use tenfour_metadata::restore::ReplicaLocation;
+use tenfour_node::offline_recovery::{NodeAddress, discover};
+use tenfour_node::store::topology_of;
+use tenfour_rdma::{Endpoint, Fabric};
+use tenfour_types::HostPort;
+use tenfour_types::shard_service::Topology;
+
+/// A cluster of `tenfour up`.
+pub(super) fn for_local_cluster(arguments: &RestoreArguments) -> Result<RestoreJob> {
+    let root = &arguments.data;
+    let section = cluster_section_of(root)?;
+    check_file_owner(&root.join("cluster.toml"))?;
+    let stopped = StoppedCluster::lock(root)?;
+    let replicas = stopped
+        .replicas()
+        .into_iter()
+        .map(|(id, address, dir)| (id, ReplicaLocation { address: address.into(), dir }));
+    let replicas: BTreeMap<_, _> = replicas.collect();
+    if arguments.from_replica.is_some() && !arguments.replace {
+        ensure_no_intact_majority(replicas.values().map(|place| &*place.dir))?;
+    }
+    Ok(RestoreJob {
+        section,
+        replicas,
+        others: BTreeMap::new(),
+        shards: if arguments.skip_disks {
+            DiskSource::Skipped
+        } else {
+            DiskSource::Directories(stopped.targets())
+        },
+        report: root.join("restored-metadata.txt"),
+        masters: Some(last_gateway_keys(root).and_then(|keys| keys.master_keys()).unwrap_or_default()),
+        next_steps: format!("start the cluster: tenfour up --data {}", root.display()),
+        lock: Some(stopped),
+    })
+}
+
+/// A cluster of machines: into the folder of the replica that this one has, or all replicas into a folder from which they are taken to theirs.
+pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &Path) -> Result<RestoreJob> {
+    let mut file: MetaFile = config::read_process_config(path, arguments.host.as_deref())?;
+    file.cluster.add_known_replicas(path);
+    file.cluster.apply_to_process();
+    let number = |(id, address): (&String, &HostPort)| {
+        let id: u64 = id.parse().with_context(|| format!("peers: {id:?} is not a replica's number"))?;
+        Ok((id, address.clone()))
+    };
+    let configured = file.peers.iter().map(number).collect::<Result<BTreeMap<u64, HostPort>>>()?;
+    let own_address = configured.get(&file.id).cloned().unwrap_or_else(|| file.listen.clone());
+    let (shards, topology) = find_disks(arguments, path, &file.cluster).await?;
+    // Replicas that still run are looked for at every address that they ever had.
+    file.cluster.metadata.extend(configured.values().cloned());
+    if topology.is_none() && !arguments.skip_disks {
+        eprintln!(
+            "  no node knows the cluster's addresses: relying on {}, which may be out of date",
+            path.display()
+        );
+    }
+    // Nodes report no replicas as long as these are the initial ones, which every file names.
+    let peers = topology.map(current_replicas).filter(|found| !found.is_empty()).unwrap_or(configured);
+    let mut job = RestoreJob {
+        section: file.cluster,
+        replicas: BTreeMap::new(),
+        others: BTreeMap::new(),
+        shards,
+        report: "restored-metadata.txt".into(),
+        masters: None,
+        next_steps: String::new(),
+        lock: None,
+    };
+    if arguments.list {
+        return Ok(job);
+    }
+    if let Some(into) = &arguments.into {
+        require_declared_mounts(into)?;
+        std::fs::create_dir_all(into).with_context(|| format!("cannot create {}", into.display()))?;
+        let hosts = listed(&peers);
+        let place =
+            |(id, address)| (id, ReplicaLocation { address, dir: into.join(format!("replica-{id}")) });
+        job.replicas = peers.into_iter().map(place).collect();
+        job.report = into.join("restored-metadata.txt");
+        job.next_steps = format!(
+            "take {}/replica-N to the machine of replica N ({hosts}), as the `folder` of its configuration, and start all replicas. Set \
+             `replace_lost = true` where the configuration has another number than N",
+            into.display()
+        );
+        return Ok(job);
+    }
+    if !arguments.targets.is_empty() && arguments.from_replica.is_none() {
+        bail!(
+            "--into DIR is missing: where to put the folders of the replicas, to be taken to their machines"
+        );
+    }
+    check_file_owner(&file.folder)?;
+    require_mounted(&file.folder)?;
+    let from = if arguments.from_replica.is_some() { RestoreSource::Replica } else { RestoreSource::Backup };
+    live_replicas::responding_replicas(&job.section, &peers, Some(&own_address), from).await?;
+    job.report = file.folder.with_file_name("restored-metadata.txt");
+    job.others =
+        peers.into_iter().filter(|(id, address)| *id != file.id && *address != own_address).collect();
+    if arguments.from_replica.is_none() && !job.others.is_empty() {
+        println!("the other metadata replicas: {}", listed(&job.others));
+    }
+    job.replicas = BTreeMap::from([(file.id, ReplicaLocation { address: own_address, dir: file.folder })]);
+    job.next_steps = "start this replica (`systemctl start tenfour@meta`), then the others with empty folders and `replace_lost = true` among the options of \
+                `meta`: they join it by themselves. Until then it is the only one that has the metadata"
+        .to_owned();
+    Ok(job)
+}
+
+/// The disks to read, and the newest topology that they hold. The configuration file only provides the first nodes to ask: hosts may have joined or
+/// been replaced since it was written.
+async fn find_disks(
+    arguments: &RestoreArguments,
+    path: &Path,
+    section: &ClusterSection,
+) -> Result<(DiskSource, Option<Topology>)> {
+    if !arguments.targets.is_empty() {
+        let stored = arguments.targets.iter().filter_map(|dir| topology_of(dir, section.cluster_id().ok()?));
+        let topology = stored.max_by_key(|topology| topology.changed_ms);
+        let shards = if arguments.skip_disks {
+            DiskSource::Skipped
+        } else {
+            DiskSource::Directories(arguments.targets.clone())
+        };
+        return Ok((shards, topology));
+    }
+    let seeds = match nodes(arguments, path) {
+        Err(_) if arguments.skip_disks => Vec::new(),
+        seeds => seeds?,
+    };
+    let (cluster, key) = (section.cluster_id()?, section.cluster_key()?);
+    let found = discover(cluster, &key, seeds).await.context("cannot connect to the nodes")?;
+    Ok((
+        if arguments.skip_disks { DiskSource::Skipped } else { DiskSource::Nodes(found.nodes) },
+        found.topology,
+    ))
+}
+
+/// One replica per address: while a replica replaces its lost store, both its old and its new, higher id are members.
+fn current_replicas(topology: Topology) -> BTreeMap<u64, HostPort> {
+    let by_address: BTreeMap<HostPort, u64> =
+        topology.replicas.into_iter().map(|(id, address)| (address, id)).collect();
+    by_address.into_iter().map(|(address, id)| (id, address)).collect()
+}
+
+fn listed(replicas: &BTreeMap<u64, HostPort>) -> String {
+    replicas.iter().map(|(id, address)| format!("{id} at {address}")).collect::<Vec<_>>().join(", ")
+}
+
+/// All that is restored will belong to who runs this.
+fn check_file_owner(path: &Path) -> Result<()> {
+    let existing = path.ancestors().find_map(|ancestor| Some((ancestor, ancestor.metadata().ok()?)));
+    let Some((existing, found)) = existing else { return Ok(()) };
+    let (owner, user) = (found.uid(), geteuid().as_raw());
+    // A folder that is missing may be made by anybody who can, but for the superuser, who can everywhere.
+    if owner != user && (existing == path || user == 0) {
+        bail!(
+            "{} belongs to user {owner}, who could not start the metadata if user {user} restored it: run this as user {owner}",
+            existing.display()
+        );
+    }
+    Ok(())
+}
+
+/// The nodes that discovery starts from: those of `--nodes`, or all in a file for all hosts.
+fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> {
+    if !arguments.nodes.is_empty() {
+        let place = |name: &String| {
+            let endpoints = endpoints(std::slice::from_ref(name))?;
+            Ok(NodeAddress::new(name.clone(), endpoints))
+        };
+        return arguments.nodes.iter().map(place).collect();
+    }
+    let table = read_table(path)?;
+    if !SharedConfig::is_shared(&table) {
+        bail!(
+            "{} names no nodes: give the address of at least one node with --nodes ADDRESS:PORT,…; or, while no node runs, \
+             which folders their disks are, with --targets DIR,…",
+            path.display()
+        );
+    }
+    let shared = SharedConfig::read(table)?;
+    let mut addresses = Vec::new();
+    for host in shared.hosts.iter().filter(|host| host.roles().any(|role| role == "node")) {
+        let file: NodeFile = shared.process_config(host, "node")?.try_into()?;
+        // Which ports `auto` stands for is known on that host alone.
+        let listen = file.listen.iter().map(|place| match place.strip_prefix("auto:").map(str::parse) {
+            Some(Ok(port)) => host.endpoint(port),
+            _ => place.clone(),
+        });
+        // One that cannot be reached from here is told of like one that does not answer.
+        let endpoints = endpoints(&listen.collect::<Vec<_>>()).unwrap_or_default();
+        addresses.push(NodeAddress::new(host.name.clone(), endpoints));
+    }
+    Ok(addresses)
+}
+
+fn endpoints(addresses: &[String]) -> Result<Vec<Endpoint>> {
+    Ok(Fabric::Auto.endpoints(addresses)?.into_iter().map(|at| at.endpoint).collect())
+}

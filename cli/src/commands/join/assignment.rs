@@ -1,0 +1,322 @@
+//! The place of a machine in the cluster's file: which host it is, with an id that none ever had, and in whose place it comes.
+
+use anyhow::{Context, Result, bail};
+use std::collections::{BTreeMap, BTreeSet};
+use tenfour_daemon::config::{Host, SharedConfig};
+use tenfour_daemon::joining::hosts;
+use tenfour_metadata_client::api::Config;
+use tenfour_report::units::ByteSize;
+use tenfour_types::HostPort;
+use toml::{Table, Value};
+
+/// Ids of hosts are below this, and the disks of host 7 have the ids from 7000 on.
+const HOST_ID_LIMIT: u32 = 1000;
+
+/// What the machine is to be.
+#[derive(Clone, Debug, Default)]
+pub struct JoinOptions {
+    /// What `hostname` says there.
+    pub name: String,
+    /// Where the others reach it.
+    pub address: String,
+    /// What fails together.
+    pub rack: Option<String>,
+    /// What it runs; empty: what the file says, else a node.
+    pub roles: Vec<String>,
+    /// The folders of its disks; empty: those of all nodes.
+    pub disks: Vec<String>,
+    /// What each may fill.
+    pub capacity: Option<ByteSize>,
+    /// The host in whose place it comes, by its name or id, or the number of a metadata replica.
+    pub replaces: Option<String>,
+}
+
+/// What the cluster has, or had.
+#[derive(Clone, Debug, Default)]
+pub struct UsedIds {
+    /// Nodes.
+    pub nodes: BTreeSet<u32>,
+    /// Those that were removed: nobody gets their numbers again.
+    pub removed: BTreeSet<u32>,
+    /// Disks.
+    pub disks: BTreeSet<u32>,
+    /// Metadata replicas, and where they are.
+    pub replicas: BTreeMap<u64, HostPort>,
+}
+
+/// A machine's place.
+#[derive(Debug)]
+pub struct HostAssignment {
+    /// The id of the host.
+    pub id: u32,
+    /// The text of `cluster.toml`, with it.
+    pub text: String,
+    /// What was added for it; none where the file had it already.
+    pub section: Option<String>,
+}
+
+/// The host that is gone for good, and its metadata replica.
+struct ReplacedHost {
+    host: Option<u32>,
+    replica: Option<u64>,
+    /// The replica has another number than the file says: it lost its store once.
+    is_renumbered: bool,
+}
+
+impl UsedIds {
+    fn is_active(&self, host: &Host) -> bool {
+        let mut roles = host.roles();
+        let has_replica = host.replica().is_some_and(|replica| self.replicas.contains_key(&replica));
+        has_replica || roles.any(|role| role == "node") && self.nodes.contains(&host.id)
+    }
+
+    /// Whether nothing is left of a host but its number.
+    fn is_removed(&self, id: u32) -> bool {
+        self.removed.contains(&id) && !self.replicas.contains_key(&id.into())
+    }
+
+    fn contains(&self, id: u32) -> bool {
+        let disks = id * HOST_ID_LIMIT..(id + 1) * HOST_ID_LIMIT;
+        self.nodes.contains(&id)
+            || self.removed.contains(&id)
+            || self.replicas.contains_key(&id.into())
+            || self.disks.range(disks).next().is_some()
+    }
+}
+
+/// Finds the place. `base` is the file as a replica's host has it, and the cluster knows the hosts that have joined since.
+pub fn assign(base: &str, config: &Config, used: &UsedIds, options: &JoinOptions) -> Result<HostAssignment> {
+    let mut joined = hosts(config);
+    joined.retain(|id, _| !used.is_removed(*id));
+    reject_duplicate_name(&joined, used, options)?;
+    let listed: BTreeSet<u32> = SharedConfig::read(parse_table(base)?)
+        .map_or_else(|_| BTreeSet::new(), |shared| shared.ids().collect());
+    joined.retain(|id, _| !listed.contains(id));
+    // An attempt that was cut off goes on under its id.
+    let earlier =
+        joined.iter().find(|(id, section)| !used.contains(**id) && has_name(section, &options.name));
+    let earlier = earlier.map(|(id, _)| *id);
+    earlier.iter().for_each(|id| drop(joined.remove(id)));
+    let text = joined.values().fold(base.trim_end().to_owned() + "\n", |text, section| text + section);
+    let shared = SharedConfig::read(parse_table(&text)?)?;
+    let replaced = options.replaces.as_ref().map(|name| find_replaced(&shared, used, name)).transpose()?;
+
+    let known = shared.host(&options.name).ok();
+    if let Some(host) =
+        known.filter(|host| replaced.as_ref().is_none_or(|replaced| replaced.host != Some(host.id)))
+    {
+        if used.is_active(host) {
+            bail!(
+                "{} is in the cluster already, as host {1}. If that machine is gone for good, and this one comes in its place, say --replace {1}; else \
+                 give this one a name of its own",
+                host.name,
+                host.id
+            );
+        }
+        if used.is_removed(host.id) && host.roles().any(|role| role == "node") {
+            bail!(
+                "{} was removed from the cluster as host {}, and cluster.toml still has it: give this machine a name of its own, or take that host out \
+                 of the file at the metadata replica",
+                host.name,
+                host.id
+            );
+        }
+        if !options.roles.is_empty() || !options.disks.is_empty() {
+            bail!("cluster.toml says already what {} runs: leave out --roles and --disks", host.name);
+        }
+        return Ok(HostAssignment { id: host.id, text, section: None });
+    }
+    let ids: BTreeSet<u32> = shared.ids().collect();
+    let last = ids.iter().chain(&used.nodes).filter(|id| **id < HOST_ID_LIMIT).max().copied().unwrap_or(0);
+    let free = (last + 1..HOST_ID_LIMIT).chain(1..=last).find(|id| !ids.contains(id) && !used.contains(*id));
+    let id = earlier.or(free).context("there are 999 hosts already")?;
+    let section = section(id, options, replaced.as_ref());
+    Ok(HostAssignment { id, text: text + &section, section: Some(section) })
+}
+
+/// Two machines of one name that join at the same time would get one id, and with it each other's disks.
+fn reject_duplicate_name(
+    joined: &BTreeMap<u32, String>,
+    used: &UsedIds,
+    options: &JoinOptions,
+) -> Result<()> {
+    let is_new = |(id, section): &(&u32, &String)| !used.contains(**id) && has_name(section, &options.name);
+    let Some((id, section)) = joined.iter().find(is_new) else { return Ok(()) };
+    match host_option(section, "address") {
+        Some(address) if !address.eq_ignore_ascii_case(&options.address) => bail!(
+            "host {id}, at {address}, is called {} as well, and is about to join: give this machine a name of its own. If it is the same one, say \
+             --address {address}",
+            options.name
+        ),
+        _ => Ok(()),
+    }
+}
+
+fn parse_table(text: &str) -> Result<Table> {
+    text.parse().context("the cluster's file is not a valid configuration")
+}
+
+/// What the section of a host says.
+fn host_option(section: &str, option: &str) -> Option<String> {
+    parse_table(section).ok()?.get("host")?.get(0)?.get(option)?.as_str().map(str::to_owned)
+}
+
+fn has_name(section: &str, name: &str) -> bool {
+    host_option(section, "name").is_some_and(|own_name| own_name.eq_ignore_ascii_case(name))
+}
+
+fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<ReplacedHost> {
+    let matches = |host: &&Host| host.id.to_string() == name || host.name.eq_ignore_ascii_case(name);
+    let Some(host) = shared.hosts.iter().find(matches) else {
+        let replica = name.parse::<u64>().ok().filter(|replica| used.replicas.contains_key(replica));
+        if replica.is_none() {
+            let known = used.replicas.iter().map(|(id, address)| format!("{id} at {address}"));
+            bail!(
+                "--replace {name}: there is no such host, nor a metadata replica of that number ({})",
+                known.collect::<Vec<_>>().join(", ")
+            );
+        }
+        return Ok(ReplacedHost { host: None, replica, is_renumbered: true });
+    };
+    let address = shared.replica(host);
+    let at_address = used.replicas.iter().find(|(_, at)| at.to_string().eq_ignore_ascii_case(&address));
+    let host_option = host.replica();
+    let replica = host_option.map(|host_option| at_address.map_or(host_option, |(id, _)| *id));
+    Ok(ReplacedHost { host: Some(host.id), replica, is_renumbered: replica != host_option })
+}
+
+/// What is added to the file.
+fn section(id: u32, options: &JoinOptions, replaced: Option<&ReplacedHost>) -> String {
+    let quoted = |text: &str| Value::String(text.to_owned()).to_string();
+    let mut text = format!("\n[[host]]\nname = {}\nid = {id}\n", quoted(&options.name));
+    text += &format!("address = {}\n", quoted(&options.address));
+    if let Some(rack) = &options.rack {
+        text += &format!("rack = {}\n", quoted(rack));
+    }
+    if let Some(host) = replaced.and_then(|replaced| replaced.host) {
+        text += &format!("replaces = {host}\n");
+    }
+    let is_requested = |role: &str| options.roles.iter().any(|requested| requested == role);
+    if is_requested("meta") {
+        let replica =
+            replaced.filter(|replaced| replaced.is_renumbered).and_then(|replaced| replaced.replica);
+        let host_option = replica.map_or("true".to_owned(), |replica| format!("{{ replaces = {replica} }}"));
+        text += &format!("meta = {host_option}\n");
+    }
+    if is_requested("node") || options.roles.is_empty() {
+        let disks = options.disks.iter().map(|dir| quoted(dir)).collect::<Vec<_>>().join(", ");
+        let disks = (!disks.is_empty()).then(|| format!("disks = [{disks}]"));
+        let capacity = options.capacity.map(|capacity| format!("capacity = \"{capacity}\""));
+        let host_option = disks.into_iter().chain(capacity).collect::<Vec<_>>().join(", ");
+        text += &if host_option.is_empty() {
+            "node = true\n".to_owned()
+        } else {
+            format!("node = {{ {host_option} }}\n")
+        };
+    }
+    text + if is_requested("gateway") { "gateway = true\n" } else { "" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Arc;
+    use tenfour_daemon::config::{MetaFile, NodeFile};
+    use tenfour_daemon::joining::host_document;
+    use tenfour_metadata_client::api::cluster::Identities;
+
+    const BASE: &str = "[cluster]\nid = '5f'\nkey_file = 'key'\n[meta]\nfolder = '/meta'\n\
+                        [node]\ndisks = ['/mnt/disk-{1...2}']\ncapacity = '1TiB'\n\
+                        [[host]]\nname = 'storage-{1...3}'\nid = 1\nmeta = true\nnode = true\n";
+
+    fn used() -> UsedIds {
+        let replicas = [1u64, 2, 3].map(|id| (id, format!("storage-{id}:9101").parse().unwrap()));
+        let (nodes, disks) = ([1, 2, 3].into(), [1001, 2001, 3001, 4009].into());
+        UsedIds { nodes, disks, replicas: replicas.into(), ..UsedIds::default() }
+    }
+
+    fn options(name: &str, roles: &[&str], replaces: Option<&str>) -> JoinOptions {
+        JoinOptions {
+            name: name.to_owned(),
+            address: "10.0.0.9".to_owned(),
+            roles: roles.iter().map(|role| (*role).to_owned()).collect(),
+            replaces: replaces.map(str::to_owned),
+            ..JoinOptions::default()
+        }
+    }
+
+    fn config_with(assignments: &[&HostAssignment]) -> Config {
+        let mut identities = Identities::default();
+        for assign in assignments {
+            let (name, text) = host_document(assign.id, assign.section.as_ref().unwrap());
+            identities.documents.insert(name, text.unwrap());
+        }
+        Config { identities: Arc::new(identities), ..Config::default() }
+    }
+
+    #[test]
+    fn each_host_gets_unused_id_and_sees_earlier_joins() {
+        let first = assign(BASE, &Config::default(), &used(), &options("new-a", &[], None)).unwrap();
+        assert_eq!(first.id, 5, "a disk of 4 is left");
+        let config = config_with(&[&first]);
+        let again = assign(BASE, &config, &used(), &options("new-a", &["node"], None)).unwrap();
+        assert_eq!((again.id, &again.text), (5, &first.text));
+        let second = assign(BASE, &config, &used(), &options("new-b", &["node"], None)).unwrap();
+        let shared = SharedConfig::read(second.text.parse().unwrap()).unwrap();
+        let names: Vec<_> = shared.hosts.iter().skip(3).map(|host| (host.id, &*host.name)).collect();
+        assert_eq!(names, [(5, "new-a"), (6, "new-b")]);
+        let node: NodeFile = shared.process_config(&shared.hosts[4], "node").unwrap().try_into().unwrap();
+        assert_eq!((node.listen[0].as_str(), node.targets[1].id), ("10.0.0.9:9201", 6002));
+        let elsewhere = JoinOptions { address: "10.0.0.8".to_owned(), ..options("new-b", &["node"], None) };
+        let namesake = assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
+        assert!(namesake.to_string().contains("say --address 10.0.0.9"), "{namesake}");
+        let known = assign(&second.text, &config, &used(), &options("new-c", &["node"], None)).unwrap();
+        assert_eq!(known.id, 7, "the file had all of them");
+    }
+
+    #[test]
+    fn replacement_may_reuse_host_name() {
+        let (config, roles) = (Config::default(), ["meta"]);
+        let rejected = assign(BASE, &config, &used(), &options("storage-2", &roles, None)).unwrap_err();
+        assert!(rejected.to_string().contains("say --replace 2"), "{rejected}");
+        for (name, find_replaced) in [("storage-2", "2"), ("other", "storage-2")] {
+            let place = assign(BASE, &config, &used(), &options(name, &roles, Some(find_replaced))).unwrap();
+            let shared = SharedConfig::read(place.text.parse().unwrap()).unwrap();
+            let part = shared.process_config(shared.host(name).unwrap(), "meta").unwrap();
+            let replica: MetaFile = part.try_into().unwrap();
+            assert_eq!((replica.id, replica.replaces), (5, Some(2)), "{name}");
+        }
+        // It lost its store once, and has had another number since.
+        let mut taken = used();
+        let address = taken.replicas.remove(&2).unwrap();
+        taken.replicas.insert(4, address);
+        let renumbered = assign(BASE, &config, &taken, &options("other", &roles, Some("2"))).unwrap();
+        assert!(renumbered.section.unwrap().contains("meta = { replaces = 4 }"));
+        let unknown = assign(BASE, &config, &taken, &options("other", &roles, Some("9"))).unwrap_err();
+        assert!(unknown.to_string().contains("4 at storage-2:9101"), "{unknown}");
+    }
+
+    #[test]
+    fn listed_host_keeps_its_configuration() {
+        let (config, mut taken) = (Config::default(), used());
+        taken.nodes.remove(&3);
+        taken.replicas.remove(&3);
+        let listed = assign(BASE, &config, &taken, &options("storage-3", &[], None)).unwrap();
+        assert_eq!((listed.id, listed.section), (3, None));
+        assert!(assign(BASE, &config, &taken, &options("storage-3", &["gateway"], None)).is_err());
+        taken.removed.insert(3);
+        let removed = assign(BASE, &config, &taken, &options("storage-3", &[], None)).unwrap_err();
+        assert!(removed.to_string().contains("was removed"), "{removed}");
+    }
+
+    #[test]
+    fn removed_host_rejoins_with_new_id() {
+        let first = assign(BASE, &Config::default(), &used(), &options("new-a", &[], None)).unwrap();
+        let taken = UsedIds { removed: [5].into(), ..used() };
+        let again = assign(BASE, &config_with(&[&first]), &taken, &options("new-a", &[], None)).unwrap();
+        assert_eq!(again.id, 6);
+        let next =
+            assign(BASE, &config_with(&[&first, &again]), &taken, &options("new-b", &[], None)).unwrap();
+        assert_eq!(next.id, 7);
+    }
+}

@@ -1,0 +1,153 @@
+//! The picture for a terminal. What clients have sent is shown as text, whatever it would do to a terminal.
+
+use super::rates::{DiskRate, OperationRate, Rates, ReplicaRate};
+use tenfour_daemon::table;
+use tenfour_ops::counters::SlowRequest;
+use tenfour_report::units::ByteSize;
+
+/// So many disks are shown.
+const DISKS_MAX: usize = 10;
+/// So much of a path, characters.
+const PATH_MAX: usize = 60;
+
+pub(super) fn print(rates: &Rates) {
+    match rates.gateways.as_slice() {
+        [] => println!(
+            "requests: no gateway of this machine shows them (the option `counters` names the socket)"
+        ),
+        gateways => println!("requests of {}, in the last {:.0} s", gateways.join(", "), rates.seconds),
+    }
+    if !rates.operations.is_empty() {
+        table::print(
+            &[
+                "operation",
+                "a second",
+                "errors",
+                "first byte ms",
+                "99 %",
+                "whole 99 %",
+                "in a second",
+                "out a second",
+            ],
+            &rates.operations.iter().map(operation).collect::<Vec<_>>(),
+        );
+    }
+    if !rates.slowest_requests.is_empty() {
+        println!("\nslowest requests of the last two minutes");
+        table::print(
+            &["ms", "first byte ms", "status", "operation", "request id", "path"],
+            &rates.slowest_requests.iter().map(request).collect::<Vec<_>>(),
+        );
+    }
+    println!("\n{}", slow_disks(&rates.disks));
+    table::print(
+        &[
+            "disk",
+            "node",
+            "writes a second",
+            "write ms",
+            "flush ms",
+            "reads a second",
+            "read ms",
+            "busy ms",
+            "waiting",
+            "errors",
+        ],
+        &rates.disks.iter().take(DISKS_MAX).map(disk).collect::<Vec<_>>(),
+    );
+    println!("\nmetadata replicas");
+    table::print(
+        &["replica", "flushes a second", "flush ms", "commit ms", ""],
+        &rates.replicas.iter().map(replica).collect::<Vec<_>>(),
+    );
+}
+
+/// The disks that are slow, in a sentence.
+fn slow_disks(disks: &[DiskRate]) -> String {
+    let slow: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
+    match slow.as_slice() {
+        [] => format!("disks, the slowest of {} first: none is much slower than the others", disks.len()),
+        slow => {
+            let names = slow.iter().map(|disk| format!("t{} of n{}", disk.disk, disk.node));
+            format!("SLOW, compared with the others: {}", names.collect::<Vec<_>>().join(", "))
+        }
+    }
+}
+
+fn ms(seconds: Option<f64>) -> String {
+    seconds.map_or_else(|| "-".to_owned(), |seconds| format!("{:.1}", seconds * 1e3))
+}
+
+fn bytes(per_second: f64) -> String {
+    ByteSize(per_second as u64).to_string()
+}
+
+fn operation(rate: &OperationRate) -> Vec<String> {
+    vec![
+        rate.operation.clone(),
+        format!("{:.1}", rate.per_second),
+        format!("{:.1}", rate.errors_per_second),
+        ms(rate.first_byte_p50_seconds),
+        ms(rate.first_byte_p99_seconds),
+        ms(rate.p99_seconds),
+        bytes(rate.received_bytes_per_second),
+        bytes(rate.sent_bytes_per_second),
+    ]
+}
+
+fn request(slow: &SlowRequest) -> Vec<String> {
+    vec![
+        ms(Some(slow.seconds)),
+        ms(slow.first_byte_seconds),
+        slow.status.map_or_else(|| "-".to_owned(), |status| status.to_string()),
+        slow.operation.clone(),
+        slow.id.clone(),
+        printable(&slow.path),
+    ]
+}
+
+/// A text without anything that a terminal obeys, cut off where it is long.
+fn printable(text: &str) -> String {
+    let mut shown: String =
+        text.chars().take(PATH_MAX).map(|next| if next.is_control() { '\u{fffd}' } else { next }).collect();
+    if text.chars().nth(PATH_MAX).is_some() {
+        shown.push('…');
+    }
+    shown
+}
+
+fn disk(rate: &DiskRate) -> Vec<String> {
+    vec![
+        format!("t{}", rate.disk),
+        format!("n{}", rate.node),
+        format!("{:.1}", rate.writes_per_second),
+        ms(rate.write_seconds),
+        ms(rate.flush_seconds),
+        format!("{:.1}", rate.reads_per_second),
+        ms(rate.read_seconds),
+        ms(Some(rate.busy_seconds)),
+        rate.waiting.to_string(),
+        rate.errors.to_string(),
+    ]
+}
+
+fn replica(rate: &ReplicaRate) -> Vec<String> {
+    vec![
+        rate.replica.to_string(),
+        format!("{:.1}", rate.flushes_per_second),
+        ms(rate.flush_seconds),
+        ms(rate.commit_seconds),
+        if rate.is_slow { "slow".to_owned() } else { String::new() },
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn control_characters_in_keys_are_removed() {
+        assert_eq!(printable("/b/\u{1b}[2Jé\u{9b}m"), "/b/\u{fffd}[2Jé\u{fffd}m");
+        assert_eq!(printable(&"é".repeat(100)).chars().count(), PATH_MAX + 1);
+    }
+}

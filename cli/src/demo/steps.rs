@@ -1,0 +1,347 @@
+//! The steps of the demo, and the line that each writes into the table.
+
+use super::compare::{Content, ObjectList, StoredObject};
+use super::{DataSize, DemoArguments};
+use anyhow::{Context, Result, bail};
+use indicatif::{ProgressBar, ProgressStyle};
+use rand::rngs::StdRng;
+use rand::seq::SliceRandom;
+use rand::{RngExt, SeedableRng};
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tenfour_client::{Body, Pattern, S3};
+use tenfour_daemon::config::defaults;
+use tenfour_daemon::files::{PathContext, write_private_text};
+use tenfour_daemon::internal_gateway::internal_gateway;
+use tenfour_daemon::local::addresses::free_addresses;
+use tenfour_daemon::local::cluster::LocalCluster;
+use tenfour_daemon::local::console::ConsoleListen;
+use tenfour_daemon::local::layout::ClusterOptions;
+use tenfour_daemon::verify::{WidthSummary, widths};
+use tenfour_gateway::Gateway;
+use tenfour_report::stripes::all_stripes;
+use tenfour_report::units::{ByteSize, Period};
+use tenfour_types::{Scaled, StripeId, TimeScale};
+use tokio::process::Command;
+
+/// Nodes that die: as many as 10+4 survives.
+const VICTIMS: usize = 4;
+/// How long each wait of the story may take.
+const STEP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Objects written at the same time.
+const CONCURRENCY: usize = 16;
+/// Largest of the small objects, bytes.
+const SMALL_BYTES_MAX: u64 = 64 << 10;
+const BUCKET: &str = "demo";
+
+/// Plays all of it; returns how many checks failed.
+pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Result<usize> {
+    let started = Instant::now();
+    let mut demo = Demo::start(arguments, seed, dir).await?;
+    let outcome = demo.run_steps(arguments).await;
+    if let Err(error) = &outcome {
+        demo.record("the story goes on to its end", false, format!("{error:#}"));
+    }
+    let Demo { cluster, gateway, results: lines, .. } = demo;
+    gateway.shutdown().await;
+    cluster.stop().await;
+    println!();
+    for line in &lines {
+        println!("  {} {:<58} {}", if line.passed { '✔' } else { '✘' }, line.what, line.detail);
+    }
+    let failed = lines.iter().filter(|line| !line.passed).count();
+    println!(
+        "\n{} of {} checks passed in {:.0} s",
+        lines.len() - failed,
+        lines.len(),
+        started.elapsed().as_secs_f64()
+    );
+    Ok(failed)
+}
+
+struct CheckResult {
+    what: String,
+    detail: String,
+    passed: bool,
+}
+
+struct Demo<'a> {
+    cluster: LocalCluster,
+    gateway: Gateway,
+    list: ObjectList,
+    dir: &'a Path,
+    random: StdRng,
+    results: Vec<CheckResult>,
+}
+
+impl<'a> Demo<'a> {
+    async fn start(arguments: &DemoArguments, seed: u64, dir: &'a Path) -> Result<Self> {
+        let started = Instant::now();
+        let options = ClusterOptions {
+            s3: *free_addresses(1, &[])?.first().context("no free port")?,
+            console: ConsoleListen::Disabled,
+            rdma: None,
+            tls: None,
+            nodes: None,
+            gateways: 1,
+            region: None,
+            domain: None,
+            fabric: arguments.fabric.clone(),
+            etag: "md5".to_owned(),
+            codec: "auto".to_owned(),
+            // What is read back is to come from the nodes that are left.
+            cache: ByteSize::default(),
+            credentials: None,
+            segment: ByteSize::mib(32),
+            metadata_backup_every: Period::default(),
+            lifecycle_day: defaults::lifecycle_day(),
+            encrypt: false,
+            sse_c_without_tls: false,
+            sigv2: defaults::sigv2(),
+            events: Vec::new(),
+            audit_log: None,
+            master_key_file: None,
+            kms: Vec::new(),
+        };
+        let address: SocketAddr = options.s3;
+        println!("starting 3 metadata, 14 node and 1 gateway processes …");
+        let cluster = LocalCluster::start(&dir.join("cluster"), options, false).await?;
+        let gateway = internal_gateway(&cluster.layout.cluster_section(), arguments.fabric.fabric).await?;
+        let keys = cluster.credentials().clone();
+        let list = ObjectList {
+            endpoint: format!("http://{address}"),
+            region: cluster.layout.plan.region.clone(),
+            bucket: BUCKET.to_owned(),
+            access_key: keys.access_key,
+            secret_key: keys.secret_key,
+            objects: Vec::new(),
+        };
+        let mut demo =
+            Self { cluster, gateway, list, dir, random: StdRng::seed_from_u64(seed), results: Vec::new() };
+        let processes = demo.cluster.pids().len();
+        demo.record(
+            "a cluster runs",
+            processes == 18,
+            format!("{processes} processes, {:.1} s", started.elapsed().as_secs_f64()),
+        );
+        Ok(demo)
+    }
+
+    async fn run_steps(&mut self, arguments: &DemoArguments) -> Result<()> {
+        self.cluster.wait_for_full_width(STEP_TIMEOUT.scaled()).await?;
+        self.list.client()?.create_bucket().await?;
+        let amount = DataSize::from_arguments(arguments);
+        let objects = if arguments.files.is_empty() {
+            self.generate_objects("before", amount.large.0, amount.small_objects)
+        } else {
+            from_files(&arguments.files)?
+        };
+        self.store("objects stored", objects.clone()).await?;
+        self.wait_for_placement().await?;
+        let before = self.check_widths("every stripe has 14 durable shards", &BTreeSet::new()).await?;
+
+        let victims = self.kill_nodes().await?;
+        self.read_back("every byte read back with 4 nodes dead", &objects).await?;
+
+        let during = self.generate_objects("during", amount.large.0 / 4, amount.small_objects / 10);
+        self.store("new objects stored with 4 nodes dead", during.clone()).await?;
+        self.check_widths("each new stripe has 14 durable shards", &before).await?;
+        self.read_back("the new objects read back", &during).await?;
+
+        for victim in victims {
+            if let Some(node) = self.cluster.nodes.get(victim) {
+                node.start().await;
+                node.ready(STEP_TIMEOUT.scaled()).await?;
+            }
+        }
+        let started = Instant::now();
+        let full_width = self.cluster.wait_for_full_width(STEP_TIMEOUT.scaled()).await;
+        self.record(
+            "the nodes return, all placement groups at full width",
+            full_width.is_ok(),
+            format!("{:.1} s", started.elapsed().as_secs_f64()),
+        );
+        self.wait_for_nodes().await;
+        self.check_widths("every stripe has 14 durable shards again", &BTreeSet::new()).await?;
+        self.read_back("everything read back once more", &[objects, during].concat()).await
+    }
+
+    /// One large object and many small ones, between 1 byte and 64 KiB.
+    fn generate_objects(&mut self, prefix: &str, large_bytes: u64, small_objects: u64) -> Vec<StoredObject> {
+        let sizes =
+            (0..small_objects).map(|_| self.random.random_range(1..=SMALL_BYTES_MAX)).collect::<Vec<_>>();
+        let names = (0..small_objects).map(|number| format!("{prefix}/small/{number:04}"));
+        let all = std::iter::once((format!("{prefix}/large"), large_bytes)).chain(names.zip(sizes));
+        all.map(|(key, len)| StoredObject {
+            key,
+            content: Content::Pattern { seed: self.random.random(), len },
+        })
+        .collect()
+    }
+
+    async fn store(&mut self, what: &str, objects: Vec<StoredObject>) -> Result<()> {
+        let started = Instant::now();
+        let total = objects.iter().map(|object| object.content.bytes()).sum::<Result<u64>>()?;
+        let bar = progress("storing", objects.len() as u64);
+        let client = self.list.client()?;
+        let mut waiting = tokio::task::JoinSet::new();
+        for object in objects.clone() {
+            if waiting.len() >= CONCURRENCY {
+                waiting.join_next().await.transpose()?.transpose()?;
+                bar.inc(1);
+            }
+            let client = client.clone();
+            waiting.spawn(async move {
+                put(&client, &object).await.with_context(|| format!("object {:?}", object.key))
+            });
+        }
+        while let Some(done) = waiting.join_next().await {
+            done??;
+            bar.inc(1);
+        }
+        bar.finish_and_clear();
+        let seconds = started.elapsed().as_secs_f64();
+        let detail = format!(
+            "{} objects, {}, {:.0} MB/s",
+            objects.len(),
+            ByteSize(total),
+            total as f64 / 1e6 / seconds
+        );
+        self.list.objects.extend(objects);
+        self.record(what, true, detail);
+        Ok(())
+    }
+
+    /// Asks the nodes to read every shard of the stripes that are not in `known`; returns all ids.
+    async fn check_widths(&mut self, what: &str, known: &BTreeSet<StripeId>) -> Result<BTreeSet<StripeId>> {
+        let mut rows = all_stripes(self.cluster.metadata()).await?;
+        rows.retain(|row| !known.contains(&row.id));
+        let WidthSummary { stripes, full, min_intact: narrowest } = widths(&self.gateway, &rows).await?;
+        let passed = stripes > 0 && full == stripes;
+        self.record(
+            what,
+            passed,
+            format!("{full} of {stripes} stripes; the narrowest has {narrowest} shards"),
+        );
+        Ok(rows.iter().map(|row| row.id).collect())
+    }
+
+    /// Waits until every shard is on a node of its own. What a late node did not take in time is on another one, until repair has moved
+    /// it; and who loses that one loses two.
+    async fn wait_for_placement(&self) -> Result<()> {
+        let end = Instant::now() + STEP_TIMEOUT.scaled();
+        loop {
+            let rows = all_stripes(self.cluster.metadata()).await?;
+            let misplaced = rows.iter().filter(|row| !row.overrides.is_empty()).count();
+            if misplaced == 0 {
+                return Ok(());
+            }
+            if Instant::now() > end {
+                bail!("{misplaced} of {} stripes still have two shards on one node", rows.len());
+            }
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    /// Waits until the nodes that returned answer this process as well.
+    async fn wait_for_nodes(&self) {
+        let end = Instant::now() + STEP_TIMEOUT.scaled();
+        while self.gateway.connected_nodes() < self.cluster.nodes.len() && Instant::now() < end {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
+    async fn kill_nodes(&mut self) -> Result<Vec<usize>> {
+        let mut all: Vec<usize> = (0..self.cluster.nodes.len()).collect();
+        all.shuffle(&mut self.random);
+        all.truncate(VICTIMS);
+        let mut dead = Vec::new();
+        for victim in &all {
+            let Some(node) = self.cluster.nodes.get(*victim) else { continue };
+            let pid = node.pid().with_context(|| format!("{} does not run", node.name))?;
+            node.kill().await;
+            if Path::new(&format!("/proc/{pid}")).exists() {
+                bail!("{} (process {pid}) is still there after SIGKILL", node.name);
+            }
+            dead.push(format!("{} ({pid})", node.name));
+        }
+        let detail = format!("dead: {}", dead.join(", "));
+        self.record("4 of 14 nodes killed by SIGKILL", dead.len() == VICTIMS, detail);
+        Ok(all)
+    }
+
+    /// Drops the page cache and lets another process read and compare.
+    async fn read_back(&mut self, what: &str, objects: &[StoredObject]) -> Result<()> {
+        let list = ObjectList { objects: objects.to_vec(), ..self.list.clone() };
+        let path = self.dir.join("list.json");
+        write_private_text(&path, &serde_json::to_string(&list)?)?;
+        let dropped = drop_caches();
+        let started = Instant::now();
+        let bar =
+            ProgressBar::new_spinner().with_message("reading back and comparing, in a process of its own …");
+        bar.enable_steady_tick(Duration::from_millis(100));
+        let output = Command::new(std::env::current_exe()?)
+            .arg("demo-compare")
+            .arg("--list")
+            .arg(&path)
+            .args(["--timeout-scale", &TimeScale::current().to_string()])
+            .output()
+            .await?;
+        bar.finish_and_clear();
+        let total = objects.iter().map(|object| object.content.bytes()).sum::<Result<u64>>()?;
+        let seconds = started.elapsed().as_secs_f64();
+        let output_text = if output.status.success() { &output.stdout } else { &output.stderr };
+        let output_text = String::from_utf8_lossy(output_text);
+        let detail = format!(
+            "{}, {}, {:.0} MB/s, {dropped}",
+            output_text.trim(),
+            ByteSize(total),
+            total as f64 / 1e6 / seconds
+        );
+        self.record(what, output.status.success(), detail);
+        Ok(())
+    }
+
+    fn record(&mut self, what: &str, passed: bool, detail: String) {
+        println!("{} {what}: {detail}", if passed { '✔' } else { '✘' });
+        self.results.push(CheckResult { what: what.to_owned(), detail, passed });
+    }
+}
+
+fn from_files(files: &[std::path::PathBuf]) -> Result<Vec<StoredObject>> {
+    let stored = |(number, path): (usize, &std::path::PathBuf)| {
+        let name = path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
+        Ok(StoredObject {
+            key: format!("files/{number}/{name}"),
+            content: Content::File(path.canonicalize().with_path(path)?),
+        })
+    };
+    files.iter().enumerate().map(stored).collect()
+}
+
+async fn put(client: &S3, object: &StoredObject) -> Result<()> {
+    let body = match &object.content {
+        Content::Pattern { seed, len } => Body::from(Pattern::new(*seed, *len)),
+        Content::File(path) => Body::file(path)?,
+    };
+    client.put(&object.key, body).await?;
+    Ok(())
+}
+
+fn progress(what: &'static str, length: u64) -> ProgressBar {
+    let style = ProgressStyle::with_template("{msg} {bar:40} {pos}/{len} {elapsed}");
+    ProgressBar::new(length)
+        .with_style(style.unwrap_or_else(|_| ProgressStyle::default_bar()))
+        .with_message(what)
+}
+
+/// Asks the kernel to forget what it has read; only root may.
+fn drop_caches() -> &'static str {
+    rustix::fs::sync();
+    match std::fs::write("/proc/sys/vm/drop_caches", "3") {
+        Ok(()) => "page cache dropped",
+        Err(_) => "page cache kept (only root may drop it)",
+    }
+}

@@ -1,0 +1,240 @@
+//! What operators see of a cluster that runs: which disk is slow, metrics, traces, logs, and the file for whoever is to help.
+
+use crate::common::{Process, TestCluster, TestDirectory, block_on, free_ports, http_get, program, signal};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader, Read, Write};
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
+use std::sync::mpsc;
+use std::time::{Duration, Instant};
+use tenfour_client::Pattern;
+use tenfour_daemon::config::{self, GatewayFile, TracingSection};
+use tenfour_daemon::log::LogFormat;
+
+/// However slow the machine is.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let started = Instant::now();
+    while !condition() {
+        assert!(started.elapsed() < TIMEOUT, "{what}");
+        std::thread::sleep(Duration::from_millis(100));
+    }
+}
+
+fn tenfour(up: &TestCluster, arguments: &[&str]) -> Output {
+    let mut command = Command::new(program());
+    let output = command.args(arguments).arg("--data").arg(&up.dir).stdin(Stdio::null()).output();
+    let output = output.expect("it runs");
+    assert!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    output
+}
+
+/// From outside, by holding up each flush of a node's disk.
+#[test]
+fn slow_disk_is_reported_within_a_minute() {
+    if Command::new("strace").arg("-V").output().is_err() {
+        assert!(std::env::var_os("CI").is_none(), "strace is missing: run ./check, which installs it");
+        eprintln!("SKIPPED: strace is missing");
+        return;
+    }
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
+    let client = up.client(0, "slow");
+    block_on(client.create_bucket()).expect("bucket");
+    let mut strace = Command::new("strace");
+    strace.args(["-f", "-q", "-o", "/dev/null", "-e", "trace=fdatasync"]);
+    strace.args(["-e", "inject=fdatasync:delay_exit=300000"]);
+    strace.args(["-p", &up.node_pids(&[7])[0].to_string()]).stderr(Stdio::null());
+    let strace = Process(strace.spawn().expect("strace"));
+    let started = Instant::now();
+    let (stop, stopped) = mpsc::channel::<()>();
+    let load = std::thread::spawn(move || {
+        for number in 0.. {
+            if stopped.try_recv().is_ok() {
+                return;
+            }
+            block_on(client.put(&format!("object {number}"), Pattern::new(number, 100_000))).expect("put");
+        }
+    });
+    loop {
+        let output = tenfour(&up, &["top", "--once", "--json", "--every", "3s"]);
+        let rates: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let slowest = &rates["disks"][0];
+        if slowest["disk"] == 7 && slowest["is_slow"] == true {
+            assert!(slowest["flush_seconds"].as_f64() > Some(0.1), "{slowest}");
+            assert!(
+                rates["operations"]
+                    .as_array()
+                    .is_some_and(|all| all.iter().any(|one| one["operation"] == "PutObject"))
+            );
+            break;
+        }
+        assert!(started.elapsed() < TIMEOUT, "{rates}");
+    }
+    let shown = String::from_utf8(tenfour(&up, &["top", "--once"]).stdout).expect("text");
+    assert!(
+        shown.contains("SLOW, compared with the others: t7 of n7") && shown.contains("/slow/object"),
+        "{shown}"
+    );
+    stop.send(()).expect("it runs");
+    load.join().expect("the load");
+    signal(&[strace.0.id()], "-INT");
+}
+
+/// Takes what is posted there; sends on each body.
+fn collector() -> (String, mpsc::Receiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+    let url = format!("http://{}", listener.local_addr().expect("its address"));
+    let (sender, bodies) = mpsc::channel();
+    std::thread::spawn(move || {
+        for stream in listener.incoming() {
+            let mut stream = BufReader::new(stream.expect("a connection"));
+            let mut length = 0;
+            loop {
+                let mut line = String::new();
+                stream.read_line(&mut line).expect("a header");
+                if let Some(output) = line.to_ascii_lowercase().strip_prefix("content-length: ") {
+                    length = output.trim().parse().expect("a number");
+                }
+                if line.trim().is_empty() {
+                    break;
+                }
+            }
+            let mut body = vec![0; length];
+            stream.read_exact(&mut body).expect("a body");
+            let response = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
+            stream.get_mut().write_all(response).expect("answered");
+            if sender.send(String::from_utf8(body).expect("text")).is_err() {
+                return;
+            }
+        }
+    });
+    (url, bodies)
+}
+
+/// The metrics that dashboards and alerts ask for.
+fn referenced_metrics() -> BTreeSet<String> {
+    let deploy = Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy");
+    let dashboards =
+        std::fs::read_dir(deploy.join("grafana")).expect("dashboards").flatten().map(|entry| entry.path());
+    let mut all = BTreeSet::new();
+    for path in dashboards.chain([deploy.join("prometheus/tenfour.rules.yml")]) {
+        let text = std::fs::read_to_string(&path).expect("a file");
+        let expressions: String = match path.extension().is_some_and(|end| end == "json") {
+            true => {
+                let dashboard: Value = serde_json::from_str(&text).expect("a dashboard");
+                let panels = dashboard["panels"].as_array().expect("panels").iter();
+                let targets = panels.flat_map(|panel| panel["targets"].as_array().expect("queries"));
+                targets.map(|target| format!("{}\n", target["expr"].as_str().expect("a query"))).collect()
+            }
+            false => text,
+        };
+        let words = expressions.split(|next: char| !next.is_ascii_alphanumeric() && next != '_');
+        all.extend(words.filter(|word| word.starts_with("tenfour_")).map(str::to_owned));
+    }
+    assert!(all.len() > 40, "{all:?}");
+    all
+}
+
+#[test]
+fn dashboard_metrics_are_exported_and_put_trace_names_disks() {
+    let place = TestDirectory::new();
+    let up = TestCluster::start(&place, 1, &[]);
+    let (endpoint, traces) = collector();
+    let mut file: GatewayFile =
+        config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
+    let ports = free_ports(2);
+    let (listen, metrics) = (([127, 0, 0, 1], ports), ([127, 0, 0, 1], ports + 1));
+    (file.name, file.counters, file.listen) = (Some("another".to_owned()), None, listen.into());
+    (file.metrics, file.metrics_buckets, file.log_format) = (Some(metrics.into()), 10, Some(LogFormat::Json));
+    file.tracing = Some(TracingSection { endpoint, sample: 1.0 });
+    let [path, log] = ["another.toml", "another.log"].map(|name| place.path().join(name));
+    config::write_private(&path, &file).expect("its file");
+    let mut command = Command::new(program());
+    command.arg("gateway").arg("--config").arg(&path).stdin(Stdio::null()).stdout(Stdio::null());
+    command.stderr(std::fs::File::create(&log).expect("its log"));
+    let another = Process(command.spawn().expect("it starts"));
+    let at = format!("127.0.0.1:{}", ports + 1);
+    wait_until("it shows metrics", || std::net::TcpStream::connect(&at).is_ok());
+
+    let keys = &up.credentials;
+    let address = format!("http://127.0.0.1:{ports}");
+    let client = tenfour_client::S3::new(&address, "us-east-1", "traced", &keys.access_key, &keys.secret_key);
+    let client = client.expect("a client");
+    wait_until("it serves", || block_on(client.create_bucket()).is_ok());
+    block_on(async {
+        client.put("large", Pattern::new(1, 3 << 20)).await.expect("put");
+        client.get_bytes("large", None).await.expect("get");
+        assert!(client.get_bytes("none", None).await.is_err());
+    });
+
+    // 14 shards of one PUT, each with its disk.
+    let mut disks = BTreeSet::new();
+    while disks.len() < 14 {
+        let output: Value =
+            serde_json::from_str(&traces.recv_timeout(TIMEOUT).expect("traces")).expect("JSON");
+        let spans = output["resourceSpans"][0]["scopeSpans"][0]["spans"].as_array().expect("spans").clone();
+        for span in spans.iter().filter(|span| span["name"] == "store shard") {
+            let attributes = span["attributes"].as_array().expect("attributes");
+            let disk =
+                attributes.iter().find(|attribute| attribute["key"] == "tenfour.disk").expect("its disk");
+            disks.insert(disk["value"]["intValue"].as_str().expect("a number").to_owned());
+        }
+    }
+
+    let mut exporter = Command::new(program());
+    exporter.args(["exporter", "--listen", "127.0.0.1:0", "--data"]).arg(&up.dir).stdout(Stdio::piped());
+    let mut exporter = Process(exporter.spawn().expect("it starts"));
+    let mut output = BufReader::new(exporter.0.stdout.take().expect("piped")).lines();
+    let output = output.next().expect("a line").expect("text");
+    let exporter_at = output.split('/').nth(2).expect("an address").to_owned();
+    // Only where a target of events is set.
+    let mut missing = referenced_metrics();
+    assert!(missing.remove("tenfour_event_target_failing"));
+    wait_until("all metrics are there", || {
+        let pages = [http_get(&exporter_at, "/metrics"), http_get(&at, "/metrics")].concat();
+        let exported: BTreeSet<_> = pages.lines().filter_map(|line| line.split(['{', ' ']).next()).collect();
+        missing.retain(|metric| !exported.contains(metric.as_str()));
+        eprintln!("missing: {missing:?}");
+        missing.is_empty()
+    });
+    let page = http_get(&at, "/metrics");
+    let put = "{gateway=\"another\",operation=\"PutObject\",status=\"2xx\",transport=\"http\"} 1";
+    assert!(page.contains(&format!("tenfour_gateway_request_duration_seconds_count{put}")), "{page}");
+    assert!(
+        page.contains("tenfour_gateway_request_errors_total{gateway=\"another\",code=\"NoSuchKey\"} 1"),
+        "{page}"
+    );
+    assert!(page.contains("bucket=\"traced\"") && page.ends_with("# EOF\n"), "{page}");
+
+    // Its log is JSON, and tells more as soon as its file says so.
+    let lines = || {
+        let text = std::fs::read_to_string(&log).expect("its log");
+        text.lines().map(|line| serde_json::from_str::<Value>(line).expect("JSON")).collect::<Vec<_>>()
+    };
+    let debugs = || lines().iter().any(|line| line["level"] == "DEBUG");
+    assert!(!lines().is_empty() && !debugs());
+    file.log_level = Some("info,tenfour_gateway::access=debug".to_owned());
+    config::write_private(&path, &file).expect("its file");
+    signal(&[another.0.id()], "-HUP");
+    wait_until("it logs requests", || {
+        block_on(client.get_bytes("large", Some((0, 1)))).expect("get");
+        debugs()
+    });
+
+    // One file for whoever is to help.
+    let archive = place.path().join("support.tar.gz");
+    let output = tenfour(&up, &["support", "--output", archive.to_str().expect("text")]);
+    let contents = String::from_utf8(output.stderr).expect("text");
+    for member in
+        ["status.json", "metrics.txt", "threads.txt", "configuration/gateway-1.toml", "logs/node-07.log"]
+    {
+        assert!(contents.contains(member), "{contents}");
+    }
+    let all = Command::new("tar").arg("-xzOf").arg(&archive).output().expect("tar");
+    let all = String::from_utf8_lossy(&all.stdout);
+    assert!(all.contains("nodes_that_may_be_lost") && !all.contains(&keys.secret_key));
+}

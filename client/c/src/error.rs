@@ -1,0 +1,165 @@
+//! Why a call failed, as C is told: a kind, a text that says what helps, and what is known of the outcome.
+
+use tenfour_client::ClientError;
+use tenfour_client::native::Error;
+use tenfour_rdma::LeaseError;
+
+/// `tenfour_kind`
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    InvalidArgument = 1,
+    InvalidRequest = 2,
+    BufferTooSmall = 3,
+    NotFound = 4,
+    AccessDenied = 5,
+    PreconditionFailed = 6,
+    NotModified = 7,
+    Unreachable = 8,
+    Busy = 9,
+    OutcomeUnknown = 10,
+    Corrupt = 11,
+    Protocol = 12,
+    Cancelled = 13,
+    Server = 14,
+    Bug = 15,
+}
+
+/// Why a call failed.
+#[derive(Clone, Debug)]
+pub struct CallError {
+    pub kind: Kind,
+    pub text: String,
+    pub code: Option<String>,
+    pub is_retryable: bool,
+    pub outcome_unknown: bool,
+    pub needed: u64,
+}
+
+impl CallError {
+    fn new(kind: Kind, text: String) -> Self {
+        Self { kind, text, code: None, is_retryable: false, outcome_unknown: false, needed: 0 }
+    }
+
+    /// The caller's own.
+    pub fn argument(text: String) -> Self {
+        Self::new(Kind::InvalidArgument, text)
+    }
+
+    /// The same: something is missing.
+    pub fn null(what: &str) -> Self {
+        Self::argument(format!("{what} is NULL: it must be given"))
+    }
+
+    /// More is to be read than there is room for.
+    pub fn too_small(needed: u64, capacity: usize) -> Self {
+        let text = format!(
+            "{needed} bytes are to be read, and the buffer has {capacity}: give a larger one, or ask for a range"
+        );
+        Self { needed, ..Self::new(Kind::BufferTooSmall, text) }
+    }
+
+    /// Before it had begun, or on its way, when it may have changed something.
+    pub fn cancelled(outcome_unknown: bool) -> Self {
+        let text = match outcome_unknown {
+            true => "the call was cancelled on its way: the change was made as a whole or not at all",
+            false => "the call was cancelled",
+        };
+        Self { outcome_unknown, ..Self::new(Kind::Cancelled, text.to_owned()) }
+    }
+
+    /// It panicked.
+    pub fn bug() -> Self {
+        let text = "the client library has failed: this is a bug of it, and standard error says more";
+        Self::new(Kind::Bug, text.to_owned())
+    }
+}
+
+impl From<Error> for CallError {
+    fn from(error: Error) -> Self {
+        Self {
+            code: error.code().map(str::to_owned),
+            is_retryable: error.is_retryable(),
+            outcome_unknown: matches!(error, Error::OutcomeUnknown),
+            ..Self::new(kind_of(&error), error.to_string())
+        }
+    }
+}
+
+fn kind_of(error: &Error) -> Kind {
+    match error {
+        Error::Refused(rejection) => kind_of_code(&rejection.code),
+        Error::Connect(_)
+        | Error::Broken
+        | Error::Http(ClientError::Unreachable(_) | ClientError::Connection(_) | ClientError::TimedOut) => {
+            Kind::Unreachable
+        }
+        Error::OutcomeUnknown => Kind::OutcomeUnknown,
+        Error::Corrupt => Kind::Corrupt,
+        Error::Memory(LeaseError::Overloaded) | Error::Grant(_) => Kind::Busy,
+        Error::Memory(LeaseError::LargerThanPool { .. })
+        | Error::Config(_)
+        | Error::Buffer(_)
+        | Error::Http(ClientError::Endpoint(_)) => Kind::InvalidRequest,
+        Error::NotModified => Kind::NotModified,
+        Error::Untrusted(_) | Error::Http(_) => Kind::Protocol,
+    }
+}
+
+/// Of S3's codes.
+fn kind_of_code(code: &str) -> Kind {
+    match code {
+        "NoSuchKey" | "NoSuchVersion" | "NoSuchBucket" | "NoSuchUpload" | "NotFound" => Kind::NotFound,
+        "AccessDenied"
+        | "InvalidAccessKeyId"
+        | "SignatureDoesNotMatch"
+        | "RequestTimeTooSkewed"
+        | "AccountProblem"
+        | "ExpiredToken" => Kind::AccessDenied,
+        "PreconditionFailed" => Kind::PreconditionFailed,
+        "SlowDown" | "ServiceUnavailable" | "OperationAborted" | "RequestTimeout" => Kind::Busy,
+        "XAmzContentSHA256Mismatch" => Kind::Corrupt,
+        "InternalError" | "InsufficientStorage" => Kind::Server,
+        _ => Kind::InvalidRequest,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// By name, as the header has them.
+    #[test]
+    fn kind_values_match_the_c_header() {
+        let header = include_str!("../include/tenfour.h");
+        let mut count = 0;
+        for line in header.lines().filter(|line| line.starts_with("    TENFOUR_")) {
+            let (name, rest) = line.trim().split_once(" = ").unwrap();
+            let number: i32 = rest.split([',', ' ']).next().unwrap().parse().unwrap();
+            let words = name.strip_prefix("TENFOUR_").unwrap().split('_');
+            let camel: String =
+                words.map(|word| format!("{}{}", &word[..1], word[1..].to_lowercase())).collect();
+            let kind = ALL.iter().find(|kind| format!("{kind:?}") == camel).expect(&camel);
+            assert_eq!(*kind as i32, number, "{name}");
+            count += 1;
+        }
+        assert_eq!(count, ALL.len());
+    }
+
+    const ALL: [Kind; 15] = [
+        Kind::InvalidArgument,
+        Kind::InvalidRequest,
+        Kind::BufferTooSmall,
+        Kind::NotFound,
+        Kind::AccessDenied,
+        Kind::PreconditionFailed,
+        Kind::NotModified,
+        Kind::Unreachable,
+        Kind::Busy,
+        Kind::OutcomeUnknown,
+        Kind::Corrupt,
+        Kind::Protocol,
+        Kind::Cancelled,
+        Kind::Server,
+        Kind::Bug,
+    ];
+}

@@ -1,0 +1,61 @@
+//! A new cluster: its plan, its key and the root user's.
+
+use super::plan::NODES_MAX;
+use super::{ClusterOptions, METADATA_REPLICAS};
+use crate::config::{self, Credentials, Plan};
+use crate::files::{PathContext, write_private_text};
+use crate::local::addresses::{free_addresses_on, round_robin};
+use crate::local::capacity::node_capacity;
+use crate::local::keys;
+use anyhow::{Result, bail};
+use rand::RngExt;
+use std::fs;
+use std::path::Path;
+
+/// Creates a cluster: the plan is written last, so that what a crash leaves behind is created again.
+pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Plan> {
+    let unknown: Vec<String> = fs::read_dir(root)
+        .with_path(root)?
+        .filter_map(|entry| entry.ok()?.file_name().into_string().ok())
+        .filter(|name| {
+            !matches!(
+                name.as_str(),
+                "lock" | "cluster.key" | "credentials" | "cluster.new" | "credentials.new"
+            )
+        })
+        .take(3)
+        .collect();
+    if !unknown.is_empty() {
+        bail!(
+            "{} is not empty ({}, …) and holds no cluster; name a new folder with --data",
+            root.display(),
+            unknown.join(", ")
+        );
+    }
+    let nodes = options.nodes.unwrap_or(14);
+    if !(1..=NODES_MAX).contains(&nodes) {
+        bail!("--nodes {nodes}: between 1 and {NODES_MAX} node processes can share one machine");
+    }
+    let mut random = rand::rng();
+    let credentials = options
+        .credentials
+        .clone()
+        .unwrap_or_else(|| Credentials { access_key: keys::access_key(), secret_key: keys::secret_key() });
+    config::write_private(&root.join("credentials"), &credentials)?;
+    write_private_text(
+        &root.join("cluster.key"),
+        &format!("{}\n", hex::encode(random.random::<[u8; 32]>())),
+    )?;
+    let metadata = round_robin(&options.fabric.metadata_addresses, METADATA_REPLICAS);
+    let plan = Plan {
+        format: 1,
+        cluster: hex::encode(random.random::<[u8; 16]>()),
+        region: options.region.clone().unwrap_or_else(|| "us-east-1".to_owned()),
+        nodes,
+        removed: Vec::new(),
+        metadata: free_addresses_on(&metadata, &[])?,
+        node_capacity: node_capacity(root, nodes)?,
+    };
+    config::write_private(&root.join("cluster.toml"), &plan)?;
+    Ok(plan)
+}

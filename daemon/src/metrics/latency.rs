@@ -1,0 +1,242 @@
+//! How long requests, disks and metadata replicas take: histograms, with what belongs to them.
+
+use super::page::{Labels, MetricsPage};
+use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
+use prometheus_client::metrics::MetricType;
+use std::collections::BTreeMap;
+use std::fmt;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_ops::counters::{BucketMetrics, RequestMetrics};
+use tenfour_types::metrics::{BOUNDS_MICROS, DiskMetrics, HistogramSnapshot, ReplicaMetrics};
+
+/// Times that were counted elsewhere.
+#[derive(Debug)]
+struct Histograms(Vec<(Labels, HistogramSnapshot)>);
+
+impl EncodeMetric for Histograms {
+    fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
+        let bounds = BOUNDS_MICROS.iter().map(|micros| *micros as f64 / 1e6).chain([f64::INFINITY]);
+        for (labels, times) in &self.0 {
+            let buckets: Vec<(f64, u64)> = bounds.clone().zip(times.counts).collect();
+            let mut encoder = encoder.encode_family(labels)?;
+            encoder.encode_histogram::<NoLabelSet>(times.seconds(), times.count(), &buckets, None)?;
+        }
+        Ok(())
+    }
+
+    fn metric_type(&self) -> MetricType {
+        MetricType::Histogram
+    }
+
+    fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
+
+impl MetricsPage {
+    fn histograms(
+        &mut self,
+        name: &str,
+        help: &str,
+        times: impl IntoIterator<Item = (Labels, HistogramSnapshot)>,
+    ) {
+        self.0.register(format!("tenfour_{name}"), help, Histograms(times.into_iter().collect()));
+    }
+
+    /// What gateways have counted of their requests, by the names of the gateways.
+    pub fn requests(&mut self, gateways: &[(String, RequestMetrics)]) {
+        let of = |gateway: &String| vec![("gateway", gateway.clone())];
+        let ended = gateways.iter().flat_map(|(gateway, metrics)| {
+            metrics.requests.iter().map(move |ended| {
+                let mut labels = of(gateway);
+                labels.push(("operation", ended.operation.clone()));
+                labels.push(("status", ended.status.clone()));
+                labels.push(("transport", ended.transport.clone()));
+                (labels, ended.times.clone())
+            })
+        });
+        let help = "From the head of a request to the last byte of its answer";
+        self.histograms("gateway_request_duration_seconds", help, ended);
+        let flows: Vec<_> = gateways
+            .iter()
+            .flat_map(|(gateway, metrics)| {
+                metrics.flows.iter().map(move |flow| {
+                    let mut labels = of(gateway);
+                    labels.push(("operation", flow.operation.clone()));
+                    labels.push(("transport", flow.transport.clone()));
+                    (labels, flow)
+                })
+            })
+            .collect();
+        let help = "From the head of a request to the first byte of its answer";
+        let first_bytes = flows.iter().map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
+        self.histograms("gateway_request_first_byte_seconds", help, first_bytes);
+        let received = flows.iter().map(|(labels, flow)| (labels.clone(), flow.received as f64));
+        self.totals("gateway_request_received_bytes", "Bytes of the bodies of requests", received);
+        let sent = flows.iter().map(|(labels, flow)| (labels.clone(), flow.sent as f64));
+        self.totals("gateway_request_sent_bytes", "Bytes of the bodies of answers", sent);
+        let errors = gateways.iter().flat_map(|(gateway, metrics)| {
+            metrics.errors.iter().map(move |(code, count)| {
+                let mut labels = of(gateway);
+                labels.push(("code", code.clone()));
+                (labels, *count as f64)
+            })
+        });
+        let help = "Requests that were answered with an error, by its code; by the status where the answer had no body";
+        self.totals("gateway_request_errors", help, errors);
+        self.bucket_requests(gateways);
+    }
+
+    fn bucket_requests(&mut self, gateways: &[(String, RequestMetrics)]) {
+        let each = || {
+            gateways.iter().flat_map(|(gateway, metrics)| {
+                metrics.buckets.iter().map(move |(bucket, metrics)| {
+                    (vec![("gateway", gateway.clone()), ("bucket", bucket.clone())], metrics)
+                })
+            })
+        };
+        if each().next().is_none() {
+            return;
+        }
+        let help = "The same of requests to a bucket, for the option `metrics_buckets`";
+        let times = each().map(|(labels, metrics)| (labels, metrics.times.clone()));
+        self.histograms("gateway_bucket_request_duration_seconds", help, times);
+        let values = |value: fn(&BucketMetrics) -> u64| {
+            each().map(|(labels, metrics)| (labels, value(metrics) as f64)).collect::<Vec<_>>()
+        };
+        let help = "Requests to a bucket that were answered with an error";
+        self.totals("gateway_bucket_request_errors", help, values(|metrics| metrics.errors));
+        let help = "Bytes of the bodies of requests to a bucket";
+        self.totals("gateway_bucket_request_received_bytes", help, values(|metrics| metrics.received));
+        let help = "Bytes of the bodies of their answers";
+        self.totals("gateway_bucket_request_sent_bytes", help, values(|metrics| metrics.sent));
+    }
+
+    /// How long disks take, as their nodes have told.
+    pub fn disks(&mut self, status: &ClusterStatus) {
+        let each = || {
+            let reported = status.figures.iter();
+            reported.flat_map(|(node, disks)| disks.iter().map(|disk| (node.0, disk))).map(|(node, disk)| {
+                (vec![("node", node.to_string()), ("target", disk.target.0.to_string())], disk)
+            })
+        };
+        let times = |of: fn(&DiskMetrics) -> &HistogramSnapshot| {
+            each().map(|(labels, disk)| (labels, of(disk).clone())).collect::<Vec<_>>()
+        };
+        let help = "How long a disk takes to write what has arrived together";
+        self.histograms("target_write_seconds", help, times(|disk| &disk.writes));
+        let help = "How long it takes to make that durable";
+        self.histograms("target_flush_seconds", help, times(|disk| &disk.flushes));
+        let help = "How long it takes to read what was asked for together";
+        self.histograms("target_read_seconds", help, times(|disk| &disk.reads));
+        let waiting = each().map(|(labels, disk)| (labels, disk.waiting as f64));
+        self.gauges("target_waiting", "Shards that wait to be written to a disk or read from it", waiting);
+        let help =
+            "For how long a disk has been at the write, flush or read that it does now; seconds: it hangs";
+        let busy = each().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
+        self.gauges("target_busy_seconds", help, busy);
+        let errors = each().map(|(labels, disk)| (labels, disk.errors as f64));
+        self.totals("target_errors", "Writes, flushes and reads that a disk has failed", errors);
+        let unread = each().map(|(labels, disk)| (labels, disk.unread_segments as f64));
+        let help = "Segments that are yet to be read into the index of a disk, while that is rebuilt";
+        self.gauges("target_unread_segments", help, unread);
+    }
+
+    /// How long metadata replicas take, by their ids.
+    pub fn replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
+        let replica = |id: &u64| ("replica", id.to_string());
+        let flushes = replicas.iter().map(|(id, metrics)| (vec![replica(id)], metrics.flushes.clone()));
+        let help = "How long a metadata replica takes to write its log and make it durable";
+        self.histograms("metadata_log_flush_seconds", help, flushes);
+        let commits = replicas.iter().flat_map(|(id, metrics)| {
+            let led_groups = metrics.commits.iter().filter(|(_, times)| times.count() > 0);
+            led_groups
+                .map(move |(group, times)| (vec![replica(id), ("group", group.0.to_string())], times.clone()))
+        });
+        let help = "How long commands take until a majority has them, by the replica that leads the group";
+        self.histograms("metadata_commit_seconds", help, commits);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::time::Duration;
+    use tenfour_ops::counters::{
+        CompletedRequest, Operation, RequestCounters, RequestTransport, SlowRequest,
+    };
+    use tenfour_types::metrics::Histogram;
+    use tenfour_types::{MetaGroupId, NodeId, TargetId};
+
+    /// The value of a metric, by its name and labels.
+    fn value(page: &str, metric: &str) -> Option<f64> {
+        page.lines().find_map(|line| line.strip_prefix(metric)?.strip_prefix(' ')?.parse().ok())
+    }
+
+    #[test]
+    fn request_metrics_have_all_labels() {
+        let requests = RequestCounters::default();
+        requests.set_bucket_limit(1);
+        let bucket = requests.bucket("b", |_| true);
+        let ended = CompletedRequest {
+            operation: Operation::GetObject,
+            transport: RequestTransport::Http,
+            status: Some(404),
+            error: Some("NoSuchKey"),
+            first_byte: Some(Duration::from_micros(900)),
+            duration: Duration::from_millis(3),
+            received: 0,
+            sent: 300,
+            bucket: bucket.as_deref(),
+        };
+        requests.record(&ended, SlowRequest::default);
+        let mut page = MetricsPage::default();
+        page.requests(&[("g\"1".to_owned(), requests.metrics())]);
+        let page = page.into_text();
+        let of = |metric: &str, labels: &str| {
+            value(&page, &format!("tenfour_gateway_{metric}{{gateway=\"g\\\"1\",{labels}}}"))
+        };
+        let get = "operation=\"GetObject\",status=\"4xx\",transport=\"http\"";
+        assert_eq!(of("request_duration_seconds_count", get), Some(1.0), "{page}");
+        let bucket = |bound: &str| {
+            let labels = format!("le=\"{bound}\",gateway=\"g\\\"1\",{get}");
+            value(&page, &format!("tenfour_gateway_request_duration_seconds_bucket{{{labels}}}"))
+        };
+        assert_eq!(
+            (bucket("0.0025"), bucket("0.005"), bucket("+Inf")),
+            (Some(0.0), Some(1.0), Some(1.0)),
+            "{page}"
+        );
+        assert_eq!(of("request_sent_bytes_total", "operation=\"GetObject\",transport=\"http\""), Some(300.0));
+        assert_eq!(of("request_errors_total", "code=\"NoSuchKey\""), Some(1.0));
+        assert_eq!(of("bucket_request_errors_total", "bucket=\"b\""), Some(1.0));
+    }
+
+    #[test]
+    fn slow_disk_and_replica_show_in_metrics() {
+        let histogram = Histogram::default();
+        histogram.record(Duration::from_millis(200));
+        let disk = DiskMetrics {
+            target: TargetId(70),
+            flushes: histogram.snapshot(),
+            busy_ms: 1500,
+            unread_segments: 9,
+            ..DiskMetrics::default()
+        };
+        let status = ClusterStatus { figures: [(NodeId(7), vec![disk])].into(), ..ClusterStatus::default() };
+        let replica = ReplicaMetrics {
+            flushes: histogram.snapshot(),
+            commits: vec![(MetaGroupId(1), histogram.snapshot())],
+        };
+        let mut page = MetricsPage::default();
+        page.disks(&status);
+        page.replicas(&[(3, replica)].into());
+        let page = page.into_text();
+        let disk = "{node=\"7\",target=\"70\"}";
+        assert_eq!(value(&page, &format!("tenfour_target_flush_seconds_sum{disk}")), Some(0.2), "{page}");
+        assert_eq!(value(&page, &format!("tenfour_target_busy_seconds{disk}")), Some(1.5));
+        assert_eq!(value(&page, &format!("tenfour_target_unread_segments{disk}")), Some(9.0));
+        assert_eq!(value(&page, "tenfour_metadata_log_flush_seconds_count{replica=\"3\"}"), Some(1.0));
+        assert_eq!(value(&page, "tenfour_metadata_commit_seconds_sum{replica=\"3\",group=\"1\"}"), Some(0.2));
+    }
+}

@@ -1,0 +1,75 @@
+//! What a gateway shows of itself while it serves: counters and figures at its sockets, a page for Prometheus, and a line in the log.
+
+use super::counter_socket::{self, CounterSocket};
+use crate::config::GatewayFile;
+use crate::hosts::listen_address;
+use crate::metrics::{self, MetricsPage};
+use crate::report::counters::{Counters, metrics_socket};
+use anyhow::{Context, Result};
+use serde::Serialize;
+use std::future::pending;
+use tenfour_gateway::Gateway;
+use tokio::net::TcpListener;
+
+/// Where it does.
+pub(super) struct MonitoringEndpoints {
+    name: String,
+    buckets_max: usize,
+    counters: Option<CounterSocket>,
+    request_metrics: Option<CounterSocket>,
+    metrics: Option<TcpListener>,
+}
+
+impl MonitoringEndpoints {
+    /// Listens where the file says, for a gateway of this name.
+    pub(super) async fn open(file: &GatewayFile, name: String) -> Result<Self> {
+        let counters = file.counters.as_deref();
+        let metrics = match &file.metrics {
+            Some(at) => Some(listen(at).await.with_context(|| format!("metrics = {at}"))?),
+            None => None,
+        };
+        Ok(Self {
+            name,
+            buckets_max: file.metrics_buckets,
+            counters: counters.map(CounterSocket::open).transpose()?,
+            request_metrics: counters.map(|path| CounterSocket::open(&metrics_socket(path))).transpose()?,
+            metrics,
+        })
+    }
+
+    /// Tells whoever asks, for ever.
+    pub(super) async fn run(&self, gateway: &Gateway, counters_fn: &impl Fn() -> Counters) {
+        let requests = &gateway.counters().requests;
+        requests.set_bucket_limit(self.buckets_max);
+        let metrics = || requests.metrics();
+        let page = async || {
+            let mut page = MetricsPage::default();
+            page.gateways(&[(self.name.clone(), counters_fn())]);
+            page.requests(&[(self.name.clone(), metrics())]);
+            page
+        };
+        let showing_page = async {
+            match &self.metrics {
+                Some(listener) => metrics::serve(listener, page).await,
+                None => pending().await,
+            }
+        };
+        tokio::join!(
+            counter_socket::log(counters_fn),
+            serve_socket(self.counters.as_ref(), counters_fn),
+            serve_socket(self.request_metrics.as_ref(), metrics),
+            showing_page
+        );
+    }
+}
+
+async fn listen(at: &tenfour_types::HostPort) -> Result<TcpListener> {
+    Ok(TcpListener::bind(listen_address(at)?).await?)
+}
+
+async fn serve_socket<T: Serialize>(socket: Option<&CounterSocket>, snapshot: impl Fn() -> T) {
+    match socket {
+        Some(socket) => socket.serve(snapshot).await,
+        None => pending().await,
+    }
+}

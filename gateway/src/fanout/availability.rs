@@ -1,0 +1,185 @@
+//! Which targets a stripe cannot have now, and how far that may narrow it.
+//!
+//! A stripe goes to as many nodes as there are. Nodes that are away, late or failing leave it fewer, and it is written all the same. Disks that are full
+//! leave it fewer too, but no fewer than it takes to survive what [`Tolerance::floor`] says: objects that the next lost node or disk would take with it are
+//! refused, not acknowledged. A backup of the metadata is taken wherever there is room: a narrow one is better than none.
+
+use super::FanoutError;
+use crate::nodes::{HealthView, Nodes, RejectReason};
+use std::collections::BTreeMap;
+use tenfour_placement::{ClusterMap, Tolerance};
+use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::{MetaGroupId, NodeId, StripeId, TargetId};
+
+/// Full disks that are named in one message.
+const LISTED_DISKS_MAX: usize = 8;
+
+/// The targets that are not worth asking now.
+pub(super) struct UnavailableTargets<'a> {
+    map: &'a ClusterMap,
+    rejecting: BTreeMap<TargetId, RejectReason>,
+    view: HealthView,
+    /// Those that are late or refuse for another reason than that they are full count as well.
+    strict: bool,
+    /// Upper bound of [`Self::min_tolerance`].
+    min_tolerance_cap: Tolerance,
+}
+
+impl<'a> UnavailableTargets<'a> {
+    pub(super) fn current(stripe: StripeId, map: &'a ClusterMap, nodes: &Nodes, strict: bool) -> Self {
+        Self::with_view(stripe, map, nodes, nodes.view(), strict)
+    }
+
+    pub(super) fn with_view(
+        stripe: StripeId,
+        map: &'a ClusterMap,
+        nodes: &Nodes,
+        view: HealthView,
+        strict: bool,
+    ) -> Self {
+        let min_tolerance_cap =
+            if stripe.meta_group == MetaGroupId::BACKUPS { Tolerance::default() } else { Tolerance::MAX };
+        Self { map, rejecting: nodes.rejecting_targets(), view, strict, min_tolerance_cap }
+    }
+
+    /// Asks for no more than this. A node that is silent for a moment is no reason to refuse, once it is back, what was begun without it.
+    pub(super) fn cap_tolerance(mut self, min_tolerance: Tolerance) -> Self {
+        self.min_tolerance_cap = self.min_tolerance_cap.lowest(min_tolerance);
+        self
+    }
+
+    pub(super) fn contains(&self, target: TargetId) -> bool {
+        self.is_full(target) || !self.is_responsive(target)
+    }
+
+    pub(super) fn is_full(&self, target: TargetId) -> bool {
+        self.rejecting.get(&target) == Some(&RejectReason::Full)
+    }
+
+    fn is_responsive(&self, target: TargetId) -> bool {
+        let Some(node) = self.map.node_of(target).filter(|_| self.map.is_usable(target)) else {
+            return false;
+        };
+        if self.strict {
+            self.view.is_ready(node, target) && !self.is_out(target)
+        } else {
+            self.view.is_connected(node)
+        }
+    }
+
+    /// Whether some disk is full, as far as this gateway knows.
+    pub(super) fn any_full(&self) -> bool {
+        self.rejecting.values().any(|reason| *reason == RejectReason::Full)
+    }
+
+    fn is_out(&self, target: TargetId) -> bool {
+        self.rejecting.get(&target) == Some(&RejectReason::Out)
+    }
+
+    /// The losses that the stripe has to survive if disks are full. A slow disk on a responsive node does not lower this: shards whose
+    /// own disk is full cannot move back, so the stripe would stay narrow.
+    pub(super) fn min_tolerance(&self) -> Tolerance {
+        let mut disks = self.disks_per_node(|target| self.is_responsive(target));
+        if disks.len() < Tolerance::NODES_FOR_ANY_FLOOR {
+            let responds = |target| self.map.node_of(target).is_some_and(|node| disks.contains_key(&node));
+            disks = self.disks_per_node(responds);
+        }
+        Tolerance::for_layout(&disks.into_values().collect::<Vec<_>>()).floor().lowest(self.min_tolerance_cap)
+    }
+
+    /// The most shards of the stripe that one disk may take.
+    pub(super) fn shards_per_disk(&self) -> usize {
+        if self.any_full() { self.min_tolerance().shards_per_disk() } else { TOTAL_SHARDS }
+    }
+
+    /// Counts matching disks that are in service. Stops early, since further nodes make no difference and a cluster may have a thousand.
+    fn disks_per_node(&self, counts: impl Fn(TargetId) -> bool) -> BTreeMap<NodeId, usize> {
+        let mut disks: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for (id, target) in &self.map.targets {
+            if self.map.accepts_shards(*id) && !self.is_out(*id) && counts(*id) {
+                *disks.entry(target.node).or_default() += 1;
+            }
+            if disks.len() == Tolerance::NODES_FOR_ANY_FLOOR {
+                break;
+            }
+        }
+        disks
+    }
+
+    /// Whether enough nodes and disks have free space for another stripe.
+    pub(super) fn has_enough_space(&self) -> bool {
+        let with_space =
+            || self.disks_per_node(|target| !self.contains(target)).into_values().collect::<Vec<_>>();
+        !self.any_full() || self.min_tolerance().fits(&with_space())
+    }
+
+    /// Whether a stripe may be where these targets are; what is not decided yet is taken to be on a node of its own.
+    pub(super) fn allows(&self, targets: &[Option<TargetId>; TOTAL_SHARDS]) -> bool {
+        if !self.any_full() {
+            return true;
+        }
+        let location = |(target, number): (&Option<TargetId>, u32)| {
+            let known = target.and_then(|target| Some((self.map.node_of(target)?, target)));
+            known.unwrap_or((NodeId(u32::MAX - number), TargetId(0)))
+        };
+        let shards: Vec<_> = targets.iter().zip(0..).map(location).collect();
+        Tolerance::for_shards(&shards).is_some_and(|tolerance| tolerance.covers(self.min_tolerance()))
+    }
+
+    /// Says that too many disks are full, which ones, and what to do.
+    pub(super) fn full_error(&self) -> FanoutError {
+        let full: Vec<TargetId> = self.map.targets.keys().copied().filter(|id| self.is_full(*id)).collect();
+        let name = |target: &TargetId| match self.map.node_of(*target) {
+            Some(node) => format!("{target} of {node}"),
+            None => target.to_string(),
+        };
+        let mut names = full.iter().take(LISTED_DISKS_MAX).map(name).collect::<Vec<_>>().join(", ");
+        if full.len() > LISTED_DISKS_MAX {
+            names += &format!(" and {} more", full.len() - LISTED_DISKS_MAX);
+        }
+        let Tolerance { nodes, disks } = self.min_tolerance();
+        let count = |count, unit| if count == 1 { format!("a {unit}") } else { format!("{count} {unit}s") };
+        let at_risk = "another object would not survive the loss of";
+        let reason = match (nodes, disks) {
+            (_, 0) => "there is no room for another object".to_owned(),
+            (0, _) => format!("{at_risk} {}", count(disks, "disk")),
+            _ if nodes == disks => format!("{at_risk} {}", count(nodes, "node")),
+            _ => format!("{at_risk} {}, or of {}", count(nodes, "node"), count(disks, "disk")),
+        };
+        FanoutError::Full(format!("these disks are full, and {reason}: {names}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_placement::{Node, NodeState, Target, TargetState};
+
+    #[test]
+    fn stripe_started_without_a_node_is_accepted_after_it_returns() {
+        let mut map = ClusterMap::default();
+        for id in 0..7 {
+            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            map.nodes.insert(NodeId(id), node);
+            for disk in 0..3 {
+                let target = Target { node: NodeId(id), weight: 1, state: TargetState::Up };
+                map.targets.insert(TargetId(3 * id + disk), target);
+            }
+        }
+        let with = |nodes: u32| UnavailableTargets {
+            map: &map,
+            rejecting: [(TargetId(0), RejectReason::Full)].into(),
+            view: HealthView::all_connected(nodes),
+            strict: nodes < 7,
+            min_tolerance_cap: Tolerance::MAX,
+        };
+        // Nodes 0 to 5, and two of their disks that have room.
+        let targets: Vec<_> =
+            (0..14).map(|shard| Some(TargetId(3 * (shard % 6) + 1 + shard / 6 % 2))).collect();
+        let targets = targets.try_into().unwrap();
+        let started = with(6);
+        assert!(started.allows(&targets) && started.has_enough_space());
+        assert!(!with(7).allows(&targets), "a new one would be spread over all seven");
+        assert!(with(7).cap_tolerance(started.min_tolerance()).allows(&targets));
+    }
+}

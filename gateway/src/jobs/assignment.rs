@@ -1,0 +1,64 @@
+//! Which gateway does what has to be done once for each metadata group: the groups are dealt out among the gateways that live.
+
+use crate::gateway::Gateway;
+use std::time::Duration;
+use tenfour_metadata_client::MetadataError;
+use tenfour_metadata_client::api::cluster::ClusterStatus;
+use tenfour_metadata_client::api::{ClusterQuery, ClusterResponse};
+use tenfour_types::{LeaseId, MetaGroupId, Scaled};
+
+/// A gateway shows every ten seconds that it lives.
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(45);
+
+impl Gateway {
+    /// Whether the group is this gateway's part now.
+    pub(crate) async fn is_assigned(&self, group: MetaGroupId) -> Result<bool, MetadataError> {
+        let metadata = self.metadata();
+        let ClusterResponse::Status(status) = metadata.cluster_query(ClusterQuery::Status).await? else {
+            return Err(unexpected_response());
+        };
+        let position = metadata.index_groups().iter().position(|known| *known == group).unwrap_or(0);
+        Ok(owner(&live_gateways(&status), position) == Some(self.lease().id()))
+    }
+}
+
+/// The metadata service said something else than it was asked for.
+pub(crate) fn unexpected_response() -> MetadataError {
+    MetadataError::Rejected("its answer is not readable".to_owned())
+}
+
+/// The gateways that live, in the order of their leases.
+fn live_gateways(status: &ClusterStatus) -> Vec<LeaseId> {
+    let is_alive = |lease: &LeaseId| {
+        let silent = status.holders_silent_ms.get(lease).copied().map(Duration::from_millis);
+        silent.is_none_or(|silent| silent < LIVENESS_TIMEOUT.scaled())
+    };
+    let mut live: Vec<LeaseId> = status.gateways().map(|(lease, _)| lease).filter(is_alive).collect();
+    live.sort_unstable();
+    live
+}
+
+/// Whose part the group at this position is.
+fn owner(live_gateways: &[LeaseId], position: usize) -> Option<LeaseId> {
+    live_gateways.get(position.checked_rem(live_gateways.len())?).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn groups_are_distributed_among_live_gateways() {
+        let names = ["a", "gone", "b"].map(str::to_owned);
+        let status = ClusterStatus {
+            leases: (1..).map(LeaseId).zip(names).collect(),
+            holders_silent_ms: BTreeMap::from([(LeaseId(1), 9_000), (LeaseId(2), 3_600_000)]),
+            ..ClusterStatus::default()
+        };
+        let live = live_gateways(&status);
+        let owners: Vec<_> = (0..4).filter_map(|position| owner(&live, position)).collect();
+        assert_eq!(owners, [1, 3, 1, 3].map(LeaseId));
+        assert_eq!(owner(&[], 0), None);
+    }
+}

@@ -1,0 +1,349 @@
+//! Has a backup of the metadata taken every so often, by one gateway of all, and says how long what the newest one names is held.
+//!
+//! Every gateway looks; who finds the newest backup too old begins one, and of several who do, group 0 lets one. Clocks decide when, and
+//! nothing else. From level 3 on that is an increment, and a full backup is stored beside them from time to time.
+
+use super::BackupError;
+use super::full::FullBackupTask;
+use super::hold::BackupHold;
+use super::series::{Series, lost_targets};
+use crate::gateway::Gateway;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+use tenfour_metadata_client::api::{BackupSeries, Backups};
+use tenfour_ops::now_ms;
+use tenfour_types::Scaled;
+use tokio::task::JoinHandle;
+use tokio::time::{Instant, sleep};
+
+/// Looks between two backups.
+const POLLS_PER_INTERVAL: u32 = 10;
+/// The pause between two looks, at least and at most.
+const POLL_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(60));
+/// How often it is looked whether a target was full.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// So many intervals without a new backup, and the newest one holds nothing any more.
+const RETENTION_INTERVALS: u32 = 6;
+/// When one full backup after the other was given up for another, the last has up to so many times as long: else none would ever become whole where
+/// they take longer than expected.
+const TIMEOUT_FACTOR_MAX: u32 = 8;
+/// Slower than this no backup is expected to be.
+const MIN_BYTES_PER_SECOND: u64 = 20 << 20;
+
+/// So old may the newest backup get where none is taken by itself, before it holds nothing any more: an operator's own.
+const MANUAL_BACKUP_RETENTION: Duration = Duration::from_secs(3600);
+
+/// Takes backups for as long as it is held.
+pub struct BackupScheduler(JoinHandle<()>);
+
+impl Drop for BackupScheduler {
+    fn drop(&mut self) {
+        self.0.abort();
+    }
+}
+
+impl Gateway {
+    /// Sees to it, from now on, that the newest backup of the metadata is not much older than this; with zero, only to what is held for those
+    /// that an operator takes. For so long at least it stays possible to go back to each, if not too many full ones are needed for that.
+    pub fn schedule_backups(&self, interval: Duration, retention: Duration) -> BackupScheduler {
+        let is_enabled = !interval.is_zero();
+        let scheduler = SchedulerTask {
+            gateway: self.clone(),
+            is_enabled,
+            retention,
+            observed: ObservedBackups::new(
+                if is_enabled { interval } else { MANUAL_BACKUP_RETENTION / RETENTION_INTERVALS }.scaled(),
+                Instant::now(),
+            ),
+            hold: BackupHold::default(),
+            disk_full_rejections: 0,
+            full: FullBackupTask::default(),
+            unknown_since: None,
+        };
+        BackupScheduler(tokio::spawn(scheduler.run()))
+    }
+}
+
+struct SchedulerTask {
+    gateway: Gateway,
+    /// Whether it takes backups itself.
+    is_enabled: bool,
+    retention: Duration,
+    observed: ObservedBackups,
+    hold: BackupHold,
+    /// Shards that were refused for want of space, as far as that was acted on.
+    disk_full_rejections: u64,
+    full: FullBackupTask,
+    /// The newest backup when no replica knew what had changed since.
+    unknown_since: Option<u64>,
+}
+
+/// What this gateway has seen of backups, by its own clock.
+struct ObservedBackups {
+    interval: Duration,
+    /// The number that was given out last, and since when that is known here.
+    started: (u64, Instant),
+    /// The same of the newest whole one.
+    newest: (u64, Instant),
+    /// The same of the full backup that was begun last.
+    full: (u64, Instant),
+    /// How many were begun since one became whole.
+    full_attempts: u32,
+    /// The number of this gateway's own last attempt that came to nothing.
+    failed: u64,
+    /// How long this gateway rests after that, and until when. Each attempt may leave pieces behind, which only a whole backup clears away.
+    backoff: (Duration, Instant),
+}
+
+impl SchedulerTask {
+    async fn run(mut self) {
+        let poll_interval = self.observed.poll_interval();
+        let space_check_interval = if self.is_enabled { SPACE_CHECK_INTERVAL } else { poll_interval };
+        loop {
+            let next = Instant::now() + poll_interval;
+            while Instant::now() < next {
+                sleep(space_check_interval.min(next - Instant::now())).await;
+                self.release_held_space().await;
+            }
+            let series = match Series::read(&self.gateway, self.retention).await {
+                Ok(series) => series,
+                Err(error) => {
+                    tracing::warn!(%error, "the age of the metadata's backup is not known");
+                    continue;
+                }
+            };
+            self.observed.observe(&series.known.backups, Instant::now());
+            self.observed.observe_full(&series.known, Instant::now());
+            self.hold(&series).await;
+            if !self.is_enabled {
+                continue;
+            }
+            if series.is_incremental {
+                self.back_up_in_series(&series).await;
+            } else if self.observed.is_due(&series.known.backups, Instant::now()) {
+                let taken = self.gateway.back_up_full(&series, None, &AtomicU64::default()).await;
+                self.report_result(series.known.backups.last_started + 1, taken.err());
+            }
+        }
+    }
+
+    /// Takes an increment when it is time, and begins a full backup beside them when there is need.
+    async fn back_up_in_series(&mut self, series: &Series) {
+        while let Some((number, failed)) = self.full.try_join() {
+            self.report_result(number, failed);
+        }
+        let backups = &series.known.backups;
+        let (newest, can_increment) =
+            (backups.newest().map(|newest| newest.number), self.can_increment(series));
+        if can_increment && self.observed.is_due(backups, Instant::now()) {
+            match self.gateway.back_up_incremental(series).await {
+                Ok(Some(_)) => {}
+                // Somebody else may have taken one meanwhile. If not, a full one is needed.
+                Ok(None) => self.unknown_since = newest,
+                Err(error) => self.report_result(backups.last_started + 1, Some(error)),
+            }
+            return;
+        }
+        if let Some(number) = self.full.cancel_if_blocking(can_increment) {
+            tracing::info!(number, "a full backup makes way for another one, on which increments can follow");
+            self.observed.failed = number;
+        }
+        if self.full.is_running() || self.observed.is_full_in_progress(series, can_increment, Instant::now())
+        {
+            return;
+        }
+        let needs_full = match lost_targets(&self.gateway).await {
+            Ok(lost) => !can_increment || series.needs_full(&lost),
+            Err(_) => false,
+        };
+        if needs_full && self.observed.is_backoff_over(Instant::now()) {
+            let (gateway, kept) = (self.gateway.clone(), self.retention);
+            self.full = FullBackupTask::start(can_increment, |started| async move {
+                let series = Series::read(&gateway, kept).await?;
+                gateway.back_up_full(&series, Some(series.rate_limit(can_increment)), &started).await
+            });
+        }
+    }
+
+    /// Whether the next backup can be an increment, as far as this gateway knows.
+    fn can_increment(&self, series: &Series) -> bool {
+        let newest = series.increment_base().map(|(newest, _)| newest.number);
+        newest.is_some() && self.unknown_since != newest
+    }
+
+    fn report_result(&mut self, number: u64, failed: Option<BackupError>) {
+        let Some(error) = failed else { return };
+        // Who was faster takes one now.
+        if !matches!(error, BackupError::Rejected(_)) {
+            self.observed.record_failure(number, Instant::now());
+        }
+        tracing::warn!(%error, "the metadata was not backed up; it is tried again");
+    }
+
+    /// Until the first backup is whole, what the attempts hold is given up as after it.
+    async fn hold(&mut self, series: &Series) {
+        let (now, known) = (Instant::now(), &series.known.backups);
+        let is_fresh = self.observed.is_fresh(now);
+        let is_in_progress = self.observed.is_in_progress(known, now)
+            || self.observed.is_full_in_progress(series, self.can_increment(series), now);
+        let held = match known.newest() {
+            Some(newest) if is_fresh => self.hold.advance(&self.gateway, newest).await,
+            _ if is_fresh || is_in_progress => Ok(()),
+            _ => self.hold.release(&self.gateway).await.map(drop),
+        };
+        if let Err(error) = held {
+            tracing::warn!(%error, "what was replaced before the newest backup keeps its space for now");
+        }
+    }
+
+    /// Lets go what is held only for the backup, when a target was found full.
+    async fn release_held_space(&mut self) {
+        let rejected = self.gateway.shared.disk_full_rejections.load(Ordering::Relaxed);
+        if self.disk_full_rejections == rejected {
+            return;
+        }
+        match self.hold.release(&self.gateway).await {
+            Ok(released) => {
+                self.disk_full_rejections = rejected;
+                if released {
+                    tracing::warn!("a target is full: what was deleted since the last backup is given up");
+                }
+            }
+            Err(error) => {
+                tracing::warn!(%error, "a target is full, and what was deleted keeps its space for now");
+            }
+        }
+    }
+}
+
+impl ObservedBackups {
+    fn new(interval: Duration, now: Instant) -> Self {
+        let (started, newest, full) = ((0, now), (0, now), (0, now));
+        Self { interval, started, newest, full, full_attempts: 0, failed: 0, backoff: (Duration::ZERO, now) }
+    }
+
+    fn poll_interval(&self) -> Duration {
+        (self.interval / POLLS_PER_INTERVAL).clamp(POLL_INTERVAL_RANGE.0, POLL_INTERVAL_RANGE.1)
+    }
+
+    /// Notes that this gateway's own attempt came to nothing.
+    fn record_failure(&mut self, number: u64, now: Instant) {
+        self.failed = number;
+        let backoff = (self.backoff.0 * 2).max(self.poll_interval()).min(self.interval);
+        self.backoff = (backoff, now + backoff);
+    }
+
+    fn observe(&mut self, known: &Backups, now: Instant) {
+        if self.started.0 != known.last_started {
+            self.started = (known.last_started, now);
+        }
+        let newest = known.newest().map_or(0, |newest| newest.number);
+        if self.newest.0 != newest {
+            self.newest = (newest, now);
+            self.backoff = (Duration::ZERO, now);
+        }
+    }
+
+    fn observe_full(&mut self, known: &BackupSeries, now: Instant) {
+        if self.full.0 != known.full.last_started {
+            self.full = (known.full.last_started, now);
+            self.full_attempts += 1;
+        }
+        if !known.is_full_in_progress() {
+            self.full_attempts = 0;
+        }
+    }
+
+    /// Whether this gateway has rested enough after an attempt that came to nothing.
+    fn is_backoff_over(&self, now: Instant) -> bool {
+        now >= self.backoff.1
+    }
+
+    /// Whether somebody seems to store a full backup beside the increments.
+    fn is_full_in_progress(&self, series: &Series, can_increment: bool, now: Instant) -> bool {
+        let timeout = self.interval + series.timeout(can_increment).scaled();
+        let is_within_timeout = now - self.full.1 < timeout * self.full_attempts.clamp(1, TIMEOUT_FACTOR_MAX);
+        series.known.is_full_in_progress() && self.full.0 != self.failed && is_within_timeout
+    }
+
+    /// Whether the newest whole one still holds what it names.
+    fn is_fresh(&self, now: Instant) -> bool {
+        now - self.newest.1 < self.interval * RETENTION_INTERVALS
+    }
+
+    /// Whether somebody seems to take one: it has the time that one as large as the last takes.
+    fn is_in_progress(&self, known: &Backups, now: Instant) -> bool {
+        let bytes = known.newest().map_or(0, |newest| newest.bytes);
+        let timeout = self.interval + Duration::from_secs(bytes / MIN_BYTES_PER_SECOND).scaled();
+        // A full backup takes its time, and others go on.
+        let is_awaited = known.last_started > known.highest() && known.last_started != self.full.0;
+        is_awaited && known.last_started != self.failed && now - self.started.1 < timeout
+    }
+
+    /// Whether it is time for another one.
+    fn is_due(&self, known: &Backups, now: Instant) -> bool {
+        if self.is_in_progress(known, now) || !self.is_backoff_over(now) {
+            return false;
+        }
+        let age_ms = known.newest().map(|newest| now_ms().abs_diff(newest.taken_ms));
+        age_ms.is_none_or(|age_ms| u128::from(age_ms) >= self.interval.as_millis())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_metadata_client::api::BackupInfo;
+
+    const INTERVAL: Duration = Duration::from_secs(600);
+
+    fn known(started: u64, bytes: u64) -> Backups {
+        let newest = BackupInfo { number: 4, taken_ms: 1, bytes, applied: Vec::new() };
+        Backups { last_started: started, kept: vec![newest] }
+    }
+
+    #[test]
+    fn timeout_for_other_gateways_scales_with_backup_size() {
+        let started = Instant::now();
+        for (bytes, hours) in [(1 << 20, 0), (100 << 30, 1)] {
+            let (known, mut observed) = (known(5, bytes), ObservedBackups::new(INTERVAL, started));
+            observed.observe(&known, started);
+            assert!(!observed.is_due(&known, started));
+            assert!(!observed.is_due(&known, started + Duration::from_secs(hours * 3600)));
+            assert!(observed.is_due(&known, started + Duration::from_secs(hours * 7200 + 600)));
+        }
+    }
+
+    #[test]
+    fn slow_full_backup_eventually_completes() {
+        let started = Instant::now();
+        let mut observed = ObservedBackups::new(INTERVAL, started);
+        let mut known = BackupSeries::default();
+        for initiated in 1..=3 {
+            (known.backups.last_started, known.full.last_started) = (initiated, initiated);
+            observed.observe_full(&known, started);
+            let series = Series { known: known.clone(), is_incremental: true, retention: Duration::ZERO };
+            let timeout = INTERVAL * initiated as u32;
+            assert!(observed.is_full_in_progress(&series, false, started + timeout - Duration::from_secs(1)));
+            assert!(!observed.is_full_in_progress(&series, false, started + timeout));
+        }
+    }
+
+    #[test]
+    fn own_failed_attempt_is_retried_with_backoff() {
+        let mut now = Instant::now();
+        let mut observed = ObservedBackups::new(INTERVAL, now);
+        for (number, minutes) in (5..).zip([1, 2, 4, 8, 10, 10]) {
+            let known = known(number, 1 << 20);
+            observed.observe(&known, now);
+            assert!(!observed.is_due(&known, now), "it may be another's");
+            observed.record_failure(number, now);
+            let backoff = Duration::from_secs(minutes * 60);
+            assert!(!observed.is_due(&known, now + backoff - Duration::from_secs(1)));
+            now += backoff;
+            assert!(observed.is_due(&known, now));
+        }
+        observed.observe(&known(11, 1 << 20), now);
+        assert!(!observed.is_due(&known(11, 1 << 20), now), "somebody else takes one");
+    }
+}

@@ -1,0 +1,134 @@
+//! What is still to come of a PUT's bytes, and how it is cut into stripes.
+//!
+//! A stripe is as long as it can be, and waits for its client in registered memory. When that is not plenty, a stripe ends after a while
+//! with what has come, and the next one is as long as its client fills in the same while. So slow clients hold little, however many
+//! they are, and nobody has to be sent away for being slow.
+
+use super::internal_error;
+use crate::memory::Memory;
+use crate::stripe::{StripeBuilder, StripeError};
+use std::pin::pin;
+use std::time::Duration;
+use tenfour_encryption::{plain_bytes, stored_bytes};
+use tenfour_erasure::geometry::StripeGeometry;
+use tenfour_ops::transfer::{Source, SourceError, WriteError};
+use tenfour_rdma::Buffer;
+use tenfour_types::limits::STRIPE_DATA_BYTES_MAX;
+use tokio::time::{Instant, timeout};
+
+/// For no client is a stripe planned shorter, nor does one of this length end early, bytes.
+const SHORT_STRIPE_BYTES_MIN: usize = 256 << 10;
+/// So many stripes of one request may be short: the rows of all are committed by one command.
+const SHORT_STRIPES_MAX: usize = 256;
+/// While a client is silent, it is looked so often whether others need the memory.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// What is still to come.
+pub(super) struct StripePlanner {
+    remaining: u64,
+    /// Bytes in earlier stripes.
+    consumed: u64,
+    is_encrypted: bool,
+    /// What the client sends within the memory's patience, by the last stripe.
+    expected_bytes: usize,
+    short_stripes: usize,
+}
+
+impl StripePlanner {
+    /// All of it.
+    pub(super) fn new(bytes: u64, is_encrypted: bool) -> Self {
+        Self {
+            remaining: bytes,
+            consumed: 0,
+            is_encrypted,
+            expected_bytes: STRIPE_DATA_BYTES_MAX,
+            short_stripes: 0,
+        }
+    }
+
+    /// Follows a source whose size was an upper bound.
+    pub(super) fn shrink_to(&mut self, size: u64) {
+        self.remaining = size.saturating_sub(self.consumed);
+    }
+
+    /// Whether the source ends after `filled` bytes of the current stripe.
+    pub(super) fn is_exhausted(&self, source: &dyn Source, filled: usize) -> bool {
+        self.consumed + filled as u64 == source.size()
+    }
+
+    /// The next stripe; `None` at the end.
+    pub(super) fn next_stripe(&self, memory: &Memory) -> Option<StripeGeometry> {
+        let max_bytes = if self.may_be_short(memory) { self.expected_bytes } else { STRIPE_DATA_BYTES_MAX };
+        let bytes = self.remaining.min(self.object_bytes(max_bytes) as u64) as usize;
+        StripeGeometry::new(if self.is_encrypted { stored_bytes(bytes) } else { bytes })
+    }
+
+    /// How many bytes of the object so much of a stripe takes.
+    pub(super) fn object_bytes(&self, stored: usize) -> usize {
+        if self.is_encrypted { plain_bytes(stored) } else { stored }
+    }
+
+    fn may_be_short(&self, memory: &Memory) -> bool {
+        self.short_stripes < SHORT_STRIPES_MAX && !memory.has_headroom()
+    }
+
+    /// Whether a stripe that is not full ends with what has come: known when its client has sent more, or has taken long enough.
+    pub(super) async fn ends_early(
+        &self,
+        memory: &Memory,
+        geometry: StripeGeometry,
+        started: Instant,
+        source: &mut dyn Source,
+    ) -> Result<bool, SourceError> {
+        let mut ready = pin!(source.ready());
+        loop {
+            let is_late = started.elapsed() >= memory.slow_client_grace()
+                && geometry.data_bytes > SHORT_STRIPE_BYTES_MIN;
+            if is_late && self.may_be_short(memory) {
+                return Ok(true);
+            }
+            if let Ok(ready) = timeout(IDLE_POLL_INTERVAL, ready.as_mut()).await {
+                return ready.map(|()| false);
+            }
+        }
+    }
+
+    /// Reads the bytes of a stripe: all, or those that came in time.
+    pub(super) async fn fill(
+        &mut self,
+        memory: &Memory,
+        buffers: Vec<Buffer>,
+        geometry: StripeGeometry,
+        source: &mut dyn Source,
+    ) -> Result<StripeBuilder, WriteError> {
+        let mut filling =
+            StripeBuilder::new(buffers, geometry).ok_or_else(|| internal_error(StripeError::Memory))?;
+        let (started, mut filled) = (Instant::now(), 0);
+        while !filling.is_full() {
+            let bytes = source.read(filling.space()).await?;
+            if bytes == 0 {
+                return Err(SourceError::Truncated.into());
+            }
+            filling.advance(bytes);
+            filled += bytes;
+            if !filling.is_full()
+                && (self.is_exhausted(source, filled)
+                    || self.ends_early(memory, geometry, started, source).await?)
+            {
+                filling = filling.truncate().ok_or_else(|| internal_error(StripeError::Memory))?;
+            }
+        }
+        self.record_received(filled, started.elapsed(), memory.slow_client_grace());
+        Ok(filling)
+    }
+
+    /// So many bytes of the object came within a while, for one stripe.
+    pub(super) fn record_received(&mut self, bytes: usize, elapsed: Duration, timeout: Duration) {
+        self.remaining -= bytes as u64;
+        self.consumed += bytes as u64;
+        self.short_stripes += usize::from(bytes < self.object_bytes(STRIPE_DATA_BYTES_MAX));
+        let expected = bytes as u128 * timeout.as_micros() / elapsed.as_micros().max(1);
+        let expected = usize::try_from(expected).unwrap_or(usize::MAX);
+        self.expected_bytes = expected.clamp(SHORT_STRIPE_BYTES_MIN, STRIPE_DATA_BYTES_MAX);
+    }
+}

@@ -1,0 +1,140 @@
+//! What is counted of requests, and which of them are traced.
+
+use crate::support::client::Call;
+use crate::support::model::Model;
+use crate::support::{ALICE, BOB, ModelServer};
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_ops::counters::{RequestCounters, RequestMetrics};
+use tenfour_ops::trace::{Tracer, TracingConfig};
+use tenfour_s3::HttpConfig;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::TcpListener;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+async fn world(config: HttpConfig) -> ModelServer {
+    let model = Model::default();
+    model.add_user(ALICE.0, ALICE.1, false);
+    model.add_user(BOB.0, BOB.1, false);
+    ModelServer::with_model(model, config).await
+}
+
+async fn status(call: Call, address: SocketAddr) -> u16 {
+    call.send(address).await.status.as_u16()
+}
+
+fn put(path: &str, body: &str) -> Call {
+    let body = body.to_owned();
+    Call::new("PUT", path, ALICE).header("content-length", &body.len().to_string()).body(body)
+}
+
+/// How many requests did that and ended so.
+fn request_count(metrics: &RequestMetrics, operation: &str, status: &str) -> u64 {
+    let all =
+        metrics.requests.iter().filter(|ended| (&*ended.operation, &*ended.status) == (operation, status));
+    all.map(|ended| ended.times.count()).sum()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn each_request_is_counted_once_by_operation_and_status() {
+    let requests = Arc::<RequestCounters>::default();
+    requests.set_bucket_limit(10);
+    let world = world(HttpConfig { requests: requests.clone(), ..HttpConfig::default() }).await;
+    let at = world.address;
+    assert_eq!(status(put("/photos", ""), at).await, 200);
+    assert_eq!(status(put("/photos/a%20b", "hello"), at).await, 200);
+    assert_eq!(status(Call::new("GET", "/photos/a%20b", ALICE), at).await, 200);
+    assert_eq!(status(Call::new("GET", "/photos/a%20b", BOB), at).await, 403);
+    assert_eq!(status(Call::new("GET", "/photos/none", ALICE), at).await, 404);
+    assert_eq!(status(Call::new("HEAD", "/photos/none", ALICE), at).await, 404);
+    assert_eq!(status(Call::new("GET", "/photos?list-type=2", ALICE), at).await, 200);
+    assert_eq!(status(Call::new("GET", "/nobodys/key", ALICE), at).await, 404);
+    assert_eq!(status(Call::new("GET", "/", ALICE), at).await, 200);
+    assert_eq!(status(Call::new("GET", "/-/health", ALICE), at).await, 200);
+    world.stop().await;
+    let metrics = requests.metrics();
+    for (operation, status, count) in [
+        ("CreateBucket", "2xx", 1),
+        ("PutObject", "2xx", 1),
+        ("GetObject", "2xx", 1),
+        ("GetObject", "4xx", 3),
+        ("HeadObject", "4xx", 1),
+        ("ListObjects", "2xx", 1),
+        ("ListBuckets", "2xx", 1),
+    ] {
+        assert_eq!(
+            request_count(&metrics, operation, status),
+            count,
+            "{operation} {status}: {:?}",
+            metrics.requests
+        );
+    }
+    assert_eq!(
+        metrics.requests.iter().map(|ended| ended.times.count()).sum::<u64>(),
+        9,
+        "monitors are not counted"
+    );
+    let all = metrics.by_operation();
+    assert_eq!((all["PutObject"].received, all["PutObject"].errors), (5, 0));
+    assert!(all["GetObject"].sent >= 5 && all["GetObject"].errors == 3);
+    assert_eq!(
+        (metrics.errors["AccessDenied"], metrics.errors["NoSuchKey"], metrics.errors["NoSuchBucket"]),
+        (1, 2, 1)
+    );
+    assert_eq!(metrics.buckets.keys().collect::<Vec<_>>(), ["photos"], "only buckets that are there");
+    assert!(metrics.slowest.iter().any(|slow| slow.path == "/photos/a%20b" && slow.id.len() == 16));
+}
+
+/// Takes what is posted there, one body at a time.
+async fn collector() -> (String, mpsc::UnboundedReceiver<String>) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (url, (sender, bodies)) =
+        (format!("http://{}", listener.local_addr().unwrap()), mpsc::unbounded_channel());
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            let mut text = String::new();
+            loop {
+                let mut chunk = [0; 4096];
+                let bytes = stream.read(&mut chunk).await.unwrap();
+                text.push_str(&String::from_utf8_lossy(&chunk[..bytes]));
+                let Some((head, body)) = text.split_once("\r\n\r\n") else { continue };
+                let head = head.to_ascii_lowercase();
+                let length = head.split_once("content-length: ").unwrap().1.lines().next().unwrap();
+                if bytes == 0 || body.len() >= length.parse().unwrap() {
+                    break;
+                }
+            }
+            stream
+                .write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\nconnection: close\r\n\r\n{}")
+                .await
+                .unwrap();
+            let _ = sender.send(text);
+        }
+    });
+    (url, bodies)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn only_requests_with_sampled_traceparent_are_traced() {
+    let (endpoint, mut bodies) = collector().await;
+    let tracer = Tracer::open(TracingConfig { endpoint, sample: 0.0, gateway: "gateway-1".into() }).unwrap();
+    let world = world(HttpConfig { tracer: tracer.clone(), ..HttpConfig::default() }).await;
+    let trace = "4bf92f3577b34da6a3ce929d0e0e4736";
+    assert_eq!(status(put("/untraced", ""), world.address).await, 200);
+    let traced = put("/photos", "").unsigned("traceparent", &format!("00-{trace}-00f067aa0ba902b7-01"));
+    assert_eq!(status(traced, world.address).await, 200);
+    let exported = timeout(TIMEOUT, bodies.recv()).await.unwrap().unwrap();
+    assert!(exported.starts_with("POST /v1/traces HTTP/1.1"), "{exported}");
+    for expected in
+        [trace, "\"parentSpanId\":\"00f067aa0ba902b7\"", "\"name\":\"CreateBucket\"", "/photos", "gateway-1"]
+    {
+        assert!(exported.contains(expected), "{expected}: {exported}");
+    }
+    assert!(!exported.contains("untraced"));
+    world.stop().await;
+    assert_eq!(tracer.metrics()[1], ("trace_spans_dropped".to_owned(), 0));
+}

@@ -1,0 +1,446 @@
+//! While everything works: sizes, ranges, memory, what is counted, what is refused.
+
+use crate::support::harness::{Body, Cluster, Root, assert_same, object, pattern, put, read, round_trip};
+use md5::{Digest as _, Md5};
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
+use tenfour_gateway::{EtagKind, Gateway, GatewayConfig};
+use tenfour_metadata_client::api::{IndexCommand, Precondition};
+use tenfour_ops::transfer::{
+    Destination, OpenBucket, ReadError, ReadRange, Sink as _, SourceError, WriteError,
+};
+use tenfour_rdma::Provider;
+use tenfour_types::{CommandId, ETag, Headers, Manifest, ObjectKey, PartRef, UploadId};
+use tokio::task::JoinHandle;
+use tokio::time::timeout;
+
+const MIB: usize = 1 << 20;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn objects_of_every_size_read_back_and_are_on_fourteen_disks() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway_that_never_hedges().await;
+    let sizes = [0, 1, 3904, 4096, 64 << 10, MIB, 10 * MIB - 1, 10 * MIB, 10 * MIB + 1, 25 * MIB];
+    for (seed, bytes) in sizes.into_iter().enumerate() {
+        round_trip(&gateway, &format!("object-{bytes}"), seed as u64, bytes).await;
+    }
+    let rows = cluster.stripes().await;
+    assert_eq!(rows.len(), 12);
+    assert!(rows.iter().all(|row| row.overrides.is_empty()));
+    assert_eq!(gateway.verify(&rows).await, vec![14; rows.len()]);
+    assert_eq!(cluster.shards(), 14 * rows.len() as u64);
+    gateway.shutdown().await;
+}
+
+fn md5(bytes: &[u8]) -> [u8; 16] {
+    Md5::digest(bytes).into()
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn etag_is_md5_under_concurrency() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway().await;
+    let sizes = [0, 1, 256 << 10, (256 << 10) + 1, MIB + 7, 10 * MIB, 10 * MIB + 1, 33 * MIB + 333];
+    let puts = sizes.iter().chain(&sizes).enumerate().map(|(seed, bytes)| {
+        let (gateway, body) = (gateway.clone(), pattern(seed as u64, *bytes));
+        tokio::spawn(async move {
+            let expected = ETag { md5: md5(&body), parts: None };
+            let stored = put(&gateway, &format!("object-{seed}"), body).await.unwrap();
+            assert_eq!(stored.summary.etag, expected);
+        })
+    });
+    for put in puts.collect::<Vec<_>>() {
+        put.await.unwrap();
+    }
+    let hashed = gateway.counters().hash_bytes.load(Ordering::Relaxed);
+    let side_by_side = sizes.iter().filter(|bytes| **bytes > 256 << 10).sum::<usize>();
+    assert_eq!(hashed, 2 * side_by_side as u64);
+    gateway.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fast_etag_depends_on_content_and_md5_is_still_verified() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway =
+        cluster.gateway_with(GatewayConfig { etag: EtagKind::Fast, ..cluster.gateway_config() }).await;
+    let mut seen = std::collections::BTreeSet::new();
+    for bytes in [0, 1, 2, 5000, 12 * MIB, 12 * MIB + 1] {
+        let body = pattern(3, bytes);
+        let first = put(&gateway, "object", body.clone()).await.unwrap().summary.etag;
+        assert_eq!(
+            put(&gateway, "object", body.clone()).await.unwrap().summary.etag,
+            first,
+            "of the same bytes"
+        );
+        assert!(first.to_string().ends_with("-1") && first.md5 != md5(&body), "{first}");
+        assert!(seen.insert(first.to_string()), "{bytes} bytes");
+        if let Some(last) = bytes.checked_sub(1) {
+            let mut other = body.clone();
+            other[last] ^= 1;
+            let other = put(&gateway, "object", other).await.unwrap().summary.etag;
+            assert!(seen.insert(other.to_string()), "the last of {bytes} bytes is another");
+        }
+        let with_md5 = |md5| {
+            let mut source = Body::new(body.clone());
+            source.md5 = Some(md5);
+            source
+        };
+        gateway.try_update(&Root, object("object"), &mut with_md5(md5(&body))).await.unwrap();
+        let wrong = gateway.try_update(&Root, object("object"), &mut with_md5([0; 16])).await;
+        assert!(matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))), "{wrong:?}");
+    }
+    gateway.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn ranges_return_the_right_bytes() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway().await;
+    let body = pattern(1, 21 * MIB + 12_345);
+    let size = body.len() as u64;
+    put(&gateway, "object", body.clone()).await.unwrap();
+    let edges =
+        [0, 1, MIB as u64, 10 * MIB as u64 - 1, 10 * MIB as u64, 15 * MIB as u64 + 77, size - 1, size];
+    for (number, first) in edges.iter().enumerate() {
+        for end in edges.iter().skip(number + 1) {
+            let found = read(&gateway, "object", ReadRange::From(*first, Some(*end))).await.unwrap();
+            assert!(found == body[*first as usize..*end as usize], "{first}..{end}");
+        }
+    }
+    assert!(read(&gateway, "object", ReadRange::Last(10)).await.unwrap() == body[body.len() - 10..]);
+    assert!(
+        read(&gateway, "object", ReadRange::From(size - 5, None)).await.unwrap() == body[body.len() - 5..]
+    );
+    let rejected = read(&gateway, "object", ReadRange::From(size, None)).await;
+    assert!(matches!(rejected, Err(ReadError::Range { size: reported }) if reported == size), "{rejected:?}");
+    assert!(read(&gateway, "object", ReadRange::Head).await.unwrap().is_empty());
+    assert!(matches!(read(&gateway, "none", ReadRange::All).await, Err(ReadError::NoSuchKey)));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn two_gateways_read_each_others_writes_at_once_from_three_replicas() {
+    let cluster = Cluster::start(14, 3).await;
+    let (one, other) = (cluster.gateway().await, cluster.gateway().await);
+    for seed in 0..20 {
+        let (writer, reader) = if seed % 2 == 0 { (&one, &other) } else { (&other, &one) };
+        let body = pattern(seed, 5000 + seed as usize);
+        put(writer, "shared", body.clone()).await.unwrap();
+        assert_same(reader, "shared", &body).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn reader_finishes_the_version_it_opened() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway().await;
+    let old = pattern(1, 25 * MIB);
+    put(&gateway, "object", old.clone()).await.unwrap();
+    let key = ObjectKey::new("object").unwrap();
+    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    put(&gateway, "object", pattern(2, 100)).await.unwrap();
+    let mut found = Vec::new();
+    while let Some(bytes) = reading.body.next().await {
+        found.extend_from_slice(&bytes.unwrap());
+    }
+    assert!(found == old);
+    assert_same(&gateway, "object", &pattern(2, 100)).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_reader_pins_only_its_object_for_a_limited_time() {
+    let cluster = Cluster::start(14, 1).await;
+    let config = GatewayConfig {
+        read_renewal_interval: Duration::from_millis(100),
+        replaced_read_max: Duration::from_millis(100),
+        ..cluster.gateway_config()
+    };
+    let gateway = cluster.gateway_with(config).await;
+    let body = pattern(1, 25 * MIB);
+    put(&gateway, "read", body.clone()).await.unwrap();
+    let key = ObjectKey::new("read").unwrap();
+    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    let mut found = reading.body.next().await.unwrap().unwrap().to_vec();
+    let rows = async |max_rows: usize| {
+        while cluster.stripes().await.len() > max_rows {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let limit = Duration::from_secs(60);
+
+    // In each of the metadata groups.
+    for seed in 0..8 {
+        put(&gateway, "other", pattern(seed, 100_000)).await.unwrap();
+        put(&gateway, &format!("other-{seed}"), pattern(seed, 100_000)).await.unwrap();
+        delete(&gateway, &format!("other-{seed}")).await;
+    }
+    delete(&gateway, "other").await;
+    timeout(limit, rows(3)).await.expect("what was deleted is let go while another object is read");
+    while let Some(bytes) = reading.body.next().await {
+        found.extend_from_slice(&bytes.unwrap());
+    }
+    assert!(found == body);
+
+    let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+    reading.body.next().await.unwrap().unwrap();
+    delete(&gateway, "read").await;
+    timeout(limit, rows(0)).await.expect("what was deleted is let go while it is read for too long");
+}
+
+async fn delete(gateway: &Gateway, key: &str) {
+    let key = ObjectKey::new(key).unwrap();
+    let delete = |bucket: &OpenBucket, _| IndexCommand::DeleteObject {
+        bucket: bucket.id,
+        key: key.clone(),
+        precondition: Precondition::None,
+    };
+    gateway.commit(&Root, &key, delete).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failed_uploads_are_not_visible() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway().await;
+    let cut =
+        gateway.try_update(&Root, object("cut"), &mut Body::new(pattern(1, 11 * MIB)).truncated(1)).await;
+    assert!(matches!(cut, Err(WriteError::Source(SourceError::Truncated))), "{cut:?}");
+    let mut wrong = Body::new(pattern(1, 5000));
+    wrong.finish_result = Err(SourceError::Md5Mismatch);
+    let wrong = gateway.try_update(&Root, object("wrong"), &mut wrong).await;
+    assert!(matches!(wrong, Err(WriteError::Source(SourceError::Md5Mismatch))), "{wrong:?}");
+    let large =
+        gateway.try_update(&Root, object("large"), &mut Body::new(Vec::new()).truncated(6 << 30)).await;
+    assert!(matches!(large, Err(WriteError::TooLarge)), "{large:?}");
+    let if_absent = Destination::Object {
+        key: ObjectKey::new("once").unwrap(),
+        headers: Headers::default(),
+        precondition: Precondition::Absent,
+    };
+    assert!(gateway.try_update(&Root, if_absent.clone(), &mut Body::new(pattern(3, 10))).await.is_ok());
+    let conflict = gateway.try_update(&Root, if_absent, &mut Body::new(pattern(4, 10))).await;
+    assert!(matches!(conflict, Err(WriteError::PreconditionFailed)), "{conflict:?}");
+    assert_same(&gateway, "once", &pattern(3, 10)).await;
+    for key in ["cut", "wrong", "large"] {
+        assert!(matches!(read(&gateway, key, ReadRange::All).await, Err(ReadError::NoSuchKey)), "{key}");
+    }
+    assert_eq!(cluster.stripes().await.len(), 1, "only what is named has a row");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn parts_become_one_object_and_can_be_read_alone() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway().await;
+    let key = ObjectKey::new("object").unwrap();
+    let created = std::sync::Mutex::new(None);
+    let create = |bucket: &OpenBucket, id: CommandId| {
+        *created.lock().unwrap() = Some(UploadId(id));
+        let (bucket, key, headers) = (bucket.id, key.clone(), Headers::default());
+        IndexCommand::CreateUpload { bucket, key, headers, checksum: None, created_ms: 1 }
+    };
+    gateway.commit(&Root, &key, create).await.unwrap();
+    let upload = created.lock().unwrap().take().unwrap();
+    let bodies = [pattern(1, 6 * MIB), pattern(2, 5 * MIB + 1), pattern(3, 12 * MIB)];
+    let mut parts = Vec::new();
+    for (number, body) in (1..).zip(&bodies) {
+        let to = Destination::Part { key: key.clone(), upload, number };
+        let stored = gateway.try_update(&Root, to, &mut Body::new(body.clone())).await.unwrap();
+        parts.push(PartRef { number, version: stored.version, bytes: body.len() as u64 });
+    }
+    let lost = Destination::Part { key: key.clone(), upload: UploadId(parts[0].version), number: 1 };
+    let rejected = gateway.try_update(&Root, lost, &mut Body::new(pattern(1, 10))).await;
+    assert!(matches!(rejected, Err(WriteError::NoSuchUpload)), "{rejected:?}");
+    let whole = bodies.concat();
+    let complete = |bucket: &OpenBucket, id: CommandId| {
+        let manifest = Manifest {
+            version: id,
+            size: whole.len() as u64,
+            etag: ETag { md5: [2; 16], parts: Some(3) },
+            modified_ms: 1,
+            checksums: Vec::new(),
+            headers: Headers::default(),
+            body: tenfour_types::Body::Parts { upload, parts: parts.clone() },
+        };
+        let (bucket, key, precondition) = (bucket.id, key.clone(), Precondition::None);
+        IndexCommand::CompleteUpload { bucket, key, upload, precondition, manifest }
+    };
+    gateway.commit(&Root, &key, complete).await.unwrap();
+    assert_same(&gateway, "object", &whole).await;
+    for (number, body) in (1..).zip(&bodies) {
+        assert!(read(&gateway, "object", ReadRange::Part(number)).await.unwrap() == *body, "part {number}");
+    }
+    assert!(matches!(read(&gateway, "object", ReadRange::Part(4)).await, Err(ReadError::NoSuchPart)));
+    let boundary = ReadRange::From(6 * MIB as u64 - 3, Some(6 * MIB as u64 + 3));
+    assert!(read(&gateway, "object", boundary).await.unwrap() == whole[6 * MIB - 3..6 * MIB + 3]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn requests_exceeding_memory_all_finish() {
+    let cluster = Cluster::start(14, 1).await;
+    let mut config = cluster.gateway_config();
+    // Room for two full stripes, beside the spares.
+    config.pool_bytes = 36 * MIB;
+    let gateway = cluster.gateway_with(config).await;
+    let requests = (0..8).map(|number| {
+        let gateway = gateway.clone();
+        tokio::spawn(async move { round_trip(&gateway, &format!("object-{number}"), number, 12 * MIB).await })
+    });
+    for request in requests.collect::<Vec<_>>() {
+        request.await.unwrap();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn slow_uploads_leave_memory_for_others_and_finish() {
+    let cluster = Cluster::start(14, 1).await;
+    let mut config = cluster.gateway_config();
+    // Room for two full stripes, beside the spares: the slow ones take 10 s for each.
+    config.pool_bytes = 36 * MIB;
+    config.memory_timeout = Duration::from_secs(6);
+    let gateway = cluster.gateway_with(config).await;
+    let slow = (0..2).map(|number| {
+        let gateway = gateway.clone();
+        tokio::spawn(async move {
+            let mut body = Body::new(pattern(number, 11 * MIB));
+            body.pause = Some(Duration::from_millis(100));
+            gateway.try_update(&Root, object(&format!("slow-{number}")), &mut body).await
+        })
+    });
+    let slow: Vec<_> = slow.collect();
+    while gateway.free_bytes() > 8 * MIB && !slow.iter().all(JoinHandle::is_finished) {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+    round_trip(&gateway, "fast", 7, 6 * MIB).await;
+    for (number, slow) in (0..).zip(slow) {
+        slow.await.unwrap().unwrap();
+        assert_same(&gateway, &format!("slow-{number}"), &pattern(number, 11 * MIB)).await;
+    }
+    assert!(cluster.stripes().await.len() > 5, "the slow ones have shorter stripes");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_that_pause_leave_memory_for_others_and_finish() {
+    let cluster = Cluster::start(14, 1).await;
+    let mut config = cluster.gateway_config();
+    // Room for two full stripes, beside the spares.
+    config.pool_bytes = 36 * MIB;
+    config.memory_timeout = Duration::from_secs(60);
+    let gateway = cluster.gateway_with(config).await;
+    let body = pattern(1, 25 * MIB);
+    put(&gateway, "object", body.clone()).await.unwrap();
+    let key = ObjectKey::new("object").unwrap();
+    let mut pausing = Vec::new();
+    for _ in 0..5 {
+        let mut reading = gateway.get(&Root, &key, ReadRange::All).await.unwrap();
+        // Held as a connection does whose client takes nothing.
+        let first = reading.body.next().await.unwrap().unwrap();
+        pausing.push((reading.body, first));
+    }
+    round_trip(&gateway, "other", 2, 12 * MIB).await;
+    let fetched = || gateway.counters().traffic.get(Provider::Shm).fetched_bytes.load(Ordering::Relaxed);
+    let before = fetched();
+    let (reader, first) = &mut pausing[0];
+    *first = [&first[..], &reader.next().await.unwrap().unwrap()].concat().into();
+    let conflict = fetched() - before;
+    assert!(
+        conflict > 0 && conflict < MIB as u64,
+        "{conflict} bytes for a client that may pause again at once"
+    );
+    for (mut reader, first) in pausing {
+        let mut received = vec![first];
+        while let Some(bytes) = reader.next().await {
+            received.push(bytes.unwrap());
+        }
+        assert!(received.concat() == body);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readers_that_are_slow_and_do_not_pause_leave_memory_for_others() {
+    let cluster = Cluster::start(14, 1).await;
+    let mut config = cluster.gateway_config();
+    config.pool_bytes = 36 * MIB;
+    // In this time, the slow ones take too little of what was gathered for them to leave enough.
+    config.memory_timeout = Duration::from_secs(30);
+    let gateway = cluster.gateway_with(config).await;
+    let body = pattern(1, 25 * MIB);
+    put(&gateway, "object", body.clone()).await.unwrap();
+    let key = ObjectKey::new("object").unwrap();
+    // Connections hold as much as they may: what comes now is copied.
+    let mut reading = gateway.get(&Root, &key, ReadRange::From(0, Some(10 * MIB as u64))).await.unwrap();
+    let mut held = Vec::new();
+    while let Some(bytes) = reading.body.next().await {
+        held.push(bytes.unwrap());
+    }
+    let mut slow = Vec::new();
+    for _ in 0..2 {
+        let mut reader = gateway.get(&Root, &key, ReadRange::All).await.unwrap().body;
+        let first = reader.next().await.unwrap().unwrap();
+        slow.push((reader, vec![first]));
+    }
+    let other = tokio::spawn({
+        let gateway = gateway.clone();
+        async move { round_trip(&gateway, "other", 2, 12 * MIB).await }
+    });
+    while !other.is_finished() {
+        for (reader, received) in &mut slow {
+            received.push(reader.next().await.unwrap().unwrap());
+        }
+        tokio::time::sleep(Duration::from_millis(500)).await;
+    }
+    other.await.unwrap();
+    for (mut reader, mut received) in slow {
+        while let Some(bytes) = reader.next().await {
+            received.push(bytes.unwrap());
+        }
+        assert!(received.concat() == body);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn nothing_leaks_over_many_operations() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway_that_never_hedges().await;
+    round_trip(&gateway, "first", 0, 20_000).await;
+    let free = gateway.free_bytes();
+    let credits = gateway.free_credits();
+    assert_eq!(credits, 14 * 16);
+    for seed in 0..200_u64 {
+        round_trip(&gateway, &format!("object-{}", seed % 10), seed, 1 + seed as usize * 97).await;
+    }
+    let settled = async {
+        while gateway.free_bytes() != free || gateway.free_credits() != credits {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    let waited = tokio::time::timeout(Duration::from_secs(3), settled).await;
+    assert!(
+        waited.is_ok(),
+        "{} of {free} bytes, {} of {credits} credits",
+        gateway.free_bytes(),
+        gateway.free_credits()
+    );
+    assert_eq!(gateway.counters().write_hedges.load(Ordering::Relaxed), 0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn fourteen_slow_nodes_are_awaited_in_parallel() {
+    let cluster = Cluster::start(14, 1).await;
+    let gateway = cluster.gateway().await;
+    round_trip(&gateway, "warm", 1, 100_000).await;
+    // The zeroes ahead are written by then.
+    tokio::time::sleep(Duration::from_millis(300)).await;
+    for id in 0..14 {
+        cluster.slow_disk(id, Duration::from_millis(50));
+    }
+    let mut shortest = Duration::MAX;
+    // In turn they take 700 ms. Other tests may take the processors just then: one undisturbed PUT shows it.
+    let started = Instant::now();
+    while shortest >= Duration::from_millis(350) {
+        assert!(started.elapsed() < Duration::from_secs(60), "{shortest:?}");
+        let before = gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed);
+        put(&gateway, "object", pattern(2, 100_000)).await.unwrap();
+        let fanout =
+            Duration::from_nanos(gateway.counters().fanout.wall_nanos.load(Ordering::Relaxed) - before);
+        assert!(fanout >= Duration::from_millis(50), "{fanout:?}: nobody waited for the flushes");
+        shortest = shortest.min(fanout);
+    }
+}

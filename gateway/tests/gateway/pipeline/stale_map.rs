@@ -1,0 +1,56 @@
+//! A gateway whose view of the cluster is old.
+
+use crate::support::harness::{Cluster, round_trip};
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tenfour_gateway::Gateway;
+use tenfour_metadata_client::api::ClusterCommand;
+use tenfour_placement::NodeState;
+use tenfour_types::{Epoch, NodeId};
+
+/// Slots go from everybody else to a node that was out, until a gateway has not heard of it.
+async fn move_unnoticed(cluster: &Cluster, gateway: &Gateway) {
+    let mut newest = Epoch(0);
+    for _ in 0..20 {
+        for state in [NodeState::Out, NodeState::Up] {
+            cluster.command(ClusterCommand::SetNodeState { node: NodeId(14), state }).await;
+            // After each: what went and came back has not moved.
+            newest = cluster.sync_nodes_to_map().await.epoch;
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        if gateway.metadata().map().epoch < newest {
+            return;
+        }
+    }
+    panic!("the gateway hears of everything");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn stale_map_is_refreshed_transparently() {
+    let cluster = Cluster::start(15, 1).await;
+    // A replica that never answers: who waits for news from it hears none for a while.
+    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let mut config = cluster.gateway_config();
+    config.metadata_peers.push(silent.local_addr().unwrap().into());
+    let (current, behind) = (cluster.gateway().await, cluster.gateway_with(config).await);
+    let stale = || behind.counters().stale_views.load(Ordering::Relaxed);
+
+    let mut took = Vec::new();
+    for round in 0..20 {
+        move_unnoticed(&cluster, &behind).await;
+        let before = stale();
+        let started = std::time::Instant::now();
+        round_trip(&behind, &format!("put-{round}"), round, 3 << 20).await;
+        if stale() > before {
+            took.push(started.elapsed());
+        }
+        if took.len() == 3 {
+            break;
+        }
+    }
+    println!("PUT and GET of 3 MiB that were refused first took {took:?}");
+    assert!(!took.is_empty(), "nothing was refused");
+    current.metadata().refresh_map().await.unwrap();
+    let rows = cluster.stripes().await;
+    assert_eq!(current.verify(&rows).await, vec![14; rows.len()]);
+}

@@ -1,0 +1,122 @@
+//! What processes of earlier levels read: structs that have grown at their end since, without what was added.
+//!
+//! postcard does not say what it holds, and the first level refuses what is longer than it knows. Who speaks a later one takes both
+//! (`Frame::decode_extensible`), so what the first level sends needs nothing here. The tests hold the bytes that it sent and expected.
+
+use crate::api::ClusterResponse;
+use crate::api::cluster::{ClusterStatus, Heartbeat, HeartbeatResponse};
+use serde::{Serialize, Serializer};
+use tenfour_types::Level;
+
+/// A value as a process reads it that speaks this level.
+pub struct AtLevel<'a, T>(pub Level, pub &'a T);
+
+impl Serialize for AtLevel<'_, Heartbeat> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Heartbeat { node, epoch, poisoned, repair, .. } = self.1;
+        match self.0 {
+            Level::FIRST => (node, epoch, poisoned, repair).serialize(serializer),
+            _ => self.1.serialize(serializer),
+        }
+    }
+}
+
+impl Serialize for AtLevel<'_, HeartbeatResponse> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match self.0 {
+            Level::FIRST => self.1.epoch.serialize(serializer),
+            _ => self.1.serialize(serializer),
+        }
+    }
+}
+
+impl Serialize for AtLevel<'_, ClusterResponse> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match (self.0, self.1) {
+            (Level::FIRST, ClusterResponse::Status(status)) => {
+                let ClusterStatus {
+                    cluster, map, leases, fences_pending, silent_ms, suspected, repair, ..
+                } = status;
+                let known = (cluster, map, leases, fences_pending, silent_ms, suspected, repair);
+                serializer.serialize_newtype_variant("ClusterAnswer", 2, "Status", &known)
+            }
+            (_, response) => response.serialize(serializer),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::cluster::{GcProgress, RepairProgress, ScrubProgress};
+    use crate::net::{Frame, Kind};
+    use bytes::Bytes;
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+    use tenfour_placement::ClusterMap;
+    use tenfour_types::{ClusterId, Epoch, LeaseId, MetaGroupId, NodeId, TargetId};
+
+    const REPAIR: RepairProgress = RepairProgress {
+        shards_left: 1,
+        shards_rebuilt: 2,
+        bytes_rebuilt: 3,
+        bytes_read: 4,
+        bytes_per_second: 5,
+    };
+    /// Node 7, epoch 300, target 3 poisoned, its repair.
+    const HEARTBEAT: &[u8] = &[7, 0xac, 2, 1, 3, 1, 2, 3, 4, 5];
+    /// Epoch 300.
+    const HEARTBEAT_RESPONSE: &[u8] = &[0xac, 2];
+    /// `Status`; the cluster; epoch 300 and an empty map; a lease and its holder; a group that is not fenced; a silent node; a suspected one; its
+    /// repair.
+    const STATUS: &[u8] = &[
+        2, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 9, 0xac, 2, 0, 0, 0, 1, 1, 2, b'g', b'w', 1, 1, 1, 7,
+        30, 1, 7, 1, 7, 1, 2, 3, 4, 5,
+    ];
+
+    fn decode_extended<T: serde::de::DeserializeOwned>(bytes: &'static [u8]) -> Option<T> {
+        Frame { id: 1, kind: Kind::Done, group: 0, body: Bytes::from_static(bytes) }.decode_extensible()
+    }
+
+    fn bytes_at<'a, T>(level: Level, value: &'a T) -> Vec<u8>
+    where
+        AtLevel<'a, T>: Serialize,
+    {
+        postcard::to_stdvec(&AtLevel(level, value)).unwrap()
+    }
+
+    #[test]
+    fn level_one_encoding_is_compatible_both_ways() {
+        let (node, epoch) = (NodeId(7), Epoch(300));
+        let short =
+            Heartbeat { node, epoch, poisoned: vec![TargetId(3)], repair: REPAIR, ..Heartbeat::default() };
+        assert_eq!(decode_extended(HEARTBEAT), Some(short.clone()));
+        let collect = GcProgress { rounds: 8, ..GcProgress::default() };
+        let scrub = ScrubProgress { fulfilled: 9, ..ScrubProgress::default() };
+        let heartbeat = Heartbeat { collect, scrub, ..short };
+        assert_eq!(bytes_at(Level::FIRST, &heartbeat), HEARTBEAT);
+        assert_eq!(bytes_at(Level::NEWEST, &heartbeat), postcard::to_stdvec(&heartbeat).unwrap());
+
+        assert_eq!(decode_extended(HEARTBEAT_RESPONSE), Some(HeartbeatResponse { epoch, scrub: 0 }));
+        assert_eq!(bytes_at(Level::FIRST, &HeartbeatResponse { epoch, scrub: 6 }), HEARTBEAT_RESPONSE);
+
+        let short = ClusterStatus {
+            cluster: ClusterId([9; 16]),
+            map: Arc::new(ClusterMap { epoch, ..ClusterMap::default() }),
+            leases: vec![(LeaseId(1), "gw".to_owned())],
+            fences_pending: vec![MetaGroupId(1)],
+            silent_ms: BTreeMap::from([(node, 30)]),
+            suspected: vec![node],
+            repair: BTreeMap::from([(node, REPAIR)]),
+            ..ClusterStatus::default()
+        };
+        assert_eq!(decode_extended(STATUS), Some(ClusterResponse::Status(short.clone())));
+        let status = ClusterStatus {
+            collect: BTreeMap::from([(node, collect)]),
+            scrub: BTreeMap::from([(node, scrub)]),
+            holders_silent_ms: BTreeMap::from([(LeaseId(1), 5)]),
+            ..short
+        };
+        assert_eq!(bytes_at(Level::FIRST, &ClusterResponse::Status(status)), STATUS);
+    }
+}

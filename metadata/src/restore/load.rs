@@ -1,0 +1,51 @@
+//! Gives empty tables what backups hold: the last full snapshot of the group, and on top of it what changed since, increment by increment.
+
+use super::RestoreError;
+use super::group_error;
+use crate::raft::{Tables, applied};
+use crate::table::{TableError, read_increment};
+use std::io::{self, Read};
+use tenfour_metadata_client::backup::{Chain, GroupSnapshot};
+use tenfour_types::MetaGroupId;
+
+/// Reads one part of the backup of that number, from its beginning.
+pub type OpenPart<'a> = dyn FnMut(u64, &GroupSnapshot) -> io::Result<Box<dyn Read + Send>> + 'a;
+
+/// Fills the tables of a group. All that it reads proves its own integrity.
+pub(super) fn load_tables(
+    group: MetaGroupId,
+    tables: &Tables,
+    chain: &Chain,
+    open: &mut OpenPart<'_>,
+) -> Result<(), RestoreError> {
+    let failed = |error| group_error(group.0, error);
+    let mut parts = Vec::new();
+    for backup in chain.backups().rev() {
+        let found = backup.catalogue.parts.iter().find(|part| part.group == group);
+        let Some(part) = found else { continue };
+        let since = backup.since(group);
+        parts.push((backup.catalogue.number, part, since));
+        if since.is_none() {
+            break;
+        }
+    }
+    for (number, part, since) in parts.into_iter().rev() {
+        let at =
+            || tables.read(|table| applied(table)).map(|applied| applied.map_or(0, |applied| applied.index));
+        let filled = open(number, part).map_err(TableError::Io).and_then(|mut stream| match since {
+            None => tables.install(&mut *stream).map(drop),
+            Some(since) if (since..=part.applied).contains(&at()?) => {
+                read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
+            }
+            Some(_) => {
+                Err(TableError::Corrupt(format!("backup {number} does not follow on what is restored")))
+            }
+        });
+        filled.map_err(failed)?;
+        if at().map_err(failed)? != part.applied {
+            let reason = format!("backup {number} does not lead to where it was cut");
+            return Err(failed(TableError::Corrupt(reason)));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,203 @@
+//! Where a replica is built, and how it comes to its folder.
+//!
+//! It is built beside the folder and renamed in one step. A mount point cannot be renamed, and nothing beside it can become part of it: there the
+//! replica is built in a folder of its own inside, and its entries are moved up one after the other, the identity last but for the mark. Without that
+//! a folder is no replica's, so a start in between changes nothing.
+
+use super::{RestoreError, dir_error};
+use crate::store::Identity;
+use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use std::ffi::OsString;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+/// Added to the name of a replica's folder while it is built; in a mount point, its name.
+const STAGING_NAME: &str = "restoring";
+/// In each folder once all are whole: which restoration made it.
+const MARKER_FILE: &str = "restored";
+/// What was moved aside has this in its name, before the time.
+const MOVED_ASIDE_PREFIX: &str = "before-";
+/// What a new file system has.
+const LOST_AND_FOUND: &str = "lost+found";
+
+/// A replica's folder. There may be none yet.
+pub(super) struct ReplicaDir<'a> {
+    dir: &'a Path,
+    is_mount_point: bool,
+}
+
+impl<'a> ReplicaDir<'a> {
+    pub(super) fn new(dir: &'a Path) -> Self {
+        let found = statx(CWD, dir, AtFlags::empty(), StatxFlags::empty());
+        let is_root = |attributes: StatxAttributes| attributes.contains(StatxAttributes::MOUNT_ROOT);
+        Self { dir, is_mount_point: found.is_ok_and(|found| is_root(found.stx_attributes)) }
+    }
+
+    /// Where the replica is built.
+    pub(super) fn staging_dir(&self) -> PathBuf {
+        match self.is_mount_point {
+            true => self.dir.join(STAGING_NAME),
+            false => self.dir.with_extension(STAGING_NAME),
+        }
+    }
+
+    /// What is there, but for what is no replica's.
+    fn entries(&self) -> Result<Vec<OsString>, RestoreError> {
+        let mut names = names_in(self.dir)?;
+        if self.is_mount_point {
+            let is_ours = |name: &OsString| {
+                name == STAGING_NAME || name.to_string_lossy().starts_with(MOVED_ASIDE_PREFIX)
+            };
+            names.retain(|name| name != LOST_AND_FOUND && !is_ours(name));
+        }
+        Ok(names)
+    }
+
+    /// Whether a replica can be built for it and put there.
+    pub(super) fn is_vacant(&self) -> Result<bool, RestoreError> {
+        Ok(self.entries()?.is_empty())
+    }
+
+    /// Whether something has to be moved away before the replica that was built can come there.
+    pub(super) fn is_occupied(&self) -> Result<bool, RestoreError> {
+        let entries = self.entries()?;
+        if !self.is_mount_point {
+            return Ok(!entries.is_empty());
+        }
+        // What was moved up already is no longer in both.
+        let built = names_in(&self.staging_dir())?;
+        Ok(entries.iter().any(|name| built.contains(name)))
+    }
+
+    /// Moves what is there aside, and says where it is now.
+    pub(super) fn move_aside(&self, seconds: u64) -> Result<PathBuf, RestoreError> {
+        let name = format!("{MOVED_ASIDE_PREFIX}{seconds}");
+        if !self.is_mount_point {
+            let aside = self.dir.with_extension(name);
+            fs::rename(self.dir, &aside).map_err(|error| dir_error(self.dir, error))?;
+            return Ok(aside);
+        }
+        let aside = self.dir.join(name);
+        fs::create_dir_all(&aside).map_err(|error| dir_error(&aside, error))?;
+        move_all(self.entries()?, self.dir, &aside)?;
+        Ok(aside)
+    }
+
+    /// Puts the replica there that was built.
+    pub(super) fn install(&self) -> Result<(), RestoreError> {
+        if self.is_occupied()? {
+            return Err(RestoreError::Occupied(self.dir.to_owned()));
+        }
+        let staging_dir = self.staging_dir();
+        if self.is_mount_point {
+            move_all(names_in(&staging_dir)?, &staging_dir, self.dir)?;
+            fs::remove_dir(&staging_dir).map_err(|error| dir_error(&staging_dir, error))?;
+            return sync(self.dir);
+        }
+        fs::rename(staging_dir, self.dir).map_err(|error| dir_error(self.dir, error))?;
+        sync(self.dir.parent().unwrap_or(self.dir))
+    }
+}
+
+/// What is in a folder, if it is there: the identity last, and after it the mark.
+fn names_in(dir: &Path) -> Result<Vec<OsString>, RestoreError> {
+    let entries = match fs::read_dir(dir) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries.map_err(|error| dir_error(dir, error))?,
+    };
+    let names = entries.map(|entry| Ok(entry?.file_name())).collect::<io::Result<Vec<_>>>();
+    let mut names = names.map_err(|error| dir_error(dir, error))?;
+    names.sort_by_key(|name| (name == MARKER_FILE, Identity::is_identity_file(name)));
+    Ok(names)
+}
+
+fn move_all(names: Vec<OsString>, from: &Path, to: &Path) -> Result<(), RestoreError> {
+    for name in names {
+        fs::rename(from.join(&name), to.join(&name)).map_err(|error| dir_error(&from.join(&name), error))?;
+        sync(to)?;
+    }
+    sync(from)
+}
+
+pub(super) fn write_marker(dir: &Path, marker: &str) -> Result<(), RestoreError> {
+    let written = File::create(dir.join(MARKER_FILE)).and_then(|mut file| {
+        file.write_all(marker.as_bytes())?;
+        file.sync_all()
+    });
+    written.map_err(|error| dir_error(dir, error))?;
+    sync(dir)
+}
+
+pub(super) fn read_marker(dir: &Path) -> Result<Option<String>, RestoreError> {
+    match fs::read_to_string(dir.join(MARKER_FILE)) {
+        Ok(marker) => Ok(Some(marker)),
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => Ok(None),
+        Err(error) => Err(dir_error(dir, error)),
+    }
+}
+
+/// When it was written, milliseconds since 1970.
+pub(super) fn marker_time_ms(dir: &Path) -> Result<u64, RestoreError> {
+    let written = fs::metadata(dir.join(MARKER_FILE)).and_then(|marker| marker.modified());
+    let written = written.map_err(|error| dir_error(dir, error))?;
+    Ok(written.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64))
+}
+
+fn sync(dir: &Path) -> Result<(), RestoreError> {
+    File::open(dir).and_then(|file| file.sync_all()).map_err(|error| dir_error(dir, error))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A replica's folder as far as names go.
+    fn fill(dir: &Path, owner: &str) {
+        fs::create_dir_all(dir.join("log")).unwrap();
+        for file in ["identity", "log/db"] {
+            fs::write(dir.join(file), owner).unwrap();
+        }
+    }
+
+    #[test]
+    fn replica_is_installed_into_mount_point() {
+        for is_mount_point in [false, true] {
+            let above = tempfile::tempdir().unwrap();
+            let dir = above.path().join("meta");
+            let place = ReplicaDir { dir: &dir, is_mount_point };
+            fill(&dir, "old");
+            fs::write(dir.join("configured-id"), "2").unwrap();
+            if is_mount_point {
+                fs::create_dir(dir.join(LOST_AND_FOUND)).unwrap();
+            }
+            fill(&place.staging_dir(), "new");
+            write_marker(&place.staging_dir(), "all are whole").unwrap();
+            assert!(!place.is_vacant().unwrap() && place.is_occupied().unwrap());
+            assert!(matches!(place.install(), Err(RestoreError::Occupied(_))));
+            let aside = place.move_aside(7).unwrap();
+            assert_eq!(fs::read_to_string(aside.join("log/db")).unwrap(), "old");
+            assert!(place.is_vacant().unwrap() && !dir.join("configured-id").exists());
+            if is_mount_point {
+                // Cut off after the first entry, and taken up again.
+                fs::rename(place.staging_dir().join("log"), dir.join("log")).unwrap();
+            }
+            place.install().unwrap();
+            for file in ["identity", "log/db"] {
+                assert_eq!(fs::read_to_string(dir.join(file)).unwrap(), "new");
+            }
+            assert_eq!(read_marker(&dir).unwrap().unwrap(), "all are whole");
+            assert!(
+                UNIX_EPOCH.elapsed().unwrap().as_millis() as u64 - marker_time_ms(&dir).unwrap() < 60_000
+            );
+            assert!(!place.staging_dir().exists());
+        }
+    }
+
+    #[test]
+    fn mount_points_are_detected() {
+        assert!(ReplicaDir::new(Path::new("/proc")).is_mount_point);
+        assert!(!ReplicaDir::new(tempfile::tempdir().unwrap().path()).is_mount_point);
+    }
+}

@@ -1,0 +1,226 @@
+//! A replica that is being built: its tables, made a state to go on from, and the logs that begin behind them.
+//!
+//! A group that came by a split begins as on any replica: with its own tables, or with a copy of the group that it came out of, as that was when the keys were
+//! divided. Where the one that was left had yet to hear of that in the old group, the new one is left to begin when it does
+//! (`metadata/src/server/splits/follow.rs`).
+
+use super::survivor::copy_tables;
+use super::{Comparison, Mismatch, ReplicaLocation, RestoreError, RestoreFrom, Survivor};
+use super::{compare, dir_error, group_error, load};
+use crate::raft::{Tables, applied, change_members};
+use crate::raft_types::{Replica, Vote};
+use crate::state::{
+    cluster_config, cluster_map, last_fence, pending_fences, prepare_restored_state, query_cluster,
+    restore_series, resume_fences,
+};
+use crate::store::{Database, Identity};
+use crate::table::{Overlay, TableError, TableMut};
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
+use tenfour_metadata_client::api::backup::BackupInfo;
+use tenfour_metadata_client::api::index::Fence;
+use tenfour_metadata_client::backup::{Backup, StoredShard, UsedIds};
+use tenfour_types::MetaGroupId;
+
+pub(super) struct StagedReplica {
+    dir: PathBuf,
+    database: Arc<Database>,
+    groups: Vec<Tables>,
+    /// Those that have yet to begin, each with the group that it comes out of.
+    pending_splits: BTreeMap<u16, MetaGroupId>,
+}
+
+impl StagedReplica {
+    pub(super) fn create(
+        dir: &Path,
+        id: u64,
+        members: &BTreeMap<u64, Replica>,
+        state: &RestoreFrom<'_>,
+    ) -> Result<Self, RestoreError> {
+        fs::create_dir_all(dir).map_err(|error| dir_error(dir, error))?;
+        let database = Arc::new(Database::open(&dir.join("log"))?);
+        let identity = Identity {
+            cluster: state.cluster(),
+            replica: id,
+            incarnation: members.get(&id).map_or(0, |replica| replica.incarnation),
+            index_groups: state.index_groups(),
+        };
+        identity.create(dir, &database)?;
+        let (dir, groups, pending_splits) = (dir.to_owned(), Vec::new(), BTreeMap::new());
+        let mut draft = Self { dir, database, groups, pending_splits };
+        draft.open_up_to(identity.index_groups)?;
+        Ok(draft)
+    }
+
+    fn open_up_to(&mut self, last: u16) -> Result<(), RestoreError> {
+        for group in self.groups.len() as u16..=last {
+            let tables = Tables::open(group, &self.database, &self.dir);
+            self.groups.push(tables.map_err(|error| group_error(group, error))?);
+        }
+        Ok(())
+    }
+
+    /// Takes the tables from where the state is.
+    pub(super) fn load(&mut self, state: &mut RestoreFrom<'_>) -> Result<(), RestoreError> {
+        for (group, tables) in (0..).zip(&self.groups) {
+            match state {
+                RestoreFrom::Backup { chain, open } => {
+                    load::load_tables(MetaGroupId(group), tables, chain, &mut **open)?;
+                }
+                RestoreFrom::Replica(survivor) => survivor.copy_to(group, tables)?,
+            }
+        }
+        match state {
+            RestoreFrom::Backup { .. } => Ok(()),
+            RestoreFrom::Replica(survivor) => self.load_split_groups(survivor),
+        }
+    }
+
+    /// The same of the groups that have come by splits, as group 0 knows them now.
+    fn load_split_groups(&mut self, survivor: &Survivor) -> Result<(), RestoreError> {
+        let Some(group_0) = self.groups.first() else { return Ok(()) };
+        let config = group_0.read(|table| cluster_config(table)).map_err(|error| group_error(0, error))?;
+        for (child, parent) in &config.grouping.parents {
+            if usize::from(child.0) < self.groups.len() {
+                continue;
+            }
+            self.open_up_to(child.0)?;
+            let tables_of = |group: &MetaGroupId| self.groups.get(usize::from(group.0));
+            let (Some(whole), Some(tables)) = (tables_of(parent), tables_of(child)) else {
+                return Err(RestoreError::Behind(*child));
+            };
+            if !survivor.split_to(*child, (*parent, whole), tables)? {
+                self.pending_splits.insert(child.0, *parent);
+            }
+        }
+        Ok(())
+    }
+
+    /// Takes them from a replica that has them already.
+    pub(super) fn copy_from(&mut self, from: &Self) -> Result<(), RestoreError> {
+        self.open_up_to(from.groups.len().saturating_sub(1) as u16)?;
+        self.pending_splits.clone_from(&from.pending_splits);
+        for ((group, tables), from) in (0..).zip(&self.groups).zip(&from.groups) {
+            copy_tables(from, tables).map_err(|error| group_error(group, error))?;
+        }
+        Ok(())
+    }
+
+    /// Makes what was taken a state to go on from, in which those that are built vote.
+    pub(super) fn prepare_state(
+        &self,
+        state: &RestoreFrom<'_>,
+        in_use: &UsedIds,
+        built: &BTreeMap<u64, ReplicaLocation>,
+        members: &BTreeMap<u64, Replica>,
+    ) -> Result<(), RestoreError> {
+        let (backup, needed) = match state {
+            RestoreFrom::Backup { chain, .. } => {
+                (Some(backup_info(chain.newest())), chain.earlier().iter().map(backup_info).collect())
+            }
+            RestoreFrom::Replica(_) => (None, Vec::new()),
+        };
+        // The groups of a backup were cut at one fence; those of a replica were not.
+        let mut fenced = Vec::new();
+        let started =
+            (0..).zip(&self.groups).skip(1).filter(|(group, _)| !self.pending_splits.contains_key(group));
+        for (group, tables) in started.filter(|_| backup.is_none()) {
+            let number = tables.read(|table| last_fence(table)).map_err(|error| group_error(group, error))?;
+            fenced.push((MetaGroupId(group), number));
+        }
+        let now_s = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
+        let mut behind = None;
+        for (group, tables) in (0..).zip(&self.groups) {
+            let changed = tables.read(|table| {
+                let mut overlay = Overlay::new(table);
+                change_members(&mut overlay, built.keys().copied().collect(), members)?;
+                if group == 0 {
+                    let known = query_cluster(&overlay)?.index_groups;
+                    if known.len() + 1 != self.groups.len() {
+                        behind = known.last().copied();
+                        return Ok(overlay.into_changes());
+                    }
+                    behind = match resume_fences(&mut overlay, &fenced)? {
+                        None => self.resume_splits(&mut overlay)?,
+                        behind => behind,
+                    };
+                    prepare_restored_state(&mut overlay, in_use, backup.clone(), now_s)?;
+                    restore_series(&mut overlay, &needed)?;
+                }
+                Ok(overlay.into_changes())
+            });
+            if let Some(group) = behind {
+                return Err(RestoreError::Behind(group));
+            }
+            let committed =
+                changed.and_then(|changes| tables.commit(changes)).and_then(|()| tables.checkpoint());
+            committed.map_err(|error| group_error(group, error))?;
+        }
+        Ok(())
+    }
+
+    /// Has the groups that have yet to begin do so behind the fence that divides the keys, which the old group has still to get. The first one that cannot,
+    /// if there is one.
+    fn resume_splits(&self, group_0: &mut dyn TableMut) -> Result<Option<MetaGroupId>, TableError> {
+        for (child, parent) in &self.pending_splits {
+            let child = MetaGroupId(*child);
+            let pending = pending_fences(group_0, *parent, usize::MAX)?;
+            let divides =
+                |fence: &Fence| matches!(fence, Fence::Split { child: tables_of, .. } if *tables_of == child);
+            let Some((number, _)) = pending.iter().find(|(_, fence)| divides(fence)) else {
+                return Ok(Some(child));
+            };
+            if let Some(behind) = resume_fences(group_0, &[(child, *number)])? {
+                return Ok(Some(behind));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Holds the stripe table against the disks, and corrects it.
+    pub(super) fn compare(
+        &self,
+        shards: Option<&mut dyn Iterator<Item = StoredShard>>,
+        on_mismatch: &mut dyn FnMut(Mismatch),
+    ) -> Result<Comparison, RestoreError> {
+        let mut comparison = Comparison::default();
+        let Some((group_0, index_groups)) = self.groups.split_first() else { return Ok(comparison) };
+        let map = group_0.read(|table| cluster_map(table)).map_err(|error| group_error(0, error))?;
+        comparison.config =
+            group_0.read(|table| cluster_config(table)).map_err(|error| group_error(0, error))?;
+        let Some(shards) = shards else { return Ok(comparison) };
+        let mut shards = shards.peekable();
+        compare::compare(index_groups, &map, &mut shards, on_mismatch, &mut comparison)?;
+        Ok(comparison)
+    }
+
+    /// Each log goes on behind what the tables hold, in the term that wrote it. A group without one has yet to begin.
+    pub(super) fn init_logs(&self) -> Result<(), RestoreError> {
+        for (group, tables) in (0..).zip(&self.groups) {
+            tables.checkpoint().map_err(|error| group_error(group, error))?;
+            if self.pending_splits.contains_key(&group) {
+                continue;
+            }
+            let found = tables.read(|table| applied(table)).map_err(|error| group_error(group, error))?;
+            let empty_error = || TableError::Corrupt("nothing was ever applied".into());
+            let applied = found.ok_or_else(|| group_error(group, empty_error()))?;
+            self.database.put_purged(group, &applied)?;
+            self.database.put_vote(group, &Vote::new(applied.leader_id.term, applied.leader_id.node_id))?;
+        }
+        Ok(self.database.persist()?)
+    }
+}
+
+/// What group 0 knows of a backup.
+fn backup_info(backup: &Backup) -> BackupInfo {
+    let catalogue = &backup.catalogue;
+    BackupInfo {
+        number: catalogue.number,
+        taken_ms: catalogue.taken_ms,
+        bytes: catalogue.bytes(),
+        applied: catalogue.parts.iter().map(|part| (part.group, part.applied)).collect(),
+    }
+}

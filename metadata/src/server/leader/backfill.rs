@@ -1,0 +1,95 @@
+//! Has what is kept beside the rows of each index group made, once: tables that are older than it begin without.
+//!
+//! That is the secondary index of the stripe table, and what buckets hold. The leader of a group sends the command that takes the next rows until all are
+//! done; a new leader goes on where the table says. Of a new cluster it is a few commands over an empty table.
+
+use crate::raft::Group;
+use crate::server::Core;
+use crate::state::{is_stripe_index_complete, is_usage_counted};
+use crate::table::{Table, TableError};
+use bytes::Bytes;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tenfour_metadata_client::api::{Envelope, IndexCommand};
+use tenfour_types::level::INDEX_COMMANDS;
+use tenfour_types::{CommandId, ConfigVersion, LeaseId, Scaled};
+use tokio::task::JoinSet;
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Rows of one command: every replica applies it between two of clients.
+const BATCH_ROWS: u32 = 512;
+
+/// What is made of the rows.
+#[derive(Clone, Copy)]
+struct Backfill {
+    is_done: fn(&dyn Table) -> Result<bool, TableError>,
+    /// Takes the next rows.
+    command: fn(u32) -> IndexCommand,
+}
+
+const BACKFILLS: [(&str, Backfill); 2] = [
+    (
+        "listing of stripes",
+        Backfill {
+            is_done: is_stripe_index_complete,
+            command: |most| IndexCommand::ListStripes { limit: most },
+        },
+    ),
+    (
+        "count of what buckets hold",
+        Backfill { is_done: is_usage_counted, command: |most| IndexCommand::CountUsage { limit: most } },
+    ),
+];
+
+pub(in crate::server) fn spawn(core: &Arc<Core>, tasks: &mut JoinSet<()>) {
+    for group in core.index_groups() {
+        for (name, work) in BACKFILLS {
+            let task = work.run(Arc::clone(core), group.0);
+            tasks.spawn(Arc::clone(core).supervise(name, task));
+        }
+    }
+}
+
+impl Backfill {
+    async fn run(self, core: Arc<Core>, number: u16) {
+        let level = INDEX_COMMANDS.level_of(&(self.command)(0));
+        loop {
+            // Older replicas would not know the command.
+            let is_known = || core.cluster.local_view().is_ok_and(|view| view.overview.level >= level);
+            // It may have gone to other replicas, and may come back.
+            let Some(group) = core.group(number).filter(|_| core.is_leader(number) && is_known()) else {
+                tokio::time::sleep(POLL_INTERVAL.scaled()).await;
+                continue;
+            };
+            match self.is_done_in(&group).await {
+                Some(true) => return,
+                Some(false) => {
+                    let started = Instant::now();
+                    if !self.step(&group).await {
+                        tokio::time::sleep(POLL_INTERVAL.scaled()).await;
+                    }
+                    // Clients have most of the time.
+                    tokio::time::sleep(started.elapsed() * 2).await;
+                }
+                None => tokio::time::sleep(POLL_INTERVAL.scaled()).await,
+            }
+        }
+    }
+
+    /// By this replica's table, which may be behind; a command too many changes nothing.
+    async fn is_done_in(self, group: &Group) -> Option<bool> {
+        let machine = group.machine.clone();
+        let read = move || machine.read(|table, _| (self.is_done)(table));
+        tokio::task::spawn_blocking(read).await.ok()?.ok()
+    }
+
+    async fn step(self, group: &Group) -> bool {
+        let envelope = Envelope {
+            id: CommandId { lease: LeaseId(0), sequence: 0 },
+            config: ConfigVersion(u64::MAX),
+            command: (self.command)(BATCH_ROWS),
+        };
+        let Ok(envelope) = postcard::to_stdvec(&envelope) else { return false };
+        group.commit_local(Bytes::from(envelope)).await.is_ok()
+    }
+}

@@ -1,0 +1,145 @@
+//! Starts Raft groups, at the start of the replica and later.
+
+use crate::raft::{
+    ClusterQueryHandler, Group, GroupConfig, GroupError, PeerLinks, RaftTiming, StateMachine, Tables,
+    tables_dir,
+};
+use crate::raft_types::Vote;
+use crate::store::{Database, Departure, LogStore, StoreError, Writer};
+use crate::table::TableError;
+use openraft::StorageError;
+use openraft::storage::RaftLogStorage;
+use std::path::PathBuf;
+use std::sync::Arc;
+use tenfour_types::MetaGroupId;
+use tokio::task::JoinError;
+
+/// Why a group cannot be started or removed on this replica.
+#[derive(Debug, thiserror::Error)]
+pub(in crate::server) enum BootstrapError {
+    #[error(transparent)]
+    Group(#[from] GroupError),
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Table(#[from] TableError),
+    #[error(transparent)]
+    Log(#[from] Box<StorageError<u64>>),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+    #[error("nothing was ever applied to its tables")]
+    NothingApplied,
+}
+
+/// What all groups of a replica are started with.
+pub(in crate::server) struct GroupFactory {
+    pub(in crate::server) replica: u64,
+    pub(in crate::server) timing: RaftTiming,
+    pub(in crate::server) log_retained_entries: u64,
+    pub(in crate::server) log_archive_bytes: u64,
+    pub(in crate::server) links: Arc<PeerLinks>,
+    pub(in crate::server) cluster_query_handler: ClusterQueryHandler,
+    pub(in crate::server) database: Arc<Database>,
+    pub(in crate::server) writer: Writer,
+    /// The replica's.
+    pub(in crate::server) dir: PathBuf,
+}
+
+impl GroupFactory {
+    pub(in crate::server) async fn start(
+        &self,
+        group: MetaGroupId,
+        log: LogStore,
+        machine: StateMachine,
+    ) -> Result<Group, BootstrapError> {
+        let config = GroupConfig {
+            group,
+            replica: self.replica,
+            timing: self.timing,
+            log_retained_entries: self.log_retained_entries,
+            log_archive_bytes: self.log_archive_bytes,
+            links: Arc::clone(&self.links),
+            log,
+            machine,
+            cluster_query_handler: Arc::clone(&self.cluster_query_handler),
+        };
+        Ok(Group::start(config).await?)
+    }
+
+    /// Begins a group whose tables are whole: its log goes on behind them, in the term that wrote their last entry. Every replica that has them does the same. It has
+    /// begun when its vote is on the disk; cut off before that, it is done again.
+    pub(super) async fn start_from_tables(
+        &self,
+        group: MetaGroupId,
+        tables: Tables,
+    ) -> Result<Group, BootstrapError> {
+        let (machine, applied) = self.open(group, move |_| Ok(tables)).await?;
+        let applied = applied.ok_or(BootstrapError::NothingApplied)?;
+        let mut log = self.new_log(group)?;
+        log.purge(applied).await.map_err(Box::new)?;
+        let vote = Vote::new(applied.leader_id.term, applied.leader_id.node_id);
+        log.save_vote(&vote).await.map_err(Box::new)?;
+        self.start(group, log, machine).await
+    }
+
+    /// Begins a group that learns everything from the other replicas. Who has no members never stands for election.
+    pub(in crate::server) async fn start_empty(&self, group: MetaGroupId) -> Result<Group, BootstrapError> {
+        let (database, dir) = (Arc::clone(&self.database), self.dir.clone());
+        let empty = move |place: PathBuf| {
+            remove_dir(&place)?;
+            Tables::open(group.0, &database, &dir)
+        };
+        let (machine, _) = self.open(group, empty).await?;
+        let log = self.new_log(group)?;
+        self.start(group, log, machine).await
+    }
+
+    /// Without entries; with the vote that was given in it, where the replica had the group before.
+    fn new_log(&self, group: MetaGroupId) -> Result<LogStore, StoreError> {
+        let kept = self.database.load_departed(group.0)?;
+        Ok(LogStore::new(group.0, Arc::clone(&self.database), self.writer.clone(), kept))
+    }
+
+    /// Removes what the replica has of a group that does not run here any more, but for its vote; `since`: no member as of this index. Cut off, it is done again.
+    pub(in crate::server) async fn remove_group(
+        &self,
+        group: MetaGroupId,
+        since: u64,
+    ) -> Result<(), BootstrapError> {
+        let (leaves, has_left) =
+            (Departure { since, is_cleaned_up: false }, Departure { since, is_cleaned_up: true });
+        self.writer.leave(group.0, leaves).await?;
+        let dir = tables_dir(&self.dir, group.0);
+        let removed = tokio::task::spawn_blocking(move || remove_dir(&dir)).await;
+        removed??;
+        Ok(self.writer.leave(group.0, has_left).await?)
+    }
+
+    /// As of which index the replica was no member of a group that it has left.
+    pub(in crate::server) fn left_at(&self, group: MetaGroupId) -> Result<u64, BootstrapError> {
+        let kept = self.database.load_departed(group.0)?;
+        Ok(kept.departure.map_or(0, |left| left.since))
+    }
+
+    async fn open(
+        &self,
+        group: MetaGroupId,
+        tables: impl FnOnce(PathBuf) -> Result<Tables, TableError> + Send + 'static,
+    ) -> Result<(StateMachine, Option<crate::raft_types::LogId>), BootstrapError> {
+        let dir = self.dir.clone();
+        let opened = tokio::task::spawn_blocking(move || {
+            let machine = StateMachine::open(group, tables(tables_dir(&dir, group.0))?, &dir)?;
+            let applied = machine.last_applied()?;
+            Ok::<_, TableError>((machine, applied))
+        });
+        Ok(opened.await??)
+    }
+}
+
+/// Removes a folder, if it is there.
+pub(super) fn remove_dir(dir: &std::path::Path) -> Result<(), TableError> {
+    match std::fs::remove_dir_all(dir) {
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => Err(error.into()),
+        _ => Ok(()),
+    }
+}

@@ -1,0 +1,112 @@
+//! A replica's folder, as its start finds it: whose it is, the log, the tables, and whether they fit each other.
+
+use crate::raft::{StateMachine, Tables, tables_dir};
+use crate::raft_types::LogId;
+use crate::server::start::error::StartError;
+use crate::store::{Database, Identity, IdentityError, LogStore, StoreError, Writer};
+use crate::table::TableError;
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+use tenfour_types::MetaGroupId;
+
+/// A replica's folder, open.
+pub(in crate::server) struct ReplicaDirectory {
+    pub(in crate::server) identity: Identity,
+    pub(in crate::server) database: Arc<Database>,
+    pub(in crate::server) writer: Writer,
+    /// Those of the founding, and those that have come by splits and begun here.
+    pub(in crate::server) groups: Vec<OpenGroup>,
+    /// Those that it has no more.
+    pub(in crate::server) departed: BTreeSet<u16>,
+}
+
+/// The log and the tables of a group.
+pub(in crate::server) struct OpenGroup {
+    pub(in crate::server) group: MetaGroupId,
+    pub(in crate::server) log: LogStore,
+    pub(in crate::server) machine: StateMachine,
+    /// The last entry that was applied to the tables.
+    pub(in crate::server) applied: Option<LogId>,
+}
+
+impl ReplicaDirectory {
+    /// `damaged_kept`: the groups whose tables are taken although they are damaged. Blocks.
+    pub(in crate::server) fn open(
+        dir: &Path,
+        expected: Identity,
+        tolerated_damage: &BTreeSet<MetaGroupId>,
+    ) -> Result<Self, StartError> {
+        tenfour_metadata_client::dir::create(dir)?;
+        let log_dir = dir.join("log");
+        let known = Identity::read(dir, &expected)?;
+        if known.is_some() && !log_dir.join("db").exists() {
+            return Err(IdentityError::LostStore { dir: dir.to_owned() }.into());
+        }
+        let database = Arc::new(Database::open(&log_dir)?);
+        let identity = match known {
+            Some(known) => {
+                known.check_store(dir, &database)?;
+                known
+            }
+            None => expected.create(dir, &database)?,
+        };
+        let mut loaded = database.load()?;
+        let writer = Writer::start(Arc::clone(&database))?;
+        let mut groups = Vec::new();
+        // One that came by a split has begun once it has a vote.
+        let has_started = |group: &&u16| loaded.get(*group).is_some_and(|found| found.vote.is_some());
+        let split_groups = loaded.keys().filter(|group| **group > identity.index_groups).filter(has_started);
+        let numbers: Vec<u16> = (0..=identity.index_groups).chain(split_groups.copied()).collect();
+        // One that has come back has tables again, or a log: it may have acknowledged what is in that, whatever became of the tables.
+        let has_left = |group: &u16| {
+            let Some(found) = loaded.get(group) else { return false };
+            let is_empty = || {
+                let has_log = found.last.is_some() || found.purged.is_some();
+                !has_log && !tables_dir(dir, *group).exists()
+            };
+            found.departure.is_some_and(|departed| !departed.is_cleaned_up || is_empty())
+        };
+        let (departed, numbers): (BTreeSet<u16>, BTreeSet<u16>) = numbers.into_iter().partition(has_left);
+        for group in numbers.into_iter().map(MetaGroupId) {
+            let found = loaded.remove(&group.0).unwrap_or_default();
+            let damaged = |reason| StartError::DamagedTables { group, dir: dir.to_owned(), reason };
+            let opened = open_tables(group, &database, dir, found.purged);
+            let (machine, applied) = opened.map_err(|error| match error {
+                StartError::Table(TableError::Damaged(reason) | TableError::Corrupt(reason))
+                    if group.0 > 0 =>
+                {
+                    damaged(reason)
+                }
+                error => error,
+            })?;
+            if let Some(reason) = machine.tables().damage().filter(|_| !tolerated_damage.contains(&group)) {
+                return Err(damaged(reason));
+            }
+            let log = LogStore::new(group.0, Arc::clone(&database), writer.clone(), found);
+            groups.push(OpenGroup { group, log, machine, applied });
+        }
+        Ok(Self { identity, database, writer, groups, departed })
+    }
+}
+
+/// The tables of a group, on which its log goes on, and the last entry that was applied to them. Blocks.
+fn open_tables(
+    group: MetaGroupId,
+    database: &Arc<Database>,
+    dir: &Path,
+    purged: Option<LogId>,
+) -> Result<(StateMachine, Option<LogId>), StartError> {
+    let machine = StateMachine::open(group, Tables::open(group.0, database, dir)?, dir)?;
+    let applied = machine.last_applied()?;
+    if applied.map(|id| id.index) >= purged.map(|id| id.index) {
+        return Ok((machine, applied));
+    }
+    let what = "they are older than what is left of the log";
+    Err(match group.0 {
+        0 => {
+            StoreError::Damaged { dir: dir.to_owned(), what: format!("the tables of group 0: {what}") }.into()
+        }
+        _ => TableError::Damaged(what.to_owned()).into(),
+    })
+}

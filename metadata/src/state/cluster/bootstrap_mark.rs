@@ -1,0 +1,27 @@
+//! The mark by which nodes recognise this state of the metadata service ([`StateMark`]).
+//!
+//! Invariant: a mark is replaced only by whoever names it, so of several that come together one is taken, and all are told which.
+
+use super::ClusterTxn;
+use crate::state::keys::{self, tag};
+use crate::state::rows;
+use crate::table::{Space, Table, TableError};
+use tenfour_metadata_client::api::cluster::{ClusterDone, ClusterReply, StateMark};
+
+pub(super) fn load(table: &dyn Table) -> Result<Option<StateMark>, TableError> {
+    rows::get(table, Space::State, &keys::state(tag::BOOTSTRAP_MARK))
+}
+
+/// Gives the mark, unless another one than the one that it replaces is there.
+pub(super) fn set_mark(
+    cluster: &mut ClusterTxn<'_>,
+    replaces: Option<u128>,
+    bootstrap: StateMark,
+) -> Result<ClusterReply, TableError> {
+    let known = load(cluster.table)?;
+    if let Some(known) = known.filter(|known| Some(known.mark) != replaces) {
+        return Ok(Ok(ClusterDone::StateMark(known)));
+    }
+    rows::put(cluster.table, Space::State, keys::state(tag::BOOTSTRAP_MARK), &bootstrap)?;
+    Ok(Ok(ClusterDone::StateMark(bootstrap)))
+}

@@ -1,0 +1,162 @@
+//! Which of some copies are garbage, by what metadata says of their stripes and by a map.
+//!
+//! Invariant: what is to be buried is judged by a map that was asked for after the rows. A slot that is whole in it became so when every
+//! index group had committed its move, and so for every row: one that was written by an older map has an override.
+
+use super::{CollectError, Worker};
+use crate::store::StoredCopy;
+use std::collections::BTreeMap;
+use tenfour_metadata_client::api::index::{STRIPE_STATES_MAX, StripeState};
+use tenfour_metadata_client::api::{IndexQuery, IndexResponse};
+use tenfour_placement::ClusterMap;
+use tenfour_types::bugs::{Bug, is_planted};
+use tenfour_types::{MetaGroupId, ShardIndex, StripeId, TargetId};
+
+/// How the map is come by.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum MapSource {
+    /// The one that this node knows: good enough for a first look.
+    Cached,
+    /// The newest, asked for after the rows.
+    Latest,
+}
+
+/// Copies, sorted.
+#[derive(Default, Debug)]
+pub(super) struct Classified {
+    pub(super) garbage: Vec<StoredCopy>,
+    /// Of stripes that a commit may still name.
+    pub(super) open: u64,
+    /// Of stripes that metadata has never heard of.
+    pub(super) unknown: u64,
+    /// The log index that each group had applied when it was asked.
+    pub(super) applied: BTreeMap<MetaGroupId, u64>,
+}
+
+impl Worker {
+    /// Sorts copies of a target, which are in the order of their stripes.
+    pub(super) async fn classify(
+        &self,
+        target: TargetId,
+        copies: &[StoredCopy],
+        map_source: MapSource,
+    ) -> Result<Classified, CollectError> {
+        let mut classified = Classified::default();
+        let mut stripes: Vec<StripeId> = copies.iter().map(|held| held.key.stripe).collect();
+        stripes.dedup();
+        let mut outcomes = BTreeMap::new();
+        for group in stripes.chunk_by(|one, next| one.meta_group == next.meta_group) {
+            for batch in group.chunks(STRIPE_STATES_MAX) {
+                let Some(group) = batch.first().map(|stripe| stripe.meta_group) else { continue };
+                if !self.metadata.index_groups().contains(&group) {
+                    continue;
+                }
+                let response =
+                    self.metadata.query(group, IndexQuery::StripeStates { stripes: batch.to_vec() }).await?;
+                let IndexResponse::StripeStates(reported) = response.response else {
+                    return Err(CollectError::UnexpectedResponse);
+                };
+                if reported.len() != batch.len() {
+                    return Err(CollectError::UnexpectedResponse);
+                }
+                outcomes.extend(batch.iter().copied().zip(reported));
+                let applied = classified.applied.entry(group).or_insert(response.applied);
+                *applied = response.applied.min(*applied);
+            }
+        }
+        let map = match map_source {
+            MapSource::Cached => self.metadata.map(),
+            MapSource::Latest => self.metadata.refresh_map().await?,
+        };
+        // Backups of the metadata have no rows; who keeps them removes them.
+        for held in copies.iter().filter(|held| !held.key.stripe.is_backup()) {
+            let outcome = outcomes.get(&held.key.stripe).unwrap_or(&StripeState::Unknown);
+            match outcome {
+                #[cfg(feature = "planted-bugs")]
+                StripeState::Undecided if by_clock::is_expired(held.key.stripe) => {
+                    classified.garbage.push(*held)
+                }
+                StripeState::Undecided => classified.open += 1,
+                StripeState::Unknown => classified.unknown += 1,
+                _ if is_needed(&map, outcome, held.key.index, target) => {}
+                _ => classified.garbage.push(*held),
+            }
+        }
+        Ok(classified)
+    }
+}
+
+/// Whether somebody may look for the copy on this target, now or by a word of repair that is still on its way: an override names it,
+/// or the shard's slot is here, or was here and is not whole elsewhere.
+fn is_needed(map: &ClusterMap, outcome: &StripeState, index: ShardIndex, target: TargetId) -> bool {
+    match outcome {
+        StripeState::Garbage => false,
+        StripeState::Undecided | StripeState::Unknown => true,
+        StripeState::Referenced { group, overrides } => {
+            let is_override = overrides.iter().any(|entry| (entry.index, entry.target) == (index, target));
+            is_override
+                || map.row(*group).is_none_or(|row| {
+                    let slot = row.slot(index);
+                    let has_override = || overrides.iter().any(|entry| entry.index == index);
+                    (slot.target == target && !(is_planted(Bug::NoPin) && has_override()))
+                        || slot.sources.contains(&target)
+                })
+        }
+    }
+}
+
+/// A planted bug.
+#[cfg(feature = "planted-bugs")]
+mod by_clock {
+    use super::{Bug, StripeId, is_planted};
+    use parking_lot::Mutex;
+    use std::collections::BTreeMap;
+    use std::time::{Duration, SystemTime};
+
+    const TIMEOUT: Duration = Duration::from_millis(500);
+    static FIRST_SEEN: Mutex<BTreeMap<StripeId, SystemTime>> = Mutex::new(BTreeMap::new());
+
+    /// Whether a stripe was first seen so long ago that nobody waits for its commit any more, as one may think.
+    pub(super) fn is_expired(stripe: StripeId) -> bool {
+        let since = |seen: &SystemTime| seen.elapsed().unwrap_or_default();
+        is_planted(Bug::CollectByClock)
+            && since(FIRST_SEEN.lock().entry(stripe).or_insert_with(SystemTime::now)) > TIMEOUT
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_placement::{PlacementGroup, Slot};
+    use tenfour_types::{GroupId, Override};
+
+    #[test]
+    fn copy_is_needed_wherever_a_reader_may_look() {
+        let slot = |id: usize| Slot { target: TargetId(id as u32), sources: Vec::new() };
+        let mut map = ClusterMap {
+            groups: vec![PlacementGroup { slots: std::array::from_fn(slot) }],
+            ..ClusterMap::default()
+        };
+        map.groups[0].slots[3].sources = vec![TargetId(40), TargetId(41)];
+        let at = |index| ShardIndex::new(index).unwrap();
+        let entry = vec![Override { index: at(5), target: TargetId(50) }];
+        let referenced = |group| StripeState::Referenced { group: GroupId(group), overrides: entry.clone() };
+        let is_needed =
+            |outcome: &StripeState, index, target| is_needed(&map, outcome, at(index), TargetId(target));
+        let row = referenced(0);
+        for (index, target, needed) in [
+            (3, 3, true),
+            (3, 41, true),
+            (4, 40, false),
+            (4, 3, false),
+            (5, 50, true),
+            (5, 5, true), // Repair may have found it there, and be about to say so.
+            (6, 50, false),
+        ] {
+            assert_eq!(is_needed(&row, index, target), needed, "{index} on {target}");
+        }
+        assert!(is_needed(&referenced(9), 3, 77), "a row of a placement group that the map does not know");
+        assert!(is_needed(&StripeState::Undecided, 3, 77) && is_needed(&StripeState::Unknown, 3, 77));
+        assert!(!is_needed(&StripeState::Garbage, 3, 3));
+    }
+}

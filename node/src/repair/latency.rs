@@ -1,0 +1,52 @@
+//! How long targets took for a shard lately, so that the quick ones are asked first: of the thirteen that can be asked, ten are enough. A disk that many
+//! stripes need is spared that way, and so is one that clients keep busy.
+
+use parking_lot::Mutex;
+use std::collections::HashMap;
+use std::time::{Duration, Instant};
+use tenfour_types::TargetId;
+
+/// What a target took is forgotten after this: it is asked again, and may be quicker by then.
+const SAMPLE_TTL: Duration = Duration::from_secs(10);
+/// Each new time counts for one part of so many.
+const EWMA_DIVISOR: u32 = 4;
+
+#[derive(Default)]
+pub(super) struct TargetLatencies(Mutex<HashMap<TargetId, (Instant, Duration)>>);
+
+impl TargetLatencies {
+    pub(super) fn record(&self, target: TargetId, time: Duration, now: Instant) {
+        let mut speeds = self.0.lock();
+        let (since, mean) = speeds.entry(target).or_insert((now, time));
+        let is_known = now.duration_since(*since) < SAMPLE_TTL;
+        *mean = if is_known { (*mean * (EWMA_DIVISOR - 1) + time) / EWMA_DIVISOR } else { time };
+        *since = now;
+    }
+
+    /// Grows by one when the time doubles, so that those which are about as quick share the work; 0 for who was not asked lately.
+    pub(super) fn slowness(&self, target: TargetId, now: Instant) -> u32 {
+        let known = self.0.lock().get(&target).copied();
+        let recent = known.filter(|(since, _)| now.duration_since(*since) < SAMPLE_TTL);
+        recent.map_or(0, |(_, mean)| 1 + (mean.as_millis() as u64 + 1).ilog2())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_targets_rank_last_until_samples_expire() {
+        let (speeds, started) = (TargetLatencies::default(), Instant::now());
+        let [quick, slow] = [1, 2].map(TargetId);
+        for _ in 0..3 {
+            speeds.record(quick, Duration::from_millis(20), started);
+            speeds.record(slow, Duration::from_millis(90), started);
+        }
+        let slowness = |target, after| speeds.slowness(target, started + after);
+        assert_eq!((slowness(quick, Duration::ZERO), slowness(slow, Duration::ZERO)), (5, 7));
+        assert_eq!((slowness(slow, SAMPLE_TTL), slowness(TargetId(3), Duration::ZERO)), (0, 0));
+        speeds.record(slow, Duration::from_millis(20), started + SAMPLE_TTL);
+        assert_eq!(slowness(slow, SAMPLE_TTL), slowness(quick, Duration::ZERO));
+    }
+}

@@ -1,0 +1,130 @@
+//! What a node repairs with: registered memory, connections to other nodes, and what is known of them. Its own repair shares them with what it
+//! computes for others, so that `repair_memory` and `repair_bandwidth` bound both together.
+//!
+//! Memory and connections are there only while they are needed.
+
+use super::latency::TargetLatencies;
+use super::peers::Peers;
+use super::progress::Counters;
+use crate::config::NodeConfig;
+use crate::peer::FetchError;
+use crate::rate_limiter::RateLimiter;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tenfour_erasure::Codec;
+use tenfour_rdma::{Buffer, Domain, DomainConfig, OpenError, Pool, providers_of};
+use tenfour_types::Scaled;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+/// Memory comes within this: whoever needs it has reserved it.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(10);
+const PAGE_BYTES: usize = 4096;
+/// Who was helped lately is likely to ask again: for so long memory and connections stay.
+const HELPER_IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+pub(super) struct RepairResources {
+    config: NodeConfig,
+    state: Mutex<PoolState>,
+    pub(super) limiter: RateLimiter,
+    pub(super) latencies: TargetLatencies,
+    pub(super) counters: Arc<Counters>,
+    pub(super) codec: Arc<dyn Codec>,
+}
+
+#[derive(Default)]
+struct PoolState {
+    pool: Option<Arc<RepairPool>>,
+    /// When another node was helped last.
+    last_helped: Option<Instant>,
+}
+
+/// Memory and connections.
+pub(super) struct RepairPool {
+    pub(super) peers: Peers,
+    pool: Pool,
+    memory: Arc<Semaphore>,
+    pages: usize,
+}
+
+impl RepairResources {
+    pub(super) fn new(config: &NodeConfig, counters: &Arc<Counters>) -> Self {
+        Self {
+            config: config.clone(),
+            state: Mutex::default(),
+            limiter: RateLimiter::new(config.repair.bytes_per_second),
+            latencies: TargetLatencies::default(),
+            counters: Arc::clone(counters),
+            codec: tenfour_erasure::best(),
+        }
+    }
+
+    /// Opens it, unless it is open.
+    pub(super) fn acquire(&self) -> Result<Arc<RepairPool>, OpenError> {
+        let mut open = self.state.lock();
+        if let Some(pool) = &open.pool {
+            return Ok(Arc::clone(pool));
+        }
+        let pool = Arc::new(RepairPool::new(&self.config)?);
+        open.pool = Some(Arc::clone(&pool));
+        Ok(pool)
+    }
+
+    /// The same for who helps another node.
+    pub(super) fn acquire_for_helping(&self) -> Result<Arc<RepairPool>, OpenError> {
+        self.state.lock().last_helped = Some(Instant::now());
+        self.acquire()
+    }
+
+    /// Closes it, unless somebody is in it, or will be soon.
+    pub(super) async fn release_if_idle(&self) {
+        let left = {
+            let mut open = self.state.lock();
+            let is_needed = open
+                .last_helped
+                .is_some_and(|last_helped| last_helped.elapsed() < HELPER_IDLE_TIMEOUT.scaled())
+                || open.pool.as_ref().is_some_and(|pool| Arc::strong_count(pool) > 1);
+            if is_needed { None } else { open.pool.take() }
+        };
+        if let Some(pool) = left {
+            pool.peers.close().await;
+        }
+    }
+}
+
+impl RepairPool {
+    fn new(config: &NodeConfig) -> Result<Self, OpenError> {
+        let (providers, optional) = providers_of(&config.fabric);
+        let (name, key) = (format!("repair-{}", config.node.0), config.cluster_key.clone());
+        let bytes = config.repair.memory_for(config.targets.len());
+        let mut settings = DomainConfig::with_providers(providers, &name, key, bytes);
+        settings.tunables = config.tunables.clone();
+        let domain = Domain::open_with_fallback(settings, &optional)?;
+        let pool = domain.pool().clone();
+        // What is left over keeps the free pages from lying scattered.
+        let pages = pool.capacity_bytes() / PAGE_BYTES / 8 * 7;
+        let memory = Arc::new(Semaphore::new(pages));
+        Ok(Self { peers: Peers::new(config, domain), pool, memory, pages })
+    }
+
+    /// Waits for room. Who has some asks for no more before he has given it back: otherwise all could wait for each other.
+    pub(super) async fn reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.memory).acquire_many_owned(self.pages_of(bytes)).await.ok()
+    }
+
+    /// Room, if there is some now.
+    pub(super) fn try_reserve(&self, bytes: usize) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.memory).try_acquire_many_owned(self.pages_of(bytes)).ok()
+    }
+
+    fn pages_of(&self, bytes: usize) -> u32 {
+        bytes.div_ceil(PAGE_BYTES).min(self.pages) as u32
+    }
+
+    /// Memory, by who has reserved it.
+    pub(super) async fn lease(&self, bytes: usize) -> Result<Buffer, FetchError> {
+        let leased = timeout(MEMORY_TIMEOUT.scaled(), self.pool.lease(bytes)).await;
+        leased.ok().and_then(Result::ok).ok_or(FetchError::MemoryTimeout)
+    }
+}

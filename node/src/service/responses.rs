@@ -1,0 +1,73 @@
+//! What the storage threads of the targets, and who computes, answer to a connection.
+
+use crate::store::{Fetched, StoreOutcome};
+use tenfour_rdma::{Buffer, Remote};
+use tenfour_types::Epoch;
+use tenfour_types::shard_service::{Copies, ShardError, ShardRef};
+use tokio::sync::mpsc;
+
+/// What was answered.
+pub(super) enum StorageResponse {
+    Stored {
+        slot: u16,
+        outcome: StoreOutcome<Buffer>,
+    },
+    Fetched {
+        fetch: Fetch,
+        result: Result<Fetched<Buffer>, ShardError>,
+    },
+    Computed {
+        request: u32,
+        into: Remote,
+        result: Result<Fetched<Buffer>, ShardError>,
+    },
+    Verified {
+        request: u32,
+        position: usize,
+        result: Result<(), ShardError>,
+    },
+    Copies {
+        request: u32,
+        result: Result<Copies, ShardError>,
+    },
+    /// The storage thread that had a job of this peer is gone, and the job with it.
+    JobDropped,
+}
+
+/// An answer that a storage thread owes; dropped unsent, it says so.
+pub(super) struct PendingResponse(Option<mpsc::UnboundedSender<StorageResponse>>);
+
+impl PendingResponse {
+    pub(super) fn new(responses: &mpsc::UnboundedSender<StorageResponse>) -> Self {
+        Self(Some(responses.clone()))
+    }
+
+    pub(super) fn send(mut self, response: StorageResponse) {
+        if let Some(responses) = self.0.take() {
+            // An error: the session has ended, and nobody waits.
+            drop(responses.send(response));
+        }
+    }
+}
+
+impl Drop for PendingResponse {
+    fn drop(&mut self) {
+        if let Some(responses) = self.0.take() {
+            drop(responses.send(StorageResponse::JobDropped));
+        }
+    }
+}
+
+/// A fetch as it was asked for.
+#[derive(Clone, Copy)]
+pub(super) struct Fetch {
+    pub(super) request: u32,
+    pub(super) shard: ShardRef,
+    pub(super) offset: u32,
+    pub(super) bytes: u32,
+    pub(super) into: Remote,
+    /// The epoch of the sender's map, if it said.
+    pub(super) epoch: Option<Epoch>,
+    /// Whether the sender verifies the blocks, so that the node need not.
+    pub(super) unverified: bool,
+}

@@ -1,0 +1,226 @@
+//! Which segments have begun another life lately: a start reads the headers of these, and of all others what the last checkpoint says of them.
+//!
+//! ```text
+//!     0  a ring of 1024 headers, 64 bytes each, as they stand in the segments: that of order N at place N % 1024; zeros where none was yet
+//! 65536  the same again
+//! ```
+//!
+//! Each life is noted here, durably, before its segment's header is written. Invariant: while the file is there, no life begins that is not in it;
+//! and a file that is made anew begins with the newest life. So whoever finds in it the last life that a checkpoint knows, and all orders from there
+//! on, knows all that have begun since.
+
+use super::errors::is_out_of_descriptors;
+use super::segment::SegmentHeader;
+use crate::disk::{AlignedBuffer, BLOCK_BYTES, Disk, Engine, read_one};
+use std::collections::BTreeSet;
+use std::io::{self, ErrorKind};
+
+const FILE: &str = "lives";
+const HEADER_BYTES: usize = 64;
+const HEADERS_PER_BLOCK: usize = BLOCK_BYTES / HEADER_BYTES;
+/// Many times what begins between two checkpoints.
+const RING_ENTRIES: usize = 1024;
+const RING_BYTES: usize = RING_ENTRIES * HEADER_BYTES;
+const COPIES: usize = 2;
+
+pub(super) struct GenerationJournal<F> {
+    file: F,
+    ring: Vec<Option<SegmentHeader>>,
+}
+
+impl<F> GenerationJournal<F> {
+    /// What is there; `None` when it is missing, damaged, or another target's.
+    pub(super) fn read<D: Disk<File = F>>(disk: &D, target_generation: u64) -> io::Result<Option<Self>> {
+        match try_read(disk, target_generation) {
+            Err(error) if is_out_of_descriptors(&error) => Err(error),
+            read => Ok(read.unwrap_or(None)),
+        }
+    }
+
+    /// Opens it to be written, or makes it anew if it does not have the newest life. After an error there is none.
+    pub(super) fn open<D: Disk<File = F>>(
+        disk: &D,
+        engine: &mut D::Engine,
+        newest: &SegmentHeader,
+    ) -> io::Result<Self> {
+        let found = Self::read(disk, newest.target_generation)?;
+        if let Some(found) = found.filter(|found| found.header_of(newest.order) == Some(newest)) {
+            return Ok(found);
+        }
+        remove(disk)?;
+        Self::create(disk, engine, newest).or_else(|error| remove(disk).and(Err(error)))
+    }
+
+    fn create<D: Disk<File = F>>(
+        disk: &D,
+        engine: &mut D::Engine,
+        newest: &SegmentHeader,
+    ) -> io::Result<Self> {
+        let mut journal = Self { file: disk.create(FILE)?, ring: vec![None; RING_ENTRIES] };
+        engine.write(&journal.file, 0, &[&AlignedBuffer::zeroed(COPIES * RING_BYTES)])?;
+        disk.flush_dir()?;
+        journal.record(engine, newest)?;
+        Ok(journal)
+    }
+
+    /// Notes durably that a life begins.
+    pub(super) fn record<E: Engine<File = F>>(
+        &mut self,
+        engine: &mut E,
+        header: &SegmentHeader,
+    ) -> io::Result<()> {
+        let place = ring_position(header.order);
+        if let Some(entry) = self.ring.get_mut(place) {
+            *entry = Some(*header);
+        }
+        let first = place / HEADERS_PER_BLOCK * HEADERS_PER_BLOCK;
+        let mut block = AlignedBuffer::zeroed(BLOCK_BYTES);
+        for (bytes, entry) in block.chunks_exact_mut(HEADER_BYTES).zip(self.ring.iter().skip(first)) {
+            if let Some(entry) = entry {
+                bytes.copy_from_slice(&entry.to_bytes());
+            }
+        }
+        for copy in 0..COPIES {
+            engine.write(&self.file, (copy * RING_BYTES + first * HEADER_BYTES) as u64, &[&block])?;
+        }
+        engine.flush(&self.file)
+    }
+
+    /// The segments in which a life of this order or a later one may have begun, and that of the life before; `None` when not all of them are known.
+    pub(super) fn segments_since(&self, order: u64) -> Option<BTreeSet<u32>> {
+        let newest = self.ring.iter().flatten().map(|header| header.order).max()?;
+        let before = order.checked_sub(1).filter(|before| *before <= newest)?;
+        (before..=newest).map(|order| self.header_of(order).map(|header| header.number)).collect()
+    }
+
+    fn header_of(&self, order: u64) -> Option<&SegmentHeader> {
+        self.ring.get(ring_position(order))?.as_ref().filter(|header| header.order == order)
+    }
+}
+
+fn ring_position(order: u64) -> usize {
+    (order % RING_ENTRIES as u64) as usize
+}
+
+/// Whether there is one, or may be.
+pub(super) fn exists<D: Disk>(disk: &D) -> bool {
+    !disk.identity(FILE).is_err_and(|error| error.kind() == ErrorKind::NotFound)
+}
+
+/// Removes it durably: a life may begin now that is in none.
+fn remove<D: Disk>(disk: &D) -> io::Result<()> {
+    if exists(disk) {
+        disk.remove(FILE)?;
+    }
+    disk.flush_dir()
+}
+
+fn try_read<D: Disk>(disk: &D, target_generation: u64) -> io::Result<Option<GenerationJournal<D::File>>> {
+    let (file, mut engine) = (disk.open(FILE)?, disk.engine()?);
+    let mut read = |copy: usize| {
+        let mut ring = AlignedBuffer::zeroed(RING_BYTES);
+        read_one(&mut engine, &file, (copy * RING_BYTES) as u64, &mut ring).map(|()| ring)
+    };
+    let copies = [read(0), read(1)];
+    let mut ring = Vec::with_capacity(RING_ENTRIES);
+    for start in (0..RING_BYTES).step_by(HEADER_BYTES) {
+        let whole = copies.iter().flatten().filter_map(|copy| {
+            let bytes = copy.get(start..start + HEADER_BYTES)?;
+            let header = SegmentHeader::from_bytes(bytes)
+                .filter(|header| header.target_generation == target_generation);
+            (header.is_some() || bytes.iter().all(|byte| *byte == 0)).then_some(header)
+        });
+        // Of two that differ one was being written, or never was.
+        let newest = whole.max_by_key(|header| header.map(|header| header.order));
+        let Some(newest) = newest else { return Ok(None) };
+        ring.push(newest);
+    }
+    Ok(Some(GenerationJournal { file, ring }))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::{Faults, FaultyDisk};
+
+    const GENERATION: u64 = 77;
+
+    fn header(order: u64) -> SegmentHeader {
+        let number = (order % 10) as u32;
+        SegmentHeader {
+            generation: order << 7,
+            order,
+            min_sequence: 0,
+            target_generation: GENERATION,
+            segment_bytes: 8 << 20,
+            number,
+        }
+    }
+
+    fn segments_since(disk: &FaultyDisk, order: u64) -> Option<Vec<u32>> {
+        let journal = GenerationJournal::read(disk, GENERATION).unwrap()?;
+        Some(journal.segments_since(order)?.into_iter().collect())
+    }
+
+    #[test]
+    fn segments_since_checkpoint_are_complete_or_unknown() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(dir.path());
+        let mut engine = disk.engine().unwrap();
+        assert_eq!(segments_since(&disk, 1), None, "there is none");
+        let mut journal = GenerationJournal::open(&disk, &mut engine, &header(40)).unwrap();
+        assert_eq!(segments_since(&disk, 40), None, "what came before it was made is not known");
+        assert_eq!(segments_since(&disk, 41), Some(vec![0]));
+        assert_eq!(segments_since(&disk, 42), None, "of a checkpoint that is ahead of it nothing is known");
+        (41..=44).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
+        let disk = disk.after_power_cut(0, dir.path());
+        let mut engine = disk.engine().unwrap();
+        assert_eq!(
+            (segments_since(&disk, 45), segments_since(&disk, 43)),
+            (Some(vec![4]), Some(vec![2, 3, 4]))
+        );
+        let mut journal = GenerationJournal::open(&disk, &mut engine, &header(44)).unwrap();
+        assert_eq!(segments_since(&disk, 41), Some(vec![0, 1, 2, 3, 4]), "it goes on");
+        (45..45 + RING_ENTRIES as u64).for_each(|order| journal.record(&mut engine, &header(order)).unwrap());
+        assert_eq!(segments_since(&disk, 45), None, "the ring has come round");
+        assert_eq!(segments_since(&disk, 46).map(|all| all.len()), Some(10));
+        // As after an earlier version, which began a life and did not say so.
+        drop(GenerationJournal::open(&disk, &mut engine, &header(2000)).unwrap());
+        assert_eq!((segments_since(&disk, 1069), segments_since(&disk, 2001)), (None, Some(vec![0])));
+    }
+
+    #[test]
+    fn one_intact_copy_is_required_and_sufficient() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(dir.path());
+        let mut engine = disk.engine().unwrap();
+        let mut journal = GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap();
+        journal.record(&mut engine, &header(6)).unwrap();
+        let ring_position = 6 * HEADER_BYTES + 20;
+        for copy in 0..COPIES {
+            let damaged = disk.after_power_cut(0, dir.path());
+            damaged.damage(FILE, |bytes| bytes[copy * RING_BYTES + ring_position] ^= 1);
+            assert_eq!(segments_since(&damaged, 6), Some(vec![5, 6]), "copy {copy}");
+            damaged.damage(FILE, |bytes| bytes[(1 - copy) * RING_BYTES + ring_position] ^= 1);
+            assert_eq!(segments_since(&damaged, 6), None, "both");
+        }
+        disk.set_faults(Faults { unreadable_at: Some(0), ..Faults::default() });
+        assert_eq!(segments_since(&disk, 6), Some(vec![5, 6]), "the first copy cannot be read");
+        disk.set_faults(Faults { fail_reads: true, ..Faults::default() });
+        assert_eq!(segments_since(&disk, 6), None);
+        disk.set_faults(Faults::default());
+        assert!(GenerationJournal::read(&disk, GENERATION + 1).unwrap().is_none(), "another target's");
+    }
+
+    #[test]
+    fn full_disk_leaves_no_journal() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = FaultyDisk::new(dir.path());
+        let mut engine = disk.engine().unwrap();
+        drop(GenerationJournal::open(&disk, &mut engine, &header(5)).unwrap());
+        disk.set_faults(Faults { space_bytes: Some(4096), ..Faults::default() });
+        assert!(GenerationJournal::open(&disk, &mut engine, &header(9)).is_err());
+        let disk = disk.after_power_cut(0, dir.path());
+        assert!(!exists(&disk));
+    }
+}

@@ -1,0 +1,172 @@
+//! How much can still be stored, given the free space of each node.
+//!
+//! It is less than what is free together: a stripe has one shard on each of 14 nodes, so the small ones bound it. New stripes are spread as widely as
+//! the nodes with room allow, down to what each has to survive ([`min_node_tolerance`]); then PUTs are refused, whatever is free on the others.
+
+use crate::redundancy::{even_node_tolerance, min_node_tolerance};
+use crate::tolerance::Tolerance;
+use tenfour_types::limits::TOTAL_SHARDS;
+
+/// Bytes of shards that can still be stored.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct FreeCapacity {
+    /// Until PUTs are refused.
+    pub shard_bytes: u64,
+    /// Of that, what survives the loss of as many nodes as it can where none is full.
+    pub widest_bytes: u64,
+}
+
+/// The room on nodes that have so many bytes free each, full ones among them.
+pub fn free_capacity(free: &[u64]) -> FreeCapacity {
+    capacity_for_tolerances(free, even_node_tolerance(free.len()), min_node_tolerance(free.len()))
+}
+
+/// The same, given the free bytes of each disk of each node. In small clusters a few full disks can stop writes although every node has
+/// free space, because stripes must also keep the [floor](Tolerance::floor) for disks.
+pub fn free_capacity_by_disk(free: &[Vec<u64>]) -> FreeCapacity {
+    let sum = |disks: &Vec<u64>| disks.iter().copied().fold(0, u64::saturating_add);
+    let by_nodes = free_capacity(&free.iter().map(sum).collect::<Vec<_>>());
+    let widest = Tolerance::for_layout(&free.iter().map(Vec::len).collect::<Vec<_>>());
+    if widest.disks == widest.nodes {
+        return by_nodes;
+    }
+    let floor = widest.floor();
+    let by_disks = capacity_for_tolerances(&free.concat(), widest.disks, floor.disks);
+    // Each estimate ignores the other's limit, and the disks with free space may all be in one node.
+    let fits = |shard_bytes: u64| {
+        let limit = |shards: usize| shard_bytes.saturating_mul(shards as u64);
+        let on_node = |disks: &Vec<u64>| {
+            let on_disks = disks.iter().map(|free| limit(floor.shards_per_disk()).min(*free));
+            on_disks.fold(0, u64::saturating_add).min(limit(floor.shards_per_node()))
+        };
+        free.iter().map(on_node).fold(0, u64::saturating_add) >= limit(TOTAL_SHARDS)
+    };
+    let estimate = by_nodes.shard_bytes.min(by_disks.shard_bytes);
+    let shard_bytes = max_satisfying(estimate / TOTAL_SHARDS as u64, fits) * TOTAL_SHARDS as u64;
+    FreeCapacity {
+        shard_bytes,
+        widest_bytes: shard_bytes.min(by_nodes.widest_bytes).min(by_disks.widest_bytes),
+    }
+}
+
+/// The room in failure domains of one kind, while stripes survive the loss of `widest` of them, and of `last`.
+fn capacity_for_tolerances(free: &[u64], widest: usize, last: usize) -> FreeCapacity {
+    let mut left = free.to_vec();
+    left.sort_unstable_by(|a, b| b.cmp(a));
+    let mut free_capacity = FreeCapacity::default();
+    while !left.is_empty() && even_node_tolerance(left.len()) >= last {
+        free_capacity.shard_bytes = free_capacity.shard_bytes.saturating_add(fill(&mut left));
+        if even_node_tolerance(left.len()) >= widest {
+            free_capacity.widest_bytes = free_capacity.shard_bytes;
+        }
+        // The last one is full. Of 14 or more only so many are not that the others cannot do without it.
+        left.truncate((left.len() - 1).min(TOTAL_SHARDS - 1));
+    }
+    free_capacity
+}
+
+/// Shards that every one of so many nodes has of each stripe, and how many nodes have one more.
+fn shares(nodes: usize) -> (u64, u64) {
+    ((TOTAL_SHARDS / nodes) as u64, (TOTAL_SHARDS % nodes) as u64)
+}
+
+/// Takes what stripes can have that are spread over all these nodes, or 14 of them, and says how many bytes that is. The emptiest node comes first,
+/// before and after.
+fn fill(left: &mut [u64]) -> u64 {
+    let (each, more) = shares(left.len());
+    let (max, min) = (left.first().copied().unwrap_or(0), left.last().copied().unwrap_or(0));
+    let total = left.iter().fold(0, |sum: u64, free| sum.saturating_add(*free));
+    // What the nodes have beyond their share, one more for each stripe at most.
+    let excess = |free: u64, stripes: u64, level: u64| {
+        u128::from(free.saturating_sub(stripes.saturating_mul(each)).saturating_sub(level).min(stripes))
+    };
+    let has = |stripes: u64, level: u64| {
+        left.iter().map(|free| excess(*free, stripes, level)).sum::<u128>()
+            >= u128::from(stripes) * u128::from(more)
+    };
+    let stripes_max = (total / TOTAL_SHARDS as u64).min(min.checked_div(each).unwrap_or(u64::MAX));
+    let stripes = max_satisfying(stripes_max, |stripes| has(stripes, 0));
+    // The emptiest nodes have one more, so that all come to be as full.
+    let level = max_satisfying(max, |level| has(stripes, level));
+    for free in left.iter_mut() {
+        let used = stripes.saturating_mul(each).saturating_add(excess(*free, stripes, level) as u64);
+        *free = free.saturating_sub(used);
+    }
+    left.sort_unstable_by(|a, b| b.cmp(a));
+    stripes.saturating_mul(TOTAL_SHARDS as u64)
+}
+
+/// The highest number up to `most` for which something holds that holds for 0 and for all below it.
+fn max_satisfying(max: u64, predicate: impl Fn(u64) -> bool) -> u64 {
+    let (mut low, mut high) = (0, max);
+    while low < high {
+        let middle = low + (high - low).div_ceil(2);
+        if predicate(middle) {
+            low = middle;
+        } else {
+            high = middle - 1;
+        }
+    }
+    low
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    #[test]
+    fn small_disks_limit_usable_capacity() {
+        let nodes = |small: usize, large: usize| [vec![640; small], vec![3072; large]].concat();
+        assert_eq!(
+            free_capacity(&nodes(11, 3)),
+            FreeCapacity { shard_bytes: 640 * 14, widest_bytes: 640 * 14 }
+        );
+        assert_eq!(free_capacity(&[vec![0; 11], vec![3072; 3]].concat()), FreeCapacity::default());
+        assert_eq!(free_capacity(&nodes(14, 0)).widest_bytes, 640 * 14);
+        // Seven large ones take two shards of each stripe when the small ones are full.
+        let half = free_capacity(&nodes(7, 7));
+        assert_eq!(half, FreeCapacity { shard_bytes: 640 * 14 + (3072 - 640) * 7, widest_bytes: 640 * 14 });
+        // Where there are more than fourteen, the small ones are left out of some stripes.
+        assert_eq!(free_capacity(&nodes(13, 3)).widest_bytes, 13 * 640 / 11 * 14);
+        // Of few nodes less is asked.
+        assert_eq!(free_capacity(&[100; 3]).shard_bytes, 21 * 14);
+        assert_eq!((free_capacity(&[]), free_capacity(&[140]).shard_bytes), (FreeCapacity::default(), 140));
+    }
+
+    #[test]
+    fn full_disks_limit_capacity_although_every_node_has_free_space() {
+        let left = |free: &[&[u64]]| {
+            free_capacity_by_disk(&free.iter().map(|disks| disks.to_vec()).collect::<Vec<_>>()).shard_bytes
+        };
+        assert_eq!(left(&[&[700; 4]]), 2800);
+        assert_eq!(left(&[&[0, 700, 700, 700]]), 0, "three disks survive no loss");
+        assert_eq!(left(&[&[0, 700, 700, 700, 700]]), 2800);
+        assert_eq!(left(&[&[0, 700, 700]]), 1400, "there was no tolerance to keep");
+        assert_eq!(left(&[&[700; 8], &[700, 0], &[700, 0], &[700, 0]]), 0);
+    }
+
+    /// Stripe by stripe as they are written: over all nodes with room, the emptiest first.
+    fn simulate_fill(free: &[u64]) -> u64 {
+        let (mut left, mut stripes) = (free.to_vec(), 0);
+        loop {
+            left.sort_unstable_by(|a, b| b.cmp(a));
+            let nodes = left.iter().filter(|free| **free > 0).count();
+            if nodes == 0 || even_node_tolerance(nodes) < min_node_tolerance(free.len()) {
+                return stripes;
+            }
+            (0..TOTAL_SHARDS).for_each(|shard| left[shard % nodes] = left[shard % nodes].saturating_sub(1));
+            stripes += 1;
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(200) })]
+
+        #[test]
+        fn what_is_said_to_have_room_has_it(free in prop::collection::vec(200u64..2000, 1..30)) {
+            let (told, stored) = (free_capacity(&free).shard_bytes / TOTAL_SHARDS as u64, simulate_fill(&free));
+            prop_assert!(told.abs_diff(stored) <= 20 + stored / 50, "{} told, {} stored", told, stored);
+        }
+    }
+}

@@ -1,0 +1,260 @@
+//! Misplaced shards, which are on another target than the one of their slot: which of them may stay there, and which should move.
+//!
+//! A shard returns to its slot's target as soon as that has room. Until then, many shards of one stripe may be on few nodes, and be lost with them.
+
+use crate::map::{ClusterMap, NodeState, TargetState};
+use crate::redundancy::node_tolerance;
+use std::collections::BTreeMap;
+use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::{NodeId, Override, ShardIndex, StripeRow, TargetId};
+
+impl ClusterMap {
+    /// Whether a stripe would survive the loss of fewer nodes if all its shards were on their slots' targets, as it may while slots are moving to new nodes. Then a shard
+    /// stays where it is, if that target is to keep what it has.
+    pub fn should_stay_misplaced(&self, row: &StripeRow, index: ShardIndex) -> bool {
+        let homes = ShardIndex::all().filter_map(|index| self.node_of(self.home(row, index)?));
+        row.override_for(index).is_some_and(|misplaced| self.accepts_shards(misplaced))
+            && node_tolerance(homes) < self.redundancy(row).survives
+    }
+
+    /// Whether a stripe would survive the loss of fewer nodes if a slot that is on its way were called whole now: the slot's new target may be on a node that
+    /// holds a misplaced shard, and with it more of the stripe than can be lost. That passes when the misplaced shards are home. Those whose homes take none
+    /// (`takes` says which do) are not waited for.
+    pub fn move_reduces_tolerance(
+        &self,
+        row: &StripeRow,
+        index: ShardIndex,
+        accepts: impl Fn(TargetId) -> bool,
+    ) -> bool {
+        let comes_home = |misplaced: &Override| {
+            self.home(row, misplaced.index).is_some_and(|home| self.is_usable(home) && accepts(home))
+                && !self.should_stay_misplaced(row, misplaced.index)
+        };
+        if row.override_for(index).is_some() || !row.overrides.iter().any(comes_home) {
+            return false;
+        }
+        let survives = |is_whole: &dyn Fn(ShardIndex) -> bool| {
+            let holder = |index| match row.override_for(index) {
+                None if is_whole(index) => self.home(row, index),
+                Some(misplaced) => Some(misplaced),
+                None => self.guaranteed_holder(self.row(row.group)?.slot(index)),
+            };
+            let holders = ShardIndex::all().filter_map(holder).filter(|target| self.is_usable(*target));
+            node_tolerance(holders.filter_map(|target| self.node_of(target)))
+        };
+        // The other slots of the row may be called whole before this one, or after it.
+        survives(&|whole| whole == index).min(survives(&|_| true)) < survives(&|_| false)
+    }
+
+    /// Which shards of a stripe have to go to other targets, so that it misses fewer, or survives the loss of more nodes: only misplaced ones, whose
+    /// slot's target has no room. Everybody who asks with the same map and the same room gets the same answer.
+    pub fn respread_misplaced(
+        &self,
+        row: &StripeRow,
+        has_space: impl Fn(TargetId) -> bool,
+    ) -> Vec<(ShardIndex, TargetId)> {
+        let before = self.redundancy(row);
+        let is_movable = |misplaced: &&Override| {
+            !self.home(row, misplaced.index).is_some_and(|home| self.accepts_shards(home) && has_space(home))
+        };
+        let misplaced: Vec<ShardIndex> =
+            row.overrides.iter().filter(is_movable).map(|misplaced| misplaced.index).collect();
+        let mut row = row.clone();
+        let mut moves = BTreeMap::new();
+        for _ in 0..TOTAL_SHARDS {
+            let Some((index, to)) = self.next_respread_move(&row, &misplaced, &has_space) else { break };
+            moves.insert(index, to);
+            row.overrides
+                .iter_mut()
+                .filter(|misplaced| misplaced.index == index)
+                .for_each(|misplaced| misplaced.target = to);
+        }
+        let after = self.redundancy(&row);
+        let is_better = after.missing < before.missing || after.survives > before.survives;
+        if is_better { moves.into_iter().collect() } else { Vec::new() }
+    }
+
+    /// Whether what a target held has to be rebuilt elsewhere. It is not while its node is merely silent.
+    fn needs_rebuild(&self, target: TargetId) -> bool {
+        self.targets.get(&target).is_none_or(|target| {
+            matches!(target.state, TargetState::Poisoned | TargetState::Out)
+                || self.nodes.get(&target.node).is_none_or(|node| node.state == NodeState::Out)
+        })
+    }
+
+    /// The next shard to go: one whose target is given up, to any; else from the node that has the most of this stripe, to one that has at least two fewer.
+    fn next_respread_move(
+        &self,
+        row: &StripeRow,
+        misplaced: &[ShardIndex],
+        has_space: impl Fn(TargetId) -> bool,
+    ) -> Option<(ShardIndex, TargetId)> {
+        let holder = |index| self.holders(row, index).next().filter(|target| !self.needs_rebuild(*target));
+        let mut on: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let nodes = ShardIndex::all().filter_map(|index| self.node_of(holder(index)?));
+        nodes.for_each(|node| *on.entry(node).or_default() += 1);
+        let colocated_shards = |index: ShardIndex| {
+            holder(index).and_then(|target| self.node_of(target)).and_then(|node| on.get(&node)).copied()
+        };
+        let index = misplaced
+            .iter()
+            .copied()
+            .max_by_key(|index| (holder(*index).is_none(), colocated_shards(*index), *index))?;
+        let others: Vec<TargetId> =
+            ShardIndex::all().filter(|other| *other != index).filter_map(holder).collect();
+        let space = |target| u64::from(has_space(target));
+        let (_, to) = self.substitutes(&others, &[index], space, row.id.counter)?.first().copied()?;
+        let on_destination = self.node_of(to).and_then(|node| on.get(&node)).copied().unwrap_or(0);
+        colocated_shards(index).is_none_or(|colocated| on_destination + 1 < colocated).then_some((index, to))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::map::{Node, NodeState, Target, TargetState};
+    use crate::{plan, rebalance};
+    use tenfour_types::{Digest, Epoch, GroupId, LeaseId, MetaGroupId, StripeId};
+
+    fn add(map: &mut ClusterMap, nodes: std::ops::RangeInclusive<u32>) {
+        for id in nodes {
+            let node = Node { endpoints: Vec::new(), rack: "r".to_owned(), state: NodeState::Up };
+            map.nodes.insert(NodeId(id), node);
+            map.targets.insert(TargetId(id), Target { node: NodeId(id), weight: 1, state: TargetState::Up });
+        }
+    }
+
+    /// A stripe whose shards are all on some nodes in turn.
+    fn stripe(map: &ClusterMap, on: &[u32]) -> StripeRow {
+        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 7 };
+        let (digests, group, epoch) = ([Digest([0; 16]); 14], GroupId(0), Epoch(1));
+        let mut row =
+            StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides: Vec::new() };
+        let place = |index: ShardIndex| Override { index, target: TargetId(on[index.get() % on.len()]) };
+        row.overrides = ShardIndex::all()
+            .map(place)
+            .filter(|misplaced| map.home(&row, misplaced.index) != Some(misplaced.target))
+            .collect();
+        row
+    }
+
+    #[test]
+    fn misplaced_shards_spread_over_nodes_with_space() {
+        let mut map = ClusterMap::default();
+        add(&mut map, 1..=14);
+        map.groups = plan(&map, 1);
+        let narrow = stripe(&map, &[12, 13, 14]);
+        assert_eq!(map.redundancy(&narrow).survives, Some(0));
+        let spread = |map: &ClusterMap, has_space: &dyn Fn(TargetId) -> bool| {
+            let mut row = narrow.clone();
+            let moves = map.respread_misplaced(&row, has_space);
+            for (index, to) in &moves {
+                assert!(has_space(*to));
+                let mut misplaced = row.overrides.iter_mut();
+                misplaced
+                    .find(|misplaced| misplaced.index == *index)
+                    .expect("only what is away goes")
+                    .target = *to;
+            }
+            (moves.len(), map.redundancy(&row).survives)
+        };
+        assert_eq!(spread(&map, &|target| target.0 > 11), (0, Some(0)), "nobody else has room");
+        assert_eq!(spread(&map, &|_| true), (0, Some(0)), "they go home");
+        add(&mut map, 15..=18);
+        let (moves, survives) = spread(&map, &|target| target.0 > 11);
+        assert!(moves < 14 && survives == Some(2), "{moves} {survives:?}");
+        assert_eq!(spread(&map, &|target| target.0 == 15).1, Some(1));
+    }
+
+    #[test]
+    fn lost_misplaced_shard_is_rebuilt_elsewhere_if_home_is_full() {
+        let mut map = ClusterMap::default();
+        add(&mut map, 1..=14);
+        map.groups = plan(&map, 1);
+        add(&mut map, 15..=17);
+        let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 7 };
+        let mut row = StripeRow { id, ..stripe(&map, &[1]) };
+        let index = ShardIndex::new(3).unwrap();
+        row.overrides = vec![Override { index, target: TargetId(15) }];
+        let home = map.home(&row, index).unwrap();
+        let spread = |map: &ClusterMap| map.respread_misplaced(&row, |target| target != home);
+        assert_eq!(spread(&map), []);
+        map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Down;
+        assert_eq!(spread(&map), [], "it is expected back");
+        for state in [TargetState::Poisoned, TargetState::Out] {
+            map.nodes.get_mut(&NodeId(15)).unwrap().state = NodeState::Up;
+            map.targets.get_mut(&TargetId(15)).unwrap().state = state;
+            let moves = spread(&map);
+            assert!(matches!(moves[..], [(moved, TargetId(16 | 17))] if moved == index), "{moves:?}");
+            assert_eq!(map.respread_misplaced(&row, |_| true), [], "it goes home");
+            // Also where only a node has room that holds others of its shards.
+            assert_eq!(
+                map.respread_misplaced(&row, |target| target == TargetId(16)),
+                [(index, TargetId(16))]
+            );
+        }
+    }
+
+    #[test]
+    fn shard_stays_misplaced_if_home_reduces_tolerance() {
+        let mut map = ClusterMap::default();
+        add(&mut map, 1..=3);
+        map.groups = plan(&map, 1);
+        add(&mut map, 4..=14);
+        let wide = stripe(&map, &(1..=14).collect::<Vec<_>>());
+        let misplaced = wide.overrides[0].index;
+        assert!(map.should_stay_misplaced(&wide, misplaced));
+        map.groups = plan(&map, 1);
+        let moved = stripe(&map, &(1..=14).collect::<Vec<_>>());
+        assert!(moved.overrides.iter().all(|misplaced| !map.should_stay_misplaced(&moved, misplaced.index)));
+    }
+
+    /// A node died while stripes were stored, and is back in another zone: each placement group moves a slot for that.
+    #[test]
+    fn slot_move_is_incomplete_while_it_reduces_tolerance() {
+        let mut map = ClusterMap::default();
+        add(&mut map, 1..=4);
+        let zone = |map: &mut ClusterMap, node: u32, zone: &str| {
+            zone.clone_into(&mut map.nodes.get_mut(&NodeId(node)).unwrap().rack);
+        };
+        [(1, "a"), (2, "b"), (3, "c"), (4, "a")].iter().for_each(|(node, name)| zone(&mut map, *node, name));
+        map.groups = plan(&map, 64);
+        let before = map.clone();
+        zone(&mut map, 1, "b");
+        map.groups = rebalance(&map.groups, &map);
+        let mut narrowed = 0;
+        for group in (0..64).map(GroupId) {
+            let id = StripeId { meta_group: MetaGroupId(1), lease: LeaseId(1), counter: 7 };
+            let (digests, epoch) = ([Digest([0; 16]); 14], Epoch(1));
+            let home =
+                StripeRow { id, group, epoch, data_bytes: 1, live_bytes: 1, digests, overrides: Vec::new() };
+            let is_on_node = |index: &ShardIndex| {
+                [&before, &map].iter().all(|map| map.home(&home, *index) == Some(TargetId(1)))
+            };
+            let index = ShardIndex::all().find(is_on_node).unwrap();
+            // The others were durable before it died.
+            let others = ShardIndex::all().filter(|other| *other != index);
+            let others: Vec<TargetId> = others.filter_map(|other| before.home(&home, other)).collect();
+            let space = |target| u64::from(target != TargetId(1));
+            let (_, target) = before.substitutes(&others, &[index], space, 7).unwrap()[0];
+            let row = StripeRow { overrides: vec![Override { index, target }], ..home.clone() };
+            for moving in ShardIndex::all()
+                .filter(|index| !map.groups[group.0 as usize].slot(*index).sources.is_empty())
+            {
+                if !map.move_reduces_tolerance(&row, moving, |_| true) {
+                    continue;
+                }
+                narrowed += 1;
+                let mut whole = map.clone();
+                whole.groups[group.0 as usize].slots[moving.get()].sources.clear();
+                assert_eq!(
+                    (map.redundancy(&row).survives, whole.redundancy(&row).survives),
+                    (Some(1), Some(0))
+                );
+                assert!(!map.move_reduces_tolerance(&home, moving, |_| true), "it is at home");
+                assert!(!map.move_reduces_tolerance(&row, moving, |_| false), "its home is full");
+            }
+        }
+        assert!(narrowed > 0, "four nodes are few");
+    }
+}

@@ -1,0 +1,49 @@
+//! Which pages of a pool lie on which NUMA node: an equal part on each node that has a device.
+//!
+//! A pool is one mapping and one registration for each device all the same. Where there is one node there is one part, which nobody asks for.
+
+#[cfg(feature = "verbs")]
+use super::PAGE_BYTES;
+use std::ops::Range;
+
+/// A huge page lies on one node.
+const HUGE_PAGE_PAGES: u32 = 512;
+
+/// The pages on one node.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(super) struct NumaPartition {
+    pub(super) node: usize,
+    pub(super) pages: Range<u32>,
+}
+
+impl NumaPartition {
+    /// Where they are, from the pool's first byte.
+    #[cfg(feature = "verbs")]
+    pub(super) fn bytes(&self) -> Range<usize> {
+        self.pages.start as usize * PAGE_BYTES..self.pages.end as usize * PAGE_BYTES
+    }
+}
+
+/// So many pages on these nodes.
+pub(super) fn partition(pages: u32, nodes: &[usize]) -> Vec<NumaPartition> {
+    let each = pages.div_ceil(nodes.len().max(1) as u32).next_multiple_of(HUGE_PAGE_PAGES);
+    let at = |number: u32| number.saturating_mul(each).min(pages);
+    (0..)
+        .zip(nodes)
+        .map(|(number, node)| NumaPartition { node: *node, pages: at(number)..at(number + 1) })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn partitions_are_huge_page_aligned() {
+        let part = |node, pages| NumaPartition { node, pages };
+        assert_eq!(partition(4096, &[0, 2]), [part(0, 0..2048), part(2, 2048..4096)]);
+        assert_eq!(partition(1000, &[0, 1]), [part(0, 0..512), part(1, 512..1000)]);
+        assert_eq!(partition(100, &[0, 1]), [part(0, 0..100), part(1, 100..100)]);
+        assert_eq!((partition(7, &[3]), partition(7, &[])), (vec![part(3, 0..7)], Vec::new()));
+    }
+}

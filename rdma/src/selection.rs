@@ -1,0 +1,307 @@
+//! What an operator asks for: one provider by name, or the best that both ends can have.
+//!
+//! Invariant: a provider that was named is the only one used. Nothing that follows from a [`Fabric`] goes on silently with another.
+
+use crate::rails::Rails;
+use crate::{Endpoint, Provider, Unavailable};
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::str::FromStr;
+use tenfour_types::HostPort;
+use thiserror::Error;
+
+/// All that `auto` considers, the preferred first: a device that both ends share, then one host's memory, then what every
+/// network carries.
+const PREFERENCE: [Provider; 3] = [Provider::Verbs, Provider::Shm, Provider::Tcp];
+
+/// `auto`, `verbs`, `shm` or `tcp`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub enum Fabric {
+    /// Whatever this machine can run; which of it carries a connection is decided for each peer.
+    #[default]
+    Auto,
+    /// This one and no other.
+    Only(Provider),
+}
+
+/// Why what was asked for cannot be had.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum SelectionError {
+    /// The name of no provider.
+    #[error("fabric = {0:?}: it is auto, verbs, shm or tcp")]
+    Unknown(String),
+    /// The provider that was named cannot be run here.
+    #[error("fabric = {provider}: {reason}; name another one, or auto to use what there is")]
+    Unavailable {
+        /// Which.
+        provider: Provider,
+        /// Why.
+        reason: Unavailable,
+    },
+    /// Neither an endpoint nor an address nor a path.
+    #[error(
+        "{0:?} is no place to listen: expected ADDRESS:PORT (or a host's name for the address, or auto), an absolute PATH for a socket, or shm:PATH, \
+         tcp:ADDRESS:PORT, verbs:ADDRESS:PORT"
+    )]
+    Malformed(String),
+    /// The list of places has an endpoint of another provider than the one that was named.
+    #[error("fabric = {fabric}, but {endpoint} is to be listened at; leave out one of the two")]
+    ProviderMismatch {
+        /// What was named.
+        fabric: Provider,
+        /// What contradicts it.
+        endpoint: Endpoint,
+    },
+    /// Nothing of what was listed is left.
+    #[error("fabric = {fabric}, and no place to listen at fits it: {needs}")]
+    NoListenAddress {
+        /// What was asked for.
+        fabric: Fabric,
+        /// What the list lacks.
+        needs: &'static str,
+    },
+}
+
+/// An endpoint to listen at.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ListenEndpoint {
+    /// Where.
+    pub endpoint: Endpoint,
+    /// Whether not to be able to is an error; else it is logged, and the others have to do.
+    pub required: bool,
+}
+
+impl From<Endpoint> for ListenEndpoint {
+    fn from(endpoint: Endpoint) -> Self {
+        Self { endpoint, required: true }
+    }
+}
+
+/// What carries these places, each provider once and in their order; and those of them that need not be had, since no place that is
+/// required is theirs.
+pub fn providers_of(addresses: &[ListenEndpoint]) -> (Vec<Provider>, Vec<Provider>) {
+    let mut providers = Vec::new();
+    for provider in addresses.iter().map(|at| at.endpoint.provider()) {
+        if !providers.contains(&provider) {
+            providers.push(provider);
+        }
+    }
+    let is_required = |provider| addresses.iter().any(|at| at.required && at.endpoint.provider() == provider);
+    let optional = providers.iter().copied().filter(|provider| !is_required(*provider)).collect();
+    (providers, optional)
+}
+
+impl Provider {
+    /// Whether this build has it and this machine can run it; else the reason, in one line. Looks for devices each time.
+    pub fn available(self) -> Result<(), Unavailable> {
+        match self {
+            Self::Shm | Self::Tcp => Ok(()),
+            #[cfg(feature = "verbs")]
+            Self::Verbs => crate::verbs::available(),
+            #[cfg(not(feature = "verbs"))]
+            Self::Verbs => Err(Unavailable::new(NO_VERBS)),
+        }
+    }
+}
+
+#[cfg(not(feature = "verbs"))]
+const NO_VERBS: &str = "this build has no verbs: build with --features verbs (needs libibverbs-dev, librdmacm-dev, pkg-config and \
+                        libclang)";
+
+impl Fabric {
+    /// What this process is to carry, the preferred first. What `auto` leaves out is logged, in one line.
+    pub fn providers(self) -> Result<Vec<Provider>, SelectionError> {
+        match self {
+            Self::Only(provider) => match provider.available() {
+                Ok(()) => Ok(vec![provider]),
+                Err(reason) => Err(SelectionError::Unavailable { provider, reason }),
+            },
+            Self::Auto => Ok(PREFERENCE.into_iter().filter(|provider| is_available(*provider)).collect()),
+        }
+    }
+
+    /// Where a process listens that was given these places: endpoints; addresses, which stand for `verbs` and `tcp`; absolute
+    /// paths, which stand for `shm`; and `auto:PORT`, which stands for an address of each active port of this host's RDMA devices. The preferred
+    /// provider comes first, within one provider the order is kept.
+    pub fn endpoints(self, addresses: &[String]) -> Result<Vec<ListenEndpoint>, SelectionError> {
+        self.endpoints_with_rails(addresses, || Rails::discover().addresses())
+    }
+
+    fn endpoints_with_rails(
+        self,
+        addresses: &[String],
+        rails: impl Fn() -> Vec<IpAddr>,
+    ) -> Result<Vec<ListenEndpoint>, SelectionError> {
+        let providers = self.providers()?;
+        let mut endpoints = Vec::new();
+        for place in addresses {
+            match ListenSpec::parse(place, &rails)? {
+                ListenSpec::Endpoint(endpoint) => {
+                    let provider = endpoint.provider();
+                    if let Self::Only(fabric) = self
+                        && fabric != provider
+                    {
+                        return Err(SelectionError::ProviderMismatch { fabric, endpoint });
+                    }
+                    provider
+                        .available()
+                        .map_err(|reason| SelectionError::Unavailable { provider, reason })?;
+                    endpoints.push(ListenEndpoint::from(endpoint));
+                }
+                // Without a port the others would not find this process, whatever else it listens at.
+                ListenSpec::Any(candidates) if candidates.is_empty() => {
+                    let needs = "auto:PORT stands for the active ports of RDMA devices, and this host has none: name an ADDRESS:PORT";
+                    return Err(SelectionError::NoListenAddress { fabric: self, needs });
+                }
+                ListenSpec::Any(candidates) => endpoints.extend(
+                    candidates
+                        .into_iter()
+                        .filter(|at| providers.contains(&at.provider()))
+                        // An address may be one that no device has.
+                        .map(|at| ListenEndpoint {
+                            required: self != Self::Auto || at.provider() != Provider::Verbs,
+                            endpoint: at,
+                        }),
+                ),
+            }
+        }
+        endpoints.sort_by_key(|at| PREFERENCE.iter().position(|each| *each == at.endpoint.provider()));
+        if endpoints.is_empty() {
+            let needs = match self {
+                Self::Only(Provider::Shm) => "shm needs the absolute path of a socket",
+                Self::Only(_) => "it needs an ADDRESS:PORT",
+                Self::Auto => "name an ADDRESS:PORT, the absolute path of a socket, or both",
+            };
+            return Err(SelectionError::NoListenAddress { fabric: self, needs });
+        }
+        Ok(endpoints)
+    }
+}
+
+fn is_available(provider: Provider) -> bool {
+    match provider.available() {
+        Ok(()) => true,
+        Err(reason) => {
+            tracing::info!(%provider, %reason, "fabric = auto goes on without");
+            false
+        }
+    }
+}
+
+/// Something to listen at.
+enum ListenSpec {
+    /// Named with its provider.
+    Endpoint(Endpoint),
+    /// Whatever of these can be had.
+    Any(Vec<Endpoint>),
+}
+
+impl ListenSpec {
+    fn parse(text: &str, rails: impl Fn() -> Vec<IpAddr>) -> Result<Self, SelectionError> {
+        if text.starts_with('/') {
+            return Ok(Self::Any(vec![Endpoint::Shm(PathBuf::from(text))]));
+        }
+        if let Some(Ok(port)) = text.strip_prefix("auto:").map(str::parse::<u16>) {
+            let addresses = rails().into_iter().map(|address| SocketAddr::new(address, port));
+            return Ok(Self::Any(
+                addresses.flat_map(|at| [Endpoint::Verbs(at), Endpoint::Tcp(at)]).collect(),
+            ));
+        }
+        // `tcp:7001` lacks the address, and names no host.
+        let is_provider = |address: &HostPort| matches!(address, HostPort::Name(name) if name.name().parse::<Provider>().is_ok());
+        match text.parse::<HostPort>() {
+            Ok(address) if !is_provider(&address) => {
+                Ok(Self::Any(vec![Endpoint::verbs(address.clone()), Endpoint::tcp(address)]))
+            }
+            _ => text.parse().map(Self::Endpoint).map_err(|_| SelectionError::Malformed(text.to_owned())),
+        }
+    }
+}
+
+impl FromStr for Fabric {
+    type Err = SelectionError;
+
+    fn from_str(text: &str) -> Result<Self, SelectionError> {
+        match text {
+            "auto" => Ok(Self::Auto),
+            _ => text.parse().map(Self::Only).map_err(|_| SelectionError::Unknown(text.to_owned())),
+        }
+    }
+}
+
+impl fmt::Display for Fabric {
+    fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Auto => out.write_str("auto"),
+            Self::Only(provider) => provider.fmt(out),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn endpoints(fabric: &str, addresses: &[&str]) -> Result<Vec<String>, SelectionError> {
+        let addresses: Vec<String> = addresses.iter().map(|place| (*place).to_owned()).collect();
+        let endpoints = fabric.parse::<Fabric>()?.endpoints(&addresses)?;
+        Ok(endpoints
+            .iter()
+            .map(|at| at.endpoint.to_string())
+            .filter(|text| !text.starts_with("verbs"))
+            .collect())
+    }
+
+    #[test]
+    fn explicit_provider_excludes_others() {
+        let addresses = ["127.0.0.1:7001", "/run/a.sock"];
+        assert_eq!(endpoints("tcp", &addresses).unwrap(), ["tcp:127.0.0.1:7001"]);
+        assert_eq!(endpoints("shm", &addresses).unwrap(), ["shm:/run/a.sock"]);
+        assert_eq!(endpoints("auto", &addresses).unwrap(), ["shm:/run/a.sock", "tcp:127.0.0.1:7001"]);
+        assert!(matches!(endpoints("shm", &addresses[..1]), Err(SelectionError::NoListenAddress { .. })));
+        assert!(matches!(endpoints("auto", &[]), Err(SelectionError::NoListenAddress { .. })));
+        assert!(matches!(
+            endpoints("tcp", &["shm:/run/a.sock"]),
+            Err(SelectionError::ProviderMismatch { .. })
+        ));
+        assert_eq!(endpoints("auto", &["node-4.lan:7001"]).unwrap(), ["tcp:node-4.lan:7001"]);
+        for invalid in ["run/a.sock", "tcp:7001", "10.0.0:7001"] {
+            assert!(matches!(endpoints("auto", &[invalid]), Err(SelectionError::Malformed(_))), "{invalid}");
+        }
+        assert!(matches!(endpoints("rdma", &addresses), Err(SelectionError::Unknown(_))));
+    }
+
+    #[test]
+    fn auto_expands_to_all_active_ports() {
+        let addresses = ["/run/a.sock".to_owned(), "auto:7001".to_owned()];
+        let rails = || vec!["10.0.1.4".parse().unwrap(), "10.0.2.4".parse().unwrap()];
+        let found = Fabric::Only(Provider::Tcp).endpoints_with_rails(&addresses, rails).unwrap();
+        let found: Vec<_> = found.iter().map(|at| (at.endpoint.to_string(), at.required)).collect();
+        assert_eq!(found, ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|at| (at.to_owned(), true)));
+        let rejected = Fabric::Auto.endpoints_with_rails(&addresses, Vec::new).unwrap_err();
+        assert!(rejected.to_string().contains("name an ADDRESS:PORT"), "{rejected}");
+    }
+
+    #[test]
+    fn provider_is_optional_if_all_its_endpoints_are() {
+        let at = |endpoint: &str, required| ListenEndpoint { endpoint: endpoint.parse().unwrap(), required };
+        let addresses = [
+            at("verbs:10.0.0.1:7001", false),
+            at("tcp:10.0.0.1:7001", false),
+            at("verbs:10.0.0.2:7001", false),
+            at("tcp:10.0.0.2:7001", true),
+        ];
+        let (both, verbs) = (vec![Provider::Verbs, Provider::Tcp], vec![Provider::Verbs]);
+        assert_eq!(providers_of(&addresses), (both, verbs));
+    }
+
+    #[test]
+    fn explicit_verbs_without_device_reports_reason() {
+        let Err(reason) = Provider::Verbs.available() else { return };
+        let error = endpoints("verbs", &["127.0.0.1:7001"]).unwrap_err().to_string();
+        assert!(error.starts_with("fabric = verbs: ") && error.contains(&reason.to_string()), "{error}");
+        assert!(endpoints("auto", &["verbs:127.0.0.1:7001"]).is_err(), "an endpoint that was named");
+        assert_eq!(endpoints("auto", &["127.0.0.1:7001"]).unwrap(), ["tcp:127.0.0.1:7001"]);
+    }
+}

@@ -1,0 +1,329 @@
+//! What operators order of nodes: `tenfour admin node` and the gateway's console give the same orders.
+//!
+//! Each changes the map once and says what follows from it; the cluster does the rest by itself. What would lose redundancy, space or objects is
+//! refused with the reason, and done only when it is asked for by name.
+
+use crate::ReportError;
+use crate::health::{is_unreadable, planned_node_tolerance};
+use crate::stripes::{misplaced_on, stored_bytes};
+use crate::units::ByteSize;
+use std::collections::BTreeMap;
+use tenfour_metadata_client::api::{ClusterCommand, ClusterRejection};
+use tenfour_metadata_client::{Metadata, MetadataError};
+use tenfour_placement::{ClusterMap, NodeState, TargetState, free_capacity, next_moves};
+use tenfour_types::limits::TOTAL_SHARDS;
+use tenfour_types::{NodeId, TargetId};
+use thiserror::Error;
+
+/// What may be filled of the space that is left, percent.
+const FILL_PERCENT_MAX: u64 = 90;
+
+/// By what name an order is given that costs something.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Override {
+    /// Redundancy or space, or the copies of a node that is gone.
+    Force,
+    /// Objects.
+    AcceptLoss,
+}
+
+impl Override {
+    /// The field that says so to the gateway.
+    pub fn field(self) -> &'static str {
+        match self {
+            Self::Force => "force",
+            Self::AcceptLoss => "accept_loss",
+        }
+    }
+
+    /// What the command's user is told.
+    fn advice(self) -> &'static str {
+        match self {
+            Self::Force => ", or say --force",
+            Self::AcceptLoss => "; --accept-loss goes on all the same",
+        }
+    }
+}
+
+/// Why an order was not followed. Nothing happened.
+#[derive(Clone, PartialEq, Eq, Debug, Error)]
+pub enum NodeActionError {
+    /// It costs something.
+    #[error("{reason}{}", flag.advice())]
+    NeedsOverride {
+        /// What, and what to do instead.
+        reason: String,
+        /// By what it is done all the same.
+        flag: Override,
+    },
+    /// It can be done later.
+    #[error("{reason}: {retry_hint}, or say --wait")]
+    NotYet {
+        /// What is in the way.
+        reason: String,
+        /// When to try again.
+        retry_hint: &'static str,
+    },
+    /// It cannot be done.
+    #[error("{0}")]
+    Impossible(String),
+    /// The metadata service refuses.
+    #[error("refused: {0}")]
+    Rejected(#[from] ClusterRejection),
+    /// The cluster cannot be asked.
+    #[error(transparent)]
+    Unknown(#[from] ReportError),
+}
+
+impl From<MetadataError> for NodeActionError {
+    fn from(error: MetadataError) -> Self {
+        Self::Unknown(error.into())
+    }
+}
+
+async fn change(metadata: &Metadata, command: ClusterCommand) -> Result<(), NodeActionError> {
+    metadata.cluster(command).await??;
+    Ok(())
+}
+
+/// Lets nodes in that wait, or ends their drain.
+pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, NodeActionError> {
+    let listed = describe_nodes(&nodes);
+    change(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
+    let map = metadata.refresh_map().await?;
+    Ok(format!(
+        "{listed} let in: {} of {} slots move; `tenfour status` shows how far it is",
+        pending_slots(&map),
+        slots(&map)
+    ))
+}
+
+/// Empties a node, which serves what it holds until that is elsewhere.
+pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<String, NodeActionError> {
+    let number = node.0;
+    let needs_override = |reason: String| NodeActionError::NeedsOverride { reason, flag: Override::Force };
+    let map = metadata.refresh_map().await?;
+    node_state(&map, node)?;
+    let mut without = (*map).clone();
+    let targets = without.targets.values_mut().filter(|target| target.node == node);
+    targets.for_each(|target| target.state = TargetState::Draining);
+    let (now, then) = (planned_node_tolerance(&map), planned_node_tolerance(&without));
+    if then < now && !force {
+        return Err(needs_override(format!(
+            "without node {number} some objects survive the loss of {} nodes, not of {}: add a node first",
+            then.map_or("no more".to_owned(), |more| more.to_string()),
+            now.unwrap_or(0)
+        )));
+    }
+    let (stored, capacity_bytes) = (stored_bytes(metadata).await?, capacity(&without));
+    if stored > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
+        return Err(needs_override(format!(
+            "the other nodes have room for {}, and {} are stored: add a node first",
+            ByteSize(capacity_bytes),
+            ByteSize(stored)
+        )));
+    }
+    change(metadata, ClusterCommand::DrainNode { node }).await?;
+    let share = map.slots_referencing(&targets_of(&map, node)) as u64;
+    Ok(format!(
+        "node {number} is being emptied: {share} of {} slots move, about {}; it serves until they are whole elsewhere",
+        slots(&map),
+        ByteSize(stored / (slots(&map) as u64).max(1) * share)
+    ))
+}
+
+/// Puts a node that waits in the place of another.
+pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<String, NodeActionError> {
+    let map = metadata.refresh_map().await?;
+    node_state(&map, old)?;
+    if node_state(&map, new)? != NodeState::Up {
+        return Err(NodeActionError::Impossible(format!("node {} does not answer: start it first", new.0)));
+    }
+    let share = map.slots_referencing(&targets_of(&map, old)) as u64;
+    let bytes = stored_bytes(metadata).await? / (slots(&map) as u64).max(1) * share;
+    let heirs = map.targets.values().filter(|target| target.node == new);
+    let capacity_bytes = heirs.map(|target| u64::from(target.weight) << 30).sum::<u64>();
+    if bytes > capacity_bytes / 100 * FILL_PERCENT_MAX {
+        return Err(NodeActionError::Impossible(format!(
+            "node {} has room for {}, and node {} holds {}",
+            new.0,
+            ByteSize(capacity_bytes),
+            old.0,
+            ByteSize(bytes)
+        )));
+    }
+    change(metadata, ClusterCommand::ReplaceNode { from: old, to: new }).await?;
+    Ok(format!("node {} takes the place of node {}: {share} slots, about {}", new.0, old.0, ByteSize(bytes)))
+}
+
+/// Lets a node that was taken out, and whose disks are sound, serve again.
+pub async fn return_to_service(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
+    change(metadata, ClusterCommand::SetNodeState { node, state: NodeState::Up }).await?;
+    Ok(format!("node {} may serve again: start it", node.0))
+}
+
+/// Has rebuilt elsewhere what a node held that is gone with its disks.
+pub async fn declare_lost(
+    metadata: &Metadata,
+    node: NodeId,
+    accept_loss: bool,
+) -> Result<String, NodeActionError> {
+    let number = node.0;
+    let map = metadata.refresh_map().await?;
+    if node_state(&map, node)? == NodeState::Up {
+        return Err(NodeActionError::Impossible(format!(
+            "node {number} answers: drain it (`tenfour admin node drain {number}`); --force is for a node that is gone with its disks"
+        )));
+    }
+    if is_unreadable(&map) && !accept_loss {
+        let reason = format!(
+            "without node {number} fewer than ten shards of some objects are left: they would be lost for good. \
+             Start the other nodes that are down first"
+        );
+        return Err(NodeActionError::NeedsOverride { reason, flag: Override::AcceptLoss });
+    }
+    // Out first: else the slots of one disk could go to another of the same node.
+    change(metadata, ClusterCommand::SetNodeState { node, state: NodeState::Out }).await?;
+    for target in targets_of(&map, node) {
+        change(metadata, ClusterCommand::PoisonTarget { target }).await?;
+    }
+    Ok(format!("node {number} is given up: its shards are rebuilt on the others"))
+}
+
+/// Closes a node that no placement group needs, so that no new object can have a shard there; its targets.
+pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, NodeActionError> {
+    let number = node.0;
+    let map = metadata.refresh_map().await?;
+    let state = node_state(&map, node)?;
+    let targets = targets_of(&map, node);
+    let slots = map.slots_referencing(&targets);
+    if slots > 0 {
+        let needed = format!("node {number} is still needed by {slots} slots of placement groups");
+        return Err(if is_leaving(&map, node) {
+            NodeActionError::NotYet {
+                reason: format!("{needed}: they are on their way"),
+                retry_hint: "try again later",
+            }
+        } else if state == NodeState::Up {
+            NodeActionError::Impossible(format!(
+                "{needed}: empty it first with `tenfour admin node drain {number}`"
+            ))
+        } else {
+            NodeActionError::Impossible(format!(
+                "{needed}: start it and drain it, or, when its disks are gone, give it up with `tenfour admin node remove {number} --force`"
+            ))
+        });
+    }
+    change(metadata, ClusterCommand::CloseNode { node }).await?;
+    Ok(targets)
+}
+
+/// Whether none of these targets holds a shard for another one, whose node may be away for a moment; an error that says how many do.
+pub async fn ensure_no_misplaced_shards(
+    metadata: &Metadata,
+    node: NodeId,
+    targets: &[TargetId],
+) -> Result<(), NodeActionError> {
+    match misplaced_on(metadata, targets).await? {
+        0 => Ok(()),
+        count => {
+            let reason = format!(
+                "node {} still holds {count} shards that belong elsewhere and are on their way there",
+                node.0
+            );
+            Err(NodeActionError::NotYet { reason, retry_hint: "try again in a moment" })
+        }
+    }
+}
+
+/// Takes a node out for ever that was closed, and of which nothing is needed.
+pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
+    change(metadata, ClusterCommand::RemoveNode { node }).await?;
+    Ok(format!("node {} is removed: nothing needs it any more", node.0))
+}
+
+/// All of that, if it can be done at once.
+pub async fn remove(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
+    let targets = close(metadata, node).await?;
+    ensure_no_misplaced_shards(metadata, node, &targets).await?;
+    remove_closed(metadata, node).await
+}
+
+/// Whether the slots of a node move elsewhere. They do not while it is merely down: it is expected back.
+pub fn is_leaving(map: &ClusterMap, node: NodeId) -> bool {
+    map.nodes.get(&node).is_none_or(|node| node.state == NodeState::Out)
+        || map.targets.values().all(|target| target.node != node || target.state != TargetState::Up)
+}
+
+/// The state of a node; an error when there is none.
+pub fn node_state(map: &ClusterMap, node: NodeId) -> Result<NodeState, NodeActionError> {
+    let known = map.nodes.get(&node).map(|node| node.state);
+    known.ok_or_else(|| {
+        NodeActionError::Impossible(format!(
+            "the cluster has no node {}; `tenfour status` lists them",
+            node.0
+        ))
+    })
+}
+
+/// The targets of a node.
+pub fn targets_of(map: &ClusterMap, node: NodeId) -> Vec<TargetId> {
+    map.targets.iter().filter(|(_, target)| target.node == node).map(|(id, _)| *id).collect()
+}
+
+/// Slots that have yet to begin to move.
+pub fn pending_slots(map: &ClusterMap) -> usize {
+    next_moves(map, 0).remaining
+}
+
+/// `node 3`, or `nodes 3, 4`.
+pub fn describe_nodes(nodes: &[NodeId]) -> String {
+    let numbers: Vec<String> = nodes.iter().map(|node| node.0.to_string()).collect();
+    format!("{} {}", if nodes.len() == 1 { "node" } else { "nodes" }, numbers.join(", "))
+}
+
+fn slots(map: &ClusterMap) -> usize {
+    map.groups.len() * TOTAL_SHARDS
+}
+
+/// What the targets that may have slots can hold, spread over their nodes; their weights are GiB.
+fn capacity(map: &ClusterMap) -> u64 {
+    let mut nodes: BTreeMap<NodeId, u64> = BTreeMap::new();
+    for (_, target) in map.targets.iter().filter(|(id, _)| map.accepts_shards(**id)) {
+        *nodes.entry(target.node).or_default() += u64::from(target.weight) << 30;
+    }
+    free_capacity(&nodes.into_values().collect::<Vec<_>>()).shard_bytes
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tenfour_placement::{Node, Target};
+
+    #[test]
+    fn down_node_is_not_leaving() {
+        let leaves = |state, target| {
+            let node = Node { endpoints: Vec::new(), rack: "rack-1".to_owned(), state };
+            let target = Target { node: NodeId(1), weight: 1, state: target };
+            let map = ClusterMap {
+                nodes: [(NodeId(1), node)].into(),
+                targets: [(TargetId(1), target)].into(),
+                ..ClusterMap::default()
+            };
+            is_leaving(&map, NodeId(1))
+        };
+        assert!(!leaves(NodeState::Up, TargetState::Up) && !leaves(NodeState::Down, TargetState::Up));
+        assert!(leaves(NodeState::Out, TargetState::Up) && leaves(NodeState::Down, TargetState::Draining));
+    }
+
+    #[test]
+    fn risky_action_names_its_override_flag() {
+        let needs_override =
+            |flag| NodeActionError::NeedsOverride { reason: "add a node first".to_owned(), flag }.to_string();
+        assert_eq!(needs_override(Override::Force), "add a node first, or say --force");
+        assert_eq!(
+            needs_override(Override::AcceptLoss),
+            "add a node first; --accept-loss goes on all the same"
+        );
+    }
+}
