@@ -21,20 +21,20 @@ pub(crate) fn replay(target: &str, check: fn(&[u8]) -> bool, seeds: &[(&str, Vec
     let mut candidates = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().map(|dir| dir.join("fuzz"));
     let root = candidates.find(|dir| dir.is_dir()).expect("fuzz/ in the workspace root");
     let program = root.join(format!("fuzz_targets/{target}.rs"));
-    assert!(program.is_file(), "{} is missing: nothing fuzzes {target}", program.display());
+    assert!(program.is_file(), "{} is missing: {target} has no fuzz program", program.display());
     let corpus = root.join("corpus").join(target);
-    assert!(!seeds.is_empty(), "{target} needs a seed: without one nothing shows that it takes anything");
+    assert!(!seeds.is_empty(), "{target} needs a seed, to show that it accepts any input at all");
     for (name, seed) in seeds {
         compare_seed(&corpus.join(format!("seed-{name}")), seed);
-        assert!(check(seed), "{target} does not take its seed {name} for what it decodes");
+        assert!(check(seed), "{target} rejects its seed {name}");
     }
     let files = files(&corpus);
     assert!(files.len() >= seeds.len(), "{} is missing or empty", corpus.display());
     for path in files {
         // Shown with the panic when a check fails.
         println!("{}", path.display());
-        let bytes = fs::read(&path).expect("a readable corpus file");
-        assert!(bytes.len() <= FILE_BYTES_MAX, "{} is too long for a corpus", path.display());
+        let bytes = fs::read(&path).expect("failed to read a corpus file");
+        assert!(bytes.len() <= FILE_BYTES_MAX, "{} is too large for a corpus file", path.display());
         check(&bytes);
         damaged(&bytes, check);
     }
@@ -47,17 +47,18 @@ fn compare_seed(path: &Path, seed: &[u8]) {
     let writes = env::var_os("TENFOUR_WRITE_SEEDS").is_some();
     assert!(
         writes,
-        "{} is not what is encoded today. If a format was meant to change, give it a new version and a migration, and run this test \
-         with TENFOUR_WRITE_SEEDS=1",
+        "{} differs from the current encoding. If the format change is intended, add a new version and a migration, and run this test with TENFOUR_WRITE_SEEDS=1",
         path.display()
     );
-    fs::create_dir_all(path.parent().expect("a corpus folder")).expect("a writable corpus");
-    fs::write(path, seed).expect("a writable corpus");
+    fs::create_dir_all(path.parent().expect("a seed path has a parent directory"))
+        .expect("failed to create the corpus directory");
+    fs::write(path, seed).expect("failed to write the seed");
 }
 
 fn files(corpus: &Path) -> Vec<PathBuf> {
     let Ok(entries) = fs::read_dir(corpus) else { return Vec::new() };
-    let mut files: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
+    let mut files: Vec<PathBuf> =
+        entries.map(|entry| entry.expect("failed to read a directory entry").path()).collect();
     files.sort();
     files
 }

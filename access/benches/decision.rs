@@ -35,7 +35,7 @@ fn main() {
     for (label, policies) in [
         ("ten policies of ten statements", &plain),
         ("with variables and conditions", &conditions),
-        ("with conditions alone to tell them apart", &dirs),
+        ("differing only in conditions", &dirs),
     ] {
         let (bucket, rest) = policies.split_last().expect("policies");
         let rules =
@@ -50,7 +50,7 @@ fn main() {
             measure(&format!("{label}, {outcome}"), || decide(&rules, &request).is_allowed);
         }
     }
-    measure("the context of a request", || self::context() == Context::default());
+    measure("building a request context", || self::context() == Context::default());
 }
 
 /// Ten policies, and one of a bucket, of ten statements each: only the last statement of the last but one allows anything that is asked here.
@@ -73,7 +73,7 @@ fn policies(other: &str, last: &str) -> Vec<Arc<NamedPolicy>> {
         let read = if policy == 10 { Policy::parse_resource } else { Policy::parse_identity };
         Arc::new(NamedPolicy {
             name: format!("policy {policy} of the user alice"),
-            policy: read(&text).expect("a policy"),
+            policy: read(&text).expect("valid policy"),
         })
     };
     (0..=10).map(policy).collect()

@@ -37,7 +37,7 @@ pub enum AclError {
     )]
     Public,
     /// No canned list is called so.
-    #[error("There is no canned ACL '{0}' here.")]
+    #[error("The canned ACL '{0}' is not supported.")]
     UnknownCannedAcl(String),
     /// One kind of header is enough.
     #[error("Specifying both Canned ACLs and Header Grants is not allowed")]
@@ -56,7 +56,7 @@ pub enum AclError {
     NoSuchGroup,
     /// Too many grants, or some that say nothing.
     #[error(
-        "The XML you provided was not well-formed or did not validate against our published schema: a list has {GRANTS_MAX} grants at most, each for one grantee"
+        "The XML you provided was not well-formed or did not validate against our published schema: an ACL can have at most {GRANTS_MAX} grants, each with one grantee"
     )]
     Malformed,
 }

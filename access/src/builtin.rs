@@ -63,7 +63,7 @@ const ALL: [BuiltinPolicy; 6] = [
     },
     BuiltinPolicy {
         name: "AmazonS3WriteOnlyAccess",
-        description: "Stores objects in all buckets, and can neither read nor list nor delete them. Not one of Amazon's.",
+        description: "Provides write access to objects in all buckets, without read, list or delete access. Not an AWS managed policy.",
         text: r#"{
     "Version": "2012-10-17",
     "Statement": [

@@ -62,7 +62,7 @@ impl fmt::Display for Decision {
 pub fn decide(policies: &ApplicablePolicies<'_>, request: &Request<'_>) -> Decision {
     let is_root = request.principal.kind == PrincipalKind::Root;
     if is_root && policies.session.is_empty() {
-        return Decision::allowed("root may do everything");
+        return Decision::allowed("root has full access");
     }
     let decision = with_query(request, |query| evaluate(policies, is_root, query));
     let issuer = request.principal.issuer.as_deref().filter(|issuer| issuer.kind != PrincipalKind::Root);
@@ -126,7 +126,7 @@ fn evaluate(policies: &ApplicablePolicies<'_>, is_root: bool, query: &PreparedRe
     if is_root && let Some(denial) = policies.session.iter().find_map(|policy| denial(policy, query)) {
         return denial;
     }
-    let base = if is_root { Ok("root may do everything".into()) } else { policies.find_allow(query) };
+    let base = if is_root { Ok("root has full access".into()) } else { policies.find_allow(query) };
     match base {
         Err(decision) => decision,
         Ok(reason) => policies.check_limits(query).unwrap_or(Decision { is_allowed: true, reason }),
@@ -199,7 +199,7 @@ impl ApplicablePolicies<'_> {
             return Ok("root issued the session".to_owned());
         }
         if self.is_owner && !is_trust {
-            return Ok("the bucket's owner may do everything in it".to_owned());
+            return Ok("the bucket owner has full access".to_owned());
         }
         if let Some(source) = self.identity.iter().find_map(|policy| find_allowing(policy, query)) {
             return Ok(source.1.to_string());
@@ -207,9 +207,9 @@ impl ApplicablePolicies<'_> {
         match (self.acl_grant, by_resource) {
             (Some(grant), _) if !is_trust => Ok(grant.to_owned()),
             (_, Some((_, source))) => Err(Decision::denied(format!(
-                "nothing allows it: {source} leaves it to the policies of who asks"
+                "no policy allows it: {source} delegates to the requester's identity policies"
             ))),
-            _ => Err(Decision::denied("nothing allows it")),
+            _ => Err(Decision::denied("no policy allows it")),
         }
     }
 
@@ -230,7 +230,10 @@ impl ApplicablePolicies<'_> {
     fn check_limits(&self, query: &PreparedRequest<'_>) -> Option<Decision> {
         let allows = |policy: &NamedPolicy| policy.policy.find_allow(query).is_some();
         if let Some(boundary) = self.boundary.filter(|boundary| !allows(boundary)) {
-            return Some(Decision::denied(format!("the boundary, {}, does not allow it", boundary.name)));
+            return Some(Decision::denied(format!(
+                "the permissions boundary ({}) does not allow it",
+                boundary.name
+            )));
         }
         let session = self.session.first().filter(|_| !self.session.iter().any(|policy| allows(policy)))?;
         Some(Decision::denied(format!("{} does not allow it", session.name)))

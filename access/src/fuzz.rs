@@ -9,11 +9,14 @@ pub fn policy(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let identity = Policy::parse_identity(text);
     let resource = Policy::parse_resource(text);
-    assert!(identity.is_err() || resource.is_err(), "it has a principal, or none");
+    assert!(
+        identity.is_err() || resource.is_err(),
+        "a policy cannot be both an identity and a resource policy"
+    );
     let bucket_policy = Policy::parse_bucket(text, "data");
     assert!(
         bucket_policy.is_err() || bucket_policy == resource,
-        "the checks of a bucket's policy change nothing"
+        "bucket validation must not change the parsed policy"
     );
     let is_policy = identity.is_ok() || resource.is_ok();
     for principal in [anonymous(), user()] {
@@ -71,14 +74,22 @@ fn check_invariants(
     let decision = decide(&rules, &request);
     assert_eq!(decide(&rules, &request), decision);
     let uppercase = action.to_uppercase();
-    assert_eq!(decide(&rules, &Request { action: &uppercase, ..request }), decision, "actions have no case");
+    assert_eq!(
+        decide(&rules, &Request { action: &uppercase, ..request }),
+        decision,
+        "actions must be case-insensitive"
+    );
     let denies = decision.reason.starts_with("statement ") && !decision.is_allowed;
     let as_owner =
         decide(&ApplicablePolicies { is_owner: true, acl_grant: Some("a grant"), ..rules }, &request);
-    assert!(!denies || !as_owner.is_allowed, "nothing helps against a denial");
-    assert!(!decision.is_allowed || as_owner.is_allowed, "who may do it may do it as the owner");
+    assert!(!denies || !as_owner.is_allowed, "an explicit deny must win");
+    assert!(!decision.is_allowed || as_owner.is_allowed, "ownership must not remove access");
     let limited = ApplicablePolicies { boundary: policies.first().map(|policy| &**policy), ..rules };
-    assert_eq!(decide(&limited, &request).is_allowed, decision.is_allowed, "a policy is within itself");
+    assert_eq!(
+        decide(&limited, &request).is_allowed,
+        decision.is_allowed,
+        "a policy as its own boundary must not change the decision"
+    );
 }
 
 #[cfg(test)]

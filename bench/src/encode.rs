@@ -17,19 +17,19 @@ const GPU_TIME_FACTOR: u32 = 25;
 /// Options of `tenfour bench encode`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct EncodeArguments {
-    /// Payload of one shard: multiples of 64 bytes up to 16 MiB.
+    /// Shard payload sizes: multiples of 64 bytes, up to 16 MiB.
     #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "4KiB,64KiB,1MiB,8MiB")]
     shards: Vec<ByteSize>,
-    /// Rounds of which the median counts; all take turns in each.
+    /// Number of rounds. Every encoder runs once per round, and the median is reported.
     #[arg(long, value_name = "N", default_value_t = 9)]
     rounds: usize,
-    /// How long a turn is, milliseconds.
+    /// Duration of each run, in milliseconds.
     #[arg(long, value_name = "MS", default_value_t = 8)]
     milliseconds: u64,
-    /// ISA-L's library, to measure it too (Debian: the package libisal2, `/usr/lib/x86_64-linux-gnu/libisal.so.2`).
+    /// Path of the ISA-L library, to measure it too (Debian: package libisal2, `/usr/lib/x86_64-linux-gnu/libisal.so.2`).
     #[arg(long, value_name = "PATH")]
     isal: Option<PathBuf>,
-    /// Writes all figures and ratios to a file.
+    /// Write all results and ratios to this file, as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -49,7 +49,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
         Err(error) => println!("{error}"),
         Ok(gpu) => match gpu.bench(&options.shard_bytes, options.slice * GPU_TIME_FACTOR) {
             // The others were measured all the same.
-            Err(error) => println!("{} could not be measured: {error}", gpu.device_name()),
+            Err(error) => println!("failed to measure {}: {error}", gpu.device_name()),
             Ok(measured) => {
                 print_gpu(gpu.device_name(), &measured);
                 machine += &format!(", {}", gpu.device_name());
@@ -59,7 +59,7 @@ pub fn run(arguments: &EncodeArguments) -> Result<()> {
     }
     if let Some(path) = &arguments.json {
         let text = format!("{:#}\n", json!({ "machine": machine, "rows": rows }));
-        fs::write(path, text).with_context(|| format!("cannot write {}", path.display()))?;
+        fs::write(path, text).with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
@@ -75,8 +75,7 @@ fn print_gpu(device: &str, rows: &[GpuRow]) {
         println!("  {op:<14}{shard_bytes:>10}  {residency:<12}{callers:>8}{gb_per_s:>9.1}{share:>16}");
     }
     println!(
-        "\n  device: the kernel alone, beside the rate at which the device copies its own memory. registered, host: end to end, with the\n  \
-         transfers, from memory that the device reads in place and from any other."
+        "\n  device: the kernel alone, compared with the device's own memory copy rate. registered, host: end to end, including\n  transfers, from memory that the device reads in place and from ordinary host memory."
     );
 }
 

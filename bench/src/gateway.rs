@@ -12,38 +12,37 @@ use tenfour_daemon::local::layout::counter_sockets;
 use tenfour_daemon::report::counters::{self, Counters};
 use tenfour_rdma::{Endpoint, Fabric, Provider};
 
-/// Where to load, and as whom.
+/// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct GatewayArguments {
-    /// The folder of a cluster that `tenfour up` runs on this machine: it says where to load, as whom, and which processes to measure.
-    /// Else give --endpoint, --access-key and --secret-key, and --at for S3 over RDMA.
+    /// Directory of a local cluster run by `tenfour up`. It provides the endpoints, the credentials and the processes to measure. Otherwise pass --endpoint, --access-key and --secret-key, and --at for S3 over RDMA.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["at", "endpoint", "pids"])]
     data: Option<PathBuf>,
-    /// Where a gateway serves S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
+    /// The gateway's endpoints for S3 over RDMA: shm:PATH, tcp:ADDRESS:PORT, verbs:ADDRESS:PORT.
     #[arg(long, value_name = "ENDPOINTS", value_delimiter = ',')]
     at: Vec<Endpoint>,
-    /// Only these transports, beside HTTP: shm, tcp, verbs.
+    /// Measure only these transports, in addition to HTTP: shm, tcp, verbs.
     #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
     pub(super) fabric: Vec<Provider>,
-    /// Where the same gateway serves S3 over HTTP, such as http://10.0.0.4:9000.
+    /// The same gateway's HTTP endpoint, such as http://10.0.0.4:9000.
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
-    /// For an https:// endpoint: the certificates to trust, in PEM, instead of those of the system.
+    /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the system's.
     #[arg(long, value_name = "FILE", env = "AWS_CA_BUNDLE")]
     ca_bundle: Option<PathBuf>,
-    /// The region to sign for.
+    /// Region to sign requests for.
     #[arg(long, value_name = "REGION", default_value = "us-east-1")]
     region: String,
-    /// A bucket for the load; created when it is not there.
+    /// Bucket to use; created if it does not exist.
     #[arg(long, value_name = "NAME", default_value = "tenfour-bench")]
     bucket: String,
-    /// The access key [with --data: the root user's].
+    /// Access key [default with --data: the root user's].
     #[arg(long, value_name = "KEY", env = "AWS_ACCESS_KEY_ID", hide_env_values = true)]
     access_key: Option<String>,
-    /// The secret key. Better given by the variable: `ps` shows options to everybody.
+    /// Secret key. Prefer the environment variable: command-line options are visible in `ps`.
     #[arg(long, value_name = "SECRET", env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true)]
     secret_key: Option<String>,
-    /// Server processes on this machine whose CPU time is measured, all of them together: only --data tells gateways from nodes.
+    /// Ids of local server processes whose total CPU time is measured. Only --data reports gateways and nodes separately.
     #[arg(long, value_name = "PIDS", value_delimiter = ',')]
     pids: Vec<u32>,
 }
@@ -81,7 +80,7 @@ impl TargetGateway {
                 provider.available().with_context(|| format!("--fabric {provider}"))?;
                 if !gateway.rdma.iter().any(|endpoint| endpoint.provider() == *provider) {
                     bail!(
-                        "--fabric {provider}: the gateway does not serve S3 over it{}",
+                        "--fabric {provider}: the gateway does not serve S3 over this transport{}",
                         gateway.rdma_hint()
                     );
                 }
@@ -119,7 +118,7 @@ impl TargetGateway {
             (arguments.endpoint.clone(), arguments.access_key.clone(), arguments.secret_key.clone())
         else {
             bail!(
-                "where to? Give --data DIR for a cluster of this machine, or --endpoint, --access-key and --secret-key, and --at for S3 over RDMA"
+                "no endpoint given: pass --data DIR for a local cluster, or --endpoint, --access-key and --secret-key, and --at for S3 over RDMA"
             );
         };
         Ok(Self {
@@ -137,7 +136,7 @@ impl TargetGateway {
     /// That it serves S3 over RDMA.
     pub(super) fn check_rdma(&self) -> Result<()> {
         match self.rdma.is_empty() {
-            true => bail!("nothing serves S3 over RDMA{}", self.rdma_hint()),
+            true => bail!("no endpoint for S3 over RDMA{}", self.rdma_hint()),
             false => Ok(()),
         }
     }
@@ -149,7 +148,7 @@ impl TargetGateway {
             Some(dir) => {
                 format!(": start the cluster in {} with `tenfour up --rdma`", dir.display())
             }
-            None => ": --at says where a gateway does, such as verbs:10.0.0.4:9100".to_owned(),
+            None => ": pass the gateway's RDMA endpoint with --at, such as verbs:10.0.0.4:9100".to_owned(),
         }
     }
 
@@ -159,7 +158,10 @@ impl TargetGateway {
         let (http, region) = (&self.http, &self.region);
         let client =
             S3::with_ca_bundle(http, region, &self.bucket, &keys.access_key, &keys.secret_key, trusted)?;
-        client.create_bucket().await.with_context(|| format!("bucket {} at {}", self.bucket, self.http))?;
+        client
+            .create_bucket()
+            .await
+            .with_context(|| format!("failed to create bucket {} at {}", self.bucket, self.http))?;
         Ok(client)
     }
 

@@ -25,30 +25,30 @@ use tenfour_client::S3;
 /// Subcommands of `tenfour bench`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum BenchCommand {
-    /// Load any S3 endpoint in a closed loop: PUT and GET, contents verified.
+    /// Run a closed-loop PUT and GET benchmark against any S3 endpoint, verifying the contents.
     S3(s3::S3Arguments),
-    /// Every encoder that this machine can run, beside reed-solomon-erasure, ISA-L and the memory bus.
+    /// Benchmark every erasure encoder that this machine supports, compared with reed-solomon-erasure, ISA-L and memory bandwidth.
     Encode(encode::EncodeArguments),
-    /// Encryption at rest: the CPU that SSE-S3 adds to a PUT and a GET, beside `openssl speed`. Over HTTP, and what --fabric or --at names.
+    /// Measure the CPU time that SSE-S3 adds to a PUT and a GET, compared with `openssl speed`. Runs over HTTP, and over the transports given by --fabric or --at.
     Encryption(encryption::EncryptionArguments),
-    /// The fabric alone between two processes: latency and rate of WRITE, READ, SEND and grants, by size and transport.
+    /// Measure the fabric between two local processes: latency and throughput of WRITE, READ, SEND and grants, by size and transport.
     Fabric(fabric::FabricBenchArguments),
-    /// The other process of `fabric`.
+    /// Internal: the peer process of `fabric`.
     #[command(hide = true)]
     FabricPeer(fabric::PeerArguments),
-    /// S3 over RDMA beside HTTP: GET and PUT over every transport that a gateway serves, in turns, contents verified.
+    /// Compare S3 over RDMA with HTTP: interleaved GET and PUT runs over every transport that a gateway serves, verifying the contents.
     Rdma(rdma::RdmaArguments),
-    /// What training clusters do, over HTTP and RDMA: epochs over images and tar shards, checkpoints, several tenants at once.
+    /// Simulate ML training over HTTP and RDMA: epochs over images and tar shards, checkpoints, and concurrent tenants.
     Train(train::TrainArguments),
-    /// Repair: a cluster of its own loses a disk; the rate, what is read, CPU, and the time until everything is there again.
+    /// Start a temporary cluster, fail a disk, and measure the repair: rate, bytes read, CPU time, and time to full redundancy.
     Repair(repair::RepairArguments),
-    /// List many keys under few common prefixes: the time must not grow with the keys skipped.
+    /// Time listings of many keys under a few common prefixes. The time should not grow with the number of keys skipped.
     List(list::ListArguments),
-    /// What versions cost: GET and PUT of a key that has many, listings of keys that have several.
+    /// Measure the cost of versioning: GET and PUT of a key with many versions, and listings of keys with several.
     Versions(versions::VersionsArguments),
-    /// What grows with a cluster: time, memory, disk and traffic with ten and a hundred times as many objects, disks and nodes, all on this machine.
+    /// Measure how time, memory, disk space and traffic grow with 10 and 100 times as many objects, disks and nodes, on this machine.
     Scale(scale::ScaleArguments),
-    /// The process of `scale` that reads.
+    /// Internal: the reader process of `scale`.
     #[command(hide = true)]
     ScaleReader(scale::ReaderArguments),
 }
@@ -89,25 +89,25 @@ pub async fn run(command: BenchCommand) -> Result<()> {
     }
 }
 
-/// Where to load, and as whom.
+/// Endpoint and credentials for the benchmark.
 #[derive(clap::Args, Clone, Debug)]
 pub struct Endpoint {
     /// The S3 endpoint, http:// or https://.
     #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:9000")]
     pub endpoint: String,
-    /// For an https:// endpoint: the certificates to trust, in PEM, instead of those of the system.
+    /// PEM file with the CA certificates to trust for an https:// endpoint, instead of the system's.
     #[arg(long, value_name = "FILE", env = "AWS_CA_BUNDLE")]
     pub ca_bundle: Option<PathBuf>,
-    /// The region to sign for.
+    /// Region to sign requests for.
     #[arg(long, value_name = "REGION", default_value = "us-east-1")]
     pub region: String,
-    /// A bucket for the load; created when it is not there.
+    /// Bucket to use; created if it does not exist.
     #[arg(long, value_name = "NAME", default_value = "tenfour-bench")]
     pub bucket: String,
-    /// The access key.
+    /// Access key.
     #[arg(long, value_name = "KEY", env = "AWS_ACCESS_KEY_ID", hide_env_values = true)]
     pub access_key: String,
-    /// The secret key. Better given by the variable: `ps` shows options to everybody.
+    /// Secret key. Prefer the environment variable: command-line options are visible in `ps`.
     #[arg(long, value_name = "SECRET", env = "AWS_SECRET_ACCESS_KEY", hide_env_values = true)]
     pub secret_key: String,
 }
@@ -120,7 +120,7 @@ impl Endpoint {
         client
             .create_bucket()
             .await
-            .with_context(|| format!("bucket {} at {}", self.bucket, self.endpoint))?;
+            .with_context(|| format!("failed to create bucket {} at {}", self.bucket, self.endpoint))?;
         Ok(client)
     }
 }

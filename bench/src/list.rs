@@ -15,13 +15,13 @@ const REPEATS: usize = 21;
 pub struct ListArguments {
     #[command(flatten)]
     endpoint: Endpoint,
-    /// Keys (empty objects) to list over; the listing is timed at a hundredth, a tenth and all of them.
+    /// Number of keys (empty objects). The listing is timed at 1%, 10% and 100% of them.
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     keys: u64,
-    /// Common prefixes that they lie under.
+    /// Number of common prefixes that the keys are spread over.
     #[arg(long, value_name = "COUNT", default_value_t = 10)]
     prefixes: u64,
-    /// Requests in flight while the keys are stored.
+    /// Concurrent requests while storing the keys.
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
     concurrency: u64,
 }
@@ -78,7 +78,7 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
         rolled_up.push(started.elapsed());
         if listing.prefixes.len() as u64 != prefixes || !listing.objects.is_empty() {
             bail!(
-                "{} common prefixes and {} keys were listed, {prefixes} and none are there",
+                "the listing returned {} common prefixes and {} keys; expected {prefixes} prefixes and no keys",
                 listing.prefixes.len(),
                 listing.objects.len()
             );
@@ -87,7 +87,7 @@ async fn measure(client: &S3, stored: u64, prefixes: u64) -> Result<Vec<String>>
         let listing = client.list(PREFIX, None, None).await?;
         page.push(started.elapsed());
         if listing.objects.len() as u64 != stored.min(1000) {
-            bail!("a page of {} keys, {} were expected", listing.objects.len(), stored.min(1000));
+            bail!("the page has {} keys; expected {}", listing.objects.len(), stored.min(1000));
         }
     }
     Ok(vec![stored.to_string(), median(&mut rolled_up), median(&mut page)])

@@ -65,8 +65,8 @@ impl Processes {
     pub fn cpu(&self) -> Result<CpuSeconds> {
         let mut sums = CpuSeconds::new();
         for (role, pid) in &self.0 {
-            let seconds =
-                cpu_seconds(*pid).with_context(|| format!("a {role} under measurement has ended"))?;
+            let seconds = cpu_seconds(*pid)
+                .with_context(|| format!("a {role} process exited during the measurement"))?;
             *sums.entry(role.clone()).or_default() += seconds;
         }
         Ok(sums)
@@ -85,8 +85,8 @@ impl Processes {
 
 /// User and system time of a process with all its threads, seconds (proc(5): fields 14 and 15 of stat, in ticks of 10 ms).
 pub(super) fn cpu_seconds(pid: u32) -> Result<f64> {
-    let stat =
-        std::fs::read_to_string(format!("/proc/{pid}/stat")).with_context(|| format!("no process {pid}"))?;
+    let stat = std::fs::read_to_string(format!("/proc/{pid}/stat"))
+        .with_context(|| format!("process {pid} not found"))?;
     let fields = stat.rsplit_once(')').map(|(_, fields)| fields).unwrap_or_default();
     let ticks = fields
         .split_whitespace()

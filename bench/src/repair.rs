@@ -43,22 +43,22 @@ const REPAIR_TIMEOUT: Duration = Duration::from_secs(1800);
 /// Options of `tenfour bench repair`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RepairArguments {
-    /// Object bytes that are stored before the loss; a fourteenth of 1.4 times as much is lost.
+    /// Amount of object data to store before the failure. The lost disk holds a tenth of this (1.4 times the data, over 14 disks).
     #[arg(long, value_name = "SIZE", default_value = "1GiB")]
     data: ByteSize,
     /// Size of each object.
     #[arg(long, value_name = "SIZE", default_value = "8MiB")]
     object: ByteSize,
-    /// Bytes a second that the node's repair may read; 0 for as many as it can.
+    /// Read rate limit for the node's repair, in bytes per second; 0 means unlimited.
     #[arg(long, value_name = "SIZE", default_value = "0")]
     repair_bandwidth: ByteSize,
-    /// The fabric.
+    /// Transport between the processes.
     #[command(flatten)]
     fabric: FabricArguments,
-    /// Where the cluster's temporary folder is made: on the disks that are to be measured.
+    /// Parent directory for the temporary cluster; put it on the disks to be measured.
     #[arg(long, value_name = "DIR")]
     folder: Option<PathBuf>,
-    /// Also write the results here, as JSON.
+    /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
     #[command(flatten)]
@@ -83,13 +83,17 @@ pub async fn run(arguments: RepairArguments) -> Result<()> {
     }
     arguments.fabric.check()?;
     if arguments.object.0 == 0 || arguments.data < arguments.object {
-        bail!("--data {} holds no object of --object {}", arguments.data, arguments.object);
+        bail!(
+            "--data {} must be at least --object {}, which must not be zero",
+            arguments.data,
+            arguments.object
+        );
     }
     let parent = arguments.folder.clone().unwrap_or_else(std::env::temp_dir);
     let dir = tempfile::Builder::new()
         .prefix("tenfour-bench-")
         .tempdir_in(&parent)
-        .with_context(|| format!("no folder can be made in {}", parent.display()))?;
+        .with_context(|| format!("failed to create a temporary directory in {}", parent.display()))?;
     eprintln!("starting a cluster in {} …", dir.path().display());
     let options = ClusterOptions {
         s3: *free_addresses(1, &[])?.first().context("no free port")?,
@@ -134,9 +138,9 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
 
     let (before, read_before) = (cpu(cluster)?, read_by_others(cluster).await?);
     let epoch = cluster.metadata().refresh_map().await?.epoch.0;
-    eprintln!("a disk is lost: {}", target.display());
+    eprintln!("simulating the loss of a disk: {}", target.display());
     let lost_at = Instant::now();
-    std::fs::remove_dir_all(&target).with_context(|| format!("cannot remove {}", target.display()))?;
+    std::fs::remove_dir_all(&target).with_context(|| format!("failed to remove {}", target.display()))?;
     let repairing = wait_for_repair(cluster, epoch).await?;
     let healed = lost_at.elapsed();
     let after = cpu(cluster)?;
@@ -148,7 +152,8 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
     let cpu_seconds = used.sum();
     sleep(FINAL_REPORT_DELAY.scaled()).await;
     let status = cluster_status(cluster.metadata()).await?;
-    let mut repair = status.repair.get(&VICTIM.0).copied().context("the node tells nothing")?;
+    let mut repair =
+        status.repair.get(&VICTIM.0).copied().context("the node has not reported any repair progress")?;
     // Others compute for it.
     repair.bytes_read += read_by_others(cluster).await?.saturating_sub(read_before);
     check(arguments, cluster).await?;
@@ -157,7 +162,7 @@ async fn measure(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<
 
 async fn store(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()> {
     let (keys, endpoints) = (cluster.credentials(), cluster.endpoints());
-    let endpoint = endpoints.first().context("no gateway")?;
+    let endpoint = endpoints.first().context("the cluster has no gateway")?;
     let region = &cluster.layout.plan.region;
     let client = S3::new(endpoint, region, "bench", &keys.access_key, &keys.secret_key)?;
     client.create_bucket().await?;
@@ -195,7 +200,10 @@ async fn wait_for_repair(cluster: &LocalCluster, epoch: u64) -> Result<Duration>
             missing_since.get_or_insert_with(Instant::now);
         }
         if Instant::now() > deadline {
-            bail!("the cluster is not at full width after {} s", REPAIR_TIMEOUT.scaled().as_secs());
+            bail!(
+                "timed out: the cluster is not back to full width after {} s",
+                REPAIR_TIMEOUT.scaled().as_secs()
+            );
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -220,7 +228,7 @@ async fn check(arguments: &RepairArguments, cluster: &LocalCluster) -> Result<()
     let found = widths(&gateway, &rows).await?;
     gateway.shutdown().await;
     if found.full < found.stripes || found.stripes == 0 {
-        bail!("{} of {} stripes have 14 whole shards after the repair", found.full, found.stripes);
+        bail!("only {} of {} stripes have 14 intact shards after the repair", found.full, found.stripes);
     }
     Ok(())
 }
@@ -255,7 +263,7 @@ fn report(arguments: &RepairArguments, measured: &Measurement) -> Result<()> {
             "repair_seconds": repairing.as_secs_f64(), "full_width_seconds": healed.as_secs_f64(),
         });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }

@@ -23,22 +23,22 @@ pub struct S3Arguments {
     /// Object sizes.
     #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "4KiB,1MiB,64MiB")]
     sizes: Vec<ByteSize>,
-    /// Requests in flight.
+    /// Concurrent requests.
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,16")]
     concurrency: Vec<usize>,
-    /// How long each PUT and each GET measurement runs.
+    /// Duration of each PUT and each GET measurement, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 10)]
     seconds: u64,
-    /// Server processes whose CPU time and memory are measured.
+    /// Ids of server processes whose CPU time and memory are measured.
     #[arg(long, value_name = "PIDS", value_delimiter = ',', conflicts_with = "data")]
     pids: Vec<u32>,
-    /// Instead: measure the processes of the cluster that `tenfour up` runs in this folder, by role.
+    /// Instead of --pids: measure, by role, the processes of the cluster that `tenfour up` runs in this directory.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// With --data: also what each stage of the gateways' data path took, CPU seconds a GiB.
+    /// With --data: also show the CPU seconds per GiB of each stage of the gateways' data path.
     #[arg(long, requires = "data")]
     stages: bool,
-    /// Also write the results here, as JSON.
+    /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -92,11 +92,11 @@ pub async fn run(arguments: S3Arguments) -> Result<()> {
         let rows: Vec<Value> = rounds.iter().map(as_json).collect();
         let document = json!({ "endpoint": arguments.endpoint.endpoint, "rows": rows, "peak_mib": processes.peak_mib() });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     let failures: u64 = rounds.iter().map(|round| round.measured.failures).sum();
     match rounds.iter().find_map(|round| round.measured.first_failure.as_deref()) {
-        Some(failure) => bail!("{failures} requests failed, the first with: {failure}"),
+        Some(failure) => bail!("{failures} requests failed; the first: {failure}"),
         None => Ok(()),
     }
 }
@@ -106,7 +106,7 @@ async fn counters(arguments: &S3Arguments) -> Result<Counters> {
     match arguments.data.as_deref().filter(|_| arguments.stages) {
         Some(dir) => counters::sums(&counter_sockets(dir)?)
             .await
-            .with_context(|| format!("no gateway of {} shows its counters", dir.display())),
+            .with_context(|| format!("failed to read the counters of any gateway in {}", dir.display())),
         None => Ok(Counters::new()),
     }
 }
@@ -158,7 +158,7 @@ fn print(rounds: &[Round], processes: &Processes) {
     if measured {
         let peaks = processes.peak_mib();
         println!(
-            "\n  peak memory of one process, MiB: {}",
+            "\n  peak memory per process, MiB: {}",
             peaks.iter().map(|(role, peak)| format!("{role} {peak}")).collect::<Vec<_>>().join(", ")
         );
     }
@@ -177,7 +177,7 @@ fn print_stages(rounds: &[Round]) {
     if columns.is_empty() {
         return;
     }
-    println!("\n  by stage of the gateway, CPU seconds a GiB (and ms from begin to end, each time):");
+    println!("\n  gateway CPU seconds per GiB by stage (and wall-clock ms per run of the stage):");
     let row = |round: &Round| {
         let gib = round.bytes().max(1.0) / f64::from(1 << 30);
         let cell = |name: &&str| {
@@ -203,7 +203,7 @@ fn print_stages(rounds: &[Round]) {
         .collect();
     table::print(&header, &rounds.iter().map(row).collect::<Vec<_>>());
     println!(
-        "\n  cached: GETs whose bytes were in the gateway's memory, so that no node was asked; `tenfour up --cache 0` shows what the nodes do."
+        "\n  cached: GETs served from the gateway's cache, without reading from a node; use `tenfour up --cache 0` to measure the nodes."
     );
 }
 

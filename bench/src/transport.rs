@@ -99,7 +99,7 @@ impl Worker {
             Self::NativeWorker(native) => native.get(key, from, bytes).await?,
         };
         if read.len() as u64 != bytes {
-            bail!("{key}: {} bytes came that are not the {bytes} stored", read.len());
+            bail!("{key}: received {} bytes; expected {bytes}", read.len());
         }
         Ok(read)
     }
@@ -134,7 +134,7 @@ impl Worker {
                     Some(NamedPart { number, etag: parse_etag(etag)?, checksum: None })
                 };
                 let parts: Option<Vec<NamedPart>> = (1..).zip(etags).map(part).collect();
-                let parts = parts.context("an ETag of a part is none")?;
+                let parts = parts.context("a part has an invalid ETag")?;
                 let options = CompleteOptions::default();
                 native.client.complete_upload(&native.bucket, key, id, &parts, &options).await?;
             }
@@ -163,7 +163,7 @@ impl LoadClient for Worker {
     async fn get(&mut self, key: &str, content: Pattern) -> Result<()> {
         let read = self.read(key, None, content.len()).await?;
         if !content.matches(0, read) {
-            bail!("{key}: the bytes that came are not those stored");
+            bail!("{key}: the data received does not match the data stored");
         }
         Ok(())
     }
@@ -202,7 +202,7 @@ impl HttpWorker {
             let data = frame.into_data().unwrap_or_else(|_| Bytes::new());
             let destination = memory.get_mut(filled..filled + data.len());
             destination
-                .with_context(|| format!("{key}: more than {bytes} bytes came"))?
+                .with_context(|| format!("{key}: received more than {bytes} bytes"))?
                 .copy_from_slice(&data);
             filled += data.len();
         }
@@ -238,7 +238,7 @@ impl NativeWorker {
 
     /// Stores what is in memory, as an object or as a part of an upload; returns its ETag.
     async fn put(&mut self, key: &str, part: Option<(&str, u32)>) -> Result<String> {
-        let body = self.buffer.take().context("nothing was prepared")?.freeze();
+        let body = self.buffer.take().context("no data was prepared for the PUT")?.freeze();
         let options = PutOptions::default();
         let stored = match part {
             Some((upload, number)) => {
@@ -258,6 +258,9 @@ impl NativeWorker {
         let (buffer, result) = self.client.get_object(&self.bucket, key, into, &options).await;
         self.buffer = buffer;
         let bytes = result?.bytes;
-        self.buffer.as_ref().and_then(|buffer| buffer.get(..bytes)).context("the buffer did not come back")
+        self.buffer
+            .as_ref()
+            .and_then(|buffer| buffer.get(..bytes))
+            .context("the SDK did not return the buffer")
     }
 }

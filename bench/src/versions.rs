@@ -16,16 +16,16 @@ const PAGE: usize = 1000;
 pub struct VersionsArguments {
     #[command(flatten)]
     endpoint: Endpoint,
-    /// Versions of the one key whose GET and PUT are timed.
+    /// Number of versions of the key whose GET and PUT are timed.
     #[arg(long, value_name = "COUNT", default_value_t = 1000)]
     versions: u64,
-    /// Keys whose listings are timed.
+    /// Number of keys for the listing measurement.
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000)]
     keys: u64,
-    /// Versions of each of these.
+    /// Versions per key for the listing measurement.
     #[arg(long, value_name = "COUNT", default_value_t = 3)]
     versions_each: u64,
-    /// Requests in flight while the keys are stored.
+    /// Concurrent requests while storing the keys.
     #[arg(long, value_name = "COUNT", default_value_t = 64)]
     concurrency: u64,
 }
@@ -47,11 +47,11 @@ pub async fn run(arguments: VersionsArguments) -> Result<()> {
         let started = Instant::now();
         let listed = client.list(list::PREFIX, None, None).await?.objects.len();
         current.push(started.elapsed());
-        ensure!(listed == PAGE.min(arguments.keys as usize), "a page of {listed} keys");
+        ensure!(listed == PAGE.min(arguments.keys as usize), "unexpected page size: {listed} keys");
         let started = Instant::now();
         let listed = client.list_versions(list::PREFIX).await?;
         all.push(started.elapsed());
-        ensure!(listed >= PAGE.min(arguments.keys as usize), "a page of {listed} versions");
+        ensure!(listed >= PAGE.min(arguments.keys as usize), "unexpected page size: {listed} versions");
     }
     let keys = format!("{} × {}", arguments.keys, arguments.versions_each);
     let row = vec![keys, list::median(&mut current), list::median(&mut all)];

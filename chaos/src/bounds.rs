@@ -40,10 +40,10 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
 /// Options of `tenfour-chaos bounds`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct BoundsArguments {
-    /// Objects that the cluster holds, 1 B to 8 MiB each.
+    /// Number of objects to store, 1 B to 8 MiB each.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     pub objects: u64,
-    /// The binary under test [default: `tenfour` beside this one].
+    /// Binary under test [default: `tenfour` in the same directory as this program].
     #[arg(long, value_name = "FILE")]
     pub tenfour: Option<PathBuf>,
 }
@@ -74,7 +74,7 @@ pub async fn run(arguments: BoundsArguments) -> Result<usize> {
     let measured = measure(&cluster, arguments.objects).await;
     cluster.stop().await?;
     let lines = measured?;
-    println!("\n{:<58}{:>12}{:>12}", "", "measured", "at most");
+    println!("\n{:<58}{:>12}{:>12}", "", "measured", "limit");
     for Measurement { label, measured, limit, unit } in &lines {
         let verdict = if measured <= limit { "" } else { "   MISSED" };
         println!("{label:<58}{measured:>10.1} {unit}{limit:>10.1} {unit}{verdict}");
@@ -100,25 +100,20 @@ async fn measure(cluster: &Cluster, objects: u64) -> Result<Vec<Measurement>> {
     let wiped = wiped_node_repair_time(cluster).await?;
     Ok(vec![
         Measurement {
-            label: "served again after the metadata leader was killed",
+            label: "recovery after the metadata leader is killed",
             measured: leader,
             limit: 3.0,
             unit: "s",
         },
         Measurement {
-            label: "served again after every process was killed",
+            label: "recovery after every process is killed",
             measured: all,
             limit: 30.0,
             unit: "s",
         },
+        Measurement { label: "repair of one wiped node of 14", measured: wiped, limit: 90.0, unit: "s" },
         Measurement {
-            label: "a wiped node of 14 back at full width",
-            measured: wiped,
-            limit: 90.0,
-            unit: "s",
-        },
-        Measurement {
-            label: "GET p99 with a dead node, to that without",
+            label: "GET p99 with a dead node, relative to baseline",
             measured: dead / baseline,
             limit: 2.0,
             unit: "x",
@@ -168,7 +163,7 @@ async fn read_p99_ms(clients: &[S3], objects: u64) -> Result<f64> {
     let latencies: Result<Vec<Vec<Duration>>> = readers.join_all().await.into_iter().collect();
     let mut latencies = latencies?.concat();
     latencies.sort_unstable();
-    let slow = latencies.get(latencies.len() * 99 / 100).context("nothing was read")?;
+    let slow = latencies.get(latencies.len() * 99 / 100).context("no reads completed")?;
     Ok(slow.as_secs_f64() * 1000.0)
 }
 
@@ -187,7 +182,8 @@ async fn leader_failover_time(cluster: &Cluster, clients: &[S3]) -> Result<f64> 
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     let status = metadata.status().await?;
     let group = metadata.index_groups().first().copied().unwrap_or(MetaGroupId(0));
-    let leader = status.group(group).and_then(|group| group.leader).context("nobody leads")?;
+    let leader =
+        status.group(group).and_then(|group| group.leader).context("the metadata group has no leader")?;
     kill(cluster, |name| name == format!("meta-{leader}"))?;
     let served = time_until_serving(clients).await;
     faults::wait_for_processes(cluster, cluster.names.len(), WAIT_TIMEOUT).await?;
@@ -208,7 +204,7 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     while metadata.refresh_map().await?.groups_at_full_width() == metadata.map().groups.len() {
         if before.elapsed() > WAIT_TIMEOUT {
-            bail!("nobody noticed that a node was wiped");
+            bail!("timed out waiting for the cluster to detect the wiped node");
         }
         sleep(Duration::from_millis(100)).await;
     }
@@ -218,7 +214,7 @@ async fn wiped_node_repair_time(cluster: &Cluster) -> Result<f64> {
 
 fn kill(cluster: &Cluster, is_victim: impl Fn(&str) -> bool) -> Result<()> {
     for (_, pid) in cluster.pids().into_iter().filter(|(name, _)| is_victim(name)) {
-        kill_process(Pid::from_raw(pid).context("a process id")?, Signal::KILL)?;
+        kill_process(Pid::from_raw(pid).context("invalid process id")?, Signal::KILL)?;
     }
     Ok(())
 }
@@ -238,7 +234,7 @@ async fn time_until_serving(clients: &[S3]) -> Result<f64> {
                 break;
             }
             if started.elapsed() > WAIT_TIMEOUT {
-                bail!("nothing was served for {} s ({METAS} metadata replicas)", WAIT_TIMEOUT.as_secs());
+                bail!("no request was served for {} s ({METAS} metadata replicas)", WAIT_TIMEOUT.as_secs());
             }
             sleep(Duration::from_millis(20)).await;
         }

@@ -85,7 +85,7 @@ pub struct Cluster {
 impl Cluster {
     /// Starts one in `dir`, which is created, and waits until it serves. The same folder again is the same cluster.
     pub async fn start(dir: &Path, options: &ClusterOptions) -> Result<Self> {
-        std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
+        std::fs::create_dir_all(dir).with_context(|| format!("failed to create {}", dir.display()))?;
         let dir = dir.canonicalize()?;
         let (data, log, next) = (dir.join("cluster"), dir.join("up.log"), dir.join("next"));
         std::fs::create_dir_all(&next)?;
@@ -126,11 +126,11 @@ impl Cluster {
             .stderr(std::fs::File::create(&log)?)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("cannot start {}", options.program.display()))?;
-        let mut stdout = BufReader::new(child.stdout.take().context("its output was piped")?);
+            .with_context(|| format!("failed to start {}", options.program.display()))?;
+        let mut stdout = BufReader::new(child.stdout.take().context("stdout is not piped")?);
         let endpoints = timeout(START_TIMEOUT, read_endpoints(&mut stdout))
             .await
-            .context("the cluster does not start")?;
+            .context("timed out waiting for the cluster to start")?;
         let Some(endpoints) = endpoints else {
             let log_text = std::fs::read_to_string(&log).unwrap_or_default();
             bail!("the cluster did not start: {}", log_text.trim());
@@ -258,5 +258,5 @@ fn free_ports(count: u16) -> Result<u16> {
     let is_free =
         |first: &u16| (0..count).all(|offset| TcpListener::bind(("127.0.0.1", first + offset)).is_ok());
     let mut tries = (0..1000).map(|_| rand::random_range(10_000..19_000u16));
-    tries.find(is_free).context("there are no free ports")
+    tries.find(is_free).context("no free ports found")
 }

@@ -17,15 +17,11 @@ pre{background:#f5f5f5;padding:1em;overflow-x:auto}.key span{margin-right:1.5em}
 /// The page.
 pub fn page(run: &RunReport) -> String {
     let verdict = match run.violations.len() {
-        0 => "<p class=\"good\">No promise was broken.</p>".to_owned(),
-        count => format!("<p class=\"bad\">{count} broken promises; they are listed below.</p>"),
+        0 => "<p class=\"good\">No invariant was violated.</p>".to_owned(),
+        count => format!("<p class=\"bad\">{count} invariant violations; they are listed below.</p>"),
     };
     format!(
-        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>tenfour chaos, seed {seed}</title><style>{STYLE}</style>\
-         <h1>tenfour under faults, seed {seed}</h1>{verdict}\
-         <p class=\"key\">One dot an operation, its latency upwards: <span style=\"color:{}\">● read</span><span style=\"color:{}\">● write</span>\
-         <span style=\"color:{}\">✕ failed</span><span style=\"color:{}\">✕ unknown</span><span style=\"color:{}\">✕ wrong</span>\
-         Below, who was hurt: a yellow bar is a pause, a blue one a cut, a black one a slow node or a full disk, a tick a kill, a ring a lost folder or changed files. Point at a mark to read what it was.</p>{}<pre>{}</pre></html>\n",
+        "<!doctype html><html lang=\"en\"><meta charset=\"utf-8\"><title>tenfour chaos, seed {seed}</title><style>{STYLE}</style><h1>tenfour under faults, seed {seed}</h1>{verdict}<p class=\"key\">Each mark is one operation, with latency on the vertical axis: <span style=\"color:{}\">● read</span><span style=\"color:{}\">● write</span><span style=\"color:{}\">✕ failed</span><span style=\"color:{}\">✕ unknown</span><span style=\"color:{}\">✕ wrong</span>The lanes below show faults by process: a yellow bar is a pause, a blue bar a partition, a black bar a slow node or a full disk, a tick a kill, and a ring a wiped directory or corrupted files. Hover over a mark for details.</p>{}<pre>{}</pre></html>\n",
         colour("read"),
         colour("write"),
         colour("failed"),

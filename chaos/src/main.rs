@@ -14,7 +14,7 @@ use tenfour_chaos::{bounds, checks, net, run, split};
 #[command(
     name = "tenfour-chaos",
     version,
-    about = "Runs a cluster of tenfour under load and faults, and judges it"
+    about = "Runs a tenfour cluster under load and faults, and checks its invariants"
 )]
 struct Arguments {
     #[command(subcommand)]
@@ -23,15 +23,15 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a cluster, its load and its faults.
+    /// Run a cluster under load and injected faults.
     Run(run::RunArguments),
-    /// Measure how long the cluster takes to come back from the worst, and judge it.
+    /// Measure recovery times after severe failures and check them against their limits.
     Bounds(bounds::BoundsArguments),
-    /// Split a metadata group with many objects under load, and judge it.
+    /// Split a metadata group with many objects under load and check the result.
     Split(split::SplitArguments),
-    /// Judge the history of a run again.
+    /// Re-check the history of an earlier run.
     Check {
-        /// `history.jsonl` of a run.
+        /// The run's `history.jsonl`.
         history: PathBuf,
     },
 }

@@ -28,12 +28,12 @@ pub fn enter_namespaces() -> Result<()> {
         return run("ip", &["link", "set", "lo", "up"], "");
     }
     if !rustix::process::geteuid().is_root() {
-        bail!("only root can make networks");
+        bail!("creating network namespaces requires root");
     }
     let probe = Command::new("unshare").args(UNSHARE).args(["ip", "link", "set", "lo", "up"]).output();
-    let probe = probe.context("unshare (util-linux) cannot be run")?;
+    let probe = probe.context("failed to run unshare (util-linux)")?;
     if !probe.status.success() {
-        bail!("no network can be made here: {}", String::from_utf8_lossy(&probe.stderr).trim());
+        bail!("failed to create a network namespace: {}", String::from_utf8_lossy(&probe.stderr).trim());
     }
     let this = std::env::current_exe()?;
     let error = Command::new("unshare")
@@ -42,7 +42,7 @@ pub fn enter_namespaces() -> Result<()> {
         .args(std::env::args_os().skip(1))
         .env(INSIDE_ENV, "1")
         .exec();
-    Err(error).context("unshare cannot be run")
+    Err(error).context("failed to run unshare")
 }
 
 /// The network of a cluster.
@@ -61,7 +61,7 @@ impl Network {
     /// Makes one for processes of these names; the harness has to be in its own namespaces.
     pub fn create(names: &[String]) -> Result<Self> {
         if std::env::var_os(INSIDE_ENV).is_none() {
-            bail!("the harness is in the network of its machine");
+            bail!("the harness is not running in its own network namespace");
         }
         let address = |number: usize| Ipv4Addr::from_bits(ROUTER.to_bits() + 9 + number as u32);
         let hosts: Vec<(String, Ipv4Addr)> =
@@ -80,7 +80,7 @@ impl Network {
                  route add {ROUTER}/32 dev eth0\nroute add default via {ROUTER} dev eth0\nEND\n"
             );
         }
-        run("sh", &[], &script).context("the network cannot be made")?;
+        run("sh", &[], &script).context("failed to set up the network")?;
         Ok(Self { hosts })
     }
 
@@ -121,8 +121,8 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<()> {
         .stdout(Stdio::null())
         .stderr(Stdio::piped())
         .spawn()
-        .with_context(|| format!("{program} cannot be run"))?;
-    child.stdin.take().context("its input was piped")?.write_all(input.as_bytes())?;
+        .with_context(|| format!("failed to run {program}"))?;
+    child.stdin.take().context("stdin is not piped")?.write_all(input.as_bytes())?;
     let done = child.wait_with_output()?;
     if !done.status.success() {
         bail!("{program}: {}", String::from_utf8_lossy(&done.stderr).trim());

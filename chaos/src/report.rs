@@ -108,7 +108,7 @@ impl RunReport {
         let _ = writeln!(
             out,
             "\n{:<18}{:>8}{:>9}{:>8}{:>9}{:>7}{:>10}{:>10}{:>10}",
-            "operations", "ok", "refused", "failed", "unknown", "wrong", "p50 ms", "p99 ms", "worst ms"
+            "operations", "ok", "refused", "failed", "unknown", "wrong", "p50 ms", "p99 ms", "max ms"
         );
         for (kind, line) in self.operation_stats() {
             let count = |outcome| line.outcomes.get(outcome).copied().unwrap_or(0);
@@ -125,7 +125,7 @@ impl RunReport {
         }
         let _ = writeln!(out, "{:<18}{:>8} in {:.0} s\n", "all", self.history.len(), self.load.as_secs_f64());
         for (kind, (happened, skipped)) in self.faults_by_kind() {
-            let skipped = if skipped == 0 { String::new() } else { format!(", {skipped} not done") };
+            let skipped = if skipped == 0 { String::new() } else { format!(", {skipped} skipped") };
             let _ = writeln!(out, "fault {kind:<12}{happened:>8}{skipped}");
         }
         let ok = self.samples.iter().filter(|sample| sample.is_ok).count();
@@ -138,13 +138,11 @@ impl RunReport {
         let max_memory = self.usage.values().map(|usage| usage.memory_kib >> 10).max().unwrap_or(0);
         let descriptors = self.usage.values().map(|usage| usage.descriptors).max().unwrap_or(0);
         let after = |time: Option<Duration>| {
-            time.map_or("not in time".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()))
+            time.map_or("timed out".to_owned(), |time| format!("{:.1} s", time.as_secs_f64()))
         };
         let _ = writeln!(
             out,
-            "\nlongest time without any success {:.0} ms; all served again after the faults: {}; reads at the end: {}\n\
-             every stripe whole after the faults: {}\n{}\n\
-             strangers refused: {}; bodies broken off: {}; leaders elected: {}\nlargest process {max_memory} MiB, most descriptors {descriptors}\n\nviolations: {}",
+            "\nlongest time without a success: {:.0} ms; recovery after the faults: {}; final reads: {}\nall stripes repaired after the faults: {}\n{}\nunauthorized requests rejected: {}; uploads aborted: {}; leaders elected: {}\npeak process memory: {max_memory} MiB; peak file descriptors: {descriptors}\n\nviolations: {}",
             self.longest_outage_ms(),
             after(self.recovery_time),
             self.verified,

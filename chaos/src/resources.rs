@@ -64,7 +64,8 @@ pub fn check_usage(before: &BTreeMap<String, Usage>, after: &BTreeMap<String, Us
         }
         let Some(then) = before.get(name).filter(|then| then.pid == now.pid) else { continue };
         if now.descriptors > then.descriptors + DESCRIPTOR_GROWTH_MAX {
-            let text = format!("{name} has {} descriptors, {} before", now.descriptors, then.descriptors);
+            let text =
+                format!("{name} has {} file descriptors, up from {}", now.descriptors, then.descriptors);
             found.push(Violation::new("I9", text));
         }
     }
@@ -113,7 +114,8 @@ fn unexplained_exits(lines: &[String], faults: &[InjectedFault], start_us: u64) 
         lines.iter().partition(|line| line.contains("SIGKILL"));
     let mut found: Vec<String> = by_itself.into_iter().filter(|line| !is_explained(line)).cloned().collect();
     if by_kill.len() > killed {
-        found.push(format!("{} processes were killed, {killed} of them by a fault", by_kill.len()));
+        found
+            .push(format!("{} processes were killed, but only {killed} by an injected fault", by_kill.len()));
     }
     found
 }

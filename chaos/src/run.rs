@@ -44,31 +44,31 @@ const PROXY_CLIENT_BASE: u16 = 900;
 /// Options of `tenfour-chaos run`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RunArguments {
-    /// What the run is made from; drawn when absent.
+    /// Seed of the run [default: random].
     #[arg(long, value_name = "S")]
     pub seed: Option<u64>,
-    /// How long the load runs.
+    /// Duration of the load, in minutes.
     #[arg(long, value_name = "M", default_value_t = 1.0)]
     pub minutes: f64,
-    /// Nodes of the cluster.
+    /// Number of nodes.
     #[arg(long, value_name = "N", default_value_t = 14)]
     pub nodes: u32,
-    /// Gateways of the cluster.
+    /// Number of gateways.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(2..=8))]
     pub gateways: u16,
-    /// Clients of each gateway over each of HTTP and RDMA.
+    /// Number of clients per gateway and protocol (HTTP and RDMA).
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub clients: u16,
-    /// Kinds of faults; all when absent, `none` for none.
+    /// Fault kinds to inject, or `none` [default: all].
     #[arg(long, value_name = "LIST")]
     pub faults: Option<String>,
-    /// Count a copy on a disk that nobody names as a broken promise.
+    /// Treat orphaned shards on disk as a violation.
     #[arg(long)]
     pub no_orphans: bool,
-    /// Keep the history, the logs and the report here, and the cluster's data if a promise was broken.
+    /// Directory in which to keep the history, logs and report, and the cluster's data if an invariant was violated.
     #[arg(long, value_name = "DIR")]
     pub keep: Option<PathBuf>,
-    /// The binary under test [default: `tenfour` beside this one].
+    /// Binary under test [default: `tenfour` in the same directory as this program].
     #[arg(long, value_name = "FILE")]
     pub tenfour: Option<PathBuf>,
 }
@@ -97,7 +97,7 @@ impl RunArguments {
         let kind = |name: &str| {
             Kind::from_str(name, false).map_err(|_| {
                 let known: Vec<&str> = Kind::value_variants().iter().map(|kind| kind.name()).collect();
-                anyhow::anyhow!("--faults: {name:?} is no fault; they are {}, or none", known.join(", "))
+                anyhow::anyhow!("--faults: unknown fault {name:?}: expected {}, or none", known.join(", "))
             })
         };
         match list.as_str() {
@@ -120,7 +120,7 @@ pub fn program(explicit: Option<&Path>) -> Result<PathBuf> {
     }
     if !program.is_file() {
         let path = program.display();
-        bail!("{path} is not there: build it (cargo build --release), or name one with --tenfour");
+        bail!("{path} does not exist: build it (cargo build --release), or specify a binary with --tenfour");
     }
     Ok(program)
 }
@@ -134,7 +134,7 @@ fn build(cargo: &OsStr, program: &Path) -> Result<()> {
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../cli/Cargo.toml");
     let built =
         Command::new(cargo).args(["build", "--manifest-path", manifest, "--profile", profile]).status()?;
-    ensure!(built.success(), "{} could not be built: {built}", program.display());
+    ensure!(built.success(), "failed to build {}: {built}", program.display());
     Ok(())
 }
 
@@ -145,18 +145,19 @@ pub async fn run(arguments: RunArguments, no_network: Option<anyhow::Error>) -> 
     let mut kinds = arguments.kinds()?;
     if let Some(reason) = no_network.filter(|_| kinds.iter().any(|kind| kind.needs_root())) {
         if arguments.faults.is_some() {
-            bail!("these faults need a network and disks of the run's own: {reason:#}");
+            bail!("these faults require private network and mount namespaces: {reason:#}");
         }
-        println!("without cut-node, cut-meta, cut-gateway and fill-disk: {reason:#}");
+        println!("skipping cut-node, cut-meta, cut-gateway and fill-disk: {reason:#}");
         kinds.retain(|kind| !kind.needs_root());
     }
     let minutes = arguments.minutes;
     if !(0.2..=24.0 * 60.0).contains(&minutes) {
-        bail!("--minutes {minutes}: between 0.2 and 1440");
+        bail!("invalid --minutes {minutes}: must be between 0.2 and 1440");
     }
     let temporary = arguments.keep.is_none().then(tempfile::tempdir).transpose()?;
     let keep_dir = arguments.keep.as_deref();
-    let dir = keep_dir.or(temporary.as_ref().map(TempDir::path)).context("a folder")?.to_path_buf();
+    let dir =
+        keep_dir.or(temporary.as_ref().map(TempDir::path)).context("no working directory")?.to_path_buf();
     let run = match run_cluster(&arguments, seed, &kinds, &dir).await {
         Ok(run) => run,
         Err(error) => {

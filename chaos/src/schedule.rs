@@ -46,39 +46,39 @@ const GAP_MS: std::ops::Range<u64> = 400..3000;
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
-    /// SIGKILL of a node.
+    /// Kill a node with SIGKILL.
     KillNode,
-    /// SIGKILL of a metadata replica, the leader or not.
+    /// Kill a metadata replica (leader or follower) with SIGKILL.
     KillMeta,
-    /// SIGKILL of a gateway.
+    /// Kill a gateway with SIGKILL.
     KillGateway,
-    /// SIGSTOP of a node, then SIGCONT.
+    /// Pause a node with SIGSTOP, then resume it.
     PauseNode,
-    /// SIGSTOP of a metadata replica, then SIGCONT.
+    /// Pause a metadata replica with SIGSTOP, then resume it.
     PauseMeta,
-    /// SIGSTOP of a gateway, then SIGCONT.
+    /// Pause a gateway with SIGSTOP, then resume it.
     PauseGateway,
-    /// Bits flipped in the segment files of a node that runs.
+    /// Flip bits in the segment files of a running node.
     FlipBits,
-    /// A gateway ends at a named point of a PUT.
+    /// Crash a gateway at a named point of a PUT.
     StopGateway,
-    /// The folder of a node's target is removed under it.
+    /// Remove the directory of a running node's disk.
     WipeNode,
-    /// What a metadata replica stored is removed under it.
+    /// Remove the data of a running metadata replica.
     WipeMeta,
-    /// A node is cut off from others, in one direction or both.
+    /// Partition a node from other processes, in one direction or both.
     CutNode,
-    /// A metadata replica is.
+    /// Partition a metadata replica from other processes, in one direction or both.
     CutMeta,
-    /// A gateway is.
+    /// Partition a gateway from other processes, in one direction or both.
     CutGateway,
-    /// A node gets to run for a small part of the time only.
+    /// Let a node run for only a small fraction of the time.
     SlowNode,
-    /// There is no more room on the disk of a node's target, for a while.
+    /// Fill a node's disk for a while.
     FillDisk,
-    /// SIGKILL of so many nodes at once that stripes cannot be read.
+    /// Kill so many nodes at once that stripes become unreadable.
     KillMany,
-    /// SIGKILL of every process at once.
+    /// Kill every process at once.
     KillAll,
 }
 

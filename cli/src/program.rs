@@ -30,30 +30,30 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Run a whole cluster on this machine: 3 metadata, 14 node and 1 gateway processes.
+    /// Run a complete cluster on this machine: 3 metadata replicas, 14 nodes and 1 gateway.
     Up(Box<up::UpArguments>),
-    /// Show nodes, targets, placement groups at full width, epoch and leaders.
+    /// Show the cluster's health: nodes, disks, placement groups, epoch and metadata leaders.
     Status(status::StatusArguments),
-    /// Check this host, or the path to another one, before a cluster runs there over RDMA.
+    /// Check this host, or the network path to another host, before running a cluster over RDMA.
     Doctor(tenfour_doctor::DoctorArguments),
-    /// Serve metrics for Prometheus: the state of the cluster, and what its gateways have counted.
+    /// Serve Prometheus metrics for the cluster and its gateways.
     Exporter(exporter::ExporterArguments),
-    /// Show what the cluster does now, and what is slow: operations, requests, disks and metadata replicas.
+    /// Show current activity and the slowest operations, requests, disks and metadata replicas.
     Top(top::TopArguments),
-    /// Pack logs, configuration without secrets, status and metrics into one file, for whoever is to help.
+    /// Create a support bundle with logs, configuration (without secrets), status and metrics.
     Support(support::SupportArguments),
-    /// The main job as a story: store objects, kill four nodes, read everything back.
+    /// Run a demo: store objects, kill four nodes, and read everything back.
     Demo(demo::DemoArguments),
-    /// Measure.
+    /// Run benchmarks.
     #[command(subcommand)]
     Bench(tenfour_bench::BenchCommand),
-    /// Operate a cluster.
+    /// Administer a cluster.
     #[command(subcommand)]
     Admin(admin::AdminCommand),
-    /// Make, check or show the configuration of a cluster's hosts.
+    /// Create, validate or show the configuration of a cluster's hosts.
     #[command(subcommand)]
     Config(config::ConfigCommand),
-    /// Bring this machine into a cluster that runs: give it its configuration, its keys and its place.
+    /// Join this machine to a running cluster: fetch its configuration and keys, and register it.
     Join(join::JoinArguments),
     /// Run one metadata replica.
     Meta(ProcessArguments),

@@ -42,7 +42,7 @@ pub(crate) fn response_timeout(deadline: Duration, bytes: u64) -> Duration {
 #[derive(Debug, Clone, Error)]
 pub enum ClientError {
     /// The endpoint is not a URL with a host.
-    #[error("{0:?} is not the URL of an S3 endpoint (expected something like http://127.0.0.1:9000)")]
+    #[error("invalid S3 endpoint URL {0:?}: expected a URL such as http://127.0.0.1:9000")]
     Endpoint(String),
     /// No bucket, or no key, can be named so.
     #[error(transparent)]
@@ -54,7 +54,7 @@ pub enum ClientError {
     #[error("{0}")]
     Connection(String),
     /// Nothing came for too long.
-    #[error("no answer in time")]
+    #[error("timed out waiting for a response")]
     TimedOut,
     /// The server answered with an error.
     #[error("{status}: {text}")]
@@ -65,10 +65,10 @@ pub enum ClientError {
         text: String,
     },
     /// The answer is not S3.
-    #[error("malformed answer: {0}")]
+    #[error("malformed response: {0}")]
     Malformed(String),
     /// The body is not what was stored.
-    #[error("wrong content: {0}")]
+    #[error("content mismatch: {0}")]
     Content(String),
 }
 
@@ -173,7 +173,7 @@ impl S3 {
     pub async fn put(&self, key: &str, body: impl Into<Body>) -> Result<String, ClientError> {
         let response = self.service.send(Call { body: body.into(), ..self.call(Method::PUT, key)? }).await?;
         unquoted(response.headers().get(header::ETAG))
-            .ok_or_else(|| ClientError::Malformed("no ETag".to_owned()))
+            .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
     }
 
     /// Opens an object for reading, wholly or a range of it (first and last byte).
@@ -198,7 +198,7 @@ impl S3 {
             None => bucket_path(&self.bucket)?,
         };
         let method =
-            method.parse().map_err(|_| ClientError::Malformed(format!("{method:?} is no method")))?;
+            method.parse().map_err(|_| ClientError::Malformed(format!("invalid HTTP method {method:?}")))?;
         let query = query.iter().map(|(name, value)| (*name, (*value).to_owned())).collect();
         let headers = headers.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect();
         let call = Call { query, headers, body: body.into(), ..Call::new(method, path) };
@@ -223,7 +223,7 @@ impl S3 {
             let Ok(data) = frame.into_data() else { continue };
             if !expected.matches(position, &data) {
                 return Err(ClientError::Content(format!(
-                    "{key}: differs within {} bytes at {position}",
+                    "{key}: data differs in the {} bytes at offset {position}",
                     data.len()
                 )));
             }
@@ -232,7 +232,7 @@ impl S3 {
         if position == expected.len() {
             return Ok(position);
         }
-        Err(ClientError::Content(format!("{key}: {position} bytes came, {} were stored", expected.len())))
+        Err(ClientError::Content(format!("{key}: received {position} bytes, expected {}", expected.len())))
     }
 
     /// Removes an object.

@@ -27,7 +27,7 @@ impl S3 {
         call.body = body.into();
         let response = self.service.send(call).await?;
         unquoted(response.headers().get(header::ETAG))
-            .ok_or_else(|| ClientError::Malformed("no ETag".to_owned()))
+            .ok_or_else(|| ClientError::Malformed("missing ETag".to_owned()))
     }
 
     /// Makes the parts the object: those from 1 on, by their ETags.

@@ -136,7 +136,7 @@ impl Service {
         let reply = timeout(within, self.http.request(request)).await.map_err(|_| ClientError::TimedOut)?;
         let response = reply.map_err(|error| match error.is_connect() {
             true => {
-                ClientError::Unreachable(format!("cannot reach {}: {}", self.origin, error_chain(&error)))
+                ClientError::Unreachable(format!("failed to reach {}: {}", self.origin, error_chain(&error)))
             }
             false => ClientError::Connection(error_chain(&error)),
         })?;

@@ -66,7 +66,7 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientErr
     let root_verifier =
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), provider.clone()).build();
     let root_verifier = root_verifier.map_err(|error| {
-        let message = format!("no certificate can be verified: {error}. Name a file with those to trust.");
+        let message = format!("cannot verify certificates: {error}. Specify a file of trusted certificates.");
         ClientError::Unreachable(message)
     })?;
     let config = ClientConfig::builder_with_provider(provider).with_safe_default_protocol_versions();
@@ -78,10 +78,10 @@ pub(crate) fn config(ca_bundle: Option<&Path>) -> Result<ClientConfig, ClientErr
 fn certificates(file: &Path) -> Result<Vec<CertificateDer<'static>>, ClientError> {
     let read = CertificateDer::pem_file_iter(file).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     let unusable = |reason: &str| {
-        ClientError::Unreachable(format!("{} holds no certificates to trust: {reason}", file.display()))
+        ClientError::Unreachable(format!("no trusted certificates found in {}: {reason}", file.display()))
     };
     match read {
-        Ok(found) if found.is_empty() => Err(unusable("there is no block that begins with -----BEGIN")),
+        Ok(found) if found.is_empty() => Err(unusable("no PEM block (-----BEGIN) found")),
         Ok(found) => Ok(found),
         Err(error) => Err(unusable(&error.to_string())),
     }

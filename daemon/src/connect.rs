@@ -17,13 +17,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The longest pause between two attempts when an operator has to correct something first.
 const MISCONFIGURED_BACKOFF_MAX: Duration = Duration::from_secs(5);
 
-/// Which cluster.
+/// The cluster to connect to.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ClusterArguments {
-    /// Folder of a cluster that `tenfour up` runs.
+    /// Data directory of a cluster run by `tenfour up`.
     #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
     pub data: PathBuf,
-    /// Instead: the configuration file of any process of the cluster.
+    /// Configuration file of any process of the cluster, instead of --data.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
 }
@@ -46,7 +46,7 @@ pub fn cluster_section_of(root: &Path) -> Result<ClusterSection> {
     let plan_file = root.join("cluster.toml");
     if !plan_file.try_exists().with_path(&plan_file)? {
         bail!(
-            "{} holds no cluster (no cluster.toml); name its folder with --data, or start one with `tenfour up`",
+            "no cluster found in {} (no cluster.toml): pass its directory with --data, or start one with `tenfour up`",
             root.display()
         );
     }
@@ -81,7 +81,7 @@ impl std::error::Error for NotBootstrapped {}
 
 impl fmt::Display for NotBootstrapped {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        out.write_str("the cluster is not founded yet")
+        out.write_str("the cluster has not been bootstrapped yet")
     }
 }
 
@@ -102,11 +102,10 @@ async fn connect_with(section: &ClusterSection, scope: ConfigScope) -> Result<Me
     Metadata::connect_with(config, scope).await.map_err(|error| {
         let what = match &error {
             MetadataError::ClusterMismatch(_) => format!(
-                "the metadata replicas at {peers} do not take this process for one of their cluster: compare `id`, `wire_encryption` and the key in {} with \
-                 theirs",
+                "the metadata replicas at {peers} rejected this process: check that `id`, `wire_encryption` and the key in {} match theirs",
                 section.key_file.display()
             ),
-            _ => format!("no metadata replica answers at {peers}; is the cluster running (`tenfour up`)?"),
+            _ => format!("no metadata replica responded at {peers}: check that the replicas are running and reachable (a single-machine cluster is started with `tenfour up`)"),
         };
         anyhow::Error::new(error).context(what)
     })

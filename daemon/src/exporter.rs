@@ -34,10 +34,10 @@ const BUCKETS_TIMEOUT: Duration = Duration::from_millis(500);
 pub struct ExporterArguments {
     #[command(flatten)]
     which: ClusterArguments,
-    /// Where metrics are served, at /metrics: to everybody who reaches this address.
+    /// Address to serve /metrics on. It is open to anyone who can reach it.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9014", value_parser = parse_listen_address)]
     listen: SocketAddr,
-    /// Show what each bucket holds, as long as there are no more buckets than this; 0: never.
+    /// Export per-bucket usage if there are at most this many buckets; 0 disables it.
     #[arg(long, value_name = "N", default_value_t = 100)]
     buckets: usize,
 }
@@ -57,7 +57,7 @@ pub async fn run(arguments: ExporterArguments) -> Result<()> {
     let exporter = Exporter { cluster, section, metadata: OnceCell::new(), buckets_max };
     let listener = TcpListener::bind(listen)
         .await
-        .with_context(|| format!("cannot listen at {listen}; choose another address with --listen"))?;
+        .with_context(|| format!("failed to listen on {listen}; choose another address with --listen"))?;
     println!("metrics for Prometheus: http://{}/metrics", listener.local_addr()?);
     tokio::select! {
         ended = shutdown_signal(false) => ended,
@@ -70,9 +70,9 @@ impl Exporter {
     async fn page(&self) -> MetricsPage {
         let mut page = MetricsPage::default();
         let result = timeout(SCRAPE_TIMEOUT, self.add_cluster_metrics(&mut page)).await;
-        let result = result.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {SCRAPE_TIMEOUT:?}")));
+        let result = result.unwrap_or_else(|_| Err(anyhow::anyhow!("no response within {SCRAPE_TIMEOUT:?}")));
         if let Err(error) = &result {
-            tracing::warn!("metadata does not tell how the cluster is: {error:#}");
+            tracing::warn!("failed to get the cluster's state from the metadata service: {error:#}");
         }
         page.metadata_up(result.is_ok());
         match gateway_sockets(&self.cluster) {
@@ -80,7 +80,7 @@ impl Exporter {
                 page.gateways(&counters::by_socket(&sockets).await);
                 page.requests(&counters::request_metrics(&sockets).await);
             }
-            Err(error) => tracing::warn!("no gateway shows what it has counted: {error:#}"),
+            Err(error) => tracing::warn!("failed to collect metrics from the gateways: {error:#}"),
         }
         page
     }

@@ -36,8 +36,8 @@ pub fn free_bytes(path: &Path) -> Result<u64> {
 
 /// Writes a file that only its owner may read, whole or not at all: new name, sync, rename, sync of the folder.
 pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
-    let Some(dir) = path.parent() else { bail!("{} has no folder", path.display()) };
-    let context = || format!("cannot write {}", path.display());
+    let Some(dir) = path.parent() else { bail!("{} has no parent directory", path.display()) };
+    let context = || format!("failed to write {}", path.display());
     let fresh = path.with_extension("new");
     match std::fs::remove_file(&fresh) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).with_context(context),
@@ -55,7 +55,7 @@ pub fn write_private_text(path: &Path, text: &str) -> Result<()> {
 
 /// As [`write_private_text`], also where several processes write the file at once. What root writes belongs to whom the folder belongs to.
 pub fn replace_private_text(path: &Path, text: &str) -> Result<()> {
-    let context = || format!("cannot write {}", path.display());
+    let context = || format!("failed to write {}", path.display());
     let dir = parent_dir(path);
     let mut file = NamedTempFile::new_in(dir).with_context(context)?;
     if geteuid().is_root() {

@@ -38,7 +38,7 @@ pub fn parse_ip(text: &str) -> Result<IpAddr> {
     match text.trim_start_matches('[').trim_end_matches(']').parse() {
         Ok(address) => Ok(address),
         Err(_) if is_host_name(text) => resolve_local(text),
-        Err(_) => anyhow::bail!("{text:?} is neither an IP address nor the name of a host"),
+        Err(_) => anyhow::bail!("{text:?} is neither an IP address nor a host name"),
     }
 }
 
@@ -48,7 +48,7 @@ fn resolve_local(name: &str) -> Result<IpAddr> {
 
 fn resolve(name: &str) -> Result<Vec<IpAddr>> {
     let addresses =
-        (name, 0).to_socket_addrs().with_context(|| format!("the host name {name:?} is not known"))?;
+        (name, 0).to_socket_addrs().with_context(|| format!("failed to resolve the host name {name:?}"))?;
     Ok(addresses.map(|address| address.ip()).collect())
 }
 
@@ -58,7 +58,7 @@ fn first_local(name: &str, mut addresses: Vec<IpAddr>) -> Result<IpAddr> {
     let local = addresses.iter().find(|address| TcpListener::bind((**address, 0)).is_ok());
     local.copied().with_context(|| {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
-        format!("{name:?} is {}, which is no address of this machine", addresses.join(", "))
+        format!("{name:?} resolves to {}, which is not an address of this machine", addresses.join(", "))
     })
 }
 

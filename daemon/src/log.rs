@@ -81,7 +81,7 @@ impl LogFormat {
             Err(_) | Ok("") => Ok(None),
             Ok("text") => Ok(Some(Self::Text)),
             Ok("json") => Ok(Some(Self::Json)),
-            Ok(other) => bail!("{FORMAT_VARIABLE}={other}: it is text or json"),
+            Ok(other) => bail!("invalid {FORMAT_VARIABLE}={other}: must be text or json"),
         }
     }
 }
@@ -276,8 +276,7 @@ fn filter(option: &str, directives: &str) -> Result<Targets> {
             part.split_once('=').map_or((None, part), |(target, level)| (Some(target), level));
         let Ok(level) = level.parse::<LevelFilter>() else {
             bail!(
-                "{option}={directives}: {level:?} is no level. Give off, error, warn, info, debug or trace, also for parts, as in \
-                 info,tenfour_gateway::access=debug"
+                "invalid {option}={directives}: {level:?} is not a log level. Use off, error, warn, info, debug or trace, optionally per module, as in info,tenfour_gateway::access=debug"
             );
         };
         filter = match target {

@@ -122,7 +122,7 @@ impl<'a> Location<'a> {
             return Ok(());
         };
         bail!(
-            "the disk of {} is not mounted: {source} has a mount point at {1}. Run `mount {1}`, or remove that entry",
+            "the disk for {} is not mounted: {source} declares a mount point at {1}. Run `mount {1}`, or remove that entry",
             self.dir.display(),
             point.display()
         )
@@ -132,8 +132,7 @@ impl<'a> Location<'a> {
         self.check_declared()?;
         if self.is_on_root() && self.looks_like_mount_point() {
             bail!(
-                "the disk of {0} is not mounted: the directory would be on the root file system. Mount the disk. To use the root file system on \
-                 purpose, first create the directory, at least two levels below /mnt or /media",
+                "the disk for {0} is not mounted: the directory would be on the root file system. Mount the disk. To use the root file system on purpose, first create the directory, at least two levels below /mnt or /media",
                 self.dir.display()
             );
         }

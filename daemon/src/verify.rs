@@ -57,7 +57,7 @@ pub async fn run(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     })
     .await?;
     let WidthSummary { stripes, full, min_intact } = widths;
-    println!("{stripes} stripes; {full} with 14 whole shards; the narrowest has {min_intact}");
+    println!("{stripes} stripes; {full} with 14 intact shards; the worst has {min_intact}");
     if full < stripes {
         bail!("{} stripes are below full width", stripes - full);
     }
@@ -105,7 +105,7 @@ async fn refresh_rows(metadata: &Metadata, rows: Vec<(StripeRow, usize)>) -> Res
             let Some(group) = stripes.first().map(|stripe| stripe.meta_group) else { continue };
             let response = metadata.query(group, IndexQuery::StripeStates { stripes }).await?;
             let IndexResponse::StripeStates(outcomes) = response.response else {
-                bail!("{group} gave another answer than was asked for")
+                bail!("unexpected response type from {group}")
             };
             for ((row, intact), outcome) in rows.iter().zip(outcomes) {
                 match outcome {

@@ -66,7 +66,8 @@ fn attribute(kind: u16, value: &[u8]) -> Vec<u8> {
 }
 
 fn parse_response(response: &[u8]) -> io::Result<TrafficClasses> {
-    let malformed = || io::Error::new(io::ErrorKind::InvalidData, "the kernel's answer is not understood");
+    let malformed =
+        || io::Error::new(io::ErrorKind::InvalidData, "failed to parse the kernel's netlink response");
     let kind = u16_at(response, 4).ok_or_else(malformed)?;
     let rest = response.get(NETLINK_HEADER_BYTES..).ok_or_else(malformed)?;
     if kind == NLMSG_ERROR {

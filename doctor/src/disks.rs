@@ -31,7 +31,7 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
         for disk in &role.disks {
             let shown = disk.dir.display().to_string();
             let Some(mount) = mount_of(&mounts, &disk.dir) else {
-                found.push(Finding::unchecked(TOPIC, format!("which disk {shown} is on")));
+                found.push(Finding::unchecked(TOPIC, format!("cannot determine which disk {shown} is on")));
                 continue;
             };
             if let Some(finding) = check_mounted(root, disk, mount) {
@@ -53,7 +53,7 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
     }
     for (point, dirs) in shared.iter().filter(|(_, dirs)| dirs.len() > 1) {
         let text = format!(
-            "{} are on one file system ({}): they fail and fill up together. Give each a disk of its own",
+            "{} share one file system ({}), so they fail and fill up together. Give each its own disk",
             dirs.join(" and "),
             point.display()
         );
@@ -66,7 +66,8 @@ pub fn check(root: &HostRoot, configured: &HostConfig) -> Vec<Finding> {
 fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding> {
     let shown = disk.dir.display();
     if let Some((point, source)) = missing_mount(&root.path("/"), &disk.dir, mount) {
-        let text = format!("the disk of {shown} is not mounted at {}, as {source} has it", point.display());
+        let text =
+            format!("the disk for {shown} is not mounted at {}, where {source} expects it", point.display());
         return Some(Finding::fatal(TOPIC, text).with_fix(format!("mount {}", point.display())));
     }
     let size = disk.dir.ancestors().find_map(|above| size_bytes(&root.path(above)).ok())?;
@@ -75,7 +76,7 @@ fn check_mounted(root: &HostRoot, disk: &Disk, mount: &Mount) -> Option<Finding>
         return None;
     }
     let text = format!(
-        "{shown} is to hold {}, and its file system has {} in all: its disk is not mounted, or `capacity` is too large",
+        "{shown} has a configured capacity of {}, but its file system has only {}: the disk is not mounted, or `capacity` is too large",
         ByteSize(capacity),
         ByteSize(size)
     );
@@ -89,7 +90,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     let (shown, path) = (disk.dir.display(), root.path(&disk.dir));
     let mut found = Vec::new();
     if mount.point.parent().is_none() && role.name == "node" {
-        let text = format!("{shown} is on the system's own disk: when it fills up, so does the system");
+        let text = format!("{shown} is on the system disk: if it fills up, so does the root file system");
         found.push(Finding::warning(TOPIC, text));
     }
     let user = root.text("etc/passwd").and_then(|users| {
@@ -105,14 +106,14 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
                     .metadata()
                     .is_ok_and(|above| Some(above.uid()) != user) =>
         {
-            let text = format!("{shown} does not exist, and the user tenfour may not make it");
+            let text = format!("{shown} does not exist, and the user tenfour cannot create it");
             found.push(
                 Finding::fatal(TOPIC, text)
                     .with_fix(format!("install -d -o tenfour -g tenfour -m 700 {shown}")),
             );
         }
         Ok(dir) if user.is_some_and(|user| user != dir.uid()) => {
-            let text = format!("{shown} does not belong to the user tenfour, who runs the {}", role.name);
+            let text = format!("{shown} is not owned by the user tenfour, which runs the {}", role.name);
             found.push(Finding::fatal(TOPIC, text).with_fix(format!("chown -R tenfour: {shown}")));
         }
         _ => {}
@@ -124,7 +125,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
     found.push(match disk.capacity {
         Some(capacity) if is_new && capacity / 8 * 7 > free => {
             let text = format!(
-                "{shown} may fill {}, and {} are free: lower its `capacity`",
+                "{shown} has a configured capacity of {}, but only {} are free: lower its `capacity`",
                 ByteSize(capacity),
                 ByteSize(free)
             );
@@ -132,7 +133,7 @@ fn check_dir(root: &HostRoot, role: &Role, disk: &Disk, mount: &Mount) -> Vec<Fi
         }
         None if free < METADATA_BYTES_MIN => {
             let text = format!(
-                "the metadata in {shown} has {} left: it grows by 1 KiB for each object",
+                "the metadata directory {shown} has only {} free: metadata grows by 1 KiB per object",
                 ByteSize(free)
             );
             Finding::fatal(TOPIC, text)
@@ -156,27 +157,27 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
     if ["tmpfs", "ramfs"].contains(&mount.kind.as_str()) {
         found.push(Finding::fatal(
             TOPIC,
-            format!("{point} is in memory ({}): all of it is gone at the next start", mount.kind),
+            format!("{point} is in memory ({}): its contents are lost on reboot", mount.kind),
         ));
     } else if NETWORK_FILE_SYSTEMS.iter().any(|kind| mount.kind == *kind || mount.kind.starts_with("fuse.")) {
         found.push(Finding::warning(
             TOPIC,
-            format!("{point} is no disk of this host ({}): it may acknowledge what can be lost", mount.kind),
+            format!("{point} is not a local disk ({}): acknowledged writes may be lost", mount.kind),
         ));
     }
     if has("ro") {
-        let text = format!("{point} can only be read, as after an error of its disk (dmesg tells)");
+        let text = format!("{point} is mounted read-only, possibly after a disk error (see dmesg)");
         found.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,rw {point}")));
     }
     if has("nobarrier") || has("barrier=0") {
         let text =
-            format!("{point} is mounted without barriers, so a power failure takes what was acknowledged");
+            format!("{point} is mounted without barriers, so a power failure loses acknowledged writes");
         found.push(Finding::fatal(TOPIC, text).with_fix(format!("mount -o remount,barrier {point}")));
     }
     let Some(disk) = disk_of(root, mount) else {
         found.push(Finding::unchecked(
             TOPIC,
-            format!("the disk below {point}: write cache and sectors are not looked at"),
+            format!("cannot identify the disk under {point}: write cache and sector size were not checked"),
         ));
         return found;
     };
@@ -190,32 +191,32 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
         && device_cache.is_some_and(|device_cache| device_cache.starts_with("write back"))
     {
         let text = format!(
-            "{name} has a write cache, and the kernel was told that it has none: a power failure takes what was acknowledged"
+            "{name} has a write cache, but the kernel is set to assume it has none: a power failure loses acknowledged writes"
         );
         found.push(
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("echo 'write back' > /sys/block/{name}/queue/write_cache")),
         );
     } else if kernel_cache.is_empty() {
-        found.push(Finding::unchecked(TOPIC, format!("the write cache of {name}")));
+        found.push(Finding::unchecked(TOPIC, format!("cannot read the write cache mode of {name}")));
     } else {
         let detail = if kernel_cache == "write back" {
-            "its cache is flushed"
+            "its write cache is flushed"
         } else {
-            "it has no cache that could be lost"
+            "it has no volatile write cache"
         };
-        found.push(Finding::ok(TOPIC, format!("{name} keeps what was acknowledged: {detail}")));
+        found.push(Finding::ok(TOPIC, format!("acknowledged writes to {name} are durable: {detail}")));
     }
     let sector = disk.device.number("queue/logical_block_size").unwrap_or(512);
     if sector > BLOCK_BYTES as u64 {
         let text = format!(
-            "{name} has sectors of {sector} bytes, and tenfour writes blocks of {BLOCK_BYTES}: another disk, or another format, has smaller ones"
+            "{name} has {sector}-byte sectors, but tenfour writes {BLOCK_BYTES}-byte blocks: reformat it with smaller sectors, or use another disk"
         );
         found.push(Finding::fatal(TOPIC, text).with_fix(format!("nvme id-ns -H /dev/{name}")));
     }
     if disk.partition.number("alignment_offset").is_some_and(|offset| offset > 0) {
         let text = format!(
-            "the partition of {point} does not begin at a sector of {name}, so small writes read first: make it anew (this deletes it)"
+            "the partition of {point} is not aligned to a sector of {name}, so small writes need a read first: recreate the partition (this erases it)"
         );
         found.push(Finding::warning(TOPIC, text));
     }
@@ -225,7 +226,7 @@ fn check_mount(root: &HostRoot, mount: &Mount) -> Vec<Finding> {
 fn check_rotational(root: &HostRoot, mount: &Mount) -> Option<Finding> {
     let disk = disk_of(root, mount)?;
     let text = format!(
-        "{} turns, says the kernel (of a virtual disk it may not know), and every PUT waits until the metadata on it is flushed: an SSD is much quicker",
+        "{} is a rotational disk according to the kernel (which can be wrong for virtual disks), and every PUT waits for a metadata flush on it: an SSD is much faster",
         disk.name
     );
     (disk.device.number("queue/rotational")? == 1).then(|| Finding::warning(TOPIC, text))

@@ -33,20 +33,20 @@ use tenfour_daemon::hosts::parse_listen_address;
 /// Options of `tenfour doctor`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DoctorArguments {
-    /// The configuration of this host's processes: a file of one, or of all hosts. By default what is in /etc/tenfour.
+    /// Configuration file of one process or of all hosts. Defaults to the files in /etc/tenfour.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Which host of a file for all hosts this is; the one that is called like this machine by default.
+    /// The host to check, if the file covers all hosts. Defaults to this machine's host name.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Instead: check the path to another host, on which `tenfour doctor --serve` runs.
+    /// Check the network path to another host instead. `tenfour doctor --serve` must be running there.
     #[arg(long, value_name = "ADDRESS")]
     peer: Option<String>,
-    /// Instead: answer `tenfour doctor --peer` of other hosts until Ctrl-C, at this address or at port 9301.
+    /// Serve `tenfour doctor --peer` requests from other hosts until Ctrl-C, on this address or on port 9301.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = pair::DEFAULT_LISTEN, conflicts_with = "peer",
           value_parser = parse_listen_address)]
     serve: Option<SocketAddr>,
-    /// Print the commands that mend what was found, and nothing else. None is run.
+    /// Print only the commands that fix the findings, without running them.
     #[arg(long, conflicts_with = "serve")]
     fix: bool,
     /// Print JSON.
@@ -55,7 +55,7 @@ pub struct DoctorArguments {
     /// Fail on warnings too.
     #[arg(long)]
     strict: bool,
-    /// A folder that stands for `/`.
+    /// Directory to use in place of `/`.
     #[arg(long, value_name = "DIR", default_value = "/", hide = true)]
     root: PathBuf,
 }
@@ -109,7 +109,7 @@ fn run_checks(
     let (ports, processes) = (devices::ports(root), processes::running(root));
     let mut all = Vec::new();
     if configured.roles.is_empty() {
-        let text = "no process is configured for this host: ports, disks and limits are not looked at (--config names a file)";
+        let text = "no process is configured for this host, so ports, disks and limits were not checked (pass a file with --config)";
         all.push(Finding::unchecked("configuration", text));
     }
     all.extend(link::check(root, &ports, configured));
@@ -150,24 +150,24 @@ fn as_text(findings: &[Finding]) -> String {
     let [fatal, warnings, unchecked] =
         [Severity::Stops, Severity::Warning, Severity::Unseen].map(|verdict| count(findings, verdict));
     let summary = match (fatal, warnings) {
-        (0, 0) => "nothing is wrong".to_owned(),
-        (0, _) => format!("nothing stops a cluster; {warnings} warnings"),
-        _ => format!("{fatal} findings stop a cluster; {warnings} warnings"),
+        (0, 0) => "no problems found".to_owned(),
+        (0, _) => format!("no fatal problems; {warnings} warnings"),
+        _ => format!("{fatal} fatal problems; {warnings} warnings"),
     };
-    format!("{text}\n{summary}; {unchecked} things could not be seen")
+    format!("{text}\n{summary}; {unchecked} checks could not be run")
 }
 
 /// A script, with the sentences as comments.
 fn as_commands(findings: &[Finding]) -> String {
     let bad = findings.iter().filter(|finding| finding.verdict <= Severity::Warning);
     let lines = bad.map(|finding| {
-        let without = if finding.commands.is_empty() { " (no command mends this)" } else { "" };
+        let without = if finding.commands.is_empty() { " (no command can fix this)" } else { "" };
         [vec![format!("# {}: {}{without}", finding.about, finding.text)], finding.commands.clone()]
             .concat()
             .join("\n")
     });
     let lines: Vec<String> = lines.collect();
-    if lines.is_empty() { "# nothing is to be mended".to_owned() } else { lines.join("\n") }
+    if lines.is_empty() { "# nothing to fix".to_owned() } else { lines.join("\n") }
 }
 
 fn as_json(findings: &[Finding]) -> String {

@@ -48,7 +48,10 @@ pub fn check(
                 found.extend(check_memlock(role, limits, configured.needs_rdma).filter(|_| has_device));
                 found.push(check_nofile(role, limits));
             }
-            None => found.push(Finding::unchecked(TOPIC, format!("the limits of the {}", role.name))),
+            None => found.push(Finding::unchecked(
+                TOPIC,
+                format!("cannot read the resource limits of the {}", role.name),
+            )),
         }
     }
     found.extend(check_huge_pages(root, configured, has_device));
@@ -130,10 +133,12 @@ fn parse_limit(text: &str) -> Option<u64> {
 /// A process that is not told to use an RDMA device goes on without it.
 fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Finding> {
     let Role { name, registered, .. } = *role;
-    let text =
-        format!("of the {name}'s memory an RDMA device locks {}, and it may lock", ByteSize(registered));
+    let text = format!(
+        "an RDMA device locks {} of the {name}'s memory, and the process may lock",
+        ByteSize(registered)
+    );
     let finding = if limits.memlock >= registered {
-        Finding::ok(TOPIC, format!("{text} that"))
+        Finding::ok(TOPIC, format!("{text} that much"))
     } else {
         let finding = Finding::fatal(TOPIC, format!("{text} {}", ByteSize(limits.memlock)));
         let finding = if needs_rdma { finding } else { finding.downgrade_to_warning() };
@@ -145,9 +150,9 @@ fn check_memlock(role: &Role, limits: Limits, needs_rdma: bool) -> Option<Findin
 fn check_nofile(role: &Role, limits: Limits) -> Finding {
     let Role { name, descriptors, .. } = *role;
     if limits.nofile >= descriptors {
-        return Finding::ok(TOPIC, format!("the {name} may open the {descriptors} files that it can need"));
+        return Finding::ok(TOPIC, format!("the {name} may open the {descriptors} files that it may need"));
     }
-    let text = format!("the {name} may open {} files, and can need {descriptors}", limits.nofile);
+    let text = format!("the {name} is limited to {} open files, but may need {descriptors}", limits.nofile);
     with_limit_fix(Finding::warning(TOPIC, text), limits.source, "LimitNOFILE", "nofile", name)
 }
 
@@ -179,7 +184,7 @@ fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) 
     let registered: u64 = configured.roles.iter().map(|role| role.registered).sum();
     let free = root.memory("HugePages_Free")?.saturating_mul(root.memory("Hugepagesize")?);
     if registered > 0 && free >= registered {
-        let text = format!("{} in huge pages are set aside for registered memory", ByteSize(free));
+        let text = format!("{} of huge pages are reserved for registered memory", ByteSize(free));
         return Some(Finding::ok(TOPIC, text));
     }
     // Documentation/admin-guide/mm/transhuge.rst of the kernel: `advise` is what registered memory asks for.
@@ -187,14 +192,14 @@ fn check_huge_pages(root: &HostRoot, configured: &HostConfig, has_device: bool) 
     let Some(mode) = root.text(file) else {
         return Some(Finding::unchecked(
             TOPIC,
-            "this kernel does not say whether shared memory has huge pages",
+            "this kernel does not report whether shared memory uses huge pages",
         ));
     };
     if !["[never]", "[deny]"].iter().any(|off| mode.contains(off)) {
-        return Some(Finding::ok(TOPIC, "the kernel makes huge pages for registered memory"));
+        return Some(Finding::ok(TOPIC, "transparent huge pages are enabled for registered memory"));
     }
     let who = if has_device { "RDMA cards" } else { "processors" };
-    let text = format!("registered memory has no huge pages, so {who} look up more of its addresses");
+    let text = format!("registered memory does not use huge pages, so {who} need more address translations");
     let at_boot = format!("echo 'w /{file} - - - - advise' > /etc/tmpfiles.d/tenfour.conf");
     Some(Finding::warning(TOPIC, text).with_fix(format!("echo advise > /{file}")).with_fix(at_boot))
 }
@@ -206,7 +211,7 @@ fn memory(root: &HostRoot, configured: &HostConfig) -> Option<Finding> {
         return None;
     }
     let text = format!(
-        "the options of this host's processes take {} of its {} of memory",
+        "this host's processes are configured to use {} of its {} of memory",
         ByteSize(requested),
         ByteSize(total)
     );
@@ -215,7 +220,7 @@ fn memory(root: &HostRoot, configured: &HostConfig) -> Option<Finding> {
             Finding::fatal(TOPIC, format!("{text}: lower `pool`, `cache` or `staging`"))
         }
         _ if requested > total / 4 * 3 => {
-            Finding::warning(TOPIC, format!("{text}, which leaves little for the rest: lower `cache`"))
+            Finding::warning(TOPIC, format!("{text}, which leaves little for anything else: lower `cache`"))
         }
         _ => Finding::ok(TOPIC, text),
     })

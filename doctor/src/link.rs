@@ -21,7 +21,7 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
     let mut found = Vec::new();
     if !cfg!(feature = "verbs") {
         let text =
-            "this host has RDMA devices, and this program was built without `verbs`: it does not use them";
+            "this host has RDMA devices, but this binary was built without `verbs` and cannot use them";
         found.push(Finding::warning(TOPIC, text).with_fix("cargo build --release --features verbs"));
     }
     // The libraries look for these files.
@@ -30,7 +30,7 @@ pub fn check(root: &HostRoot, ports: &[Port], configured: &HostConfig) -> Vec<Fi
     {
         if !root.has(file) {
             let text =
-                format!("the kernel module {module} is not loaded: programs do not find the RDMA devices");
+                format!("the kernel module {module} is not loaded, so programs cannot find the RDMA devices");
             let at_boot = format!("echo {module} > /etc/modules-load.d/{module}.conf");
             found.push(Finding::fatal(TOPIC, text).with_fix(format!("modprobe {module}")).with_fix(at_boot));
         }
@@ -58,7 +58,7 @@ fn report_no_device(root: &HostRoot, is_needed: bool) -> Finding {
         text("vendor") == "0x15b3" && text("class").starts_with("0x02")
     };
     if root.names("sys/bus/pci/devices").iter().any(is_card) {
-        let text = "a network card from NVIDIA is plugged in, and its RDMA driver is not loaded";
+        let text = "an NVIDIA network card is installed, but its RDMA driver is not loaded";
         let finding = Finding::fatal(TOPIC, text).with_fix("modprobe mlx5_ib");
         return if is_needed { finding } else { finding.downgrade_to_warning() };
     }
@@ -67,13 +67,12 @@ fn report_no_device(root: &HostRoot, is_needed: bool) -> Finding {
         true => Finding::fatal(
             TOPIC,
             format!(
-                "{text}, and its configuration demands one: let `fabric` be \"auto\", and `listen` name addresses"
+                "{text}, but its configuration requires one: set `fabric` to \"auto\", and use plain addresses in `listen`"
             ),
         ),
-        false => Finding::unchecked(
-            TOPIC,
-            format!("{text}: link, GIDs, PFC, ECN and trust mode are not looked at"),
-        ),
+        false => {
+            Finding::unchecked(TOPIC, format!("{text}: link, GIDs, PFC, ECN and trust mode were not checked"))
+        }
     }
 }
 
@@ -82,14 +81,14 @@ fn check_inactive_port(root: &HostRoot, port: &Port, others_work: bool) -> Findi
     let (state, physical) = (text("state"), text("phys_state"));
     let (reason, command) = match (port.kind, &port.interface) {
         (Kind::InfiniBand, _) if state.contains("INIT") => (
-            "no subnet manager has set it up: one host or switch of the network runs it",
+            "no subnet manager has configured it: run one on a host or switch of the network",
             Some("systemctl enable --now opensm".to_owned()),
         ),
         (_, Some(interface)) if !physical.contains("LinkUp") && is_admin_down(root, interface) => {
-            ("it is switched off", Some(format!("ip link set dev {interface} up")))
+            ("its interface is down", Some(format!("ip link set dev {interface} up")))
         }
-        _ if physical.contains("LinkUp") => ("the link is up, and the port is not", None),
-        _ => ("nothing answers at the other end: look at the cable and at the switch's port", None),
+        _ if physical.contains("LinkUp") => ("the link is up, but the port is not", None),
+        _ => ("no link partner: check the cable and the switch port", None),
     };
     let text = format!("{} is not active ({state}, {physical}): {reason}", port.name());
     let finding = if others_work { Finding::warning(TOPIC, text) } else { Finding::fatal(TOPIC, text) };
@@ -119,15 +118,14 @@ fn check_active_port(root: &HostRoot, port: &Port) -> Vec<Finding> {
     match root.number(format!("sys/class/net/{interface}/mtu")) {
         Some(mtu) if mtu < MTU_MIN => {
             let text = format!(
-                "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB: {MTU_RECOMMENDED} or more, on all hosts and switches, halves \
-                 their number or better"
+                "{interface} has an MTU of {mtu}, so RDMA packets carry less than 4 KiB: an MTU of {MTU_RECOMMENDED} or more on all hosts and switches at least halves the packet count"
             );
             found.push(
                 Finding::warning(TOPIC, text).with_fix(format!("ip link set dev {interface} mtu 9000")),
             );
         }
         Some(mtu) => found.push(Finding::ok(TOPIC, format!("{interface} has an MTU of {mtu}"))),
-        None => found.push(Finding::unchecked(TOPIC, format!("the MTU of {interface}"))),
+        None => found.push(Finding::unchecked(TOPIC, format!("cannot read the MTU of {interface}"))),
     }
     found
 }
@@ -137,15 +135,14 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
     let mut found = Vec::new();
     let addresses: Vec<String> = port.addresses().map(|address| address.to_string()).collect();
     if !addresses.is_empty() {
-        found.push(Finding::ok(TOPIC, format!("{name} speaks RoCE v2 at {}", addresses.join(", "))));
+        found.push(Finding::ok(TOPIC, format!("{name} uses RoCE v2 on {}", addresses.join(", "))));
     } else if port.gids.iter().any(|(_, kind)| kind == "RoCE v2") {
-        let text = format!("{name} has no IP address, so nobody can connect to it over RDMA");
+        let text = format!("{name} has no IP address, so it cannot accept RDMA connections");
         found.push(
             Finding::fatal(TOPIC, text).with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
     } else {
-        let text =
-            format!("{name} has no GID of the kind RoCE v2, which is the one that routers and tenfour know");
+        let text = format!("{name} has no RoCE v2 GID, which tenfour and routers require");
         found.push(
             Finding::fatal(TOPIC, text).with_fix(format!("ip address add ADDRESS/BITS dev {interface}")),
         );
@@ -153,7 +150,7 @@ fn check_gids(root: &HostRoot, port: &Port) -> Vec<Finding> {
     // Where somebody made this folder, connections go by it.
     let mode = format!("sys/kernel/config/rdma_cm/{}/ports/{}/default_roce_mode", port.device, port.number());
     if root.text(&mode).is_some_and(|mode| mode.ends_with("v1")) {
-        let text = format!("connections from {name} are made by RoCE v1, which no router passes on");
+        let text = format!("connections from {name} default to RoCE v1, which is not routable");
         found.push(Finding::fatal(TOPIC, text).with_fix(format!("echo 'RoCE v2' > /{mode}")));
     }
     found
@@ -173,7 +170,7 @@ fn check_pcie_slot(root: &HostRoot, port: &Port) -> Option<Finding> {
         None => return None,
     };
     let text =
-        format!("the card of {} has {how}: another slot, or its BIOS setting, gives it all", port.name());
+        format!("the card of {} uses only {how}: try another slot, or check its BIOS setting", port.name());
     Some(Finding::warning(TOPIC, text))
 }
 
@@ -198,10 +195,11 @@ fn check_listen_addresses(ports: &[Port], configured: &HostConfig) -> Vec<Findin
         };
         let known: Vec<String> = known.iter().map(ToString::to_string).collect();
         let (name, known) = (role.name, known.join(", "));
-        let text =
-            format!("the {name} listens at {address}, which no RDMA device has: let it listen at {known}");
+        let text = format!(
+            "the {name} listens on {address}, which is not an address of an RDMA device: configure it to listen on {known}"
+        );
         found.push(if is_tcp {
-            Finding::warning(TOPIC, format!("{text}, or it is reached over TCP only"))
+            Finding::warning(TOPIC, format!("{text}, or it will be reachable over TCP only"))
         } else {
             Finding::fatal(TOPIC, text)
         });

@@ -30,7 +30,7 @@ pub fn check(
             }
             _ => {
                 let text = format!(
-                    "{} has no classes of traffic: PFC, ECN and trust mode are not looked at",
+                    "{} has no traffic classes: PFC, ECN and trust mode were not checked",
                     port.name()
                 );
                 found.push(Finding::unchecked(TOPIC, text));
@@ -50,13 +50,16 @@ fn check_packet_loss(root: &HostRoot, port: &Port) -> Option<Finding> {
         .map(|(name, count)| format!("{name} {count}"))
         .collect();
     if counts.is_empty() {
-        return Some(Finding::unchecked(TOPIC, format!("{} does not tell what was lost", port.name())));
+        return Some(Finding::unchecked(
+            TOPIC,
+            format!("{} does not report packet loss counters", port.name()),
+        ));
     }
     if lost.is_empty() {
         return Some(Finding::ok(TOPIC, format!("{} has lost no packets", port.name())));
     }
     let text = format!(
-        "packets to or from {} were lost since it was started ({}): if these numbers grow, a switch drops this class of traffic, or has no PFC for it",
+        "{} has lost packets since it was started ({}): if these counters grow, a switch is dropping this traffic class, or has no PFC for it",
         port.name(),
         lost.join(", ")
     );
@@ -76,7 +79,9 @@ fn check_card(
     let classes = match classes {
         Ok(classes) => classes,
         Err(error) => {
-            let text = format!("PFC and trust mode of {interface}: its driver does not tell ({error})");
+            let text = format!(
+                "cannot read the PFC and trust mode of {interface}: its driver does not report them ({error})"
+            );
             return vec![Finding::unchecked(TOPIC, text)];
         }
     };
@@ -86,8 +91,8 @@ fn check_card(
     let mut found = Vec::new();
     if !is_trusted || known.is_none_or(|priority| priority == 0) {
         let reason = match is_trusted {
-            false => "does not look at the DSCP of packets".to_owned(),
-            true => format!("gives packets with DSCP {dscp}, as RDMA's have, the priority of all others"),
+            false => "ignores the DSCP of packets".to_owned(),
+            true => format!("gives RDMA packets (DSCP {dscp}) the same priority as all other traffic"),
         };
         let command = match has_tool {
             true if !is_trusted => format!("mlnx_qos -i {interface} --trust dscp"),
@@ -98,23 +103,24 @@ fn check_card(
     } else {
         found.push(Finding::ok(
             TOPIC,
-            format!("{interface} gives RDMA's packets (DSCP {dscp}) priority {priority}"),
+            format!("{interface} maps RDMA packets (DSCP {dscp}) to priority {priority}"),
         ));
     }
     let (sent, received) = classes.pauses.get(usize::from(priority)).copied().unwrap_or_default();
     match classes.pfc_priorities {
-        None => {
-            found.push(Finding::unchecked(TOPIC, format!("PFC of {interface}: its driver does not tell")))
-        }
+        None => found.push(Finding::unchecked(
+            TOPIC,
+            format!("cannot read the PFC settings of {interface}: its driver does not report them"),
+        )),
         Some(paused) if paused >> priority & 1 == 1 => {
             let text = format!(
-                "{interface} pauses priority {priority} (PFC): {sent} pauses were sent, {received} received"
+                "{interface} has PFC enabled for priority {priority}: {sent} pause frames sent, {received} received"
             );
             found.push(Finding::ok(TOPIC, text));
         }
         Some(_) => {
             let text = format!(
-                "{interface} does not pause priority {priority} (PFC): what is too much is dropped, and sent again"
+                "{interface} has PFC disabled for priority {priority}: under congestion, packets are dropped and retransmitted"
             );
             let on =
                 (0..8).map(|each| if each == priority { "1" } else { "0" }).collect::<Vec<_>>().join(",");
@@ -135,15 +141,18 @@ fn check_ecn(root: &HostRoot, interface: &str, priority: u8) -> Option<Finding> 
     let mut off = files.iter().filter(|file| root.text(file).as_deref() == Some("0")).peekable();
     if !files.iter().any(|file| root.has(file)) {
         let text = format!(
-            "ECN settings of {interface}: only NVIDIA's own driver shows them; the kernel's has it switched on"
+            "cannot read the ECN settings of {interface}: only NVIDIA's own driver exposes them; the in-kernel driver has ECN enabled"
         );
         return Some(Finding::unchecked(TOPIC, text));
     }
     if off.peek().is_none() {
-        return Some(Finding::ok(TOPIC, format!("{interface} slows down when switches mark packets (ECN)")));
+        return Some(Finding::ok(
+            TOPIC,
+            format!("{interface} has ECN enabled: it slows down when switches mark packets"),
+        ));
     }
     let text = format!(
-        "{interface} takes no notice of congestion (ECN) in priority {priority}, so pauses spread through the network"
+        "{interface} has ECN disabled for priority {priority}, so pause frames spread through the network"
     );
     Some(
         off.fold(Finding::warning(TOPIC, text), |finding, file| {
@@ -158,7 +167,7 @@ fn report_congestion(root: &HostRoot, port: &Port) -> Option<Finding> {
     let handled = count("rp_cnp_handled")?;
     let name = port.name();
     let text = format!(
-        "{name}: {marked} packets came marked (ECN), {sent} notices of it were sent, {handled} were heeded"
+        "{name}: {marked} ECN-marked packets received, {sent} congestion notifications sent, {handled} handled"
     );
     Some(Finding::ok(TOPIC, text))
 }

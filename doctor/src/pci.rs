@@ -31,13 +31,13 @@ pub fn check(root: &HostRoot, ports: &[Port]) -> Vec<Finding> {
 fn check_iommu(root: &HostRoot, card: &Port) -> Option<Finding> {
     let device = &card.device;
     let Some(kind) = root.text(card.device_sysfs_path("iommu_group/type")) else {
-        return Some(Finding::ok(TOPIC, format!("no IOMMU is between {device} and the memory")));
+        return Some(Finding::ok(TOPIC, format!("no IOMMU is between {device} and memory")));
     };
     if kind == "identity" {
-        return Some(Finding::ok(TOPIC, format!("the IOMMU lets {device} reach the memory directly")));
+        return Some(Finding::ok(TOPIC, format!("the IOMMU is in passthrough mode for {device}")));
     }
     let text = format!(
-        "the IOMMU translates each address of {device} ({kind}), which costs throughput: `iommu=pt` lets the host's own devices through, from its next start on"
+        "the IOMMU translates every address for {device} ({kind}), which reduces throughput: boot with `iommu=pt` to enable passthrough for the host's own devices"
     );
     let command = "sed -i 's/^GRUB_CMDLINE_LINUX=\"/&iommu=pt /' /etc/default/grub && update-grub";
     Some(Finding::warning(TOPIC, text).with_fix(command))
@@ -62,13 +62,13 @@ fn check_peer_memory(root: &HostRoot) -> Finding {
     let module =
         ["nvidia_peermem", "nv_peer_mem"].into_iter().find(|name| root.has(format!("sys/module/{name}")));
     match module {
-        Some(module) => Finding::ok(TOPIC, format!("RDMA cards reach memory of GPUs ({module})")),
+        Some(module) => Finding::ok(TOPIC, format!("RDMA cards can access GPU memory ({module})")),
         None if version.contains("Open Kernel Module") && root.kernel() >= Some((5, 12)) => {
-            Finding::ok(TOPIC, "RDMA cards can reach memory of GPUs (DMA-BUF)")
+            Finding::ok(TOPIC, "RDMA cards can access GPU memory (DMA-BUF)")
         }
         None => Finding::warning(
             TOPIC,
-            "RDMA cards cannot reach memory of this host's GPUs: its driver's module for that is not loaded",
+            "RDMA cards cannot access GPU memory on this host: the GPU driver's peer memory module is not loaded",
         )
         .with_fix("modprobe nvidia-peermem")
         .with_fix("echo nvidia-peermem > /etc/modules-load.d/nvidia-peermem.conf"),
@@ -93,13 +93,12 @@ fn check_acs(root: &HostRoot) -> Finding {
     match &bridges[..] {
         [] if is_unreadable => Finding::unchecked(
             TOPIC,
-            "only root can see whether PCI bridges redirect transfers to GPUs (ACS)",
+            "only root can check whether PCI bridges redirect transfers to GPUs (ACS)",
         ),
         [] => Finding::ok(TOPIC, "no PCI bridge redirects transfers between cards and GPUs (ACS)"),
         _ => {
             let text = format!(
-                "{} PCI bridges send transfers between cards and GPUs through the processor (ACS): switch it off at each boot, unless virtual machines \
-                 have devices of their own here",
+                "{} PCI bridges route transfers between cards and GPUs through the CPU (ACS): disable ACS at each boot, unless devices are passed through to virtual machines here",
                 bridges.len()
             );
             let off = |bridge: &String| format!("setpci -s {bridge} ECAP_ACS+0x6.w=0000");

@@ -43,7 +43,9 @@ fn check_endpoint(
     };
     let is_local = |ip: &IpAddr| ip.is_unspecified() || ip.is_loopback() || local_addresses.contains(ip);
     if let Some(ip) = ip.filter(|ip| !local_addresses.is_empty() && !is_local(ip)) {
-        let text = format!("the {name} is to listen at {address}, and {ip} is no address of this host");
+        let text = format!(
+            "the {name} is configured to listen on {address}, but {ip} is not an address of this host"
+        );
         return Finding::fatal(TOPIC, text).with_fix(format!("ip address add {ip}/BITS dev DEVICE"));
     }
     let conflicts = |listener: &&Listener| {
@@ -56,12 +58,13 @@ fn check_endpoint(
     };
     match owner_of(root, processes, &occupant.inode) {
         None => {
-            let text =
-                format!("{address}, where the {name} is to listen, is taken; by whom, only root can see");
+            let text = format!(
+                "{address}, the {name}'s listen address, is in use; only root can see by which process"
+            );
             Finding::unchecked(TOPIC, text).with_fix(format!("ss -ltnp 'sport = :{port}'"))
         }
         Some(process) if process.role.as_deref() == Some(name) => {
-            Finding::ok(TOPIC, format!("the {name} listens at {address} (process {})", process.id))
+            Finding::ok(TOPIC, format!("the {name} is listening on {address} (process {})", process.id))
         }
         Some(process) => {
             let owner = match &process.role {
@@ -69,7 +72,7 @@ fn check_endpoint(
                 None => process.name.clone(),
             };
             let text = format!(
-                "{address}, where the {name} is to listen, is taken by {owner} (process {})",
+                "{address}, the {name}'s listen address, is in use by {owner} (process {})",
                 process.id
             );
             Finding::fatal(TOPIC, text).with_fix(match process.service(root) {

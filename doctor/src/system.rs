@@ -24,17 +24,19 @@ fn check_version(root: &HostRoot) -> Finding {
         // `IORING_OP_READ` (io_uring_enter(2)).
         Some((major, minor)) if (major, minor) < (5, 6) => {
             let text = format!(
-                "Linux {major}.{minor} cannot read by io_uring, so nodes read one block after the other: 5.6 can"
+                "Linux {major}.{minor} does not support io_uring reads, so nodes read sequentially: upgrade to 5.6 or later"
             );
             Finding::warning(KERNEL, text)
         }
         // client/python/README.md tells why.
         Some((major, minor)) if (major, minor) < (5, 12) => {
-            let text = format!("Linux {major}.{minor} serves; RDMA clients in programs that fork need 5.12");
+            let text = format!(
+                "Linux {major}.{minor} is supported, but RDMA clients in programs that fork need 5.12"
+            );
             Finding::warning(KERNEL, text)
         }
         Some((major, minor)) => Finding::ok(KERNEL, format!("Linux {major}.{minor}")),
-        None => Finding::unchecked(KERNEL, "the kernel's version"),
+        None => Finding::unchecked(KERNEL, "cannot read the kernel version"),
     }
 }
 
@@ -43,7 +45,7 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
     if root.kernel()? < (5, 6) {
         return None;
     }
-    let text = "nodes read one block after the other, since io_uring is switched off";
+    let text = "nodes read sequentially, because io_uring is disabled";
     let with_fix = |finding: Finding, command: &str| {
         finding.with_fix(command).with_fix(format!(
             "echo \"{}\" > /etc/sysctl.d/90-tenfour.conf",
@@ -51,14 +53,14 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
         ))
     };
     Some(match root.number("proc/sys/kernel/io_uring_disabled") {
-        None | Some(0) => Finding::ok(KERNEL, "nodes may read by io_uring"),
+        None | Some(0) => Finding::ok(KERNEL, "io_uring is available to nodes"),
         Some(1) => {
             let group = root.number("proc/sys/kernel/io_uring_group");
             let tenfour_gid = root.text("etc/group").and_then(|groups| {
                 groups.lines().find_map(|line| line.strip_prefix("tenfour:")?.split(':').nth(1)?.parse().ok())
             });
             if tenfour_gid.is_some() && tenfour_gid == group {
-                return Some(Finding::ok(KERNEL, "nodes may read by io_uring"));
+                return Some(Finding::ok(KERNEL, "io_uring is available to nodes"));
             }
             let text = format!("{text} for all groups but one");
             with_fix(Finding::warning(KERNEL, text), "sysctl -w kernel.io_uring_group=$(id -g tenfour)")
@@ -71,16 +73,16 @@ fn check_io_uring(root: &HostRoot) -> Option<Finding> {
 fn check_clock_source(root: &HostRoot) -> Option<Finding> {
     let now = root.text(format!("{CLOCKSOURCE_DIR}/current_clocksource"))?;
     if !["hpet", "acpi_pm", "jiffies"].contains(&now.as_str()) {
-        return Some(Finding::ok(CLOCK, format!("the clock is read quickly ({now})")));
+        return Some(Finding::ok(CLOCK, format!("the clock source is fast ({now})")));
     }
-    let text = format!("the clock is read slowly ({now}), and every request reads it often");
+    let text = format!("the clock source is slow ({now}), and every request reads it many times");
     let known = root.text(format!("{CLOCKSOURCE_DIR}/available_clocksource")).unwrap_or_default();
     Some(match known.split(' ').find(|source| *source == "tsc") {
         Some(_) => Finding::warning(CLOCK, text)
             .with_fix(format!("echo tsc > /{CLOCKSOURCE_DIR}/current_clocksource")),
         None => Finding::warning(
             CLOCK,
-            format!("{text}: the kernel found the processor's own unreliable (dmesg | grep -i tsc)"),
+            format!("{text}: the kernel marked the TSC as unreliable (dmesg | grep -i tsc)"),
         ),
     })
 }
@@ -92,18 +94,17 @@ fn check_time_service(root: &HostRoot, processes: &[Process]) -> Finding {
         Some(process)
             if process.name == "systemd-timesyn" && !root.has("run/systemd/timesync/synchronized") =>
         {
-            let text = "systemd-timesyncd runs, and has heard of no time server yet";
+            let text = "systemd-timesyncd is running, but has not reached a time server yet";
             Finding::warning(CLOCK, text).with_fix("timedatectl timesync-status")
         }
-        Some(process) => Finding::ok(CLOCK, format!("{} keeps the clock right", process.name)),
+        Some(process) => Finding::ok(CLOCK, format!("{} is synchronising the clock", process.name)),
         // In a container, and where others' processes are hidden, the kernel's are not seen either.
         None if root.text("proc/2/comm").as_deref() != Some("kthreadd") => Finding::unchecked(
             CLOCK,
-            "whether something keeps this host's clock right: its processes are hidden here",
+            "cannot check whether the clock is synchronised: the host's processes are not visible from here",
         ),
         None => {
-            let text =
-                "nothing keeps this host's clock right: requests are refused when it is 15 minutes off";
+            let text = "no time synchronisation service is running: requests are rejected once the clock is 15 minutes off";
             Finding::warning(CLOCK, text).with_fix("apt-get install -y chrony")
         }
     }

@@ -19,7 +19,7 @@ impl DataKey {
     #[allow(clippy::expect_used)] // Linux has had them since it booted.
     pub fn random() -> Self {
         let mut bytes = Zeroizing::new([0; KEY_BYTES]);
-        getrandom::fill(&mut *bytes).expect("the operating system gives random bytes");
+        getrandom::fill(&mut *bytes).expect("failed to get random bytes from the operating system");
         Self(Arc::new(bytes))
     }
 

@@ -70,7 +70,7 @@ impl Sealer {
     #[allow(clippy::expect_used)] // Linux has had them since it booted.
     pub(crate) fn new(key: &DataKey, stripe: StripeId, offset: u32) -> Self {
         let mut nonce = [0; NONCE_LEN];
-        getrandom::fill(&mut nonce).expect("the operating system gives random bytes");
+        getrandom::fill(&mut nonce).expect("failed to get random bytes from the operating system");
         Self { key: derive(key, stripe, offset), nonce, next: 0 }
     }
 
@@ -98,7 +98,7 @@ impl Sealer {
         let (tag_out, nonce_out) = seal.split_at_mut(TAG_BYTES);
         nonce_out.copy_from_slice(&nonce);
         let result = self.key.seal_out_of_place_scatter(unique, position, plain, sealed, &[], tag_out);
-        result.expect("a package is short");
+        result.expect("a package is within AES-GCM's length limit");
     }
 
     /// All of a short extent, as it is stored.
@@ -173,7 +173,7 @@ fn derive(key: &DataKey, stripe: StripeId, offset: u32) -> LessSafeKey {
     let id = if is_planted(Bug::StripeNotAuthenticated) { [0; _] } else { stripe.to_bytes() };
     let aad = [&id[..], &offset.to_be_bytes()];
     let secret = Salt::new(HKDF_SHA256, CONTEXT).extract(key.bytes());
-    let derived = secret.expand(&aad, &AES_256_GCM).expect("a key is shorter than what HKDF gives");
+    let derived = secret.expand(&aad, &AES_256_GCM).expect("the key length is within HKDF's output limit");
     LessSafeKey::new(UnboundKey::from(derived))
 }
 

@@ -14,5 +14,5 @@ pub use wrap::WrappingKey;
 
 /// The bytes are not what was encrypted with this key, in this place.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("what is encrypted there is damaged, or of another key")]
+#[error("decryption failed: the data is damaged or was encrypted with another key")]
 pub struct DecryptError;

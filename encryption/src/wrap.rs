@@ -35,7 +35,8 @@ impl WrappingKey {
     #[allow(clippy::expect_used)] // The lengths are constants.
     fn derive(&self, salt: &[u8]) -> LessSafeKey {
         let secret = Salt::new(HKDF_SHA256, salt).extract(self.0.bytes());
-        let derived = secret.expand(&[PURPOSE], &AES_256_GCM).expect("a key is shorter than what HKDF gives");
+        let derived =
+            secret.expand(&[PURPOSE], &AES_256_GCM).expect("the key length is within HKDF's output limit");
         LessSafeKey::new(UnboundKey::from(derived))
     }
 
@@ -48,10 +49,10 @@ impl WrappingKey {
         let mut wrapped = vec![0; WRAPPED_BYTES];
         let (salt, sealed) = wrapped.split_at_mut(SALT_BYTES);
         let (sealed, tag) = sealed.split_at_mut(KEY_BYTES);
-        getrandom::fill(salt).expect("the operating system gives random bytes");
+        getrandom::fill(salt).expect("failed to get random bytes from the operating system");
         sealed.copy_from_slice(key.bytes());
         let result = self.derive(salt).seal_in_place_separate_tag(nonce(), Aad::from(context), sealed);
-        tag.copy_from_slice(result.expect("a key is short").as_ref());
+        tag.copy_from_slice(result.expect("a key is within AES-GCM's length limit").as_ref());
         wrapped
     }
 

@@ -40,7 +40,7 @@ fn main() {
     }
     let memory: Vec<u8> = (0..COLD_BYTES).map(|i| (i.wrapping_mul(2_654_435_761) >> 13) as u8).collect();
     let kernels = Md5Lanes::all();
-    print!("{:<8}{:>8}{:>12}{:>12}", "streams", "", "md-5", "one by one");
+    print!("{:<8}{:>8}{:>12}{:>12}", "streams", "", "md-5", "sequential");
     kernels.iter().for_each(|kernel| print!("{:>16}", kernel.name()));
     println!("   (GB/s of all streams, ratio to md-5)");
     for count in COUNTS {

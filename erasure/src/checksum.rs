@@ -117,7 +117,7 @@ pub struct BadBlock {
 
 /// More sums than a shard can have blocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{blocks} block checksums, a shard has at most {CRC_BLOCKS_MAX}")]
+#[error("too many block checksums: {blocks}, but a shard has at most {CRC_BLOCKS_MAX}")]
 pub struct TooManyBlocks {
     /// How many there were.
     pub blocks: usize,

@@ -35,11 +35,11 @@ pub fn reconstruct(bytes: &[u8]) -> bool {
     let expected = run(&**reference, &case, &stripe);
     if let Ok(rebuilt) = &expected {
         for (index, shard) in case.requested.iter().zip(rebuilt) {
-            assert_eq!(shard, &stripe[*index], "the reference, shard {index}");
+            assert_eq!(shard, &stripe[*index], "the reference rebuilt shard {index} incorrectly");
         }
     }
     for codec in others {
-        assert_eq!(run(&**codec, &case, &stripe), expected, "{} and the reference", codec.name());
+        assert_eq!(run(&**codec, &case, &stripe), expected, "{} differs from the reference", codec.name());
     }
     expected.is_ok()
 }
@@ -132,8 +132,16 @@ fn run(codec: &dyn Codec, case: &Case, stripe: &[Vec<u8>; 14]) -> Result<Vec<Vec
         let (before, rest) = buffer.split_at(case.output_skew);
         let (shard, after) = rest.split_at(case.shard_len(*index));
         let is_untouched = |bytes: &[u8]| bytes.iter().all(|byte| *byte == UNTOUCHED);
-        assert!(is_untouched(before) && is_untouched(after), "{} wrote outside", codec.name());
-        assert!(result.is_ok() || is_untouched(shard), "{} refused and wrote", codec.name());
+        assert!(
+            is_untouched(before) && is_untouched(after),
+            "{} wrote outside its output buffer",
+            codec.name()
+        );
+        assert!(
+            result.is_ok() || is_untouched(shard),
+            "{} wrote output despite returning an error",
+            codec.name()
+        );
         rebuilt.push(shard.to_vec());
     }
     result.map(|()| rebuilt)

@@ -211,7 +211,7 @@ fn invert_matrix(lost: &[usize], parity: &[usize]) -> Square {
     }
     for pivot in 0..size {
         let scale = invert(left[pivot][pivot]);
-        debug_assert_ne!(scale, 0, "a leading minor of an MDS matrix is regular");
+        debug_assert_ne!(scale, 0, "leading minors of an MDS matrix are nonzero");
         left[pivot] = left[pivot].map(|value| multiply(value, scale));
         right[pivot] = right[pivot].map(|value| multiply(value, scale));
         for row in (0..size).filter(|row| *row != pivot) {

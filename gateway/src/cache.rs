@@ -109,7 +109,7 @@ impl Cache {
                 return Some(entry.bytes.slice(within));
             }
             count(&self.counters.cache_damaged);
-            tracing::warn!(stripe = %range.stripe, "cached bytes were damaged in memory: they are read from the nodes");
+            tracing::warn!(stripe = %range.stripe, "cache entry is corrupted in memory; reading from the nodes instead");
             table.remove(&range);
         }
         None

@@ -37,10 +37,10 @@ pub enum CommitError {
     #[error(transparent)]
     Rejected(IndexRejection),
     /// Metadata cannot be reached; nothing was changed.
-    #[error("metadata cannot be reached: {0}")]
+    #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// No answer came: done wholly or not at all.
-    #[error("the outcome is unknown: the metadata service did not answer in time")]
+    #[error("the outcome is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }
 
@@ -69,7 +69,7 @@ pub enum QueryError {
     #[error(transparent)]
     Access(#[from] AccessError),
     /// Metadata cannot be reached.
-    #[error("metadata cannot be reached: {0}")]
+    #[error("metadata service unavailable: {0}")]
     Metadata(String),
 }
 
@@ -142,7 +142,7 @@ impl Gateway {
                 (Err(error), _) => return Err(error),
             }
         }
-        Err(CommitError::Metadata("buckets and users change too fast".to_owned()))
+        Err(CommitError::Metadata("too many concurrent changes to buckets and users".to_owned()))
     }
 
     /// Asks an index group; the answer was authorised by a version of buckets and users not older than its own.
@@ -182,7 +182,7 @@ impl Gateway {
                 return Ok((authorised, response, ticket));
             }
         }
-        Err(QueryError::Metadata("buckets and users change too fast".to_owned()))
+        Err(QueryError::Metadata("too many concurrent changes to buckets and users".to_owned()))
     }
 
     /// By the cached version, or, when that one refuses, by the newest.

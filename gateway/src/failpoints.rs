@@ -56,7 +56,7 @@ pub fn is_armed(name: &str) -> bool {
 pub fn reached(name: &str) {
     let Some(stop) = configured().filter(|stop| stop.name == name) else { return };
     if stop.times_left.fetch_sub(1, Ordering::Relaxed) == 1 {
-        tracing::warn!(name, "TENFOUR_STOP_AT: the process ends here");
+        tracing::warn!(name, "TENFOUR_STOP_AT: failpoint reached; exiting");
         std::process::abort();
     }
 }

@@ -49,7 +49,7 @@ pub(crate) enum FanoutError {
 
 impl From<StripeError> for FanoutError {
     fn from(error: StripeError) -> Self {
-        tracing::error!(%error, "a stripe could not be addressed");
+        tracing::error!(%error, "failed to write the shard headers of a stripe");
         Self::Unavailable(error.to_string())
     }
 }
@@ -139,7 +139,7 @@ pub(crate) async fn fan_out(
             count(&shared.counters.stripes);
             Ok(DurableStripe::new(&stripe, map.epoch, &placement, holders, transports))
         }
-        None => Err(FanoutError::Unavailable("fewer than 14 answers".to_owned())),
+        None => Err(FanoutError::Unavailable("fewer than 14 shards were acknowledged".to_owned())),
     }
 }
 
@@ -285,7 +285,7 @@ impl<'a> Fanout<'a> {
             Ok(stored) => self.record_stored(index, target, stored),
             Err(NodeError::Rejected(ShardError::StaleEpoch)) => self.handle_stale_map(index, epoch),
             Err(failure) => {
-                tracing::debug!(stripe = %self.stripe.id(), %index, %target, %failure, "a shard was not stored");
+                tracing::debug!(stripe = %self.stripe.id(), %index, %target, %failure, "failed to store a shard");
                 self.failed.push(target);
                 if let NodeError::Rejected(error) = failure {
                     if error == ShardError::TargetFull {

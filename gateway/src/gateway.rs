@@ -149,7 +149,7 @@ pub enum StartError {
     Fabric(#[from] SelectionError),
     /// No node has the transport that was named.
     #[error(
-        "fabric = {requested}: no node listens at such an endpoint (registered: {registered}); name what the nodes have, or auto"
+        "fabric = {requested}: no node listens on this transport (registered: {registered}); use a transport that the nodes offer, or auto"
     )]
     NotOffered {
         /// What was named.
@@ -158,10 +158,10 @@ pub enum StartError {
         registered: String,
     },
     /// Registered memory cannot be had.
-    #[error("the fabric's memory: {0}")]
+    #[error("failed to register memory for the fabric: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     /// The threads that hash cannot be started.
-    #[error("the threads that hash: {0}")]
+    #[error("failed to start the hashing threads: {0}")]
     Threads(std::io::Error),
     /// Events cannot be sent there.
     #[error(transparent)]
@@ -170,7 +170,7 @@ pub enum StartError {
     #[error(transparent)]
     Keys(#[from] ServiceConfigError),
     /// No metadata.
-    #[error("the metadata service: {0}")]
+    #[error("metadata service error: {0}")]
     Metadata(#[from] MetadataError),
 }
 
@@ -198,7 +198,7 @@ impl Gateway {
 
     async fn start_inner(config: GatewayConfig) -> Result<Self, StartError> {
         if config.pool_bytes < POOL_BYTES_MIN {
-            return Err(StartError::Config("the gateway's pool is too small: 32 MiB or more"));
+            return Err(StartError::Config("the gateway's memory pool must be at least 32 MiB"));
         }
         let events = Arc::new(EventTargets::new(&config.events)?);
         let settings = MetadataConfig {
@@ -322,10 +322,10 @@ impl Gateway {
         let lease = Lease::clone(&self.lease());
         // Published first: what is decided need not be asked for when the lease is fenced.
         if let Err(error) = lease.publish().await {
-            tracing::debug!(%error, "the last watermark was not published");
+            tracing::debug!(%error, "failed to publish the final watermark");
         }
         if let Err(error) = lease.end().await {
-            tracing::warn!(%error, "the lease was not ended: the next gateway of this name will");
+            tracing::warn!(%error, "failed to end the lease; the next gateway with this name will end it");
         }
         self.shared.nodes.stop().await;
     }

@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep_until};
 pub(crate) enum GatherError {
     #[error("{0}")]
     Unavailable(String),
-    #[error("no memory came in time")]
+    #[error("timed out waiting for memory")]
     Overloaded,
 }
 
@@ -108,7 +108,7 @@ impl Gather {
         range: Range<usize>,
         wait: bool,
     ) -> Result<Option<Self>, GatherError> {
-        let invalid_row = || GatherError::Unavailable(format!("the row of {:?} makes no sense", row.id));
+        let invalid_row = || GatherError::Unavailable(format!("invalid stripe row for {:?}", row.id));
         let geometry = StripeGeometry::new(row.data_bytes as usize).ok_or_else(invalid_row)?;
         let mut gather = Self {
             shared: shared.clone(),
@@ -264,7 +264,7 @@ impl Gather {
             match self.fetch(index, target, range.clone(), buffer) {
                 Ok(()) => self.shards[index.get()].in_flight = Some(range),
                 Err(failure) => {
-                    tracing::debug!(%index, %failure, "a shard cannot be asked for");
+                    tracing::debug!(%index, %failure, "failed to request a shard");
                     self.fetch_failed(index, target, failure);
                     outcome = FetchStatus::SomeFailed;
                 }

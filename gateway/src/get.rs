@@ -143,7 +143,7 @@ fn view_of(response: IndexResponseAt) -> Result<Option<ObjectView>, ReadError> {
 }
 
 fn unexpected() -> ReadError {
-    ReadError::Metadata("an answer to another question".to_owned())
+    ReadError::Metadata("unexpected response type from the metadata service".to_owned())
 }
 
 /// The bytes of an object on their way out. Holds at most two stripes in memory, more than one only when there is plenty, and none that others
@@ -255,7 +255,7 @@ impl ObjectReader {
         let opened =
             packages.decrypt(&self.key_state, batch_size, &shared.memory.decrypted).inspect_err(|error| {
                 count(&shared.counters.damaged_packages);
-                tracing::error!(%error, key = %self.object.key, "an object is not served");
+                tracing::error!(%error, key = %self.object.key, "failed to decrypt an object");
             })?;
         shared.counters.decrypted_bytes.fetch_add(opened.len() as u64, Ordering::Relaxed);
         if !packages.is_empty() {
@@ -363,7 +363,7 @@ impl ObjectReader {
             && let Err(error) = self.start_fetch(false).await
         {
             // What is here goes out all the same. The rest is tried again when it is wanted.
-            tracing::debug!(%error, "a stripe is not read ahead");
+            tracing::debug!(%error, "read-ahead of a stripe failed");
         }
         Ok(true)
     }
@@ -413,7 +413,7 @@ impl ObjectReader {
                 _ => return Err(unexpected()),
             }
         }
-        Err(ReadError::Unavailable("the version that was being read is gone".to_owned()))
+        Err(ReadError::Unavailable("the version being read no longer exists".to_owned()))
     }
 }
 

@@ -61,7 +61,7 @@ struct Spares {
 
 /// No memory came in time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("no memory became free in time")]
+#[error("timed out waiting for free memory")]
 pub(crate) struct Exhausted;
 
 impl Memory {

@@ -102,7 +102,7 @@ pub(crate) struct PackHandle(oneshot::Receiver<Result<PackedObject, WriteError>>
 impl PackHandle {
     /// Where it is durable.
     pub(crate) async fn done(self) -> Result<PackedObject, WriteError> {
-        let lost = || Err(WriteError::Unavailable("the stripe was given up".to_owned()));
+        let lost = || Err(WriteError::Unavailable("the write of the shared stripe was abandoned".to_owned()));
         self.0.await.unwrap_or_else(|_| lost())
     }
 }
@@ -343,7 +343,7 @@ async fn make_durable(
     objects: Vec<SmallObject>,
 ) -> Result<(Layout, DurableStripe), WriteError> {
     let lengths: Vec<usize> = objects.iter().map(SmallObject::stored_bytes).collect();
-    let too_large = || WriteError::Unavailable("small objects do not fit a stripe".to_owned());
+    let too_large = || WriteError::Unavailable("the small objects do not fit in one stripe".to_owned());
     let layout = plan_layout(&lengths).ok_or_else(too_large)?;
     let memory = shared.memory.take(&buffer_sizes(layout.geometry)).await.map_err(|_| {
         count(&shared.counters.overloads);

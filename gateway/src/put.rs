@@ -396,6 +396,6 @@ impl From<QueryError> for WriteError {
 }
 
 fn internal_error(error: impl std::error::Error) -> WriteError {
-    tracing::error!(%error, "a stripe could not be encoded or hashed");
+    tracing::error!(%error, "failed to encode or hash a stripe");
     WriteError::Unavailable(error.to_string())
 }

@@ -266,7 +266,7 @@ fn exceeded(bucket: &OpenBucket, scope: &QuotaScope, quota: Quota, used: Usage, 
         (quota.objects, "objects", used.objects, extra.objects)
     };
     AccessError::QuotaExceeded(format!(
-        "{subject} is {} {unit}: {used} are in use, and this needs {extra} more. Delete objects, or have the quota raised.",
+        "{subject} is {} {unit}: {used} are in use, and this request needs {extra} more. Delete objects, or have the quota raised.",
         quota.unwrap_or(0)
     ))
 }

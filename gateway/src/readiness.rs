@@ -56,7 +56,7 @@ impl Readiness {
             Err((group, reason)) => {
                 // Addresses are for who reads the log, not for everybody who asks.
                 if was_ready {
-                    tracing::warn!(%group, why = reason.to_string(), "this gateway is not ready: a group of the metadata does not answer");
+                    tracing::warn!(%group, why = reason.to_string(), "this gateway is not ready: a group of the metadata service is not responding");
                 }
                 Err(NotReady::Metadata(group))
             }
@@ -70,7 +70,7 @@ impl Readiness {
 enum ProbeError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("no answer in time")]
+    #[error("timed out")]
     Timeout,
 }
 

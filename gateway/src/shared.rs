@@ -85,7 +85,7 @@ impl Shared {
             this.log_lost_lease(ended);
             match this.metadata.lease(&this.name).await {
                 Ok(lease) => this.lease.store(Arc::new(lease)),
-                Err(error) => tracing::warn!(%error, "no lease yet"),
+                Err(error) => tracing::warn!(%error, "failed to acquire a new lease"),
             }
             this.renewal.is_running.store(false, Ordering::Release);
         });
@@ -100,11 +100,10 @@ impl Shared {
             tracing::error!(
                 name,
                 %lease,
-                "the cluster has ended this gateway's lease again: does another gateway run under this name? Then each fails the other's writes: \
-                 give each a `name` of its own"
+                "the cluster has ended this gateway's lease again. If another gateway runs under the same name, each makes the other's writes fail: give each a unique `name`"
             );
         } else {
-            tracing::warn!(name, %lease, "the cluster has ended this gateway's lease: taking another one");
+            tracing::warn!(name, %lease, "the cluster has ended this gateway's lease; acquiring a new one");
         }
     }
 

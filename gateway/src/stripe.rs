@@ -66,7 +66,7 @@ pub(crate) struct AddressedStripe {
 pub(crate) enum StripeError {
     #[error(transparent)]
     Codec(#[from] CodecError),
-    #[error("a shard does not fit its memory")]
+    #[error("a shard does not fit its buffer")]
     Memory,
 }
 

@@ -91,13 +91,13 @@ pub enum DeviceError {
         reason: String,
     },
     /// A driver too old, or none.
-    #[error("the driver lacks what is needed: {0}")]
+    #[error("the CUDA driver is missing or too old: {0}")]
     Missing(String),
     /// It was waited for long enough.
-    #[error("no answer within {} ms", .0.as_millis())]
+    #[error("timed out after {} ms", .0.as_millis())]
     Hung(Duration),
     /// Its bytes are not those of the processor.
-    #[error("wrong bytes from {kernel}, in a stripe with shards of {shard_bytes} bytes")]
+    #[error("kernel {kernel} returned incorrect data for a stripe with {shard_bytes}-byte shards")]
     Wrong {
         /// Of which kernel.
         kernel: &'static str,
@@ -105,7 +105,7 @@ pub enum DeviceError {
         shard_bytes: usize,
     },
     /// What was asked for does not fit the memory that it was asked of.
-    #[error("{stripes} stripes of {shard_bytes} byte shards are {} bytes, the memory has {bytes}", .stripes * .shard_bytes * 14)]
+    #[error("{stripes} stripes of {shard_bytes}-byte shards need {} bytes, but the buffer has {bytes}", .stripes * .shard_bytes * 14)]
     Memory {
         /// How many stripes.
         stripes: usize,
@@ -115,7 +115,7 @@ pub enum DeviceError {
         bytes: usize,
     },
     /// The operating system gave no thread.
-    #[error("no thread: {0}")]
+    #[error("failed to spawn a thread: {0}")]
     Thread(String),
 }
 
@@ -124,8 +124,7 @@ impl DeviceError {
     pub(crate) fn startup_message(&self) -> String {
         match self {
             Self::Hung(_) => format!(
-                "{self}. Without its persistence daemon the driver starts all GPUs anew for each first program: systemctl enable --now \
-                 nvidia-persistenced"
+                "{self}. Without the persistence daemon, the driver reinitializes all GPUs whenever the first program opens one; enable it with: systemctl enable --now nvidia-persistenced"
             ),
             error => error.to_string(),
         }
@@ -137,7 +136,7 @@ pub(crate) fn catch_driver_panic<T>(call: impl FnOnce() -> Result<T, DeviceError
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|panic| {
         let text =
             panic.downcast_ref::<String>().map(String::as_str).or(panic.downcast_ref::<&str>().copied());
-        Err(DeviceError::Missing(text.unwrap_or("no further word").to_owned()))
+        Err(DeviceError::Missing(text.unwrap_or("no details available").to_owned()))
     })
 }
 

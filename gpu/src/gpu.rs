@@ -28,7 +28,7 @@ const REGISTER_TIME_PER_GIB: Duration = Duration::from_secs(1);
 
 /// No GPU can be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("no GPU can be used: {reason}. Looked for {} and {}, and found:\n{found}", LOOKED_FOR[0], LOOKED_FOR[1])]
+#[error("no usable GPU: {reason}. Searched for {} and {}, and found:\n{found}", LOOKED_FOR[0], LOOKED_FOR[1])]
 pub struct OpenError {
     /// What was missing or refused.
     pub reason: String,
@@ -53,7 +53,7 @@ impl Gpu {
     fn require_device(found: Probe) -> Result<Probe, OpenError> {
         let reason = match &found {
             Probe { driver: Err(reason), .. } => reason.clone(),
-            Probe { devices, .. } if devices.is_empty() => "the driver shows no device".to_owned(),
+            Probe { devices, .. } if devices.is_empty() => "the driver reports no devices".to_owned(),
             _ => return Ok(found),
         };
         Err(OpenError { reason, found })
@@ -73,7 +73,7 @@ impl Gpu {
         let engine = Engine::start(open, BATCH_TIMEOUT, STARTUP_TIMEOUT)
             .map_err(|error| OpenError { reason: error.startup_message(), found: found.clone() })?;
         let module =
-            module.recv().map_err(|_| OpenError { reason: "its thread has ended".to_owned(), found })?;
+            module.recv().map_err(|_| OpenError { reason: "the GPU thread exited".to_owned(), found })?;
         let counters = Arc::<Counters>::default();
         let codec = DeviceCodec::new(engine, cpu, counters.clone());
         let selector = Arc::new(CodecSelector::new(codec, when, processors, counters.clone()));
@@ -284,7 +284,7 @@ fn repeat(
 
 /// A stripe of our own making that a codec refuses.
 fn measurement_error(error: CodecError) -> DeviceError {
-    DeviceError::Driver { call: "the measurement", reason: error.to_string() }
+    DeviceError::Driver { call: "measurement", reason: error.to_string() }
 }
 
 struct PinnedStripes<'a> {

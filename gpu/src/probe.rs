@@ -44,7 +44,7 @@ pub(crate) fn probe_with_timeout(limit: Duration) -> Probe {
 fn detect() -> Probe {
     let compiler = catch_driver_panic(|| Ok(ffi::probe::compiler_is_present())).unwrap_or(false);
     if !catch_driver_panic(|| Ok(ffi::probe::driver_is_present())).unwrap_or(false) {
-        let reason = format!("the dynamic loader found no {}", LOOKED_FOR[0]);
+        let reason = format!("the dynamic loader could not find {}", LOOKED_FOR[0]);
         return Probe { driver: Err(reason), compiler, devices: Vec::new() };
     }
     match catch_driver_panic(|| Ok((ffi::probe::driver_version()?, ffi::probe::devices()?))) {

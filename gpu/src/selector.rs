@@ -103,7 +103,7 @@ impl fmt::Display for Costs {
             match self.encodes_from(in_place, is_loaded) {
                 Some(bytes) => write!(
                     formatter,
-                    "{comma}{memory_kind} memory on {load} machine: GPU from {bytes} byte shards"
+                    "{comma}{memory_kind} memory on {load} machine: GPU for shards of at least {bytes} bytes"
                 )?,
                 None => write!(formatter, "{comma}{memory_kind} memory on {load} machine: CPU")?,
             }

@@ -36,7 +36,7 @@ fn set_deletion_time(ring: &Keyring, id: &str, at_s: u64) -> Result<DocumentChan
     let key = ring.find(id)?;
     if (key.state, key.delete_at_s) != (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) {
         return Err(KeyError::Rejected(format!(
-            "somebody else has changed the key {id}: it is as they want it"
+            "the key {id} was changed concurrently; that change is kept"
         )));
     }
     Ok(ring.put(&key.scheduled_for_deletion(at_s)?))
@@ -52,7 +52,7 @@ async fn wait_for_time_advance(
         match store.time_s().await? {
             Some(now_s) if Some(now_s) > before => return Ok(now_s),
             _ if Instant::now() > deadline => {
-                let reason = "the cluster's time stands still, as it does while half of the nodes are away. The key is refused, and not deleted before this is done again";
+                let reason = "the cluster time is not advancing, which happens while half of the nodes are down. The key is disabled, but will not be deleted until you repeat this command";
                 return Err(KeyError::Unavailable(reason.to_owned()));
             }
             _ => sleep(POLL_INTERVAL.scaled()).await,

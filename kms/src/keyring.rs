@@ -126,7 +126,7 @@ impl Keyring {
     /// The one of this id.
     pub fn find(&self, id: &str) -> Result<&RingKey, KeyError> {
         if self.unreadable.contains(id) {
-            let reason = format!("the document of the key {id} cannot be read by this version of tenfour");
+            let reason = format!("this version of tenfour cannot parse the document of the key {id}");
             return Err(KeyError::Unavailable(reason));
         }
         self.keys.get(id).ok_or_else(|| KeyError::NoSuchKey(id.to_owned()))
@@ -169,12 +169,12 @@ impl Keyring {
     ) -> Result<DocumentChanges, KeyError> {
         if !is_valid_id(id) {
             let reason = format!(
-                "{id:?} cannot be the id of a key: 1 to {ID_BYTES_MAX} letters, digits, `-`, `_` and `.`"
+                "invalid key id {id:?}: must be 1 to {ID_BYTES_MAX} letters, digits, `-`, `_` or `.`"
             );
             return Err(KeyError::Rejected(reason));
         }
         if self.keys.contains_key(id) || self.unreadable.contains(id) {
-            return Err(KeyError::Rejected(format!("there is a key {id} already")));
+            return Err(KeyError::Rejected(format!("the key {id} already exists")));
         }
         let mut key = RingKey { id: id.to_owned(), created_s: now_s, ..RingKey::default() };
         key.set_description(description)?;
@@ -228,7 +228,7 @@ impl RingKey {
     /// Changes what it says to people.
     pub fn set_description(&mut self, description: &str) -> Result<(), KeyError> {
         if description.chars().count() > DESCRIPTION_CHARS_MAX {
-            let reason = format!("a description has up to {DESCRIPTION_CHARS_MAX} characters");
+            let reason = format!("the description must be at most {DESCRIPTION_CHARS_MAX} characters");
             return Err(KeyError::Rejected(reason));
         }
         self.description = description.to_owned();
@@ -258,7 +258,7 @@ impl RingKey {
     pub fn deletion_cancelled(&self) -> Result<Self, KeyError> {
         match self.state {
             KeyState::PendingDeletion => Ok(self.with_state(KeyState::Disabled, None)),
-            _ => Err(KeyError::Rejected(format!("the key {} is not about to be deleted", self.id))),
+            _ => Err(KeyError::Rejected(format!("the key {} is not pending deletion", self.id))),
         }
     }
 
@@ -270,7 +270,7 @@ impl RingKey {
     fn check_not_pending_deletion(&self) -> Result<(), KeyError> {
         match self.state {
             KeyState::PendingDeletion => Err(KeyError::Rejected(format!(
-                "the key {0} is about to be deleted: `tenfour admin kms cancel-deletion {0}` keeps it",
+                "the key {0} is pending deletion; run `tenfour admin kms cancel-deletion {0}` to keep it",
                 self.id
             ))),
             _ => Ok(()),
@@ -285,7 +285,7 @@ impl RingKey {
     fn add_version(&mut self, master: &MasterKey, now_s: u64) -> Result<(), KeyError> {
         if self.versions.len() >= VERSIONS_MAX {
             return Err(KeyError::Rejected(format!(
-                "the key {} was rotated {VERSIONS_MAX} times: create another one",
+                "the key {} has reached the limit of {VERSIONS_MAX} versions; create a new key",
                 self.id
             )));
         }

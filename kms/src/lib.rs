@@ -85,12 +85,12 @@ impl fmt::Debug for CustomerKey {
 pub enum KeyError {
     /// The gateway was given no master key.
     #[error(
-        "this gateway has no master key, so it can neither use nor make keys of the cluster: name its file as `master_key_file`"
+        "this gateway has no master key, so it cannot use or create the cluster's keys; set `master_key_file`"
     )]
     NoMasterKey,
     /// It was given others than the one that seals what is needed.
     #[error(
-        "this gateway does not have the master key {0}, which seals this key: add it to the file that `master_key_file` names"
+        "this gateway does not have the master key {0} that seals this key; add it to the file named by `master_key_file`"
     )]
     WrongMasterKey(String),
     /// Nobody has this key.
@@ -103,13 +103,13 @@ pub enum KeyError {
     #[error("the key service denied access to the key: {0}")]
     Denied(String),
     /// Who has the key does not answer, or not with a key.
-    #[error("the key cannot be had now: {0}")]
+    #[error("the key is temporarily unavailable: {0}")]
     Unavailable(String),
     /// The client's key is not the one that the object was stored with.
-    #[error("the object was stored with another key")]
+    #[error("the object was encrypted with a different key")]
     WrongCustomerKey,
     /// The object was stored with a key of its client, who has not sent it.
-    #[error("the object was stored with a key of its client: send it along")]
+    #[error("the object was encrypted with a customer-provided key (SSE-C); send that key with the request")]
     CustomerKeyNeeded,
     /// A wrapped key that its own key does not open.
     #[error("the wrapped key of the object is damaged")]
@@ -231,7 +231,9 @@ impl KeyManager {
                 let service_key = key_name
                     .or_else(|| self.services.find_wildcard(key_id, id_of(key_id)))
                     .ok_or_else(|| {
-                        KeyError::Unavailable(format!("no `[[kms]]` of this gateway has the key {key_id}"))
+                        KeyError::Unavailable(format!(
+                            "no `[[kms]]` entry of this gateway lists the key {key_id}"
+                        ))
                     })?;
                 service_key.unwrap(wrapped, &bound_to, context).await
             }
@@ -332,13 +334,13 @@ impl KeyManager {
     }
 
     async fn with_default_key(&self) -> Result<Arc<Keyring>, KeyError> {
-        let description = "made by itself, for SSE-S3 and for SSE-KMS without a key's id";
+        let description = "created automatically, for SSE-S3 and for SSE-KMS without a key id";
         let make = |ring: &Keyring| match ring.find(DEFAULT_KEY) {
             Err(KeyError::NoSuchKey(_)) => ring.create(&self.masters, DEFAULT_KEY, description, now_s()),
             found => found.map(|_| Vec::new()),
         };
         let config = store::change(&*self.store, make).await?;
-        tracing::info!(key = DEFAULT_KEY, "the cluster's first encryption key is made");
+        tracing::info!(key = DEFAULT_KEY, "created the cluster's default encryption key");
         Ok(Keyring::from_config(&config))
     }
 }

@@ -33,18 +33,15 @@ impl KeyManager {
     pub fn log_master_key_problems(&self) {
         match self.state() {
             MasterState::Missing { keys: 0 } => tracing::warn!(
-                "this gateway has no master key: it refuses what clients want to have encrypted, unless they bring a key of their own (SSE-C). \
-                 `master_key_file` names one"
+                "this gateway has no master key; requests for encryption are rejected unless they provide their own key (SSE-C). Set `master_key_file`"
             ),
             MasterState::Missing { keys } => tracing::error!(
                 keys,
-                "THIS GATEWAY HAS NO MASTER KEY, and the cluster has encryption keys: objects that are encrypted by them cannot be read here. Name \
-                 the master key's file as `master_key_file`"
+                "THIS GATEWAY HAS NO MASTER KEY, but the cluster has encryption keys: it cannot read objects encrypted with them. Set `master_key_file`"
             ),
             MasterState::Wrong { missing } => tracing::error!(
                 missing,
-                "THIS GATEWAY HAS ANOTHER MASTER KEY than the one that seals the cluster's encryption keys: objects that are encrypted by them cannot be \
-                 read here. Add that one to the file which `master_key_file` names"
+                "THIS GATEWAY HAS THE WRONG MASTER KEY: it cannot read objects encrypted with the cluster's keys. Add the master key that seals them to the file named by `master_key_file`"
             ),
             MasterState::Usable => {}
         }
@@ -72,8 +69,12 @@ impl KeyManager {
     pub(super) async fn remove_overdue(&self) {
         match self.try_remove_overdue().await {
             Ok(false) => {}
-            Ok(true) => tracing::warn!("encryption keys whose waiting time is over are deleted for good"),
-            Err(error) => tracing::warn!(%error, "encryption keys that are overdue are not deleted yet"),
+            Ok(true) => {
+                tracing::warn!("permanently deleted the encryption keys whose waiting period has ended")
+            }
+            Err(error) => {
+                tracing::warn!(%error, "failed to delete the encryption keys whose waiting period has ended; will retry")
+            }
         }
     }
 

@@ -16,13 +16,13 @@ const NAME_BYTES: usize = 6;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum MasterKeyError {
     /// Of its words, counted from 1.
-    #[error("key {0} is not 64 hexadecimal digits: `openssl rand -hex 32` makes one")]
+    #[error("key {0} is not 64 hexadecimal digits; generate one with `openssl rand -hex 32`")]
     NotAKey(usize),
     /// It has none.
-    #[error("there is no key in it: `openssl rand -hex 32` makes one")]
+    #[error("it contains no key; generate one with `openssl rand -hex 32`")]
     Empty,
     /// More than anybody needs.
-    #[error("there are more than {MASTER_KEYS_MAX} keys in it")]
+    #[error("it contains more than {MASTER_KEYS_MAX} keys")]
     TooMany,
 }
 

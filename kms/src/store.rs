@@ -41,7 +41,7 @@ pub async fn change(
             return store.latest().await;
         }
     }
-    Err(KeyError::Unavailable("users and keys are being changed all the time: try again".to_owned()))
+    Err(KeyError::Unavailable("too many concurrent changes to users and keys; try again".to_owned()))
 }
 
 #[async_trait]

@@ -21,12 +21,12 @@ const RUN_DURATION: Duration = Duration::from_secs(3);
 
 fn main() {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
-    runtime.expect("a runtime").block_on(run());
+    runtime.expect("failed to build the runtime").block_on(run());
 }
 
 async fn run() {
     let dir = tempfile::tempdir_in(std::env::var_os("TENFOUR_BENCH_DIR").unwrap_or_else(|| ".".into()))
-        .expect("a folder");
+        .expect("failed to create a temporary directory");
     let (cluster, key) = (ClusterId([1; 16]), ClusterKey::from_bytes([2; 32]));
     let peers: BTreeMap<u64, SocketAddr> = (1..=3).map(|id| (id, free_address())).collect();
     let root = tenfour_metadata_client::api::User {
@@ -51,19 +51,21 @@ async fn run() {
             _ => tokio::time::sleep(Duration::from_millis(50)).await,
         }
     };
-    let name = BucketName::new("bench").expect("a name");
+    let name = BucketName::new("bench").expect("valid bucket name");
     let create = ClusterCommand::CreateBucket { name, owner: "bench".to_owned(), created_ms: 0 };
-    let Ok(ClusterDone::Bucket(bucket)) = metadata.cluster(create).await.expect("an answer") else {
-        panic!("no bucket")
+    let Ok(ClusterDone::Bucket(bucket)) =
+        metadata.cluster(create).await.expect("the metadata service should respond")
+    else {
+        panic!("failed to create the bucket")
     };
-    metadata.refresh_config().await.expect("the config");
-    let lease = metadata.lease("bench").await.expect("a lease");
+    metadata.refresh_config().await.expect("failed to refresh the config");
+    let lease = metadata.lease("bench").await.expect("failed to acquire a lease");
 
     tokio::time::sleep(Duration::from_secs(1)).await;
     let (cpu, idle) = (cpu_time(), Duration::from_secs(3));
     tokio::time::sleep(idle).await;
     let busy = (cpu_time() - cpu).as_secs_f64() / idle.as_secs_f64();
-    println!("idle: 3 replicas, 3 groups and a handle take {:.2} % of a core", busy * 100.0);
+    println!("idle: 3 replicas, 3 groups and a client use {:.2} % of a core", busy * 100.0);
 
     println!("{:>8} {:>8} {:>12} {:>10} {:>12}", "what", "callers", "ops/s", "p50 us", "CPU us/op");
     let caller = Arc::new(Caller { metadata, lease, bucket: bucket.id });
@@ -77,7 +79,7 @@ async fn run() {
     let peak = status.lines().find(|line| line.starts_with("VmHWM")).unwrap_or("VmHWM: unknown").to_owned();
     let log = std::fs::metadata(dir.path().join("1/log/db")).map_or(0, |file| file.len());
     println!(
-        "{} for everything together; the log of a replica takes {} MiB of disk",
+        "{} for the whole process; one replica's log uses {} MiB of disk",
         peak.replace('\t', ""),
         log >> 20
     );
@@ -87,7 +89,9 @@ async fn run() {
 }
 
 fn free_address() -> SocketAddr {
-    std::net::TcpListener::bind("127.0.0.1:0").and_then(|listener| listener.local_addr()).expect("a port")
+    std::net::TcpListener::bind("127.0.0.1:0")
+        .and_then(|listener| listener.local_addr())
+        .expect("failed to bind a port")
 }
 
 struct Caller {
@@ -99,7 +103,7 @@ struct Caller {
 impl Caller {
     /// A PUT of 4 KiB: one stripe, one object.
     async fn commit(self: Arc<Self>, caller: usize, round: u64) {
-        let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 64)).expect("a key");
+        let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 64)).expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
         let (ticket, mut stripe) = (self.lease.command(), self.lease.stripe(group));
         let row = StripeRow {
@@ -114,16 +118,21 @@ impl Caller {
         let command = put(self.bucket, key, ticket.id(), row);
         let envelope = Envelope { id: ticket.id(), config: self.metadata.config().version, command };
         stripe.mark_commit_sent();
-        self.metadata.commit(group, envelope).await.expect("an answer").expect("a commit");
+        self.metadata
+            .commit(group, envelope)
+            .await
+            .expect("the metadata service should respond")
+            .expect("the commit should succeed");
         ticket.decided();
         stripe.committed();
     }
 
     async fn read(self: Arc<Self>, caller: usize, round: u64) {
-        let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 8)).expect("a key");
+        let key = ObjectKey::new(&format!("caller-{caller}/object-{}", round % 8)).expect("valid key");
         let group = self.metadata.group_of(self.bucket, &key);
         let query = IndexQuery::Object { bucket: self.bucket, key, range: Some((0, 4096)) };
-        let (response, ticket) = self.lease.query(group, query).await.expect("an answer");
+        let (response, ticket) =
+            self.lease.query(group, query).await.expect("the metadata service should respond");
         drop((response, ticket));
     }
 }

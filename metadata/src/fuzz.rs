@@ -34,7 +34,7 @@ pub fn frames(bytes: &[u8]) -> bool {
     let Some((&cut, stream)) = bytes.split_first() else { return false };
     let (whole, taken) = take_frames(stream, stream.len());
     let (again, _) = take_frames(stream, usize::from(cut) % (stream.len() + 1));
-    assert_eq!(whole, again, "cut at {cut}");
+    assert_eq!(whole, again, "split at {cut}");
     assert_eq!(whole.concat(), stream.get(..taken).unwrap_or_default());
     !whole.is_empty()
 }
@@ -158,7 +158,7 @@ pub fn snapshot(bytes: &[u8]) -> bool {
 fn installs(stream: &[u8]) -> bool {
     let store = MemoryStore::new();
     let Ok(summary) = store.install(&mut &stream[..]) else {
-        assert_eq!(count(&store), 0, "a refused snapshot left something");
+        assert_eq!(count(&store), 0, "a rejected snapshot left rows behind");
         return false;
     };
     assert_eq!((summary.rows, summary.bytes), (count(&store), stream_bytes(stream)));

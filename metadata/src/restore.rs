@@ -36,8 +36,7 @@ use thiserror::Error;
 /// In the mark of what was not restored from a backup.
 const FROM_REPLICA_SUFFIX: &str = " of a replica";
 /// Said of a place where there is neither the replica nor what was built for it: in a mount point it is built inside, else beside the folder.
-const STAGING_MISSING: &str = "what was built for it is out of sight: was a disk mounted or unmounted there meanwhile? Nothing was put into place. Run the \
-                            command again";
+const STAGING_MISSING: &str = "its staging directory is missing: a disk may have been mounted or unmounted there during the restore. Nothing was installed. Run the command again";
 
 /// Where a replica is to be.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -52,10 +51,10 @@ pub struct ReplicaLocation {
 #[derive(Debug, Error)]
 pub enum RestoreError {
     /// There is something that might be needed.
-    #[error("{} holds a replica of the metadata service already: it is left alone", .0.display())]
+    #[error("{} already contains a replica of the metadata service; it was not modified", .0.display())]
     Occupied(PathBuf),
     /// The backup, or the disks that it is read from.
-    #[error("the backup of group {group} cannot be restored: {error}")]
+    #[error("failed to restore the backup of group {group}: {error}")]
     Backup {
         /// Which group.
         group: u16,
@@ -63,10 +62,10 @@ pub enum RestoreError {
         error: TableError,
     },
     /// There is no replica of this cluster.
-    #[error("{} holds no replica of this cluster's metadata service", .0.display())]
+    #[error("{} does not contain a metadata replica of this cluster", .0.display())]
     NoReplica(PathBuf),
     /// The replica that was left.
-    #[error("what the replica has of group {group} cannot be taken: {error}. Restore a backup")]
+    #[error("failed to recover group {group} from the replica: {error}. Restore a backup instead")]
     Survivor {
         /// Which group.
         group: u16,
@@ -75,7 +74,7 @@ pub enum RestoreError {
     },
     /// The groups of the replica that was left are not of one time.
     #[error(
-        "the replica was still catching up: what it has of group {0} does not fit the rest. Restore a backup"
+        "the replica was still catching up: its copy of group {0} is inconsistent with the other groups. Restore a backup instead"
     )]
     Behind(MetaGroupId),
     /// The log store, old or new.

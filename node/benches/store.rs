@@ -24,7 +24,7 @@ fn main() {
         .skip(1)
         .find(|argument| !argument.starts_with("--"))
         .map_or_else(std::env::temp_dir, PathBuf::from);
-    println!("folder {}", dir.display());
+    println!("directory {}", dir.display());
     println!(
         "{:>9} {:>6} {:>11} {:>9} {:>10} {:>9} {:>12} {:>10}",
         "payload", "depth", "appends/s", "MB/s", "per flush", "us/op", "CPU us/op", "CPU s/GiB"
@@ -99,7 +99,9 @@ fn append(
     let header =
         ShardHeader { stripe, index, payload_bytes: bytes as u32, epoch: Epoch(1), target: TARGET, digest };
     assert!(header.write(sums, crc64, &mut memory[..header_bytes(bytes)]));
-    let Ok(record) = Verified::verify(memory, header_bytes(bytes) + bytes) else { panic!("a good record") };
+    let Ok(record) = Verified::verify(memory, header_bytes(bytes) + bytes) else {
+        panic!("the record failed verification")
+    };
     let done = done.clone();
     target.store(
         record,
@@ -127,7 +129,7 @@ fn reads(target: &Target<AlignedBuffer>, keys: &[ShardKey], bytes: usize, depth:
             FetchRange { key, offset: 0, bytes: bytes as u32 },
             memory,
             Box::new(move |result| {
-                let Ok(fetched) = result else { panic!("a stored shard") };
+                let Ok(fetched) = result else { panic!("failed to read a stored shard") };
                 let _ = done.send(fetched.memory);
             }),
         );

@@ -48,8 +48,8 @@ pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<Offli
     let (targets, disk_states) = (inner.targets(), inner.disk_states.borrow().clone());
     let out = |target: &TargetConfig| {
         let (is_opening, reason) = match (targets.get(&target.id), disk_states.get(&target.id)?) {
-            (None, DiskState::Opening(progress)) => (true, describe_progress("it is being opened", progress)),
-            (None, DiskState::Hung) => (false, "the disk does not answer".to_owned()),
+            (None, DiskState::Opening(progress)) => (true, describe_progress("opening", progress)),
+            (None, DiskState::Hung) => (false, "the disk is not responding".to_owned()),
             (None, DiskState::OpenFailed(reason) | DiskState::Misplaced(_, reason)) => {
                 (false, reason.clone())
             }
@@ -63,7 +63,7 @@ pub(crate) fn offline_disks(config: &NodeConfig, inner: &NodeState) -> Vec<Offli
         match (open.poison_reason(), open.rebuild_progress()) {
             (Some(reason), _) => Some(offline_disk(target, false, reason.to_owned())),
             (None, Some(progress)) => {
-                let what = "its index is rebuilt, and a part of its shards served meanwhile";
+                let what = "rebuilding its index, and serving only some of its shards meanwhile";
                 Some(offline_disk(target, true, describe_progress(what, progress)))
             }
             (None, None) => None,
@@ -85,7 +85,7 @@ fn offline_disk(target: &TargetConfig, is_opening: bool, reason: String) -> Offl
 fn describe_progress(what: &str, progress: &Progress) -> String {
     match progress.segments() {
         (_, 0) => what.to_owned(),
-        (read, all) => format!("{what}: {read} of {all} segments are read"),
+        (read, all) => format!("{what}: {read} of {all} segments read"),
     }
 }
 
@@ -142,11 +142,11 @@ impl DiskOpener {
             biased;
             () = self.shared.wait_until_settled() => self.shared.startup_error().map_or(Ok(()), Err),
             () = one_is_open => {
-                tracing::warn!(disks = ?self.opening(), "some disks take long to open: the others are served");
+                tracing::warn!(disks = ?self.opening(), "some disks are slow to open; serving the others meanwhile");
                 Ok(())
             }
             () = sleep(first_disk_timeout) => {
-                tracing::warn!(disks = ?self.opening(), "no disk is open yet: the node serves each when it is");
+                tracing::warn!(disks = ?self.opening(), "no disk is open yet; each will be served once it opens");
                 Ok(())
             }
         }
@@ -208,7 +208,7 @@ impl Shared {
                 && read_only_since.get_or_insert_with(Instant::now).elapsed() < self.missing_for;
             is_transient = is_fixable || error.is_retryable();
             let is_lost = !target.create && !is_missing && !is_transient && error.is_loss();
-            tracing::error!(target_id = %target.id, %error, missing = is_missing, lost = is_lost, "a target is not served");
+            tracing::error!(target_id = %target.id, %error, missing = is_missing, lost = is_lost, "failed to open a disk");
             let state = match &error {
                 StartError::Target { source: source @ OpenError::WrongTarget { found, .. }, .. } => {
                     DiskState::Misplaced(found.1, source.to_string())
@@ -228,7 +228,7 @@ impl Shared {
             if !is_missing || !self.wait_for_disk(&target).await {
                 return;
             }
-            tracing::info!(target_id = %target.id, folder = %target.dir.display(), "a disk that was missing is there");
+            tracing::info!(target_id = %target.id, folder = %target.dir.display(), "a missing disk has appeared");
         }
     }
 
@@ -251,7 +251,7 @@ impl Shared {
         let is_misplaced =
             |state: &DiskState| matches!(state, DiskState::Misplaced(found, _) if *found == target.id);
         if !self.inner.disk_states.borrow().values().any(is_misplaced) {
-            tracing::error!(target_id = %target.id, folder = %target.dir.display(), "the target is lost: its disk is not here");
+            tracing::error!(target_id = %target.id, folder = %target.dir.display(), "marking a disk as lost: it is still missing");
             (self.on_poison)(target.id);
         }
     }
@@ -291,7 +291,7 @@ impl Shared {
                 Err(_) if !is_lost && progress.steps() == steps => {
                     tracing::error!(
                         target_id = %target.id, folder = %target.dir.display(), silent_for = ?self.hung_after,
-                        "the disk does not answer while it is opened: the target is lost"
+                        "marking a disk as lost: it stopped responding while being opened"
                     );
                     is_lost = true;
                     self.set_state(target, DiskState::Hung);

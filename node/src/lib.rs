@@ -119,7 +119,7 @@ impl Node {
         let unopened_targets = self.offline_disks().into_iter().filter(|disk| !disk.is_late);
         let closed = unopened_targets.filter(|disk| self.inner.target(disk.target).is_none());
         let describe = |OfflineDisk { target, folder: dir, why: reason, .. }| {
-            (target, format!("target {target} in {dir}: {reason}"))
+            (target, format!("disk {target} in {dir}: {reason}"))
         };
         closed.map(describe).collect()
     }
@@ -223,7 +223,7 @@ impl Node {
         let closed =
             tokio::task::spawn_blocking(move || inner.targets().values().for_each(|target| target.close()));
         if closed.await.is_err() {
-            tracing::error!("closing the targets panicked");
+            tracing::error!("panicked while closing the disks");
         }
     }
 }
@@ -232,7 +232,7 @@ impl Node {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// No target can be opened; this is the first, or the first whose disk is not merely missing.
-    #[error("target {target} in {}: {source}", dir.display())]
+    #[error("failed to open disk {target} in {}: {source}", dir.display())]
     Target {
         /// Which.
         target: TargetId,
@@ -245,10 +245,10 @@ pub enum StartError {
     #[error("{0}")]
     Config(&'static str),
     /// Registered memory cannot be had.
-    #[error("the fabric's memory: {0}")]
+    #[error("failed to allocate fabric memory: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     /// The shard service cannot listen.
-    #[error("listening on {endpoint}: {source}")]
+    #[error("failed to listen on {endpoint}: {source}")]
     Listen {
         /// Where.
         endpoint: Endpoint,
@@ -256,7 +256,7 @@ pub enum StartError {
         source: tenfour_rdma::ListenError,
     },
     /// A bug: opening a target panicked.
-    #[error("opening a target panicked")]
+    #[error("panicked while opening a disk")]
     Panicked,
 }
 

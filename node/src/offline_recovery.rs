@@ -73,7 +73,7 @@ pub struct RecoveryDisks {
 #[derive(Debug, Error)]
 pub enum RecoveryError {
     /// Too few of its shards can be read.
-    #[error("{found} of its 14 shards can be read, and it takes 10")]
+    #[error("only {found} of its 14 shards are readable; 10 are required")]
     TooFewShards {
         /// How many can be read.
         found: usize,
@@ -82,7 +82,7 @@ pub enum RecoveryError {
     #[error(transparent)]
     Seal(#[from] SealError),
     /// The shards contradict each other: a bug, or malice.
-    #[error("its shards do not fit each other")]
+    #[error("its shards are inconsistent with each other")]
     InconsistentShards,
 }
 
@@ -99,13 +99,13 @@ pub struct FoundBackup {
 #[derive(Debug, Error)]
 pub enum IncompleteBackup {
     /// It was under way when everything stopped, or is being removed.
-    #[error("it was never finished, or is partly removed")]
+    #[error("it was never finished, or has been partly removed")]
     Unfinished,
     /// Its catalogue cannot be read.
-    #[error("its catalogue: {0}")]
+    #[error("failed to read its catalogue: {0}")]
     Catalogue(#[from] RecoveryError),
     /// Some pieces have fewer than ten shards on the disks that are there.
-    #[error("{chunks} of its pieces have fewer than 10 shards on these disks")]
+    #[error("{chunks} of its chunks have fewer than 10 shards on these disks")]
     Missing {
         /// How many pieces.
         chunks: usize,
@@ -222,7 +222,7 @@ impl RecoveryDisks {
                     }
                     Err(error) => {
                         let (index, target_id) = (copy.key.index, target.id().1);
-                        tracing::warn!(%stripe, %index, %target_id, %error, "a shard cannot be read");
+                        tracing::warn!(%stripe, %index, %target_id, %error, "failed to read a shard");
                     }
                 }
             }
@@ -253,7 +253,7 @@ fn copies_from(
                 return None;
             }
             let Page { copies, next } = target.copies(after, batch_size).unwrap_or_else(|error| {
-                tracing::error!(target_id = %target.id().1, %error, "what else this disk holds is left out");
+                tracing::error!(target_id = %target.id().1, %error, "failed to list a disk's shards; skipping the rest of the disk");
                 Page::default()
             });
             (page, after, is_last) = (copies.into_iter(), next, next.is_none());
@@ -308,7 +308,7 @@ impl Read for SnapshotReader {
             }
             let Some(number) = self.chunks.next() else { return Ok(0) };
             let content = self.disks.read_chunk(chunk_stripe_id(self.backup, number)).map_err(|error| {
-                io::Error::other(format!("piece {number} of backup {}: {error}", self.backup))
+                io::Error::other(format!("chunk {number} of backup {}: {error}", self.backup))
             })?;
             self.current = io::Cursor::new(content);
         }

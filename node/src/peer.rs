@@ -25,13 +25,13 @@ const GRANT_TTL: Duration = Duration::from_secs(120);
 /// Why a question came to nothing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum FetchError {
-    #[error("the connection to the node broke, or cannot be had")]
+    #[error("the connection to the node failed or was lost")]
     ConnectionLost,
-    #[error("the node: {0}")]
+    #[error("the node returned an error: {0}")]
     Rejected(#[from] ShardError),
-    #[error("what came is not the shard that was meant")]
+    #[error("the received data is not the requested shard")]
     WrongShard,
-    #[error("no memory came in time")]
+    #[error("timed out waiting for registered memory")]
     MemoryTimeout,
 }
 
@@ -40,9 +40,9 @@ pub(crate) enum FetchError {
 pub(crate) enum PeerError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("another node or cluster answers")]
+    #[error("the peer is a different node, or belongs to another cluster")]
     WrongNode,
-    #[error("its first message is not what it should be")]
+    #[error("unexpected first message from the node")]
     UnexpectedMessage,
 }
 

@@ -13,9 +13,9 @@ const SELECTOR_GROUPS_CHEAP: usize = 256;
 /// Why rows cannot be had now.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum RowsError {
-    #[error("metadata: {0}")]
+    #[error("metadata request failed: {0}")]
     Metadata(#[from] MetadataError),
-    #[error("metadata answered something else than was asked")]
+    #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
 }
 

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum TlsClientError {
     /// The CA file is unreadable or has no usable certificate.
-    #[error("{0} holds no certificate in PEM that can be used")]
+    #[error("{0} contains no usable PEM certificate")]
     Certificates(String),
     /// The TLS library rejected the configuration.
     #[error("TLS: {0}")]

@@ -14,7 +14,7 @@ const TARGETS_MAX: usize = 32;
 pub fn map(bytes: &[u8]) -> bool {
     let Ok(map) = ClusterMap::from_bytes(bytes) else { return false };
     let encoded = map.to_bytes();
-    assert!(encoded.len() <= bytes.len(), "the map grew: {map:?}");
+    assert!(encoded.len() <= bytes.len(), "the map grew when re-encoded: {map:?}");
     assert_eq!(ClusterMap::from_bytes(&encoded).as_ref(), Ok(&map));
     exercise_queries(&map, bytes.len() as u64);
     if map.groups.len() <= ROWS_MAX && map.targets.len() <= TARGETS_MAX {

@@ -73,7 +73,7 @@ impl Domain {
         rest.providers.retain(|provider| !optional.contains(provider));
         match Self::open(config) {
             Err(error) if !rest.providers.is_empty() => {
-                tracing::warn!(%error, without = ?optional, "the fabric goes on without a provider");
+                tracing::warn!(%error, without = ?optional, "failed to open an optional fabric provider; continuing without it");
                 Self::open(rest)
             }
             opened => opened,

@@ -77,7 +77,7 @@ pub enum Endpoint {
 
 /// Text that is none of `shm:PATH`, `tcp:ADDRESS:PORT`, `verbs:ADDRESS:PORT`. An address may be a host's name.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("{text:?} is not a fabric endpoint: expected shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT")]
+#[error("invalid fabric endpoint {text:?}: expected shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT")]
 pub struct EndpointError {
     text: String,
 }

@@ -10,22 +10,22 @@ use thiserror::Error;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OperationError {
     /// The peer granted no such access: wrong key, range, right or connection, revoked, sealed or expired.
-    #[error("the peer granted no such access")]
+    #[error("remote access error: the peer has not granted this access")]
     RemoteAccess,
     /// The memory is not of this connection's domain, or shorter than the operation. Nothing was posted.
-    #[error("the local memory does not fit the operation")]
+    #[error("local protection error: the buffer is too short or belongs to another domain")]
     LocalProtection,
     /// An earlier operation failed or the connection was closed: it is not known whether this one was executed.
-    #[error("flushed: the connection is in its error state")]
+    #[error("operation flushed: the connection has failed or was closed")]
     Flushed,
     /// The peer's receive queue stayed full.
-    #[error("the peer's receive queue stayed full")]
+    #[error("receiver not ready: the peer's receive queue is full")]
     ReceiverNotReady,
     /// The peer died, or did not execute the operation in time.
-    #[error("the peer is gone or did not answer in time")]
+    #[error("retries exceeded: the peer is unreachable or timed out")]
     RetryExceeded,
     /// Longer than [`crate::MESSAGE_BYTES_MAX`]. Nothing was posted.
-    #[error("message longer than a SEND can carry")]
+    #[error("message exceeds the maximum SEND size")]
     MessageTooLong,
     /// The peer calls the request malformed, or broke the protocol itself.
     #[error("protocol violation")]
@@ -68,19 +68,19 @@ impl OperationError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum ConnectionError {
     /// This end closed it.
-    #[error("closed by this end")]
+    #[error("connection closed locally")]
     Closed,
     /// The peer closed it in order.
-    #[error("closed by the peer")]
+    #[error("connection closed by the peer")]
     PeerClosed,
     /// The peer's process died or the network to it broke.
-    #[error("the peer is gone")]
+    #[error("connection to the peer was lost")]
     PeerGone,
     /// One of this end's operations failed.
-    #[error("an operation failed: {0}")]
+    #[error("operation failed: {0}")]
     Operation(OperationError),
     /// One of the peer's operations was refused here.
-    #[error("an operation of the peer was refused: {0}")]
+    #[error("rejected an operation from the peer: {0}")]
     Rejected(OperationError),
 }
 
@@ -95,7 +95,7 @@ impl ConnectionError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum GrantError {
     /// The range is not inside the buffer, or longer than 4 GiB.
-    #[error("the range is not inside the buffer")]
+    #[error("the range is outside the buffer")]
     OutOfRange,
     /// The buffer belongs to another domain's pool.
     #[error("the buffer belongs to another domain")]
@@ -104,13 +104,13 @@ pub enum GrantError {
     #[error("too many grants on this connection")]
     TooMany,
     /// The connection is in its error state.
-    #[error("the connection is in its error state")]
+    #[error("the connection has failed or was closed")]
     Disconnected,
     /// The device gave no window or registration.
-    #[error("the device has no room for another grant")]
+    #[error("the RDMA device is out of resources for grants")]
     NoResources,
     /// Memory that is not the pool's cannot be read by a peer over shared memory: copy it into a buffer of the pool, or send it.
-    #[error("a peer over shared memory can read the pool only")]
+    #[error("a shared-memory peer can only read pool memory")]
     NotShared,
 }
 
@@ -142,10 +142,10 @@ impl NotGranted {
 #[derive(Debug, Error)]
 pub enum OpenError {
     /// No provider was named.
-    #[error("a domain carries at least one provider")]
+    #[error("a domain needs at least one provider")]
     NoProvider,
     /// The pool could not be made.
-    #[error("cannot make a pool of {bytes} bytes: {source}")]
+    #[error("failed to allocate a pool of {bytes} bytes: {source}")]
     Memory {
         /// What was asked for.
         bytes: usize,
@@ -154,7 +154,7 @@ pub enum OpenError {
     },
     /// The device does not take the pool.
     #[error(
-        "cannot register {bytes} bytes with the RDMA device: {source} (may this process lock so much memory? see ulimit -l)"
+        "failed to register {bytes} bytes with the RDMA device: {source} (check the locked memory limit with ulimit -l)"
     )]
     Device {
         /// What was asked for.
@@ -178,7 +178,7 @@ impl OpenError {
 #[derive(Debug, Error)]
 pub enum ListenError {
     /// The endpoint is of a provider that the domain does not carry.
-    #[error("this domain does not carry {endpoint}: it cannot listen at such an endpoint")]
+    #[error("cannot listen on a {endpoint} endpoint: that provider is not enabled")]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,
@@ -190,7 +190,7 @@ pub enum ListenError {
         endpoint: String,
     },
     /// The system refused.
-    #[error("cannot listen at {endpoint}: {source}")]
+    #[error("failed to listen on {endpoint}: {source}")]
     Io {
         /// Where.
         endpoint: String,
@@ -215,16 +215,16 @@ impl ListenError {
 #[derive(Debug, Error)]
 pub enum ConnectError {
     /// The endpoint is of a provider that the domain does not carry.
-    #[error("this domain does not carry {endpoint}: it cannot connect to such an endpoint")]
+    #[error("cannot connect to a {endpoint} endpoint: that provider is not enabled")]
     WrongProvider {
         /// The endpoint's provider.
         endpoint: Provider,
     },
     /// Longer than [`crate::PRIVATE_DATA_BYTES_MAX`].
-    #[error("private data longer than 56 bytes")]
+    #[error("private data exceeds 56 bytes")]
     PrivateDataTooLong,
     /// Nobody listens there, or the network is broken.
-    #[error("cannot reach the peer: {0}")]
+    #[error("failed to reach the peer: {0}")]
     Io(#[from] io::Error),
     /// The cluster key was not proved, or the peer speaks something else.
     #[error(transparent)]
@@ -233,10 +233,10 @@ pub enum ConnectError {
     #[error("the peer rejected the connection")]
     Rejected,
     /// The deadline passed.
-    #[error("no connection before the deadline")]
+    #[error("connection timed out")]
     Timeout,
     /// The peer's set-up is not acceptable: memory that is not sealed, or malformed words.
-    #[error("the peer's set-up is not acceptable: {0}")]
+    #[error("invalid connection setup from the peer: {0}")]
     Setup(&'static str),
     /// The domain has as many connections as it may have.
     #[error("too many connections")]
@@ -264,7 +264,7 @@ impl ConnectError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum AcceptError {
     /// The task that listens has ended, because its runtime did.
-    #[error("the listener has ended")]
+    #[error("the listener has stopped")]
     Ended,
 }
 

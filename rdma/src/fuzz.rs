@@ -14,7 +14,7 @@ use std::task::{Context, Poll, Waker};
 /// What ends of a verbs connection say: pure, so that it is fuzzed also where the provider is not built.
 #[path = "verbs/message.rs"]
 #[cfg_attr(feature = "verbs", allow(clippy::duplicate_mod))] // There it is a part of the provider, too.
-#[allow(dead_code, reason = "only its codecs are wanted here")]
+#[allow(dead_code, reason = "only its codecs are used here")]
 mod message;
 
 /// SENDs and greetings of connections over RDMA devices: one form each.
@@ -63,7 +63,10 @@ pub fn setup(bytes: &[u8]) -> bool {
 
 fn decodes(bytes: &[u8; SETUP_BYTES], key: &ClusterKey) -> bool {
     let decoded = [Role::Initiator, Role::Acceptor].map(|role| (role, Setup::decode(bytes, key, role)));
-    assert!(decoded.iter().filter(|(_, setup)| setup.is_some()).count() <= 1, "one's words come back to it");
+    assert!(
+        decoded.iter().filter(|(_, setup)| setup.is_some()).count() <= 1,
+        "a setup message must not decode for both roles"
+    );
     decoded.into_iter().any(|(role, setup)| {
         let Some(setup) = setup else { return false };
         let reencoded = setup.encode(key, role).and_then(|bytes| Setup::decode(&bytes, key, role));
@@ -79,7 +82,7 @@ pub fn opening(bytes: &[u8]) -> bool {
     let opening = poll_once(read_opening(&mut input)).is_some_and(|opened| match opened {
         Ok((opening, hello)) => {
             assert!(hello.len() <= HELLO_BYTES_MAX && opening.ends_with(&hello));
-            assert_eq!([&opening, input].concat(), bytes, "an opening is read whole, and nothing behind it");
+            assert_eq!([&opening, input].concat(), bytes, "an opening must be consumed exactly");
             true
         }
         Err(_) => false,

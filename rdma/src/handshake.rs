@@ -47,16 +47,18 @@ const CONTEXT: &str = "tenfour handshake v1";
 #[derive(Debug, Error)]
 pub enum HandshakeError {
     /// The stream broke; a peer that does not believe us hangs up.
-    #[error("the connection ended during the handshake ({0}): does the peer have this cluster's key and id?")]
+    #[error(
+        "connection lost during the handshake ({0}): the peer stopped, the network failed, or the peer has another cluster key or id"
+    )]
     Io(#[from] io::Error),
     /// Something else speaks there, or another version.
-    #[error("the peer does not speak this protocol")]
+    #[error("the peer uses another protocol or protocol version")]
     Protocol,
     /// The peer has another cluster key.
     #[error("the peer does not have this cluster's key")]
     WrongKey,
     /// The hello to send is longer than [`HELLO_BYTES_MAX`].
-    #[error("hello longer than 256 bytes")]
+    #[error("hello exceeds 256 bytes")]
     HelloTooLong,
 }
 
@@ -223,7 +225,7 @@ fn opening(hello: &[u8]) -> Result<(Vec<u8>, EphemeralKeyPair), HandshakeError> 
     }
     let mut bytes = Vec::with_capacity(OPENING_BYTES + hello.len() + 32);
     bytes.extend_from_slice(&MAGIC);
-    let rng_error = |_: Unspecified| io::Error::other("the operating system gives no random numbers");
+    let rng_error = |_: Unspecified| io::Error::other("failed to get random bytes from the operating system");
     let ephemeral = EphemeralKeyPair::generate().map_err(rng_error)?;
     bytes.extend_from_slice(&ephemeral.public);
     bytes[MAGIC.len() + NONCE_BYTES - 1] |= SPEAKS_TLS;

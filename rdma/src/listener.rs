@@ -47,7 +47,9 @@ impl Domain {
         for ListenEndpoint { endpoint, required } in endpoints {
             match self.listen(endpoint).await {
                 Ok(listener) => listeners.push(listener),
-                Err(error) if !required => tracing::info!(%endpoint, %error, "not listened at"),
+                Err(error) if !required => {
+                    tracing::info!(%endpoint, %error, "skipping an optional listen endpoint")
+                }
                 Err(error) if error.is_address_unavailable() => unavailable.push((endpoint.clone(), error)),
                 Err(error) => return Err((endpoint.clone(), error)),
             }
@@ -56,7 +58,7 @@ impl Domain {
             if !listeners.iter().any(|listener| listener.endpoint.provider() == endpoint.provider()) {
                 return Err((endpoint, error));
             }
-            tracing::warn!(%endpoint, "not listened at before the next start: this host lacks the address");
+            tracing::warn!(%endpoint, "not listening on this endpoint until the next restart: this host does not have the address");
         }
         Ok(listeners)
     }
@@ -199,7 +201,7 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
         let stream = match accepted {
             Ok(stream) => stream,
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a fabric connection");
+                tracing::warn!(%error, "failed to accept a fabric connection");
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
@@ -217,18 +219,18 @@ async fn accept_all(domain: Domain, mut socket: Socket, deliver: mpsc::Sender<In
                         None
                     }
                     Ok(Ok(None)) => {
-                        tracing::debug!("somebody looked whether this listens, and said nothing");
+                        tracing::debug!("peer disconnected without sending data (port probe)");
                         None
                     }
                     Ok(Err(error)) => Some(error.to_string()),
-                    Err(_) => Some("it did not prove the cluster key in time".to_owned()),
+                    Err(_) => Some("authentication timed out".to_owned()),
                 }
             });
-            let too_many = || Some("it had not proved the cluster key yet, and too many came".to_owned());
+            let too_many = || Some("evicted: too many unauthenticated connections".to_owned());
             if let Some(reason) = delivered.await.unwrap_or_else(too_many)
                 && let Some(left_out) = limiter.lock().admit(&reason, Instant::now())
             {
-                tracing::warn!(why = reason, left_out, "refused a fabric connection");
+                tracing::warn!(why = reason, left_out, "rejected a fabric connection");
             }
         });
     }
@@ -259,7 +261,7 @@ async fn handshake(domain: Domain, stream: Stream) -> Result<Incoming, ConnectEr
         return Err(HandshakeError::Protocol.into());
     }
     if request.kind != Kind::Request || request.provider != provider {
-        return Err(ConnectError::Setup("not a request for this provider"));
+        return Err(ConnectError::Setup("expected a connection request for this provider"));
     }
     Ok(Incoming { domain, session, request, stream })
 }
@@ -355,7 +357,7 @@ impl Incoming {
         let rejected = self.stream.reject(self.domain.local(), &self.session.key);
         let limiter = timeout(HANDSHAKE_DEADLINE.scaled(), rejected);
         if let Ok(Err(error)) = limiter.await {
-            tracing::debug!(%error, "could not tell a peer that it was rejected");
+            tracing::debug!(%error, "failed to send the rejection to the peer");
         }
     }
 }

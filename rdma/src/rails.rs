@@ -91,7 +91,7 @@ impl Rails {
             if found.is_none() {
                 tracing::info!(
                     port = rail.name,
-                    "not listened at before the next start: the port is down, or has no address"
+                    "not listening on this RDMA port until the next restart: it is down or has no address"
                 );
             }
             found

@@ -29,10 +29,12 @@ pub enum Fabric {
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 pub enum SelectionError {
     /// The name of no provider.
-    #[error("fabric = {0:?}: it is auto, verbs, shm or tcp")]
+    #[error("invalid fabric {0:?}: must be auto, verbs, shm or tcp")]
     Unknown(String),
     /// The provider that was named cannot be run here.
-    #[error("fabric = {provider}: {reason}; name another one, or auto to use what there is")]
+    #[error(
+        "fabric = {provider} is unavailable: {reason}; choose another provider, or auto to use any available one"
+    )]
     Unavailable {
         /// Which.
         provider: Provider,
@@ -41,12 +43,11 @@ pub enum SelectionError {
     },
     /// Neither an endpoint nor an address nor a path.
     #[error(
-        "{0:?} is no place to listen: expected ADDRESS:PORT (or a host's name for the address, or auto), an absolute PATH for a socket, or shm:PATH, \
-         tcp:ADDRESS:PORT, verbs:ADDRESS:PORT"
+        "invalid listen address {0:?}: expected ADDRESS:PORT (the address may be a host name or auto), an absolute socket PATH, shm:PATH, tcp:ADDRESS:PORT or verbs:ADDRESS:PORT"
     )]
     Malformed(String),
     /// The list of places has an endpoint of another provider than the one that was named.
-    #[error("fabric = {fabric}, but {endpoint} is to be listened at; leave out one of the two")]
+    #[error("fabric = {fabric} conflicts with the listen address {endpoint}; remove one of them")]
     ProviderMismatch {
         /// What was named.
         fabric: Provider,
@@ -54,7 +55,7 @@ pub enum SelectionError {
         endpoint: Endpoint,
     },
     /// Nothing of what was listed is left.
-    #[error("fabric = {fabric}, and no place to listen at fits it: {needs}")]
+    #[error("no listen address matches fabric = {fabric}: {needs}")]
     NoListenAddress {
         /// What was asked for.
         fabric: Fabric,
@@ -106,8 +107,7 @@ impl Provider {
 }
 
 #[cfg(not(feature = "verbs"))]
-const NO_VERBS: &str = "this build has no verbs: build with --features verbs (needs libibverbs-dev, librdmacm-dev, pkg-config and \
-                        libclang)";
+const NO_VERBS: &str = "this build has no verbs support: build with --features verbs (needs libibverbs-dev, librdmacm-dev, pkg-config and libclang)";
 
 impl Fabric {
     /// What this process is to carry, the preferred first. What `auto` leaves out is logged, in one line.
@@ -151,7 +151,7 @@ impl Fabric {
                 }
                 // Without a port the others would not find this process, whatever else it listens at.
                 ListenSpec::Any(candidates) if candidates.is_empty() => {
-                    let needs = "auto:PORT stands for the active ports of RDMA devices, and this host has none: name an ADDRESS:PORT";
+                    let needs = "auto:PORT expands to the active ports of RDMA devices, and this host has none: specify an ADDRESS:PORT";
                     return Err(SelectionError::NoListenAddress { fabric: self, needs });
                 }
                 ListenSpec::Any(candidates) => endpoints.extend(
@@ -169,9 +169,9 @@ impl Fabric {
         endpoints.sort_by_key(|at| PREFERENCE.iter().position(|each| *each == at.endpoint.provider()));
         if endpoints.is_empty() {
             let needs = match self {
-                Self::Only(Provider::Shm) => "shm needs the absolute path of a socket",
-                Self::Only(_) => "it needs an ADDRESS:PORT",
-                Self::Auto => "name an ADDRESS:PORT, the absolute path of a socket, or both",
+                Self::Only(Provider::Shm) => "shm requires an absolute socket path",
+                Self::Only(_) => "specify an ADDRESS:PORT",
+                Self::Auto => "specify an ADDRESS:PORT, an absolute socket path, or both",
             };
             return Err(SelectionError::NoListenAddress { fabric: self, needs });
         }
@@ -183,7 +183,7 @@ fn is_available(provider: Provider) -> bool {
     match provider.available() {
         Ok(()) => true,
         Err(reason) => {
-            tracing::info!(%provider, %reason, "fabric = auto goes on without");
+            tracing::info!(%provider, %reason, "fabric = auto: skipping an unavailable provider");
             false
         }
     }

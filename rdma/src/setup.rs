@@ -50,11 +50,11 @@ impl Setup {
                 return Err(PlainTextRejected.into());
             }
             Kind::Reject => return Err(ConnectError::Rejected),
-            Kind::Request => return Err(ConnectError::Setup("a request in answer to a request")),
+            Kind::Request => return Err(ConnectError::Setup("received a request instead of a response")),
         }
         let encrypts = offer.negotiate(self.encryption)?;
         if encrypts != (self.encryption > EncryptionOffer::PlainText) {
-            return Err(ConnectError::Setup("it encrypts where this end did not offer to"));
+            return Err(ConnectError::Setup("the peer's encryption setting does not match what was offered"));
         }
         Ok(encrypts)
     }

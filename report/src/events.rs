@@ -33,8 +33,9 @@ pub fn to_text(backlogs: &BTreeMap<String, Backlog>) -> Vec<String> {
     let is_lagging = backlogs.iter().filter(|(_, backlog)| is_lagging(backlog));
     is_lagging
         .map(|(target, Backlog { waiting, dropped, error, .. })| {
-            let failure = if error.is_empty() { String::new() } else { format!("; it fails: {error}") };
-            format!("events for {target:?}: {waiting} wait, {dropped} were dropped{failure}")
+            let failure =
+                if error.is_empty() { String::new() } else { format!("; delivery is failing: {error}") };
+            format!("events for {target:?}: {waiting} pending, {dropped} dropped{failure}")
         })
         .collect()
 }

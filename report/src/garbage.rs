@@ -24,21 +24,20 @@ pub fn to_text(status: &ClusterStatus) -> String {
     let all = sum(status);
     let mib = |bytes: u64| bytes as f64 / (1 << 20) as f64;
     let mut text = format!(
-        "garbage: {} copies collected since the nodes started, {:.1} MiB; {:.1} MiB of it not used again yet",
+        "garbage: {} copies collected since the nodes started, {:.1} MiB; {:.1} MiB of it not yet reclaimed",
         all.copies_buried,
         mib(all.bytes_buried),
         mib(all.bytes_dead)
     );
     if all.targets_barred > 0 {
         text += &format!(
-            "\nGARBAGE IS NOT COLLECTED on {} targets: the metadata service is not in the state that they know. When it is the right one, \
-             `tenfour admin collect resume`",
+            "\nGARBAGE IS NOT COLLECTED on {} disks: the metadata service is not in the state that they last saw. If its current state is correct, run `tenfour admin collect resume`",
             all.targets_barred
         );
     }
     if all.copies_unknown > 0 {
         text += &format!(
-            "\n{} copies are of stripes that metadata has never heard of; they are kept",
+            "\n{} copies belong to stripes that are unknown to the metadata service; they are kept",
             all.copies_unknown
         );
     }

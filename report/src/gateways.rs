@@ -39,7 +39,7 @@ pub fn describe_silent(status: &ClusterStatus) -> Vec<String> {
     let silent_leases = leases(status).filter(GatewayLease::is_silent);
     silent_leases.map(|lease| {
         format!(
-            "gateway {0:?} has been silent for {1}: what is deleted keeps its space until it is back, or for `tenfour admin gateway forget {0:?}`",
+            "gateway {0:?} has not responded for {1}: the space of deleted objects is not freed until it returns, or until you run `tenfour admin gateway forget {0:?}`",
             lease.name,
             format_elapsed(lease.silent.unwrap_or_default().as_secs())
         )

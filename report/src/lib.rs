@@ -37,7 +37,7 @@ pub enum ReportError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
     /// It answers something else.
-    #[error("{0} gave another answer than was asked for")]
+    #[error("unexpected response type from {0}")]
     Unexpected(String),
 }
 

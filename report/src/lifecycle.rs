@@ -52,7 +52,7 @@ impl Lifecycle {
         let (done, all) = (self.groups_done(), self.rounds.len());
         let progress = if done == all { "done".to_owned() } else { format!("{done} of {all} groups done") };
         Some(format!(
-            "lifecycle: round of {midnight} {progress}, {} versions and uploads looked at, {} removed",
+            "lifecycle: round of {midnight} {progress}, {} versions and uploads scanned, {} removed",
             self.sum(|round| round.rows),
             self.sum(|round| round.removed)
         ))

@@ -14,9 +14,9 @@ pub async fn fetch(metadata: &Metadata) -> Result<Option<Locations>, ReportError
 pub fn to_text(locations: Option<&Locations>) -> Option<String> {
     let GroupMove { group, from, to, is_cancelled: is_given_up } = locations?.current.as_ref()?;
     Some(if *is_given_up {
-        format!("metadata group {group} stays where it is: replica {to} is taken out of it again")
+        format!("the move of metadata group {group} was cancelled: removing replica {to} from it")
     } else {
-        format!("metadata group {group} moves to replica {to}, which takes the place of replica {from}")
+        format!("metadata group {group} is moving from replica {from} to replica {to}")
     })
 }
 

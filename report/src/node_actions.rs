@@ -39,8 +39,8 @@ impl Override {
     /// What the command's user is told.
     fn advice(self) -> &'static str {
         match self {
-            Self::Force => ", or say --force",
-            Self::AcceptLoss => "; --accept-loss goes on all the same",
+            Self::Force => ", or pass --force",
+            Self::AcceptLoss => "; pass --accept-loss to proceed anyway",
         }
     }
 }
@@ -57,7 +57,7 @@ pub enum NodeActionError {
         flag: Override,
     },
     /// It can be done later.
-    #[error("{reason}: {retry_hint}, or say --wait")]
+    #[error("{reason}: {retry_hint}, or pass --wait")]
     NotYet {
         /// What is in the way.
         reason: String,
@@ -68,7 +68,7 @@ pub enum NodeActionError {
     #[error("{0}")]
     Impossible(String),
     /// The metadata service refuses.
-    #[error("refused: {0}")]
+    #[error("rejected: {0}")]
     Rejected(#[from] ClusterRejection),
     /// The cluster cannot be asked.
     #[error(transparent)]
@@ -92,7 +92,7 @@ pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, Node
     change(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
     let map = metadata.refresh_map().await?;
     Ok(format!(
-        "{listed} let in: {} of {} slots move; `tenfour status` shows how far it is",
+        "{listed} added: {} of {} slots will move; `tenfour status` shows the progress",
         pending_slots(&map),
         slots(&map)
     ))
@@ -110,7 +110,7 @@ pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<Str
     let (now, then) = (planned_node_tolerance(&map), planned_node_tolerance(&without));
     if then < now && !force {
         return Err(needs_override(format!(
-            "without node {number} some objects survive the loss of {} nodes, not of {}: add a node first",
+            "without node {number}, some objects would survive the loss of {} nodes instead of {}: add a node first",
             then.map_or("no more".to_owned(), |more| more.to_string()),
             now.unwrap_or(0)
         )));
@@ -118,7 +118,7 @@ pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<Str
     let (stored, capacity_bytes) = (stored_bytes(metadata).await?, capacity(&without));
     if stored > capacity_bytes / 100 * FILL_PERCENT_MAX && !force {
         return Err(needs_override(format!(
-            "the other nodes have room for {}, and {} are stored: add a node first",
+            "the other nodes have a capacity of {}, but {} are stored: add a node first",
             ByteSize(capacity_bytes),
             ByteSize(stored)
         )));
@@ -126,7 +126,7 @@ pub async fn drain(metadata: &Metadata, node: NodeId, force: bool) -> Result<Str
     change(metadata, ClusterCommand::DrainNode { node }).await?;
     let share = map.slots_referencing(&targets_of(&map, node)) as u64;
     Ok(format!(
-        "node {number} is being emptied: {share} of {} slots move, about {}; it serves until they are whole elsewhere",
+        "draining node {number}: {share} of {} slots will move, about {}; it keeps serving until they are complete on other nodes",
         slots(&map),
         ByteSize(stored / (slots(&map) as u64).max(1) * share)
     ))
@@ -137,7 +137,7 @@ pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<St
     let map = metadata.refresh_map().await?;
     node_state(&map, old)?;
     if node_state(&map, new)? != NodeState::Up {
-        return Err(NodeActionError::Impossible(format!("node {} does not answer: start it first", new.0)));
+        return Err(NodeActionError::Impossible(format!("node {} is not responding: start it first", new.0)));
     }
     let share = map.slots_referencing(&targets_of(&map, old)) as u64;
     let bytes = stored_bytes(metadata).await? / (slots(&map) as u64).max(1) * share;
@@ -145,7 +145,7 @@ pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<St
     let capacity_bytes = heirs.map(|target| u64::from(target.weight) << 30).sum::<u64>();
     if bytes > capacity_bytes / 100 * FILL_PERCENT_MAX {
         return Err(NodeActionError::Impossible(format!(
-            "node {} has room for {}, and node {} holds {}",
+            "node {} has a capacity of {}, but node {} holds {}",
             new.0,
             ByteSize(capacity_bytes),
             old.0,
@@ -153,13 +153,13 @@ pub async fn replace(metadata: &Metadata, old: NodeId, new: NodeId) -> Result<St
         )));
     }
     change(metadata, ClusterCommand::ReplaceNode { from: old, to: new }).await?;
-    Ok(format!("node {} takes the place of node {}: {share} slots, about {}", new.0, old.0, ByteSize(bytes)))
+    Ok(format!("node {} is replacing node {}: {share} slots, about {}", new.0, old.0, ByteSize(bytes)))
 }
 
 /// Lets a node that was taken out, and whose disks are sound, serve again.
 pub async fn return_to_service(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     change(metadata, ClusterCommand::SetNodeState { node, state: NodeState::Up }).await?;
-    Ok(format!("node {} may serve again: start it", node.0))
+    Ok(format!("node {} is returned to service: start it", node.0))
 }
 
 /// Has rebuilt elsewhere what a node held that is gone with its disks.
@@ -172,13 +172,12 @@ pub async fn declare_lost(
     let map = metadata.refresh_map().await?;
     if node_state(&map, node)? == NodeState::Up {
         return Err(NodeActionError::Impossible(format!(
-            "node {number} answers: drain it (`tenfour admin node drain {number}`); --force is for a node that is gone with its disks"
+            "node {number} is up: drain it instead (`tenfour admin node drain {number}`); --force is only for a node that is lost with its disks"
         )));
     }
     if is_unreadable(&map) && !accept_loss {
         let reason = format!(
-            "without node {number} fewer than ten shards of some objects are left: they would be lost for good. \
-             Start the other nodes that are down first"
+            "without node {number}, some objects have fewer than ten shards and would be lost permanently. Start the other nodes that are down first"
         );
         return Err(NodeActionError::NeedsOverride { reason, flag: Override::AcceptLoss });
     }
@@ -187,7 +186,7 @@ pub async fn declare_lost(
     for target in targets_of(&map, node) {
         change(metadata, ClusterCommand::PoisonTarget { target }).await?;
     }
-    Ok(format!("node {number} is given up: its shards are rebuilt on the others"))
+    Ok(format!("node {number} is declared lost: its shards are being rebuilt on the other nodes"))
 }
 
 /// Closes a node that no placement group needs, so that no new object can have a shard there; its targets.
@@ -198,19 +197,19 @@ pub async fn close(metadata: &Metadata, node: NodeId) -> Result<Vec<TargetId>, N
     let targets = targets_of(&map, node);
     let slots = map.slots_referencing(&targets);
     if slots > 0 {
-        let needed = format!("node {number} is still needed by {slots} slots of placement groups");
+        let needed = format!("node {number} is still used by {slots} placement group slots");
         return Err(if is_leaving(&map, node) {
             NodeActionError::NotYet {
-                reason: format!("{needed}: they are on their way"),
+                reason: format!("{needed}: they are being moved"),
                 retry_hint: "try again later",
             }
         } else if state == NodeState::Up {
             NodeActionError::Impossible(format!(
-                "{needed}: empty it first with `tenfour admin node drain {number}`"
+                "{needed}: drain it first with `tenfour admin node drain {number}`"
             ))
         } else {
             NodeActionError::Impossible(format!(
-                "{needed}: start it and drain it, or, when its disks are gone, give it up with `tenfour admin node remove {number} --force`"
+                "{needed}: start it and drain it or, if its disks are lost, run `tenfour admin node remove {number} --force`"
             ))
         });
     }
@@ -228,7 +227,7 @@ pub async fn ensure_no_misplaced_shards(
         0 => Ok(()),
         count => {
             let reason = format!(
-                "node {} still holds {count} shards that belong elsewhere and are on their way there",
+                "node {} still holds {count} misplaced shards, which are being moved to their home disks",
                 node.0
             );
             Err(NodeActionError::NotYet { reason, retry_hint: "try again in a moment" })
@@ -239,7 +238,7 @@ pub async fn ensure_no_misplaced_shards(
 /// Takes a node out for ever that was closed, and of which nothing is needed.
 pub async fn remove_closed(metadata: &Metadata, node: NodeId) -> Result<String, NodeActionError> {
     change(metadata, ClusterCommand::RemoveNode { node }).await?;
-    Ok(format!("node {} is removed: nothing needs it any more", node.0))
+    Ok(format!("node {} is removed: it holds no data that is still needed", node.0))
 }
 
 /// All of that, if it can be done at once.

@@ -63,7 +63,7 @@ impl RemainingMoves {
         }
         let time = match (self.rebalancing.pace.slots, self.seconds()) {
             (Some(0), _) if self.waiting > 0 => {
-                "PAUSED: `tenfour admin rebalance --resume` goes on".to_owned()
+                "PAUSED: run `tenfour admin rebalance --resume` to continue".to_owned()
             }
             (_, None) => "time left unknown".to_owned(),
             (_, Some(seconds)) => format!("about {} left", remaining(seconds)),
@@ -73,7 +73,7 @@ impl RemainingMoves {
             .bytes_per_second
             .map_or(String::new(), |rate| format!(" at {}/s", ByteSize(rate)));
         format!(
-            "rebalancing: {} slots on their way, {} to follow, about {}{rate}; {time}",
+            "rebalancing: {} slots moving, {} queued, about {}{rate}; {time}",
             self.moving,
             self.waiting,
             ByteSize(self.bytes)
@@ -108,7 +108,7 @@ pub fn pending_nodes(map: &ClusterMap) -> Vec<NodeId> {
 pub fn describe_pending_nodes(map: &ClusterMap) -> Option<String> {
     let nodes: Vec<String> = pending_nodes(map).iter().map(|node| node.0.to_string()).collect();
     let nodes = Some(nodes.join(" ")).filter(|nodes| !nodes.is_empty())?;
-    Some(format!("new disks wait to be let in: `tenfour admin node add {nodes}`"))
+    Some(format!("new disks are waiting to be added: run `tenfour admin node add {nodes}`"))
 }
 
 #[cfg(test)]

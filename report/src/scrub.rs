@@ -34,15 +34,15 @@ pub fn to_text(all: &ScrubProgress) -> String {
         0 => "resting".to_owned(),
         disks => {
             let percent = 100 * all.bytes_read / all.bytes_to_read.max(1);
-            format!("reading {disks} disks, {percent} % of them done")
+            format!("scanning {disks} disks, {percent} % done")
         }
     };
     let last = match all.ended_seconds_ago {
-        None => "not every disk has been read yet".to_owned(),
-        Some(ago) => format!("every disk was read to its end within the last {}", format_age(ago)),
+        None => "not every disk has been scanned yet".to_owned(),
+        Some(ago) => format!("every disk was fully scanned within the last {}", format_age(ago)),
     };
     format!(
-        "scrub: {now}; {last}; bad since the nodes started: {}, to be made anew: {}",
+        "scrub: {now}; {last}; bad shards since the nodes started: {}, awaiting repair: {}",
         bad_shards(all),
         all.left
     )

@@ -105,14 +105,14 @@ fn used_share(used: u64, capacity: u64) -> f64 {
 pub fn to_text(status: &ClusterStatus) -> String {
     let space = SpaceUsage::for_cluster(status);
     let (Some(percent), Some((node, target))) = (space.used_percent(), space.fullest) else {
-        return "space: no disk in service has been heard of yet".to_owned();
+        return "space: no disk in service has reported yet".to_owned();
     };
     let left = object_bytes_left(status);
     let objects = match (left.all, left.at_full_width) {
-        (0, _) => "NO room for objects: too few nodes or disks have space".to_owned(),
-        (all, wide) if wide == all => format!("room for about {} of objects", ByteSize(all)),
+        (0, _) => "NO space for objects: too few nodes or disks have free space".to_owned(),
+        (all, wide) if wide == all => format!("space for about {} of objects", ByteSize(all)),
         (all, wide) => {
-            format!("room for about {} of objects, {} of it at full width", ByteSize(all), ByteSize(wide))
+            format!("space for about {} of objects, {} of it at full width", ByteSize(all), ByteSize(wide))
         }
     };
     format!(

@@ -23,8 +23,10 @@ pub fn to_text(splits: &Splits) -> Option<String> {
     let Split { parent, child, phase, copied } = splits.current.as_ref()?;
     let progress = match phase {
         SplitPhase::Copying => format!("{} replicas have a copy", copied.len()),
-        SplitPhase::Bootstrapping => format!("{child} has half of its keys, and begins"),
-        SplitPhase::Trimming => format!("{child} has half of its keys; each removes the other's rows"),
+        SplitPhase::Bootstrapping => format!("{child} now owns half of its keys and is starting"),
+        SplitPhase::Trimming => {
+            format!("{child} now owns half of its keys; both are deleting the rows they no longer own")
+        }
     };
     Some(format!("metadata group {parent} is being split: {progress}"))
 }

@@ -192,7 +192,7 @@ pub fn to_text(width: &StripeRedundancy) -> String {
         }
         (_, unreadable, _) => format!("; {unreadable} of them cannot be read now"),
     };
-    let rest = if width.counts_exact { "" } else { " (there are more stripes than were counted)" };
+    let rest = if width.counts_exact { "" } else { " (not all stripes were counted)" };
     format!("stripes below full width: {}{total}{worst}{rest}", width.below)
 }
 

@@ -97,8 +97,7 @@ fn taken_out(map: &ClusterMap) -> Vec<NodeId> {
 fn describe_taken_out(map: &ClusterMap) -> Vec<String> {
     let line = |NodeId(number): NodeId| {
         format!(
-            "node {number} was taken out, and its shards are rebuilt on the others: `tenfour admin node return {number}` if its disks are sound, \
-             else `tenfour admin node remove {number}`"
+            "node {number} was taken out, and its shards are being rebuilt on the others: run `tenfour admin node return {number}` if its disks are intact, otherwise `tenfour admin node remove {number}`"
         )
     };
     taken_out(map).into_iter().map(line).collect()
@@ -108,7 +107,7 @@ fn check_nodes(health: &Health) -> Finding {
     let Health { status, effective_map: served, tolerance, .. } = health;
     let map = &status.map;
     if map.groups.is_empty() {
-        let text = "No placement groups are laid yet: when all nodes have registered, `tenfour admin lay-groups` lays them.";
+        let text = "No placement groups exist yet: once all nodes have registered, create them with `tenfour admin lay-groups`.";
         return (State::Warning, text.to_owned());
     }
     let is_member = |id: &NodeId| !matches!(state_of(map, *id), "waiting" | "empty" | "out");
@@ -127,25 +126,27 @@ fn check_nodes(health: &Health) -> Finding {
     };
     let count = members.len();
     let subject = match (&down[..], out, &removed[..]) {
-        ([], 0, []) if count == 1 => "The only node serves".to_owned(),
-        ([], 0, []) => format!("All {count} nodes serve"),
-        ([], 0, [one]) => format!("{count} nodes serve, and {one} is out"),
+        ([], 0, []) if count == 1 => "The only node is up".to_owned(),
+        ([], 0, []) => format!("All {count} nodes are up"),
+        ([], 0, [one]) => format!("{count} nodes are up, and {one} is out"),
         ([], 0, several) => {
-            format!("{count} nodes serve, and {} are out ({})", several.len(), joined(several))
+            format!("{count} nodes are up, and {} are out ({})", several.len(), joined(several))
         }
         ([], 1, _) => "A disk is out of service".to_owned(),
         ([], out, _) => format!("{out} disks are out of service"),
-        ([one], ..) => format!("Of {count} nodes, {one} does not answer"),
-        (several, ..) => format!("Of {count} nodes, {} do not answer ({})", several.len(), joined(several)),
+        ([one], ..) => format!("Of {count} nodes, {one} is not responding"),
+        (several, ..) => {
+            format!("Of {count} nodes, {} are not responding ({})", several.len(), joined(several))
+        }
     };
     let may_be_lost = match tolerance {
-        None if is_all_up => "some objects cannot be read: too few of their shards are there".to_owned(),
+        None if is_all_up => "some objects cannot be read: too few of their shards are available".to_owned(),
         None => "some objects cannot be read until the missing nodes or disks return".to_owned(),
         Some(now) => describe_tolerance(*now, planned, is_all_up),
     };
     let repair = match (state, repair::sum(status).shards_left, repair::seconds_left(status)) {
         (State::Ok, ..) | (_, 0, _) => String::new(),
-        (_, _, Some(seconds)) => format!("; repair takes about {} more", remaining(seconds)),
+        (_, _, Some(seconds)) => format!("; repair needs about {} more", remaining(seconds)),
         (_, left, None) => format!("; repair has {left} shards left"),
     };
     (state, format!("{subject}; {may_be_lost}{repair}."))
@@ -174,11 +175,11 @@ fn check_metadata(health: &Health) -> Option<Finding> {
             let groups = joined(&health.unavailable_groups);
             (
                 State::Critical,
-                format!("Metadata groups do not respond ({groups}): requests for their objects fail."),
+                format!("Metadata groups are not responding ({groups}): requests for their objects fail."),
             )
         }
         (Some(0), false) => {
-            (State::Critical, format!("No other metadata replica may be lost: {silent} does not answer."))
+            (State::Critical, format!("No other metadata replica may be lost: {silent} is not responding."))
         }
         (Some(0), true) if health.has_all_replicas() => {
             (State::Warning, "No metadata replica may be lost: there are fewer than three.".to_owned())
@@ -186,7 +187,7 @@ fn check_metadata(health: &Health) -> Option<Finding> {
         (Some(0), true) => {
             (State::Warning, "No metadata replica may be lost: one is catching up.".to_owned())
         }
-        (Some(_), false) => (State::Warning, format!("A metadata replica does not answer: {silent}.")),
+        (Some(_), false) => (State::Warning, format!("A metadata replica is not responding: {silent}.")),
         (Some(_), true) if health.has_all_replicas() => return None,
         (Some(_), true) => (State::Warning, "A metadata replica is catching up.".to_owned()),
     })
@@ -198,10 +199,10 @@ fn check_space(Health { status, .. }: &Health) -> Option<Finding> {
     let left = object_bytes_left(status);
     let stored = usage.used_bytes / TOTAL_SHARDS as u64 * DATA_SHARDS as u64;
     let percent = (u128::from(left.all) * 100 / u128::from(left.all + stored).max(1)) as u64;
-    let low_space = || format!("{percent} % of the room for objects is left");
+    let low_space = || format!("{percent} % of the capacity for objects is free");
     let (state, text) = match percent {
         _ if left.all == 0 => {
-            (State::Critical, "There is no room for objects, and PUTs are refused".to_owned())
+            (State::Critical, "There is no space for objects, so PUTs are rejected".to_owned())
         }
         ..CRITICAL_SPACE_PERCENT => (State::Critical, low_space()),
         CRITICAL_SPACE_PERCENT..LOW_SPACE_PERCENT => (State::Warning, low_space()),
@@ -218,9 +219,9 @@ fn check_gateways(health: &Health) -> Option<Finding> {
     let (state, text) = match (silent.len(), running.len()) {
         (0, 0) => (State::Warning, "No gateway is running, so no requests are served.".to_owned()),
         (0, _) => return None,
-        (_, 0) => (State::Critical, "No gateway responds, so no requests are served.".to_owned()),
+        (_, 0) => (State::Critical, "No gateway is responding, so no requests are served.".to_owned()),
         (silent, running) => {
-            (State::Warning, format!("Gateways do not respond: {silent} of {}.", silent + running))
+            (State::Warning, format!("Gateways are not responding: {silent} of {}.", silent + running))
         }
     };
     Some((state, text))
@@ -229,8 +230,7 @@ fn check_gateways(health: &Health) -> Option<Finding> {
 /// Reasons why the reported tolerance may be too high.
 fn check_stripes(health: &Health) -> Option<Finding> {
     if !health.stripes.complete {
-        let text =
-            "Not all stripes could be checked in time, so fewer losses may be survived than is reported.";
+        let text = "Not all stripes could be checked in time, so the cluster may survive fewer losses than reported.";
         return Some((State::Warning, text.to_owned()));
     }
     // Repair also counts the shards that it merely moves.
@@ -244,7 +244,7 @@ fn check_stripes(health: &Health) -> Option<Finding> {
 }
 
 fn check_garbage(health: &Health) -> Option<Finding> {
-    let text = "Garbage is not collected: if this is the right metadata, run `tenfour admin collect resume`.";
+    let text = "Garbage collection is suspended: if the metadata's current state is correct, run `tenfour admin collect resume`.";
     health
         .status
         .collect
@@ -255,7 +255,7 @@ fn check_garbage(health: &Health) -> Option<Finding> {
 
 fn check_events(health: &Health) -> Option<Finding> {
     let is_failing = health.events.values().any(|backlog| !backlog.error.is_empty());
-    is_failing.then(|| (State::Warning, "An event target does not accept its events.".to_owned()))
+    is_failing.then(|| (State::Warning, "An event target is not accepting events.".to_owned()))
 }
 
 #[cfg(test)]

@@ -31,7 +31,7 @@ pub enum HostPort {
 /// Text that is no address with a port.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
 #[error(
-    "{text:?} is no address with a port: write it like 10.0.0.1:9101, [2001:db8::1]:9101 or meta-1.lan:9101"
+    "invalid address {text:?}: expected a host and port, such as 10.0.0.1:9101, [2001:db8::1]:9101 or meta-1.lan:9101"
 )]
 pub struct HostPortError {
     text: String,

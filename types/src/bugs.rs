@@ -58,7 +58,7 @@ pub enum Bug {
 
 /// No planted bug has the given name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("they are {}", Bug::ALL.map(Bug::name).join(", "))]
+#[error("known bugs: {}", Bug::ALL.map(Bug::name).join(", "))]
 pub struct UnknownBug;
 
 impl Bug {

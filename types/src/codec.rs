@@ -7,7 +7,7 @@ use thiserror::Error;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum DecodeError {
     /// Written by a newer version, or not ours at all.
-    #[error("{name}: format version {found} is not one that this build reads (1 to {newest})")]
+    #[error("{name}: unsupported format version {found} (this build reads 1 to {newest})")]
     Version {
         /// What was to be read.
         name: &'static str,

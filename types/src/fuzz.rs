@@ -40,7 +40,7 @@ fn check_frame(bytes: &[u8]) -> bool {
     let [key, other] = KEYS;
     let (mut sealer, mut opener) = (Sealer::new(key), Opener::new(key));
     sealer.advance();
-    assert!(opener.open(&sealed(&sealer, bytes)).is_err(), "a frame out of order");
+    assert!(opener.open(&sealed(&sealer, bytes)).is_err(), "an out-of-order frame was accepted");
     let sealed = sealed(&Sealer::new(key), bytes);
     assert_eq!(opener.open(&sealed), Ok((bytes, &[][..])));
     assert!(opener.open(&sealed).is_err() && frame::open(&other, 0, &sealed).is_err());
@@ -58,7 +58,7 @@ fn sealed(sealer: &Sealer, message: &[u8]) -> Vec<u8> {
 pub fn rdma_token(bytes: &[u8]) -> bool {
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let is_token = text.parse::<Token>().is_ok_and(|token| {
-        assert_eq!(token.to_string().parse(), Ok(token), "a descriptor survives");
+        assert_eq!(token.to_string().parse(), Ok(token), "descriptor must round-trip");
         true
     });
     let lines = text.lines().filter_map(|line| line.split_once(": "));
@@ -94,7 +94,7 @@ pub fn names(bytes: &[u8]) -> bool {
     }
     let Ok(text) = std::str::from_utf8(bytes) else { return false };
     let upload = text.parse::<UploadId>().is_ok_and(|id| {
-        assert_eq!(id.to_string(), text, "an upload has one name only");
+        assert_eq!(id.to_string(), text, "upload id must be canonical");
         true
     });
     let bucket = BucketName::new(text).is_ok_and(|name| name.as_str() == text);
@@ -107,7 +107,7 @@ pub fn names(bytes: &[u8]) -> bool {
 fn round_trips<T: Wire + PartialEq + Debug>(bytes: &[u8]) -> bool {
     let Ok(value) = T::from_bytes(bytes) else { return false };
     let encoded = value.to_bytes();
-    assert!(encoded.len() <= bytes.len(), "{} grew: {value:?}", T::NAME);
+    assert!(encoded.len() <= bytes.len(), "{} grew when re-encoded: {value:?}", T::NAME);
     assert_eq!(T::from_bytes(&encoded).as_ref(), Ok(&value));
     true
 }

@@ -98,7 +98,7 @@ impl ShardIndex {
 impl TryFrom<u8> for ShardIndex {
     type Error = &'static str;
     fn try_from(index: u8) -> Result<Self, Self::Error> {
-        Self::new(usize::from(index)).ok_or("shard index above 13")
+        Self::new(usize::from(index)).ok_or("shard index must be at most 13")
     }
 }
 impl From<ShardIndex> for u8 {
@@ -215,7 +215,7 @@ impl fmt::Debug for UploadId {
 impl std::str::FromStr for UploadId {
     type Err = &'static str;
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        const MALFORMED: &str = "not an upload id";
+        const MALFORMED: &str = "invalid upload id";
         // One form for each id: no sign, which the parser of numbers takes, and no upper case.
         if text.len() != 28 || !text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
             return Err(MALFORMED);

@@ -11,12 +11,11 @@ use thiserror::Error;
 pub enum NameError {
     /// See the S3 rules for bucket names.
     #[error(
-        "a bucket name has 3 to 63 of a-z, 0-9, '.' and '-', begins and ends with a letter or digit, \
-         has no two dots in a row and is not an IP address"
+        "a bucket name must have 3 to 63 characters from a-z, 0-9, '.' and '-', begin and end with a letter or digit, contain no consecutive dots, and not be an IP address"
     )]
     Bucket,
     /// Empty or over 1,024 bytes.
-    #[error("a key has 1 to 1024 bytes of UTF-8")]
+    #[error("a key must be 1 to 1024 bytes of UTF-8")]
     Key,
 }
 

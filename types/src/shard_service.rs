@@ -306,13 +306,13 @@ pub enum ShardError {
     #[error("checksum mismatch on arrival")]
     ChecksumMismatch,
     /// The target is not on this node.
-    #[error("no such target here")]
+    #[error("no such disk on this node")]
     UnknownTarget,
     /// The target was poisoned (failed flush, lost folder) or is being closed.
-    #[error("the target is out of service")]
+    #[error("the disk is out of service")]
     TargetOut,
     /// No space on the target.
-    #[error("the target is full")]
+    #[error("the disk is full")]
     TargetFull,
     /// No shard of that name and digest here.
     #[error("not found")]
@@ -327,7 +327,7 @@ pub enum ShardError {
     #[error("overloaded")]
     Overloaded,
     /// What was asked for was moved after the sender's map: a newer one says where to. Not an error of the node, and nothing was stored.
-    #[error("the sender's map is out of date")]
+    #[error("the sender's cluster map is stale")]
     StaleEpoch,
 }
 

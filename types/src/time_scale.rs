@@ -24,7 +24,7 @@ pub struct TimeScale(f64);
 /// A factor that no machine needs.
 #[derive(Clone, PartialEq, Debug, Error)]
 #[error(
-    "timeout scale {input}: it is a number between 0.1 and 1000; 1 for an ordinary machine, more for a slow one"
+    "invalid timeout scale {input}: must be between 0.1 and 1000 (1 for a typical machine, more for a slow one)"
 )]
 pub struct TimeScaleError {
     input: String,

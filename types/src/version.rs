@@ -58,7 +58,7 @@ pub enum VersionRef {
 
 /// What no version is called.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
-#[error("a version id is `null` or what an earlier answer named")]
+#[error("a version id must be `null` or an id from an earlier response")]
 pub struct VersionIdError;
 
 impl std::str::FromStr for VersionRef {

@@ -25,7 +25,7 @@ pub enum WireEncryption {
 
 /// None of the three.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
-#[error("encryption {0:?}: it is auto, always or never")]
+#[error("invalid encryption mode {0:?}: must be auto, always or never")]
 pub struct WireEncryptionError(String);
 
 impl WireEncryption {

@@ -27,10 +27,10 @@ fn validate_provider(provider: &OidcProvider) -> Result<(), IamError> {
         return Err(IamError::quota("ThumbprintsPerOpenIdConnectProvider", THUMBPRINTS_MAX));
     }
     if !provider.thumbprints.iter().all(is_digest) {
-        return Err(IamError::InvalidInput("A thumbprint has 40 hexadecimal digits.".to_owned()));
+        return Err(IamError::InvalidInput("A thumbprint must be 40 hexadecimal digits.".to_owned()));
     }
     if !provider.client_ids.iter().all(is_audience) {
-        return Err(IamError::InvalidInput(format!("A client ID has 1 to {TEXT_MAX} characters.")));
+        return Err(IamError::InvalidInput(format!("A client ID must be 1 to {TEXT_MAX} characters long.")));
     }
     check_tags(&provider.tags)
 }
@@ -41,7 +41,7 @@ fn issuer_name(url: &str) -> Result<&str, IamError> {
     let name = name.map(|name| name.strip_suffix('/').unwrap_or(name)).unwrap_or_default();
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"?#@\\\"<>".contains(&byte);
     if name.is_empty() || name.starts_with('/') || url.len() > TEXT_MAX || !name.bytes().all(is_plain) {
-        let text = "Invalid Open ID Connect Provider URL: it is the issuer of its tokens, such as https://login.example.org/realms/lab";
+        let text = "Invalid Open ID Connect Provider URL: it must be the token issuer, such as https://login.example.org/realms/lab";
         return Err(IamError::ValidationError(text.to_owned()));
     }
     Ok(name)
@@ -57,7 +57,7 @@ impl Directory {
     pub fn set_alias(&self, alias: Option<&str>) -> Result<Changes, IamError> {
         let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
         if alias.is_some_and(|alias| !(3..=63).contains(&alias.len()) || !alias.bytes().all(is_plain)) {
-            let text = "An account alias has 3 to 63 lower-case letters, digits or hyphens.";
+            let text = "An account alias must be 3 to 63 lower-case letters, digits or hyphens.";
             return Err(IamError::ValidationError(text.to_owned()));
         }
         Changes::put(&Account { alias: alias.map(str::to_owned) })

@@ -116,7 +116,7 @@ impl Directory {
                 None
             }
         };
-        found.ok_or_else(|| IamError::InvalidInput("Its policies cannot be read.".to_owned()))
+        found.ok_or_else(|| IamError::InvalidInput("The entity's policies cannot be parsed.".to_owned()))
     }
 
     /// Who a user is, by its name in lower case.
@@ -218,7 +218,7 @@ impl Directory {
     }
 
     /// None, or what it says; `None` when that cannot be known.
-    #[expect(clippy::option_option, reason = "nothing that limits, or nothing that can be read")]
+    #[expect(clippy::option_option, reason = "distinguishes no boundary from an unparsable one")]
     fn compile_boundary(&self, arn: Option<&str>) -> Option<Option<Arc<NamedPolicy>>> {
         match arn {
             Some(arn) => self.compile_managed(arn).map(Some),

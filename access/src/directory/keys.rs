@@ -131,7 +131,9 @@ impl Directory {
             return Err(IamError::quota("AccessKeysPerUser", KEYS_MAX));
         }
         if self.keys.contains_key(access_key) {
-            return Err(IamError::EntityAlreadyExists(format!("The access key {access_key} is taken.")));
+            return Err(IamError::EntityAlreadyExists(format!(
+                "The access key {access_key} already exists."
+            )));
         }
         user.keys.insert(access_key.to_owned(), creation.now_s);
         Ok(Changes::put(&user)?.and_key(access_key, KeyChange::Create(user.entity.name.clone())))
@@ -150,8 +152,7 @@ impl Directory {
         let is_owner_id = user.owner.as_deref() == Some(access_key);
         if owns_buckets && !is_owner_id {
             let text = format!(
-                "Cannot delete entity, buckets belong to the access key {access_key}: remove them first, make the key inactive instead, or give \
-                 them to root with `tenfour admin user remove`."
+                "Cannot delete entity, the access key {access_key} owns buckets: delete them first, deactivate the key instead, or transfer them to root with `tenfour admin user remove`."
             );
             return Err(IamError::DeleteConflict(text));
         }

@@ -49,8 +49,7 @@ pub fn check(parameter: &str, name: &str, max_len: usize) -> Result<(), IamError
         return Ok(());
     }
     let text = format!(
-        "The specified value for {parameter} is invalid. It must contain only alphanumeric characters and/or the following: +=,.@_- and have 1 \
-         to {max_len} of them"
+        "The specified value for {parameter} is invalid. It must contain only alphanumeric characters and/or the following: +=,.@_- and be 1 to {max_len} characters long"
     );
     Err(IamError::ValidationError(text))
 }
@@ -75,7 +74,7 @@ pub fn check_tags(tags: &BTreeMap<String, String>) -> Result<(), IamError> {
     match tags.iter().find(|(key, value)| key.is_empty() || !fits(key, 128) || !fits(value, 256)) {
         Some((key, _)) => {
             let text = format!(
-                "The tag '{key}' is invalid: keys have 1 to 128 and values up to 256 letters, digits, spaces or _.:/=+-@"
+                "The tag '{key}' is invalid: keys must have 1 to 128 characters and values at most 256, using only letters, digits, spaces and _.:/=+-@"
             );
             Err(IamError::ValidationError(text))
         }

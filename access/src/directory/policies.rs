@@ -201,7 +201,7 @@ impl Directory {
     fn mutable_policy(&self, arn: &str) -> Result<&ManagedPolicy, IamError> {
         let policy = self.managed(arn)?;
         if policy.is_builtin {
-            let text = format!("Policy {arn} is part of this program and cannot be changed.");
+            let text = format!("Policy {arn} is built in and cannot be changed.");
             return Err(IamError::AccessDenied(text));
         }
         Ok(policy)

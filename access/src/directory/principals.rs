@@ -82,7 +82,7 @@ impl Directory {
                 (!exists).then(|| format!("the identity provider {name} does not exist"))
             }
             PolicyPrincipal::Service(name) => (**name != *principal::LOG_DELIVERY)
-                .then(|| format!("the service {name} makes no requests here")),
+                .then(|| format!("the service {name} never sends requests to this cluster")),
             PolicyPrincipal::OtherAccount(account) => Some(format!("{account} is another account")),
         }
     }
@@ -143,7 +143,7 @@ impl Directory {
         match policy {
             Ok(policy) => policy.findings(|principal| self.missing_reason(principal)),
             Err(error) => {
-                let problem = format!("it cannot be parsed: {error}");
+                let problem = format!("the policy cannot be parsed: {error}");
                 vec![Finding { statement: "every statement".to_owned(), is_deny: true, problem }]
             }
         }

@@ -40,8 +40,11 @@ impl RoleUpdate<'_> {
         }
         if let Some(seconds) = self.session_s_max {
             if !SESSION_S.contains(&seconds) {
-                let text =
-                    format!("maxSessionDuration has {} to {} seconds.", SESSION_S.start(), SESSION_S.end());
+                let text = format!(
+                    "maxSessionDuration must be between {} and {} seconds.",
+                    SESSION_S.start(),
+                    SESSION_S.end()
+                );
                 return Err(IamError::ValidationError(text));
             }
             role.session_s_max = seconds;
@@ -53,7 +56,7 @@ impl RoleUpdate<'_> {
 /// Checks what people say of a role or policy.
 pub fn check_description(text: &str) -> Result<(), IamError> {
     if text.chars().count() > DESCRIPTION_MAX {
-        let text = format!("A description has {DESCRIPTION_MAX} characters at most.");
+        let text = format!("A description must be at most {DESCRIPTION_MAX} characters long.");
         return Err(IamError::ValidationError(text));
     }
     Ok(())

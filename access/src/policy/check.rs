@@ -59,10 +59,10 @@ impl Policy {
             let conditions =
                 statement.conditions.iter().filter(|condition| never_holds(statement, condition));
             let conditions = conditions.map(|condition| {
-                format!("no request for its actions has the condition key {}", condition.key)
+                format!("requests for its actions never have the condition key {}", condition.key)
             });
             let actions = (is_s3_only(statement) && !statement.actions.list.iter().any(is_s3_action))
-                .then(|| "none of its actions exists".to_owned());
+                .then(|| "none of its actions exist".to_owned());
             findings.extend(principals.filter_map(&missing).chain(conditions).chain(actions).map(
                 |problem| Finding {
                     statement: statement.label.to_string(),

@@ -79,7 +79,9 @@ impl Condition {
         has_variables: bool,
     ) -> Result<Vec<Self>, ParseError> {
         let Json::Object(keys) = keys else {
-            return Err(ParseError::new("Syntax errors in policy. An operator takes keys with their values"));
+            return Err(ParseError::new(
+                "Syntax errors in policy. A condition operator must map keys to values",
+            ));
         };
         let parse = |(key, values): &(String, Json)| {
             Self::parse(operator, key, values, has_variables).map_err(|error| error.at(key))
@@ -172,12 +174,14 @@ fn scalars(values: &Json) -> Result<Vec<&str>, ParseError> {
             Json::String(text) | Json::Number(text) => Ok(text),
             Json::Bool(true) => Ok("true"),
             Json::Bool(false) => Ok("false"),
-            _ => Err(ParseError::new("Syntax errors in policy. A key takes texts, numbers or booleans")),
+            _ => Err(ParseError::new(
+                "Syntax errors in policy. Condition values must be strings, numbers or booleans",
+            )),
         }
     }
     match values {
         Json::List(values) if values.is_empty() => {
-            Err(ParseError::new("Syntax errors in policy. A key without a value"))
+            Err(ParseError::new("Syntax errors in policy. A condition key must have at least one value"))
         }
         Json::List(values) => values.iter().map(scalar).collect(),
         value => Ok(vec![scalar(value)?]),

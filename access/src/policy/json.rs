@@ -58,7 +58,7 @@ impl<'de> DeserializeSeed<'de> for DepthBudget {
 
 impl DepthBudget {
     fn descend<E: Error>(&self) -> Result<u8, E> {
-        self.0.checked_sub(1).ok_or_else(|| E::custom("nested too deep"))
+        self.0.checked_sub(1).ok_or_else(|| E::custom("nesting is too deep"))
     }
 }
 
@@ -111,7 +111,7 @@ impl<'de> Visitor<'de> for DepthBudget {
         let mut object: Vec<(String, Json)> = Vec::new();
         while let Some(name) = values.next_key::<String>()? {
             if object.iter().any(|(known, _)| *known == name) {
-                return Err(A::Error::custom(format_args!("{name:?} is there twice")));
+                return Err(A::Error::custom(format_args!("duplicate field {name:?}")));
             }
             object.push((name, values.next_value_seed(DepthBudget(descend))?));
         }

@@ -169,7 +169,7 @@ fn tokens(text: &str, syntax: Syntax) -> Result<Vec<Token>, ParseError> {
     flush(&mut chunks, &mut literal);
     if wildcards > WILDCARDS_MAX {
         return Err(ParseError::new(format!(
-            "More than {WILDCARDS_MAX} wildcards and variables in one value"
+            "A value must have at most {WILDCARDS_MAX} wildcards and variables"
         )));
     }
     Ok(chunks)

@@ -60,7 +60,7 @@ impl Statement {
         has_variables: bool,
     ) -> Result<Self, ParseError> {
         let Json::Object(elements) = json else {
-            return Err(ParseError::new("Syntax errors in policy. A statement is an object"));
+            return Err(ParseError::new("Syntax errors in policy. A statement must be an object"));
         };
         let unknown = elements.iter().find(|(name, _)| !ELEMENTS.contains(&name.as_str()));
         if let Some((name, _)) = unknown {
@@ -73,7 +73,7 @@ impl Statement {
         let allows = match elements.get("Effect") {
             Some(Json::String(effect)) if effect == "Allow" => true,
             Some(Json::String(effect)) if effect == "Deny" => false,
-            Some(_) => return Err(ParseError::new("Invalid effect: it is Allow or Deny").at("Effect")),
+            Some(_) => return Err(ParseError::new("Invalid effect: must be Allow or Deny").at("Effect")),
             None => return Err(ParseError::new("Missing required field Effect")),
         };
         let resources = elements.resources(kind, has_variables)?;
@@ -153,7 +153,7 @@ impl<'a> Elements<'a> {
     ) -> Result<Option<(&'a Json, bool)>, ParseError> {
         match (self.get(name), self.get(opposite)) {
             (Some(_), Some(_)) => Err(ParseError::new(format!(
-                "Syntax errors in policy. {name} and {opposite} exclude each other"
+                "Syntax errors in policy. {name} and {opposite} are mutually exclusive"
             ))),
             (Some(element), None) => Ok(Some((element, false))),
             (None, Some(element)) => Ok(Some((element, true))),
@@ -165,7 +165,7 @@ impl<'a> Elements<'a> {
         let Some(sid) = self.get("Sid") else { return Ok(None) };
         let sid = sid
             .as_str()
-            .ok_or_else(|| ParseError::new("Syntax errors in policy. A text is wanted").at("Sid"))?;
+            .ok_or_else(|| ParseError::new("Syntax errors in policy. Expected a string").at("Sid"))?;
         if kind == PolicyKind::Identity && !sid.bytes().all(|byte| byte.is_ascii_alphanumeric()) {
             let text = "Statement IDs (SID) must be alpha-numeric. Check that your input satisfies the regular expression [0-9A-Za-z]*";
             return Err(ParseError::new(text).at("Sid"));
@@ -246,7 +246,7 @@ impl<'a> Elements<'a> {
             Some(Json::Object(operators)) => operators,
             Some(_) => {
                 return Err(
-                    ParseError::new("Syntax errors in policy. Conditions are an object").at("Condition")
+                    ParseError::new("Syntax errors in policy. Condition must be an object").at("Condition")
                 );
             }
         };
@@ -266,7 +266,7 @@ fn list<T>(
 ) -> Result<Box<[T]>, ParseError> {
     let texts = element
         .as_strings()
-        .ok_or_else(|| ParseError::new("Syntax errors in policy. A text or a list of texts is wanted"))?;
+        .ok_or_else(|| ParseError::new("Syntax errors in policy. Expected a string or a list of strings"))?;
     if texts.is_empty() {
         return Err(ParseError::new(missing));
     }

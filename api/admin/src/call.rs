@@ -20,7 +20,8 @@ pub(super) fn service(parameters: &Parameters) -> Result<Service, ApiError> {
             let action = parameters.get("Action").unwrap_or_default();
             let text = match version {
                 Some(version) => format!("Could not find operation {action} for version {version}"),
-                None => "The call names no Version: 2010-05-08 is IAM's, 2011-06-15 that of STS.".to_owned(),
+                None => "The request has no Version parameter. Use 2010-05-08 for IAM or 2011-06-15 for STS."
+                    .to_owned(),
             };
             Err(ApiError::new("InvalidAction", 400, text))
         }

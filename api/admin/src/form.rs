@@ -52,7 +52,7 @@ async fn read_limited_body(
     let content_length =
         parts.headers.get(header::CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
     if content_length.is_some_and(|bytes: u64| bytes > FORM_BYTES_MAX) {
-        let text = format!("A call has {FORM_BYTES_MAX} bytes at most.");
+        let text = format!("The request body must not exceed {FORM_BYTES_MAX} bytes.");
         return Err(ApiError::new("RequestEntityTooLarge", 413, text));
     }
     if body.is_end_stream() { Ok((Bytes::new(), None)) } else { receive_body(parts, body, memory).await }
@@ -63,7 +63,7 @@ fn parameters(texts: &[&[u8]]) -> Result<Parameters, ApiError> {
         return Err(ApiError::new(
             "MalformedQueryString",
             400,
-            format!("A call has {PARAMETERS_MAX} names at most."),
+            format!("The request must not have more than {PARAMETERS_MAX} parameters."),
         ));
     }
     let pairs = texts.iter().copied().flat_map(form_urlencoded::parse);

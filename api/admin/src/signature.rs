@@ -92,7 +92,7 @@ fn claim(headers: &HeaderMap, query: &Query) -> Result<Option<SignatureParams>, 
     let authorization = authorizations.next();
     let in_query = query.has("X-Amz-Signature") || query.has("X-Amz-Credential");
     if authorizations.next().is_some() || authorization.is_some() && in_query {
-        return Err(incomplete("A call has one signature."));
+        return Err(incomplete("The request must have only one signature."));
     }
     if let Some(value) = authorization {
         let text = value.to_str().unwrap_or_default();
@@ -120,13 +120,13 @@ fn parse_query_signature(query: &Query) -> Result<SignatureParams, ApiError> {
         query.get(name).ok_or_else(|| incomplete(format!("The query string requires '{name}'.")))
     };
     if value("X-Amz-Algorithm")? != ALGORITHM || query.has_duplicates() {
-        return Err(incomplete(format!("Sign with {ALGORITHM}, and give each name once.")));
+        return Err(incomplete(format!("Sign with {ALGORITHM}, and do not repeat query parameters.")));
     }
     // As long as Amazon's signatures are valid unless they say so.
     let expires = query.get("X-Amz-Expires").map_or(Some(900), |text| text.parse::<u32>().ok());
     let expires = expires.filter(|seconds| *seconds <= 7 * 24 * 3600);
     let expires =
-        expires.ok_or_else(|| incomplete("X-Amz-Expires is a number of seconds, a week at most."))?;
+        expires.ok_or_else(|| incomplete("X-Amz-Expires must be a number of seconds, at most one week."))?;
     let expires = Some(Duration::seconds(i64::from(expires)));
     let (credential, signature) = (value("X-Amz-Credential")?, value("X-Amz-Signature")?);
     SignatureParams::new(credential, value("X-Amz-SignedHeaders")?, signature, value("X-Amz-Date")?, expires)
@@ -179,15 +179,15 @@ fn check_scope(claim: &SignatureParams, service: &str) -> Result<(), ApiError> {
 fn check_time(claim: &SignatureParams, now: OffsetDateTime) -> Result<(), ApiError> {
     let signed =
         PrimitiveDateTime::parse(&claim.timestamp, TIMESTAMP_FORMAT).map(PrimitiveDateTime::assume_utc);
-    let signed = signed.map_err(|_| incomplete("X-Amz-Date must be like 20261123T071954Z."))?;
+    let signed = signed.map_err(|_| incomplete("X-Amz-Date must have the form 20261123T071954Z."))?;
     let skew = Duration::seconds(i64::from(CLOCK_SKEW_MAX_SECONDS));
     let age = now - signed;
     if age > claim.expires.unwrap_or(skew) {
-        let text = format!("Signature expired: {} is too long ago", claim.timestamp);
+        let text = format!("Signature expired: {} is too far in the past", claim.timestamp);
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     if -age > skew {
-        let text = format!("Signature not yet current: {} is still later than here", claim.timestamp);
+        let text = format!("Signature not yet current: {} is later than the server's time", claim.timestamp);
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     Ok(())
@@ -209,7 +209,7 @@ fn string_to_sign(
     let hash = sha256_hex(body);
     let declared = parts.headers.get("x-amz-content-sha256").map(header::HeaderValue::as_bytes);
     if declared.is_some_and(|declared| declared != hash.as_bytes()) {
-        let text = "The header x-amz-content-sha256 is not the SHA-256 of the body.";
+        let text = "The x-amz-content-sha256 header does not match the SHA-256 of the body.";
         return Err(ApiError::new("SignatureDoesNotMatch", 403, text));
     }
     let names = claim.signed_headers.iter().map(String::as_str);

@@ -122,7 +122,7 @@ pub fn admit(headers: &Headers, level: Level) -> Result<(), LevelTooLow> {
 /// The cluster is being upgraded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "Tags, locks, storage classes and encryption need level {needed}, and the cluster is at level {level} while it is upgraded: send the request without them, or later."
+    "Tags, locks, storage classes and encryption need level {needed}, but the cluster is at level {level} during an upgrade. Send the request without them, or retry after the upgrade."
 )]
 pub struct LevelTooLow {
     needed: Level,

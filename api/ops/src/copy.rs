@@ -229,7 +229,10 @@ impl Source for Relay {
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
-        let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
+        let hashers = self
+            .hashers
+            .take()
+            .ok_or_else(|| SourceError::Malformed("the source was already finished".into()))?;
         Ok(Summary { etag: digested.etag, checksums: hashers.finish(&digested) })
     }
 }

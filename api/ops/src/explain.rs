@@ -44,12 +44,12 @@ fn explain_error(text: impl Into<String>) -> ExplainError {
 /// Refuses what is no condition key, or is none that can be chosen.
 pub fn check_key(key: &str) -> Result<(), ExplainError> {
     if RESERVED_KEYS.iter().any(|reserved| reserved.eq_ignore_ascii_case(key)) {
-        return Err(explain_error("the time is now"));
+        return Err(explain_error("the time cannot be set; the current time is always used"));
     }
     if key.contains(':') {
         return Ok(());
     }
-    Err(explain_error(format!("a condition key and its value are wanted, such as {SOURCE_IP}=10.0.0.1")))
+    Err(explain_error(format!("expected a condition key and a value, such as {SOURCE_IP}=10.0.0.1")))
 }
 
 /// Decides, by one version of users and buckets.
@@ -64,7 +64,7 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
         query.context.iter().cloned().partition(|(key, _)| key.eq_ignore_ascii_case(SOURCE_IP));
     let address = match addresses.last() {
         Some((_, address)) => {
-            address.parse().map_err(|_| explain_error(format!("{address} is no address")))?
+            address.parse().map_err(|_| explain_error(format!("invalid IP address {address}")))?
         }
         None => IpAddr::V4(Ipv4Addr::LOCALHOST),
     };
@@ -75,9 +75,9 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
             let (bucket, key) =
                 path.split_once('/').map_or((path, None), |(bucket, key)| (bucket, Some(key)));
             let bucket = BucketName::new(bucket)
-                .map_err(|error| explain_error(format!("{bucket} is no name of a bucket: {error}")))?;
+                .map_err(|error| explain_error(format!("invalid bucket name {bucket}: {error}")))?;
             let action = intern_action(&query.action)
-                .ok_or_else(|| explain_error(format!("{} is no name of an action", query.action)))?;
+                .ok_or_else(|| explain_error(format!("invalid action name {}", query.action)))?;
             let access =
                 requester.access_request(bucket, None).for_actions(&[action], key).with_condition_keys(facts);
             access.with_object(Some(Attributes::default())).check(config).map(drop)
@@ -87,10 +87,10 @@ pub fn explain(config: &Config, query: &ExplainQuery) -> Result<Verdict, Explain
     match (arrival.verdict(), result) {
         (Some(verdict), _) => Ok(verdict),
         (None, Err(AccessError::NoSuchBucket)) => {
-            Err(explain_error(format!("there is no such bucket: {}", query.resource)))
+            Err(explain_error(format!("no such bucket: {}", query.resource)))
         }
         (None, _) => {
-            Err(explain_error(format!("{} may do nothing at all: its policies cannot be read", query.user)))
+            Err(explain_error(format!("{} is denied everything: its policies cannot be parsed", query.user)))
         }
     }
 }
@@ -118,7 +118,7 @@ fn explain_without_bucket(
 ) -> Result<Verdict, ExplainError> {
     let identity = requester.identity(config);
     let identity =
-        identity.map_err(|_| explain_error(format!("the policies of {} cannot be read", query.user)))?;
+        identity.map_err(|_| explain_error(format!("the policies of {} cannot be parsed", query.user)))?;
     let mut context = Context::default();
     query.context.iter().for_each(|(key, value)| context.add(key, value.clone()));
     let rules = ApplicablePolicies {
@@ -146,9 +146,8 @@ fn credentials<'a>(config: &'a Config, name: &str) -> Result<&'a User, ExplainEr
         return Err(explain_error(format!("no user has the name or access key {name}")));
     };
     let mut keys = directory.keys_of(user).filter_map(|key| config.users.get(key.access_key));
-    keys.find(is_enabled).ok_or_else(|| {
-        explain_error(format!("{name} has no access key that is enabled, so it can do nothing"))
-    })
+    keys.find(is_enabled)
+        .ok_or_else(|| explain_error(format!("{name} has no enabled access key, so it cannot make requests")))
 }
 
 #[cfg(test)]

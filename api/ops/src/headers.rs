@@ -35,7 +35,7 @@ pub fn check_size(headers: &Headers) -> Result<(), Rejection> {
         return Err(Rejection::new("MetadataTooLarge", text));
     }
     if headers.bytes() > HEADERS_BYTES_MAX {
-        let text = format!("The headers to be kept exceed {HEADERS_BYTES_MAX} bytes.");
+        let text = format!("The headers to be stored with the object exceed {HEADERS_BYTES_MAX} bytes.");
         return Err(Rejection::new("MetadataTooLarge", text));
     }
     attributes::check(headers).map(drop)

@@ -113,7 +113,7 @@ impl KeyUsageRecorder {
             IndexCommand::PutObject { bucket, key, precondition, manifest, stripes: Vec::new() }
         };
         if let Err(error) = self.backend.commit(&KeyUsageAuthoriser, &key, &command).await {
-            tracing::debug!(%error, "the last use of an access key is told later");
+            tracing::debug!(%error, "failed to record the last use of an access key; will retry");
             self.next_write.write().insert(access_key, Instant::now() + RETRY_INTERVAL.scaled());
         }
     }

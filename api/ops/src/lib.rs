@@ -211,7 +211,7 @@ pub enum OpError {
     #[error("the bucket is not empty")]
     BucketNotEmpty,
     /// It is being removed.
-    #[error("the bucket is being removed")]
+    #[error("the bucket is being deleted")]
     BucketClosing,
     /// No such object.
     #[error("no such key")]
@@ -226,10 +226,10 @@ pub enum OpError {
     #[error("no such upload")]
     NoSuchUpload,
     /// A precondition does not hold.
-    #[error("the precondition does not hold")]
+    #[error("precondition failed")]
     PreconditionFailed,
     /// A part that Complete names is not there, or is another.
-    #[error("part {0} is not what was uploaded")]
+    #[error("part {0} does not match an uploaded part")]
     InvalidPart(u32),
     /// Parts are not in ascending order.
     #[error("the parts are not in ascending order")]
@@ -238,10 +238,10 @@ pub enum OpError {
     #[error("part {0} is too small")]
     PartTooSmall(u32),
     /// The object would be too large.
-    #[error("too large")]
+    #[error("the object is too large")]
     TooLarge,
     /// The checksum of the whole is another.
-    #[error("the object's {0} is not the one given")]
+    #[error("the object's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
     /// Older processes of the cluster would not understand it.
     #[error("{0}")]
@@ -250,7 +250,7 @@ pub enum OpError {
     #[error("{0}")]
     Invalid(String),
     /// Metadata cannot be reached; nothing was changed.
-    #[error("metadata cannot be reached: {0}")]
+    #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// No answer came: done wholly or not at all.
     #[error("the outcome is unknown")]
@@ -310,7 +310,7 @@ impl OpError {
 
     /// Metadata answered with what it cannot have been asked.
     pub fn unexpected(what: &str) -> Self {
-        Self::Metadata(format!("an unexpected answer to {what}"))
+        Self::Metadata(format!("unexpected response to {what}"))
     }
 }
 

@@ -87,7 +87,9 @@ where
             return Ok(found);
         }
     }
-    Err(OpError::Metadata("buckets and users change faster than a listing can be authorised".into()))
+    Err(OpError::Metadata(
+        "failed to authorise the listing: too many concurrent changes to buckets and users".into(),
+    ))
 }
 
 /// The token after which the next page begins.

@@ -6,13 +6,13 @@ use tenfour_types::MetaGroupId;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotReady {
     /// It is shutting down.
-    #[error("this gateway is about to end")]
+    #[error("this gateway is shutting down")]
     Stopping,
     /// A metadata group is unavailable.
     #[error("metadata group {0} does not answer")]
     Metadata(MetaGroupId),
     /// The cluster has no placement groups yet.
-    #[error("no placement groups are laid yet: `tenfour admin lay-groups` does it, once")]
+    #[error("no placement groups exist yet: run `tenfour admin lay-groups` once")]
     NoPlacementGroups,
     /// No placement group is readable.
     #[error("only {connected} of {total} nodes can be reached, too few to read any object")]

@@ -102,13 +102,13 @@ pub enum RuleError {
     #[error("Same ID used for multiple configurations. IDs must be unique")]
     DuplicateId,
     /// Too long an id.
-    #[error("The ID of a configuration has 255 characters at most")]
+    #[error("The ID of a configuration must be at most 255 characters")]
     LongId,
     /// Too long a filter.
     #[error("Size of filter rule value cannot exceed 1024 bytes in UTF-8 representation")]
     LongFilter,
     /// Too many rules.
-    #[error("A bucket has 100 notification configurations at most")]
+    #[error("A bucket can have at most 100 notification configurations")]
     TooMany,
 }
 

@@ -95,7 +95,7 @@ fn unavailable(reason: &str) -> Rejection {
 
 /// Too much at once.
 pub fn slow_down() -> Rejection {
-    rejection("SlowDown", "Too many requests wait for memory. Please reduce your request rate.")
+    rejection("SlowDown", "Too many requests are waiting for memory. Please reduce your request rate.")
         .header("retry-after", "1")
         .with_retry(Retry::Later)
 }
@@ -137,8 +137,7 @@ fn precondition_failed() -> Rejection {
 }
 
 fn outcome_unknown() -> Rejection {
-    let text = "The metadata service did not answer in time. The change was either made as a whole or not at all: \
-                read it back, or send it again.";
+    let text = "The metadata service did not respond in time. The change was applied either completely or not at all: read it back to check, or send it again.";
     rejection("InternalError", text).with_retry(Retry::OutcomeUnknown)
 }
 
@@ -225,13 +224,11 @@ impl From<WriteError> for Rejection {
             WriteError::Locked => locked(),
             WriteError::LevelTooLow(reason) => rejection("NotImplemented", reason),
             WriteError::TooLarge => {
-                let text =
-                    "Your proposed upload exceeds the maximum allowed size of one PUT: upload it in parts.";
+                let text = "Your proposed upload exceeds the maximum allowed size for a single PUT. Use a multipart upload.";
                 rejection("EntityTooLarge", text)
             }
             WriteError::Full(reason) => {
-                let text =
-                    format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks with room.");
+                let text = format!("Nothing was stored: {reason}. Delete objects, or add nodes or disks.");
                 custom("InsufficientStorage", 507, text)
             }
             WriteError::Overloaded => slow_down(),
@@ -266,7 +263,7 @@ impl From<ClusterRejection> for Rejection {
     fn from(error: ClusterRejection) -> Self {
         match error {
             ClusterRejection::BucketExists => {
-                let text = "The requested bucket name is not available: somebody else has it. Select a different name.";
+                let text = "The requested bucket name is not available: it is owned by another user. Select a different name.";
                 rejection("BucketAlreadyExists", text)
             }
             ClusterRejection::BucketOwnedByYou => {
@@ -298,7 +295,8 @@ impl From<ClusterRejection> for Rejection {
 }
 
 fn bucket_not_empty() -> Rejection {
-    let text = "The bucket you tried to delete is not empty: delete its objects first, with all versions and delete markers.";
+    let text =
+        "The bucket you tried to delete is not empty. Delete all objects, versions and delete markers first.";
     rejection("BucketNotEmpty", text)
 }
 
@@ -342,12 +340,14 @@ impl From<OpError> for Rejection {
                     format!("Your proposed upload is smaller than the minimum allowed size: part {number}.");
                 rejection("EntityTooSmall", text)
             }
-            OpError::TooLarge => rejection("EntityTooLarge", "The object would be larger than allowed."),
+            OpError::TooLarge => {
+                rejection("EntityTooLarge", "The object would exceed the maximum allowed size.")
+            }
             OpError::ChecksumMismatch(kind) => SourceError::ChecksumMismatch(kind).into(),
             OpError::Invalid(reason) => rejection("InvalidRequest", reason),
             OpError::LevelTooLow(reason) => rejection("NotImplemented", reason),
             OpError::Metadata(reason) => {
-                unavailable(&format!("The metadata service cannot be reached: {reason}"))
+                unavailable(&format!("The metadata service is unavailable: {reason}"))
             }
             OpError::OutcomeUnknown => outcome_unknown(),
         }

@@ -45,13 +45,13 @@ const SECRET_KEY_BYTES: usize = 30;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum TokenError {
     /// It was not issued here, not for this access key, or revoked with all others.
-    #[error("the token is not one of this cluster, or not that of the access key")]
+    #[error("the token was not issued by this cluster, or does not belong to the access key")]
     Invalid,
     /// It was once good.
     #[error("the token has expired")]
     Expired,
     /// It was issued by newer users and buckets than are known here.
-    #[error("the token is newer than what is known here")]
+    #[error("the token is newer than this gateway's copy of the configuration")]
     Newer,
 }
 

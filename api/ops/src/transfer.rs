@@ -222,16 +222,16 @@ pub struct Summary {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum SourceError {
     /// Fewer bytes than announced, or the connection broke.
-    #[error("the request body ended early")]
+    #[error("the request body is truncated")]
     Truncated,
     /// More bytes than announced.
-    #[error("the request body is longer than announced")]
+    #[error("the request body is longer than declared")]
     TooLong,
     /// Content-MD5 is another.
-    #[error("the body's MD5 is not the one given")]
+    #[error("the body's MD5 does not match the value provided")]
     Md5Mismatch,
     /// A checksum is another.
-    #[error("the body's {0} is not the one given")]
+    #[error("the body's {0} does not match the value provided")]
     ChecksumMismatch(&'static str),
     /// The signed SHA-256 of the payload, or a chunk's signature, is another.
     #[error("the payload does not match its signature")]
@@ -240,10 +240,10 @@ pub enum SourceError {
     #[error("malformed body: {0}")]
     Malformed(String),
     /// No byte for too long.
-    #[error("no data came for too long")]
+    #[error("timed out waiting for data")]
     TimedOut,
     /// No memory to receive it in became free in time.
-    #[error("no memory to receive the body in became free in time")]
+    #[error("timed out waiting for memory to receive the body")]
     NoMemory,
 }
 
@@ -371,7 +371,7 @@ pub enum WriteError {
     #[error(transparent)]
     Source(#[from] SourceError),
     /// The precondition does not hold.
-    #[error("the precondition does not hold")]
+    #[error("precondition failed")]
     PreconditionFailed,
     /// `If-Match` on what is not there.
     #[error("no such key")]
@@ -383,16 +383,16 @@ pub enum WriteError {
     #[error("the version is locked")]
     Locked,
     /// The bucket's default encryption is not the one any more by which it was stored, or its key is refused by now.
-    #[error("the bucket's default encryption or the key was changed meanwhile")]
+    #[error("the bucket's default encryption or its key changed during the upload")]
     EncryptionChanged,
     /// It has what older processes of the cluster do not know.
     #[error("{0}")]
     LevelTooLow(String),
     /// Larger than one PUT may be.
-    #[error("larger than one PUT may be")]
+    #[error("the object exceeds the maximum size of a single PUT")]
     TooLarge,
     /// All 14 shards cannot be made durable now.
-    #[error("not enough storage targets answer to store all 14 shards: {0}")]
+    #[error("not enough disks are responding to store all 14 shards: {0}")]
     Unavailable(String),
     /// Too many disks are full: which ones.
     #[error("{0}")]
@@ -401,10 +401,10 @@ pub enum WriteError {
     #[error("overloaded, try again")]
     Overloaded,
     /// Metadata cannot be reached; nothing was committed.
-    #[error("metadata cannot be reached: {0}")]
+    #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// The commit was sent and no answer came: wholly there or wholly absent.
-    #[error("the outcome is unknown: the metadata service did not answer in time")]
+    #[error("the outcome is unknown: timed out waiting for the metadata service")]
     OutcomeUnknown,
 }
 
@@ -440,13 +440,13 @@ pub enum ReadError {
     #[error("no such part")]
     NoSuchPart,
     /// Fewer than 10 good shards can be read now.
-    #[error("fewer than 10 of 14 shards can be read now: {0}")]
+    #[error("fewer than 10 of 14 shards are readable: {0}")]
     Unavailable(String),
     /// Too many requests wait for memory.
     #[error("overloaded, try again")]
     Overloaded,
     /// Metadata cannot be reached.
-    #[error("metadata cannot be reached: {0}")]
+    #[error("metadata service unavailable: {0}")]
     Metadata(String),
     /// It is encrypted, and cannot be read: why. To try again does not help.
     #[error("the object cannot be decrypted: {0}")]

@@ -299,7 +299,7 @@ fn checksum(
 ) -> Result<Option<Checksum>, OpError> {
     let (kind, full_object) = view.checksum.unwrap_or(DEFAULT_CHECKSUM);
     if completion.full_object.is_some_and(|declared| declared != full_object) {
-        let text = "The x-amz-checksum-type of CompleteMultipartUpload is not that of CreateMultipartUpload.";
+        let text = "The x-amz-checksum-type of CompleteMultipartUpload does not match that of CreateMultipartUpload.";
         return Err(OpError::Invalid(text.into()));
     }
     let of_kind = |part: &&Part| part.checksums.iter().find(|checksum| checksum.kind == kind).cloned();

@@ -160,7 +160,7 @@ impl<'a> Body<'a> {
             }
         };
         if timeout(DRAIN_TIMEOUT.scaled(), draining).await.is_err() {
-            tracing::debug!("the bytes of a refused PUT are still on their way");
+            tracing::debug!("timed out draining the transfers of a rejected PUT");
         }
     }
 }
@@ -198,7 +198,7 @@ impl Push<'_> {
         let Some(FollowUp::Written(chunk)) = written else { return Err(SourceError::Truncated) };
         let first = self.open.pop_front().filter(|(number, ..)| *number == chunk);
         let Some((_, grant, permit)) = first else {
-            return Err(SourceError::Malformed("chunks are to be written in their order".to_owned()));
+            return Err(SourceError::Malformed("chunks must be written in order".to_owned()));
         };
         let sealed = grant.seal().await;
         let remaining = 0..sealed.len();
@@ -337,7 +337,10 @@ impl Source for Body<'_> {
     }
 
     async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
-        let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
+        let hashers = self
+            .hashers
+            .take()
+            .ok_or_else(|| SourceError::Malformed("the body was already finished".into()))?;
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }

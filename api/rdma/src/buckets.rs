@@ -39,7 +39,7 @@ impl SessionContext {
             }
             _ => Err(Rejection::new(
                 "NotImplemented",
-                "Over RDMA buckets are created without headers, listed and removed. Ask for more over HTTP.",
+                "Over RDMA, buckets can only be created (without headers), listed and deleted. Use HTTP for other bucket operations.",
             )),
         }
     }

@@ -155,7 +155,7 @@ impl SessionContext {
             None => self.outgoing.send(&reply).await,
         };
         if let Err(error) = sent {
-            tracing::debug!(%error, "an answer was not sent");
+            tracing::debug!(%error, "failed to send a response");
         }
         if let Some(metrics) = metrics {
             metrics.record(&self.shared.requests, started, &outcome, || self.request_id(id));

@@ -24,13 +24,13 @@ impl SessionContext {
         let Some(key) = key else { return Ok(None) };
         if !self.outgoing.connection.is_encrypted() {
             let text =
-                "A request with a key of the client's (SSE-C) must be made over an encrypted connection.";
+                "A request with a customer-provided key (SSE-C) must be made over an encrypted connection.";
             return Err(Rejection::new("InvalidRequest", text));
         }
         if !request.takes_customer_key() {
             return Err(Rejection::new(
                 "InvalidRequest",
-                "This operation takes no key of the client's (SSE-C).",
+                "This operation does not accept a customer-provided key (SSE-C).",
             ));
         }
         Ok(Some(CustomerKey(DataKey::new(key.0))))
@@ -59,7 +59,7 @@ pub(super) fn take_requested_encryption(
         .into_iter()
         .any(|name| headers.get(name).is_some())
     {
-        let text = "Over RDMA a key of the client's (SSE-C) is no header: give it to the client as its customer key.";
+        let text = "Over RDMA, a customer-provided key (SSE-C) cannot be sent in headers. Pass it to the client as its customer key.";
         return Err(Rejection::new("InvalidRequest", text));
     }
     let requested = request_headers::parse_for_write(|name| headers.get(name), false)?;

@@ -239,7 +239,9 @@ impl<'a, E: ListingEntry> EntryStream<'a, E> {
             match timeout(self.context.shared.idle_timeout.scaled(), self.follow_ups.recv()).await {
                 Ok(Some(FollowUp::Entries(messages))) => self.add_credit(messages),
                 Ok(Some(_)) => {
-                    return Err(SourceError::Malformed("that does not follow a listing".into()).into());
+                    return Err(
+                        SourceError::Malformed("unexpected follow-up message for a listing".into()).into()
+                    );
                 }
                 Ok(None) => return Err(SourceError::Truncated.into()),
                 Err(_) => return Err(SourceError::TimedOut.into()),

@@ -30,20 +30,20 @@ const MS_PER_DAY: u64 = 24 * 3600 * 1000;
 /// Why there is no session.
 #[derive(Debug, Error)]
 pub(super) enum LoginError {
-    #[error("no login in time")]
+    #[error("timed out waiting for the login")]
     TimedOut,
-    #[error("not a login: {0}")]
+    #[error("malformed login message: {0}")]
     Malformed(#[from] DecodeError),
-    #[error("not a login")]
+    #[error("expected a login message")]
     Unexpected,
     #[error("refused")]
     Rejected,
     /// Both ends say that they can encrypt, this one wanted to, and nothing is encrypted.
-    #[error("somebody between the client and this gateway keeps them from encrypting")]
+    #[error("encryption was downgraded by something between the client and this gateway")]
     PlainText,
-    #[error("the connection: {0}")]
+    #[error("connection error: {0}")]
     Connection(#[from] ConnectionError),
-    #[error("an operation: {0}")]
+    #[error("fabric operation failed: {0}")]
     Operation(#[from] OperationError),
 }
 
@@ -152,8 +152,7 @@ impl Authenticator {
 }
 
 fn invalid_credentials() -> Rejection {
-    let text = "The access key is not known here, or the proof is not that of its secret key, of today and of the region that \
-                this gateway serves.";
+    let text = "The access key is unknown, or the login proof does not match its secret key, today's date and this gateway's region.";
     Rejection::new("AccessDenied", text)
 }
 

@@ -71,7 +71,9 @@ impl Memory {
         }
         let permit = self.private_pool.clone().try_acquire_owned().ok()?;
         let domain = Domain::open(self.config.clone());
-        let domain = domain.inspect_err(|error| tracing::warn!(%error, "no memory for a client")).ok()?;
+        let domain = domain
+            .inspect_err(|error| tracing::warn!(%error, "failed to allocate memory for a client"))
+            .ok()?;
         Some(ClientMemory { domain, private_pool: Some(permit) })
     }
 

@@ -64,14 +64,17 @@ pub(super) fn object_key(key: &str) -> Result<ObjectKey, Rejection> {
 pub(super) fn validate_headers(headers: Headers) -> Result<Headers, Rejection> {
     if let Some((name, _)) = headers.0.iter().find(|(name, _)| !is_stored(name) || !is_header_name(name)) {
         let text = format!(
-            "An object does not keep the header {name:?}: send lower-case x-amz-meta-* or a standard one."
+            "The header {name:?} cannot be stored with an object. Use lower-case x-amz-meta-* or a standard header."
         );
         return Err(Rejection::new("InvalidArgument", text));
     }
     if let Some((name, _)) =
         headers.0.iter().find(|(_, value)| value.bytes().any(|byte| byte < 32 || byte == 127))
     {
-        return Err(Rejection::new("InvalidArgument", format!("The header {name} has control characters.")));
+        return Err(Rejection::new(
+            "InvalidArgument",
+            format!("The header {name} contains control characters."),
+        ));
     }
     check_size(&headers)?;
     Ok(headers)
@@ -226,7 +229,7 @@ impl SessionContext {
         let capacity = into.map_or(0, |into| u64::from(into.bytes));
         if bytes > capacity {
             let text = format!(
-                "The range has {bytes} bytes, the client's buffer {capacity}: offer more, or ask for less."
+                "The range has {bytes} bytes, but the client's buffer has {capacity}. Provide a larger buffer, or request a smaller range."
             );
             return Err(Rejection::new("InvalidRequest", text));
         }
@@ -235,7 +238,7 @@ impl SessionContext {
             match body.next().await {
                 Some(data) => writer.push(&data?).await?,
                 None => {
-                    return Err(ReadError::Unavailable("the object's bytes ended early".to_owned()).into());
+                    return Err(ReadError::Unavailable("the object's data ended early".to_owned()).into());
                 }
             }
         }
@@ -268,7 +271,7 @@ impl SessionContext {
             &reading::with_conditional_access(&*self.shared.backend, access, &key, &precondition).await?;
         let to = Destination::Object { key, headers, precondition };
         if let VersionSelector::Id(_) = versions {
-            let text = "A PUT makes a version of its own: it cannot name one.";
+            let text = "A PUT creates a new version and cannot specify a version id.";
             return Err(Rejection::new("InvalidArgument", text));
         }
         let kind = content.checksum_kind.unwrap_or(DEFAULT_CHECKSUM);
@@ -363,7 +366,7 @@ impl<'a> Writer<'a> {
         while !data.is_empty() {
             if self.remaining() == 0 {
                 return Err(
-                    ReadError::Unavailable("the object has more bytes than it should".to_owned()).into()
+                    ReadError::Unavailable("the object has more bytes than expected".to_owned()).into()
                 );
             }
             let mut chunk = match self.chunk.take() {
@@ -432,5 +435,5 @@ impl<'a> Writer<'a> {
 
 /// Nobody will read this: the connection is in its error state.
 fn connection_lost(error: OperationError) -> Rejection {
-    OpError::Metadata(format!("the connection to the client broke: {error}")).into()
+    OpError::Metadata(format!("lost the connection to the client: {error}")).into()
 }

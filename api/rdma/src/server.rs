@@ -29,7 +29,7 @@ pub enum RdmaServerError {
     #[error("S3 over RDMA: {0}")]
     Config(&'static str),
     /// Memory cannot be registered.
-    #[error("memory for S3 over RDMA: {0}")]
+    #[error("failed to register memory for S3 over RDMA: {0}")]
     Memory(#[from] OpenError),
     /// An endpoint cannot be listened on.
     #[error("S3 over RDMA: {0}")]
@@ -77,11 +77,10 @@ impl RdmaServer {
     /// Listens; nobody is served before [`RdmaServer::run`].
     pub async fn bind(backend: Arc<dyn Backend>, config: RdmaConfig) -> Result<Self, RdmaServerError> {
         if config.memory_bytes < CLIENT_MEMORY_BYTES_MIN {
-            return Err(RdmaServerError::Config("its memory is too small: 16 MiB or more"));
+            return Err(RdmaServerError::Config("its memory must be at least 16 MiB"));
         }
         if !(2 << 20..=config.memory_bytes / 2).contains(&config.shm_client_bytes) {
-            let text =
-                "the memory of a client on shm is out of bounds: 2 MiB or more, and half of all at most";
+            let text = "the memory per shm client must be at least 2 MiB and at most half of the total";
             return Err(RdmaServerError::Config(text));
         }
         let memory = Arc::new(Memory::open(&config)?);
@@ -146,7 +145,7 @@ impl RdmaServer {
             let Some(incoming) = incoming else { break };
             let permit = connections.clone().try_acquire_owned().ok();
             let Some((permit, client_memory)) = permit.zip(memory.for_client(incoming.provider())) else {
-                tracing::debug!("a client was rejected: too many, or no memory");
+                tracing::debug!("rejected a client: too many connections, or out of memory");
                 sessions.spawn(incoming.reject());
                 continue;
             };
@@ -190,7 +189,7 @@ impl PendingClient {
         config: watch::Receiver<Arc<tenfour_metadata_client::api::Config>>,
     ) {
         let Ok(client_greeting) = Greeting::decode(incoming.private_data()) else {
-            tracing::debug!("a client of another protocol or version was rejected");
+            tracing::debug!("rejected a client with an unsupported protocol or version");
             return incoming.reject().await;
         };
         let server_greeting =
@@ -198,8 +197,12 @@ impl PendingClient {
         let accepted = incoming.accept_into(&self.client_memory.domain, server_greeting.encode().to_vec());
         let connection = match self.peer.unless_evicted(accepted).await {
             Some(Ok(connection)) => connection,
-            Some(Err(error)) => return tracing::debug!(%error, "a client was not connected"),
-            None => return tracing::debug!("a client had to go before it was connected: too many came"),
+            Some(Err(error)) => return tracing::debug!(%error, "failed to accept a client connection"),
+            None => {
+                return tracing::debug!(
+                    "evicted a client before it was connected: too many unauthenticated connections"
+                );
+            }
         };
         let is_authenticated = AtomicBool::new(false);
         let session = self.admit(&connection, (&client_greeting, &server_greeting), &is_authenticated);
@@ -216,7 +219,7 @@ impl PendingClient {
         drop(connection);
         // The connection's memory first, then the place of the next one.
         drop((client_memory, permit));
-        tracing::debug!(authenticated = is_authenticated.load(Ordering::Relaxed), "a client has gone");
+        tracing::debug!(authenticated = is_authenticated.load(Ordering::Relaxed), "client disconnected");
     }
 
     async fn admit(
@@ -228,15 +231,15 @@ impl PendingClient {
         let (requester, keys) = match self.authenticator.admit(connection, greetings).await {
             Ok(admitted) => admitted,
             Err(LoginError::Rejected) => {
-                tracing::info!(connection = connection.id(), "a login was refused");
+                tracing::info!(connection = connection.id(), "login rejected");
                 return None;
             }
             Err(error @ LoginError::PlainText) => {
-                tracing::warn!(connection = connection.id(), %error, "a client was not let in");
+                tracing::warn!(connection = connection.id(), %error, "rejected a client");
                 return None;
             }
             Err(error) => {
-                tracing::debug!(connection = connection.id(), %error, "no login");
+                tracing::debug!(connection = connection.id(), %error, "login failed");
                 return None;
             }
         };

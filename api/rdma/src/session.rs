@@ -37,17 +37,17 @@ const CLOSE_NOTICE_TIMEOUT: Duration = Duration::from_millis(200);
 /// Why a session ends.
 #[derive(Debug, Error)]
 enum SessionEnd {
-    #[error("the client broke the protocol: {0}")]
+    #[error("protocol violation by the client: {0}")]
     Protocol(&'static str),
-    #[error("a frame: {0}")]
+    #[error("invalid frame: {0}")]
     Frame(#[from] FrameError),
-    #[error("a message: {0}")]
+    #[error("invalid message: {0}")]
     Decode(#[from] DecodeError),
-    #[error("the connection: {0}")]
+    #[error("connection error: {0}")]
     Connection(#[from] ConnectionError),
-    #[error("an operation: {0}")]
+    #[error("fabric operation failed: {0}")]
     Operation(#[from] OperationError),
-    #[error("told the client: {}", .0.message())]
+    #[error("terminated by the gateway: {}", .0.message())]
     Terminated(Rejection),
 }
 
@@ -123,13 +123,13 @@ impl Session {
         self.tasks.shutdown().await;
         match end {
             SessionEnd::Terminated(error) => {
-                tracing::info!(connection = id, reason = error.message(), "a client's session ends");
+                tracing::info!(connection = id, reason = error.message(), "terminating a client session");
                 send_close_notice(&self.context.outgoing, error).await;
             }
             end @ (SessionEnd::Protocol(_) | SessionEnd::Frame(_) | SessionEnd::Decode(_)) => {
                 tracing::warn!(connection = id, user = self.context.requester.access_key, %end, "closing a client's connection");
             }
-            end => tracing::debug!(connection = id, %end, "a client's session ended"),
+            end => tracing::debug!(connection = id, %end, "client session ended"),
         }
     }
 
@@ -150,7 +150,7 @@ impl Session {
                     Err(error) => Err(error.into()),
                 },
                 Some(ended) = self.tasks.join_next() => match ended {
-                    Err(error) if error.is_panic() => Err(SessionEnd::Protocol("a request could not be answered")),
+                    Err(error) if error.is_panic() => Err(SessionEnd::Protocol("a request handler panicked")),
                     _ => Ok(()),
                 },
                 // Rung for a version that may be older than the one that this session was let in by: the newest is looked at.
@@ -158,7 +158,7 @@ impl Session {
                     config.mark_unchanged();
                     self.check_still_authorised(&self.context.shared.backend.config())
                 }
-                () = &mut age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session is too old: connect again."))),
+                () = &mut age => Err(SessionEnd::Terminated(Rejection::new("ExpiredToken", "The session has reached its maximum age. Reconnect."))),
                 () = &mut expiry => Err(SessionEnd::Terminated(expired())),
                 () = wait_for_stop(&mut stopped), if !self.is_stopping => {
                     self.is_stopping = true;
@@ -184,13 +184,13 @@ impl Session {
     fn handle_message(&mut self, frame: &[u8]) -> Result<(), SessionEnd> {
         let (message, trailing) = self.opener.open(frame)?;
         if !trailing.is_empty() {
-            return Err(SessionEnd::Protocol("something follows a message"));
+            return Err(SessionEnd::Protocol("trailing bytes after a message"));
         }
         match native::request::decode(message)? {
             ToGateway::Request { request, .. } | ToGateway::RequestWithKey { request, .. }
                 if has_inline_body(&request.operation) =>
             {
-                Err(SessionEnd::Protocol("the bytes of a PUT are said to be here, and are not"))
+                Err(SessionEnd::Protocol("a PUT declares inline data outside a slot"))
             }
             ToGateway::Request { id, request } => self.handle_request(id, (request, None), None),
             ToGateway::RequestWithKey { id, request, key } => {
@@ -204,19 +204,19 @@ impl Session {
 
     async fn handle_slot(&mut self, index: u32, bytes: u32) -> Result<(), SessionEnd> {
         let sealed = self.context.slots.seal(index).await;
-        let sealed = sealed.ok_or(SessionEnd::Protocol("a slot was written that is not granted"))?;
+        let sealed = sealed.ok_or(SessionEnd::Protocol("write to a slot that was not granted"))?;
         let written =
-            sealed.get(..bytes as usize).ok_or(SessionEnd::Protocol("more was written than a slot holds"))?;
+            sealed.get(..bytes as usize).ok_or(SessionEnd::Protocol("write exceeds the slot size"))?;
         let (message, _) = self.opener.open(written)?;
         let begin = slot_body_offset(message.len());
         let (id, request, key) = match native::request::decode(message)? {
             ToGateway::Request { id, request } => (id, request, None),
             ToGateway::RequestWithKey { id, request, key } => (id, request, Some(key)),
-            _ => return Err(SessionEnd::Protocol("a slot holds no request")),
+            _ => return Err(SessionEnd::Protocol("the slot does not contain a request")),
         };
         let content = if has_inline_body(&request.operation) { begin..written.len() } else { 0..0 };
         if content.start > content.end {
-            return Err(SessionEnd::Protocol("a slot is cut off"));
+            return Err(SessionEnd::Protocol("the slot's content is truncated"));
         }
         let slot_request = SlotRequest { index: index as u16, buffer: sealed.into_buffer(), content };
         self.handle_request(id, (request, key), Some(slot_request))
@@ -238,11 +238,11 @@ impl Session {
         {
             let mut running = self.context.running.lock();
             if running.len() >= REQUESTS_MAX {
-                return Err(SessionEnd::Protocol("too many requests at once"));
+                return Err(SessionEnd::Protocol("too many concurrent requests"));
             }
             match running.entry(id) {
                 Entry::Occupied(_) => {
-                    return Err(SessionEnd::Protocol("the id of a request that is not answered"));
+                    return Err(SessionEnd::Protocol("the request id is already in use"));
                 }
                 Entry::Vacant(place) => place.insert(follower),
             };
@@ -276,16 +276,16 @@ impl Session {
     fn handle_follow_up(&self, id: u32, follow_up: FollowUp) -> Result<(), SessionEnd> {
         match self.context.running.lock().get(&id) {
             Some(Some((kind, _))) if !kind.accepts(&follow_up) => {
-                Err(SessionEnd::Protocol("that does not follow this request"))
+                Err(SessionEnd::Protocol("wrong kind of follow-up message for this request"))
             }
             Some(Some((_, sender))) => match sender.try_send(follow_up) {
                 // The request has all that it wanted, and is about to be answered.
                 Ok(()) | Err(mpsc::error::TrySendError::Closed(_)) => Ok(()),
                 Err(mpsc::error::TrySendError::Full(_)) => {
-                    Err(SessionEnd::Protocol("too much follows a request"))
+                    Err(SessionEnd::Protocol("too many follow-up messages for a request"))
                 }
             },
-            Some(None) => Err(SessionEnd::Protocol("nothing can follow this request")),
+            Some(None) => Err(SessionEnd::Protocol("this request accepts no follow-up messages")),
             // It was refused while this was on its way.
             None => Ok(()),
         }
@@ -365,7 +365,7 @@ async fn send_close_notice(outgoing: &Outgoing, error: Rejection) {
         Ok::<_, OperationError>(())
     });
     if !matches!(notice.await, Ok(Ok(()))) {
-        tracing::debug!("a client did not take note of its session's end");
+        tracing::debug!("failed to notify a client that its session has ended");
     }
 }
 

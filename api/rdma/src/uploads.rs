@@ -44,11 +44,11 @@ impl SessionContext {
     ) -> Result<Response, Rejection> {
         match checksum {
             Some((kind, true)) if !is_combinable(kind) => {
-                let text = "A checksum of the whole object is possible for CRCs only.";
+                let text = "A full-object checksum is supported only for CRC algorithms.";
                 return Err(Rejection::new("InvalidRequest", text));
             }
             Some((ChecksumKind::Crc64Nvme, false)) => {
-                let text = "CRC64NVME is a checksum of the whole object.";
+                let text = "CRC64NVME supports only full-object checksums.";
                 return Err(Rejection::new("InvalidRequest", text));
             }
             _ => {}
@@ -160,13 +160,13 @@ impl SessionContext {
                 {
                     parts.extend(more);
                 }
-                Ok(Some(_)) => return Err(SourceError::Malformed("that is no list of parts".into()).into()),
+                Ok(Some(_)) => return Err(SourceError::Malformed("expected a list of parts".into()).into()),
                 Ok(None) => return Err(SourceError::Truncated.into()),
                 Err(_) => return Err(SourceError::TimedOut.into()),
             }
         }
         if parts.len() > count {
-            return Err(SourceError::Malformed("more parts than announced".into()).into());
+            return Err(SourceError::Malformed("more parts than declared".into()).into());
         }
         Ok(parts)
     }

@@ -91,8 +91,10 @@ pub(super) async fn watch_config(backend: Arc<dyn Backend>, newest: watch::Sende
             // Not waited for longer than until the next: what the cache hears by itself must be told meanwhile.
             match timeout(REFRESH_INTERVAL, backend.refresh_config()).await {
                 Ok(Ok(_)) => {}
-                Ok(Err(error)) => tracing::debug!(%error, "users could not be asked for"),
-                Err(_) => tracing::debug!("users could not be asked for in time"),
+                Ok(Err(error)) => {
+                    tracing::debug!(%error, "failed to refresh users from the metadata service")
+                }
+                Err(_) => tracing::debug!("timed out refreshing users from the metadata service"),
             }
         }
         let config = backend.config();

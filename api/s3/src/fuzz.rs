@@ -97,7 +97,10 @@ pub fn request(bytes: &[u8]) -> bool {
     };
     assert!(!off.as_ref().is_some_and(is_v2));
     assert!(!presigned.as_ref().is_some_and(|admitted| admitted.signature == SignatureKind::HeaderV2));
-    assert!(off.is_none() || (off == presigned && off == on), "SigV2 changes what other signatures are");
+    assert!(
+        off.is_none() || (off == presigned && off == on),
+        "the SigV2 setting changed the result for another signature type"
+    );
     read_headers(&parts);
     on.is_some()
 }
@@ -127,12 +130,16 @@ fn check_admitted(parts: &Parts, admitted: &Admitted) {
     let count = signature_locations.into_iter().filter(|present| *present).count();
     // A form has its signature in the body.
     let is_in_head = !matches!(admitted.signature, SignatureKind::Form | SignatureKind::Anonymous);
-    assert!(count <= usize::from(is_in_head), "{:?}, and another signature", admitted.signature);
+    assert!(
+        count <= usize::from(is_in_head),
+        "{:?} was admitted together with another signature",
+        admitted.signature
+    );
     if admitted.signature == SignatureKind::Anonymous {
         let deletes = parts.method == Method::DELETE || parts.method == Method::POST && has("delete");
         assert!(
             matches!(parts.method, Method::GET | Method::HEAD) || admitted.payload.is_some() || deletes,
-            "unsigned requests only read, upload and delete"
+            "unsigned requests may only read, upload and delete"
         );
     }
     let signed_by_form_or_v2 =
@@ -175,7 +182,7 @@ fn read_headers(parts: &Parts) {
     if let Some(uri) = normalize::strip_signature(&parts.uri) {
         let left = Query::parse(uri.query());
         let signature = ["X-Amz-Signature", "Signature", "AWSAccessKeyId", "Expires"];
-        assert!(left.is_none_or(|query| !query.has_any(&signature)), "a signature is left in {uri}");
+        assert!(left.is_none_or(|query| !query.has_any(&signature)), "a signature remains in {uri}");
     }
     if let Ok(expected) = ExpectedDigests::from_headers(&parts.headers) {
         assert!(expected.checksum.is_none() || expected.trailer.is_none());
@@ -214,16 +221,16 @@ pub fn text(bytes: &[u8]) -> bool {
     assert_eq!(percent_decode(&percent_encode(text), false).as_deref(), Some(text));
     let query = Query::parse(Some(text)).is_some();
     let token = parse_token(text).is_some_and(|after| {
-        assert_eq!(token(&after), text, "a token has one form");
+        assert_eq!(token(&after), text, "token encoding is not canonical");
         true
     });
     let etag = parse_etag(text).is_some_and(|etag| {
-        assert_eq!(etag.to_string(), text.to_ascii_lowercase(), "an ETag has one form");
+        assert_eq!(etag.to_string(), text.to_ascii_lowercase(), "ETag encoding is not canonical");
         true
     });
     let mut sums = KINDS.into_iter().filter_map(|kind| expected::parse(kind, bytes));
     let sum = sums.any(|sum| {
-        assert_eq!(expected::to_header_value(&sum), text, "a checksum has one form");
+        assert_eq!(expected::to_header_value(&sum), text, "checksum encoding is not canonical");
         true
     });
     query | token | etag | sum | translate::copy_range(text).is_ok()

@@ -63,7 +63,9 @@ fn decrypt() -> Result<f64> {
     rate(|| {
         let opener = key.opener(&extent);
         for (number, package) in (0..).zip(stripe.chunks(PACKAGE_BYTES)) {
-            opener.open(number, package, &mut plain).context("what was just encrypted does not decrypt")?;
+            opener
+                .open(number, package, &mut plain)
+                .context("failed to decrypt a package that was just encrypted")?;
             black_box(&plain);
         }
         Ok(())

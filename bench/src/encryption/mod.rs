@@ -33,16 +33,16 @@ const DEFAULT_ENCRYPTION_XML: &str = "<ServerSideEncryptionConfiguration><Rule><
 pub struct EncryptionArguments {
     #[command(flatten)]
     gateway: GatewayArguments,
-    /// The objects' size. They are stored in --bucket, and in one of that name with `-sse` behind it, whose default encryption is set to SSE-S3.
+    /// Object size. Objects are stored in --bucket, and in a second bucket with the suffix `-sse`, whose default encryption is set to SSE-S3.
     #[arg(long, value_name = "SIZE", default_value = "64MiB")]
     size: ByteSize,
     /// Requests in flight.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=256))]
     concurrency: u16,
-    /// Rounds; in each, both buckets are loaded for a second with PUTs and for one with GETs, over each transport.
+    /// Number of rounds. Each runs one second of PUTs and one of GETs on both buckets, over each transport.
     #[arg(long, value_name = "COUNT", default_value_t = 11, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Also write the results here, as JSON.
+    /// Also write the results to this file, as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -64,12 +64,12 @@ struct Row {
 pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     let (min, max) = (ByteSize(1), ByteSize::mib(1024));
     if !(min..=max).contains(&arguments.size) {
-        bail!("--size {}: from {min} to {max}", arguments.size);
+        bail!("invalid --size {}: must be between {min} and {max}", arguments.size);
     }
     let plain = TargetGateway::find(&arguments.gateway)?;
     if plain.processes.is_empty() {
         bail!(
-            "whose CPU time? Give --data DIR for a cluster of this machine, or the gateway's process as --pids"
+            "no processes to measure: pass --data DIR for a cluster on this machine, or the gateway's process id with --pids"
         );
     }
     ensure_unencrypted(&plain.bucket().await?).await?;
@@ -96,7 +96,7 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
     report.print();
     if let Some(path) = &arguments.json {
         std::fs::write(path, serde_json::to_vec_pretty(&report)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
@@ -104,14 +104,15 @@ pub async fn run(arguments: EncryptionArguments) -> Result<()> {
 async fn encrypt_by_default(bucket: &S3) -> Result<()> {
     let default = Bytes::from_static(DEFAULT_ENCRYPTION_XML.as_bytes());
     let set = bucket.ask("PUT", None, &[("encryption", "")], &[], default).await;
-    set.map(drop).with_context(|| format!("bucket {} cannot be encrypted", bucket.bucket()))
+    set.map(drop)
+        .with_context(|| format!("failed to enable default encryption on bucket {}", bucket.bucket()))
 }
 
 async fn ensure_unencrypted(plain: &S3) -> Result<()> {
     let stored = plain.ask("PUT", Some("bench/encryption/probe"), &[], &[], Bytes::new()).await?;
     if stored.header(SSE).is_some() {
         bail!(
-            "bucket {} encrypts too, by its default or the gateway's `encrypt`: there is nothing to compare with",
+            "bucket {} is encrypted too, by its default or by the gateway's `encrypt` option: an unencrypted bucket is needed as the baseline",
             plain.bucket()
         );
     }
@@ -124,7 +125,7 @@ async fn transports(gateway: &TargetGateway, arguments: &EncryptionArguments) ->
     let memory = (arguments.concurrency.into(), arguments.size.as_usize());
     for endpoint in gateway.rdma.iter().filter(|_| arguments.gateway.requests_rdma()) {
         let transport = Transport::native(gateway, endpoint, memory, WireEncryption::Auto).await;
-        transports.push(transport.with_context(|| format!("cannot connect to {endpoint}"))?);
+        transports.push(transport.with_context(|| format!("failed to connect to {endpoint}"))?);
     }
     Ok(transports)
 }
@@ -158,7 +159,7 @@ impl Load {
         let (measured, workers) = load::run(operation, &self.objects, workers, SLICE, processes).await?;
         self.workers = workers;
         match &measured.first_failure {
-            Some(failure) => bail!("{} requests failed, the first with: {failure}", measured.failures),
+            Some(failure) => bail!("{} requests failed; first error: {failure}", measured.failures),
             None => Ok(measured),
         }
     }

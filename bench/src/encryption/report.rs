@@ -65,7 +65,7 @@ impl Report {
         table::print(&header, &self.rows.iter().map(Line::cells).collect::<Vec<_>>());
         let Self { encrypt_gb_per_s: encrypt, decrypt_gb_per_s: decrypt, .. } = self;
         println!(
-            "\n  CPU: of the gateway, or of all --pids, for an object of {}.",
+            "\n  CPU: time of the gateway, or of all --pids, per object of {}.",
             ByteSize(self.object_bytes)
         );
         println!("  One core encrypts packages at {encrypt:.2} GB/s, and decrypts them at {decrypt:.2}.");
@@ -75,7 +75,7 @@ impl Report {
                 100.0 * encrypt / openssl,
                 100.0 * decrypt / openssl
             ),
-            None => println!("  Install the program `openssl` to compare with it."),
+            None => println!("  Install `openssl` to compare with it."),
         }
     }
 }

@@ -57,7 +57,9 @@ pub(super) async fn run(config: RunConfig) -> Result<Vec<Measurement>> {
         }
     }
     bench.connection.close().await;
-    timeout(PEER_TIMEOUT.scaled(), bench.child.wait()).await.context("the peer does not end")??;
+    timeout(PEER_TIMEOUT.scaled(), bench.child.wait())
+        .await
+        .context("timed out waiting for the peer process to exit")??;
     Ok(rows)
 }
 
@@ -85,15 +87,20 @@ impl Bench {
         let mut listener = domain.listen(&endpoint(&config, dir.path())).await?;
         let child = spawn_peer(&listener.local_endpoint(), config.mode, pinned.as_ref(), &hex::encode(key))?;
         let incoming = timeout(PEER_TIMEOUT.scaled(), listener.accept()).await;
-        let connection = incoming.context("the peer does not connect")??.accept(Vec::new()).await?;
+        let connection = incoming
+            .context("timed out waiting for the peer process to connect")??
+            .accept(Vec::new())
+            .await?;
         let local_region = region(&domain).await?;
         let length = local_region.len();
         let local_region = connection.grant_write(local_region, 0..length, GRANT_TTL)?;
         connection.send(encode(local_region.remote()).into()).await?;
-        let Received::Message(setup) = connection.recv().await? else { bail!("no set-up came") };
+        let Received::Message(setup) = connection.recv().await? else {
+            bail!("expected a setup message from the peer")
+        };
         let regions = setup.split_at_checked(REMOTE_BYTES);
         let regions = regions.and_then(|(to, from)| Some((decode(to)?, decode(from)?)));
-        let regions = regions.context("a malformed set-up")?;
+        let regions = regions.context("malformed setup message from the peer")?;
         let source = region(&domain).await?.freeze();
         Ok(Self {
             config,
@@ -132,7 +139,7 @@ impl Bench {
 
     /// Of both ends.
     fn cpu_seconds(&self) -> Result<f64> {
-        let peer = self.child.id().context("the peer has ended")?;
+        let peer = self.child.id().context("the peer process has exited")?;
         Ok(cpu_seconds(std::process::id())? + cpu_seconds(peer)?)
     }
 }
@@ -161,5 +168,5 @@ fn spawn_peer(endpoint: &Endpoint, mode: Mode, pinned: Option<&Pinned>, key: &st
         .stdout(Stdio::null())
         .kill_on_drop(true)
         .spawn()
-        .context("cannot start the peer")
+        .context("failed to start the peer process")
 }

@@ -32,25 +32,25 @@ const SIZE_MAX: u64 = 1 << 20;
 /// Options of `tenfour bench fabric`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct FabricBenchArguments {
-    /// Transports [default: all that this machine can run].
+    /// Transports to measure [default: all that this machine supports].
     #[arg(long, value_name = "FABRICS", value_delimiter = ',')]
     fabric: Vec<Provider>,
-    /// Bytes of an operation, at most 1MiB.
+    /// Operation sizes, at most 1MiB.
     #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "64B,4KiB,64KiB,1MiB")]
     sizes: Vec<ByteSize>,
-    /// How long each measurement runs.
+    /// Duration of each measurement, in milliseconds.
     #[arg(long, value_name = "MILLISECONDS", default_value_t = 400)]
     milliseconds: u64,
-    /// An address of this machine, for tcp and verbs; verbs needs one of an RDMA device.
+    /// Local address for tcp and verbs. For verbs it must belong to an RDMA device.
     #[arg(long, value_name = "ADDRESS", default_value_t = IpAddr::from(Ipv4Addr::LOCALHOST), value_parser = parse_ip)]
     address: IpAddr,
-    /// Busy polling looks for work so long before it sleeps; 0 leaves it out.
+    /// Busy-poll for this many microseconds before sleeping; 0 skips the busy-polling runs.
     #[arg(long, value_name = "MICROSECONDS", default_value_t = 100)]
     spin: u64,
-    /// Operations outstanding when the rate is measured.
+    /// Outstanding operations when measuring throughput.
     #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=64))]
     depth: u16,
-    /// Also write the results here, as JSON.
+    /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -96,7 +96,7 @@ struct RunConfig {
 pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
     let providers = providers(&arguments)?;
     if let Some(size) = arguments.sizes.iter().find(|size| !(1..=SIZE_MAX).contains(&size.0)) {
-        bail!("--sizes {size}: between 1 byte and {}", ByteSize(SIZE_MAX));
+        bail!("invalid --sizes {size}: must be between 1 byte and {}", ByteSize(SIZE_MAX));
     }
     let mut rows = Vec::new();
     for provider in providers {
@@ -114,14 +114,14 @@ pub async fn run(arguments: FabricBenchArguments) -> Result<()> {
             let measured = tokio::spawn(measure::run(config)).await?;
             let name = name(provider, encryption);
             rows.extend(measured.with_context(|| format!("{name}, {}", mode.name()))?);
-            eprintln!("{name}, {}: measured", mode.name());
+            eprintln!("{name}, {}: done", mode.name());
         }
     }
     print(&rows);
     if let Some(path) = &arguments.json {
         let rows: Vec<_> = rows.iter().map(as_json).collect();
         std::fs::write(path, serde_json::to_vec_pretty(&json!({ "rows": rows }))?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
@@ -138,10 +138,10 @@ fn providers(arguments: &FabricBenchArguments) -> Result<Vec<Provider>> {
     match Provider::Verbs.available() {
         // A device has addresses of its own: without one being named there is nothing to listen at.
         Ok(()) if arguments.address.is_loopback() => {
-            eprintln!("verbs is left out: name an address of the RDMA device with --address");
+            eprintln!("skipping verbs: pass an address of the RDMA device with --address");
         }
         Ok(()) => found.insert(0, Provider::Verbs),
-        Err(reason) => eprintln!("verbs is left out: {reason}"),
+        Err(reason) => eprintln!("skipping verbs: {reason}"),
     }
     Ok(found)
 }
@@ -209,9 +209,7 @@ fn print(rows: &[Measurement]) {
         ["fabric", "mode", "operation", "size", "p50 µs", "p99 µs", "p99.9 µs", "CPU µs", "MB/s", "ops/s"];
     table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
     println!(
-        "\n  WRITE, READ: from the post to the completion. WRITE+imm, SEND: one way, half of a ping-pong. grant: a message asks for \
-         a grant,\n  one brings it, a WRITE with immediate fills it, the peer seals it and says so. CPU: of both ends together, for each \
-         operation,\n  one at a time. MB/s and ops/s: with many outstanding."
+        "\n  WRITE, READ: from post to completion. WRITE+imm, SEND: one way, half of a ping-pong. grant: request a grant, receive it,\n  fill it with a WRITE with immediate, and wait for the peer to seal and acknowledge it. CPU: both ends together, per operation,\n  with one outstanding. MB/s and ops/s: with many outstanding."
     );
 }
 

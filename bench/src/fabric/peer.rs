@@ -29,13 +29,13 @@ pub(super) const REMOTE_BYTES: usize = 20;
 /// Options of the hidden command `bench fabric-peer`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct PeerArguments {
-    /// Where to connect.
+    /// Endpoint to connect to.
     #[arg(long)]
     at: String,
-    /// Poll so long before sleeping.
+    /// Busy-poll for this many microseconds before sleeping.
     #[arg(long)]
     spin_us: u64,
-    /// Run on this core.
+    /// Pin the process to this core.
     #[arg(long)]
     cpu: Option<usize>,
 }
@@ -59,8 +59,10 @@ async fn serve(arguments: PeerArguments) -> Result<()> {
     let source = region(&domain).await?.freeze();
     let read = connection.grant_read(source.clone(), 0..source.len(), GRANT_TTL)?;
     connection.send([encode(written.remote()), encode(read.remote())].concat().into()).await?;
-    let Received::Message(setup) = connection.recv().await? else { bail!("an immediate before the set-up") };
-    let to = decode(&setup).context("a malformed set-up")?;
+    let Received::Message(setup) = connection.recv().await? else {
+        bail!("received immediate data before the setup message")
+    };
+    let to = decode(&setup).context("malformed setup message")?;
     let mut peer = Peer { domain, connection, source, to, granted: None };
     while let Ok(received) = peer.connection.recv().await {
         peer.respond(received).await?;
@@ -87,7 +89,7 @@ impl Peer {
                     drop(self.connection.post_send(Bytes::from_static(b"done")).await?);
                 }
                 None => {
-                    let page = self.source.slice(0..bytes as usize).context("an immediate out of bounds")?;
+                    let page = self.source.slice(0..bytes as usize).context("immediate data out of range")?;
                     drop(self.connection.post_write(page, self.to, Some(value)).await?);
                 }
             },
@@ -95,14 +97,15 @@ impl Peer {
                 Some((&PING, _)) => drop(self.connection.post_send(message).await?),
                 Some((&NO_REPLY, _)) => {}
                 Some((&GRANT_REQUEST, bytes)) => {
-                    let bytes = u32::from_le_bytes(bytes.try_into().context("a malformed request")?) as usize;
+                    let bytes =
+                        u32::from_le_bytes(bytes.try_into().context("malformed grant request")?) as usize;
                     let buffer = self.domain.pool().lease(bytes).await?;
                     let grant = self.connection.grant_write(buffer, 0..bytes, GRANT_TTL)?;
                     let remote = encode(grant.remote());
                     self.granted = Some(grant);
                     drop(self.connection.post_send(remote.into()).await?);
                 }
-                _ => bail!("an unknown message"),
+                _ => bail!("unknown message type"),
             },
         }
         Ok(())

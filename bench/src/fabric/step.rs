@@ -92,9 +92,9 @@ impl Driver {
             kind,
             depth: config.depth,
             connection: connection.clone(),
-            source: source.slice(0..size.as_usize()).context("a size out of bounds")?,
+            source: source.slice(0..size.as_usize()).context("size out of range")?,
             to,
-            from: from.sub(0, size.0 as u32).context("a size out of bounds")?,
+            from: from.sub(0, size.0 as u32).context("size out of range")?,
             ping: message(PING),
             no_reply: message(NO_REPLY),
             grant_request: [&[GRANT_REQUEST][..], &(size.0 as u32).to_le_bytes()].concat().into(),
@@ -115,7 +115,7 @@ impl Driver {
                 drop(posted);
             }
             OperationKind::Read => {
-                let buffer = self.buffers.pop().context("no buffer")?;
+                let buffer = self.buffers.pop().context("no buffer available")?;
                 self.buffers.push(connection.read(buffer, self.from).await?);
             }
             OperationKind::Send => {
@@ -130,14 +130,16 @@ impl Driver {
 
     async fn grant(&self) -> Result<()> {
         let request_sent = self.connection.post_send(self.grant_request.clone()).await?;
-        let Received::Message(grant) = self.connection.recv().await? else { bail!("no grant") };
-        let to = decode(&grant).context("a malformed grant")?;
+        let Received::Message(grant) = self.connection.recv().await? else {
+            bail!("expected a grant from the peer")
+        };
+        let to = decode(&grant).context("malformed grant")?;
         let written = self.connection.post_write(self.source.clone(), to, Some(9)).await?;
         let done = self.connection.recv().await?;
         drop((request_sent, written));
         match done {
             Received::Message(done) if &done[..] == b"done" => Ok(()),
-            _ => bail!("not sealed"),
+            _ => bail!("the peer did not confirm that the grant was sealed"),
         }
     }
 
@@ -146,7 +148,7 @@ impl Driver {
         if self.kind == OperationKind::Read {
             let buffer = match self.buffers.pop() {
                 Some(buffer) => buffer,
-                None => self.reading.pop_front().context("no buffer")?.await?,
+                None => self.reading.pop_front().context("no buffer available")?.await?,
             };
             self.reading.push_back(self.connection.post_read(buffer, self.from).await?);
             return Ok(());

@@ -32,16 +32,16 @@ pub struct RdmaArguments {
     /// Object sizes, at most 64MiB.
     #[arg(long, value_name = "SIZES", value_delimiter = ',', default_value = "4KiB,1MiB")]
     sizes: Vec<ByteSize>,
-    /// Requests in flight: over HTTP on as many connections, over the native protocol on one.
+    /// Concurrent requests. HTTP uses one connection for each; the native protocol uses one for all.
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "1,16")]
     concurrency: Vec<usize>,
-    /// How long PUT and GET are measured over each way.
+    /// Duration of the PUT and of the GET measurement for each transport, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 6)]
     seconds: u64,
-    /// Slices that this time is cut into, each half a second or longer; the ways take turns.
+    /// Number of slices that the duration is split into, each at least half a second. Transports alternate between slices.
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: u32,
-    /// Also write the results here, as JSON.
+    /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -61,13 +61,12 @@ struct Row {
 pub async fn run(arguments: RdmaArguments) -> Result<()> {
     let largest = ByteSize::mib(64);
     if let Some(size) = arguments.sizes.iter().find(|size| **size > largest) {
-        bail!("--sizes {size}: {largest} at most");
+        bail!("invalid --sizes {size}: must be at most {largest}");
     }
     let slice = Duration::from_secs(arguments.seconds) / arguments.rounds;
     if slice < SLICE_MIN {
         bail!(
-            "--seconds {} in --rounds {} makes slices of {} ms, too short for CPU time that is counted in ticks of 10 ms: give \
-             each {} ms or more, by more seconds or fewer rounds",
+            "--seconds {} with --rounds {} gives slices of {} ms, too short for CPU time measured in 10 ms ticks; use more seconds or fewer rounds, so that each slice is at least {} ms",
             arguments.seconds,
             arguments.rounds,
             slice.as_millis(),
@@ -85,18 +84,18 @@ pub async fn run(arguments: RdmaArguments) -> Result<()> {
             let objects = ObjectSet::new(format!("bench/rdma/{size}x{concurrency}"), *size);
             for operation in [Operation::Put, Operation::Get] {
                 rows.extend(bench.measure(operation, *size, concurrency, &objects).await?);
-                eprintln!("{} {size} ×{concurrency}: measured", operation.name());
+                eprintln!("{} {size} ×{concurrency}: done", operation.name());
             }
         }
     }
     report::print(&rows, &gateway.processes);
     if let Some(path) = &arguments.json {
         std::fs::write(path, serde_json::to_vec_pretty(&report::as_json(&rows))?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     let failures: u64 = rows.iter().map(|row| row.measured.failures).sum();
     match rows.iter().find_map(|row| Some((&row.over, row.measured.first_failure.as_deref()?))) {
-        Some((over, failure)) => bail!("{failures} requests failed, the first over {over} with: {failure}"),
+        Some((over, failure)) => bail!("{failures} requests failed; the first, over {over}: {failure}"),
         None => Ok(()),
     }
 }
@@ -120,9 +119,9 @@ async fn transports(arguments: &RdmaArguments, gateway: &TargetGateway) -> Resul
                 Err(error)
                     if arguments.gateway.fabric.is_empty() || left > 0 || transports.len() > before =>
                 {
-                    eprintln!("{endpoint} is left out with encryption {encryption}: {error:#}");
+                    eprintln!("skipping {endpoint} with encryption {encryption}: {error:#}");
                 }
-                Err(error) => return Err(error.context(format!("cannot connect to {endpoint}"))),
+                Err(error) => return Err(error.context(format!("failed to connect to {endpoint}"))),
             }
         }
     }

@@ -45,12 +45,11 @@ fn print_measured(rows: &[Row], processes: &Processes) {
     };
     table::print(&header, &rows.iter().map(row).collect::<Vec<_>>());
     println!(
-        "\n  client … all: CPU µs for each operation, of this process and of all server processes of each role. That of the client and \
-         ops/s\n  count all that it does, also to have a PUT's bytes in memory and, as the times do, to compare a GET's."
+        "\n  client … all: CPU µs per operation, of this process and of all server processes of each role. The client's CPU and ops/s include\n  preparing a PUT's data in memory and verifying a GET's data; the latencies include only the latter."
     );
     if roles.iter().any(|role| role == SERVER_ROLE) {
         println!(
-            "  {SERVER_ROLE}: all processes of --pids together, whatever they are; only --data tells gateways, nodes and metadata apart."
+            "  {SERVER_ROLE}: the total of all --pids processes; only --data reports gateways, nodes and metadata separately."
         );
     }
 }
@@ -84,7 +83,7 @@ fn print_ratios(rows: &[Row], processes: &Processes) {
         }
         cells
     };
-    println!("\n  beside HTTP in the same run (native / http):");
+    println!("\n  relative to HTTP in the same run (native / http):");
     table::print(&header, &pairs.map(line).collect::<Vec<_>>());
 }
 
@@ -142,7 +141,7 @@ fn print_breakdown(rows: &[Row]) {
     if cells.is_empty() {
         return;
     }
-    println!("\n  where the time goes, µs of an operation on average:");
+    println!("\n  where the time goes, mean µs per operation:");
     let header = [
         &LABEL_COLUMNS[..],
         &["mean", "metadata", "nodes", "copy", "rest", "CPU client", "CPU gateway", "cached %"],
@@ -150,14 +149,7 @@ fn print_breakdown(rows: &[Row]) {
     .concat();
     table::print(&header, &cells);
     println!(
-        "\n  metadata: the manifest read (GET) or committed (PUT). nodes: from the question to them to verified bytes or 14 durable \
-         shards.\n  copy: of a PUT, into the stripe, hashed and encoded; a GET's is not counted (–). rest = mean − metadata − nodes − \
-         copy: the client's\n  call, the gateway's front (HTTP, or frames and grants), the way between the two, waiting for the \
-         client's bytes and for a core; of a GET\n  also the copy to the client, with its digest; of a PUT also the ETag's MD5, \
-         which begins when the stripe is on its way and is waited for\n  when it is durable. No counter divides rest; CPU client and \
-         CPU gateway are beside it, not parts of it: the gateway's is also in metadata,\n  nodes and copy, the client's also in having \
-         a PUT's bytes in memory, which is not timed.\n  cached: GETs whose bytes were in the gateway's memory, so that no node was asked; \
-         `tenfour up --cache 0` shows what the nodes do."
+        "\n  metadata: reading (GET) or committing (PUT) the manifest. nodes: from the request to the nodes until the data is verified or 14 shards are durable.\n  copy: copying a PUT into the stripe, hashing and encoding; not measured for a GET (–). rest = mean − metadata − nodes − copy: the client's\n  call, the gateway's front end (HTTP, or frames and grants), the network between them, and waiting for the client's data and for a core. For a GET it\n  includes the copy to the client and its digest; for a PUT, the ETag's MD5, which starts when the stripe is sent and is awaited\n  once it is durable. rest is not broken down further. CPU client and CPU gateway are not parts of it: the gateway's CPU also covers metadata,\n  nodes and copy, and the client's also covers preparing a PUT's data, which is not timed.\n  cached: GETs served from the gateway's cache, without reading from a node; use `tenfour up --cache 0` to measure the nodes."
     );
 }
 

@@ -17,37 +17,37 @@ use tenfour_types::{Level, NodeId, TargetId};
 /// Stripes of each placement group that are counted: enough to even out which ten shards are read.
 const SAMPLE_STRIPES: usize = 26;
 
-/// The clusters, and what their machines can do.
+/// Cluster sizes and hardware for the model.
 #[derive(clap::Args, Clone, Debug)]
 pub(crate) struct ModelArguments {
-    /// Only compute how long a lost disk takes in clusters of these sizes; nothing is started.
+    /// Only estimate the time to rebuild a lost disk in clusters of these sizes; do not start a cluster.
     #[arg(long)]
     pub(super) model: bool,
-    /// Nodes of each cluster.
+    /// Node counts of the clusters to model.
     #[arg(long, value_name = "N", value_delimiter = ',', default_values_t = [14, 200])]
     nodes: Vec<u32>,
-    /// Disks of each node.
+    /// Disks per node.
     #[arg(long, value_name = "N", default_value_t = 12)]
     disks: u32,
-    /// Placement groups, as given to `tenfour admin lay-groups`; by default as many as that makes.
+    /// Number of placement groups, as for `tenfour admin lay-groups`, with the same default.
     #[arg(long, value_name = "N")]
     groups: Option<usize>,
-    /// What is lost with a disk.
+    /// Amount of data on the lost disk.
     #[arg(long, value_name = "SIZE", default_value = "18.2TiB")]
     disk_size: ByteSize,
-    /// What a disk reads in a second, of shards that lie apart.
+    /// Read throughput of a disk for scattered shards, in bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "80MiB")]
     disk_reads: ByteSize,
-    /// What a disk stores in a second: half of what it writes, since space is zeroed before it is used.
+    /// Store throughput of a disk, in bytes per second: half its write throughput, since space is zeroed before use.
     #[arg(long, value_name = "SIZE", default_value = "90MiB")]
     disk_stores: ByteSize,
-    /// What a node's link carries in a second, each way.
+    /// Bandwidth of a node's link in each direction, in bytes per second.
     #[arg(long, value_name = "SIZE", default_value = "2.8GiB")]
     link: ByteSize,
-    /// Cores of each node.
+    /// Cores per node.
     #[arg(long, value_name = "N", default_value_t = 16)]
     cores: u32,
-    /// CPU seconds of all nodes for each GiB that is rebuilt; by default as measured.
+    /// CPU seconds, summed over all nodes, per GiB rebuilt. The default is a measured value.
     #[arg(long, value_name = "SECONDS", default_value_t = 13.2)]
     pub(super) cpu: f64,
 }
@@ -176,7 +176,7 @@ impl ModelArguments {
         };
         let rows: Vec<_> =
             self.nodes.iter().filter(|nodes| **nodes >= TOTAL_SHARDS as u32).map(row).collect();
-        println!("a lost disk of {}, by this model, in hours:", self.disk_size);
+        println!("estimated hours to rebuild a lost disk of {}:", self.disk_size);
         table::print(
             &["nodes", "disks each", "reading", "storing", "links", "cores", "rebuilt after"],
             &rows,

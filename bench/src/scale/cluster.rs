@@ -85,7 +85,7 @@ fn registration(node: u32) -> ClusterCommand {
 /// The map, as a node or gateway gets it that knows the one of an epoch, and how many bytes that takes.
 fn map_since(group: &ClusterGroup, known: Epoch) -> Result<(Arc<ClusterMap>, u64)> {
     let reply = group.query(ClusterQuery::Map { known })?;
-    let ClusterResponse::Map(map) = reply.response else { bail!("another answer than a map") };
+    let ClusterResponse::Map(map) = reply.response else { bail!("unexpected response to a map query") };
     Ok((map.context("there is no newer map")?, reply.bytes))
 }
 
@@ -121,7 +121,7 @@ fn heartbeats(group: &ClusterGroup, disks: u32) -> Result<Vec<Measurement>> {
     let bytes = (0..disks).map(|node| send_heartbeat(group, node, ALL_HEARD_AT)).sum::<Result<u64>>()? as f64;
     let detector_time = median_time(DETECTOR_RUNS, || {
         let (decided, elapsed) = group.detect(ALL_HEARD_AT)?;
-        ensure!(decided.is_empty(), "the failure detector takes nodes that speak for silent: {decided:?}");
+        ensure!(decided.is_empty(), "the failure detector flagged nodes that sent heartbeats: {decided:?}");
         Ok(elapsed)
     })?;
     let status = group.query(ClusterQuery::Status)?;
@@ -139,10 +139,7 @@ fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Resul
     let moved = group.apply(&[ClusterCommand::PoisonTarget { target: TargetId(0) }])?;
     let followed = group.refresh_view()?;
     let changes = group.query(ClusterQuery::MapSince { known: before.epoch })?;
-    ensure!(
-        matches!(changes.response, ClusterResponse::MapChanges(_)),
-        "nodes are not told what has changed"
-    );
+    ensure!(matches!(changes.response, ClusterResponse::MapChanges(_)), "expected incremental map changes");
     let (map, _) = map_since(group, before.epoch)?;
     let mut homes: BTreeMap<TargetId, Vec<(GroupId, ShardIndex)>> = BTreeMap::new();
     for (number, row) in (0..).zip(&map.groups) {
@@ -150,7 +147,7 @@ fn lost_disk(group: &mut ClusterGroup, before: &ClusterMap, disks: u32) -> Resul
             homes.entry(row.slot(index).target).or_default().push((GroupId(number), index));
         }
     }
-    ensure!(!homes.is_empty(), "nothing moved from a lost disk");
+    ensure!(!homes.is_empty(), "no slots moved off the lost disk");
     let epoch = map.epoch;
     let whole =
         homes.into_iter().map(|(target, slots)| ClusterCommand::SlotsRepaired { target, epoch, slots });
@@ -174,7 +171,7 @@ fn growth(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
     let started = Instant::now();
     let moves = next_moves(&map, map.max_concurrent_moves());
     let elapsed = started.elapsed();
-    ensure!(!moves.next.is_empty(), "nothing moves to a new node");
+    ensure!(!moves.next.is_empty(), "no slots move to the new node");
     Ok(milliseconds("a node comes: the balancer's next step", elapsed))
 }
 
@@ -188,18 +185,15 @@ fn silent_nodes(group: &mut ClusterGroup, disks: u32) -> Result<Measurement> {
         matches!(command, ClusterCommand::SetNodeState { state: NodeState::Down, .. })
     };
     let found = decided.iter().filter(down).count();
-    ensure!(found == SILENT_NODES as usize, "{found} of {SILENT_NODES} silent nodes were called down");
+    ensure!(found == SILENT_NODES as usize, "only {found} of {SILENT_NODES} silent nodes were marked down");
     group.apply(&decided)?;
     for node in SILENT_NODES..=disks {
         send_heartbeat(group, node, MARKED_OUT_AT)?;
     }
     let elapsed = median_time(REPEATS, || {
         let (decided, elapsed) = group.detect(MARKED_OUT_AT)?;
-        ensure!(
-            decided.len() == SILENT_NODES as usize,
-            "not all silent nodes are to be taken out: {decided:?}"
-        );
+        ensure!(decided.len() == SILENT_NODES as usize, "not all silent nodes were marked out: {decided:?}");
         Ok(elapsed)
     })?;
-    Ok(milliseconds(&format!("a look with {SILENT_NODES} nodes silent"), elapsed))
+    Ok(milliseconds(&format!("failure detector pass with {SILENT_NODES} silent nodes"), elapsed))
 }

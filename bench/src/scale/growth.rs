@@ -134,9 +134,9 @@ impl ScalingTable {
 
     pub(super) fn print(&self) {
         let sizes = self.sizes.map(with_separators);
-        let header = [self.dimension, &sizes[0], &sizes[1], &sizes[2], "exponent", "may be"];
+        let header = [self.dimension, &sizes[0], &sizes[1], &sizes[2], "exponent", "allowed"];
         let row = |row: &Row| {
-            let mark = if row.is_within_limit() { "" } else { ", GROWS MORE" };
+            let mark = if row.is_within_limit() { "" } else { ", EXCEEDED" };
             let values = row.values.map(format_value).into_iter();
             std::iter::once(row.what.clone())
                 .chain(values)

@@ -27,15 +27,15 @@ use tokio::signal::unix::{SignalKind, signal};
 const MODEL_NODES: [u64; SIZES] = [14, 140, 1400];
 /// How often what is under way is drawn again.
 const TICK: Duration = Duration::from_millis(200);
-const SPINNER: &str = "{spinner} {msg}, {elapsed} since the beginning";
+const SPINNER: &str = "{spinner} {msg}, {elapsed} elapsed";
 
 /// Options of `tenfour bench scale`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ScaleArguments {
-    /// Objects in an index group at the largest of the three sizes.
+    /// Objects in a metadata group at the largest of the three sizes.
     #[arg(long, value_name = "COUNT", default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1_000_000..=4_000_000_000))]
     objects: u64,
-    /// Disks of the cluster at the largest size, each in a node of its own.
+    /// Disks in the cluster at the largest size, one per node.
     #[arg(long, value_name = "COUNT", default_value_t = 2400, value_parser = clap::value_parser!(u32).range(1400..=100_000))]
     disks: u32,
     /// Users at the largest size. Each owns two buckets.
@@ -44,10 +44,10 @@ pub struct ScaleArguments {
     /// Measure only how costs grow with users and buckets.
     #[arg(long, conflicts_with_all = ["objects", "disks"])]
     only_users: bool,
-    /// Where the temporary folder is made: on the disk that is to be measured.
+    /// Parent directory for temporary data; put it on the disk to be measured.
     #[arg(long, value_name = "DIR")]
     data: Option<PathBuf>,
-    /// Also write the results here, as JSON.
+    /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -61,7 +61,7 @@ struct ScaleRun<'a> {
 impl ScaleRun<'_> {
     /// Ends the work when somebody wants that: what it made is removed then.
     fn check(&self) -> Result<()> {
-        ensure!(!self.stop.load(Ordering::Relaxed), "interrupted: what it had made is removed");
+        ensure!(!self.stop.load(Ordering::Relaxed), "interrupted; temporary data has been removed");
         Ok(())
     }
 }
@@ -81,12 +81,16 @@ pub async fn run(arguments: ScaleArguments) -> Result<()> {
     if let Some(path) = json {
         let document = json!({ "tables": tables.iter().map(ScalingTable::to_json).collect::<Vec<_>>() });
         std::fs::write(&path, serde_json::to_vec_pretty(&document)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     let violations: Vec<&str> = tables.iter().flat_map(ScalingTable::violations).collect();
     if !violations.is_empty() {
         let rows: usize = tables.iter().map(ScalingTable::len).sum();
-        bail!("{} of {rows} figures grow more than they may: {}", violations.len(), violations.join("; "));
+        bail!(
+            "{} of {rows} measurements grow faster than allowed: {}",
+            violations.len(),
+            violations.join("; ")
+        );
     }
     Ok(())
 }
@@ -108,7 +112,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
     let dir = tempfile::Builder::new()
         .prefix("tenfour-bench-")
         .tempdir_in(&parent)
-        .with_context(|| format!("no folder can be made in {}", parent.display()))?;
+        .with_context(|| format!("failed to create a temporary directory in {}", parent.display()))?;
     let style =
         ProgressStyle::with_template("{spinner} {msg} {wide_bar} {human_pos} of {human_len}, {eta} left")?;
     let run = ScaleRun { stop, bar: ProgressBar::new(arguments.objects).with_style(style) };
@@ -125,7 +129,7 @@ fn measure(arguments: &ScaleArguments, stop: &AtomicBool) -> Result<Vec<ScalingT
     })?;
     tables.push(ScalingTable::new("users with two buckets each, CPU time", users, in_settings));
     run.bar.finish_and_clear();
-    dir.close().context("the temporary folder cannot be removed")?;
+    dir.close().context("failed to remove the temporary directory")?;
     Ok(tables)
 }
 
@@ -151,7 +155,7 @@ fn measure_storage(arguments: &ScaleArguments, run: &ScaleRun<'_>, dir: &Path) -
     let default_model = model::ModelArguments::with_defaults()?;
     let in_model = measure_each_size(MODEL_NODES, |size| {
         run.check()?;
-        run.bar.set_message(format!("a disk is rebuilt by {} nodes", with_separators(size)));
+        run.bar.set_message(format!("modelling a disk rebuild with {} nodes", with_separators(size)));
         let hours = default_model.rebuild_hours(size as u32);
         Ok(vec![Measurement::new("a lost disk is rebuilt after: h", Growth::Constant, hours)])
     })?;

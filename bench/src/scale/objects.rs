@@ -60,7 +60,7 @@ pub(super) fn check_free_space(dir: &Path, objects: u64) -> Result<()> {
     let (free, needed) = (free_bytes(dir)?, objects * DISK_BYTES_PER_OBJECT + FREE_BYTES_MIN);
     if free < needed {
         bail!(
-            "{} has {} free, and {} objects need about {}: give fewer by --objects, or a folder on another disk by --data",
+            "{} has {} free, but {} objects need about {}; lower --objects, or use --data for a directory on another disk",
             dir.display(),
             ByteSize(free),
             with_separators(objects),
@@ -71,7 +71,8 @@ pub(super) fn check_free_space(dir: &Path, objects: u64) -> Result<()> {
 }
 
 fn free_bytes(dir: &Path) -> Result<u64> {
-    let disk = rustix::fs::statvfs(dir).with_context(|| format!("cannot look at {}", dir.display()))?;
+    let disk = rustix::fs::statvfs(dir)
+        .with_context(|| format!("failed to get the free space of {}", dir.display()))?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
@@ -205,10 +206,10 @@ fn measure_reads_in_child(run: &ScaleRun<'_>, dir: &Path, objects: u64) -> Resul
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
-        .context("cannot start the process that reads")?;
+        .context("failed to start the reader process")?;
     run.check()?;
-    ensure!(output.status.success(), "the process that reads has failed: {}", output.status);
-    serde_json::from_slice(&output.stdout).context("what the process that reads says")
+    ensure!(output.status.success(), "the reader process failed: {}", output.status);
+    serde_json::from_slice(&output.stdout).context("failed to parse the reader process's output")
 }
 
 #[cfg(test)]

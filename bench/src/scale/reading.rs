@@ -32,13 +32,13 @@ const ROWS_PER_PAGE: u64 = 4;
 /// each is found in a tenth of that.
 const ROW_MICROS: f64 = 20.0;
 
-/// Options of the process that reads.
+/// Options of the reader process.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ReaderArguments {
-    /// Where the group is.
+    /// Directory of the metadata group.
     #[arg(long, value_name = "DIR")]
     folder: PathBuf,
-    /// How many objects it has.
+    /// Number of objects in the group.
     #[arg(long, value_name = "COUNT")]
     objects: u64,
 }
@@ -90,7 +90,7 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
         opened = Some(IndexGroup::open(dir)?);
         openings.push(started.elapsed());
     }
-    let Some(group) = opened else { bail!("nothing was opened") };
+    let Some(group) = opened else { bail!("the tables were not opened") };
     let opening = super::median(&mut openings);
     let mut metrics = vec![Measurement::new("opening the tables: ms", Growth::Proportional, opening * 1e3)];
 
@@ -105,7 +105,7 @@ pub(super) fn measure(dir: &Path, objects: u64) -> Result<Vec<Measurement>> {
     metrics.extend(stripes(&group, objects)?);
 
     let backup = group.back_up()?;
-    ensure!(backup.rows > objects, "a snapshot of {} rows", with_separators(backup.rows));
+    ensure!(backup.rows > objects, "the snapshot has only {} rows", with_separators(backup.rows));
     metrics.extend([
         Measurement::new("a backup: s", Growth::Proportional, backup.elapsed.as_secs_f64()),
         Measurement::new("a backup: MB", Growth::Counted, backup.bytes as f64 / 1e6),
@@ -122,7 +122,7 @@ fn lookups(group: &IndexGroup, objects: u64) -> Result<QueryTotals> {
         let (key, range) = (key(at * objects / LOOKUPS)?, Some((0, u64::MAX)));
         let reply = group.query(&IndexQuery::Object { bucket: BUCKET, key, range })?;
         let exists = matches!(&reply.response, IndexResponse::Object(Some(view)) if view.segments.len() == 1);
-        ensure!(exists, "an object that was stored is not there");
+        ensure!(exists, "a stored object was not found");
         sum.add(&reply);
     }
     Ok(sum)
@@ -139,8 +139,8 @@ fn pages_of_keys(group: &IndexGroup, after: Option<u32>, delimiter: Option<&str>
             limit: LIST_KEYS_MAX as u32,
         };
         let reply = group.query(&IndexQuery::List(request))?;
-        let IndexResponse::List(page) = &reply.response else { bail!("another answer than a listing") };
-        ensure!(page.entries.len() == LIST_KEYS_MAX, "a page of {} keys", page.entries.len());
+        let IndexResponse::List(page) = &reply.response else { bail!("unexpected response to a list query") };
+        ensure!(page.entries.len() == LIST_KEYS_MAX, "unexpected page size: {} keys", page.entries.len());
         sum.add(&reply);
     }
     Ok(sum)
@@ -159,7 +159,9 @@ fn lifecycle(group: &IndexGroup) -> Result<[Measurement; 3]> {
             with_tags: true,
         };
         let reply = group.query(&IndexQuery::Versions(request))?;
-        let IndexResponse::Versions(page) = &reply.response else { bail!("another answer than versions") };
+        let IndexResponse::Versions(page) = &reply.response else {
+            bail!("unexpected response to a versions query")
+        };
         versions += page.entries.len();
         sum.add(&reply);
     }
@@ -174,7 +176,7 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
         let selectors = vec![StripeSelector::Group(GroupId(0))];
         let reply = group.query(&IndexQuery::StripesAt { selectors, after, limit: STRIPES_MAX as u32 })?;
         let IndexResponse::StripesAt(Some(page)) = &reply.response else {
-            bail!("the stripes are not listed")
+            bail!("the stripe index is not complete")
         };
         stripes += page.items.len() as u64;
         after = page.up_to;
@@ -184,10 +186,14 @@ fn stripes(group: &IndexGroup, objects: u64) -> Result<[Measurement; 3]> {
         }
     }
     let expected = objects.div_ceil(PER_STRIPE).div_ceil(PLACEMENT_GROUPS);
-    ensure!(stripes == expected, "{stripes} stripes of a placement group were found, {expected} are there");
+    ensure!(stripes == expected, "found {stripes} stripes in a placement group; expected {expected}");
     // A look at all stripes would be as many rows for each that is found, whatever the size.
     let max_rows = stripes * ROWS_PER_STRIPE + u64::from(sum.queries) * ROWS_PER_PAGE;
-    ensure!(sum.rows <= max_rows, "{} rows were read to find {stripes} stripes: not by their list", sum.rows);
+    ensure!(
+        sum.rows <= max_rows,
+        "{} rows were read to find {stripes} stripes: the stripe index was not used",
+        sum.rows
+    );
     let growths = [Growth::Constant, Growth::Fixed];
     let [time, rows, bytes] = sum.metrics("repair, a stripe of a placement group", stripes as f64, growths);
     Ok([time.with_floor(ROW_MICROS), rows, bytes])

@@ -81,7 +81,7 @@ impl Checkpoint {
             let read = worker.read(&key, Some(first), content.len()).await?;
             ensure!(
                 content.matches(0, read),
-                "{key} is not what was saved, within {} bytes at {first}",
+                "{key} does not match the saved data in the {} bytes at offset {first}",
                 read.len()
             );
             tally.record(started.elapsed(), content.len())?;

@@ -42,47 +42,46 @@ const IMAGE_MAX: ByteSize = ByteSize::mib(64);
 pub struct TrainArguments {
     #[command(flatten)]
     gateway: GatewayArguments,
-    /// Images of the data set. It stays in the bucket, and the next run reads it again.
+    /// Number of images in the data set. The data set stays in the bucket, and later runs reuse it.
     #[arg(long, value_name = "COUNT", default_value_t = 4000, value_parser = value_parser!(u32).range(1..))]
     images: u32,
-    /// Their size on average: they have from half of it to half more.
+    /// Average image size. Sizes range from 50% to 150% of it.
     #[arg(long, value_name = "SIZE", default_value = "100KiB")]
     image_size: ByteSize,
-    /// About the size of the tar shards that have the same images.
+    /// Approximate size of the tar shards that hold the same images.
     #[arg(long, value_name = "SIZE", default_value = "96MiB")]
     shard_size: ByteSize,
-    /// Chooses the images' sizes and bytes.
+    /// Seed for the images' sizes and contents.
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
-    /// How often all images are read.
+    /// Number of passes over all images.
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
     epochs: u16,
-    /// Workers that read them, each one image after the other.
+    /// Number of loader workers, each reading one image at a time.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(1..=1024))]
     workers: u16,
-    /// Images of a batch.
+    /// Images per batch.
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = value_parser!(u32).range(1..))]
     batch: u32,
-    /// How long the GPU takes for a batch; 0: no time, to see how many images the store can give.
+    /// Simulated GPU time per batch. Use 0 to measure the store's maximum image rate.
     #[arg(long, value_name = "TIME", default_value = "20ms")]
     step: Period,
-    /// Ranks that save a checkpoint at once; 0 leaves it out.
+    /// Number of ranks that save a checkpoint concurrently; 0 skips the checkpoint.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(..=1024))]
     ranks: u16,
-    /// What each rank saves.
+    /// Checkpoint size per rank.
     #[arg(long, value_name = "SIZE", default_value = "128MiB")]
     checkpoint: ByteSize,
-    /// In parts of this size, 5MiB or more; it is read back by ranges of the same.
+    /// Checkpoint part size, at least 5MiB. The checkpoint is read back in ranges of the same size.
     #[arg(long, value_name = "SIZE", default_value = "16MiB")]
     part: ByteSize,
-    /// Tenants at once, each with two workers that read images, one that reads shards, and one that saves checkpoints and reads them
-    /// back; 0 leaves them out.
+    /// Number of concurrent tenants; 0 skips this workload. Each has two workers that read images, one that reads shards, and one that saves and reads back checkpoints.
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = value_parser!(u16).range(..=1024))]
     tenants: u16,
-    /// How long these work.
+    /// Duration of the tenant workload, in seconds.
     #[arg(long, value_name = "SECONDS", default_value_t = 5)]
     seconds: u64,
-    /// Also write the results here, as JSON.
+    /// Also write the results to this file as JSON.
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
 }
@@ -118,13 +117,13 @@ impl TrainArguments {
     fn check(&self) -> Result<()> {
         ensure!(
             self.image_size.0 > 0 && self.image_size <= IMAGE_MAX,
-            "--image-size {}: 1B to {IMAGE_MAX}",
+            "invalid --image-size {}: must be between 1B and {IMAGE_MAX}",
             self.image_size
         );
-        ensure!(self.checkpoint.0 > 0, "--checkpoint 0: with --ranks 0 there is none");
+        ensure!(self.checkpoint.0 > 0, "--checkpoint must not be 0; use --ranks 0 to skip the checkpoint");
         ensure!(
             self.part >= PART_MIN || self.part >= self.checkpoint,
-            "--part {}: S3 takes no parts below {PART_MIN}",
+            "invalid --part {}: S3 requires parts of at least {PART_MIN}",
             self.part
         );
         Ok(())
@@ -153,7 +152,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
     let bench = Bench { arguments: &arguments, gateway: &gateway, set: Arc::new(set) };
     let routes = bench.routes().await?;
     let stored = store::store(&bench.set, &gateway.bucket().await?).await;
-    let stored = stored.with_context(|| format!("cannot store the data set at {}", gateway.http))?;
+    let stored = stored.with_context(|| format!("failed to store the data set at {}", gateway.http))?;
     let mut rows = Vec::new();
     for load in Workload::ALL.into_iter().filter(|load| arguments.is_enabled(*load)) {
         for (route, transport) in &routes {
@@ -169,7 +168,7 @@ pub async fn run(arguments: TrainArguments) -> Result<()> {
         let rows: Vec<Value> = rows.iter().map(report::as_json).collect();
         let document = json!({ "endpoint": gateway.http, "stored_objects": stored, "rows": rows });
         std::fs::write(path, serde_json::to_vec_pretty(&document)?)
-            .with_context(|| format!("cannot write {}", path.display()))?;
+            .with_context(|| format!("failed to write {}", path.display()))?;
     }
     Ok(())
 }
@@ -191,7 +190,7 @@ impl Bench<'_> {
             match self.connect(&route, workers).await {
                 Ok(transport) => routes.push((route, transport)),
                 Err(error) if are_explicit => return Err(error),
-                Err(error) => eprintln!("{endpoint} is left out: {error:#}"),
+                Err(error) => eprintln!("skipping {endpoint}: {error:#}"),
             }
             if !are_explicit && routes.len() > 1 {
                 break;
@@ -208,7 +207,7 @@ impl Bench<'_> {
         let memory = (workers, self.arguments.buffer().as_usize());
         Transport::native(self.gateway, endpoint, memory, WireEncryption::Auto)
             .await
-            .with_context(|| format!("cannot connect to {endpoint}"))
+            .with_context(|| format!("failed to connect to {endpoint}"))
     }
 
     async fn measure(&self, load: Workload, route: &Route, transport: &Transport) -> Result<Row> {

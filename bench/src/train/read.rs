@@ -45,7 +45,7 @@ impl<'a> ObjectCursor<'a> {
         let (bytes, images) = match self.object {
             Object::Image(number) => {
                 let read = worker.read(key, None, left).await?;
-                ensure!(self.set.image(number).matches(0, read), "{key} is not what was stored");
+                ensure!(self.set.image(number).matches(0, read), "{key} does not match the stored data");
                 (left, 1)
             }
             Object::Shard(_) => {

@@ -92,8 +92,7 @@ pub(super) fn print(rows: &[Row], processes: &Processes) {
     };
     table::print(&header, &rows.iter().map(line).collect::<Vec<_>>());
     println!(
-        "\n  operations: images of an epoch; parts that are saved, and ranges that are read back, of a checkpoint; all requests of tenants.\n  \
-         p50, p99: of one request; of tenants, a GET of an image by the tenant whose p99 is the highest. CPU: for each operation."
+        "\n  operations: images for an epoch; parts saved or ranges read back for a checkpoint; all requests for tenants.\n  p50, p99: per request; for tenants, image GETs of the tenant with the highest p99. CPU: per operation."
     );
 }
 

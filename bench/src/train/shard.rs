@@ -59,7 +59,7 @@ impl ShardVerifier {
         let mut complete = 0;
         while !chunk.is_empty() {
             let Some(Member { name, content }) = self.members.front() else {
-                ensure!(is_zero(chunk), "what follows the last image is not the end of a tar file");
+                ensure!(is_zero(chunk), "unexpected data after the last image of a tar shard");
                 return Ok(complete);
             };
             let whole = member_bytes(content.len());
@@ -77,7 +77,7 @@ impl ShardVerifier {
                 position if position < BLOCK + content.len() => content.matches(position - BLOCK, now),
                 _ => is_zero(now),
             };
-            ensure!(matches, "{name} is not what was stored");
+            ensure!(matches, "{name} does not match the stored data");
             self.position += now.len() as u64;
             if self.position == whole {
                 (self.position, complete) = (0, complete + 1);

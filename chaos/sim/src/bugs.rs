@@ -94,10 +94,10 @@ const SCENARIOS: [BugScenario; 16] = [
 /// Options of `tenfour-sim bugs`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct BugsArguments {
-    /// A bug that is not found with so many seeds is a failure.
+    /// Number of seeds to try for each bug; a bug that is not found counts as a failure.
     #[arg(long, value_name = "N", default_value_t = 20)]
     seeds: u64,
-    /// Only this one.
+    /// Search for this bug only.
     #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     only: Option<Bug>,
 }
@@ -105,7 +105,7 @@ pub struct BugsArguments {
 /// Hunts, on every processor for another bug; says whether all were found.
 pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     if !COMPILED_IN {
-        bail!("this build has no planted bugs: build it with --features planted-bugs");
+        bail!("this build has no planted bugs: rebuild with --features planted-bugs");
     }
     disable_aslr();
     let processors = Processors::for_process();
@@ -128,8 +128,9 @@ pub fn hunt(arguments: &BugsArguments) -> Result<bool> {
     std::thread::scope(|scope| {
         let work = &work;
         let workers: Vec<_> = (0..processors.count()).map(|slot| scope.spawn(move || work(slot))).collect();
-        let results =
-            workers.into_iter().map(|worker| worker.join().unwrap_or_else(|_| bail!("a hunt panicked")));
+        let results = workers
+            .into_iter()
+            .map(|worker| worker.join().unwrap_or_else(|_| bail!("a worker thread panicked")));
         let all: Vec<bool> = results.collect::<Result<_>>()?;
         Ok(all.into_iter().all(|found| found))
     })
@@ -148,7 +149,7 @@ fn find((bug, options, invariants): &BugScenario, seeds: u64) -> Result<Option<S
         }
         let plain = play(None)?;
         if !plain.passed {
-            bail!("{options}: seed {seed} breaks a promise without any bug:\n{}", plain.text);
+            bail!("{options}: seed {seed} violates an invariant without any planted bug:\n{}", plain.text);
         }
         let is_expected = |line: &&str| invariants.iter().any(|invariant| line.starts_with(invariant));
         if let Some(broken) = planted.text.lines().map(str::trim_start).find(is_expected) {
@@ -167,7 +168,7 @@ fn run_seed(arguments: &Arguments, seed: u64, count_corruption_logs: bool) -> Re
     let mut outcome = SeedProcess::start(arguments, seed, Some(trace.path()))?.wait()?;
     if String::from_utf8_lossy(&fs::read(trace.path())?).contains(CORRUPTION_LOG) {
         outcome.passed = false;
-        outcome.text += &format!("\n{CORRUPTION_LOG}, says a gateway");
+        outcome.text += &format!("\n{CORRUPTION_LOG} (logged by a gateway)");
     }
     Ok(outcome)
 }

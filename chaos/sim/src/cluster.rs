@@ -91,13 +91,13 @@ impl Cluster {
         let end = Instant::now() + START_TIMEOUT;
         while metadata.refresh_map().await?.nodes.len() < size.nodes {
             if Instant::now() > end {
-                bail!("not every node is there after {} s", START_TIMEOUT.as_secs());
+                bail!("timed out after {} s waiting for all nodes to register", START_TIMEOUT.as_secs());
             }
             sleep(POLL_INTERVAL).await;
         }
         match metadata.cluster(ClusterCommand::BuildGroups { count: Some(64) }).await? {
             Ok(_) | Err(ClusterRejection::GroupsExist) => {}
-            Err(error) => bail!("the placement groups cannot be laid: {error}"),
+            Err(error) => bail!("failed to create the placement groups: {error}"),
         }
         if size.has_spare_meta {
             cluster.add_spare_meta(&metadata).await?;

@@ -133,7 +133,7 @@ async fn apply_fault(cluster: Rc<Cluster>, metadata: Metadata, fault: Fault) -> 
             faults::set_clock(machine, 0, 1024);
         }
     }
-    kernel::trace_note(&format!("machine {machine} is mended"));
+    kernel::trace_note(&format!("machine {machine}: fault ended"));
     Ok(())
 }
 

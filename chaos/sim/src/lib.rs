@@ -29,64 +29,63 @@ use tenfour_types::TimeScale;
 use tenfour_types::bugs::{Bug, COMPILED_IN};
 use world::{Outcome, SeedProcess};
 
-/// The whole cluster in one process, from one seed: the real servers on simulated machines, disks, clocks and links.
+/// Deterministic simulation of a whole cluster in one process: the real servers on simulated machines, disks, clocks and links.
 #[derive(Parser, Clone, Debug)]
 #[command(name = "tenfour-sim", version)]
 struct Arguments {
-    /// The first seed; drawn when absent.
+    /// First seed [default: random].
     #[arg(long, value_name = "S")]
     seed: Option<u64>,
-    /// How many seeds, from the first one on.
+    /// Number of consecutive seeds to run.
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
     seeds: u64,
-    /// How long clients work on the cluster, seconds of simulated time.
+    /// Duration of the client load, in seconds of simulated time.
     #[arg(long, value_name = "T", default_value_t = 3.0)]
     load_s: f64,
-    /// Metadata replicas.
+    /// Number of metadata replicas.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=5))]
     metas: u16,
-    /// Storage nodes.
+    /// Number of storage nodes.
     #[arg(long, value_name = "N", default_value_t = 14, value_parser = clap::value_parser!(u16).range(14..=40))]
     nodes: u16,
-    /// Gateways.
+    /// Number of gateways.
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=8))]
     gateways: u16,
-    /// Clients of each gateway.
+    /// Number of clients per gateway.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     clients: u16,
-    /// The longest body that clients store: 11MiB have two stripes.
+    /// Maximum object size; 11MiB spans two stripes.
     #[arg(long, value_name = "SIZE", default_value = "1MiB")]
     bytes_max: ByteSize,
-    /// Leaves out the bucket that keeps versions.
+    /// Do not use the versioned bucket.
     #[arg(long)]
     plain: bool,
-    /// What may go wrong: kinds of faults, or `none`; when absent, all but `split`, `move`, `rollback`, `throttle` and `raft-panic`. `kill@18:500+200` is one fault for every seed: its machine, when it
-    /// begins and how long it lasts, in milliseconds.
+    /// Fault kinds to inject, or `none` [default: all except `split`, `move`, `rollback`, `throttle` and `raft-panic`]. `kill@18:500+200` injects one fixed fault with every seed: machine, start and duration in milliseconds.
     #[arg(long, value_name = "LIST", value_parser = faults)]
     faults: Option<(String, FaultSpec)>,
-    /// What the servers multiply their timeouts and pauses by: machines that compute in no time need less patience.
+    /// Factor for the servers' timeouts and delays. Simulated machines compute instantly, so they can use shorter timeouts.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     timeout_scale: TimeScale,
-    /// Plants a bug, in a build that has them.
+    /// Enable a planted bug (requires a build with planted bugs).
     #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]
     bug: Option<Bug>,
-    /// Writes down every step of the first seed: system calls, what servers log, faults.
+    /// Write every step of the first seed to this file: system calls, server logs and faults.
     #[arg(long, value_name = "FILE")]
     trace: Option<PathBuf>,
-    /// Seeds that are played side by side [default: the processors of this machine].
+    /// Number of seeds to run in parallel [default: the number of CPUs].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: Option<u16>,
-    /// This process is the world of the seed.
+    /// Run the seed in this process (internal).
     #[arg(long, hide = true)]
     world: bool,
-    /// What else there is to do.
+    /// Optional subcommand.
     #[command(subcommand)]
     other: Option<SimCommand>,
 }
 
 #[derive(clap::Subcommand, Clone, Debug)]
 enum SimCommand {
-    /// Looks whether the simulation finds what it is for: the bugs that a build with the feature planted-bugs has.
+    /// Check that the simulation detects each planted bug (requires the feature planted-bugs).
     Bugs(bugs::BugsArguments),
 }
 
@@ -123,7 +122,7 @@ pub fn main() -> ExitCode {
 /// Plays all seeds; says whether every promise was kept.
 fn run_seeds(arguments: &Arguments) -> Result<bool> {
     if !(0.1..=3600.0).contains(&arguments.load_s) {
-        bail!("--load-s {}: between 0.1 and 3600", arguments.load_s);
+        bail!("invalid --load-s {}: must be between 0.1 and 3600", arguments.load_s);
     }
     if arguments.fault_spec().has(Kind::RaftPanic) && !COMPILED_IN {
         bail!("the fault raft-panic needs a build with --features planted-bugs");
@@ -131,7 +130,9 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     let first = arguments.seed.unwrap_or_else(|| rand::random_range(0..1_000_000));
     println!("seed {first}");
     if !kernel::host::disable_aslr() {
-        eprintln!("tenfour-sim: this system does not let addresses be fixed: runs of a seed may differ");
+        eprintln!(
+            "tenfour-sim: failed to disable address space randomization; runs of the same seed may differ"
+        );
     }
     let (started, processors) = (Instant::now(), Processors::for_process());
     let start = |seed, slot, trace| {
@@ -144,12 +145,12 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
     let (one, other) = (one?, other?);
     if one.digest != other.digest {
         bail!(
-            "seed {first} was played twice and differs ({} and {}): the simulation is not deterministic, and nothing that it says can be repeated",
+            "two runs of seed {first} differ ({} and {}): the simulation is not deterministic, so its results cannot be reproduced",
             one.digest,
             other.digest
         );
     }
-    println!("twice the same: {}", one.digest);
+    println!("both runs match: {}", one.digest);
     let (mut broken, mut incomplete) = (0, 0);
     let mut report = |outcome: Result<Outcome>| match outcome {
         Ok(outcome) => {
@@ -179,8 +180,6 @@ fn run_seeds(arguments: &Arguments) -> Result<bool> {
         outcomes.into_iter().for_each(&mut report);
     });
     let (seeds, seconds) = (arguments.seeds, started.elapsed().as_secs());
-    println!(
-        "{seeds} seeds in {seconds} s: {broken} with a broken promise, {incomplete} not played to the end"
-    );
+    println!("{seeds} seeds in {seconds} s: {broken} violated an invariant, {incomplete} did not finish");
     Ok(broken + incomplete == 0)
 }

@@ -9,6 +9,6 @@ fn main() -> ExitCode {
 
 #[cfg(not(target_arch = "x86_64"))]
 fn main() -> ExitCode {
-    eprintln!("tenfour-sim: x86-64 is needed");
+    eprintln!("tenfour-sim: requires x86-64");
     ExitCode::from(2)
 }

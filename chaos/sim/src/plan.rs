@@ -25,47 +25,47 @@ const EXPLICIT_FAULT_DETAIL: u64 = 48_999_999;
 /// A kind of fault.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Kind {
-    /// The server is killed, as by SIGKILL, and started again.
+    /// Kill the server with SIGKILL and restart it.
     Kill,
-    /// The machine's power fails: what was not flushed is lost, in whole, in part, or not.
+    /// Cut the machine's power: unflushed data is lost completely, partly or not at all.
     PowerCut,
-    /// The machine stands still for a while, and does not know.
+    /// Freeze the machine for a while.
     Pause,
-    /// Nothing gets to the machine, from it, or both.
+    /// Drop the machine's inbound traffic, outbound traffic, or both.
     Partition,
-    /// All that the machine sends or gets is late.
+    /// Delay all of the machine's traffic.
     Slow,
-    /// Some of what the machine sends or gets comes seconds later than the rest, when it was sent again already.
+    /// Delay some of the machine's traffic by seconds, so that it arrives after its retry.
     Late,
-    /// The machine's connections break again and again: what was asked is done, nobody gets the answer, and it is asked again.
+    /// Reset the machine's connections repeatedly: requests are executed, their responses are lost, and they are retried.
     Reset,
-    /// The machine's wall clock jumps, and its clocks run too fast or too slow.
+    /// Make the machine's wall clock jump, and its clocks run too fast or too slow.
     Clock,
-    /// A node's disk takes no more.
+    /// Make a node's disk report that it is full.
     FullDisk,
-    /// A node's disk fails now and then: reads, writes, flushes.
+    /// Make reads, writes and flushes on a node's disk fail intermittently.
     FailingDisk,
-    /// Bits change in what a node stored.
+    /// Flip bits in a node's stored data.
     FlipBits,
-    /// Some of what a node writes never gets to its disk, which says that it did.
+    /// Drop some of a node's writes after its disk has acknowledged them.
     LostWrite,
-    /// Some of what a node writes gets to another place of its disk.
+    /// Misdirect some of a node's writes to another place on its disk.
     StrayWrite,
-    /// The machine and the metadata replicas do not reach each other; everybody else reaches both. A replica is cut off from the others.
+    /// Partition the machine from the metadata replicas only. If it is a replica, partition it from the other replicas.
     NoMetadata,
-    /// The power of all machines fails at once.
+    /// Cut the power of all machines at once.
     Blackout,
-    /// An operator begins to empty a node, and lets it in again.
+    /// Start draining a node, then put it back in service.
     Drain,
-    /// An operator splits a metadata group. Only when it is asked for: the faults of known seeds stay what they are.
+    /// Split a metadata group. Only on request, so that known seeds keep their faults.
     Split,
-    /// An operator moves a metadata group. The cluster gets a spare replica for it, as its last machine. Only on request, like those below.
+    /// Move a metadata group to a spare replica, which is added as the last machine. Only on request, like the kinds below.
     Move,
-    /// A metadata replica is restarted from a volume snapshot, which is as old as the fault lasts.
+    /// Restart a metadata replica from a volume snapshot that is as old as the fault's duration.
     Rollback,
-    /// The links of a metadata replica carry only 16 to 512 kB/s.
+    /// Limit the links of a metadata replica to 16 to 512 kB/s.
     Throttle,
-    /// The Raft cores of a metadata replica panic. Needs a build with planted bugs.
+    /// Make the Raft cores of a metadata replica panic. Requires a build with planted bugs.
     RaftPanic,
 }
 
@@ -157,7 +157,7 @@ impl FromStr for FaultSpec {
                     let fault = parse_fault(parse_kind(kind)?, when);
                     spec.faults.push(fault.ok_or_else(|| {
                         format!(
-                            "{word:?}: a fault is KIND@MACHINE:AT+FOR, in milliseconds, as kill@18:500+200"
+                            "invalid fault {word:?}: expected KIND@MACHINE:AT+FOR in milliseconds, such as kill@18:500+200"
                         )
                     })?);
                 }
@@ -171,7 +171,7 @@ fn parse_kind(name: &str) -> Result<Kind, String> {
     Kind::from_str(name, false).map_err(|_| {
         let known = Kind::value_variants().iter().filter_map(ValueEnum::to_possible_value);
         let known: Vec<String> = known.map(|kind| kind.get_name().to_owned()).collect();
-        format!("{name:?} is no fault; they are {}, or none", known.join(", "))
+        format!("unknown fault {name:?}: expected {}, or none", known.join(", "))
     })
 }
 

@@ -98,5 +98,5 @@ pub async fn move_group(cluster: &Cluster, metadata: &Metadata, detail: u64) -> 
         }
         sleep(POLL_INTERVAL).await;
     }
-    anyhow::bail!("the move of {group} has not ended after {} s", MOVE_TIMEOUT.as_secs())
+    anyhow::bail!("timed out moving {group} after {} s", MOVE_TIMEOUT.as_secs())
 }

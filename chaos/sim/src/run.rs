@@ -84,7 +84,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     let (supervised, written) = (Rc::clone(&cluster), Rc::clone(&ended));
     tokio::task::spawn_local(async move { supervised.supervise(&written).await });
     let endpoints = endpoints(&cluster, options.versions).await?;
-    kernel::trace_note("the cluster serves: the load begins");
+    kernel::trace_note("the cluster is up; starting the load");
     let (journal, beginning) = (Journal::default(), Instant::now());
     let mut workers = JoinSet::new();
     let of_each = endpoints.iter().flat_map(|endpoint| std::iter::repeat_n(endpoint, options.clients));
@@ -115,7 +115,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     workers.join_all().await;
     // A change of rights that is still under way is in no history, though gateways may follow it.
     guests.join_all().await;
-    kernel::trace_note("all is mended: everything is read");
+    kernel::trace_note("all faults have ended; reading everything back");
     // An object's age counts from what its gateway's clock said.
     let are_clocks_correct = faults.iter().all(|fault| fault.kind != Kind::Clock);
     let judge = || {
@@ -131,7 +131,7 @@ async fn run_workload(seed: u64, options: &RunOptions) -> Result<RunResult> {
     violations.extend(incomplete.iter().map(|error| Violation::new("I7", format!("{error:#}"))));
     // What is lost does not come back, and would only be waited for.
     if violations.is_empty() {
-        kernel::trace_note("everything was read: every stripe is to be whole");
+        kernel::trace_note("everything was read back; waiting for all stripes to be intact");
         days.abort_all();
         let may_have_lost_data = faults.iter().any(|fault| fault.kind.loses_data());
         // An object whose shards were collected by mistake is in no stripe that is looked at: only who reads it misses them.
@@ -173,7 +173,7 @@ async fn verify_quiescent(
         let rest = converge(&gateway, metas, REPAIR_TIMEOUT, true).await;
         let mut violations = rest.violations();
         violations.extend(read().await);
-        kernel::trace_note("the cluster is at rest: its disks are read");
+        kernel::trace_note("the cluster is quiescent; checking its disks");
         cluster.shutdown();
         let Ok(table) = rest.table else { return Ok(violations) };
         let (found, on_disks) = disks::check(Path::new("/"), &table, true);
@@ -181,7 +181,7 @@ async fn verify_quiescent(
         if !may_reappear || !is_only_garbage(&violations) {
             return Ok(violations);
         }
-        kernel::trace_note(&format!("{found}: the nodes rebuild their indexes"));
+        kernel::trace_note(&format!("{found}: rebuilding the nodes' indexes"));
         may_reappear = false;
         cluster.delete_indexes()?;
         cluster.machines().for_each(|machine| cluster.boot(machine));
@@ -203,7 +203,7 @@ async fn endpoints(cluster: &Cluster, with_versions: bool) -> Result<Vec<Endpoin
             let gateway = S3::new(&address, "us-east-1", BUCKET, access_key, secret_key)?;
             match gateway.create_bucket().await {
                 Err(_) if Instant::now() < end => sleep(Duration::from_millis(50)).await,
-                created => break created.with_context(|| format!("gateway {number} does not serve"))?,
+                created => break created.with_context(|| format!("gateway {number} is not serving"))?,
             }
         }
         let endpoint = Endpoint::open(format!("gateway-{number}"), &address, versions.clone()).await?;

@@ -68,11 +68,13 @@ impl SeedProcess {
             command.env(ENV_VAR, bug.name());
         }
         let trace = match trace {
-            Some(path) => File::create(path).with_context(|| format!("cannot write {}", path.display()))?,
+            Some(path) => {
+                File::create(path).with_context(|| format!("failed to create {}", path.display()))?
+            }
             None => File::options().write(true).open("/dev/null")?,
         };
         let child = command.stdin(trace).stdout(Stdio::piped()).stderr(Stdio::piped());
-        let child = child.spawn().context("no process for a seed")?;
+        let child = child.spawn().context("failed to spawn the process for a seed")?;
         Ok(Self { seed, child })
     }
 
@@ -83,7 +85,7 @@ impl SeedProcess {
         let digest = stdout.lines().find_map(|line| line.strip_prefix(DIGEST_PREFIX));
         let (Some(digest), Some(status @ 0..=1)) = (digest, output.status.code()) else {
             let stderr = String::from_utf8_lossy(&output.stderr);
-            bail!("seed {} could not be played ({}): {}{}", self.seed, output.status, stdout, stderr.trim());
+            bail!("seed {} failed to run ({}): {}{}", self.seed, output.status, stdout, stderr.trim());
         };
         let text =
             stdout.lines().filter(|line| !line.starts_with(DIGEST_PREFIX)).collect::<Vec<_>>().join("\n");
@@ -93,7 +95,7 @@ impl SeedProcess {
 
 /// The seed is played in this process; says whether every promise was kept.
 pub fn run_in_process(arguments: &Arguments) -> Result<bool> {
-    let seed = arguments.seed.context("--world needs --seed")?;
+    let seed = arguments.seed.context("--world requires --seed")?;
     let options = RunOptions {
         load: Duration::from_secs_f64(arguments.load_s),
         size: ClusterSize {
@@ -130,7 +132,7 @@ fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) 
         result.history.len(),
         result.faults.len(),
         now.as_secs_f64(),
-        if result.violations.is_empty() { "every promise kept" } else { "BROKEN PROMISES" }
+        if result.violations.is_empty() { "all invariants held" } else { "INVARIANTS VIOLATED" }
     );
     if result.violations.is_empty() {
         return text;
@@ -150,7 +152,7 @@ fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) 
         let Some(violation) = result.violations.iter().find(|violation| is_about(&violation.text)) else {
             continue;
         };
-        let _ = writeln!(text, "  history of {key} until then:");
+        let _ = writeln!(text, "  history of {key} up to that point:");
         let mut until: Vec<_> = records.into_iter().filter(|record| record.began <= violation.at).collect();
         until.sort_by_key(|record| record.began);
         for record in &until[until.len().saturating_sub(SHOWN_MAX)..] {
@@ -171,6 +173,6 @@ fn summary(seed: u64, result: &RunResult, now: Duration, arguments: &Arguments) 
     if let Some((faults, _)) = &arguments.faults {
         let _ = write!(options, " --faults {faults}");
     }
-    let _ = writeln!(text, "  again, with every step: tenfour-sim {options} --trace steps.txt");
+    let _ = writeln!(text, "  to reproduce with a trace: tenfour-sim {options} --trace steps.txt");
     text
 }

@@ -44,7 +44,7 @@ pub fn check(history: &[Record], faults: &[InjectedFault]) -> Option<Violation> 
         history.iter().filter(is_failure).filter(|record| !is_excused(record, faults)).collect();
     let first = failed.iter().min_by_key(|record| record.began)?;
     let text = format!(
-        "{} requests failed through gateways that were well; the first: {} {} through {}, {:?}",
+        "{} requests failed through healthy gateways; the first: {} {} through {}, {:?}",
         failed.len(),
         first.action.kind(),
         first.key,

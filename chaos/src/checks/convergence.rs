@@ -64,21 +64,21 @@ impl Convergence {
     /// What breaks a promise.
     pub fn violations(&self) -> Vec<Violation> {
         let degraded = self.repaired.as_ref().err();
-        let degraded =
-            degraded.map(|reason| Violation::new("I5", format!("not every stripe is whole {reason:#}")));
+        let degraded = degraded
+            .map(|reason| Violation::new("I5", format!("some stripes are still degraded {reason:#}")));
         let garbage = self.collected.as_ref().err();
         let garbage =
-            garbage.map(|reason| Violation::new("I6", format!("the garbage is not collected {reason:#}")));
+            garbage.map(|reason| Violation::new("I6", format!("garbage is still not collected {reason:#}")));
         let unreadable = self.table.as_ref().err();
         let unreadable = unreadable
-            .map(|reason| Violation::new("I7", format!("the stripe table cannot be read: {reason:#}")));
+            .map(|reason| Violation::new("I7", format!("failed to read the stripe table: {reason:#}")));
         self.replica_mismatches.iter().cloned().chain(degraded).chain(garbage).chain(unreadable).collect()
     }
 }
 
 /// Of a cluster that cannot even be asked.
 pub fn convergence_violation(error: &anyhow::Error) -> Violation {
-    Violation::new("I7", format!("the cluster does not come to rest: {error:#}"))
+    Violation::new("I7", format!("the cluster did not converge: {error:#}"))
 }
 
 /// Asks again and again what is `left` to wait for, until it is nothing, for `patience` at most; how long it took.
@@ -121,10 +121,10 @@ fn lagging_node(first: &mut BTreeMap<NodeId, u64>, now: &BTreeMap<NodeId, u64>) 
         let first = first.entry(*node).or_insert(*gc_rounds);
         // One that was restarted counts from nothing.
         *first = *gc_rounds.min(first);
-        (*gc_rounds < *first + ROUNDS).then(|| format!("{node} has not looked through its copies"))
+        (*gc_rounds < *first + ROUNDS).then(|| format!("{node} has not finished scanning its shards"))
     };
     if now.is_empty() {
-        Some("no node is heard of".to_owned())
+        Some("no node has reported".to_owned())
     } else {
         now.iter().filter_map(is_behind).last()
     }
@@ -140,7 +140,7 @@ async fn pending_release(metadata: &Metadata) -> Result<Option<String>> {
             let blocker = if may_go { "watermarks" } else { "readers" };
             let now = response.applied;
             return Ok(Some(format!(
-                "{group} holds what was replaced at entry {since} for {blocker}, and is at {now}"
+                "{group} is holding data replaced at entry {since} for {blocker}, and is at entry {now}"
             )));
         }
     }
@@ -153,7 +153,7 @@ async fn gc_rounds(metadata: &Metadata) -> Result<BTreeMap<NodeId, u64>> {
         ClusterResponse::Status(status) => {
             Ok(status.collect.iter().map(|(node, progress)| (*node, progress.rounds)).collect())
         }
-        _ => bail!("the metadata service gave another answer than was asked for"),
+        _ => bail!("unexpected response type from the metadata service"),
     }
 }
 
@@ -207,19 +207,19 @@ async fn repair_pending(gateway: &Gateway) -> Result<Option<String>> {
     let StripeTable { map, rows } = StripeTable::read(gateway.metadata()).await?;
     let (full, groups) = (map.groups_at_full_width(), map.groups.len());
     if full < groups {
-        return Ok(Some(format!("{full} of {groups} placement groups are whole")));
+        return Ok(Some(format!("{full} of {groups} placement groups are at full width")));
     }
     let misplaced = rows.iter().filter(|row| !row.overrides.is_empty()).count();
     if misplaced > 0 {
-        return Ok(Some(format!("{misplaced} stripes have shards elsewhere than at home")));
+        return Ok(Some(format!("{misplaced} stripes have misplaced shards")));
     }
     let widths = widths(gateway, &rows).await?;
     if widths.full == widths.stripes {
         return Ok(None);
     }
     if widths.min_intact == 0 && widths.full == 0 {
-        bail!("no node answers");
+        bail!("no node responded");
     }
     let (full, all, min_shards) = (widths.full, widths.stripes, widths.min_intact);
-    Ok(Some(format!("{full} of {all} stripes have 14 whole shards, one has {min_shards}")))
+    Ok(Some(format!("{full} of {all} stripes have 14 intact shards; the worst has {min_shards}")))
 }

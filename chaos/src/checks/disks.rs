@@ -56,7 +56,7 @@ pub fn check(dir: &Path, table: &StripeTable, no_orphans: bool) -> (DiskReport, 
             (report, violations)
         }
         Err(error) => {
-            let text = format!("the disks cannot be read: {error:#}");
+            let text = format!("failed to read the disks: {error:#}");
             (DiskReport::default(), vec![Violation::new("I5", text)])
         }
     }
@@ -72,7 +72,7 @@ pub fn compare(dir: &Path, table: &StripeTable) -> Result<DiskReport> {
             .map(|(superblock, dir)| (superblock.target, scope.spawn(move || read_target(&dir, &superblock))))
             .collect();
         for (target, reader) in readers {
-            let copies = reader.join().ok().context("reading a disk panicked")??;
+            let copies = reader.join().ok().context("a disk reader thread panicked")??;
             targets.insert(target, copies);
         }
         anyhow::Ok(())
@@ -113,7 +113,7 @@ fn evaluate(
                     continue;
                 }
                 Some(Some(_)) => "is damaged",
-                Some(None) => "is not there",
+                Some(None) => "is missing",
                 None => "has no disk",
             };
             if report.missing.len() < REPORTED_MAX {
@@ -142,7 +142,7 @@ impl fmt::Display for DiskReport {
         let (total, orphaned) = (mib(self.bytes), mib(self.orphan_bytes));
         write!(
             out,
-            "on the disks: {intact} of {stripes} stripes whole; {orphans} copies that nobody names, {orphaned} of {total} MiB"
+            "on disk: {intact} of {stripes} stripes intact; {orphans} orphaned shards, {orphaned} of {total} MiB"
         )
     }
 }
@@ -154,11 +154,11 @@ impl DiskReport {
         if self.intact < self.stripes {
             let (intact, stripes) = (self.intact, self.stripes);
             let text =
-                format!("{intact} of {stripes} stripes are whole on the disks; {}", self.missing.join("; "));
+                format!("only {intact} of {stripes} stripes are intact on disk; {}", self.missing.join("; "));
             report.push(Violation::new("I5", text));
         }
         if no_orphans && self.orphans > 0 {
-            let text = format!("{} copies that nobody names are on the disks", self.orphans);
+            let text = format!("{} orphaned shards remain on disk", self.orphans);
             report.push(Violation::new("I6", text));
         }
         report
@@ -177,7 +177,8 @@ fn read_target(dir: &Path, superblock: &Superblock) -> Result<HashMap<ShardKey, 
     for entry in std::fs::read_dir(dir)? {
         let path = entry?.path();
         if path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-")) {
-            let segment = std::fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
+            let segment =
+                std::fs::read(&path).with_context(|| format!("failed to read {}", path.display()))?;
             read_segment(&segment, superblock, &mut steps);
         }
     }

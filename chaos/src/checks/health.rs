@@ -233,7 +233,7 @@ async fn claim(metadata: &Metadata) -> Result<(usize, usize)> {
         match claimed {
             Ok(Losses { nodes: Some(nodes), replicas: Some(replicas), .. }) => return Ok((nodes, replicas)),
             other if Instant::now() > end => {
-                bail!("all stripes are whole, but the health model reports {other:?}")
+                bail!("all stripes are intact, but the health model reports {other:?}")
             }
             _ => sleep(SAMPLE_INTERVAL).await,
         }

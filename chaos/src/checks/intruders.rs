@@ -85,7 +85,7 @@ impl Intruder {
             match self.random.random_range(0..3) {
                 0 => self.abort_upload().await,
                 1 => self.send_unauthorized("with a wrong secret", "a-wrong-secret", Duration::ZERO).await,
-                _ => self.send_unauthorized("with a stale URL", KEYS.1, STALE_AFTER).await,
+                _ => self.send_unauthorized("with an expired URL", KEYS.1, STALE_AFTER).await,
             }
             sleep(Duration::from_millis(self.random.random_range(PAUSE_MS))).await;
         }
@@ -116,7 +116,7 @@ impl Intruder {
         match timeout(TIMEOUT, requested).await {
             // Whoever may do nothing learns nothing either: not whether the object is there.
             Ok(Ok(status)) if status < 400 || status == 404 => {
-                let text = format!("{method} {key} {description} was answered with {status}");
+                let text = format!("{method} {key} {description} returned status {status}");
                 let at = self.journal.now();
                 self.report.violations.push(Violation { invariant: "I10", text, at });
             }
@@ -154,7 +154,7 @@ impl Intruder {
             action: Action::Put { value, condition: Condition::None, parts: false },
             began: started,
             ended: self.journal.now(),
-            outcome: Outcome::Failed("broken off".to_owned()),
+            outcome: Outcome::Failed("aborted".to_owned()),
         });
     }
 }
@@ -162,7 +162,7 @@ impl Intruder {
 /// Sends the head of a request for a URL.
 async fn send_head(method: &str, url: &str, bytes: u64) -> Result<TcpStream> {
     let (host, path) =
-        url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).context("a URL of HTTP")?;
+        url.strip_prefix("http://").and_then(|rest| rest.split_once('/')).context("not an HTTP URL")?;
     let mut stream = TcpStream::connect(host).await?;
     stream.set_nodelay(true)?;
     let head = format!(
@@ -177,5 +177,5 @@ async fn read_status(stream: &mut TcpStream) -> Result<u16> {
     let mut line = [0; 12];
     stream.read_exact(&mut line).await?;
     let text = line.get(9..).and_then(|digits| std::str::from_utf8(digits).ok());
-    text.and_then(|digits| digits.parse().ok()).context("no answer of HTTP")
+    text.and_then(|digits| digits.parse().ok()).context("malformed HTTP response")
 }

@@ -63,17 +63,17 @@ fn check_missing(writes: &[&Record], listing: &Record) -> Option<String> {
     let may_be_gone = writes.iter().any(|delete| {
         may_hide(delete) && latest_effect_time(delete) >= put.began && delete.began <= listing.ended
     });
-    (!may_be_gone).then(|| "is missing, stored before and not deleted since".to_owned())
+    (!may_be_gone).then(|| "is missing, although it was stored earlier and not deleted".to_owned())
 }
 
 /// Why a version that is listed must not be.
 fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<String> {
     let is_match = |write: &&&Record| matches!(write.action, Action::Put { value, .. } if value == listed);
     let Some(put) = writes.iter().find(is_match).filter(|put| put.began <= listing.ended) else {
-        return Some("is listed with a version that nobody had stored there".to_owned());
+        return Some("is listed with a version that was never stored under this key".to_owned());
     };
     if is_removed(writes, listed, listing) {
-        return Some("is listed with a version that was removed before".to_owned());
+        return Some("is listed with a version that had been removed".to_owned());
     }
     let covers = |write: &Record| match write.action.adds() {
         Some(version) => !may_be_removed(writes, version, listing),
@@ -83,5 +83,5 @@ fn check_listed(writes: &[&Record], listing: &Record, listed: Value) -> Option<S
         |write: &Record| write.began > latest_effect_time(put) && latest_effect_time(write) < listing.began;
     let after = writes.iter().find(|write| is_after(write) && covers(write))?;
     let change = if matches!(after.action, Action::Put { .. }) { "replaced" } else { "deleted" };
-    Some(format!("is listed with a version that was {change} before"))
+    Some(format!("is listed with a version that had been {change}"))
 }

@@ -71,8 +71,8 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
 fn to_violation(subject: &str, verdict: Verdict) -> Option<Violation> {
     let (reason, record) = match verdict {
         Verdict::Linearizable => return None,
-        Verdict::Violation(record) => ("no order of the operations explains", record),
-        Verdict::Undecided(record) => ("too many orders are possible; given up at", record),
+        Verdict::Violation(record) => ("not linearizable at", record),
+        Verdict::Undecided(record) => ("too many possible orders; the search stopped at", record),
     };
     let text = format!(
         "{subject}: {reason} {} of client {} through {}, {:?}",

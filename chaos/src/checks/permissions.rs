@@ -33,14 +33,15 @@ fn check_requests(mut changes: Vec<&Record>, uses: &[&Record]) -> Vec<Violation>
         let mut possible = known.iter().skip(first).take_while(|change| change.began <= used.ended);
         let problem = match used.outcome {
             Outcome::Done if !possible.any(|change| allows(&change.action, &used.action)) => {
-                "was served, although that was forbidden"
+                "succeeded, although it had been forbidden"
             }
             Outcome::Refused if possible.all(|change| allows(&change.action, &used.action)) => {
-                "was refused, although it was allowed"
+                "was denied, although it had been allowed"
             }
             _ => return None,
         };
-        let text = format!("{}: {} through {} {problem} before", used.key, used.action.kind(), used.endpoint);
+        let text =
+            format!("{}: {} through {} {problem} earlier", used.key, used.action.kind(), used.endpoint);
         Some(Violation { invariant: "I12", text, at: used.ended })
     };
     uses.iter().filter_map(wrong).collect()

@@ -54,8 +54,10 @@ impl Elections {
         if all_vote {
             self.last_all_voting = at;
         } else if missing > VOTING_TIMEOUT {
-            let text =
-                format!("for {} s never all metadata replicas voted in every group", missing.as_secs());
+            let text = format!(
+                "for {} s, there was no moment at which all metadata replicas voted in every group",
+                missing.as_secs()
+            );
             self.violations.push(Violation { invariant: "I8", text, at });
             self.last_all_voting = at;
         }
@@ -91,7 +93,7 @@ pub async fn compare(metadata: &Metadata, replicas: usize) -> Vec<Violation> {
                 None if started.elapsed() > CATCH_UP_LIMIT.0 && turns >= CATCH_UP_LIMIT.1 => {
                     let indexes: Vec<u64> = digests.iter().map(|(_, index, _)| *index).collect();
                     break Some(format!(
-                        "{group}: {replicas} replicas do not come to the same entry: {indexes:?}"
+                        "{group}: the {replicas} replicas did not reach the same log entry: {indexes:?}"
                     ));
                 }
                 None => sleep(POLL_INTERVAL).await,

@@ -97,7 +97,7 @@ pub fn check(history: &[Record]) -> Vec<Violation> {
             }
         }
         if let Some(key) = listed_by_key.keys().next() {
-            let text = format!("{key}: LIST versions has it, and nobody had stored it");
+            let text = format!("{key}: appears in LIST versions, but was never stored");
             found.push(Violation { invariant: "I2", text, at: record.ended });
         }
     }
@@ -116,7 +116,7 @@ fn check_removal(record: &Record, writes: &[&Record]) -> Option<&'static str> {
         }
         // A bad line may change what proves who asks.
         Outcome::Refused if !is_forbidden(record) && record.client < FIRST_PROXIED_CLIENT => {
-            Some("was refused, although nothing locks the version")
+            Some("was rejected, although the version is not locked")
         }
         _ => None,
     }
@@ -129,7 +129,7 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
         let Some(version) = write.action.adds() else { continue };
         let is_listed = listed.iter().any(|entry| entry.version == version);
         if !is_listed && !may_be_removed(writes, version, listing) {
-            return Some(format!("{version:?} is missing, added before and not removed since"));
+            return Some(format!("{version:?} is missing, although it was added earlier and not removed"));
         }
     }
     // Markers of which nobody knows who made them are left out.
@@ -138,10 +138,10 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
     for (at, entry) in known.iter().enumerate() {
         let version = entry.version;
         let Some(added) = adds(version).filter(|added| added.began <= listing.ended) else {
-            return Some(format!("{version:?} is listed, and nobody had added it"));
+            return Some(format!("{version:?} is listed, but was never added"));
         };
         if is_removed(writes, version, listing) {
-            return Some(format!("{version:?} is listed, and was removed before"));
+            return Some(format!("{version:?} is listed, but had been removed"));
         }
         let after = &known[at + 1..];
         if after.iter().any(|other| other.version == version) {
@@ -161,7 +161,7 @@ fn check_listed(listed: &[&ListedVersion], writes: &[&Record], listing: &Record)
                 && latest_effect_time(write) < listing.began
         };
         if entry.is_latest && writes.iter().any(|write| covers(&write)) {
-            return Some(format!("{version:?} is listed as the newest, and was covered before"));
+            return Some(format!("{version:?} is listed as the latest, but had been superseded"));
         }
     }
     None

@@ -24,7 +24,8 @@ const LOST_MAX: usize = 8;
 fn segments(target: &Path) -> Result<Vec<PathBuf>> {
     let is_segment =
         |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("segment-"));
-    let entries = std::fs::read_dir(target).with_context(|| format!("cannot read {}", target.display()))?;
+    let entries =
+        std::fs::read_dir(target).with_context(|| format!("failed to read {}", target.display()))?;
     let mut segments: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(is_segment).collect();
     segments.sort();
     Ok(segments)
@@ -32,7 +33,7 @@ fn segments(target: &Path) -> Result<Vec<PathBuf>> {
 
 fn open(segment: &Path) -> Result<File> {
     let opened = File::options().read(true).write(true).open(segment);
-    opened.with_context(|| format!("cannot open {}", segment.display()))
+    opened.with_context(|| format!("failed to open {}", segment.display()))
 }
 
 /// Flips bits where there is data; says how many.
@@ -45,7 +46,7 @@ pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
     let segments = segments(target)?.into_iter().map(open).collect::<Result<Vec<_>>>()?;
     let mut flipped = 0;
     for _ in 0..PROBES_MAX {
-        let (file, bytes) = segments.choose(random).context("it has no segment")?;
+        let (file, bytes) = segments.choose(random).context("the disk has no segments")?;
         let place = random.random_range(0..(*bytes).max(1));
         let mut byte = [0];
         if file.read_at(&mut byte, place)? == 1 && byte != [0] {
@@ -58,7 +59,7 @@ pub fn flip_bits(target: &Path, random: &mut StdRng) -> Result<String> {
         }
     }
     if flipped == 0 {
-        bail!("no data was found to change");
+        bail!("found no data to corrupt");
     }
     Ok(format!("{flipped} bits in {} segments", segments.len()))
 }
@@ -94,7 +95,7 @@ impl DiskSnapshot {
             file.write_all_at(then, (at * BLOCK_BYTES) as u64)?;
         }
         if lost.is_empty() {
-            bail!("nothing was written meanwhile");
+            bail!("nothing was written in the meantime");
         }
         Ok(format!("{} of {} blocks", lost.len(), written.len()))
     }

@@ -81,10 +81,10 @@ pub async fn inject(
             let at = journal.now();
             let injected = match fault.kind {
                 Kind::WipeMeta if !can_lose_a_store(metadata).await => Err(anyhow!(
-                    "spared: with this store, a majority of some group would be lost, since another replica does not vote yet"
+                    "skipped: losing this store would cost some group its majority, because another replica is not a voter yet"
                 )),
                 Kind::WipeNode if !can_lose_shards(metadata).await => Err(anyhow!(
-                    "spared: some stripe was written when so many nodes were down that two of them hold more than it can lose"
+                    "skipped: a stripe was written while many nodes were down, and would not survive the loss of two of its nodes"
                 )),
                 _ => start_fault(cluster, &fault, number as u16, &mut random),
             };
@@ -100,7 +100,7 @@ pub async fn inject(
                     _ => sleep(fault.duration).await,
                 }
                 if let Err(error) = undo(cluster, end) {
-                    note = format!("{note}; it could not be ended: {error:#}");
+                    note = format!("{note}; failed to undo it: {error:#}");
                 }
             }
             InjectedFault { kind: fault.kind, victim: fault.victim, at, until: journal.now(), note, happened }
@@ -144,7 +144,7 @@ fn undo(cluster: &Cluster, end: Undo) -> Result<()> {
         Undo::None => Ok(()),
         Undo::RestoreSpace(disk) => resize(&disk, SMALL_DISK_BYTES),
         Undo::Resume(pid) | Undo::StopThrottling(pid) => Ok(kill_process(pid, Signal::CONT)?),
-        Undo::Heal(cut) => cluster.network.as_ref().context("there is no network")?.heal(cut),
+        Undo::Heal(cut) => cluster.network.as_ref().context("network isolation is not enabled")?.heal(cut),
     }
 }
 
@@ -155,7 +155,7 @@ fn start_fault(
     random: &mut StdRng,
 ) -> Result<(Undo, String)> {
     let pid = cluster.pids().get(&fault.victim).copied();
-    let pid = pid.and_then(Pid::from_raw).context("it was not there")?;
+    let pid = pid.and_then(Pid::from_raw).context("the process was not running")?;
     let process = format!("process {}", pid.as_raw_nonzero());
     match fault.kind {
         Kind::KillNode | Kind::KillMeta | Kind::KillGateway | Kind::KillMany | Kind::KillAll => {
@@ -177,16 +177,16 @@ fn start_fault(
         Kind::FillDisk => {
             let disk = cluster.dir.join(&fault.victim).join("target");
             resize(&disk, 0)?;
-            Ok((Undo::RestoreSpace(disk), format!("no more room for {} ms", fault.duration.as_millis())))
+            Ok((Undo::RestoreSpace(disk), format!("disk full for {} ms", fault.duration.as_millis())))
         }
         Kind::WipeNode => Ok((Undo::None, wipe(&cluster.dir.join(&fault.victim).join("target"))?)),
         Kind::WipeMeta => Ok((Undo::None, wipe(&cluster.dir.join(&fault.victim).join("data"))?)),
         Kind::StopGateway => {
-            let point = NAMES.choose(random).context("there are points")?;
+            let point = NAMES.choose(random).context("no crash points are defined")?;
             let point = format!("{point}:{}", random.random_range(1..=CRASH_POINT_HITS_MAX));
             cluster.set_next_env(&fault.victim, "TENFOUR_STOP_AT", &point)?;
             kill_process(pid, Signal::KILL)?;
-            Ok((Undo::None, format!("{process}; its next life ends at {point}")))
+            Ok((Undo::None, format!("{process}; after its restart it will crash at {point}")))
         }
     }
 }
@@ -205,11 +205,11 @@ async fn slow_down(pid: Pid, duration: Duration) {
 
 /// Gives a small disk so many bytes; with none it keeps what it holds, and takes no more.
 fn resize(disk: &Path, bytes: u64) -> Result<()> {
-    let status = rustix::fs::statvfs(disk).with_context(|| format!("{} is not there", disk.display()))?;
+    let status = rustix::fs::statvfs(disk).with_context(|| format!("failed to stat {}", disk.display()))?;
     let used = (status.f_blocks - status.f_bfree) * status.f_frsize;
     let size = format!("remount,size={}", bytes.max(used));
     let injected =
-        Command::new("mount").args(["-o", &size]).arg(disk).output().context("mount cannot be run")?;
+        Command::new("mount").args(["-o", &size]).arg(disk).output().context("failed to run mount")?;
     if !injected.status.success() {
         bail!("mount: {}", String::from_utf8_lossy(&injected.stderr).trim());
     }
@@ -218,7 +218,7 @@ fn resize(disk: &Path, bytes: u64) -> Result<()> {
 
 /// Cuts a process off from all others, or from some, in both directions or in one.
 fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng) -> Result<(Undo, String)> {
-    let network = cluster.network.as_ref().context("the processes are in no network of their own")?;
+    let network = cluster.network.as_ref().context("network isolation is not enabled")?;
     let victim = fault.victim.as_str();
     let mut peers: Vec<&str> =
         cluster.names.iter().map(String::as_str).filter(|name| *name != victim).collect();
@@ -240,31 +240,34 @@ fn cut(cluster: &Cluster, fault: &PlannedFault, number: u16, random: &mut StdRng
     let sent = peers.iter().map(|peer| (victim, *peer));
     let inbound = peers.iter().map(|peer| (*peer, victim));
     let (direction, pairs): (&str, Vec<(&str, &str)>) = match random.random_range(0..3) {
-        0 => ("what it sends to", sent.collect()),
-        1 => ("what it hears from", inbound.collect()),
-        _ => ("everything between it and", sent.chain(inbound).collect()),
+        0 => ("traffic to", sent.collect()),
+        1 => ("traffic from", inbound.collect()),
+        _ => ("traffic to and from", sent.chain(inbound).collect()),
     };
     let peer_names = if peers.len() + 1 == cluster.names.len() { "all".to_owned() } else { peers.join(" ") };
     let cut = network.cut(number, &pairs)?;
-    Ok((Undo::Heal(cut), format!("{direction} {peer_names} is lost for {} ms", fault.duration.as_millis())))
+    Ok((
+        Undo::Heal(cut),
+        format!("{direction} {peer_names} is dropped for {} ms", fault.duration.as_millis()),
+    ))
 }
 
 /// Takes a folder away from under its process.
 pub fn wipe(target: &Path) -> Result<String> {
     if is_mounted(target) {
         let injected =
-            Command::new("umount").arg("--lazy").arg(target).output().context("umount cannot be run")?;
+            Command::new("umount").arg("--lazy").arg(target).output().context("failed to run umount")?;
         if !injected.status.success() {
             bail!("umount: {}", String::from_utf8_lossy(&injected.stderr).trim());
         }
-        return Ok("its disk was taken away under it".to_owned());
+        return Ok("unmounted its disk while it was running".to_owned());
     }
     let moved = target.with_file_name(format!("wiped-{}", rand::random::<u32>()));
-    std::fs::rename(target, &moved).with_context(|| format!("cannot move {}", target.display()))?;
+    std::fs::rename(target, &moved).with_context(|| format!("failed to move {}", target.display()))?;
     // Its process may still create files there.
     let removed = (0..REMOVE_ATTEMPTS).map(|_| std::fs::remove_dir_all(&moved)).find(Result::is_ok);
-    removed.with_context(|| format!("cannot remove {}", moved.display()))??;
-    Ok("its folder was removed under it".to_owned())
+    removed.with_context(|| format!("failed to remove {}", moved.display()))??;
+    Ok("removed its directory while it was running".to_owned())
 }
 
 /// Whether a folder is a disk of its own.
@@ -279,7 +282,11 @@ pub async fn wait_for_processes(cluster: &Cluster, processes: usize, timeout: Du
     let started = Instant::now();
     while cluster.pids().len() < processes {
         if started.elapsed() > timeout {
-            bail!("{} of {processes} processes run after {} s", cluster.pids().len(), timeout.as_secs());
+            bail!(
+                "only {} of {processes} processes are running after {} s",
+                cluster.pids().len(),
+                timeout.as_secs()
+            );
         }
         sleep(Duration::from_millis(100)).await;
     }

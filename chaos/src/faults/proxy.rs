@@ -28,7 +28,8 @@ pub struct Proxy {
 impl Proxy {
     /// A proxy before the gateway at this URL.
     pub async fn start(gateway: &str, seed: u64) -> Result<Self> {
-        let to = gateway.strip_prefix("http://").context("a gateway speaks HTTP")?.to_owned();
+        let to =
+            gateway.strip_prefix("http://").context("the gateway URL must start with http://")?.to_owned();
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = format!("http://{}", listener.local_addr()?);
         let mut listening = JoinSet::new();

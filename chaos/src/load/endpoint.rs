@@ -69,13 +69,15 @@ impl Endpoint {
             Condition::Absent => Precondition::Absent,
             Condition::Is(expected) => match self.versions.etag(expected) {
                 Some(etag) => Precondition::Match(vec![etag]),
-                None => return Outcome::Failed("a condition on what nobody stored".to_owned()),
+                None => {
+                    return Outcome::Failed("the condition names a version that was never stored".to_owned());
+                }
             },
         };
         let options = PutOptions { precondition, ..PutOptions::default() };
         match self.client.put_object(BUCKET, key, &buffer.freeze(), &options).await {
             Ok(stored) if stored.etag.to_string() != value.etag() => {
-                Outcome::Wrong(format!("acknowledged with the ETag {}, not {}", stored.etag, value.etag()))
+                Outcome::Wrong(format!("acknowledged with ETag {}, expected {}", stored.etag, value.etag()))
             }
             Ok(_) => Outcome::Done,
             Err(error) => write_failed(&error, condition != Condition::None),
@@ -89,7 +91,7 @@ impl Endpoint {
         self.versions.add(key, value, value.etag_of_parts(&ends));
         let upload = match self.client.create_upload(BUCKET, key, &Headers::default(), None).await {
             Ok(upload) => upload,
-            Err(error) => return Outcome::Failed(format!("its upload was not created: {error}")),
+            Err(error) => return Outcome::Failed(format!("failed to create the upload: {error}")),
         };
         let mut parts = Vec::new();
         for (number, (start, end)) in (1..).zip([(0, ends[0]), (ends[0], ends[1])]) {
@@ -107,7 +109,7 @@ impl Endpoint {
         match completed.await {
             Ok(_) => Outcome::Done,
             Err(error) if error.code() == Some("NoSuchUpload") => {
-                Outcome::Wrong("its upload, created and not ended, is gone".to_owned())
+                Outcome::Wrong("the upload disappeared before it was completed or aborted".to_owned())
             }
             Err(error) => write_failed(&error, false),
         }
@@ -149,10 +151,10 @@ impl Endpoint {
         };
         self.observe(key, &got.object, |value| {
             if got.range != expected(value) || data.len() as u64 != got.range.1 - got.range.0 {
-                return Err(format!("{} bytes of {:?}, {range:?} was asked for", data.len(), got.range));
+                return Err(format!("got {} bytes of {:?}, requested {range:?}", data.len(), got.range));
             }
             let matches = value.pattern().matches(got.range.0, data);
-            matches.then_some(()).ok_or_else(|| format!("not the bytes of {value:?} in {:?}", got.range))
+            matches.then_some(()).ok_or_else(|| format!("data does not match {value:?} in {:?}", got.range))
         })
     }
 
@@ -188,7 +190,7 @@ impl Endpoint {
             Entry::Object { key, size, etag, .. } => {
                 self.versions.find(&key, etag, size).map(|value| (key, value))
             }
-            Entry::CommonPrefix(prefix) => Err(format!("a common prefix, {prefix}, that nobody asked for")),
+            Entry::CommonPrefix(prefix) => Err(format!("unexpected common prefix {prefix}")),
         };
         match listed.entries.into_iter().map(version).collect() {
             Ok(versions) => Outcome::Listed(versions),

@@ -143,7 +143,7 @@ impl Guest<'_> {
         let outcome = match timeout(DEADLINE, s3.ask("GET", Some("nothing"), &[], &[], String::new())).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => classify_error(&error),
-            Err(_) => Outcome::Failed("no answer in time".to_owned()),
+            Err(_) => Outcome::Failed("timed out".to_owned()),
         };
         self.journal.add(Record {
             client: FIRST_CLIENT + self.number,

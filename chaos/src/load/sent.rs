@@ -32,7 +32,7 @@ impl VersionRegistry {
         match ids.iter().find(|(owner, other_id)| *owner == value || other_id == id) {
             Some((owner, other_id)) if *owner == value && other_id == id => Ok(()),
             Some((owner, other_id)) => {
-                Err(format!("{value:?} is called {id}, and {owner:?} was called {other_id}"))
+                Err(format!("{value:?} has version id {id}, but {owner:?} had version id {other_id}"))
             }
             None => {
                 ids.push((value, id.to_owned()));
@@ -59,10 +59,10 @@ impl VersionRegistry {
         match state.by_etag.get(&etag.to_string()) {
             Some((owner, value)) if owner == key && value.bytes() == size => Ok(*value),
             Some((owner, value)) => Err(format!(
-                "{etag} with {size} bytes on {key}, stored on {owner} with {} bytes",
+                "got {etag} with {size} bytes on {key}, but it was stored on {owner} with {} bytes",
                 value.bytes()
             )),
-            None => Err(format!("{etag} with {size} bytes, which nobody stored")),
+            None => Err(format!("got {etag} with {size} bytes, which was never stored")),
         }
     }
 }

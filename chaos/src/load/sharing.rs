@@ -161,7 +161,7 @@ impl Admin<'_> {
         let outcome = match timeout(DEADLINE, request).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => Outcome::Unknown(error.to_string()),
-            Err(_) => Outcome::Unknown("no answer in time".to_owned()),
+            Err(_) => Outcome::Unknown("timed out".to_owned()),
         };
         let is_done = outcome == Outcome::Done;
         self.journal.add(Record {
@@ -206,7 +206,7 @@ impl Visitor<'_> {
         let outcome = match timeout(DEADLINE, s3.ask(method, Some(&key), &[], &[], String::new())).await {
             Ok(Ok(_)) => Outcome::Done,
             Ok(Err(error)) => classify_error(&error),
-            Err(_) => Outcome::Failed("no answer in time".to_owned()),
+            Err(_) => Outcome::Failed("timed out".to_owned()),
         };
         self.journal.add(Record {
             client: FIRST_CLIENT + self.number,

@@ -67,7 +67,7 @@ impl VersionedBucket {
         match s3.ask("PUT", None, &[], &[("x-amz-bucket-object-lock-enabled", "true")], no_body()).await {
             Ok(_) => {}
             Err(error) if code(&error) == "BucketAlreadyOwnedByYou" => {}
-            Err(error) => bail!("the bucket that keeps versions cannot be made: {error}"),
+            Err(error) => bail!("failed to create the versioned bucket: {error}"),
         }
         let enabled = "<VersioningConfiguration><Status>Enabled</Status></VersioningConfiguration>";
         s3.ask("PUT", None, &[("versioning", "")], &[], enabled.to_owned()).await?;
@@ -105,7 +105,7 @@ impl VersionedBucket {
         match self.s3.ask("PUT", Some(key), &[], &headers, value.pattern()).await {
             Ok(response) if response.header("etag").map(|etag| etag.trim_matches('"')) != Some(&*etag) => {
                 Outcome::Wrong(format!(
-                    "acknowledged with the ETag {:?}, not {etag}",
+                    "acknowledged with ETag {:?}, expected {etag}",
                     response.header("etag")
                 ))
             }
@@ -118,7 +118,7 @@ impl VersionedBucket {
     pub async fn put_delete_marker(&self, key: &str, marker: Value) -> Outcome {
         match self.s3.ask("DELETE", Some(key), &[], &[], no_body()).await {
             Ok(response) if response.header("x-amz-delete-marker") != Some("true") => {
-                Outcome::Wrong("a DELETE that left no marker".to_owned())
+                Outcome::Wrong("the DELETE did not create a delete marker".to_owned())
             }
             Ok(response) => self.record_version(key, marker, &response),
             Err(error) => write_failed(&error, false),
@@ -130,7 +130,7 @@ impl VersionedBucket {
         match response.header(VERSION_ID).map(|id| self.versions.record_id(key, version, id)) {
             Some(Ok(())) => Outcome::Done,
             Some(Err(problem)) => Outcome::Wrong(problem),
-            None => Outcome::Wrong("a version without an id".to_owned()),
+            None => Outcome::Wrong("missing version id".to_owned()),
         }
     }
 
@@ -146,7 +146,7 @@ impl VersionedBucket {
 
     async fn read(&self, method: &str, key: &str, version: Option<Value>) -> Outcome {
         let id = match version.map(|version| self.id_of(key, version)) {
-            Some(None) => return Outcome::Failed("a version without a name".to_owned()),
+            Some(None) => return Outcome::Failed("the version's id is not known".to_owned()),
             id => id.flatten(),
         };
         let query: Vec<(&str, &str)> = id.iter().map(|id| ("versionId", &**id)).collect();
@@ -156,22 +156,20 @@ impl VersionedBucket {
         };
         let (tag, size) = (response.header("etag").and_then(parse_etag), response.header("content-length"));
         let (Some(tag), Some(size)) = (tag, size.and_then(|size| size.parse().ok())) else {
-            return Outcome::Wrong("an object without an ETag or a size".to_owned());
+            return Outcome::Wrong("missing ETag or size".to_owned());
         };
         let Some(version_id) = response.header(VERSION_ID) else {
-            return Outcome::Wrong("a version without an id".to_owned());
+            return Outcome::Wrong("missing version id".to_owned());
         };
         let seen = self.versions.find(key, tag, size).and_then(|seen| {
             self.versions.record_id(key, seen, version_id)?;
             let is_intact =
                 seen.bytes() == response.body.len() as u64 && seen.pattern().matches(0, &response.body);
             if method == "GET" && !is_intact {
-                return Err(format!("{} bytes came, which are not those of {seen:?}", response.body.len()));
+                return Err(format!("received {} bytes that do not match {seen:?}", response.body.len()));
             }
             match version {
-                Some(requested) if requested != seen => {
-                    Err(format!("{seen:?}, and {requested:?} was asked for"))
-                }
+                Some(requested) if requested != seen => Err(format!("got {seen:?}, requested {requested:?}")),
                 _ => Ok(seen),
             }
         });
@@ -189,7 +187,7 @@ impl VersionedBucket {
     /// Removes a version for ever.
     pub async fn remove(&self, key: &str, version: Value, bypass: bool) -> Outcome {
         let Some(id) = self.id_of(key, version) else {
-            return Outcome::Failed("a version without a name".to_owned());
+            return Outcome::Failed("the version's id is not known".to_owned());
         };
         let headers: &[(&str, &str)] =
             if bypass { &[("x-amz-bypass-governance-retention", "true")] } else { &[] };
@@ -224,9 +222,9 @@ impl VersionedBucket {
             versions.chain(elements(page, "DeleteMarker").into_iter().map(|entry| (entry, true)))
         });
         let entry = |(entry, is_marker)| {
-            let id = text(entry, "VersionId").ok_or("a version without an id")?;
+            let id = text(entry, "VersionId").ok_or("missing version id")?;
             let (key, version) = if is_marker {
-                let key = text(entry, "Key").ok_or("a marker without a key")?;
+                let key = text(entry, "Key").ok_or("delete marker without a key")?;
                 let candidate =
                     self.versions.version_ids(key).into_iter().find(|(_, candidate)| candidate == id);
                 (key, candidate.map(|(marker, _)| marker).unwrap_or_default())
@@ -243,11 +241,11 @@ impl VersionedBucket {
 
     /// Key and version of an element of a listing.
     fn entry<'a>(&self, entry: &'a str) -> Result<(&'a str, Value), String> {
-        let key = text(entry, "Key").ok_or("an object without a key")?;
+        let key = text(entry, "Key").ok_or("object without a key")?;
         let tag = text(entry, "ETag").map(|tag| tag.replace("&quot;", "\""));
         let size = text(entry, "Size").and_then(|size| size.parse().ok());
         let (Some(tag), Some(size)) = (tag.as_deref().and_then(parse_etag), size) else {
-            return Err(format!("{key} without an ETag or a size"));
+            return Err(format!("{key} has no ETag or size"));
         };
         Ok((key, self.versions.find(key, tag, size)?))
     }
@@ -326,7 +324,7 @@ fn read_failed(error: &ClientError, version: Option<Value>) -> Outcome {
         (404, None) if matches!(code(error), "" | "NoSuchKey") => Outcome::Saw(None),
         (404, Some(_)) if matches!(code(error), "" | "NoSuchVersion") => Outcome::Saw(None),
         (405, Some(version)) if version.is_marker() => Outcome::Saw(Some(version)),
-        (405, _) => Outcome::Wrong("what is no delete marker is answered as one".to_owned()),
+        (405, _) => Outcome::Wrong("a version that is not a delete marker was reported as one".to_owned()),
         _ => Outcome::Failed(error.to_string()),
     }
 }

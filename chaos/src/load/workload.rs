@@ -265,7 +265,7 @@ impl Worker {
             if is_versioned(key) || matches!(action, Action::ListLatest | Action::ListVersions) {
                 return match &endpoint.versioned {
                     Some(versioned) => perform_versioned(versioned, key, &action).await,
-                    None => Outcome::Failed("this endpoint has no bucket that keeps versions".to_owned()),
+                    None => Outcome::Failed("this endpoint has no versioned bucket".to_owned()),
                 };
             }
             match &action {
@@ -278,11 +278,11 @@ impl Worker {
                 Action::GetRange => endpoint.get(key, ranged).await,
                 Action::Head => endpoint.head(key).await,
                 Action::List => endpoint.list().await,
-                _ => Outcome::Failed("no versions are kept there".to_owned()),
+                _ => Outcome::Failed("this action requires the versioned bucket".to_owned()),
             }
         };
         let outcome = timeout(DEADLINE, operation).await.unwrap_or_else(|_| {
-            let reason = format!("no answer within {} s", DEADLINE.as_secs());
+            let reason = format!("timed out after {} s", DEADLINE.as_secs());
             if action.is_write() { Outcome::Unknown(reason) } else { Outcome::Failed(reason) }
         });
         match (&outcome, &action) {
@@ -318,6 +318,6 @@ async fn perform_versioned(versioned: &VersionedBucket, key: &str, action: &Acti
         Action::RemoveVersion { version, bypass } => versioned.remove(key, version, bypass).await,
         Action::ListLatest => versioned.list().await,
         Action::ListVersions => versioned.list_versions().await,
-        _ => Outcome::Failed("versions are kept there".to_owned()),
+        _ => Outcome::Failed("this action is not supported on the versioned bucket".to_owned()),
     }
 }

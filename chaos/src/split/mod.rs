@@ -46,22 +46,22 @@ const BACKUP_INTERVAL: &str = "12h";
 /// Options of `tenfour-chaos split`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SplitArguments {
-    /// Objects that the group has.
+    /// Number of objects in the group.
     #[arg(long, value_name = "COUNT", default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1000..=1_000_000_000))]
     pub objects: u64,
-    /// Kill whoever leads the group while it is copied, and once more while rows are removed.
+    /// Kill the group's leader while the group is copied, and again while rows are removed.
     #[arg(long)]
     pub kill_leader: bool,
-    /// Clients of each gateway over each of HTTP and RDMA.
+    /// Number of clients per gateway and protocol (HTTP and RDMA).
     #[arg(long, value_name = "N", default_value_t = 2, value_parser = clap::value_parser!(u16).range(1..=64))]
     pub clients: u16,
-    /// What the clients do is made from this.
+    /// Seed of the client workload.
     #[arg(long, value_name = "S", default_value_t = 1)]
     pub seed: u64,
-    /// Where the temporary folder is made.
+    /// Directory in which to create the temporary directory.
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
-    /// The binary under test [default: `tenfour` beside this one].
+    /// Binary under test [default: `tenfour` in the same directory as this program].
     #[arg(long, value_name = "FILE")]
     pub tenfour: Option<PathBuf>,
 }
@@ -96,10 +96,10 @@ pub async fn run(arguments: SplitArguments) -> Result<usize> {
 
     let started = Instant::now();
     let group = INDEX_GROUP.0;
-    println!("{} objects are stored in metadata group {group}, below {}", arguments.objects, dir.display());
+    println!("storing {} objects in metadata group {group}, under {}", arguments.objects, dir.display());
     let objects = fill(&dir, &options, arguments.objects).await?;
     let fill_time = started.elapsed();
-    println!("stored in {:.0} s; the group is split under load", fill_time.as_secs_f64());
+    println!("stored in {:.0} s; splitting the group under load", fill_time.as_secs_f64());
 
     let (journal, zero) = (Journal::default(), SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?);
     let mut cluster = Cluster::start(&dir, &options).await?;
@@ -146,7 +146,7 @@ async fn run_split(
 ) -> Result<SplitReport> {
     let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
     if let Err(error) = metadata.cluster(ClusterCommand::EndLease { lease: objects.lease }).await? {
-        bail!("the lease of who stored the objects does not end: {error}");
+        bail!("failed to end the lease that stored the objects: {error}");
     }
     let http = cluster.http.first().context("no gateway serves HTTP")?;
     S3::new(http, "us-east-1", BUCKET, KEYS.0, KEYS.1)?.create_bucket().await?;
@@ -169,9 +169,10 @@ async fn run_split(
     stop.send_replace(true);
     let stats = clients.join_all().await.into_iter().fold(ClientStats::default(), ClientStats::merge);
     let progress = progress?;
-    println!("  the split is complete; now everything is looked at");
+    println!("  the split is complete; verifying");
 
-    let failed = stats.failed.iter().map(|text| Violation::new("I7", format!("never served: {text}")));
+    let failed =
+        stats.failed.iter().map(|text| Violation::new("I7", format!("request never succeeded: {text}")));
     let mut violations: Vec<Violation> = failed.collect();
     violations.extend(availability::read_all(&endpoints, journal, arguments.seed).await.1);
     let (groups, wrong) = verify::check(cluster, &metadata, objects).await?;
@@ -196,7 +197,7 @@ async fn request_split(cluster: &Cluster, tenfour: &Path) -> Result<()> {
     command.args(["admin", "split-group", &group, "--yes", "--data"]).arg(&cluster.dir);
     let output = command.output().await?;
     if !output.status.success() {
-        bail!("the group is not split: {}", String::from_utf8_lossy(&output.stderr).trim());
+        bail!("failed to split the group: {}", String::from_utf8_lossy(&output.stderr).trim());
     }
     Ok(())
 }
@@ -209,21 +210,21 @@ fn print(arguments: &SplitArguments, fill_time: Duration, report: &SplitReport) 
     line("objects", arguments.objects.to_string());
     groups
         .iter()
-        .for_each(|(group, count)| line(&format!("  of metadata group {}", group.0), count.to_string()));
-    line("they were stored", seconds(fill_time));
+        .for_each(|(group, count)| line(&format!("  in metadata group {}", group.0), count.to_string()));
+    line("stored the objects", seconds(fill_time));
     progress
         .phases
         .iter()
         .for_each(|(phase, duration)| line(progress::phase_name(*phase), seconds(*duration)));
     line("leaders killed", progress.killed.len().to_string());
-    line("requests of clients", stats.requests.to_string());
-    line("  tried again", stats.retries.to_string());
-    line("  never served", stats.failed.len().to_string());
-    line("the longest that one waited", seconds(stats.max_latency));
-    line("most memory of a metadata replica", format!("{} MiB", progress.memory_kib >> 10));
-    line("most that a replica took on disk", format!("{} MiB", progress.disk_bytes >> 20));
-    line("what it takes at the end", format!("{} MiB", disk_bytes >> 20));
-    println!("\n{} broken promises", violations.len());
+    line("client requests", stats.requests.to_string());
+    line("  retries", stats.retries.to_string());
+    line("  failed", stats.failed.len().to_string());
+    line("maximum latency, with retries", seconds(stats.max_latency));
+    line("peak memory of a metadata replica", format!("{} MiB", progress.memory_kib >> 10));
+    line("peak disk usage of a replica", format!("{} MiB", progress.disk_bytes >> 20));
+    line("final disk usage", format!("{} MiB", disk_bytes >> 20));
+    println!("\n{} violations", violations.len());
     for Violation { invariant, text, .. } in violations {
         println!("{invariant}: {text}");
     }

@@ -53,14 +53,14 @@ impl Objects {
         let metadata = connect(&cluster_section_of(&cluster.dir)?).await?;
         // With so many objects the group would be split before the word comes, and once more while they are counted.
         if let Err(error) = metadata.cluster(ClusterCommand::LimitGroups { objects: Some(0) }).await? {
-            bail!("groups go on to be split by themselves: {error}");
+            bail!("failed to disable automatic splitting: {error}");
         }
         let config = metadata.refresh_config().await?;
         let bucket = config.buckets.values().find(|bucket| bucket.name.as_str() == BUCKET);
-        let lease = metadata.lease("who fills a metadata group").await?;
+        let lease = metadata.lease("loader of a metadata group").await?;
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
         let mut objects = Self {
-            bucket: bucket.context("the bucket is not there")?.id,
+            bucket: bucket.context("the bucket does not exist")?.id,
             lease: lease.id(),
             count,
             end: u64::MAX,
@@ -70,7 +70,7 @@ impl Objects {
         ensure!(objects.slots.contains(&INDEX_GROUP), "{INDEX_GROUP} has no keys");
         let first = objects.numbers().next().context("there are no objects to store")?;
         if let Err(error) = metadata.commit(INDEX_GROUP, objects.put(first)?).await? {
-            bail!("{INDEX_GROUP} does not take such objects: {error}");
+            bail!("{INDEX_GROUP} rejected the first object: {error}");
         }
         objects.end = objects.numbers().last().unwrap_or(first) + 1;
         Ok(objects)

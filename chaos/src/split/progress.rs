@@ -37,9 +37,9 @@ pub(super) struct SplitProgress {
 /// What a phase is, for people.
 pub(super) fn phase_name(phase: SplitPhase) -> &'static str {
     match phase {
-        SplitPhase::Copying => "the replicas copied the group",
-        SplitPhase::Bootstrapping => "the new group began",
-        SplitPhase::Trimming => "each removed the other's rows",
+        SplitPhase::Copying => "copied the group",
+        SplitPhase::Bootstrapping => "bootstrapped the new group",
+        SplitPhase::Trimming => "trimmed both groups",
     }
 }
 
@@ -73,7 +73,7 @@ impl SplitProgress {
                 Err(error) => error.to_string(),
             };
             if started.elapsed() > timeout {
-                bail!("the split is not complete after {} s: {reason}", timeout.as_secs());
+                bail!("the split did not complete within {} s: {reason}", timeout.as_secs());
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -132,12 +132,12 @@ async fn kill_leader(
     group: MetaGroupId,
     journal: &Journal,
 ) -> Result<InjectedFault> {
-    let leader = metadata.status().await?.leader(group).context("nobody leads the group")?;
+    let leader = metadata.status().await?.leader(group).context("the group has no leader")?;
     let victim = format!("meta-{leader}");
     let pid = cluster.pids().get(&victim).copied();
-    let pid = pid.and_then(Pid::from_raw).with_context(|| format!("{victim} of {METAS} does not run"))?;
+    let pid = pid.and_then(Pid::from_raw).with_context(|| format!("{victim} of {METAS} is not running"))?;
     kill_process(pid, Signal::KILL)?;
-    println!("  {victim} was killed, which led the group");
+    println!("  killed {victim}, the group's leader");
     let at = journal.now();
     Ok(InjectedFault { kind: Kind::KillMeta, victim, at, until: at, note: String::new(), happened: true })
 }

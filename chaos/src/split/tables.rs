@@ -29,13 +29,13 @@ pub(super) fn replicas(cluster: &Path) -> Vec<PathBuf> {
 
 /// Refuses what a disk has no room for, before anything is written.
 pub(super) fn check_space(dir: &Path, objects: u64) -> Result<()> {
-    let disk = rustix::fs::statvfs(dir).with_context(|| format!("cannot look at {}", dir.display()))?;
+    let disk = rustix::fs::statvfs(dir).with_context(|| format!("failed to stat {}", dir.display()))?;
     let (free, needed) =
         (disk.f_bavail.saturating_mul(disk.f_frsize), objects * BYTES_PER_OBJECT + BASE_BYTES);
     if free < needed {
         let path = dir.display();
         bail!(
-            "{path} has {} GiB free, and {objects} objects may need {}: give fewer by --objects, or a folder on another disk by --data",
+            "{path} has {} GiB free, but {objects} objects may need {}: lower --objects, or pass a directory on another disk with --data",
             free >> 30,
             (needed >> 30) + 1
         );
@@ -80,7 +80,7 @@ pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
         let destination = IndexGroup::tables_in(replica);
         remove(&destination)?;
         copy(&tables, &destination)
-            .with_context(|| format!("cannot copy the tables to {}", destination.display()))?;
+            .with_context(|| format!("failed to copy the tables to {}", destination.display()))?;
     }
     Ok(())
 }
@@ -88,7 +88,7 @@ pub(super) fn fill(cluster: &Path, objects: &Objects) -> Result<()> {
 fn remove(dir: &Path) -> Result<()> {
     match fs::remove_dir_all(dir) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(error).with_context(|| format!("cannot remove {}", dir.display()))
+            Err(error).with_context(|| format!("failed to remove {}", dir.display()))
         }
         _ => Ok(()),
     }

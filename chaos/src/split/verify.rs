@@ -31,11 +31,13 @@ pub(super) async fn check(
     for (group, (count, misplaced)) in groups.iter().zip(listed.await?) {
         let counted = usage_count(metadata, *group, objects).await?;
         if counted != count {
-            let text = format!("{group} has {count} of the objects, and counts {counted}");
+            let text = format!("{group} lists {count} of the objects, but its usage counter says {counted}");
             violations.push(Violation::new("I2", text));
         }
         violations.extend(
-            misplaced.map(|key| Violation::new("I2", format!("{group} lists {key}, which is another's"))),
+            misplaced.map(|key| {
+                Violation::new("I2", format!("{group} lists {key}, which belongs to another group"))
+            }),
         );
         found += count;
         if count > 0 {
@@ -43,7 +45,7 @@ pub(super) async fn check(
         }
     }
     if found != objects.count {
-        let text = format!("{} objects were stored, and the groups have {found}", objects.count);
+        let text = format!("{} objects were stored, but the groups contain {found}", objects.count);
         violations.push(Violation::new("I1", text));
     }
     violations.extend(sample_requests(cluster, objects).await?);
@@ -64,7 +66,7 @@ async fn list(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Res
         };
         let IndexResponse::List(page) = metadata.query(group, IndexQuery::List(request)).await?.response
         else {
-            bail!("{group} gave another answer than a listing")
+            bail!("unexpected response type from {group} to a listing")
         };
         let is_misplaced = |key: &&str| slots.get(usize::from(key_slot(objects.bucket, key))) != Some(&group);
         let first = page.entries.iter().map(ListEntry::sort_key).find(is_misplaced).map(str::to_owned);
@@ -80,7 +82,7 @@ async fn list(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Res
 async fn usage_count(metadata: &Metadata, group: MetaGroupId, objects: &Objects) -> Result<u64> {
     let query = IndexQuery::Usage { buckets: vec![objects.bucket] };
     let IndexResponse::Usage(Some(usage)) = metadata.query(group, query).await?.response else {
-        bail!("{group} does not know what it has")
+        bail!("{group} reported no usage")
     };
     Ok(usage.iter().map(|usage| usage.used.objects).sum())
 }
@@ -101,7 +103,7 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
         match client()?.ask("HEAD", Some(key.as_str()), &[], &[], String::new()).await {
             Ok(response) if response.header("etag").and_then(parse_etag) == Some(etag()) => {}
             Ok(response) => {
-                let text = format!("HEAD {key}: the ETag {:?}", response.header("etag"));
+                let text = format!("HEAD {key}: unexpected ETag {:?}", response.header("etag"));
                 found.push(Violation::new("I3", text));
             }
             Err(error) => found.push(Violation::new("I1", format!("HEAD {key}: {error}"))),
@@ -115,7 +117,7 @@ async fn sample_requests(cluster: &Cluster, objects: &Objects) -> Result<Vec<Vio
         let listed = client()?.list(&prefix, None, None).await?;
         let listed: Vec<String> = listed.objects.into_iter().map(|(key, _)| key).collect();
         if listed != expected {
-            let text = format!("LIST {prefix}: {} keys, not {}", listed.len(), expected.len());
+            let text = format!("LIST {prefix}: got {} keys, expected {}", listed.len(), expected.len());
             found.push(Violation::new("I2", text));
         }
     }

@@ -45,7 +45,7 @@ async fn collect(cluster: &ClusterArguments) -> Result<Health> {
     tokio::time::timeout(deadline, health).await.map_err(|_| {
         let peers: Vec<String> = section.metadata.iter().map(ToString::to_string).collect();
         let seconds = deadline.as_secs_f32();
-        anyhow!("no majority of the metadata replicas answered within {seconds:.0} s ({})", peers.join(", "))
+        anyhow!("no majority of the metadata replicas responded within {seconds:.0} s ({})", peers.join(", "))
     })?
 }
 
@@ -55,26 +55,27 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
     let required_disks = required.disks.unwrap_or(0);
     match health.tolerance {
         _ if health.effective_map.groups.is_empty() => {
-            problems.push("no placement groups are laid yet (`tenfour admin lay-groups`)".to_owned());
+            problems.push("no placement groups exist yet (`tenfour admin lay-groups`)".to_owned());
         }
         None if health.effective_map.nodes.values().all(|node| node.state == NodeState::Up) => {
             problems.push("some objects cannot be read until disks return".to_owned());
         }
         None => problems.push("some objects cannot be read until nodes return".to_owned()),
         Some(Tolerance { nodes, .. }) if nodes < required.nodes => {
-            problems.push(format!("only {nodes} more nodes may be lost, not {}", required.nodes));
+            problems
+                .push(format!("only {nodes} more nodes may be lost, but {} are required", required.nodes));
         }
         Some(Tolerance { disks, .. }) if disks < required_disks => {
-            problems.push(format!("only {disks} more disks may be lost, not {required_disks}"));
+            problems.push(format!("only {disks} more disks may be lost, but {required_disks} are required"));
         }
         Some(_) if !health.stripes.complete && health.unavailable_groups.is_empty() => {
-            problems.push("more shards are away from home than could be looked at in time".to_owned());
+            problems.push("too many misplaced shards to check in time".to_owned());
         }
         Some(_) => {}
     }
     match health.tolerated_replica_failures() {
         None if health.metadata.tolerated_failures().is_some() => {
-            problems.push("a metadata group does not respond".to_owned());
+            problems.push("a metadata group is not responding".to_owned());
         }
         None => problems.push("a metadata group has no majority".to_owned()),
         // With all replicas present there are fewer than three, as on a single host.
@@ -87,7 +88,7 @@ fn evaluate(health: &Health, required: Required) -> Result<String> {
         problems.push("disks are full, and PUTs are rejected".to_owned());
     }
     if leases(status).next().is_some() && leases(status).all(|gateway| gateway.is_silent()) {
-        problems.push("no gateway responds".to_owned());
+        problems.push("no gateway is responding".to_owned());
     }
     let damage = describe_damage(health);
     if !problems.is_empty() {
@@ -111,7 +112,7 @@ fn describe_damage(health: &Health) -> String {
     let names = |nodes: Vec<NodeId>| nodes.iter().map(ToString::to_string).collect::<Vec<_>>();
     let lists = [
         ("down", names(down)),
-        ("not heard of since the check began", names(silent)),
+        ("no heartbeat since the check started", names(silent)),
         ("disks out of service", offline_disks(status)),
     ];
     let mut damage = String::new();
@@ -120,7 +121,7 @@ fn describe_damage(health: &Health) -> String {
     }
     let shards_left = repair::sum(status).shards_left;
     if shards_left > 0 {
-        damage += &format!("; {shards_left} shards are still to be made anew");
+        damage += &format!("; {shards_left} shards still need to be rebuilt");
     }
     damage
 }

@@ -18,33 +18,33 @@ use toml::Table;
 /// Subcommands of `tenfour config`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ConfigCommand {
-    /// Make the files of a new cluster: cluster.toml for all hosts, its key, the master key for encrypted objects, and the root user's keys.
+    /// Create the files for a new cluster: cluster.toml for all hosts, the cluster key, the master key for encrypted objects, and the root user's keys.
     New(NewArguments),
-    /// Check a configuration file, whichever hosts and processes it is for, and show what runs where.
+    /// Validate a configuration file for any hosts and processes, and show what runs where.
     Check(CheckArguments),
-    /// Show the options of a process with their values: its own, or the defaults.
+    /// Show the effective options of a process, including defaults.
     Show(ShowArguments),
 }
 
 /// Options of `tenfour config new`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct NewArguments {
-    /// The folder for the files.
+    /// Directory to create the files in.
     #[arg(value_name = "DIR", default_value = ".")]
     folder: PathBuf,
-    /// The hosts, by the names that `hostname` says on them, such as 'storage-{1...14}.lan'. Each runs a node.
+    /// Host names as printed by `hostname`, such as 'storage-{1...14}.lan'. Each host runs a node.
     #[arg(long, value_name = "NAMES")]
     hosts: String,
-    /// The disks' folders on each host, such as '/mnt/disk-{1...12}/tenfour'.
+    /// Disk directories on each host, such as '/mnt/disk-{1...12}/tenfour'.
     #[arg(long, value_name = "FOLDERS")]
     disks: String,
-    /// What each disk may fill, such as 18TiB.
+    /// Capacity to use on each disk, such as 18TiB.
     #[arg(long, value_name = "SIZE")]
     capacity: ByteSize,
-    /// So many hosts, from the first, keep the metadata: 3, or 5 to survive the loss of two.
+    /// Number of metadata replicas, placed on the first hosts: 3, or 5 to survive the loss of two.
     #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=7))]
     replicas: u32,
-    /// So many hosts, from the last, run a gateway; all by default.
+    /// Number of gateways, placed on the last hosts. By default every host runs one.
     #[arg(long, value_name = "N")]
     gateways: Option<u32>,
 }
@@ -52,7 +52,7 @@ pub struct NewArguments {
 /// Options of `tenfour config check`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CheckArguments {
-    /// The file.
+    /// The configuration file to check.
     #[arg(value_name = "FILE", default_value = config::SHARED_FILE)]
     file: PathBuf,
 }
@@ -60,16 +60,16 @@ pub struct CheckArguments {
 /// Options of `tenfour config show`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ShowArguments {
-    /// Of which process.
+    /// The process whose options are shown.
     #[arg(value_parser = ["meta", "node", "gateway"])]
     process: String,
     /// The configuration file.
     #[arg(long, value_name = "FILE", default_value = config::SHARED_FILE)]
     config: PathBuf,
-    /// Which host of a file for all hosts; this one by default.
+    /// The host to show, if the file covers all hosts. Defaults to this host.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Instead: every option that has a default, with that.
+    /// Show every option that has a default, with its default value, instead.
     #[arg(long)]
     defaults: bool,
 }
@@ -89,12 +89,12 @@ fn create(arguments: &NewArguments) -> Result<()> {
     let [file, key, master, credentials] =
         ["cluster.toml", "cluster.key", "master.key", "credentials"].map(|name| dir.join(name));
     if let Some(known) = [&file, &key, &master, &credentials].into_iter().find(|path| path.exists()) {
-        bail!("{} is there already: name another folder", known.display());
+        bail!("{} already exists: choose another directory", known.display());
     }
     let names = config::expand(hosts)?;
     let (replicas, nodes) = (*replicas as usize, names.len());
     if replicas > nodes {
-        bail!("{hosts:?} stands for {nodes} hosts, and {replicas} are to keep the metadata");
+        bail!("{hosts:?} expands to {nodes} hosts, too few for {replicas} metadata replicas");
     }
     let first_gateway = nodes.saturating_sub(gateways.map_or(nodes, |count| count as usize));
     let mut random = rand::rng();
@@ -121,9 +121,7 @@ fn create(arguments: &NewArguments) -> Result<()> {
     config::write_private(&credentials, &Credentials { access_key: access_key(), secret_key: secret_key() })?;
     write_private_text(&file, &text)?;
     notice(&format!(
-        "The files are made in {}: copy them to /etc/tenfour on every host.\n\
-         Keep copies of cluster.key and master.key somewhere else. Without the first nobody can read the backups of the metadata, without the \
-         second nobody encrypted objects.",
+        "Created the files in {}: copy them to /etc/tenfour on every host.\nBack up cluster.key and master.key elsewhere. Without cluster.key the backups of the metadata cannot be read; without master.key encrypted objects cannot be read.",
         dir.display()
     ));
     warn_if_small(&disks_per_node, replicas);
@@ -168,7 +166,7 @@ fn check(file: &Path) -> Result<()> {
             rows.push(vec![host.name.clone(), role.to_owned(), listen, disks]);
         }
     }
-    table::print(&["host", "process", "listens at", "disks"], &rows);
+    table::print(&["host", "process", "listens on", "disks"], &rows);
     warn_if_small(&disks_per_node, replicas);
     Ok(())
 }

@@ -35,10 +35,10 @@ pub struct StatusArguments {
     /// Print JSON.
     #[arg(long)]
     json: bool,
-    /// For monitoring: say in one line whether N more nodes and a metadata replica may be lost; exit status 1 if not.
+    /// For monitoring: print one line saying whether N more nodes and one metadata replica may be lost. Exits with status 1 if not.
     #[arg(long, value_name = "N", conflicts_with = "json")]
     check: Option<usize>,
-    /// The same for N more disks. Alone or with `--check 0`, it accepts a cluster that has fewer than three metadata replicas.
+    /// Like --check, for N more disks. On its own or with `--check 0`, it accepts a cluster with fewer than three metadata replicas.
     #[arg(long, value_name = "N", conflicts_with = "json")]
     check_disks: Option<usize>,
 }
@@ -110,7 +110,7 @@ impl Report {
             print_counters(counters);
         }
         if !status.fences_pending.is_empty() {
-            println!("\nnot yet fenced: {:?}", status.fences_pending);
+            println!("\ngroups with pending fences: {:?}", status.fences_pending);
         }
     }
 
@@ -160,7 +160,7 @@ impl Report {
             &groups(&self.overview.health.metadata).map(row).collect::<Vec<_>>(),
         );
         for address in &self.overview.health.metadata.unreachable {
-            println!("  no answer from the metadata replica at {address}");
+            println!("  no response from the metadata replica at {address}");
         }
     }
 
@@ -176,7 +176,7 @@ fn print_health(health: &Health) {
     let Verdict { state, sentence, findings, details } = Verdict::new(health);
     details.iter().for_each(|line| println!("{line}"));
     let may_be_lost = |unit: &str, count: Option<usize>| match count {
-        _ if health.effective_map.groups.is_empty() => "no placement groups are laid yet".to_owned(),
+        _ if health.effective_map.groups.is_empty() => "no placement groups exist yet".to_owned(),
         None => "some objects cannot be read".to_owned(),
         Some(0) => format!("NO further {unit} may be lost"),
         Some(more) => format!("any {more} more may be lost"),
@@ -230,7 +230,7 @@ fn print_counters(counters: &Counters) {
     );
     if counter("lifecycle_rows") > 0 {
         println!(
-            "expired: objects {}   replaced versions {}   delete markers {}   unfinished uploads {}",
+            "expired: objects {}   noncurrent versions {}   delete markers {}   incomplete uploads {}",
             counter("lifecycle_objects"),
             counter("lifecycle_versions"),
             counter("lifecycle_markers"),
@@ -239,7 +239,7 @@ fn print_counters(counters: &Counters) {
     }
     if counters.contains_key("gpu_stripes") {
         println!(
-            "gpu: stripes {}   batches {}   no room {}   taken over by the CPU {}   not chosen {}   given up {}",
+            "gpu: stripes {}   batches {}   no capacity {}   CPU fallbacks {}   not chosen {}   abandoned {}",
             counter("gpu_stripes"),
             counter("gpu_batches"),
             counter("gpu_declined"),

@@ -21,25 +21,25 @@ use tenfour_types::Level;
 /// Options of `tenfour up`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct UpArguments {
-    /// Folder of the cluster: created when there is none.
+    /// Data directory of the cluster; created if it does not exist.
     #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
     pub data: PathBuf,
-    /// Where S3 is served; further gateways take the ports after it.
+    /// Address to serve S3 on. Additional gateways use the following ports.
     #[arg(long, value_name = "ADDRESS:PORT", default_value = "127.0.0.1:9000", value_parser = parse_listen_address)]
     pub s3: SocketAddr,
-    /// Where the console is served, to browsers; none: nowhere [default: 127.0.0.1:9001, or the next port that is free].
+    /// Address to serve the web console on, or `none` to disable it [default: 127.0.0.1:9001, or the next free port].
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub console_listen: Option<ConsoleListen>,
-    /// Serve S3 over RDMA too, there and on a socket of this host; further gateways take the ports after it.
+    /// Also serve S3 over RDMA, on this address and on a local socket. Additional gateways use the following ports.
     #[arg(long, value_name = "ADDRESS:PORT", num_args = 0..=1, default_missing_value = "127.0.0.1:9100", value_parser = parse_listen_address)]
     pub rdma: Option<SocketAddr>,
-    /// Serve S3 over TLS, with this certificate in PEM (and those that lead to one that clients know).
+    /// Serve S3 over TLS with this PEM certificate, followed by its intermediate certificates.
     #[arg(long, value_name = "FILE", requires = "tls_key")]
     pub tls_certificate: Option<PathBuf>,
-    /// The certificate's private key in PEM.
+    /// The certificate's private key, in PEM.
     #[arg(long, value_name = "FILE", requires = "tls_certificate")]
     pub tls_key: Option<PathBuf>,
-    /// Number of node processes of a new cluster [default: 14].
+    /// Number of node processes in a new cluster [default: 14].
     #[arg(long, value_name = "N")]
     pub nodes: Option<u32>,
     /// Number of gateway processes.
@@ -48,61 +48,61 @@ pub struct UpArguments {
     /// Region of a new cluster [default: us-east-1].
     #[arg(long, value_name = "REGION")]
     pub region: Option<String>,
-    /// Names below this one are buckets, as in photos.localhost; every bucket can be named in the path too. "" for none.
+    /// Base domain for virtual-hosted-style buckets, as in photos.localhost, or "" for none. Path-style requests always work.
     #[arg(long, value_name = "DOMAIN", default_value = "localhost", value_parser = domain_or_none)]
     pub domain: String,
-    /// The fabric.
+    /// Transport for shards.
     #[command(flatten)]
     pub fabric: FabricArguments,
-    /// What ETags are: md5, or fast, which costs nothing and is no MD5.
+    /// ETag algorithm: md5, or fast, which costs no CPU time but is not an MD5.
     #[arg(long, value_name = "KIND", default_value = "md5", value_parser = ["md5", "fast"])]
     pub etag: String,
-    /// Who encodes: auto, cpu, gpu, or the name of an encoder of the CPU.
+    /// Erasure encoder: auto, cpu, gpu, or the name of a CPU encoder.
     #[arg(long, value_name = "CODEC", default_value = "auto")]
     pub codec: String,
-    /// Memory of each gateway for bytes of objects that are read again and again; 0 for none.
+    /// Size of each gateway's cache for frequently read object data; 0 disables it.
     #[arg(long, value_name = "SIZE", default_value_t = defaults::cache())]
     pub cache: ByteSize,
-    /// Access key of the root user of a new cluster; generated when absent.
+    /// Access key of a new cluster's root user; generated if omitted.
     #[arg(long, value_name = "KEY", env = "TENFOUR_ACCESS_KEY", hide_env_values = true)]
     pub access_key: Option<String>,
-    /// Secret key of the root user of a new cluster; generated when absent. Better given by the variable: `ps` shows options to everybody.
+    /// Secret key of a new cluster's root user; generated if omitted. Prefer the environment variable, since `ps` shows options to all users.
     #[arg(long, value_name = "SECRET", env = "TENFOUR_SECRET_KEY", hide_env_values = true)]
     pub secret_key: Option<String>,
-    /// Hold the cluster at this level, so that an older version can still take it over; see docs/operations/upgrading.md.
+    /// Keep the cluster at this level, so that a downgrade remains possible; see docs/operations/upgrading.md.
     #[arg(long, value_name = "LEVEL", value_parser = clap::value_parser!(u16).range(1..=i64::from(Level::NEWEST.0)))]
     pub level: Option<u16>,
-    /// How old the newest backup of the metadata may get, such as 10min; 0: none is taken.
+    /// Interval between metadata backups, such as 10min; 0 disables them.
     #[arg(long, value_name = "TIME", default_value_t = Period::default())]
     pub metadata_backup_every: Period,
-    /// How long a day of lifecycle rules is, such as 10s to try some.
+    /// Length of a day in lifecycle rules, such as 10s for testing rules.
     #[arg(long, value_name = "TIME", default_value = "24h")]
     pub lifecycle_day: Period,
-    /// Encrypt (SSE-S3) every object that neither its request nor its bucket says anything of.
+    /// Encrypt objects with SSE-S3 unless the request or the bucket specifies its own encryption.
     #[arg(long)]
     pub encrypt: bool,
-    /// Take the keys that clients send along (SSE-C) over plain HTTP too, where anybody on the way can read them.
+    /// Accept customer-provided keys (SSE-C) over plain HTTP too, where anyone on the network path can read them.
     #[arg(long)]
     pub sse_c_without_tls: bool,
     /// Where the legacy Signature Version 2 is accepted: off, presigned (URLs and forms), or on (headers too, as git-annex and libs3 send it).
     #[arg(long, value_name = "WHERE", default_value_t = defaults::sigv2(), value_parser = ["off", "presigned", "on"])]
     pub sigv2: String,
-    /// A file with the targets that events of buckets can be sent to, as [[events]]; see docs/operations/events.md.
+    /// File with [[events]] sections that define targets for bucket notifications; see docs/operations/events.md.
     #[arg(long, value_name = "FILE")]
     pub events: Option<PathBuf>,
-    /// A file with the services that have keys for SSE-KMS, as [[kms]]; see docs/operations/encryption.md.
+    /// File with [[kms]] sections that define key services for SSE-KMS; see docs/operations/encryption.md.
     #[arg(long, value_name = "FILE")]
     pub kms: Option<PathBuf>,
-    /// Log each request there as a line of JSON: who, from where, what, and what became of it. Further gateways have files beside it.
+    /// Write an audit log to this file: one JSON line per request, with requester, source address, action and outcome. Additional gateways write files next to it.
     #[arg(long, value_name = "FILE")]
     pub audit_log: Option<PathBuf>,
-    /// The master key, which seals the keys that objects are encrypted by; made and kept in the cluster's folder when absent.
+    /// File with the master key, which wraps the objects' encryption keys. If omitted, one is generated and stored in the cluster's directory.
     #[arg(long, value_name = "FILE")]
     pub master_key_file: Option<PathBuf>,
     /// Size of the nodes' segment files.
     #[arg(long, value_name = "SIZE", default_value_t = defaults::segment(), hide = true)]
     pub segment: ByteSize,
-    /// End when standard input is closed.
+    /// Exit when standard input is closed.
     #[arg(long, hide = true)]
     pub end_with_stdin: bool,
 }

@@ -16,10 +16,10 @@ const CONCURRENCY: usize = 16;
 /// Options of the hidden command `demo-compare`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct CompareArguments {
-    /// The list (JSON).
+    /// JSON file that lists the objects.
     #[arg(long)]
     pub list: PathBuf,
-    /// As of the cluster.
+    /// The cluster's timeout scale.
     #[arg(long, default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
 }
@@ -86,7 +86,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
     arguments.timeout_scale.set_for_process();
     let list: ObjectList =
         serde_json::from_slice(&std::fs::read(&arguments.list).with_path(&arguments.list)?)
-            .context("the list")?;
+            .context("invalid object list")?;
     let client = list.client()?;
     let next = std::sync::atomic::AtomicUsize::new(0);
     let worker = async || -> Result<()> {
@@ -97,7 +97,7 @@ pub async fn run(arguments: CompareArguments) -> Result<()> {
         }
     };
     futures::future::try_join_all((0..CONCURRENCY).map(|_| worker())).await?;
-    println!("{} objects equal", list.objects.len());
+    println!("{} objects match", list.objects.len());
     Ok(())
 }
 
@@ -121,12 +121,12 @@ async fn compare_file(client: &S3, key: &str, path: &std::path::Path) -> Result<
         expected.resize(data.len(), 0);
         file.read_exact(&mut expected).with_context(|| format!("longer than {}", path.display()))?;
         if expected != data {
-            bail!("differs from {} within {} bytes at {position}", path.display(), data.len());
+            bail!("differs from {} in the {} bytes at offset {position}", path.display(), data.len());
         }
         position += data.len() as u64;
     }
     if file.read(&mut [0])? != 0 {
-        bail!("ends after {position} bytes, {} does not", path.display());
+        bail!("ends after {position} bytes, but {} is longer", path.display());
     }
     Ok(())
 }

@@ -11,19 +11,19 @@ use tenfour_report::units::ByteSize;
 /// Options of `tenfour demo`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DemoArguments {
-    /// Files to store; without any, 256 MiB and 1,000 small objects are made up.
+    /// Files to store. By default, 256 MiB of data and 1,000 small objects are generated.
     #[arg(value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// 8 MiB and 50 small objects: for slow machines.
+    /// Generate only 8 MiB and 50 small objects, for slow machines.
     #[arg(long)]
     pub small: bool,
-    /// The fabric.
+    /// Transport for shards.
     #[command(flatten)]
     pub fabric: FabricArguments,
-    /// Chooses the nodes that die and the made-up contents; random when absent, and printed.
+    /// Seed that selects the nodes to kill and the generated contents. If omitted, a random seed is used and printed.
     #[arg(long, value_name = "NUMBER")]
     pub seed: Option<u64>,
-    /// Keep the cluster's folder afterwards.
+    /// Keep the cluster's directory afterwards.
     #[arg(long)]
     pub keep: bool,
 }

@@ -42,7 +42,7 @@ pub(super) async fn run(arguments: &DemoArguments, seed: u64, dir: &Path) -> Res
     let mut demo = Demo::start(arguments, seed, dir).await?;
     let outcome = demo.run_steps(arguments).await;
     if let Err(error) = &outcome {
-        demo.record("the story goes on to its end", false, format!("{error:#}"));
+        demo.record("the demo runs to completion", false, format!("{error:#}"));
     }
     let Demo { cluster, gateway, results: lines, .. } = demo;
     gateway.shutdown().await;
@@ -122,7 +122,7 @@ impl<'a> Demo<'a> {
             Self { cluster, gateway, list, dir, random: StdRng::seed_from_u64(seed), results: Vec::new() };
         let processes = demo.cluster.pids().len();
         demo.record(
-            "a cluster runs",
+            "the cluster is running",
             processes == 18,
             format!("{processes} processes, {:.1} s", started.elapsed().as_secs_f64()),
         );
@@ -159,13 +159,13 @@ impl<'a> Demo<'a> {
         let started = Instant::now();
         let full_width = self.cluster.wait_for_full_width(STEP_TIMEOUT.scaled()).await;
         self.record(
-            "the nodes return, all placement groups at full width",
+            "the nodes restart, all placement groups at full width",
             full_width.is_ok(),
             format!("{:.1} s", started.elapsed().as_secs_f64()),
         );
         self.wait_for_nodes().await;
         self.check_widths("every stripe has 14 durable shards again", &BTreeSet::new()).await?;
-        self.read_back("everything read back once more", &[objects, during].concat()).await
+        self.read_back("everything read back again", &[objects, during].concat()).await
     }
 
     /// One large object and many small ones, between 1 byte and 64 KiB.
@@ -220,11 +220,7 @@ impl<'a> Demo<'a> {
         rows.retain(|row| !known.contains(&row.id));
         let WidthSummary { stripes, full, min_intact: narrowest } = widths(&self.gateway, &rows).await?;
         let passed = stripes > 0 && full == stripes;
-        self.record(
-            what,
-            passed,
-            format!("{full} of {stripes} stripes; the narrowest has {narrowest} shards"),
-        );
+        self.record(what, passed, format!("{full} of {stripes} stripes; the worst has {narrowest} shards"));
         Ok(rows.iter().map(|row| row.id).collect())
     }
 
@@ -260,10 +256,10 @@ impl<'a> Demo<'a> {
         let mut dead = Vec::new();
         for victim in &all {
             let Some(node) = self.cluster.nodes.get(*victim) else { continue };
-            let pid = node.pid().with_context(|| format!("{} does not run", node.name))?;
+            let pid = node.pid().with_context(|| format!("{} is not running", node.name))?;
             node.kill().await;
             if Path::new(&format!("/proc/{pid}")).exists() {
-                bail!("{} (process {pid}) is still there after SIGKILL", node.name);
+                bail!("{} (process {pid}) is still running after SIGKILL", node.name);
             }
             dead.push(format!("{} ({pid})", node.name));
         }
@@ -280,7 +276,7 @@ impl<'a> Demo<'a> {
         let dropped = drop_caches();
         let started = Instant::now();
         let bar =
-            ProgressBar::new_spinner().with_message("reading back and comparing, in a process of its own …");
+            ProgressBar::new_spinner().with_message("reading back and comparing in a separate process …");
         bar.enable_steady_tick(Duration::from_millis(100));
         let output = Command::new(std::env::current_exe()?)
             .arg("demo-compare")

@@ -59,7 +59,7 @@ impl Client {
             .thread_name("tenfour")
             .enable_all()
             .build()
-            .map_err(|error| CallError::argument(format!("no threads can be had: {error}")))?;
+            .map_err(|error| CallError::argument(format!("failed to start the client's threads: {error}")))?;
         let sdk = runtime.block_on(tenfour_client::native::Client::connect(config))?;
         Ok(Self {
             memory: Arc::new(Memory::new(sdk.clone())),
@@ -74,7 +74,7 @@ impl Client {
     /// Begins a call, if there can be one.
     pub fn enter(self: &Arc<Self>) -> Result<CallGuard, CallError> {
         if self.memory.is_inherited() {
-            let text = "this client was made before a fork: make another one in the child";
+            let text = "this client was created before a fork: create a new one in the child process";
             return Err(CallError::argument(text.to_owned()));
         }
         self.running.send_modify(|count| *count += 1);

@@ -47,13 +47,13 @@ impl CallError {
 
     /// The same: something is missing.
     pub fn null(what: &str) -> Self {
-        Self::argument(format!("{what} is NULL: it must be given"))
+        Self::argument(format!("{what} must not be NULL"))
     }
 
     /// More is to be read than there is room for.
     pub fn too_small(needed: u64, capacity: usize) -> Self {
         let text = format!(
-            "{needed} bytes are to be read, and the buffer has {capacity}: give a larger one, or ask for a range"
+            "the read needs {needed} bytes, but the buffer has {capacity}: pass a larger buffer, or request a range"
         );
         Self { needed, ..Self::new(Kind::BufferTooSmall, text) }
     }
@@ -61,7 +61,9 @@ impl CallError {
     /// Before it had begun, or on its way, when it may have changed something.
     pub fn cancelled(outcome_unknown: bool) -> Self {
         let text = match outcome_unknown {
-            true => "the call was cancelled on its way: the change was made as a whole or not at all",
+            true => {
+                "the call was cancelled in flight: the change was applied either completely or not at all"
+            }
             false => "the call was cancelled",
         };
         Self { outcome_unknown, ..Self::new(Kind::Cancelled, text.to_owned()) }
@@ -69,7 +71,7 @@ impl CallError {
 
     /// It panicked.
     pub fn bug() -> Self {
-        let text = "the client library has failed: this is a bug of it, and standard error says more";
+        let text = "internal error in the client library: this is a bug; see standard error for details";
         Self::new(Kind::Bug, text.to_owned())
     }
 }

@@ -48,7 +48,7 @@ unsafe impl Sync for Pages {}
 
 impl Pages {
     fn new(bytes: usize) -> Result<Self, CallError> {
-        let allocation_error = || CallError::argument(format!("no {bytes} bytes of memory can be had"));
+        let allocation_error = || CallError::argument(format!("failed to allocate {bytes} bytes"));
         let layout = Layout::from_size_align(bytes.max(1), PAGE_BYTES).map_err(|_| allocation_error())?;
         // SAFETY: the layout has at least one byte.
         let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or_else(allocation_error)?;
@@ -283,7 +283,9 @@ impl Memory {
     ) -> Result<RegisteredBuffer, CallError> {
         let mut known = self.registered();
         if known.contains_key(&address_range(place)) {
-            return Err(CallError::argument("this memory is a buffer of this client already".to_owned()));
+            return Err(CallError::argument(
+                "this memory is already registered as a buffer of this client".to_owned(),
+            ));
         }
         known.insert(address_range(place), RegisteredRegion { region, freed });
         Ok(RegisteredBuffer { memory: self.clone(), place, is_owned })

@@ -113,7 +113,7 @@ fn variable(name: &str) -> Option<String> {
 fn key(explicit: Option<String>, name: &str, env_name: &str) -> Result<String, CallError> {
     explicit
         .or_else(|| variable(env_name))
-        .ok_or_else(|| CallError::argument(format!("{name} is needed: give it, or set {env_name}")))
+        .ok_or_else(|| CallError::argument(format!("{name} is required: pass it, or set {env_name}")))
 }
 
 impl CClientOptions {
@@ -138,7 +138,7 @@ impl CClientOptions {
             POOL_BYTES_MIN.. => config.pool_bytes = self.pool_bytes,
             bytes => {
                 return Err(CallError::argument(format!(
-                    "pool_bytes is {bytes}: a client needs {POOL_BYTES_MIN} at least"
+                    "pool_bytes is {bytes}, but must be at least {POOL_BYTES_MIN}"
                 )));
             }
         }
@@ -162,7 +162,7 @@ impl CClientOptions {
 }
 
 fn etag(text: &str) -> Result<ETag, CallError> {
-    parse_etag(text).ok_or_else(|| CallError::argument(format!("{text:?} is no ETag")))
+    parse_etag(text).ok_or_else(|| CallError::argument(format!("invalid ETag {text:?}")))
 }
 
 fn precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precondition, CallError> {
@@ -172,7 +172,7 @@ fn precondition(if_match: CStrPtr, only_if_absent: bool) -> Result<Precondition,
         (Some("*"), false) => Ok(Precondition::Present),
         (Some(text), false) => Ok(Precondition::Match(vec![etag(text)?])),
         (Some(_), true) => {
-            Err(CallError::argument("if_match and only_if_absent exclude each other: give one".to_owned()))
+            Err(CallError::argument("if_match and only_if_absent are mutually exclusive".to_owned()))
         }
     }
 }
@@ -190,8 +190,8 @@ impl CPutOptions {
     pub fn options(self) -> Result<PutOptions, CallError> {
         let mut headers = Vec::new();
         for Header { name, value } in self.headers.copied(self.headers_count, "headers")? {
-            let name = name.required("the name of a header")?;
-            headers.push((name.to_lowercase(), value.required("the value of a header")?));
+            let name = name.required("header name")?;
+            headers.push((name.to_lowercase(), value.required("header value")?));
         }
         let precondition = precondition(self.if_match, self.only_if_absent != 0)?;
         Ok(PutOptions { headers: Headers(headers), precondition, ..PutOptions::default() })
@@ -228,11 +228,14 @@ impl CGetOptions {
             (0, 0, last) => Range::Last(last),
             (start, length, 0) => {
                 let end = (length > 0).then(|| start.checked_add(length));
-                let invalid_range =
-                    || CallError::argument(format!("no object has {length} bytes behind {start}"));
+                let invalid_range = || {
+                    CallError::argument(format!(
+                        "invalid range: start {start} plus length {length} overflows"
+                    ))
+                };
                 Range::From(start, end.map(|end| end.ok_or_else(invalid_range)).transpose()?)
             }
-            _ => return Err(CallError::argument("last excludes start and length: give one".to_owned())),
+            _ => return Err(CallError::argument("last cannot be combined with start or length".to_owned())),
         };
         let matches = tag(self.if_match, "if_match")?;
         let none_matches = tag(self.if_none_match, "if_none_match")?;

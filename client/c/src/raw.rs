@@ -23,7 +23,7 @@ impl CStrPtr {
         }
         // SAFETY: the header asks for a text that ends with a zero byte, and that nobody changes during the call.
         let text = unsafe { CStr::from_ptr(self.0) };
-        let text = text.to_str().map_err(|_| CallError::argument(format!("{name} is no UTF-8")))?;
+        let text = text.to_str().map_err(|_| CallError::argument(format!("{name} is not valid UTF-8")))?;
         Ok(Some(text.to_owned()))
     }
 
@@ -97,7 +97,7 @@ impl<T: Options> In<T> {
             let bytes = unsafe { *self.0.cast::<usize>() };
             if !(size_of::<usize>()..=4096).contains(&bytes) {
                 return Err(CallError::argument(format!(
-                    "struct_size of the options is {bytes}: set it to the size of the structure"
+                    "invalid struct_size {bytes} in the options: set it to the size of the struct"
                 )));
             }
             let known = bytes.min(size_of::<T>());
@@ -107,8 +107,7 @@ impl<T: Options> In<T> {
             // SAFETY: as above.
             if (known..bytes).any(|index| unsafe { *from.add(index) } != 0) {
                 return Err(CallError::argument(
-                    "an option is set that this library does not know: it is older than the header"
-                        .to_owned(),
+                    "an unknown option is set: this library is older than the header".to_owned(),
                 ));
             }
         }
@@ -244,8 +243,10 @@ impl Data {
         let start = NonNull::new(self.0.cast_mut().cast::<u8>());
         let is_valid = bytes <= isize::MAX as usize && self.0.addr().checked_add(bytes).is_some();
         match start {
-            _ if !is_valid => Err(CallError::argument(format!("no memory has {bytes} bytes there"))),
-            None if bytes > 0 => Err(CallError::argument(format!("data is NULL, and size is {bytes}"))),
+            _ if !is_valid => Err(CallError::argument(format!(
+                "invalid buffer: {bytes} bytes at this address exceed the address space"
+            ))),
+            None if bytes > 0 => Err(CallError::argument(format!("data is NULL, but size is {bytes}"))),
             start => Ok(RawSlice { start: start.unwrap_or(NonNull::dangling()), bytes }),
         }
     }

@@ -98,7 +98,9 @@ extern "C" fn tenfour_upload_complete(
         let upload = upload?;
         let (parts, sizes): (Vec<NamedPart>, Vec<u64>) = upload.parts().values().cloned().unzip();
         if parts.is_empty() {
-            return Err(CallError::argument("no part was sent: send one, or abort the upload".to_owned()));
+            return Err(CallError::argument(
+                "no parts were uploaded: upload at least one, or abort the upload".to_owned(),
+            ));
         }
         let call = async move {
             let Upload { client, bucket, key, id, .. } = &*upload;

@@ -402,7 +402,8 @@ impl From<Got> for ObjectRead {
 }
 
 fn too_small(bytes: u64, capacity: usize) -> Refusal {
-    let message =
-        format!("{bytes} bytes are to be read, the buffer has {capacity}: offer more, or ask for a range");
+    let message = format!(
+        "the buffer is too small: {bytes} bytes are to be read, but it holds {capacity}; pass a larger buffer or request a range"
+    );
     Refusal { code: TOO_SMALL.to_owned(), message, retry: Retry::Never }
 }

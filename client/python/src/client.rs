@@ -61,11 +61,12 @@ impl NativeClient {
         customer_key: Option<&[u8]>,
     ) -> PyResult<Self> {
         if pool_bytes < INITIAL_READ_BYTES {
-            let message = format!("pool_bytes is {pool_bytes}: a client needs {INITIAL_READ_BYTES} at least");
+            let message = format!("pool_bytes must be at least {INITIAL_READ_BYTES}, got {pool_bytes}");
             return Err(PyValueError::new_err(message));
         }
         if !(PART_BYTES_MIN..=PUT_BYTES_MAX).contains(&(part_bytes as u64)) {
-            let message = format!("part_bytes is {part_bytes}: it is {PART_BYTES_MIN} to {PUT_BYTES_MAX}");
+            let message =
+                format!("part_bytes must be between {PART_BYTES_MIN} and {PUT_BYTES_MAX}, got {part_bytes}");
             return Err(PyValueError::new_err(message));
         }
         let mut config = ClientConfig { session_token, ..ClientConfig::new(access_key, secret_key) };
@@ -81,7 +82,7 @@ impl NativeClient {
         config.answer_deadline = seconds(answer_timeout_s)?;
         (config.retry.attempts_max, config.retry.overwrite) = (attempts, overwrite);
         config.retry.patience = Duration::try_from_secs_f64(patience_s)
-            .map_err(|_| PyValueError::new_err(format!("a patience of {patience_s} seconds")))?;
+            .map_err(|_| PyValueError::new_err(format!("invalid patience: {patience_s} seconds")))?;
         let calls = ClientCore::connect(py, config, zero_copy_from, kept_bytes, part_bytes)?;
         Ok(Self { calls: Mutex::new(Some(Arc::new(calls))), process: std::process::id() })
     }
@@ -106,14 +107,18 @@ impl NativeClient {
             (Some("*"), false) => Precondition::Present,
             (Some(text), false) => Precondition::Match(vec![etag(text)?]),
             (Some(_), true) => {
-                return Err(PyValueError::new_err("if_match and only_if_absent exclude each other"));
+                return Err(PyValueError::new_err("if_match and only_if_absent are mutually exclusive"));
             }
         };
         let mode = match mode {
             "auto" => PutMode::Auto,
             "push" => PutMode::Push,
             "pull" => PutMode::Pull,
-            _ => return Err(PyValueError::new_err(format!("mode {mode:?}: it is auto, push or pull"))),
+            _ => {
+                return Err(PyValueError::new_err(format!(
+                    "invalid mode {mode:?}: must be auto, push or pull"
+                )));
+            }
         };
         let memory = Memory::from_object(data)?;
         let options = PutOptions { headers: Headers(headers), precondition, mode, ..PutOptions::default() };
@@ -353,7 +358,7 @@ impl NativeClient {
         let reject = |text| errors::exception(py, "InvalidRequest", text, None, false);
         if self.is_forked() {
             return Err(reject(
-                "this client was made before a fork: make one in the child, or take client.in_this_process()",
+                "this client was created before a fork: create a new one in the child, or call client.in_this_process()",
             ));
         }
         self.calls.lock().clone().ok_or_else(|| reject("this client is closed"))
@@ -393,12 +398,12 @@ fn info(read: ObjectRead) -> ObjectInfoTuple {
 }
 
 fn etag(text: &str) -> PyResult<ETag> {
-    parse_etag(text).ok_or_else(|| PyValueError::new_err(format!("{text:?} is no ETag")))
+    parse_etag(text).ok_or_else(|| PyValueError::new_err(format!("invalid ETag {text:?}")))
 }
 
 fn parse_customer_key(bytes: &[u8]) -> PyResult<CustomerKey> {
     let message =
-        |_| format!("customer_key has {} bytes: it is 32, neither in hex nor in base64", bytes.len());
+        |_| format!("customer_key must be 32 raw bytes (not hex or base64), got {} bytes", bytes.len());
     bytes.try_into().map(CustomerKey).map_err(|error| PyValueError::new_err(message(error)))
 }
 
@@ -406,5 +411,5 @@ fn seconds(number: f64) -> Result<Duration, PyErr> {
     Duration::try_from_secs_f64(number)
         .ok()
         .filter(|time| !time.is_zero())
-        .ok_or_else(|| PyValueError::new_err(format!("a timeout of {number} seconds")))
+        .ok_or_else(|| PyValueError::new_err(format!("invalid timeout: {number} seconds")))
 }

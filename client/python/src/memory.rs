@@ -52,7 +52,7 @@ impl Memory {
             Self::Device(array) => array.is_writable(),
         };
         if !is_writable {
-            return Err(PyBufferError::new_err("the buffer is read-only: nothing can be read into it"));
+            return Err(PyBufferError::new_err("cannot read into a read-only buffer"));
         }
         Ok(memory)
     }
@@ -114,7 +114,7 @@ impl PythonMemory {
         buffer.release(py);
         if !is_contiguous {
             return Err(PyBufferError::new_err(
-                "the memory is not in one piece: make a contiguous copy (bytes(view), numpy.ascontiguousarray(array))",
+                "the buffer is not contiguous: make a contiguous copy (bytes(view), numpy.ascontiguousarray(array))",
             ));
         }
         Ok(described)
@@ -123,7 +123,7 @@ impl PythonMemory {
     /// That of new `bytes`, zeroed, which nobody may see before it is filled.
     pub fn new_bytes(py: Python<'_>, bytes: usize) -> PyResult<(Py<PyBytes>, Self)> {
         let count = ffi::Py_ssize_t::try_from(bytes)
-            .map_err(|_| PyMemoryError::new_err(format!("no {bytes} bytes can be had")))?;
+            .map_err(|_| PyMemoryError::new_err(format!("failed to allocate {bytes} bytes")))?;
         // SAFETY: it makes a `bytes` object, or says why not.
         let made = unsafe {
             Bound::from_owned_ptr_or_err(py, ffi::PyBytes_FromStringAndSize(std::ptr::null(), count))?
@@ -165,7 +165,7 @@ fn not_a_buffer(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
     }
     let name = object.get_type().name().map_or_else(|_| "this object".to_owned(), |name| name.to_string());
     PyTypeError::new_err(format!(
-        "an object with the buffer protocol is needed (bytes, bytearray, an array), or an array on a GPU, not {name}"
+        "expected an object that supports the buffer protocol (bytes, bytearray, an array) or a GPU array, not {name}"
     ))
 }
 
@@ -173,11 +173,11 @@ fn not_a_buffer(object: &Bound<'_, PyAny>, error: PyErr) -> PyErr {
 pub fn writable_slice(region: &HostRegion, range: Range<usize>) -> Result<Buffer, Error> {
     // SAFETY: Python cannot promise that no other thread touches an object; the contract foresees that: its bytes are then anything.
     // They are hashed, copied and compared, and no decision about memory is made by them.
-    unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is not inside the buffer"))
+    unsafe { region.buffer(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }
 
 /// A part of adopted memory to send.
 pub fn readable_slice(region: &HostRegion, range: Range<usize>) -> Result<Frozen, Error> {
     // SAFETY: as above.
-    unsafe { region.frozen(range) }.ok_or(Error::Buffer("the range is not inside the buffer"))
+    unsafe { region.frozen(range) }.ok_or(Error::Buffer("the range is outside the buffer"))
 }

@@ -20,7 +20,7 @@ fn is_unsupported_by_gateway(bucket: &str, failure: &Failure) -> bool {
 }
 
 fn gateway_too_old() -> Failure {
-    let message = "The gateway serves no buckets over RDMA: it is of an older release. Upgrade it, or give the client its address for HTTP.";
+    let message = "The gateway runs an older release that does not support bucket operations over RDMA. Upgrade it, or give the client its HTTP address.";
     let (code, message) = ("NotImplemented".to_owned(), message.to_owned());
     Refusal { code, message, retry: Retry::Never }.into()
 }

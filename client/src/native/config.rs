@@ -78,19 +78,18 @@ impl ClientConfig {
     pub(super) fn resolve_encryption(&mut self) -> Result<(), Error> {
         let reason = match (&self.customer_key, self.encryption) {
             (Some(_), WireEncryption::Never) => {
-                let message =
-                    "a customer key is only sent over encrypted connections, and their encryption is `never`";
+                let message = "a customer key requires an encrypted connection, but encryption is `never`";
                 return Err(Error::Config(message.to_owned()));
             }
-            (Some(_), _) => "a customer key is only sent over encrypted connections",
+            (Some(_), _) => "a customer key requires an encrypted connection",
             (None, WireEncryption::Always) => "encryption is `always`",
             (None, _) => return Ok(()),
         };
         self.encryption = WireEncryption::Always;
         match &self.fallback_http {
-            Some(url) => Err(Error::Config(format!(
-                "{reason}, and {url} is plain text: leave the address for HTTP out"
-            ))),
+            Some(url) => {
+                Err(Error::Config(format!("{reason}, but {url} is unencrypted: remove the HTTP address")))
+            }
             None => Ok(()),
         }
     }

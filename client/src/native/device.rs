@@ -97,11 +97,11 @@ impl fmt::Debug for DeviceRegion {
 
 fn log_copy_fallback(reason: &str) {
     static LOGGED: Once = Once::new();
-    LOGGED.call_once(|| tracing::info!(reason, "memory of a GPU is copied through the host's"));
+    LOGGED.call_once(|| tracing::info!(reason, "copying GPU memory through host memory"));
 }
 
 fn gpu_failure(error: &PointerError) -> Failure {
-    Failure::not_applied(Error::Config(format!("memory of a GPU cannot be used: {error}")))
+    Failure::not_applied(Error::Config(format!("cannot use the GPU memory: {error}")))
 }
 
 impl Client {
@@ -123,7 +123,7 @@ impl Client {
         options: &GetOptions,
     ) -> Result<Got, Error> {
         if !into.shared.memory.is_writable() {
-            return Err(Error::Buffer("the memory may only be read"));
+            return Err(Error::Buffer("the memory is read-only"));
         }
         let mut attempts = Attempts::new(self, RetrySafety::ReadOnly);
         loop {
@@ -337,7 +337,7 @@ impl Client {
             shared.memory.read(begin, &mut copy).map(|()| Some(copy))
         };
         let copy = self.call_gpu(from, bytes, copy).await?;
-        let copy = copy.ok_or(Error::Buffer("the host has no memory for a copy: upload smaller parts"))?;
+        let copy = copy.ok_or(Error::Buffer("not enough host memory for a copy: upload smaller parts"))?;
         self.inner.record_copy(bytes);
         Ok(self.adopt_bytes(copy.into_boxed_slice()).freeze())
     }
@@ -348,11 +348,11 @@ impl Client {
             return Ok(None);
         }
         if !link.is_device() {
-            log_copy_fallback("no RDMA device carries the connection");
+            log_copy_fallback("the connection does not use an RDMA device");
             return Ok(None);
         }
         if !region.range.start.is_multiple_of(ALIGN_BYTES) {
-            log_copy_fallback("a part does not begin on a multiple of 16");
+            log_copy_fallback("the region is not aligned to 16 bytes");
             return Ok(None);
         }
         let known = match region.shared.grantable.get() {
@@ -387,7 +387,7 @@ impl Client {
         match timeout(self.response_timeout(bytes).scaled(), resource).await {
             Ok(Ok(response)) => response.map_err(|error| gpu_failure(&error)),
             Ok(Err(_)) | Err(_) => {
-                Err(Failure::not_applied(Error::Config("the GPU's driver does not answer".to_owned())))
+                Err(Failure::not_applied(Error::Config("the GPU driver did not respond".to_owned())))
             }
         }
     }
@@ -400,7 +400,7 @@ fn optional_grant(granted: Result<DeviceGrant, GrantError>) -> Result<Option<Dev
         Err(error @ (GrantError::NotShared | GrantError::NoResources)) => {
             log_copy_fallback(match error {
                 GrantError::NotShared => "the connection is encrypted",
-                _ => "the RDMA device does not take it",
+                _ => "the RDMA device cannot register the memory",
             });
             Ok(None)
         }

@@ -15,33 +15,33 @@ pub enum Error {
     #[error("{0}")]
     Config(String),
     /// No gateway could be reached.
-    #[error("cannot connect: {0}")]
+    #[error("failed to connect: {0}")]
     Connect(#[source] NotConnected),
     /// Another end than a gateway that knows this user's secret, or one that breaks the protocol.
-    #[error("the other end is not to be trusted: {0}")]
+    #[error("the gateway cannot be trusted: {0}")]
     Untrusted(&'static str),
     /// The gateway said no.
     #[error("{0}")]
     Refused(Refusal),
     /// The connection broke, none could be made over HTTP, or no answer came in time, and it is certain that nothing happened.
-    #[error("the connection broke, or there was none: nothing happened")]
+    #[error("the connection failed or could not be established; nothing was changed")]
     Broken,
     /// The same, and the change was made as a whole or not at all.
     #[error(
-        "the connection broke: the change was made as a whole or not at all; read it back, or send it again"
+        "the connection failed and the outcome is unknown: the change was applied completely or not at all; read it back or resend it"
     )]
     OutcomeUnknown,
     /// The condition says that the caller has it already.
     #[error("not modified")]
     NotModified,
     /// The bytes that arrived are not those that the gateway sent.
-    #[error("the bytes that arrived are not those that were sent")]
+    #[error("data was corrupted in transit: checksum mismatch")]
     Corrupt,
     /// No registered memory.
     #[error(transparent)]
     Memory(#[from] LeaseError),
     /// Memory cannot be granted to the gateway now.
-    #[error("memory cannot be granted to the gateway: {0}")]
+    #[error("failed to grant memory to the gateway: {0}")]
     Grant(GrantError),
     /// A buffer of another client's memory, or an object too large for one call.
     #[error("{0}")]
@@ -156,7 +156,7 @@ impl From<GrantError> for Failure {
         match error {
             GrantError::Disconnected => Self::broken(false),
             GrantError::OtherDomain => {
-                Self::not_applied(Error::Buffer("the buffer is of another client's memory"))
+                Self::not_applied(Error::Buffer("the buffer belongs to another client"))
             }
             error => Self::not_applied(Error::Grant(error)),
         }
@@ -183,13 +183,14 @@ impl From<Failure> for Error {
 
 /// An answer that does not belong to the request.
 pub(super) fn unexpected() -> Failure {
-    Failure::not_applied(Error::Untrusted("its answer is none to this request"))
+    Failure::not_applied(Error::Untrusted("its response does not match the request"))
 }
 
 /// What a gateway, too, says of a range that does not fit.
 pub(super) fn buffer_too_small(bytes: u64, capacity: usize) -> Failure {
-    let message =
-        format!("The range has {bytes} bytes, the client's buffer {capacity}: offer more, or ask for less.");
+    let message = format!(
+        "The range has {bytes} bytes, but the client's buffer holds only {capacity}. Pass a larger buffer or request a smaller range."
+    );
     Refusal { code: "InvalidRequest".to_owned(), message, retry: Retry::Never }.into()
 }
 

@@ -94,7 +94,7 @@ impl HttpClient {
         if let Err(error @ ClientError::Unreachable(_)) = &response
             && !self.has_responded()
         {
-            tracing::warn!(%error, "nobody has answered over HTTP yet");
+            tracing::warn!(%error, "the HTTP endpoint has not responded yet");
         }
         response.map_err(|error| to_failure(error, is_mutation))
     }

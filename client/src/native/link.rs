@@ -169,8 +169,8 @@ impl Link {
         };
         let connection = domain.connect(endpoint, options).await?;
         let peer_greeting = Greeting::decode(connection.peer_private_data());
-        let peer_greeting =
-            peer_greeting.map_err(|_| Error::Untrusted("it is no gateway of this protocol's version"))?;
+        let peer_greeting = peer_greeting
+            .map_err(|_| Error::Untrusted("it is not a gateway, or uses another protocol version"))?;
         let days =
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs() / SECONDS_PER_DAY;
         let date = format_date(i64::try_from(days).unwrap_or(0));
@@ -191,10 +191,10 @@ impl Link {
         match LoginResponse::from_bytes(&message) {
             Ok(LoginResponse::Accepted(proof)) if secrets.verify_gateway_proof(proof) => {}
             Ok(LoginResponse::Accepted(_)) => {
-                return Err(Error::Untrusted("it does not know this user's secret"));
+                return Err(Error::Untrusted("it failed to prove that it knows this user's secret key"));
             }
             Ok(LoginResponse::Rejected(error)) => return Err(Error::Refused(error)),
-            Err(_) => return Err(Error::Untrusted("its answer to the login is malformed")),
+            Err(_) => return Err(Error::Untrusted("its login response is malformed")),
         }
         let keys = secrets.session_keys();
         let mut opener = Opener::new(keys.to_client);
@@ -202,7 +202,7 @@ impl Link {
         let welcome = match open(&mut opener, &frame)? {
             ToClient::Welcome(welcome) => welcome,
             ToClient::Closing(error) => return Err(Error::Refused(error)),
-            _ => return Err(Error::Untrusted("it does not say welcome")),
+            _ => return Err(Error::Untrusted("it did not send a welcome message")),
         };
         let customer_key = encryption::customer_key(&connection, config)?;
         Ok(Self::start(connection, (Sealer::new(keys.to_gateway), opener), welcome, customer_key))
@@ -331,7 +331,7 @@ impl Drop for SlotGuard<'_> {
 async fn message(connection: &Connection) -> Result<Bytes, Error> {
     match connection.recv().await {
         Ok(Received::Message(message)) => Ok(message),
-        Ok(Received::Immediate { .. }) => Err(Error::Untrusted("it writes where it should not")),
+        Ok(Received::Immediate { .. }) => Err(Error::Untrusted("it sent an unexpected RDMA write")),
         Err(_) => Err(Error::Broken),
     }
 }
@@ -342,7 +342,7 @@ pub(super) fn open(opener: &mut Opener, frame: &[u8]) -> Result<ToClient, Error>
         Ok((message, [])) => {
             response::decode(message).map_err(|_| Error::Untrusted("it sent a malformed message"))
         }
-        _ => Err(Error::Untrusted("a message is not the next one of this session")),
+        _ => Err(Error::Untrusted("it sent a message that is out of sequence or fails authentication")),
     }
 }
 

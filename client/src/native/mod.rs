@@ -101,7 +101,7 @@ impl Client {
             && config.fallback_http.is_none()
             && let Some(endpoint) = config.endpoints.first()
         {
-            let unusable = |reason| Error::Config(format!("{endpoint} cannot be used: {reason}"));
+            let unusable = |reason| Error::Config(format!("cannot use {endpoint}: {reason}"));
             endpoint.provider().available().map_err(unusable)?;
         }
         if providers.is_empty() || (config.fallback_http.is_some() && !providers.contains(&Provider::Tcp)) {
@@ -117,7 +117,7 @@ impl Client {
         let domain = domain.map_err(|error| Error::Config(error.to_string()))?;
         let http = config.fallback_http.as_ref().map(|url| HttpClient::new(url, &config)).transpose()?;
         if config.endpoints.is_empty() && http.is_none() {
-            return Err(Error::Config("give an endpoint, or an address for HTTP".to_owned()));
+            return Err(Error::Config("specify at least one endpoint or an HTTP address".to_owned()));
         }
         let (shared_link, copied_bytes) = (Mutex::default(), AtomicU64::new(0));
         let cuda = CudaDevices::default();

@@ -97,7 +97,7 @@ pub(super) struct PutCall<'a> {
 impl PutCall<'_> {
     pub(super) fn check_size(&self, bytes: usize) -> Result<(), Error> {
         if bytes as u64 > PUT_BYTES_MAX {
-            return Err(Error::Buffer("one PUT stores at most 5 GiB: upload parts"));
+            return Err(Error::Buffer("a single PUT is limited to 5 GiB: use a multipart upload"));
         }
         Ok(())
     }

@@ -208,7 +208,7 @@ async fn connect_first(
     config: &ClientConfig,
     order: Vec<(usize, Endpoint)>,
 ) -> Result<(Arc<Link>, usize), Error> {
-    let mut last_error = Error::Config("give an endpoint".to_owned());
+    let mut last_error = Error::Config("specify at least one endpoint".to_owned());
     for (number, endpoint) in order {
         match Link::connect(domain, &endpoint, config).await.map_err(|error| error.with_endpoint(&endpoint)) {
             Ok(link) => return Ok((link, number)),

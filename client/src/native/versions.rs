@@ -26,7 +26,7 @@ pub(super) fn explain_error(resource: &str, error: Error) -> Error {
         return error;
     }
     let message =
-        "The gateway knows no versions: it is of an older release. Upgrade it, or leave the version out.";
+        "The gateway runs an older release that does not support versions. Upgrade it, or omit the version.";
     Error::Refused(Refusal {
         code: "NotImplemented".to_owned(),
         message: message.to_owned(),

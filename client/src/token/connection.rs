@@ -135,8 +135,10 @@ fn check_rdma_reply(headers: HeaderMap) -> Result<HeaderMap, TokenCallError> {
         Some("200" | "206") => Ok(headers),
         Some("501") => {
             let reason = headers.get("x-tenfour-rdma-reason").and_then(|reason| reason.to_str().ok());
-            Err(TokenCallError::Declined(reason.unwrap_or("the gateway gives no reason").to_owned()))
+            Err(TokenCallError::Declined(reason.unwrap_or("the gateway gave no reason").to_owned()))
         }
-        _ => Err(TokenCallError::Malformed(format!("{REPLY} is missing: is this a gateway with RDMA?"))),
+        _ => Err(TokenCallError::Malformed(format!(
+            "missing header {REPLY}: the endpoint may not support S3 over RDMA"
+        ))),
     }
 }

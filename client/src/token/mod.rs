@@ -86,16 +86,16 @@ pub enum TokenCallError {
     #[error(transparent)]
     Http(#[from] ClientError),
     /// The gateway does not move bodies by RDMA, or not this one. Nothing was stored.
-    #[error("not by RDMA: {0}")]
+    #[error("the gateway declined the RDMA transfer: {0}")]
     Declined(String),
     /// The gateway's words mean nothing.
-    #[error("a malformed answer: {0}")]
+    #[error("malformed response: {0}")]
     Malformed(String),
     /// The transfer broke off.
     #[error("the transfer failed: {0}")]
     Transfer(#[from] OperationError),
     /// Other bytes were moved than were asked for.
-    #[error("{moved} bytes were moved instead of {wanted}")]
+    #[error("transferred {moved} bytes, expected {wanted}")]
     Length {
         /// Moved, as the gateway says.
         moved: u64,
@@ -232,10 +232,10 @@ fn pair_address(token: &QueuePairToken, psn: Psn) -> PairAddress {
 fn moved(headers: &HeaderMap) -> Result<u64, TokenCallError> {
     let name = tenfour_types::rdma_token::headers::BYTES_TRANSFERRED;
     let number = ResponseHeaders(headers).header(name).and_then(|text| text.parse().ok());
-    number.ok_or_else(|| TokenCallError::Malformed(format!("{name} is missing")))
+    number.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
 }
 
 fn unquoted(headers: &HeaderMap, name: &str) -> Result<String, TokenCallError> {
     let etag = ResponseHeaders(headers).header(name).map(|etag| etag.trim_matches('"').to_owned());
-    etag.ok_or_else(|| TokenCallError::Malformed(format!("{name} is missing")))
+    etag.ok_or_else(|| TokenCallError::Malformed(format!("missing header {name}")))
 }

@@ -60,7 +60,7 @@ impl AuditSection {
             (None, None, Some(url)) => {
                 let read = |file: &PathBuf| {
                     let text = std::fs::read_to_string(file);
-                    text.with_context(|| format!("audit: cannot read the token {}", file.display()))
+                    text.with_context(|| format!("audit: failed to read the token file {}", file.display()))
                 };
                 let token = self.token_file.as_ref().map(read).transpose()?;
                 let token = token.map(|token| Token(token.trim().to_owned()));
@@ -69,10 +69,10 @@ impl AuditSection {
                     on_failure: self.on_failure()?,
                 });
             }
-            _ => bail!("audit: name one of `file`, `syslog` and `webhook`"),
+            _ => bail!("audit: set exactly one of `file`, `syslog` and `webhook`"),
         };
         if self.token_file.is_some() {
-            bail!("audit: `token_file` is for a `webhook`");
+            bail!("audit: `token_file` requires `webhook`");
         }
         Ok(AuditConfig { target, on_failure: self.on_failure()? })
     }
@@ -81,7 +81,7 @@ impl AuditSection {
         match self.on_failure.as_str() {
             "drop" => Ok(OnFailure::Drop),
             "refuse" => Ok(OnFailure::Refuse),
-            other => bail!("audit.on_failure = {other:?}: it is drop or refuse"),
+            other => bail!("invalid audit.on_failure = {other:?}: must be drop or refuse"),
         }
     }
 }

@@ -46,7 +46,7 @@ impl EventsSection {
             {
                 let read = |file: &PathBuf| {
                     let text = std::fs::read_to_string(file);
-                    text.with_context(|| format!("events: cannot read the token {}", file.display()))
+                    text.with_context(|| format!("events: failed to read the token file {}", file.display()))
                 };
                 let token = self.token_file.as_ref().map(read).transpose()?;
                 EventTarget::Webhook { url, token: token.map(|token| Token(token.trim().to_owned())) }
@@ -71,7 +71,7 @@ impl EventsSection {
                 ..
             } if !brokers.is_empty() => EventTarget::Kafka { brokers, topic },
             _ => bail!(
-                "events: the target {:?} has either `webhook` (and `token_file`), or `nats` and `subject` (and `jetstream`), or `kafka` and `topic`",
+                "events: target {:?} must set either `webhook` (optionally `token_file`), or `nats` and `subject` (optionally `jetstream`), or `kafka` and `topic`",
                 self.name
             ),
         };

@@ -89,8 +89,7 @@ impl KmsSection {
                 ..
             } => (url, EngineConfig::Aws { region, credentials_file, profile }),
             _ => bail!(
-                "kms: the service with the keys {:?} has either `vault` and `token_file` (and `mount`, `namespace`), or `aws`, `region` and \
-                 `credentials_file` (and `profile`)",
+                "kms: the service for keys {:?} must set either `vault` and `token_file` (optionally `mount`, `namespace`), or `aws`, `region` and `credentials_file` (optionally `profile`)",
                 self.keys
             ),
         };

@@ -89,15 +89,15 @@ fn credential() -> Result<Option<PathBuf>> {
 }
 
 fn read(path: &Path) -> Result<MasterKeys> {
-    let context = || format!("cannot read the master key {}", path.display());
+    let context = || format!("failed to read the master key {}", path.display());
     let mut file = File::open(path).with_context(context)?;
     if file.metadata().with_context(context)?.mode() & 0o007 != 0 {
-        tracing::warn!(file = %path.display(), "everybody on this machine can read the master key: chmod 600 it");
+        tracing::warn!(file = %path.display(), "the master key file is world-readable: run chmod 600 on it");
     }
     // Of its final size from the start: growing would leave copies behind.
     let mut text = Zeroizing::new(String::with_capacity(FILE_BYTES_MAX as usize));
     file.by_ref().take(FILE_BYTES_MAX).read_to_string(&mut text).with_context(context)?;
-    MasterKeys::parse(&text).with_context(|| format!("the master key {}", path.display()))
+    MasterKeys::parse(&text).with_context(|| format!("invalid master key {}", path.display()))
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
 
 fn service_level<'de, D: Deserializer<'de>>(from: D) -> Result<Option<u8>, D::Error> {
     let level = u8::deserialize(from)?;
-    let text = format!("rdma_service_level = {level}: it is 0 to {}", SERVICE_LEVELS - 1);
+    let text = format!("invalid rdma_service_level = {level}: must be between 0 and {}", SERVICE_LEVELS - 1);
     if level < SERVICE_LEVELS { Ok(Some(level)) } else { Err(D::Error::custom(text)) }
 }
 
@@ -93,17 +93,19 @@ impl ClusterSection {
     /// The id.
     pub fn cluster_id(&self) -> Result<ClusterId> {
         let bytes = hex::decode(&self.id).ok().and_then(|bytes| bytes.try_into().ok());
-        bytes.map(ClusterId).with_context(|| format!("cluster.id {:?} is not 32 hexadecimal digits", self.id))
+        bytes
+            .map(ClusterId)
+            .with_context(|| format!("invalid cluster.id {:?}: must be 32 hexadecimal digits", self.id))
     }
 
     /// The key, from its file.
     pub fn cluster_key(&self) -> Result<ClusterKey> {
         let shown = self.key_file.display();
         let text = std::fs::read_to_string(&self.key_file)
-            .with_context(|| format!("cannot read the cluster key {shown}"))?;
+            .with_context(|| format!("failed to read the cluster key {shown}"))?;
         ClusterKey::from_hex(strip_bom(&text).trim())
             .ok()
-            .with_context(|| format!("{shown} is not a cluster key (64 hexadecimal digits)"))
+            .with_context(|| format!("invalid cluster key in {shown}: must be 64 hexadecimal digits"))
     }
 }
 
@@ -132,7 +134,7 @@ impl std::fmt::Debug for Credentials {
 
 /// Reads a TOML file; errors name its path and line.
 pub fn read<T: DeserializeOwned>(path: &Path) -> Result<T> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
     toml::from_str(strip_bom(&text))
         .with_context(|| format!("{} is not a valid configuration", path.display()))
 }

@@ -29,17 +29,19 @@ impl SignInSection {
         let Self { name, url, client_id, client_secret_file, role_arn } = self;
         if name.is_empty() || !(url.starts_with("https://") || url.starts_with("http://")) {
             bail!(
-                "[[sign_in]] {name:?}: it needs a name, and a url such as https://id.example/realms/people"
+                "[[sign_in]] {name:?}: a name is required, and a url such as https://id.example/realms/people"
             );
         }
         if !role_arn.starts_with("arn:aws:iam::") || !role_arn.contains(":role/") {
             bail!(
-                "[[sign_in]] {name:?}: role_arn = {role_arn:?} is no role, such as arn:aws:iam::000000000000:role/console"
+                "[[sign_in]] {name:?}: role_arn = {role_arn:?} is not a role ARN such as arn:aws:iam::000000000000:role/console"
             );
         }
         let read = |file: &PathBuf| {
             let text = std::fs::read_to_string(file);
-            text.with_context(|| format!("[[sign_in]] {name:?}: cannot read the secret {}", file.display()))
+            text.with_context(|| {
+                format!("[[sign_in]] {name:?}: failed to read the secret file {}", file.display())
+            })
         };
         let secret = client_secret_file.as_ref().map(read).transpose()?;
         let secret = secret.map(|secret| Token(secret.trim().to_owned()));

@@ -55,8 +55,8 @@ pub fn join_handler(path: PathBuf, file: MetaFile) -> JoinHandler {
 }
 
 fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Result<Vec<u8>> {
-    let mut request: BundleRequest =
-        serde_json::from_slice(&join_request.request).context("it asks as another version does")?;
+    let mut request: BundleRequest = serde_json::from_slice(&join_request.request)
+        .context("failed to parse the join request: the joining machine may run a different version")?;
     let table = config::read_table(path)?;
     let shared = SharedConfig::is_shared(&table).then(|| SharedConfig::read(table)).transpose();
     let shared = shared.with_context(|| path.display().to_string())?;
@@ -86,7 +86,7 @@ fn build_bundle(path: &Path, file: &MetaFile, join_request: &JoinRequest) -> Res
 /// A file for all hosts, to which hosts can be added, of a cluster whose processes have files of their own.
 fn shared_config(file: &MetaFile) -> Result<String> {
     let mut meta = Table::try_from(file)?;
-    let mut cluster = meta.remove("cluster").context("it has no [cluster]")?;
+    let mut cluster = meta.remove("cluster").context("missing [cluster] section")?;
     if let Some(cluster) = cluster.as_table_mut() {
         let replicas = file.peers.values().map(|address| Value::String(address.to_string()));
         cluster.insert("metadata".to_owned(), Value::Array(replicas.collect()));

@@ -46,7 +46,7 @@ pub async fn try_update(metadata: &Metadata, snapshot: &Config, documents: Docum
     match metadata.cluster(ClusterCommand::ChangeIdentities { change: update }).await? {
         Ok(_) => Ok(true),
         Err(ClusterRejection::IdentitiesChanged) => Ok(false),
-        Err(error) => bail!("refused: {error}"),
+        Err(error) => bail!("rejected: {error}"),
     }
 }
 
@@ -58,5 +58,5 @@ pub async fn update(metadata: &Metadata, build_change: impl Fn(&Config) -> Resul
             return Ok(());
         }
     }
-    bail!("users, keys and tokens are being changed all the time: try again")
+    bail!("too many concurrent changes to users, keys or tokens: try again")
 }

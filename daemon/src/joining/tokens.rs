@@ -35,7 +35,7 @@ pub fn document(id: u64, token: Option<&Token>) -> Result<(String, Option<String
     Ok((format!("{TOKEN_PREFIX}{id:016x}"), token.map(serde_json::to_string).transpose()?))
 }
 
-const REMEDY: &str = "make another one with `tenfour admin token create`";
+const REMEDY: &str = "create a new one with `tenfour admin token create`";
 
 /// Why a token does not admit a machine.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

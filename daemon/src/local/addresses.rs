@@ -36,7 +36,7 @@ pub fn free_addresses_on(hosts: &[IpAddr], reserved: &[SocketAddr]) -> Result<Ve
         let (first, last) = (PORTS.start, PORTS.end);
         listeners.push(listener.with_context(|| {
             format!(
-                "{host} is no address of this machine, or has no free TCP port between {first} and {last}"
+                "{host} is not an address of this machine, or has no free TCP port between {first} and {last}"
             )
         })?);
     }

@@ -54,17 +54,17 @@ impl LocalCluster {
         let (http, rdma) = (layout.s3_addresses(), layout.rdma()?);
         let rdma: Vec<_> = rdma.iter().map(|place| place.address).collect();
         if let Some(address) = http.iter().find(|address| rdma.contains(address)) {
-            bail!("--s3 and --rdma both need {address}: choose another address for one of them");
+            bail!("--s3 and --rdma both use {address}: choose another address for one of them");
         }
-        ensure_ports_free(&http, "S3 cannot be served", "choose another address with --s3 ADDRESS:PORT")?;
+        ensure_ports_free(&http, "cannot serve S3", "choose another address with --s3 ADDRESS:PORT")?;
         ensure_ports_free(
             &rdma,
-            "S3 cannot be served over RDMA",
+            "cannot serve S3 over RDMA",
             "choose another address with --rdma ADDRESS:PORT",
         )?;
         ensure_ports_free(
             layout.console().as_slice(),
-            "the console cannot be served",
+            "cannot serve the console",
             "choose another address with --console-listen ADDRESS:PORT",
         )?;
         let hint = format!("choose other ports in {}", layout.root.join("cluster.toml").display());
@@ -80,7 +80,7 @@ impl LocalCluster {
         wait_for_enough_nodes(&nodes, &layout.plan.node_numbers(), &metadata).await?;
         match metadata.cluster(ClusterCommand::BuildGroups { count: None }).await? {
             Ok(ClusterDone::Epoch(_) | _) | Err(ClusterRejection::GroupsExist) => {}
-            Err(error) => bail!("the placement groups cannot be laid: {error}"),
+            Err(error) => bail!("failed to create the placement groups: {error}"),
         }
         let gateways = spawn_all(&layout, "gateway", layout.gateways());
         wait_for_all(&gateways).await?;
@@ -93,7 +93,7 @@ impl LocalCluster {
         loop {
             sleep(PLAN_POLL_INTERVAL).await;
             if let Err(error) = self.layout.reload_plan() {
-                tracing::warn!("the changed plan cannot be followed: {error:#}");
+                tracing::warn!("failed to apply the changes in cluster.toml: {error:#}");
                 continue;
             }
             let requested = self.layout.nodes();
@@ -144,7 +144,10 @@ impl LocalCluster {
                 return Ok(());
             }
             if Instant::now() > end {
-                bail!("{full} of {all} placement groups are at full width after {} s", deadline.as_secs());
+                bail!(
+                    "only {full} of {all} placement groups are at full width after {} s",
+                    deadline.as_secs()
+                );
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -201,7 +204,7 @@ async fn wait_for_enough_nodes(nodes: &[Process], numbers: &[u32], metadata: &Me
     let mut map = (*metadata.refresh_map().await?).clone();
     for (number, ready) in numbers.iter().zip(ready) {
         let Err(reason) = ready else { continue };
-        tracing::warn!("the cluster starts without a node: {reason:#}");
+        tracing::warn!("starting the cluster without one of its nodes: {reason:#}");
         if let Some(node) = map.nodes.get_mut(&NodeId(*number)) {
             node.state = NodeState::Down;
         }
@@ -213,7 +216,7 @@ async fn wait_for_enough_nodes(nodes: &[Process], numbers: &[u32], metadata: &Me
 fn ensure_ports_free(addresses: &[SocketAddr], what: &str, help: &str) -> Result<()> {
     for address in addresses {
         std::net::TcpListener::bind(address)
-            .with_context(|| format!("{what} on {address}; stop what uses it, or {help}"))?;
+            .with_context(|| format!("{what} on {address}; stop the process that uses it, or {help}"))?;
     }
     Ok(())
 }

@@ -6,23 +6,22 @@ use std::net::IpAddr;
 use tenfour_rdma::{Fabric, Provider};
 use tenfour_types::{TimeScale, WireEncryption};
 
-/// What carries shards between the processes of a machine, and how patient they are.
+/// Shard transport and timeout options of a single-machine cluster.
 #[derive(clap::Args, Clone, Debug)]
 pub struct FabricArguments {
-    /// What carries shards between processes: auto, verbs, shm or tcp.
+    /// Transport for shards between processes: auto, verbs, shm or tcp.
     #[arg(long, value_name = "FABRIC", default_value_t = Fabric::Auto)]
     pub fabric: Fabric,
-    /// Addresses of this machine for the nodes to listen at, dealt out in turn [default: 127.0.0.1]; verbs needs those of an RDMA
-    /// device.
+    /// Local addresses for the nodes to listen on, assigned round-robin [default: 127.0.0.1]. verbs requires addresses of an RDMA device.
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', env = "TENFOUR_NODE_ADDRESSES", value_parser = parse_ip)]
     pub node_addresses: Vec<IpAddr>,
-    /// Addresses for the metadata replicas of a new cluster to listen at, dealt out in turn [default: 127.0.0.1].
+    /// Addresses for the metadata replicas of a new cluster to listen on, assigned round-robin [default: 127.0.0.1].
     #[arg(long, value_name = "ADDRESSES", value_delimiter = ',', hide = true, value_parser = parse_ip)]
     pub metadata_addresses: Vec<IpAddr>,
-    /// Multiplies every deadline, timeout, hedge and heartbeat: for machines that are slow, not broken.
+    /// Factor applied to all deadlines, timeouts, hedge delays and heartbeat intervals, for slow machines.
     #[arg(long, value_name = "FACTOR", default_value_t = TimeScale::default())]
     pub timeout_scale: TimeScale,
-    /// Whether connections over TCP are encrypted: auto, always or never. On one machine, auto does not.
+    /// Encryption of TCP connections: auto, always or never. On a single machine, auto does not encrypt.
     #[arg(long, value_name = "WHEN", default_value_t = WireEncryption::Auto)]
     pub wire_encryption: WireEncryption,
 }
@@ -35,7 +34,7 @@ impl FabricArguments {
         self.fabric.providers()?;
         if self.fabric == Fabric::Only(Provider::Verbs) && self.node_addresses.is_empty() {
             bail!(
-                "--fabric verbs: name addresses of the RDMA device with --node-addresses (or TENFOUR_NODE_ADDRESSES)"
+                "--fabric verbs requires the RDMA device's addresses in --node-addresses (or TENFOUR_NODE_ADDRESSES)"
             );
         }
         Ok(())

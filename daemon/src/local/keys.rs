@@ -43,7 +43,7 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
             create_master_key(&default_path)?;
             if last.is_some() {
                 notice(&format!(
-                    "{0} was gone, and a new one is made: put your copy of the old one in its place, or what is encrypted stays unreadable",
+                    "{0} was missing, so a new master key was generated: replace it with your copy of the old key, or encrypted objects will stay unreadable",
                     default_path.display()
                 ));
             }
@@ -55,7 +55,7 @@ pub fn master_key_file(root: &Path, explicit: Option<&Path>) -> Result<Option<Pa
     match explicit {
         Some(_) => checked,
         None => checked.context(
-            "the master key of the last start is not usable (if it has moved, pass --master-key-file)",
+            "failed to load the master key used at the last start (if it has moved, pass --master-key-file)",
         ),
     }
 }
@@ -97,12 +97,12 @@ pub fn root_credentials(access_key: Option<&str>, secret_key: Option<&str>) -> R
         (None, None) => return Ok(None),
         (Some(access_key), Some(secret_key)) => (access_key, secret_key),
         _ => bail!(
-            "give both --access-key and --secret-key (TENFOUR_ACCESS_KEY and TENFOUR_SECRET_KEY), or neither"
+            "pass both --access-key and --secret-key (TENFOUR_ACCESS_KEY and TENFOUR_SECRET_KEY), or neither"
         ),
     };
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
     if !(3..=128).contains(&access_key.len()) || !access_key.bytes().all(plain) {
-        bail!("the access key has 3 to 128 letters, digits, '-', '_' or '.'");
+        bail!("the access key must be 3 to 128 letters, digits, '-', '_' or '.'");
     }
     check_secret_key(secret_key)?;
     Ok(Some(Credentials { access_key: access_key.to_owned(), secret_key: secret_key.to_owned() }))
@@ -111,7 +111,7 @@ pub fn root_credentials(access_key: Option<&str>, secret_key: Option<&str>) -> R
 /// One that SigV4 does not trip over.
 pub fn check_secret_key(secret_key: &str) -> Result<()> {
     if !(8..=128).contains(&secret_key.len()) || !secret_key.bytes().all(|byte| byte.is_ascii_graphic()) {
-        bail!("the secret key has 8 to 128 visible ASCII characters");
+        bail!("the secret key must be 8 to 128 printable ASCII characters, without spaces");
     }
     Ok(())
 }

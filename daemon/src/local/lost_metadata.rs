@@ -20,10 +20,7 @@ pub fn ensure_metadata_not_lost(root: &Path, metas: &[String], nodes: &[String])
     }
     let shown = root.display();
     bail!(
-        "{shown}: the metadata of this cluster is gone ({} hold none), but {full} nodes hold its shards. A new metadata service would know \
-         none of the objects. Put the metadata folders back, or restore them from the newest backup on the nodes: \
-         `tenfour admin restore-metadata --replace --data {shown}`; to begin an empty cluster, remove {shown} or name \
-         another folder with --data",
+        "{shown}: the metadata of this cluster is missing ({} have none), but {full} nodes hold its shards. A new metadata service would not know any of the objects. Put the metadata directories back, or restore them from the newest backup on the nodes: `tenfour admin restore-metadata --replace --data {shown}`. To start an empty cluster, remove {shown} or choose another directory with --data",
         metas.join(", ")
     );
 }
@@ -35,8 +32,7 @@ pub fn ensure_no_intact_majority<'a>(dirs: impl Iterator<Item = &'a Path>) -> Re
     let (present, all) = (is_present.iter().filter(|is_present| **is_present).count(), is_present.len());
     if present > all / 2 {
         bail!(
-            "{present} of {all} metadata replicas have their folders, and are a majority: nothing is lost, start the cluster. To go on from what one of \
-             them has all the same, add --replace"
+            "{present} of {all} metadata replicas still have their data, which is a majority: nothing is lost, so just start the cluster. To restore from a single replica anyway, pass --replace"
         );
     }
     Ok(())

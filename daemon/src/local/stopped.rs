@@ -13,8 +13,7 @@ use tenfour_metadata::restore::is_unfinished;
 pub fn ensure_no_unfinished_restore(root: &Path, replicas: usize) -> Result<()> {
     if (1..=replicas as u64).any(|number| is_unfinished(&meta_dir(root, number))) {
         bail!(
-            "the restoration of the metadata was cut off: run `tenfour admin restore-metadata --data {}` again, or, if all replicas \
-             are in their places, remove what is left of it (meta-*/data.restoring)",
+            "the restore of the metadata was interrupted: run `tenfour admin restore-metadata --data {}` again or, if all replicas are in place, remove its leftovers (meta-*/data.restoring)",
             root.display()
         );
     }

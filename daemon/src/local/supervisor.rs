@@ -109,16 +109,16 @@ impl Process {
             loop {
                 match state.borrow_and_update().clone() {
                     State::Ready { pid } => return Ok(pid),
-                    State::Died { reason } if !self.restart => bail!("{} ended: {reason}", self.name),
+                    State::Died { reason } if !self.restart => bail!("{} exited: {reason}", self.name),
                     State::Died { reason: last_reason } => reason = Some(last_reason),
                     State::Starting | State::Stopped => {}
                 }
-                state.changed().await.with_context(|| format!("{}: its supervisor ended", self.name))?;
+                state.changed().await.with_context(|| format!("{}: its supervisor stopped", self.name))?;
             }
         };
         let settled = timeout(deadline, settled).await;
         settled.unwrap_or_else(|_| {
-            let reason = reason.map_or(String::new(), |reason| format!("; it ended before: {reason}"));
+            let reason = reason.map_or(String::new(), |reason| format!("; last exit: {reason}"));
             bail!("{} is not ready after {} s{reason}", self.name, deadline.as_secs())
         })
     }
@@ -172,7 +172,7 @@ impl Supervisor {
                     false
                 }
                 ExitCause::Unexpected(reason) => {
-                    tracing::warn!(process = self.spec.name, reason, "a process ended");
+                    tracing::warn!(process = self.spec.name, reason, "a process exited unexpectedly");
                     self.report.send_replace(State::Died { reason });
                     self.spec.restart
                 }
@@ -193,9 +193,9 @@ impl Supervisor {
             write_private_text(path, text)?;
         }
         let log = File::options().create(true).append(true).open(&self.spec.log);
-        let log = log.with_context(|| format!("cannot open {}", self.spec.log.display()))?;
+        let log = log.with_context(|| format!("failed to open {}", self.spec.log.display()))?;
         let log_offset = log.metadata().with_path(&self.spec.log)?.len();
-        let program = std::env::current_exe().context("cannot find this program's own file")?;
+        let program = std::env::current_exe().context("failed to locate the tenfour executable")?;
         let child = command(std::env::var_os(LAUNCHER), &self.spec.name, program)
             .args(&self.spec.arguments)
             .stdin(Stdio::piped())
@@ -204,7 +204,7 @@ impl Supervisor {
             .process_group(0)
             .kill_on_drop(true)
             .spawn()
-            .with_context(|| format!("cannot start {}", self.spec.name))?;
+            .with_context(|| format!("failed to start {}", self.spec.name))?;
         Ok((child, log_offset))
     }
 
@@ -259,7 +259,7 @@ impl Supervisor {
         let max_wait = STOP_TIMEOUT.scaled();
         if timeout(max_wait, child.wait()).await.is_err() {
             let (process, seconds) = (&self.spec.name, max_wait.as_secs());
-            tracing::warn!(process, seconds, "a process did not end in time, and is killed");
+            tracing::warn!(process, seconds, "a process did not stop in time; killing it");
             let _ = child.kill().await;
         }
     }

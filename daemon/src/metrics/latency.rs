@@ -55,7 +55,7 @@ impl MetricsPage {
                 (labels, ended.times.clone())
             })
         });
-        let help = "From the head of a request to the last byte of its answer";
+        let help = "Time from the request headers to the last byte of the response";
         self.histograms("gateway_request_duration_seconds", help, ended);
         let flows: Vec<_> = gateways
             .iter()
@@ -68,13 +68,13 @@ impl MetricsPage {
                 })
             })
             .collect();
-        let help = "From the head of a request to the first byte of its answer";
+        let help = "Time from the request headers to the first byte of the response";
         let first_bytes = flows.iter().map(|(labels, flow)| (labels.clone(), flow.first_byte.clone()));
         self.histograms("gateway_request_first_byte_seconds", help, first_bytes);
         let received = flows.iter().map(|(labels, flow)| (labels.clone(), flow.received as f64));
-        self.totals("gateway_request_received_bytes", "Bytes of the bodies of requests", received);
+        self.totals("gateway_request_received_bytes", "Request body bytes received", received);
         let sent = flows.iter().map(|(labels, flow)| (labels.clone(), flow.sent as f64));
-        self.totals("gateway_request_sent_bytes", "Bytes of the bodies of answers", sent);
+        self.totals("gateway_request_sent_bytes", "Response body bytes sent", sent);
         let errors = gateways.iter().flat_map(|(gateway, metrics)| {
             metrics.errors.iter().map(move |(code, count)| {
                 let mut labels = of(gateway);
@@ -82,7 +82,7 @@ impl MetricsPage {
                 (labels, *count as f64)
             })
         });
-        let help = "Requests that were answered with an error, by its code; by the status where the answer had no body";
+        let help = "Failed requests by error code, or by HTTP status if the response had no body";
         self.totals("gateway_request_errors", help, errors);
         self.bucket_requests(gateways);
     }
@@ -98,17 +98,17 @@ impl MetricsPage {
         if each().next().is_none() {
             return;
         }
-        let help = "The same of requests to a bucket, for the option `metrics_buckets`";
+        let help = "Request duration per bucket, for the buckets tracked by the option `metrics_buckets`";
         let times = each().map(|(labels, metrics)| (labels, metrics.times.clone()));
         self.histograms("gateway_bucket_request_duration_seconds", help, times);
         let values = |value: fn(&BucketMetrics) -> u64| {
             each().map(|(labels, metrics)| (labels, value(metrics) as f64)).collect::<Vec<_>>()
         };
-        let help = "Requests to a bucket that were answered with an error";
+        let help = "Failed requests per bucket";
         self.totals("gateway_bucket_request_errors", help, values(|metrics| metrics.errors));
-        let help = "Bytes of the bodies of requests to a bucket";
+        let help = "Request body bytes received per bucket";
         self.totals("gateway_bucket_request_received_bytes", help, values(|metrics| metrics.received));
-        let help = "Bytes of the bodies of their answers";
+        let help = "Response body bytes sent per bucket";
         self.totals("gateway_bucket_request_sent_bytes", help, values(|metrics| metrics.sent));
     }
 
@@ -123,22 +123,21 @@ impl MetricsPage {
         let times = |of: fn(&DiskMetrics) -> &HistogramSnapshot| {
             each().map(|(labels, disk)| (labels, of(disk).clone())).collect::<Vec<_>>()
         };
-        let help = "How long a disk takes to write what has arrived together";
+        let help = "Time a disk takes to write a batch of shards";
         self.histograms("target_write_seconds", help, times(|disk| &disk.writes));
-        let help = "How long it takes to make that durable";
+        let help = "Time a disk takes to flush a batch of shards";
         self.histograms("target_flush_seconds", help, times(|disk| &disk.flushes));
-        let help = "How long it takes to read what was asked for together";
+        let help = "Time a disk takes to read a batch of shards";
         self.histograms("target_read_seconds", help, times(|disk| &disk.reads));
         let waiting = each().map(|(labels, disk)| (labels, disk.waiting as f64));
-        self.gauges("target_waiting", "Shards that wait to be written to a disk or read from it", waiting);
-        let help =
-            "For how long a disk has been at the write, flush or read that it does now; seconds: it hangs";
+        self.gauges("target_waiting", "Shards queued for writing to or reading from a disk", waiting);
+        let help = "Duration so far of the disk's current write, flush or read; several seconds mean that the disk is hung";
         let busy = each().map(|(labels, disk)| (labels, disk.busy_ms as f64 / 1e3));
         self.gauges("target_busy_seconds", help, busy);
         let errors = each().map(|(labels, disk)| (labels, disk.errors as f64));
-        self.totals("target_errors", "Writes, flushes and reads that a disk has failed", errors);
+        self.totals("target_errors", "Failed disk writes, flushes and reads", errors);
         let unread = each().map(|(labels, disk)| (labels, disk.unread_segments as f64));
-        let help = "Segments that are yet to be read into the index of a disk, while that is rebuilt";
+        let help = "Segments left to scan while the disk's index is being rebuilt";
         self.gauges("target_unread_segments", help, unread);
     }
 
@@ -146,14 +145,14 @@ impl MetricsPage {
     pub fn replicas(&mut self, replicas: &BTreeMap<u64, ReplicaMetrics>) {
         let replica = |id: &u64| ("replica", id.to_string());
         let flushes = replicas.iter().map(|(id, metrics)| (vec![replica(id)], metrics.flushes.clone()));
-        let help = "How long a metadata replica takes to write its log and make it durable";
+        let help = "Time a metadata replica takes to write and flush its log";
         self.histograms("metadata_log_flush_seconds", help, flushes);
         let commits = replicas.iter().flat_map(|(id, metrics)| {
             let led_groups = metrics.commits.iter().filter(|(_, times)| times.count() > 0);
             led_groups
                 .map(move |(group, times)| (vec![replica(id), ("group", group.0.to_string())], times.clone()))
         });
-        let help = "How long commands take until a majority has them, by the replica that leads the group";
+        let help = "Time until a majority has committed a command, by the group's leader";
         self.histograms("metadata_commit_seconds", help, commits);
     }
 }

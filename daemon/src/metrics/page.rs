@@ -60,7 +60,8 @@ impl MetricsPage {
 
     /// Whether the metadata service does.
     pub fn metadata_up(&mut self, is_up: bool) {
-        let help = "1 when the metadata service has answered this scrape; else there is nothing but what gateways count";
+        let help =
+            "1 if the metadata service responded to this scrape; otherwise only gateway metrics are present";
         self.gauge("metadata_answers", help, f64::from(u8::from(is_up)));
         if !is_up {
             self.health_state(State::Critical);
@@ -98,10 +99,9 @@ impl MetricsPage {
     /// Nothing as long as no bucket has had rules.
     pub fn lifecycle(&mut self, lifecycle: &Lifecycle) {
         let Some(midnight_ms) = lifecycle.midnight_ms() else { return };
-        let help =
-            "The midnight that began the last round which looks for what has expired, seconds since 1970";
+        let help = "Midnight that started the latest lifecycle round, in seconds since 1970";
         self.gauge("lifecycle_round_timestamp_seconds", help, midnight_ms as f64 / 1e3);
-        let help = "Metadata groups that have finished it";
+        let help = "Metadata groups that have finished the latest lifecycle round";
         self.gauge("lifecycle_groups_done", help, lifecycle.groups_done() as f64);
     }
 
@@ -110,10 +110,14 @@ impl MetricsPage {
         let each = |value: fn(&Backlog) -> f64| {
             backlogs.iter().map(move |(target, backlog)| (vec![("target", target.clone())], value(backlog)))
         };
-        self.gauges("events_waiting", "Events that a target has not taken yet", each(|of| of.waiting as f64));
-        let help = "Events that were dropped: too many waited for their target, or it refused them";
+        self.gauges(
+            "events_waiting",
+            "Events waiting for delivery to a target",
+            each(|of| of.waiting as f64),
+        );
+        let help = "Events dropped because the target's backlog was full or the target rejected them";
         self.totals("events_dropped", help, each(|of| of.dropped as f64));
-        let help = "1 while a target does not take its events; `tenfour status` says why";
+        let help = "1 while delivery to a target is failing; `tenfour status` shows the error";
         self.gauges("event_target_failing", help, each(|of| f64::from(u8::from(!of.error.is_empty()))));
     }
 
@@ -125,13 +129,13 @@ impl MetricsPage {
             };
             buckets.iter().filter_map(labels_of).collect::<Vec<_>>()
         };
-        let help = "Objects in the bucket, with all versions and delete markers";
+        let help = "Objects in the bucket, including all versions and delete markers";
         self.gauges("bucket_objects", help, each(|usage| Some(usage.used.objects)));
-        let help = "Bytes of these, and of the parts of unfinished uploads";
+        let help = "Bytes in the bucket, including all versions and the parts of incomplete uploads";
         self.gauges("bucket_bytes", help, each(|usage| Some(usage.used.bytes)));
-        let help = "How many objects there may be, where the bucket has such a quota";
+        let help = "The bucket's object quota, if it has one";
         self.gauges("bucket_quota_objects", help, each(|usage| usage.quota.objects));
-        let help = "How many bytes there may be, where the bucket has such a quota";
+        let help = "The bucket's byte quota, if it has one";
         self.gauges("bucket_quota_bytes", help, each(|usage| usage.quota.bytes));
     }
 
@@ -141,8 +145,7 @@ impl MetricsPage {
             let labels = vec![("replica", wait.replica.to_string()), ("group", wait.group.0.to_string())];
             (labels, wait.duration.as_secs_f64())
         });
-        let help = "For how long a metadata replica has had rows to write out to a group's tables, and has written none; minutes: it has stopped, and \
-                    its memory and disk fill up";
+        let help = "Time a metadata replica has had full memtables of a group without flushing any; minutes mean that flushing has stopped, and memory and disk will fill up";
         self.gauges("metadata_flush_wait_seconds", help, values);
     }
 
@@ -151,23 +154,22 @@ impl MetricsPage {
         // Numbers can be compared, and a metric that is missing wakes nobody.
         let or_none = |count: Option<usize>| count.map_or(-1.0, |count| count as f64);
         if !effective_map.groups.is_empty() {
-            let help =
-                "How many more nodes may be lost, whichever they are; -1: some objects cannot be read now";
+            let help = "Number of further node losses that all objects survive; -1 if some objects are unreadable now";
             self.gauge("nodes_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.nodes)));
-            let help =
-                "How many more disks may be lost, whichever they are; -1: some objects cannot be read now";
+            let help = "Number of further disk losses that all objects survive; -1 if some objects are unreadable now";
             self.gauge("disks_that_may_be_lost", help, or_none(tolerance.map(|tolerance| tolerance.disks)));
         }
-        let help = "1 when all stripes were looked at that it takes to tell how many nodes may be lost; else it may be fewer";
+        let help = "1 if all stripes that affect the loss tolerance were checked; otherwise the real tolerance may be lower";
         self.gauge("stripes_counted_all", help, f64::from(u8::from(stripes.complete)));
-        let help = "How many more metadata replicas may be lost; -1: some metadata group is unavailable now";
+        let help =
+            "Number of further metadata replicas that may be lost; -1 if a metadata group is unavailable now";
         self.gauge("metadata_replicas_that_may_be_lost", help, or_none(health.tolerated_replica_failures()));
         self.gauge("placement_groups", "Placement groups", effective_map.groups.len() as f64);
-        let help = "Placement groups all of whose 14 targets are in service";
+        let help = "Placement groups with all 14 disks in service";
         self.gauge("placement_groups_at_full_width", help, effective_map.groups_at_full_width() as f64);
         self.gauge(
             "slots_moving",
-            "Slots whose shards are on their way to another target",
+            "Slots whose shards are being moved to another disk",
             effective_map.slots_moving() as f64,
         );
         self.gauge("epoch", "Version of the cluster map", effective_map.epoch.0 as f64);
@@ -180,13 +182,13 @@ impl MetricsPage {
             labels.push(("rack", node.rack.clone()));
             (labels, f64::from(u8::from(node.state == NodeState::Up)))
         });
-        self.gauges("node_up", "1 when the node serves", up);
+        self.gauges("node_up", "1 if the node is up", up);
         let silent =
             nodes().filter_map(|(labels, id, _)| Some((labels, *status.silent_ms.get(id)? as f64 / 1e3)));
-        self.gauges("node_silent_seconds", "Time since the node was last heard of", silent);
+        self.gauges("node_silent_seconds", "Time since the node was last heard from", silent);
         let repair = || nodes().filter_map(|(labels, id, _)| Some((labels, status.repair.get(id)?)));
         let left = repair().map(|(labels, repair)| (labels, repair.shards_left as f64));
-        self.gauges("repair_shards_left", "Shards that the node has yet to find or rebuild", left);
+        self.gauges("repair_shards_left", "Shards that the node still has to find or rebuild", left);
         let rebuilt = repair().map(|(labels, repair)| (labels, repair.bytes_rebuilt as f64));
         self.totals("repair_rebuilt_bytes", "Bytes of shards rebuilt since the node started", rebuilt);
         let scrub = nodes().filter_map(|(labels, id, _)| Some((labels, status.scrub.get(id)?)));
@@ -205,30 +207,29 @@ impl MetricsPage {
             )
         };
         let healthy = reported().map(|(labels, target)| (labels, f64::from(u8::from(target.healthy))));
-        self.gauges("target_healthy", "1 when the disk is in service", healthy);
+        self.gauges("target_healthy", "1 if the disk is in service", healthy);
         let is_opening =
             |target| status.disks_out.values().flatten().any(|disk| disk.is_late && disk.target == target);
         let opening =
             reported().map(|(labels, target)| (labels, f64::from(u8::from(is_opening(target.target)))));
-        let help =
-            "1 while the disk is being opened or its index is rebuilt: it is in service when that is done";
+        let help = "1 while the disk is opening or rebuilding its index; it returns to service afterwards";
         self.gauges("target_late", help, opening);
         let used = reported().map(|(labels, target)| (labels, target.used_bytes as f64));
-        self.gauges("target_used_bytes", "Bytes that shards take on the disk", used);
+        self.gauges("target_used_bytes", "Bytes used by shards on the disk", used);
         let capacity = reported().map(|(labels, target)| (labels, target.capacity_bytes as f64));
-        self.gauges("target_capacity_bytes", "Bytes that shards may take on the disk in all", capacity);
+        self.gauges("target_capacity_bytes", "Capacity of the disk for shards, in bytes", capacity);
         let usage = SpaceUsage::for_cluster(status);
-        let help = "Bytes that shards take on all disks that are given some";
+        let help = "Bytes used by shards on all disks that accept new shards";
         self.gauge("space_used_bytes", help, usage.used_bytes as f64);
         self.gauge(
             "space_capacity_bytes",
-            "Bytes that they may take there in all",
+            "Capacity of all disks that accept new shards, in bytes",
             usage.capacity_bytes as f64,
         );
         let left = object_bytes_left(status);
-        let help = "Bytes of objects that can still be stored before PUTs are refused";
+        let help = "Bytes of objects that can still be stored before PUTs are rejected";
         self.gauge("object_bytes_left", help, left.all as f64);
-        let help = "Of these, what survives the loss of as many nodes as it can where no disk is full";
+        let help = "Bytes that can still be stored with the full node loss tolerance";
         self.gauge("object_bytes_left_at_full_width", help, left.at_full_width as f64);
     }
 

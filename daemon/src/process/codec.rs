@@ -33,14 +33,17 @@ pub fn open(name: &str) -> Result<Encoder> {
             Ok(gpu) => on_gpu(gpu),
             Err(error) => on_cpu(cpu(), &format!("no GPU: {}", error.reason)),
         }),
-        name => Ok(on_cpu(by_name(name)?, "as named")),
+        name => Ok(on_cpu(by_name(name)?, "configured")),
     }
 }
 
 fn by_name(name: &str) -> Result<Arc<dyn Codec>> {
     tenfour_erasure::by_name(name).with_context(|| {
         let names: Vec<_> = tenfour_erasure::all().iter().map(|codec| codec.name()).collect();
-        format!("codec = {name:?}: it is auto, cpu, gpu, or of this machine's {}", names.join(", "))
+        format!(
+            "invalid codec = {name:?}: must be auto, cpu, gpu, or one of this machine's encoders: {}",
+            names.join(", ")
+        )
     })
 }
 
@@ -62,16 +65,16 @@ impl Encoder {
         let pool = gateway.pool().clone();
         let addresses = pool.addresses();
         if let Err(error) = gpu.register(pool, addresses.start, addresses.len()) {
-            tracing::warn!(%error, "the GPU cannot read the pool where it is: stripes are copied for it");
+            tracing::warn!(%error, "failed to register the pool with the GPU; stripes will be copied to it");
         }
         match gpu.measure() {
             Ok(costs) if !gpu.is_of_use() => {
-                tracing::info!(%gpu, %costs, "encoding on the CPU: nothing costs less on the GPU, which is released");
+                tracing::info!(%gpu, %costs, "encoding on the CPU: the GPU is not cheaper for any operation, so it was released");
             }
             Ok(costs) => {
                 tracing::info!(codec = self.codec.name(), %gpu, %costs, "encoding on the GPU and the CPU");
             }
-            Err(error) => tracing::warn!(%error, %gpu, "the GPU could not be measured"),
+            Err(error) => tracing::warn!(%error, %gpu, "failed to benchmark the GPU"),
         }
         // One that was given up stays, for its counters.
         let is_idle = !gpu.is_of_use() && gpu.lost().is_none();

@@ -53,7 +53,7 @@ pub async fn serve(
         match Server::bind(Arc::new(gateway.clone()), config.clone(), &admin).await {
             Ok(listener) => break listener,
             Err(error) if !has_logged => {
-                tracing::error!("the console is not served: {error}; it is tried again every few seconds");
+                tracing::error!("failed to serve the console: {error}; retrying every few seconds");
                 has_logged = true;
             }
             Err(_) => {}

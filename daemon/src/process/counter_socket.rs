@@ -31,7 +31,7 @@ pub struct CounterSocket {
 impl CounterSocket {
     /// Listens at a path, in place of a gateway that has ended: gateways of one name never run at the same time.
     pub fn open(path: &Path) -> Result<Self> {
-        let context = || format!("cannot listen at {}", path.display());
+        let context = || format!("failed to listen on {}", path.display());
         match std::fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error).with_context(context),
             _ => {}
@@ -76,7 +76,7 @@ pub async fn log(snapshot: impl Fn() -> Counters) {
                 .filter(|(_, value)| **value > 0)
                 .map(|(name, value)| format!("{name}={value}"))
                 .collect();
-            tracing::info!(counters = entries.join(" "), "counters since the start");
+            tracing::info!(counters = entries.join(" "), "counters since startup");
             logged = all;
         }
     }

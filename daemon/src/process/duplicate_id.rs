@@ -35,9 +35,7 @@ pub async fn reject_duplicate_id(file: &NodeFile, map: &ClusterMap, listen: &[Li
         map.targets.values().any(|target| target.node == id && target.state != TargetState::Poisoned);
     if has_disks && file.targets.iter().any(is_new) && !file.targets.iter().any(is_known) {
         bail!(
-            "id = {} is in use: the cluster knows this node at {}, with disks of which none is here. If the file was copied from that machine, \
-             give this one an `id` of its own. If it is the same node at another address, mount its disks; if they are all lost, it needs another \
-             `id` too, and their shards are rebuilt when the old one is taken out",
+            "id = {} is already in use: the cluster knows this node at {}, and none of its disks is on this machine. If the file was copied from that machine, give this node its own `id`. If it is the same node at a new address, mount its disks; if they are all lost, it also needs a new `id`, and their shards are rebuilt once the old node is taken out",
             id.0,
             known.iter().map(IpAddr::to_string).collect::<Vec<_>>().join(", ")
         );

@@ -41,7 +41,8 @@ const BUCKET_LOGS_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Of core(5): the headers of programs and libraries, and no memory.
 const CORE_DUMP_WITHOUT_MEMORY: &str = "0x10";
 /// What is said to those who come too early.
-const STARTING_MESSAGE: &str = "the gateway starts, and needs the metadata service for it; its log says more";
+const STARTING_MESSAGE: &str =
+    "the gateway is starting and waiting for the metadata service; see its log for details";
 
 /// Serves until it is asked to end.
 pub async fn run(arguments: ProcessArguments) -> Result<()> {
@@ -94,7 +95,7 @@ pub async fn run(arguments: ProcessArguments) -> Result<()> {
 /// What is done with a key leaves traces of it on stacks and in the memory of libraries, so that marking single pages would not be enough.
 fn exclude_memory_from_core_dumps() {
     if let Err(error) = std::fs::write("/proc/self/coredump_filter", CORE_DUMP_WITHOUT_MEMORY) {
-        tracing::warn!(%error, "core dumps of this process would hold encryption keys");
+        tracing::warn!(%error, "failed to exclude memory from core dumps: they would contain encryption keys");
     }
 }
 
@@ -116,7 +117,7 @@ async fn start(
         // It may have its lease by now.
         _ = signals.recv() => ((&mut starting).await, true),
     };
-    match started?.context("the gateway cannot start") {
+    match started?.context("failed to start the gateway") {
         Ok(gateway) if is_shutdown_requested => {
             gateway.shutdown().await;
             Ok(None)
@@ -204,7 +205,10 @@ async fn wait_for_drain(gateway: &Gateway, drain: Duration, signals: &mut Shutdo
     if signal == Shutdown::Immediate || drain.is_zero() {
         return;
     }
-    tracing::info!(?drain, "the gateway is not ready any more, and serves on for so long before it ends");
+    tracing::info!(
+        ?drain,
+        "draining: the gateway now reports not ready, and keeps serving for the drain period before it exits"
+    );
     tokio::select! {
         () = sleep(drain) => {}
         _ = signals.recv() => {}
@@ -266,8 +270,7 @@ fn gateway_config(file: &GatewayFile, encoder: &Encoder) -> Result<GatewayConfig
 fn encryption(file: &GatewayFile) -> EncryptionRules {
     if file.sse_c_without_tls && file.tls.is_none() {
         tracing::warn!(
-            "sse_c_without_tls = true: clients' encryption keys (SSE-C) are taken over plain HTTP, where anybody on the way can read them. \
-             Use it for tests, or behind a proxy that speaks TLS"
+            "sse_c_without_tls = true: customer-provided encryption keys (SSE-C) are accepted over plain HTTP, where anyone on the network path can read them. Use this only for tests, or behind a proxy that terminates TLS"
         );
     }
     EncryptionRules { by_default: file.encrypt, customer_keys_in_plain: file.sse_c_without_tls }
@@ -276,7 +279,9 @@ fn encryption(file: &GatewayFile) -> EncryptionRules {
 /// How long a day of lifecycle rules is.
 pub fn lifecycle_day(day: Period) -> Result<Duration> {
     if day.0 < LIFECYCLE_DAY_MIN || day.0 > defaults::lifecycle_day().0 {
-        bail!("lifecycle_day = {day}: it is 1s to 24h long; leave it out, unless you try lifecycle rules");
+        bail!(
+            "invalid lifecycle_day = {day}: must be between 1s and 24h; set it only to test lifecycle rules"
+        );
     }
     Ok(day.0)
 }
@@ -302,8 +307,7 @@ fn token_bytes(file: &GatewayFile) -> Result<usize> {
     }
     if bytes + CLIENT_MEMORY_BYTES_MIN > file.rdma_memory.as_usize() {
         bail!(
-            "rdma_token_memory is a part of rdma_memory, of which 16 MiB or more are left to the native protocol: raise rdma_memory, or lower \
-             rdma_token_memory (0 turns it off)"
+            "rdma_token_memory is taken from rdma_memory, and must leave at least 16 MiB for the native protocol: raise rdma_memory, or lower rdma_token_memory (0 disables it)"
         );
     }
     Ok(bytes)
@@ -340,7 +344,7 @@ fn http_config(file: &GatewayFile) -> Result<HttpConfig> {
             "off" => SigV2::Off,
             "presigned" => SigV2::Presigned,
             "on" => SigV2::On,
-            other => bail!("sigv2 = {other:?}: it is off, presigned or on"),
+            other => bail!("invalid sigv2 = {other:?}: must be off, presigned or on"),
         },
         connections_max: file.connections_max,
         tls: file.tls.clone(),
@@ -361,7 +365,7 @@ fn admin_config(file: &GatewayFile) -> Result<AdminConfig> {
 
 fn bucket_logs_every(period: Period) -> Result<Duration> {
     if period.0 < BUCKET_LOGS_INTERVAL_MIN {
-        bail!("bucket_logs_every = {period}: it is 1s or more");
+        bail!("invalid bucket_logs_every = {period}: must be at least 1s");
     }
     Ok(period.0)
 }
@@ -371,6 +375,6 @@ pub fn etag(name: &str) -> Result<EtagKind> {
     match name {
         "md5" => Ok(EtagKind::Md5),
         "fast" => Ok(EtagKind::Fast),
-        other => bail!("etag = {other:?}: it is md5 (what clients expect) or fast"),
+        other => bail!("invalid etag = {other:?}: must be md5 (which clients expect) or fast"),
     }
 }

@@ -29,9 +29,11 @@ pub(super) fn reload_on_sighup<T: ProcessFile + LogOptions>(
             match changed {
                 // An error is logged whatever was asked for, but for `off`.
                 Ok((path, level)) => {
-                    tracing::warn!(path = %path.display(), log_level = level, "logging as the file says now; all else it says counts at the next start");
+                    tracing::warn!(path = %path.display(), log_level = level, "reloaded the logging options; all other changes take effect at the next start");
                 }
-                Err(error) => tracing::error!("logging as before: {error:#}"),
+                Err(error) => tracing::error!(
+                    "failed to reload the logging options; keeping the current ones: {error:#}"
+                ),
             }
         }
     });

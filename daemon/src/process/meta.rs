@@ -55,7 +55,7 @@ async fn run_replica(
     }
     if let Err(error) = create_private(&file.folder) {
         let dir = file.folder.display();
-        tracing::warn!(folder = %dir, %error, "others may be able to read the folder, and users' secret keys in it");
+        tracing::warn!(folder = %dir, %error, "failed to restrict access to the directory: other users may be able to read the secret keys in it");
     }
     let markers = bootstrap_markers(&path, &file.folder);
     // Whoever founded the cluster need not keep the file, nor take `bootstrap` out.
@@ -73,7 +73,7 @@ async fn run_replica(
     // It may wait for others for as long as they are away.
     let server = tokio::select! {
         result = shutdown.as_mut() => return result,
-        server = MetadataServer::start(config) => server.context("the metadata replica cannot start")?,
+        server = MetadataServer::start(config) => server.context("failed to start the metadata replica")?,
     };
     announce_ready();
     let own_address = file.peers.get(&file.id.to_string()).unwrap_or(&file.listen);
@@ -89,7 +89,7 @@ async fn run_replica(
     };
     readiness.set(Err(NotReady::Stopping));
     server.shutdown().await;
-    fatal.map_or(Ok(()), |reason| bail!("the replica must be started again: {reason}"))
+    fatal.map_or(Ok(()), |reason| bail!("the replica must be restarted: {reason}"))
 }
 
 /// Where the replica with this configuration file and folder notes that the cluster was founded: beside each.
@@ -104,12 +104,12 @@ pub fn bootstrap_markers(config: &Path, dir: &Path) -> [PathBuf; 2] {
 fn server_config(file: &MetaFile, may_bootstrap: bool) -> Result<MetadataServerConfig> {
     let number = |(number, address): (&String, &HostPort)| {
         let number =
-            number.parse::<u64>().with_context(|| format!("peers: {number:?} is not a replica's number"))?;
+            number.parse::<u64>().with_context(|| format!("peers: {number:?} is not a valid replica id"))?;
         Ok((number, address.clone()))
     };
     if file.node_out_after_ms > 0 && file.node_out_after_ms < file.node_down_after_ms {
         bail!(
-            "node_out_after_ms = {} is less than node_down_after_ms = {}: a node is down before it is out; raise it, or set 0 for never",
+            "node_out_after_ms = {} is less than node_down_after_ms = {}, but a node must be down before it is out: raise it, or set it to 0 for never",
             file.node_out_after_ms,
             file.node_down_after_ms
         );

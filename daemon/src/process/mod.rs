@@ -35,17 +35,16 @@ pub const READY_LINE: &str = "tenfour: ready";
 /// Descriptors of any process for connections to others, those that are about to close among them.
 pub const CONNECTION_DESCRIPTORS: usize = 1024;
 
-/// How a process is run.
+/// Options common to all server processes.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ProcessArguments {
-    /// Its configuration file, or one for all hosts of the cluster (TOML; docs/operations/configuration.md lists every option).
-    /// By default /etc/tenfour/meta.toml, node.toml or gateway.toml; where there is none, /etc/tenfour/cluster.toml.
+    /// Configuration file of this process, or of all hosts of the cluster (TOML; see docs/operations/configuration.md for all options). Defaults to /etc/tenfour/meta.toml, node.toml or gateway.toml, or else /etc/tenfour/cluster.toml.
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Which host of a file for all hosts this is; the one that is called like this machine by default.
+    /// The host to run as, if the file covers all hosts. Defaults to this machine's host name.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     pub host: Option<String>,
-    /// End when standard input is closed: for a supervisor that must not leave children behind.
+    /// Exit when standard input is closed, so that a supervisor leaves no orphaned processes.
     #[arg(long, hide = true)]
     pub end_with_stdin: bool,
 }
@@ -76,14 +75,14 @@ pub fn run(workers: usize, body: impl Future<Output = Result<()>>) -> Result<()>
 fn raise_descriptor_limit(own_descriptors: usize) {
     let hard_limit = getrlimit(Resource::Nofile).maximum;
     if let Err(error) = setrlimit(Resource::Nofile, Rlimit { current: hard_limit, maximum: hard_limit }) {
-        tracing::warn!(%error, "the limit of open files cannot be raised");
+        tracing::warn!(%error, "failed to raise the open file limit");
     }
     let needed = (own_descriptors + CONNECTION_DESCRIPTORS) as u64;
     if let Some(hard_limit) = hard_limit.filter(|hard_limit| *hard_limit < needed) {
         tracing::warn!(
             most = hard_limit,
             needed,
-            "this process may not open as many files as it can need: raise its hard limit"
+            "the open file limit is lower than this process may need: raise its hard limit"
         );
     }
 }

@@ -95,7 +95,7 @@ async fn run_node(
         announce_ready();
         tokio::select! {
             shutdown_result = shutdown.as_mut() => return shutdown_result,
-            () = wait_for_out_state(&metadata, id, false) => tracing::info!(node = %id, "the node was let in again, and serves"),
+            () = wait_for_out_state(&metadata, id, false) => tracing::info!(node = %id, "the node was returned to service"),
         }
     }
 }
@@ -161,7 +161,7 @@ async fn start<'a>(
     let config = NodeConfig { fabric, ..node_config(file, &configured, map)? };
     for target in config.targets.iter().filter(|target| target.create) {
         tenfour_metadata_client::dir::create(&target.dir)
-            .context("cannot create the folder of a new target")?;
+            .context("failed to create the directory of a new disk")?;
     }
     let (id, epoch) = (NodeId(file.id), map.epoch);
     let (targets, timeout) = (config.targets.clone(), config.missing_for);
@@ -169,7 +169,7 @@ async fn start<'a>(
         target: target.id,
         folder: target.dir.display().to_string(),
         is_late: true,
-        why: "it is being opened".to_owned(),
+        why: "opening".to_owned(),
     };
     let offline_disks = targets.iter().map(is_read).collect();
     let opening =
@@ -178,7 +178,7 @@ async fn start<'a>(
     let join = async {
         let node = match Node::start(config).await {
             Err(error) if should_wait_for_disks(&error, file) => return Ok(None),
-            node => node.context("the node cannot start")?,
+            node => node.context("failed to start the node")?,
         };
         reject_reinitialised_metadata(retry_until_response(|| node.unknown_to_metadata(metadata)).await?)?;
         let mut registration = Registration::default();
@@ -191,11 +191,10 @@ async fn start<'a>(
         return Ok(Some(RunningNode { node, targets: configured, registration, timeout }));
     }
     tracing::error!(
-        "none of the node's disks is there: is none mounted yet? The node waits for them. If its file was copied from another node, it needs an `id` of \
-         its own, and so do its disks"
+        "none of the node's disks was found; waiting for them to be mounted. If the configuration was copied from another node, this node and its disks need their own `id`s"
     );
     tokio::select! {
-        () = wait_for_any_disk(&targets) => tracing::info!("a disk is there: the node starts with it"),
+        () = wait_for_any_disk(&targets) => tracing::info!("a disk has appeared; starting the node"),
         () = wait_for_out_state(metadata, id, true) => {}
     }
     Ok(None)
@@ -271,7 +270,7 @@ fn node_config(
         targets: targets.iter().map(|target| target.config(map)).collect(),
         map: Arc::clone(map),
         staging_bytes: file.staging.as_usize(),
-        segment_bytes: u32::try_from(file.segment.0).context("segment: at most 4GiB")?,
+        segment_bytes: u32::try_from(file.segment.0).context("segment must be less than 4GiB")?,
         repair: RepairConfig {
             memory_bytes: file.repair_memory.as_usize(),
             bytes_per_second: file.repair_bandwidth.0,
@@ -297,7 +296,7 @@ fn listen_at(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
     for ListenEndpoint { endpoint, .. } in &endpoints {
         if endpoint.ip().is_some_and(|address| address.is_unspecified()) {
             bail!(
-                "listen: {endpoint} is every address of this machine; name the one that gateways are to connect to"
+                "listen: {endpoint} is a wildcard address; specify the address that gateways should connect to"
             );
         }
     }
@@ -308,9 +307,7 @@ fn listen_at(file: &NodeFile) -> Result<Vec<ListenEndpoint>> {
 fn reject_reinitialised_metadata(target: Option<TargetId>) -> Result<()> {
     let Some(target) = target else { return Ok(()) };
     bail!(
-        "target {target} has served this cluster, and the metadata service has never heard of it: that was begun anew, and empty. Stop its \
-         replicas, and bring back the folders that they had (are their disks mounted?), or restore them from a backup: \
-         `tenfour admin restore-metadata`. To give up all that was stored, say `tenfour admin collect resume`"
+        "disk {target} has served this cluster, but the metadata service does not know it: the metadata was reinitialised and is empty. Stop its replicas and put their original directories back (check that their disks are mounted), or restore a backup with `tenfour admin restore-metadata`. To discard all stored data, run `tenfour admin collect resume`"
     )
 }
 
@@ -342,7 +339,7 @@ async fn heartbeat_loop(
             }
             error = node.all_disks_failed() => match should_wait_for_disks(&error, file) {
                 true => return Ok(StopReason::DiskAppeared),
-                false => return Err(error).context("the node cannot go on"),
+                false => return Err(error).context("the node cannot continue"),
             },
         }
         registration.renew(metadata, file, targets, node).await?;
@@ -351,7 +348,10 @@ async fn heartbeat_loop(
         let replaced = targets.iter().find(|target| lost.contains(&target.id) && target.needs_replacement());
         if let Some(target) = replaced {
             let dir = target.section.folder.display();
-            bail!("the folder {dir} of target {} is gone: started again, it becomes another one", target.id);
+            bail!(
+                "the directory {dir} of disk {} is missing: after a restart it is initialised as a new disk",
+                target.id
+            );
         }
         let map = metadata.map();
         if is_out(&map, id) {
@@ -363,7 +363,7 @@ async fn heartbeat_loop(
                     return Err(NodeRemoved(id).into());
                 }
                 // The metadata was restored, and is older than the node.
-                bail!("the cluster does not know node {} any more: started again, it registers anew", id.0);
+                bail!("the cluster no longer knows node {}: it registers again after a restart", id.0);
             }
             lost.extend(unconfigured.lost(&map, &configured_ids(targets, node, &map)));
         }
@@ -392,7 +392,7 @@ async fn heartbeat_loop(
         match metadata.heartbeat(heartbeat).await {
             Err(error) => {
                 if let Some(unconfigured) = log_limiter.admit(&error.to_string(), Instant::now().into_std()) {
-                    tracing::warn!(%error, left_out = unconfigured, "heartbeat not delivered");
+                    tracing::warn!(%error, left_out = unconfigured, "failed to send a heartbeat");
                 }
             }
             Ok(response) => {

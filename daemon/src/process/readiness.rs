@@ -26,8 +26,7 @@ pub(super) enum NotReady {
     #[error("no disk is in service")]
     NoDisks,
     #[error(
-        "node {0} was taken out of the cluster, and its shards are rebuilt elsewhere: it serves nobody, and waits; \
-         to bring it back, run `tenfour admin node return {0}`, else stop it"
+        "node {0} was taken out of the cluster, and its shards are being rebuilt elsewhere. It is idle: run `tenfour admin node return {0}` to return it to service, or stop it"
     )]
     TakenOut(u32),
     #[error("disk {path}: {reason}")]
@@ -67,7 +66,7 @@ impl Readiness {
     /// Serves the endpoint, if an address is configured. Returns only if it cannot listen.
     pub(super) async fn serve(&self, address: Option<&HostPort>) -> Result<Infallible> {
         if let Some(address) = address {
-            let context = || format!("cannot listen at ready_listen = {address}");
+            let context = || format!("failed to listen on ready_listen = {address}");
             let resolved = listen_address(address).with_context(context)?;
             let listener = TcpListener::bind(resolved).await.with_context(context)?;
             let page = async || match &*self.0.borrow() {

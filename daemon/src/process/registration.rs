@@ -54,10 +54,10 @@ impl Registration {
             targets: born.iter().map(|target| (target.id, target.weight())).collect(),
         };
         let response = retry_until_response(|| metadata.cluster(command.clone())).await;
-        match response.context("the node cannot be registered")? {
+        match response.context("failed to register the node")? {
             Ok(ClusterDone::Epoch(epoch)) => self.epoch = Some(epoch),
-            Ok(other) => bail!("metadata answered {other:?} to the registration"),
-            Err(error) => bail!("the cluster refuses this node: {error}"),
+            Ok(other) => bail!("unexpected response {other:?} to the node's registration"),
+            Err(error) => bail!("the cluster rejected this node: {error}"),
         }
         self.targets = born.iter().map(|target| target.id).collect();
         Ok(())

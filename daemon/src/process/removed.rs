@@ -16,7 +16,7 @@ impl fmt::Display for NodeRemoved {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             out,
-            "node {} was removed from the cluster: nothing needs it or its folders any more, and it is not to be started again",
+            "node {} was removed from the cluster: it and its directories are no longer needed, and it must not be restarted",
             self.0.0
         )
     }

@@ -51,7 +51,7 @@ async fn write(config: &Path, cluster: &str, replicas: Vec<HostPort>) {
     let saved = tokio::task::spawn_blocking(move || save_replicas(&config, &cluster, &replicas));
     if let Ok(Err(error)) = saved.await {
         tracing::info!(
-            "where the metadata replicas are is not noted, and the configured addresses have to do: {error:#}"
+            "failed to save the metadata replicas' addresses; the configured ones will be used: {error:#}"
         );
     }
 }
@@ -62,10 +62,7 @@ pub(super) async fn replace_with_retries(cluster: ClusterSection, address: HostP
     while let Err(error) = replace(&cluster, &address, old).await {
         let reason = format!("{error:#}");
         if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
-            tracing::warn!(
-                left_out,
-                "this replica does not vote yet in the place of replica {old}: {reason}"
-            );
+            tracing::warn!(left_out, "failed to replace replica {old} as a voter; will retry: {reason}");
         }
         sleep(RETRY_INTERVAL.scaled()).await;
     }
@@ -76,7 +73,7 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Resu
     let status = metadata.status().await?;
     // Only who leads a group knows who votes in it now.
     if let Some(group) = status.groups().find(|group| status.leader(group.group).is_none()) {
-        bail!("nobody leads metadata group {}", group.group);
+        bail!("metadata group {} has no leader", group.group);
     }
     // Where groups move, a replica may be there for these alone.
     let has_locations = metadata.locations().await?.is_some();
@@ -87,6 +84,6 @@ async fn replace(cluster: &ClusterSection, address: &HostPort, old: u64) -> Resu
     }
     let new = metadata.replica_at(address.clone()).await?;
     metadata.replace_replica(old, new, address.clone()).await?;
-    tracing::info!("replica {new} votes in the place of replica {old}");
+    tracing::info!("replica {new} has replaced replica {old} as a voter");
     Ok(())
 }

@@ -74,7 +74,7 @@ pub async fn configured_targets<'a>(
         if !map.targets.contains_key(&target.id)
             && let Err(error) = check_new(section)
         {
-            tracing::error!(target_id = %target.id, "a new target is not made: {error:#}");
+            tracing::error!(target_id = %target.id, "failed to create a new disk: {error:#}");
             unmounted = Some(error);
             continue;
         }
@@ -101,8 +101,7 @@ pub fn check_capacity(dir: &Path, capacity: ByteSize) -> Result<()> {
     // A capacity may be that of the bare disk, of which the file system takes a little. Some file systems do not tell their size.
     if size > 0 && capacity.0 / 8 * 7 > size && !dir.join(SUPERBLOCK).exists() {
         bail!(
-            "capacity = {capacity}, and the file system of {} has {} in all: is its disk mounted? Mount it, or lower the capacity, and start \
-             the node again",
+            "capacity = {capacity}, but the file system of {} has only {}: mount its disk, or lower the capacity, and restart the node",
             dir.display(),
             ByteSize(size)
         );
@@ -132,23 +131,25 @@ async fn resolve<'a>(
         _ => return Ok(target(configured)),
     }
     let command = ClusterCommand::ReplaceTarget { node, target: configured };
-    match metadata.cluster(command).await.context("no target can be made in the place of a lost one")? {
+    match metadata.cluster(command).await.context("failed to get an id for the replacement of a lost disk")? {
         Ok(ClusterDone::Target(id)) => match move_aside(&section.folder) {
             Ok(()) => {
-                tracing::warn!(%configured, %id, folder = %shown, "the folder was lost: it becomes another target");
+                tracing::warn!(%configured, %id, folder = %shown, "the directory's contents were lost; initialising it as a new disk");
                 Ok(target(id))
             }
             Err(error) if matches!(error.kind(), ErrorKind::ResourceBusy | ErrorKind::CrossesDevices) => {
                 tracing::error!(
                     %configured, folder = %shown, %error,
-                    "the target is lost, and stays out of service until what is left in its folder, a mount point, is moved away or deleted"
+                    "the disk is lost, and stays out of service until the leftovers in its directory, a mount point, are moved away or deleted"
                 );
                 Ok(ConfiguredTarget { is_blocked: true, ..target(configured) })
             }
-            Err(error) => Err(error).with_context(|| format!("cannot move what is left in {shown} aside")),
+            Err(error) => {
+                Err(error).with_context(|| format!("failed to move the leftovers in {shown} aside"))
+            }
         },
-        Ok(other) => bail!("metadata answered {other:?} to the replacement of {configured}"),
-        Err(rejection) => bail!("target {configured} in {shown} cannot be replaced: {rejection}"),
+        Ok(other) => bail!("unexpected response {other:?} to the replacement of {configured}"),
+        Err(rejection) => bail!("failed to replace disk {configured} in {shown}: {rejection}"),
     }
 }
 

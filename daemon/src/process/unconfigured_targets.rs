@@ -47,8 +47,7 @@ impl UnconfiguredTargets {
                 tracing::error!(
                     target_id = %id,
                     after = ?timeout.scaled(),
-                    "the node's file does not name this target, which the cluster counts among the node's: after this time it is lost, and its \
-                     shards are rebuilt elsewhere; if its disk is still there, name it in the file again before that, and restart the node"
+                    "the cluster assigns this disk to the node, but the node's configuration does not list it: after the timeout it is marked lost, and its shards are rebuilt elsewhere. If the disk still exists, add it back to the configuration and restart the node before then"
                 );
                 Instant::now()
             });
@@ -59,7 +58,7 @@ impl UnconfiguredTargets {
 
     /// What is said of those.
     pub fn offline_disks(&self) -> impl Iterator<Item = OfflineDisk> {
-        let reason = "the node's file does not name it";
+        let reason = "not listed in the node's configuration";
         self.missing_since.keys().map(move |id| OfflineDisk {
             target: *id,
             why: reason.to_owned(),

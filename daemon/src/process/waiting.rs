@@ -42,7 +42,7 @@ pub(super) async fn retry_until_response<T, A: Future<Output = Result<T, Metadat
         match request().await {
             Err(error) if error.is_retryable() => {
                 if let Some(left_out) = log_limiter.admit(&error.to_string(), Instant::now().into_std()) {
-                    tracing::warn!(%error, left_out, "the node asks metadata again");
+                    tracing::warn!(%error, left_out, "metadata request failed; retrying");
                 }
             }
             response => return response,

@@ -37,8 +37,7 @@ pub(super) async fn serve_backups_until<T>(
             Ok(None) => {}
             Ok(Some(node)) => {
                 tracing::warn!(
-                    "no metadata yet: until there is some, this node serves nobody but `tenfour admin restore-metadata`, for which it has the \
-                     backups of it"
+                    "the metadata service is not available: until it is, this node serves only its metadata backups, to `tenfour admin restore-metadata`"
                 );
                 let found = metadata.await;
                 node.shutdown().await;
@@ -47,7 +46,7 @@ pub(super) async fn serve_backups_until<T>(
             Err(error) => {
                 let reason = format!("{error:#}");
                 if let Some(left_out) = log_limiter.admit(&reason, Instant::now().into_std()) {
-                    tracing::warn!(left_out, "the backups of the metadata cannot be given away: {reason}");
+                    tracing::warn!(left_out, "failed to serve the backups of the metadata: {reason}");
                 }
             }
         }
@@ -72,7 +71,7 @@ async fn start(file: &NodeFile, fabric: &[ListenEndpoint]) -> Result<Option<Node
         fabric: fabric.to_vec(),
         targets,
         staging_bytes: STAGING_BYTES_MIN,
-        segment_bytes: u32::try_from(file.segment.0).context("segment: at most 4GiB")?,
+        segment_bytes: u32::try_from(file.segment.0).context("segment must be less than 4GiB")?,
         backups_only: true,
         ..NodeConfig::new(cluster, file.cluster.cluster_key()?, id)
     };

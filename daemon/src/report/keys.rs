@@ -24,19 +24,20 @@ pub fn to_text(config: &Config, counters: Option<&Counters>) -> Vec<String> {
     if all > 0 {
         let masters = ring.masters().into_iter().collect::<Vec<_>>().join(" and ");
         let pending_deletion = if pending_deletion > 0 {
-            format!("; {pending_deletion} about to be deleted")
+            format!("; {pending_deletion} pending deletion")
         } else {
             String::new()
         };
-        lines.push(format!("encryption keys: {all}, sealed by the master key {masters}{pending_deletion}"));
+        lines.push(format!("encryption keys: {all}, wrapped by the master key {masters}{pending_deletion}"));
     }
     let count = |name: &str| counters.and_then(|counters| counters.get(name)).copied().unwrap_or(0);
-    for (name, what) in [("master_key_missing", "no master key"), ("master_key_wrong", "another master key")]
+    for (name, what) in
+        [("master_key_missing", "no master key"), ("master_key_wrong", "the wrong master key")]
     {
         let gateways = count(name);
         if gateways > 0 {
             lines.push(format!(
-                "gateways with {what}: {gateways}; they refuse what needs the cluster's encryption keys"
+                "gateways with {what}: {gateways}; they reject requests that need the cluster's encryption keys"
             ));
         }
     }
@@ -52,13 +53,12 @@ pub fn describe_restored(config: &Config, available: Option<&MasterKeys>) -> Opt
     let needed = masters.iter().copied().collect::<Vec<_>>().join(" and ");
     let text = match (count, missing) {
         (0, _) => return None,
-        (_, Some(0)) => format!("{count} encryption keys are back, and the master key opens them"),
+        (_, Some(0)) => format!("restored {count} encryption keys; the master key can unwrap them"),
         (_, None) => format!(
-            "{count} encryption keys are back, sealed by the master key {needed}: without it, gateways cannot read what is encrypted by them"
+            "restored {count} encryption keys, wrapped by the master key {needed}: without it, gateways cannot read the objects that they encrypt"
         ),
         (_, Some(_)) => format!(
-            "{count} encryption keys are back, but THE MASTER KEY {needed} IS MISSING, which seals them: put your copy of it in its place before you start \
-             the cluster. Without it, what is encrypted by them can never be read again; all else can"
+            "restored {count} encryption keys, but THE MASTER KEY {needed} IS MISSING, which wraps them: put your copy of it in place before you start the cluster. Without it, the objects that they encrypt can never be read again; all other objects can"
         ),
     };
     Some(text)

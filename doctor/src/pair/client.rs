@@ -37,20 +37,21 @@ pub async fn check(root: &HostRoot, configured: &HostConfig, peer: &str) -> Resu
     let connected = timeout(within, connect_stream(&at, within)).await;
     let connected = connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into()));
     let stream = connected.with_context(|| {
-        format!("nobody answers at {at}: run `tenfour doctor --serve` there, and let TCP and UDP through to that port")
+        format!("failed to connect to {at}: run `tenfour doctor --serve` there, and allow TCP and UDP to that port")
     })?;
     let (local, peer) = (stream.local_addr()?.ip().to_canonical(), stream.peer_addr()?);
     let peer = SocketAddr::new(peer.ip().to_canonical(), peer.port());
     let mut session =
         DoctorSession::handshake(stream, &key, Side::Client).await.with_context(|| at.to_string())?;
     let introduction: Option<PeerInfo> =
-        timeout(within, session.receive()).await.context("it says nothing")??;
-    let introduction = introduction.with_context(|| format!("{at} hung up: its log says why"))?;
+        timeout(within, session.receive()).await.context("timed out waiting for the peer")??;
+    let introduction =
+        introduction.with_context(|| format!("{at} closed the connection: see its log for the reason"))?;
     let mut found = check_clocks(&mut session, peer.ip()).await?;
     found.extend(check_mtu(root, local, peer, &introduction, configured.needs_rdma).await?);
     found.push(check_roce_port(local, peer.ip(), &introduction).await?);
     if introduction.offers.is_empty() {
-        let text = format!("no process is configured on {}: its ports are not looked at", peer.ip());
+        let text = format!("no process is configured on {}, so its ports were not checked", peer.ip());
         found.push(Finding::unchecked(TOPIC, text));
     }
     found.extend(join_all(introduction.offers.iter().map(|offer| check_port(offer, peer.ip()))).await);
@@ -70,9 +71,11 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
     for _ in 0..CLOCK_SAMPLES {
         let (started, sent_at) = (Instant::now(), now_micros());
         session.send(&TimeRequest).await?;
-        let peer_time: Option<u64> =
-            timeout(CONNECT_TIMEOUT.scaled(), session.receive()).await.context("it says nothing")??;
-        let (round_trip, peer_time) = (started.elapsed(), peer_time.context("it hung up")?);
+        let peer_time: Option<u64> = timeout(CONNECT_TIMEOUT.scaled(), session.receive())
+            .await
+            .context("timed out waiting for the peer")??;
+        let (round_trip, peer_time) =
+            (started.elapsed(), peer_time.context("the peer closed the connection")?);
         responses.push((round_trip, peer_time.abs_diff(sent_at + round_trip.as_micros() as u64 / 2)));
     }
     responses.sort_unstable();
@@ -80,11 +83,11 @@ async fn check_clocks(session: &mut DoctorSession, peer: IpAddr) -> Result<Vec<F
     let (best, skew) = responses.first().copied().unwrap_or_default();
     let median = responses.get(CLOCK_SAMPLES / 2).map_or(best, |(round_trip, _)| *round_trip);
     let ms = |time: Duration| time.as_secs_f64() * 1e3;
-    let text = format!("{peer} answers within {:.3} ms, and {:.3} ms at best", ms(median), ms(best));
+    let text = format!("round trip to {peer}: {:.3} ms median, {:.3} ms best", ms(median), ms(best));
     let latency = match median {
         _ if median > LATENCY_WARNING.scaled() => Finding::warning(
             TOPIC,
-            format!("{text}: too far away, or too busy, for every PUT and GET to wait for it"),
+            format!("{text}: the host is too distant or too busy, and every PUT and GET waits for it"),
         ),
         _ => Finding::ok(TOPIC, text),
     };
@@ -98,7 +101,7 @@ fn skew_finding(skew: Duration, best: Duration, peer: IpAddr) -> Finding {
         finding.with_fix("chronyc makestep").with_fix(format!("ssh {peer} chronyc makestep"))
     };
     match skew.saturating_sub(best) {
-        skew if skew >= SKEW_MAX => with_fix(Finding::fatal(TOPIC, format!("{text}: requests are refused"))),
+        skew if skew >= SKEW_MAX => with_fix(Finding::fatal(TOPIC, format!("{text}: requests are rejected"))),
         skew if skew >= SKEW_WARNING => with_fix(Finding::warning(TOPIC, text)),
         _ => Finding::ok(TOPIC, text),
     }
@@ -115,7 +118,7 @@ async fn check_mtu(
     let (Some(local_mtu), Some(peer_mtu)) = (mtu_of(root, interface.as_deref()), introduction.mtu) else {
         return Ok(vec![Finding::unchecked(
             TOPIC,
-            format!("by which interfaces {local} and {} reach each other, and their MTU", peer.ip()),
+            format!("cannot determine the interfaces between {local} and {}, or their MTU", peer.ip()),
         )]);
     };
     let path_max = local_mtu.min(peer_mtu);
@@ -135,7 +138,7 @@ fn mtu_findings(
     let path_max = local_mtu.min(peer_mtu);
     if local_mtu != peer_mtu {
         let text = format!(
-            "this host sends packets of up to {local_mtu} bytes, and {peer} of up to {peer_mtu}: the larger ones are lost"
+            "this host has an MTU of {local_mtu}, but {peer} has {peer_mtu}: larger packets are dropped"
         );
         // The two ends of a TCP connection tell each other what they take.
         let finding = if needs_rdma && (path_max as u64) < MTU_MIN {
@@ -151,18 +154,17 @@ fn mtu_findings(
     let shown = path_max.min(usize::from(u16::MAX));
     found.push(match largest {
         Some(largest) if largest >= shown => {
-            Finding::ok(TOPIC, format!("packets of {shown} bytes pass in both directions, in one piece"))
+            Finding::ok(TOPIC, format!("packets of {shown} bytes pass unfragmented in both directions"))
         }
         Some(largest) => {
             let text = format!(
-                "packets of more than {largest} bytes are lost on the way, and both hosts send up to {path_max}: raise the MTU of the switches between them, or \
-                 lower that of the hosts"
+                "packets larger than {largest} bytes are dropped on the path, but both hosts send up to {path_max}: raise the MTU of the switches between them, or lower that of the hosts"
             );
             Finding::fatal(TOPIC, text)
                 .with_fix(format!("ip link set dev {interface} mtu {largest}"))
                 .with_fix(format!("ssh {peer} ip link set dev DEVICE mtu {largest}"))
         }
-        None => Finding::unchecked(TOPIC, format!("how large packets may be: {peer} returns no datagrams, so let UDP through to port {PORT}")),
+        None => Finding::unchecked(TOPIC, format!("cannot measure the path MTU: {peer} echoes no datagrams. Allow UDP to port {PORT}")),
     });
     found
 }
@@ -170,17 +172,17 @@ fn mtu_findings(
 async fn check_roce_port(local: IpAddr, peer: IpAddr, introduction: &PeerInfo) -> Result<Finding> {
     if !introduction.returns_roce {
         let text = format!(
-            "whether RoCE's packets (UDP port {ROCE_PORT}) reach {peer}, whose device takes them: try `rping -s` there, and this here"
+            "cannot check whether RoCE packets (UDP port {ROCE_PORT}) reach {peer}, because its device consumes them: run `rping -s` there, and this command here"
         );
         return Ok(Finding::unchecked(TOPIC, text).with_fix(format!("rping -c -v -C 3 -a {peer}")));
     }
     let to = SocketAddr::new(peer, ROCE_PORT);
     let small = super::datagrams::PACKET_BYTES_MIN;
     Ok(match probe_path_mtu(local, to, introduction.token, small).await? {
-        Some(_) => Finding::ok(TOPIC, format!("RoCE's packets (UDP port {ROCE_PORT}) reach {peer}")),
+        Some(_) => Finding::ok(TOPIC, format!("RoCE packets (UDP port {ROCE_PORT}) reach {peer}")),
         None => {
             let text = format!(
-                "RoCE's packets (UDP port {ROCE_PORT}) do not reach {peer}, or its answers this host"
+                "RoCE packets (UDP port {ROCE_PORT}) do not reach {peer}, or its replies do not reach this host"
             );
             Finding::warning(TOPIC, text)
                 .with_fix(format!("ssh {peer} iptables -I INPUT -p udp --dport {ROCE_PORT} -j ACCEPT"))
@@ -191,12 +193,12 @@ async fn check_roce_port(local: IpAddr, peer: IpAddr, introduction: &PeerInfo) -
 async fn check_port(TestPort { role, address }: &TestPort, peer: IpAddr) -> Finding {
     let connected = timeout(PORT_PROBE_TIMEOUT.scaled(), TcpStream::connect(address)).await;
     let reason = match connected {
-        Ok(Ok(_)) => return Finding::ok(TOPIC, format!("the {role} at {address} can be reached")),
+        Ok(Ok(_)) => return Finding::ok(TOPIC, format!("the {role} at {address} is reachable")),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "no answer".to_owned(),
+        Err(_) => "timed out".to_owned(),
     };
     let text = format!(
-        "the {role} at {address} cannot be reached ({reason}), though something listens there: a firewall is between"
+        "the {role} at {address} is unreachable ({reason}), although the port is listening: check the firewall"
     );
     let open = format!("ssh {peer} iptables -I INPUT -p tcp --dport {} -j ACCEPT", address.port());
     Finding::fatal(TOPIC, text).with_fix(open)

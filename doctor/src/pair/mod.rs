@@ -21,8 +21,9 @@ const ROCE_PORT: u16 = 4791;
 /// Only members of the cluster are answered.
 fn key_of(configured: &HostConfig) -> Result<ClusterKey> {
     let cluster = configured.cluster.as_ref();
-    let cluster =
-        cluster.context("both ends prove the cluster's key: name a configuration file with --config")?;
+    let cluster = cluster.context(
+        "both hosts need the cluster key to authenticate: pass a configuration file with --config",
+    )?;
     cluster.cluster_key()
 }
 

@@ -25,9 +25,9 @@ const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 /// Answers other hosts until it is asked to end.
 pub async fn serve(root: &HostRoot, configured: &HostConfig, at: SocketAddr) -> Result<()> {
     let key = key_of(configured)?;
-    let listener = TcpListener::bind(at).await.with_context(|| format!("cannot listen at {at}"))?;
+    let listener = TcpListener::bind(at).await.with_context(|| format!("failed to listen on {at}"))?;
     notice(&format!(
-        "listening at {at}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. Ctrl-C ends it"
+        "listening on {at}, TCP and UDP: run `tenfour doctor --peer ADDRESS` on another host. Press Ctrl-C to stop"
     ));
     tokio::select! {
         ended = accept_loop(root, configured, &key, &listener) => ended,
@@ -48,9 +48,9 @@ pub(super) async fn accept_loop(
             continue;
         };
         let result = timeout(SESSION_TIMEOUT.scaled(), serve_peer(root, configured, key, stream, from)).await;
-        match result.context("it took too long").and_then(|result| result) {
-            Ok(()) => notice(&format!("{} has measured the path", from.ip())),
-            Err(error) => report_error(&format!("{} was not answered to the end: {error:#}", from.ip())),
+        match result.context("timed out").and_then(|result| result) {
+            Ok(()) => notice(&format!("{} finished measuring the path", from.ip())),
+            Err(error) => report_error(&format!("the session with {} failed: {error:#}", from.ip())),
         }
     }
 }
@@ -66,7 +66,7 @@ async fn serve_peer(
     let (ip, peer, token) = (local.ip().to_canonical(), from.ip().to_canonical(), rand::random());
     let mut talk = DoctorSession::handshake(stream, key, Side::Server).await?;
     let echo = bind_no_fragment(SocketAddr::new(ip, local.port())).await;
-    let echo = echo.with_context(|| format!("cannot take datagrams at port {}", local.port()))?;
+    let echo = echo.with_context(|| format!("failed to bind UDP port {}", local.port()))?;
     // A device takes these packets from the network by itself.
     let roce = match devices::ports(root).is_empty() {
         true => bind_no_fragment(SocketAddr::new(ip, ROCE_PORT)).await.ok(),

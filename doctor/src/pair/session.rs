@@ -74,9 +74,9 @@ impl DoctorSession {
             }
         };
         let authenticated = timeout(HANDSHAKE_TIMEOUT.scaled(), authenticated).await;
-        let session = authenticated.context("the other end says nothing")??;
+        let session = authenticated.context("handshake timed out")??;
         if session.peer_hello() != HELLO {
-            bail!("another process of the cluster answers there, not `tenfour doctor --serve`");
+            bail!("the peer is another process of the cluster, not `tenfour doctor --serve`");
         }
         let (sealer, opener) = session.encrypt(&mut stream).await?;
         Ok(Self { stream, sealer, opener, buffer: Vec::new() })
@@ -97,11 +97,12 @@ impl DoctorSession {
             if let Some(side) = self.buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = self.buffer.drain(..=side).collect();
                 return Ok(Some(
-                    serde_json::from_slice(&line).context("the other end is of another version")?,
+                    serde_json::from_slice(&line)
+                        .context("failed to parse the peer's message: it may run a different version")?,
                 ));
             }
             if self.buffer.len() > LINE_BYTES_MAX {
-                bail!("the other end does not come to an end");
+                bail!("the peer's message is too long");
             }
             let stream = &self.stream;
             match self.opener.fetch_keys(&mut chunk, |into| stream.try_read(into)) {

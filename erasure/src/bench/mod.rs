@@ -107,16 +107,16 @@ impl Residency {
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
     /// A length that no codec takes.
-    #[error("shards of {0} bytes: their length must be a positive multiple of 64, at most 16 MiB")]
+    #[error("invalid shard size {0}: must be a positive multiple of 64 bytes, at most 16 MiB")]
     ShardBytes(usize),
     /// ISA-L was asked for and cannot be used.
     #[error("{0}")]
     IsaL(String),
     /// No memory to measure on.
-    #[error("no memory to measure on: {0}")]
+    #[error("failed to allocate benchmark memory: {0}")]
     Memory(#[from] std::io::Error),
     /// Somebody's bytes are wrong.
-    #[error("{kernel} computes other bytes than reed-solomon-erasure ({operation} of {shard_bytes} bytes)")]
+    #[error("the output of {kernel} differs from reed-solomon-erasure ({operation} of {shard_bytes} bytes)")]
     OtherBytes {
         /// Who.
         kernel: String,
@@ -126,6 +126,6 @@ pub enum BenchError {
         shard_bytes: usize,
     },
     /// There is no reference on this machine.
-    #[error("reed-solomon-erasure does not run on this processor: there is nothing to compare with")]
+    #[error("reed-solomon-erasure does not run on this processor, so there is no reference to compare with")]
     NoReference,
 }

@@ -102,19 +102,19 @@ pub(super) fn evaluate_goals(samples: &Samples, shard_bytes: usize, residency: R
 impl fmt::Display for Report {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(out, "{}", self.machine)?;
-        writeln!(out, "GB/s of data (ten times the shard) on one core, medians")?;
+        writeln!(out, "median GB/s of data (10 x shard size) on one core")?;
         for operation in Operation::ALL {
             let rows: Vec<&Row> = self.rows.iter().filter(|row| row.operation == operation).collect();
             table(out, operation, &rows)?;
         }
         if !self.goal_results.is_empty() {
-            writeln!(out, "\n{:<66}{:>8}{:>10}", "medians of the rounds' ratios", "ratio", "at least")?;
+            writeln!(out, "\n{:<66}{:>8}{:>10}", "median ratio over all rounds", "ratio", "goal")?;
         }
         for GoalResult { goal, ratio } in &self.goal_results {
             let (subject, baseline) = (goal.subject, goal.to);
             let case = format!("{} {}", size(goal.shard_bytes), goal.residency.name());
             let against = if subject.0 == baseline.0 { baseline.1.name() } else { baseline.0 };
-            let text = format!("{} {}, {case}, to {against}", subject.0, subject.1.name());
+            let text = format!("{} {}, {case}, vs {against}", subject.0, subject.1.name());
             let mark = if *ratio < goal.least { "  missed" } else { "" };
             writeln!(out, "{text:<66}{ratio:>8.2}{:>10.2}{mark}", goal.least)?;
         }

@@ -29,11 +29,11 @@ pub fn measure(options: &Options, mut progress: impl FnMut(&str)) -> Result<Repo
     let mut region = Region::new()?;
     let (mut rows, mut reached) = (Vec::new(), Vec::new());
     for shard_bytes in options.shard_bytes.iter().copied() {
-        progress(&format!("{shard_bytes} bytes a shard: all compute the same"));
+        progress(&format!("{shard_bytes}-byte shards: verifying outputs"));
         let mut stripes = region.stripes(shard_bytes);
         compare(&mut candidates, &mut stripes)?;
         for residency in [Residency::Warm, Residency::Cold] {
-            progress(&format!("{shard_bytes} bytes a shard, {}", residency.name()));
+            progress(&format!("{shard_bytes}-byte shards, {}", residency.name()));
             let count = if residency == Residency::Warm { 1 } else { stripes.len() };
             let samples = rounds(&mut candidates, stripes.get_mut(..count).unwrap_or_default(), options);
             rows.extend(

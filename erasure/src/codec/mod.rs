@@ -137,7 +137,7 @@ pub fn all() -> Vec<Arc<dyn Codec>> {
 #[derive(Debug, Clone, Copy, PartialEq, thiserror::Error)]
 pub enum CodecError {
     /// The first shard's length is not a positive multiple of `SHARD_ALIGN_BYTES`.
-    #[error("a shard has {shard_bytes} bytes, not a positive multiple of {SHARD_ALIGN_BYTES}")]
+    #[error("invalid shard size {shard_bytes}: must be a positive multiple of {SHARD_ALIGN_BYTES} bytes")]
     ShardBytes {
         /// Its length.
         shard_bytes: usize,
@@ -159,31 +159,31 @@ pub enum CodecError {
         shard_bytes: usize,
     },
     /// Fewer than 10 shards are present.
-    #[error("{present} shards are present, {DATA_SHARDS} are needed")]
+    #[error("too few shards: {present} present, {DATA_SHARDS} required")]
     TooFewShards {
         /// How many are.
         present: usize,
     },
     /// A shard was asked for that does not exist.
-    #[error("there is no shard {index}")]
+    #[error("invalid shard index {index}")]
     NoSuchShard {
         /// The number asked for.
         index: usize,
     },
     /// A shard was asked for that is present.
-    #[error("shard {index} is present, it needs no rebuilding")]
+    #[error("shard {index} is present and does not need to be rebuilt")]
     NotMissing {
         /// Which shard.
         index: usize,
     },
     /// A shard was asked for twice.
-    #[error("shard {index} was asked for twice")]
+    #[error("shard {index} was requested twice")]
     AskedTwice {
         /// Which shard.
         index: usize,
     },
     /// A parity shard was given as the data shard that changes.
-    #[error("shard {index} is not a data shard, parity cannot follow it")]
+    #[error("cannot update parity for shard {index}: it is not a data shard")]
     NotData {
         /// Which shard.
         index: usize,

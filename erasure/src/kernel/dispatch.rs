@@ -245,7 +245,7 @@ macro_rules! by_rows {
             (2, true) => $module::$function::<2, true> $arguments,
             (3, true) => $module::$function::<3, true> $arguments,
             (4, true) => $module::$function::<4, true> $arguments,
-            (rows, _) => panic!("{rows} outputs, not one to four"),
+            (rows, _) => panic!("expected 1 to 4 outputs, got {rows}"),
         }
     };
     ($rows:expr, $columns:expr, $stream:expr, $module:ident::$function:ident $arguments:tt) => {
@@ -262,7 +262,7 @@ macro_rules! by_rows {
             (2, _, true) => $module::$function::<2, 4, true> $arguments,
             (3, _, true) => $module::$function::<3, 4, true> $arguments,
             (4, _, true) => $module::$function::<4, 4, true> $arguments,
-            (rows, _, _) => panic!("{rows} outputs, not one to four"),
+            (rows, _, _) => panic!("expected 1 to 4 outputs, got {rows}"),
         }
     };
 }
@@ -274,23 +274,23 @@ pub(super) fn common_length(inputs: &[&[u8]], outputs: &[&mut [u8]]) -> usize {
     let bytes = inputs.first().map_or(0, |input| input.len());
     assert!(inputs.iter().all(|input| input.len() == bytes), "inputs of unequal length");
     assert!(outputs.iter().all(|output| output.len() == bytes), "outputs of unequal length");
-    assert!(bytes.is_multiple_of(SHARD_ALIGN_BYTES), "not whole lines of 64 bytes");
+    assert!(bytes.is_multiple_of(SHARD_ALIGN_BYTES), "length is not a multiple of 64 bytes");
     bytes
 }
 
 /// A block to sum: whole lines, at least one, inside the slices.
 #[cfg(target_arch = "x86_64")]
 pub(super) fn check_block(block: &std::ops::Range<usize>, bytes: usize) {
-    assert!(block.start < block.end && block.end <= bytes, "no block of the shards");
-    assert!(block.start.is_multiple_of(SHARD_ALIGN_BYTES), "not on a line of 64 bytes");
-    assert!(block.end.is_multiple_of(SHARD_ALIGN_BYTES), "not whole lines of 64 bytes");
+    assert!(block.start < block.end && block.end <= bytes, "block is empty or outside the shards");
+    assert!(block.start.is_multiple_of(SHARD_ALIGN_BYTES), "block start is not a multiple of 64 bytes");
+    assert!(block.end.is_multiple_of(SHARD_ALIGN_BYTES), "block end is not a multiple of 64 bytes");
 }
 
 /// Where up to four outputs begin, and whether all of that is aligned to the vector; the places beyond them are not to be used.
 pub(super) fn places<V: super::vector::Vector>(
     outputs: &mut [&mut [u8]],
 ) -> ([*mut u8; PARITY_SHARDS], bool) {
-    assert!(outputs.len() <= PARITY_SHARDS, "more outputs than parities");
+    assert!(outputs.len() <= PARITY_SHARDS, "more outputs than parity shards");
     let mut output_pointers = [std::ptr::null_mut(); PARITY_SHARDS];
     output_pointers
         .iter_mut()

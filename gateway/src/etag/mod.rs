@@ -103,7 +103,7 @@ pub(crate) type PendingHash = lanes::PendingHash<Chunk>;
 
 /// The thread that was to hash has ended: a bug, since it does not.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("the MD5 could not be computed")]
+#[error("failed to compute the MD5: the hashing thread has exited")]
 pub(crate) struct HashError;
 
 impl EtagFactory {

@@ -141,7 +141,7 @@ impl<'a> UnavailableTargets<'a> {
         let count = |count, unit| if count == 1 { format!("a {unit}") } else { format!("{count} {unit}s") };
         let at_risk = "another object would not survive the loss of";
         let reason = match (nodes, disks) {
-            (_, 0) => "there is no room for another object".to_owned(),
+            (_, 0) => "there is no space for another object".to_owned(),
             (0, _) => format!("{at_risk} {}", count(disks, "disk")),
             _ if nodes == disks => format!("{at_risk} {}", count(nodes, "node")),
             _ => format!("{at_risk} {}, or of {}", count(nodes, "node"), count(disks, "disk")),

@@ -49,7 +49,7 @@ pub(super) async fn reserve(
             return Ok(Reservation { map, placement, min_tolerance, credits });
         }
         if Instant::now() >= deadline {
-            return Err(FanoutError::Unavailable("no staging slots became free in time".to_owned()));
+            return Err(FanoutError::Unavailable("timed out waiting for free staging slots".to_owned()));
         }
         sleep(RESERVE_RETRY_DELAY).await;
     }
@@ -194,9 +194,9 @@ impl Placement {
 /// Why no placement can be had.
 fn no_placement_reason(map: &ClusterMap) -> &'static str {
     if map.groups.is_empty() {
-        return "no placement groups are laid yet: once all nodes have registered, `tenfour admin lay-groups` does it";
+        return "no placement groups exist yet: once all nodes have registered, run `tenfour admin lay-groups`";
     }
-    "no targets, or none that answers"
+    "no disks are registered, or none is responding"
 }
 
 #[cfg(test)]

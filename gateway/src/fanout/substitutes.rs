@@ -99,7 +99,9 @@ impl Fanout<'_> {
         if !absent.has_enough_space() {
             return Err(absent.full_error());
         }
-        Err(FanoutError::Unavailable("some nodes were too slow to spread the shards over them".to_owned()))
+        Err(FanoutError::Unavailable(
+            "failed to spread the shards over enough nodes: some nodes were too slow".to_owned(),
+        ))
     }
 
     pub(super) fn out_of_targets(&self) -> FanoutError {
@@ -110,7 +112,7 @@ impl Fanout<'_> {
     pub(super) fn timeout_error(&self) -> FanoutError {
         let durable = self.durable.iter().flatten().count();
         FanoutError::Unavailable(format!(
-            "{durable} of {TOTAL_SHARDS} shards are durable, and no further target answers"
+            "only {durable} of {TOTAL_SHARDS} shards are durable, and no other disk is responding"
         ))
     }
 }

@@ -168,27 +168,32 @@ impl Gather {
             .filter_map(|index| Some(format!("{index}: {}", self.missing_reason(index)?)))
             .collect();
         let stripe = self.row.id;
-        tracing::warn!(%stripe, reasons = reasons.join("; "), "a stripe cannot be read now");
+        tracing::warn!(%stripe, reasons = reasons.join("; "), "failed to read a stripe");
         let available = self.shards.iter().filter(|shard| !shard.failed).count();
-        GatherError::Unavailable(format!("{stripe:?}: {available} shards can be asked for"))
+        GatherError::Unavailable(format!("{stripe:?}: only {available} shards are available"))
     }
 
     /// Why a shard is not there, if it is not just on its way.
     fn missing_reason(&self, index: ShardIndex) -> Option<String> {
         let shard = &self.shards[index.get()];
         if !shard.failed {
-            return shard.late.then(|| "no answer yet".to_owned());
+            return shard.late.then(|| "no response yet".to_owned());
         }
         if self.excluded_parity.contains(&index) {
-            return Some("what was computed from it was wrong".to_owned());
+            return Some("excluded because reconstruction from it failed verification".to_owned());
         }
         if let Some(FailedHolder { target, reason, .. }) =
             self.failed_holders.iter().rfind(|failed| failed.index == index)
         {
-            return Some(format!("target {target}: {reason}"));
+            return Some(format!("disk {target}: {reason}"));
         }
         let node = self.map.holders(&self.row, index).find_map(|target| self.map.node_of(target));
-        Some(node.map_or_else(|| "no node has it".to_owned(), |node| format!("node {node} is not connected")))
+        Some(
+            node.map_or_else(
+                || "no node holds it".to_owned(),
+                |node| format!("node {node} is not connected"),
+            ),
+        )
     }
 
     pub(super) fn fetch_failed(&mut self, index: ShardIndex, target: TargetId, failure: NodeError) {
@@ -198,7 +203,7 @@ impl Gather {
             && !(self.is_moving(index) && error != ShardError::Damaged)
         {
             count(&self.shared.counters.bad_shards);
-            tracing::warn!(stripe = %self.row.id, %index, %target, %error, "a bad shard is read around; repair will find it");
+            tracing::warn!(stripe = %self.row.id, %index, %target, %error, "bad shard; reading from other shards until it is repaired");
         }
         self.mark_failed(FailedHolder { index, target, reason: failure });
     }

@@ -37,7 +37,7 @@ impl Gather {
         let mut outputs: Vec<(usize, &mut [u8])> =
             buffers.iter_mut().map(|(index, bytes)| (*index, bytes.as_mut_slice())).collect();
         self.shared.codec.reconstruct(&present, &mut outputs).map_err(|error| {
-            tracing::error!(%error, stripe = %self.row.id, "a stripe could not be reconstructed");
+            tracing::error!(%error, stripe = %self.row.id, "failed to reconstruct a stripe");
             self.unavailable()
         })?;
         self.shared.counters.reconstructions.fetch_add(1, Ordering::Relaxed);
@@ -63,7 +63,7 @@ impl Gather {
         let mut parity = ShardIndex::all().skip(DATA_SHARDS).filter(|index| Some(*index) > last);
         let suspect = parity.find(|index| self.shards[index.get()].holds(range));
         let stripe = self.row.id;
-        tracing::error!(%stripe, index = %wrong, ?suspect, "what was computed is not the shard: it is computed from others");
+        tracing::error!(%stripe, index = %wrong, ?suspect, "reconstructed shard does not match its digest; retrying with other shards");
         let suspect = suspect.ok_or_else(|| self.unavailable())?;
         self.fetched.retain(|chunk| chunk.index != suspect);
         self.shards[suspect.get()].clear_blocks();

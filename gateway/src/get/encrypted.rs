@@ -70,10 +70,10 @@ impl EncryptedPackages {
         memory: &BufferPool,
     ) -> Result<Bytes, ReadError> {
         let KeyState::Unlocked(key) = key_state else {
-            return Err(ReadError::Encrypted("nobody has given its key"));
+            return Err(ReadError::Encrypted("no decryption key was provided"));
         };
         self.decrypt_with(key, packages, memory).map_err(|DecryptError| {
-            ReadError::Encrypted("its bytes are damaged, or were encrypted with another key")
+            ReadError::Encrypted("the data is damaged, or was encrypted with a different key")
         })
     }
 

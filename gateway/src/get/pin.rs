@@ -48,11 +48,13 @@ async fn renew_while_current(gateway: Gateway, object: ObjectVersion, mut ticket
         match renew(&gateway, &object).await {
             Ok(Some(newer)) => ticket = newer,
             Ok(None) => break,
-            Err(error) => tracing::debug!(%error, "a read's ticket is renewed later"),
+            Err(error) => tracing::debug!(%error, "failed to renew a read ticket; will retry"),
         }
     }
     sleep(gateway.shared.replaced_read_max).await;
-    tracing::info!("an object that was replaced or deleted is still being read: it is let go all the same");
+    tracing::info!(
+        "time limit reached for reading a replaced or deleted object; releasing its data although the read continues"
+    );
     drop(ticket);
 }
 

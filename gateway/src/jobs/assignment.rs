@@ -24,7 +24,7 @@ impl Gateway {
 
 /// The metadata service said something else than it was asked for.
 pub(crate) fn unexpected_response() -> MetadataError {
-    MetadataError::Rejected("its answer is not readable".to_owned())
+    MetadataError::Rejected("unexpected response type from the metadata service".to_owned())
 }
 
 /// The gateways that live, in the order of their leases.

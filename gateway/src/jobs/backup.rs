@@ -43,10 +43,10 @@ pub enum BackupError {
     #[error(transparent)]
     Rejected(#[from] ClusterRejection),
     /// A piece has not 14 durable shards.
-    #[error("a piece of the backup cannot be stored: {0}")]
+    #[error("failed to store a backup chunk: {0}")]
     Store(String),
     /// A piece cannot be encrypted: a bug.
-    #[error("a piece of the backup cannot be encrypted: {0}")]
+    #[error("failed to encrypt a backup chunk: {0}")]
     Seal(#[from] SealError),
 }
 
@@ -79,7 +79,9 @@ impl Gateway {
     pub async fn backups(&self) -> Result<Backups, MetadataError> {
         match self.metadata().cluster_query(ClusterQuery::Backups).await? {
             ClusterResponse::Backups(backups) => Ok(backups),
-            _ => Err(MetadataError::Rejected("its answer is not readable".to_owned())),
+            _ => {
+                Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned()))
+            }
         }
     }
 
@@ -87,7 +89,10 @@ impl Gateway {
     async fn begin_backup(&self, begin: ClusterCommand) -> Result<u64, BackupError> {
         match self.metadata().cluster(begin).await?? {
             ClusterDone::Backup(number) => Ok(number),
-            _ => Err(MetadataError::Rejected("its answer is not readable".to_owned()).into()),
+            _ => {
+                Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned())
+                    .into())
+            }
         }
     }
 
@@ -178,7 +183,7 @@ impl Gateway {
         writer.write(chunk_stripe_id(number, 0), catalogue).await?;
         // 2. From here on the backup can be restored, whether or not anybody hears of it: a crash leaves one that `status` does not know.
         self.metadata().cluster(finish).await??;
-        tracing::info!(number, after, bytes = backup.bytes, "the metadata was backed up");
+        tracing::info!(number, after, bytes = backup.bytes, "backed up the metadata");
         Ok(backup)
     }
 }
@@ -258,7 +263,7 @@ impl Writer<'_> {
         let memory =
             shared.memory.take(&buffer_sizes(geometry)).await.map_err(|error| store_error(&error))?;
         let mut filling = StripeBuilder::new(memory, geometry)
-            .ok_or_else(|| BackupError::Store("no memory for it".to_owned()))?;
+            .ok_or_else(|| BackupError::Store("no buffer is available".to_owned()))?;
         filling.put(&sealed);
         let encoded = filling.encode_yielding(stripe, &*shared.codec).await;
         let encoded = encoded.map_err(|error| store_error(&error))?;

@@ -62,11 +62,11 @@ impl Gateway {
 enum RoundError {
     #[error(transparent)]
     Metadata(#[from] MetadataError),
-    #[error("the metadata service did not commit it: {0}")]
+    #[error("metadata commit failed: {0}")]
     Commit(String),
-    #[error("the rules of the bucket have changed")]
+    #[error("the bucket's lifecycle rules have changed")]
     RulesChanged,
-    #[error("another gateway goes on with it")]
+    #[error("another gateway has taken over the scan")]
     TakenOver,
 }
 
@@ -105,9 +105,11 @@ impl LifecycleScanner {
             match self.scan_if_due(group, &mut stall).await {
                 Ok(()) => {}
                 Err(RoundError::TakenOver) => {
-                    tracing::debug!(%group, "another gateway goes on with the round")
+                    tracing::debug!(%group, "another gateway has taken over the lifecycle scan")
                 }
-                Err(error) => tracing::warn!(%group, %error, "what has expired is removed later"),
+                Err(error) => {
+                    tracing::warn!(%group, %error, "lifecycle scan failed; expired objects will be removed later")
+                }
             }
         }
     }

@@ -67,7 +67,7 @@ enum RepackError {
     Query(#[from] QueryError),
     #[error(transparent)]
     Commit(#[from] CommitError),
-    #[error("it is another one by now")]
+    #[error("the object has changed")]
     Changed,
 }
 
@@ -91,7 +91,7 @@ impl Gateway {
                 pause = day;
                 for group in gateway.metadata().index_groups() {
                     if let Err(error) = gateway.repack_if_assigned(group, !backup_interval.is_zero()).await {
-                        tracing::warn!(%group, %error, "small objects are stored again later");
+                        tracing::warn!(%group, %error, "failed to repack small objects; will retry");
                     }
                 }
             }
@@ -103,7 +103,7 @@ impl Gateway {
         let is_allowed = self.metadata().level() >= REPACKING && self.is_assigned(group).await?;
         if is_allowed && (is_backed_up || self.backups().await?.newest().is_none()) {
             let moved = self.repack(group).await?;
-            tracing::debug!(%group, moved, "small objects were stored again");
+            tracing::debug!(%group, moved, "repacked small objects");
         }
         Ok(())
     }
@@ -115,7 +115,7 @@ impl Gateway {
         loop {
             let started = Instant::now();
             if self.is_nearly_full().await? {
-                tracing::warn!(%group, moved, "small objects are not stored again while the disks are nearly full");
+                tracing::warn!(%group, moved, "not repacking small objects while the disks are nearly full");
                 return Ok(moved);
             }
             let query =
@@ -231,7 +231,7 @@ fn is_nearly_full(status: &ClusterStatus) -> bool {
 }
 
 fn log_skipped(object: &Repackable, error: &RepackError) {
-    tracing::debug!(key = object.key.as_str(), %error, "a small object stays where it is");
+    tracing::debug!(key = object.key.as_str(), %error, "failed to repack a small object; leaving it in place");
 }
 
 fn version_of(object: &Repackable) -> VersionRef {

@@ -27,13 +27,13 @@ const REQUESTS_MAX: usize = 128;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum NodeError {
     /// The connection broke, or is not there.
-    #[error("the connection to the node broke")]
+    #[error("lost the connection to the node")]
     Disconnected,
     /// Too much is on its way to the node already.
-    #[error("too many requests are on their way to the node")]
+    #[error("too many outstanding requests to the node")]
     Busy,
     /// The node said no.
-    #[error("the node: {0}")]
+    #[error("the node returned an error: {0}")]
     Rejected(#[from] ShardError),
 }
 

@@ -27,7 +27,7 @@ const AVOIDED_MAX: usize = 16;
 /// Why no endpoint of a node works.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum PathError {
-    #[error("none of its endpoints ({}) can be used from here", .0.join(", "))]
+    #[error("none of the node's endpoints ({}) is usable from this gateway", .0.join(", "))]
     NoUsableEndpoint(Vec<String>),
     /// The last endpoint that was tried.
     #[error("{0}: {1}")]
@@ -39,15 +39,15 @@ pub(super) enum PathError {
 pub(super) enum AttemptError {
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    #[error("it did not answer in time")]
+    #[error("connection attempt timed out")]
     Timeout,
-    #[error("another node or cluster answers")]
+    #[error("the peer is a different node, or belongs to a different cluster")]
     WrongNode,
-    #[error("it grants no slots")]
+    #[error("the node granted no staging slots")]
     NoSlots,
-    #[error("the first message is not its slots")]
+    #[error("the node's first message is not a slot grant")]
     UnexpectedMessage,
-    #[error("its slots did not come")]
+    #[error("the node did not send its slot grant")]
     NoGreeting,
 }
 
@@ -183,7 +183,7 @@ impl Paths {
     ) -> Option<Connected> {
         let others = self.alternatives(current, advertised, domain);
         let connected = self.connect_first(&others, domain, hello).await?;
-        self.avoid(current, "nothing came over it any more".to_owned());
+        self.avoid(current, "the connection stopped responding".to_owned());
         self.log_endpoint(&connected.endpoint, &domain.candidate_endpoints(advertised, self.link_offset));
         Some(connected)
     }
@@ -245,7 +245,7 @@ impl Paths {
         match &connected {
             Ok(_) => self.logged_rejection = false,
             Err(ConnectError::Rejected) if !std::mem::replace(&mut self.logged_rejection, true) => {
-                tracing::warn!(node = %self.node, %endpoint, "the node refuses this gateway: its log says why");
+                tracing::warn!(node = %self.node, %endpoint, "the node rejected this gateway's connection; see the node's log for the reason");
             }
             Err(_) => {}
         }
@@ -267,9 +267,9 @@ impl Paths {
         domain: &Domain,
     ) {
         if since.elapsed() < MIN_HEALTHY_LIFETIME.scaled() {
-            self.avoid(endpoint, format!("broke at once: {reason}"));
+            self.avoid(endpoint, format!("disconnected right after connecting: {reason}"));
         } else if !self.alternatives(endpoint, advertised, domain).is_empty() {
-            self.deprioritize(endpoint, format!("broke: {reason}"));
+            self.deprioritize(endpoint, format!("disconnected: {reason}"));
         }
     }
 
@@ -307,7 +307,7 @@ impl Paths {
         if reasons.is_empty() {
             tracing::info!(node = %self.node, %endpoint, "connected");
         } else {
-            tracing::warn!(node = %self.node, %endpoint, instead_of = reasons.join("; "), "connected by less than the best way");
+            tracing::warn!(node = %self.node, %endpoint, instead_of = reasons.join("; "), "connected over a fallback endpoint");
         }
     }
 }

@@ -155,7 +155,7 @@ async fn keep_connected(peer: Arc<Peer>, shared: Weak<Shared>) {
                 }
             }
             Err(reason) => {
-                tracing::debug!(node = %peer.id, why = reason.to_string(), "not connected");
+                tracing::debug!(node = %peer.id, why = reason.to_string(), "failed to connect to the node");
                 if peer.dormancy.leave() {
                     context.credits.wake_failed(peer.id);
                 }
@@ -198,7 +198,7 @@ async fn serve(
     peer.link.lock().take();
     context.credits.close(&link);
     link.fail();
-    tracing::info!(node = %peer.id, why = reason, "the connection ended");
+    tracing::info!(node = %peer.id, why = reason, "connection to the node closed");
     paths.record_disconnect(&endpoint, since, &reason, &peer.endpoints(), &context.domain);
     link.connection().close().await;
     None
@@ -307,7 +307,9 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
     loop {
         let message = match link.connection().recv().await {
             Ok(Received::Message(message)) => message,
-            Ok(Received::Immediate { .. }) => return "an immediate, which no node sends".to_owned(),
+            Ok(Received::Immediate { .. }) => {
+                return "protocol error: unexpected immediate data from the node".to_owned();
+            }
             Err(error) => return error.to_string(),
         };
         let responded = match FromNode::from_bytes(&message) {
@@ -323,10 +325,12 @@ async fn listen(link: Arc<Link>, credits: Arc<Credits>, shared: Weak<Shared>) ->
                 | FromNode::Copies { request, .. }
                 | FromNode::Topology { request, .. }),
             ) => link.complete_request(request, message),
-            Ok(FromNode::Slots { .. }) => return "slots a second time".to_owned(),
+            Ok(FromNode::Slots { .. }) => {
+                return "protocol error: the node sent a second slot grant".to_owned();
+            }
             Err(error) => return error.to_string(),
         };
-        let Some(shared) = shared.upgrade() else { return "the gateway stops".to_owned() };
+        let Some(shared) = shared.upgrade() else { return "the gateway is shutting down".to_owned() };
         match responded {
             ResponseLatency::PendingStore(took) => shared.config.stores.record(took),
             ResponseLatency::Fetch(took) => shared.config.fetches.record(took),

@@ -43,6 +43,6 @@ async fn request_verification(nodes: &Nodes, node: NodeId, shards: HashSet<Shard
     };
     let intact = results.iter().filter(|result| result.is_ok()).count();
     if intact > 0 {
-        tracing::warn!(%node, shards = intact, "shards came damaged that are whole on their disks: suspect memory or the network");
+        tracing::warn!(%node, shards = intact, "shards arrived damaged but are intact on disk; check memory and the network");
     }
 }

@@ -40,7 +40,8 @@ impl Pinned {
         // SAFETY: a context is current; the flag says that all contexts know the memory.
         let start =
             unsafe { result::malloc_host(bytes, sys::CU_MEMHOSTALLOC_PORTABLE) }.in_call("cuMemHostAlloc")?;
-        let allocation_error = DeviceError::Driver { call: "cuMemHostAlloc", reason: "no memory".to_owned() };
+        let allocation_error =
+            DeviceError::Driver { call: "cuMemHostAlloc", reason: "out of memory".to_owned() };
         let start = NonNull::new(start.cast::<u8>()).ok_or(allocation_error)?;
         // SAFETY: so many bytes are there, and nobody else's.
         unsafe { start.write_bytes(0, bytes) };

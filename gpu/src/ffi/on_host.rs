@@ -50,8 +50,8 @@ pub(crate) fn compile(source: &str, library: &str) -> Option<tempfile::TempDir> 
         assert!(done.status.success(), "{compiler}: {}", String::from_utf8_lossy(&done.stderr));
         return Some(dir);
     }
-    assert!(std::env::var_os("CI").is_none(), "no C++ compiler: install g++ or clang++, or name it in CXX");
-    eprintln!("skipped: no C++ compiler (g++, clang++, or what CXX names) to compile the CUDA kernels with");
+    assert!(std::env::var_os("CI").is_none(), "no C++ compiler found: install g++ or clang++, or set CXX");
+    eprintln!("skipped: no C++ compiler (g++, clang++ or $CXX) to compile the CUDA kernels");
     None
 }
 
@@ -116,7 +116,7 @@ impl Device for HostDevice {
     type Slot = HostSlot;
 
     fn name(&self) -> String {
-        "the processor".to_owned()
+        "host CPU".to_owned()
     }
 
     fn slot(&mut self) -> Result<HostSlot, DeviceError> {

@@ -60,13 +60,13 @@ pub unsafe trait CudaMemory: Send + Sync + 'static {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PointerError {
     /// The driver does not know the address.
-    #[error("no CUDA device has memory at {0:#x}: it is the host's, was freed, or never allocated")]
+    #[error("{0:#x} is not CUDA device memory: it is host memory, was freed, or was never allocated")]
     Unknown(u64),
     /// Memory of the host, which devices can reach.
-    #[error("the memory at {0:#x} is the host's: give it as such")]
+    #[error("the memory at {0:#x} is host memory: pass it as a host buffer")]
     Host(u64),
     /// The allocation ends before.
-    #[error("{bytes} bytes were named at {address:#x}, where only {room} are allocated")]
+    #[error("{bytes} bytes were specified at {address:#x}, but only {room} are allocated")]
     TooLong {
         /// The first byte.
         address: u64,
@@ -76,7 +76,7 @@ pub enum PointerError {
         room: u64,
     },
     /// It is to be written to, and may only be read.
-    #[error("the memory at {0:#x} may only be read")]
+    #[error("the memory at {0:#x} is read-only")]
     ReadOnly(u64),
     /// There is no driver, or it failed.
     #[error(transparent)]
@@ -109,7 +109,9 @@ impl CudaDevices {
             static DRIVER_LOADED: OnceLock<()> = OnceLock::new();
             if DRIVER_LOADED.get().is_none() {
                 if !driver_is_present() {
-                    return Err(DeviceError::Missing("the dynamic loader found no libcuda.so".to_owned()));
+                    return Err(DeviceError::Missing(
+                        "libcuda.so was not found by the dynamic loader".to_owned(),
+                    ));
                 }
                 DRIVER_LOADED.get_or_init(|| ());
             }
@@ -194,18 +196,18 @@ impl CudaRegion {
     pub fn share(&self) -> Result<DmaBuf, NotShared> {
         let not_shared = |reason: &str| Err(NotShared(reason.to_owned()));
         if self.info.is_managed {
-            return not_shared("managed memory moves between device and host");
+            return not_shared("managed memory can migrate between device and host");
         }
         if !self.worker.context.matches(self.info.context as sys::CUcontext) {
-            return not_shared("the memory is of another context than the device's primary one");
+            return not_shared("the memory does not belong to the device's primary context");
         }
         if !self.address().is_multiple_of(VECTOR_BYTES) {
-            return not_shared("the memory does not begin on a multiple of 16");
+            return not_shared("the memory is not aligned to 16 bytes");
         }
         let is_supported = Attribute::CU_DEVICE_ATTRIBUTE_DMA_BUF_SUPPORTED;
         if catch_driver_panic(|| self.worker.context.attribute(is_supported))? == 0 {
             return not_shared(
-                "the driver has no DMA-BUF: it takes Linux 5.12 and NVIDIA's open kernel modules",
+                "the driver does not support DMA-BUF, which requires Linux 5.12 and NVIDIA's open kernel modules",
             );
         }
         self.order_writes()?;

@@ -172,13 +172,16 @@ impl<'a> Credentials<'a> {
 
 /// The context that a client gave: an object whose values are texts.
 fn parse_context(context: Option<&str>) -> Result<BTreeMap<String, String>, KeyError> {
-    let invalid = |_| KeyError::Rejected("the encryption context is no JSON object with texts".to_owned());
+    let invalid =
+        |_| KeyError::Rejected("the encryption context must be a JSON object with string values".to_owned());
     context.map_or_else(|| Ok(BTreeMap::new()), |context| serde_json::from_str(context).map_err(invalid))
 }
 
 fn parse_response<'a>(response: &'a ServiceResponse, key: &str) -> Result<KmsResponse<'a>, KeyError> {
     if response.status.is_success() {
-        let malformed = |_| KeyError::Unavailable("its answer is not that of AWS KMS".to_owned());
+        let malformed = |_| {
+            KeyError::Unavailable("the key service's response is not a valid AWS KMS response".to_owned())
+        };
         return serde_json::from_slice(&response.body).map_err(malformed);
     }
     let error: Value = serde_json::from_slice(&response.body).unwrap_or_default();
@@ -191,7 +194,10 @@ fn parse_response<'a>(response: &'a ServiceResponse, key: &str) -> Result<KmsRes
         "NotFoundException" | "InvalidArnException" => KeyError::NoSuchKey(key.to_owned()),
         "DisabledException" | "KMSInvalidStateException" => KeyError::Disabled(key.to_owned()),
         "InvalidCiphertextException" | "IncorrectKeyException" => KeyError::Damaged,
-        kind => KeyError::Unavailable(format!("it answers with {} {kind}: {message}", response.status)),
+        kind => KeyError::Unavailable(format!(
+            "the key service responded with {} {kind}: {message}",
+            response.status
+        )),
     })
 }
 

@@ -30,7 +30,7 @@ const RESPONSE_BYTES_MAX: usize = 64 << 10;
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum ClientError {
     /// Not a URL.
-    #[error("{0:?} is no URL that begins with http:// or https://")]
+    #[error("invalid URL {0:?}: must start with http:// or https://")]
     Url(String),
     /// Its certificate cannot be verified.
     #[error(transparent)]
@@ -42,7 +42,7 @@ pub enum ClientError {
 enum AttemptError {
     #[error(transparent)]
     Closed(#[from] AcquireError),
-    #[error("its URL cannot be asked")]
+    #[error("invalid request URL")]
     Url,
     #[error(transparent)]
     Request(#[from] RequestError),
@@ -123,7 +123,7 @@ impl Client {
                 }
                 Ok(Err(error)) => reason = error.to_string(),
                 Err(_) => {
-                    reason = format!("no answer within {} s", self.attempt_timeout.scaled().as_secs_f32())
+                    reason = format!("no response within {} s", self.attempt_timeout.scaled().as_secs_f32())
                 }
             }
             if attempt < ATTEMPTS_MAX {
@@ -131,7 +131,7 @@ impl Client {
                 pause *= 2;
             }
         }
-        tracing::warn!(url = self.url, "the key service does not answer: {reason}");
+        tracing::warn!(url = self.url, "request to the key service failed: {reason}");
         *self.last_failure.lock() = Some((Instant::now(), reason.clone()));
         Err(KeyError::Unavailable(reason))
     }

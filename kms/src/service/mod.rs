@@ -81,19 +81,19 @@ pub enum ServiceConfigError {
     #[error("kms: {0}")]
     Client(#[from] ClientError),
     /// No path or header can have these names.
-    #[error("kms: {0:?} cannot be asked: look at its `mount` and `namespace`")]
+    #[error("kms: invalid `mount` or `namespace` for {0:?}")]
     InvalidMount(String),
     /// It has no keys.
-    #[error("kms: name the `keys` that {0:?} has, or \"*\" for all that are not known otherwise")]
+    #[error("kms: list the `keys` of {0:?}, or \"*\" for all keys not listed elsewhere")]
     NoKeys(String),
     /// Nobody can say who has it.
-    #[error("kms: two services have the key {0:?}")]
+    #[error("kms: the key {0:?} is listed by two services")]
     DuplicateKey(String),
     /// It is not one of its keys.
     #[error("kms: the `default_key` {0:?} is not among the `keys` of its service")]
     UnlistedDefault(String),
     /// There can be one.
-    #[error("kms: two services have a `default_key`")]
+    #[error("kms: only one service may have a `default_key`")]
     TwoDefaults,
 }
 
@@ -302,11 +302,12 @@ impl ServiceKey<'_> {
 
 /// What a service sent as Base64.
 fn decode_base64(text: &str) -> Result<Zeroizing<Vec<u8>>, KeyError> {
-    let malformed = |_| KeyError::Unavailable("its answer holds no Base64".to_owned());
+    let malformed = |_| KeyError::Unavailable("the key service's response is not valid Base64".to_owned());
     STANDARD.decode(text).map(Zeroizing::new).map_err(malformed)
 }
 
 fn parse_key(bytes: &[u8]) -> Result<DataKey, KeyError> {
-    let malformed = |_| KeyError::Unavailable("its answer holds no key of 256 bits".to_owned());
+    let malformed =
+        |_| KeyError::Unavailable("the key service's response does not contain a 256-bit key".to_owned());
     <[u8; KEY_BYTES]>::try_from(bytes).map(DataKey::new).map_err(malformed)
 }

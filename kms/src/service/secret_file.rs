@@ -49,10 +49,10 @@ impl SecretFile {
         let text = match read.await {
             Ok(Ok(text)) if text.len() <= BYTES_MAX => text,
             Ok(Ok(_)) => {
-                return Err(KeyError::Unavailable(format!("{display_path} is too long for a secret")));
+                return Err(KeyError::Unavailable(format!("{display_path} is too large for a secret file")));
             }
             Ok(Err(error)) => {
-                return Err(KeyError::Unavailable(format!("cannot read {display_path}: {error}")));
+                return Err(KeyError::Unavailable(format!("failed to read {display_path}: {error}")));
             }
             Err(error) => return Err(KeyError::Unavailable(error.to_string())),
         };

@@ -111,8 +111,11 @@ impl Vault {
     }
 
     fn headers(&self, token: &SecretText) -> Result<HeaderMap, KeyError> {
-        let unusable =
-            |_| KeyError::Unavailable("the token has characters that a header cannot have".to_owned());
+        let unusable = |_| {
+            KeyError::Unavailable(
+                "the token contains characters that are not allowed in an HTTP header".to_owned(),
+            )
+        };
         let mut token = HeaderValue::from_str(token.trim()).map_err(unusable)?;
         token.set_sensitive(true);
         let mut headers = HeaderMap::new();
@@ -128,7 +131,11 @@ impl Vault {
     fn parse_response<'a>(&self, response: &'a ServiceResponse, key: &str) -> Result<Data<'a>, KeyError> {
         let data: Option<VaultResponse<'_>> = serde_json::from_slice(&response.body).ok();
         if response.status.is_success() {
-            let malformed = || KeyError::Unavailable("its answer is not that of a transit engine".to_owned());
+            let malformed = || {
+                KeyError::Unavailable(
+                    "the key service's response is not a valid transit engine response".to_owned(),
+                )
+            };
             return data.map(|data| data.data).ok_or_else(malformed);
         }
         let errors = data.map(|data| data.errors.join("; ")).unwrap_or_default();
@@ -145,8 +152,12 @@ impl Vault {
             StatusCode::FORBIDDEN if !mentions("invalid token") => {
                 KeyError::Denied(format!("{}: {}", response.status, errors.trim()))
             }
-            StatusCode::NOT_FOUND => KeyError::Unavailable(format!("nothing is mounted at {:?}", self.mount)),
-            status => KeyError::Unavailable(format!("it answers with {status}: {}", errors.trim())),
+            StatusCode::NOT_FOUND => {
+                KeyError::Unavailable(format!("no secrets engine is mounted at {:?}", self.mount))
+            }
+            status => {
+                KeyError::Unavailable(format!("the key service responded with {status}: {}", errors.trim()))
+            }
         })
     }
 }

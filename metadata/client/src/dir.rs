@@ -46,7 +46,7 @@ pub fn create_private(dir: &Path) -> io::Result<()> {
         && is_in_world_writable_dir(dir).map_err(with_path(dir))?
     {
         let text = format!(
-            "{} was made by another user (number {owner}): remove it, or choose another",
+            "{} is owned by another user (uid {owner}): remove it, or choose another directory",
             dir.display()
         );
         return Err(io::Error::new(ErrorKind::PermissionDenied, text));

@@ -74,7 +74,7 @@ impl CatchUpTracker {
             if is_catching_up && !is_retained {
                 tracing::warn!(
                     replica,
-                    "a replica that catches up needs more of the log than is kept for it, 4 GiB or what the disk has free: it gets another snapshot"
+                    "a lagging replica needs more log than is retained (4 GiB, or the free disk space if less); sending it another snapshot"
                 );
             }
             is_catching_up && is_retained

@@ -164,7 +164,10 @@ impl Group {
         let rejected = if envelope.len() > ENVELOPE_BYTES_MAX {
             Some((
                 reply,
-                RequestError::Rejected(format!("a command of {} bytes exceeds a log entry", envelope.len())),
+                RequestError::Rejected(format!(
+                    "a command of {} bytes exceeds the maximum log entry size",
+                    envelope.len()
+                )),
             ))
         } else {
             self.commands
@@ -302,7 +305,7 @@ impl Group {
         // Tasks end with the group, or by a panic.
         let has_ended =
             || self.tasks.iter().any(JoinHandle::is_finished) && !is_planted(Bug::DeadCoreIgnored);
-        let ended = || has_ended().then(|| "a task has ended".to_owned());
+        let ended = || has_ended().then(|| "a task exited unexpectedly".to_owned());
         failed.or_else(ended).map(|error| format!("Raft group {}: {error}", self.id.0))
     }
 

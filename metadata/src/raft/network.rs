@@ -184,11 +184,11 @@ enum CallError {
     Link(#[from] LinkError),
     #[error(transparent)]
     Address(InvalidAddress),
-    #[error("the peer refused: {0}")]
+    #[error("the peer rejected the request: {0}")]
     Rejected(String),
-    #[error("the peer's answer is not readable")]
+    #[error("failed to decode the peer's response")]
     Malformed,
-    #[error("this replica has voted for another leader since")]
+    #[error("this replica has since voted for another leader")]
     Deposed,
 }
 
@@ -277,7 +277,8 @@ impl Drop for TimeoutLogger {
     fn drop(&mut self) {
         let now = Instant::now();
         if now >= self.deadline {
-            LinkError::Unreachable(self.address.clone(), "no answer in time".to_owned()).log(now);
+            LinkError::Unreachable(self.address.clone(), "timed out waiting for a response".to_owned())
+                .log(now);
         }
     }
 }
@@ -337,7 +338,9 @@ impl RaftNetwork<TypeConfig> for Client {
         openraft::raft::InstallSnapshotResponse<u64>,
         RPCError<u64, Replica, RaftError<u64, openraft::error::InstallSnapshotError>>,
     > {
-        let error = CallError::Rejected("snapshots are streamed, not sent by openraft's chunks".to_owned());
+        let error = CallError::Rejected(
+            "snapshots are streamed; openraft's chunked transfer is not supported".to_owned(),
+        );
         Err(RPCError::Unreachable(Unreachable::new(&error)))
     }
 

@@ -50,7 +50,7 @@ impl Proposer {
                 if !left.is_empty() {
                     left.push((envelope, reply));
                 } else if !self.is_decodable(&envelope) {
-                    let failure = RequestError::Rejected("the command is not readable".to_owned());
+                    let failure = RequestError::Rejected("failed to decode the command".to_owned());
                     respond_and_flush(self.group.0, reply, Err(failure));
                 } else if batch.push(&envelope) {
                     senders.push(reply);

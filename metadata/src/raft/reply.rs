@@ -27,7 +27,7 @@ pub(crate) enum RequestError {
 impl RequestError {
     /// To a read whose answer no message holds.
     pub(crate) fn too_large() -> Self {
-        Self::Rejected("the answer is too large for a message".to_owned())
+        Self::Rejected("the response exceeds the maximum message size".to_owned())
     }
 
     /// The frame that says so.

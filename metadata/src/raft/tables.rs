@@ -215,7 +215,8 @@ pub(crate) fn change_members(
     members: &BTreeMap<u64, Replica>,
 ) -> Result<LogId, TableError> {
     let applied = raft_row::<LogId>(table, APPLIED)?;
-    let applied = applied.ok_or_else(|| TableError::Corrupt("nothing was ever applied to them".into()))?;
+    let applied =
+        applied.ok_or_else(|| TableError::Corrupt("the tables have no applied log entry".into()))?;
     let membership = Membership::new(vec![voters], members.clone());
     let stored = StoredMembership::new(Some(applied), membership);
     table.put(Space::Raft, MEMBERSHIP.to_vec(), encode(&Some(stored))?);

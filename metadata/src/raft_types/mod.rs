@@ -96,7 +96,7 @@ fn take_envelope(remaining: &mut Bytes) -> Option<Bytes> {
 
 /// Bytes that are no batch of a format that this build reads.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a log entry of a format that this build does not read")]
+#[error("the log entry has a format that this version does not support")]
 pub(crate) struct MalformedBatch;
 
 /// Builds a [`Batch`].

@@ -37,13 +37,13 @@ pub(super) fn load_tables(
             Some(since) if (since..=part.applied).contains(&at()?) => {
                 read_increment(&mut *stream, &mut |changes| tables.commit(changes)).map(drop)
             }
-            Some(_) => {
-                Err(TableError::Corrupt(format!("backup {number} does not follow on what is restored")))
-            }
+            Some(_) => Err(TableError::Corrupt(format!(
+                "backup {number} does not continue from the state restored so far"
+            ))),
         });
         filled.map_err(failed)?;
         if at().map_err(failed)? != part.applied {
-            let reason = format!("backup {number} does not lead to where it was cut");
+            let reason = format!("backup {number} does not end at its recorded log index");
             return Err(failed(TableError::Corrupt(reason)));
         }
     }

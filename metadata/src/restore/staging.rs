@@ -205,7 +205,7 @@ impl StagedReplica {
                 continue;
             }
             let found = tables.read(|table| applied(table)).map_err(|error| group_error(group, error))?;
-            let empty_error = || TableError::Corrupt("nothing was ever applied".into());
+            let empty_error = || TableError::Corrupt("no log entry was ever applied".into());
             let applied = found.ok_or_else(|| group_error(group, empty_error()))?;
             self.database.put_purged(group, &applied)?;
             self.database.put_vote(group, &Vote::new(applied.leader_id.term, applied.leader_id.node_id))?;

@@ -59,7 +59,9 @@ impl Survivor {
             let has_moved_away =
                 |log: &LoadedLog| log.departure.is_some() && log.last.or(log.purged).is_none();
             if logs.get(&group).is_some_and(has_moved_away) {
-                return Err(failed(TableError::Store("only other replicas had it".to_owned())));
+                return Err(failed(TableError::Store(
+                    "the group was hosted only on other replicas".to_owned(),
+                )));
             }
             let tables = Tables::open(group, &database, dir).map_err(failed)?;
             if let Some(reason) = tables.damage() {
@@ -69,7 +71,7 @@ impl Survivor {
             let (last, purged) = logs.get(&group).map_or((None, None), |log| (log.last, log.purged));
             if held.map(|id| id.index) < purged.map(|id| id.index) {
                 return Err(failed(TableError::Damaged(
-                    "they are older than what is left of the log".to_owned(),
+                    "the tables are older than the start of the retained log".to_owned(),
                 )));
             }
             match last.max(held) {

@@ -238,7 +238,7 @@ impl Group {
             let mut batch = BatchBuilder::new();
             for envelope in commands {
                 if !batch.push(&encode(envelope).map_err(io::Error::other)?) {
-                    return Err(io::Error::other("more than a log entry holds"));
+                    return Err(io::Error::other("the commands exceed the maximum log entry size"));
                 }
             }
             let (leader, last) =

@@ -186,7 +186,7 @@ impl Cluster {
             }
             ClusterQuery::Status => {
                 let Some(cluster) = view.overview.cluster else {
-                    return Err(TableError::Store("the cluster has not been begun".to_owned()));
+                    return Err(TableError::Store("the cluster has not been bootstrapped".to_owned()));
                 };
                 let heartbeats = self.heartbeats.lock();
                 // One that was removed is no longer told of.

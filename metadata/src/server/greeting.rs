@@ -47,7 +47,7 @@ async fn greet_over(link: &Link) -> Result<GreetedPeer, LinkError> {
     let pipe = link.connection().await?;
     let response = pipe.request_with_timeout(GREET_TIMEOUT.scaled(), Kind::Greet, 0, |_| Ok(())).await?;
     let unreadable =
-        || LinkError::WrongPeer(link.address().clone(), "its greeting is not readable".to_owned());
+        || LinkError::WrongPeer(link.address().clone(), "failed to decode the peer's greeting".to_owned());
     let greeting = response.decode().ok_or_else(unreadable)?;
     Ok(GreetedPeer { id: pipe.replica, incarnation: pipe.incarnation, greeting })
 }

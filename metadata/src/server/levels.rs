@@ -36,7 +36,7 @@ impl Levels {
     pub(super) fn status(&self, level: Level) -> LevelStatus {
         let newest = Level::process_max();
         let not_checked_yet =
-            || vec!["who leads the metadata has only begun to look: ask again in a moment".to_owned()];
+            || vec!["the metadata leader has not finished checking versions: try again shortly".to_owned()];
         let blockers = if level >= newest {
             Vec::new()
         } else {
@@ -53,7 +53,7 @@ impl Levels {
     pub(super) fn refusal(&self, max_level: Level) -> Option<String> {
         let cluster = Level(self.cluster.load(Ordering::Relaxed));
         (max_level < cluster).then(|| {
-            format!("this process speaks level {max_level}, and the cluster is at level {cluster}: start a newer version of tenfour")
+            format!("this process supports only level {max_level}, but the cluster is at level {cluster}: run a newer version of tenfour")
         })
     }
 
@@ -119,7 +119,7 @@ async fn raise(core: &Core) {
     let command = ClusterCommand::RaiseLevel { level };
     let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { return };
     if core.cluster_group().commit_local(Bytes::from(envelope)).await.is_ok() {
-        tracing::info!(%level, "all processes speak a newer level: the cluster is raised to it");
+        tracing::info!(%level, "raised the cluster level: all processes support the new level");
     }
 }
 
@@ -156,15 +156,15 @@ fn upgrade_blockers(
     let newest = Level::process_max();
     let describe = |name: String, max_level: Option<Level>| match max_level {
         Some(level) if level >= newest => None,
-        Some(level) => Some(format!("{name} speaks level {level}")),
-        None => Some(format!("{name} has not been heard")),
+        Some(level) => Some(format!("{name} supports only level {level}")),
+        None => Some(format!("{name} has not reported its level")),
     };
     let replicas =
         replicas.iter().filter_map(|(id, max_level)| describe(format!("metadata replica {id}"), *max_level));
     let members = map.nodes.iter().filter(|(_, node)| node.state != NodeState::Out);
     let nodes = members.filter_map(|(id, _)| describe(format!("node {}", id.0), nodes.get(id).copied()));
     let clients = (older_clients > 0)
-        .then(|| format!("{older_clients} connections of gateways or commands of an older version"));
+        .then(|| format!("{older_clients} connections from gateways or commands running an older version"));
     replicas.chain(nodes).chain(clients).collect()
 }
 

@@ -181,7 +181,7 @@ pub(crate) struct Core {
 /// Why a group did not get its first membership.
 #[derive(Debug, thiserror::Error)]
 enum InitialiseError {
-    #[error("there is no such group")]
+    #[error("no such group")]
     NoSuchGroup,
     #[error(transparent)]
     Raft(Box<RaftError<u64, InitializeError<u64, Replica>>>),
@@ -346,7 +346,7 @@ impl MetadataServer {
             let _ = tokio::task::spawn_blocking(move || drop(database)).await;
         };
         if tokio::time::timeout(RELEASE_TIMEOUT.scaled(), released).await.is_err() {
-            tracing::warn!("the replica stopped, but something still holds its store");
+            tracing::warn!("the replica stopped, but its store is still in use");
         }
     }
 }

@@ -30,7 +30,7 @@ async fn shrink(core: &Core, database: &Database, id: MetaGroupId) {
             // Clients have half of the time.
             Ok(Ok(true)) => tokio::time::sleep(started.elapsed()).await,
             Ok(Err(error)) => {
-                tracing::warn!(group = %id, %error, "removed rows go on taking room on the disk");
+                tracing::warn!(group = %id, %error, "failed to reclaim the disk space of deleted rows");
                 return;
             }
             Ok(Ok(false)) | Err(_) => return,

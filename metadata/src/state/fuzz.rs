@@ -43,7 +43,7 @@ pub fn index_commands(mut bytes: &[u8]) -> bool {
         let left = match *kind {
             QUERY => next::<IndexQuery>(rest).map(|(query, rest)| {
                 let response = query_index(&replica.table, replica.index, &query);
-                assert!(response.is_ok(), "{query:?} is answered {response:?}");
+                assert!(response.is_ok(), "{query:?} returned {response:?}");
                 rest
             }),
             COMMAND => next::<Envelope<IndexCommand>>(rest).map(|(envelope, rest)| {
@@ -70,12 +70,12 @@ pub fn cluster_commands(mut bytes: &[u8]) -> bool {
             continue;
         }
         let applied = apply_cluster(&mut group_0, id, &command);
-        let Ok(applied) = applied else { panic!("{command:?} made the table corrupt: {applied:?}") };
+        let Ok(applied) = applied else { panic!("{command:?} corrupted the table: {applied:?}") };
         if id.is_some() {
             let again = apply_cluster(&mut group_0, id, &command);
             assert!(
                 again.is_ok_and(|again| again == applied),
-                "{command:?} sent twice is not answered as at first"
+                "{command:?} got a different reply when repeated"
             );
         }
         apply_fences(&mut group_0, &mut replica);
@@ -129,7 +129,7 @@ impl Replica {
         let id = CommandId { lease: LeaseId(0), sequence: 0 };
         let command = IndexCommand::Fence { number, fence };
         let reply = self.send(&Envelope { id, config: ConfigVersion(0), command }).0;
-        assert!(reply.is_ok(), "fence {number} was refused: {reply:?}");
+        assert!(reply.is_ok(), "fence {number} was rejected: {reply:?}");
     }
 
     /// What succeeded once has the same reply again, and changes nothing.
@@ -154,12 +154,12 @@ impl Replica {
         self.index += 1;
         let mut overlay = Overlay::new(&self.table);
         let reply = apply_index(&mut overlay, self.index, envelope);
-        let Ok(reply) = reply else { panic!("{envelope:?} made the table corrupt: {reply:?}") };
+        let Ok(reply) = reply else { panic!("{envelope:?} corrupted the table: {reply:?}") };
         let changes = overlay.into_changes();
         let is_key = |key: &[u8]| (1..=KEY_BYTES_MAX).contains(&key.len());
         assert!(
             changes.iter().all(|(_, key, _)| is_key(key)),
-            "{envelope:?} writes a key that no store takes"
+            "{envelope:?} wrote a key that the stores do not accept"
         );
         let written = changes.len();
         self.table.apply(changes);

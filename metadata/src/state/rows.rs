@@ -207,7 +207,7 @@ pub(super) fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, TableError> {
 
 #[allow(clippy::needless_pass_by_value)] // As `map_err` wants it.
 fn unencodable(error: postcard::Error) -> TableError {
-    TableError::Corrupt(format!("a row does not encode: {error}"))
+    TableError::Corrupt(format!("failed to encode a row: {error}"))
 }
 
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableError> {
@@ -231,7 +231,7 @@ pub(super) fn decode_head<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, TableE
 }
 
 fn corrupt<T>() -> TableError {
-    TableError::Corrupt(format!("a row is no {}", std::any::type_name::<T>()))
+    TableError::Corrupt(format!("failed to decode a row as {}", std::any::type_name::<T>()))
 }
 
 pub(super) fn get<T: DeserializeOwned>(
@@ -281,7 +281,7 @@ pub(super) fn leases(table: &dyn Table) -> Result<BTreeMap<LeaseId, LeaseRow>, T
     scan_prefix(table, Space::State, &prefix, &prefix, &mut |key, value| {
         let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
         found.insert(
-            LeaseId(number.ok_or_else(|| TableError::Corrupt("a lease's key".into()))?),
+            LeaseId(number.ok_or_else(|| TableError::Corrupt("invalid lease key".into()))?),
             decode(value)?,
         );
         Ok(Scan::On)

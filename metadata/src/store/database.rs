@@ -68,7 +68,7 @@ impl Database {
             Ok(Ok(opened)) => opened,
             Ok(Err(sled::Error::Io(error))) => return Err(failed(error.to_string())),
             Ok(Err(error)) => return Err(damaged(error.to_string())),
-            Err(_) => return Err(damaged("sled cannot read it".to_owned())),
+            Err(_) => return Err(damaged("sled failed to read it".to_owned())),
         };
         let file = File::open(dir.join("db")).map_err(|error| failed(error.to_string()))?;
         let archive = Arc::new(Segments::open(dir));
@@ -95,7 +95,7 @@ impl Database {
     /// Whether its folder is still there.
     pub(crate) fn check_dir_exists(&self) -> Result<(), StoreError> {
         match self.file.metadata() {
-            Ok(metadata) if metadata.nlink() == 0 => Err(self.failed(&"its folder was taken away")),
+            Ok(metadata) if metadata.nlink() == 0 => Err(self.failed(&"its directory was removed")),
             Ok(_) => Ok(()),
             Err(error) => Err(self.failed(&error)),
         }
@@ -128,9 +128,10 @@ impl Database {
         match fs::read_dir(&blobs) {
             Ok(mut files) => match files.next() {
                 None => Ok(()),
-                Some(_) => {
-                    Err(self.damaged(format!("{} holds a file: a value left the log", blobs.display())))
-                }
+                Some(_) => Err(self.damaged(format!(
+                    "{} is not empty: sled stored a value outside its log",
+                    blobs.display()
+                ))),
             },
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
             Err(error) => Err(self.failed(&error)),
@@ -208,11 +209,11 @@ impl Database {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let (_, index, chunk) = self.parse_key(&key)?;
             if chunk != 0 || expected.is_some_and(|expected| expected != index) {
-                return Err(self.damaged(format!("group {group}: a piece of entry {index} is missing")));
+                return Err(self.damaged(format!("group {group}: a chunk of entry {index} is missing")));
             }
             let rest = self.unseal(&key, &value)?;
             let Some((count, head)) = rest.split_first_chunk::<2>() else {
-                return Err(self.damaged(format!("group {group}: entry {index} is cut off")));
+                return Err(self.damaged(format!("group {group}: entry {index} is truncated")));
             };
             let mut bytes = head.to_vec();
             for number in 1..u16::from_le_bytes(*count) {
@@ -220,18 +221,16 @@ impl Database {
                 let (key, value) = item.map_err(|error| self.sled_error(&error))?;
                 if self.parse_key(&key)? != (group, index, number) {
                     return Err(
-                        self.damaged(format!("group {group}: piece {number} of entry {index} is missing"))
+                        self.damaged(format!("group {group}: chunk {number} of entry {index} is missing"))
                     );
                 }
                 bytes.extend_from_slice(self.unseal(&key, &value)?);
             }
             let entry: Entry = postcard::from_bytes(&bytes)
-                .map_err(|_| self.damaged(format!("group {group}: entry {index} is not readable")))?;
+                .map_err(|_| self.damaged(format!("group {group}: failed to decode entry {index}")))?;
             if entry.log_id.index != index {
-                return Err(self.damaged(format!(
-                    "group {group}: entry {index} says that it is {}",
-                    entry.log_id.index
-                )));
+                return Err(self
+                    .damaged(format!("group {group}: entry {index} has log index {}", entry.log_id.index)));
             }
             expected = Some(index + 1);
             visit(entry, bytes.len());
@@ -246,13 +245,13 @@ impl Database {
             let (key, value) = item.map_err(|error| self.sled_error(&error))?;
             let rest = self.unseal(&key, &value)?;
             let Some((group, [name])) = key.split_first_chunk::<2>() else {
-                return Err(self.damaged("a record of an unknown name".to_owned()));
+                return Err(self.damaged("record with an unknown name".to_owned()));
             };
             let group = u16::from_be_bytes(*group);
             if group == PROCESS {
                 continue;
             }
-            let malformed = || self.damaged(format!("group {group}: a record is not readable"));
+            let malformed = || self.damaged(format!("group {group}: failed to decode a record"));
             let loaded = groups.entry(group).or_default();
             match *name {
                 VOTE => loaded.vote = Some(postcard::from_bytes(rest).map_err(|_| malformed())?),
@@ -280,7 +279,7 @@ impl Database {
             if let (Some(purged), Some(found)) = (loaded.purged, found)
                 && found != purged.index + 1
             {
-                return Err(self.damaged(format!("group {group}: the entries behind {purged} are missing")));
+                return Err(self.damaged(format!("group {group}: the entries after {purged} are missing")));
             }
             let end = last.map_or(first, |last| last.index + 1);
             self.remove_entries(group, end, u64::MAX)?;
@@ -346,7 +345,7 @@ impl Database {
             return Ok(None);
         };
         let rest = self.unseal(&key, &value)?;
-        postcard::from_bytes(rest).map(Some).map_err(|_| self.damaged("a record is not readable".to_owned()))
+        postcard::from_bytes(rest).map(Some).map_err(|_| self.damaged("failed to decode a record".to_owned()))
     }
 
     /// Whether no group has a vote or an entry.
@@ -366,7 +365,7 @@ impl Database {
 
     fn parse_key(&self, key: &[u8]) -> Result<(u16, u64, u16), StoreError> {
         let bytes: [u8; KEY_BYTES] =
-            key.try_into().map_err(|_| self.damaged("a key of an unknown length".to_owned()))?;
+            key.try_into().map_err(|_| self.damaged("invalid key length".to_owned()))?;
         let [a, b, index @ .., y, z] = bytes;
         Ok((u16::from_be_bytes([a, b]), u64::from_be_bytes(index), u16::from_be_bytes([y, z])))
     }
@@ -374,11 +373,11 @@ impl Database {
     fn unseal<'a>(&self, key: &[u8], value: &'a [u8]) -> Result<&'a [u8], StoreError> {
         let (crc, rest) = value
             .split_first_chunk::<CRC_BYTES>()
-            .ok_or_else(|| self.damaged("a value is cut off".to_owned()))?;
+            .ok_or_else(|| self.damaged("truncated value".to_owned()))?;
         if *crc == checksum(key, rest) {
             Ok(rest)
         } else {
-            Err(self.damaged(format!("a value's checksum is wrong (key {key:02x?})")))
+            Err(self.damaged(format!("checksum mismatch (key {key:02x?})")))
         }
     }
 

@@ -49,7 +49,9 @@ pub enum IdentityError {
         cluster: ClusterId,
     },
     /// The number of index groups cannot change.
-    #[error("the cluster has {found} index groups, not {expected}: set it back")]
+    #[error(
+        "the cluster was created with {found} metadata groups for objects, but {expected} are configured: restore the original setting"
+    )]
     IndexGroups {
         /// As it was begun.
         found: u16,
@@ -58,7 +60,7 @@ pub enum IdentityError {
     },
     /// The identity is there and the log is not.
     #[error(
-        "{} has lost its log store. This replica must not come back as who it was: {REJOIN_HELP}",
+        "the log store in {} is missing. This replica must not rejoin under its old identity: {REJOIN_HELP}",
         dir.display()
     )]
     LostStore {
@@ -66,7 +68,7 @@ pub enum IdentityError {
         dir: PathBuf,
     },
     /// The file cannot be read or written.
-    #[error("the identity in {}: {error}", dir.display())]
+    #[error("failed to access the replica identity in {}: {error}", dir.display())]
     Io {
         /// The folder.
         dir: PathBuf,
@@ -130,7 +132,7 @@ impl Identity {
             }
             Some(_) => {
                 return Err(failed(io::Error::other(
-                    "the log store has an owner, but the identity file is gone: put it back",
+                    "the log store is in use, but the identity file is missing: restore the file",
                 )));
             }
         };

@@ -63,7 +63,7 @@ impl Marks {
             let groups: BTreeMap<u16, Mark> = groups.map(|(group, mark)| (*group, *mark)).collect();
             let mut block = postcard::to_extend(&groups, vec![0; CRC_BYTES]).map_err(io::Error::other)?;
             if block.len() > BLOCK_BYTES {
-                return Err(io::Error::other("the marks of some groups exceed a block"));
+                return Err(io::Error::other("the durability marks exceed a block"));
             }
             block.resize(BLOCK_BYTES, 0);
             self.file.write_all_at(&with_checksum(&block), u64::from(number) * BLOCK_BYTES as u64)?;
@@ -88,7 +88,7 @@ impl Marks {
             });
             if last < mark.last || vote < mark.vote {
                 let what = format!(
-                    "group {group} had entries up to {:?} and the vote {:?}, and what is left reaches {last:?} and {vote:?}",
+                    "group {group} had entries up to {:?} and vote {:?}, but only entries up to {last:?} and vote {vote:?} remain",
                     mark.last, mark.vote
                 );
                 return Err(StoreError::Damaged { dir: dir.to_owned(), what });

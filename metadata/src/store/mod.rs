@@ -37,14 +37,14 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 /// What to do about a replica whose store is lost or damaged.
-pub(crate) const REJOIN_HELP: &str = "start it again with `replace_lost = true` in its configuration, and it joins the others anew by itself, under another number";
+pub(crate) const REJOIN_HELP: &str = "restart the replica with `replace_lost = true` in its configuration, so that it rejoins automatically under a new id";
 
 /// Why the log store cannot be used.
 #[derive(Debug, Clone, Error)]
 pub enum StoreError {
     /// Its bytes are not what was written.
     #[error(
-        "the log store in {} is damaged: {what}. Its replica must not vote any more: {REJOIN_HELP}",
+        "the log store in {} is damaged: {what}. This replica must no longer vote: {REJOIN_HELP}",
         dir.display()
     )]
     Damaged {

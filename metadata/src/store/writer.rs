@@ -137,7 +137,7 @@ impl Writer {
     pub(crate) fn error(&self) -> StoreError {
         self.failure.error.get().cloned().unwrap_or_else(|| StoreError::Failed {
             dir: Default::default(),
-            what: "the writer has ended".to_owned(),
+            what: "the writer thread has stopped".to_owned(),
         })
     }
 
@@ -207,7 +207,7 @@ impl State {
                     for entry in entries {
                         let bytes = postcard::to_stdvec(entry).map_err(|error| StoreError::Failed {
                             dir: Default::default(),
-                            what: format!("an entry cannot be encoded: {error}"),
+                            what: format!("failed to encode an entry: {error}"),
                         })?;
                         self.database.put_entry(*group, entry.log_id.index, &bytes)?;
                     }

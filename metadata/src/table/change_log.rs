@@ -59,7 +59,7 @@ impl ChangeLog {
                 // What follows a torn note would not be read.
                 current.file = None;
                 if !std::mem::replace(&mut current.has_failed, true) {
-                    tracing::warn!(folder = %self.dir.display(), %error, "the next metadata backup has to read everything");
+                    tracing::warn!(folder = %self.dir.display(), %error, "failed to record changed keys; the next metadata backup will be a full one");
                 }
             }
         }
@@ -280,7 +280,7 @@ impl ChangedKeys {
             let mut records = RecordReader::from_file(file)?;
             while let Some(record) = records.next()? {
                 if *record.entries.end() > self.since && *record.entries.start() <= self.until {
-                    let corrupt = || Err(TableError::Corrupt("a note of changed keys".to_owned()));
+                    let corrupt = || Err(TableError::Corrupt("invalid record in the change log".to_owned()));
                     record.visit(visitor).unwrap_or_else(corrupt)?;
                 }
             }

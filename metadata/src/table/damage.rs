@@ -45,7 +45,7 @@ impl DamageTracker {
             Ok(Ok(value)) => return Ok(value),
             Ok(Err(error)) if !is_damage(&error) => return Err(failed(error)),
             Ok(Err(error)) => error.to_string(),
-            Err(_) => "reading them panicked".to_owned(),
+            Err(_) => "panicked while reading them".to_owned(),
         };
         self.found(&reason);
         Err(TableError::Damaged(reason))
@@ -114,7 +114,7 @@ pub(super) fn is_damage(error: &fjall::Error) -> bool {
 /// Best effort: where nothing can be written, the next start finds it again.
 fn write_marker(path: &Path, text: &str) {
     if let Err(error) = fs::write(path, text) {
-        tracing::warn!(path = %path.display(), %error, "that tables are damaged cannot be noted");
+        tracing::warn!(path = %path.display(), %error, "failed to write the marker for damaged tables");
     }
 }
 
@@ -122,6 +122,6 @@ fn remove(path: &Path) {
     if let Err(error) = fs::remove_file(path)
         && error.kind() != ErrorKind::NotFound
     {
-        tracing::warn!(path = %path.display(), %error, "a note of damaged tables stays");
+        tracing::warn!(path = %path.display(), %error, "failed to remove the marker for damaged tables");
     }
 }

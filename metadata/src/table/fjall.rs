@@ -254,7 +254,7 @@ impl Generation {
     /// What is left of damaged tables may make fjall panic.
     fn open(dir: &Path, number: u64) -> Result<Self, TableError> {
         catch_unwind(AssertUnwindSafe(|| Self::open_checked(dir, number)))
-            .unwrap_or_else(|_| Err(TableError::Damaged("opening them panicked".to_owned())))
+            .unwrap_or_else(|_| Err(TableError::Damaged("panicked while opening them".to_owned())))
     }
 
     fn open_checked(dir: &Path, number: u64) -> Result<Self, TableError> {
@@ -272,7 +272,7 @@ impl Generation {
         let database = match open_database(&path) {
             Err(fjall::Error::JournalRecovery(_)) => {
                 let torn_bytes = journal::truncate_torn_tail(&path)?;
-                tracing::warn!(path = %path.display(), torn_bytes, "cut a torn tail: the log replays it");
+                tracing::warn!(path = %path.display(), torn_bytes, "truncated a torn journal tail; the Raft log will replay it");
                 open_database(&path)
             }
             opened => opened,
@@ -285,7 +285,7 @@ impl Generation {
         let newest =
             keyspaces.iter().filter_map(|keyspace| keyspace.tree.get_highest_persisted_seqno()).max();
         if missing_from.is_some_and(|from| newest >= Some(from)) {
-            damage.found("their journal ends before what was written out of it, so that rows are missing");
+            damage.found("the journal ends before data that was flushed from it, so rows are missing");
         }
         let remover = Remover { path, damage: Arc::clone(&damage), remove: AtomicBool::new(false) };
         let (is_obsolete, before) = (AtomicBool::new(false), ArcSwapOption::empty());
@@ -297,7 +297,7 @@ impl Generation {
         if !self.damage.is_suspect() {
             return Ok(());
         }
-        tracing::warn!(path = %self.remover.path.display(), "the tables could not be written to: all of them are read first");
+        tracing::warn!(path = %self.remover.path.display(), "an earlier write to the tables failed; verifying them in full before use");
         for space in Space::ALL {
             let mut rows = self.keyspace(space).iter();
             loop {

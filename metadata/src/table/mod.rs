@@ -98,7 +98,7 @@ pub enum TableError {
     #[error("the store failed: {0}")]
     Store(String),
     /// Input or output failed.
-    #[error("input or output failed: {0}")]
+    #[error("I/O error: {0}")]
     Io(#[from] std::io::Error),
     /// The disk does not give back what was written to it. Another replica's copy is whole.
     #[error("the tables are damaged: {0}")]

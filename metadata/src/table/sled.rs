@@ -47,7 +47,7 @@ impl SledStore {
         let number = match database.get(current_key(name)).map_err(failed)?.as_deref() {
             None => 0,
             Some(&[number @ 0..=1]) => number,
-            Some(_) => return Err(TableError::Corrupt(format!("{name}: which tree is current"))),
+            Some(_) => return Err(TableError::Corrupt(format!("{name}: invalid current tree number"))),
         };
         let tree = database.open_tree(tree_name(name, number)).map_err(failed)?;
         database.drop_tree(tree_name(name, 1 - number)).map_err(failed)?;
@@ -178,7 +178,8 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
     let mut counts: BTreeMap<(Space, Vec<u8>), usize> = BTreeMap::new();
     for row in tree {
         let (key, chunk) = row.map_err(failed)?;
-        let corrupt = || TableError::Corrupt(format!("a row of {} bytes in sled", key.len()));
+        let corrupt =
+            || TableError::Corrupt(format!("invalid row with a key of {} bytes in sled", key.len()));
         let (&space, rest) = key.split_first().ok_or_else(corrupt)?;
         let space = *Space::ALL.get(usize::from(space)).ok_or_else(corrupt)?;
         let (key, &number) = rest.split_last_chunk::<CHUNK_NUMBER_BYTES>().ok_or_else(corrupt)?;
@@ -192,7 +193,7 @@ fn load(tree: &sled::Tree) -> Result<MemoryTable, TableError> {
         let is_complete = chunks.keys().copied().map(usize::from).eq(0..chunks.len());
         let name = (space, key);
         if !is_complete || counts.get(&name) != Some(&chunks.len()) {
-            return Err(TableError::Corrupt(format!("pieces of a row are missing in {}", space.name())));
+            return Err(TableError::Corrupt(format!("chunks of a row are missing in {}", space.name())));
         }
         table.put(space, name.1, chunks.into_values().flatten().collect());
     }

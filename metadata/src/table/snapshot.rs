@@ -32,10 +32,10 @@ const CHUNK_BYTES_MAX: usize = 64 << 20;
 #[derive(Debug, Error, PartialEq, Eq)]
 pub enum SnapshotError {
     /// It does not begin like one, or was written by a newer version.
-    #[error("not a snapshot that this build reads")]
+    #[error("not a snapshot, or written in a format that this version does not support")]
     UnknownFormat,
     /// A hash does not match, the rows are out of order, or it is cut off.
-    #[error("the snapshot is corrupt or cut off")]
+    #[error("the snapshot is corrupt or truncated")]
     Corrupt,
 }
 

@@ -82,17 +82,17 @@ struct Worker {
 /// Why a round was not finished.
 #[derive(Debug, thiserror::Error)]
 enum CollectError {
-    #[error("metadata: {0}")]
+    #[error("metadata request failed: {0}")]
     Metadata(#[from] MetadataError),
-    #[error("metadata answered something else than was asked")]
+    #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
-    #[error("metadata is not in the state any more in which the round began")]
+    #[error("the metadata service's state was replaced during the round")]
     MetadataChanged,
-    #[error("the target: {0}")]
+    #[error("disk error: {0}")]
     Target(#[from] ShardError),
-    #[error("the target's folder: {0}")]
+    #[error("failed to access the disk's directory: {0}")]
     Directory(#[from] std::io::Error),
-    #[error("the look at a target: {0}")]
+    #[error("the sweep of a disk failed: {0}")]
     Sweep(#[from] JoinError),
 }
 
@@ -124,7 +124,7 @@ impl Worker {
             match self.round_if_due(&targets, last_inputs.as_ref(), &mut stalled).await {
                 Ok(round_inputs) => last_inputs = Some(round_inputs),
                 Err(error) => {
-                    tracing::warn!(%error, "garbage collection goes on later");
+                    tracing::warn!(%error, "garbage collection round failed; will retry");
                     last_inputs = None;
                 }
             }
@@ -160,7 +160,7 @@ impl Worker {
                 Some(Ok(Err(error))) => failed = Some(error),
                 Some(Err(error)) => failed = Some(error.into()),
                 None => {
-                    tracing::warn!(target_id = %id, "the disk does not answer: garbage is collected on the others");
+                    tracing::warn!(target_id = %id, "disk is not responding; garbage collection continues on the other disks");
                     round_inputs.shards.remove(id);
                     stalled.insert(*id, sweep);
                 }

@@ -92,7 +92,7 @@ impl Sweep<'_> {
                 return Ok(self.block_collection(&bootstrap_mark));
             }
             _ if bootstrap_mark.adopts_all => {
-                tracing::warn!(target_id = %self.target.id(), "the target takes another state of metadata for its own, as an operator said");
+                tracing::warn!(target_id = %self.target.id(), "the disk now trusts a different metadata state, as an operator requested");
             }
             _ => return Ok(self.block_collection(&bootstrap_mark)),
         }
@@ -105,8 +105,7 @@ impl Sweep<'_> {
         let (target_id, mark) = (self.target.id(), format!("{:032x}", bootstrap_mark.mark));
         tracing::error!(
             %target_id, mark,
-            "garbage is not collected: metadata lost its state or was set back, and may not know which shards are needed; \
-             when it is the right one, say so with `tenfour admin collect resume`"
+            "garbage collection is suspended: metadata lost its state or was rolled back, and may not know which shards are needed. If its current state is correct, run `tenfour admin collect resume`"
         );
         None
     }

@@ -20,7 +20,7 @@ impl AlignedBuffer {
     pub fn zeroed(bytes: usize) -> Self {
         let bytes = bytes.max(1).next_multiple_of(BLOCK_BYTES);
         #[allow(clippy::expect_used)]
-        let layout = Layout::from_size_align(bytes, BLOCK_BYTES).expect("a length within the address space");
+        let layout = Layout::from_size_align(bytes, BLOCK_BYTES).expect("the length fits the address space");
         // SAFETY: the layout's size is at least one block, never zero.
         let start = unsafe { alloc_zeroed(layout) };
         let Some(start) = NonNull::new(start) else { handle_alloc_error(layout) };

@@ -194,7 +194,7 @@ impl State {
     fn maybe_panic(&mut self, call: DiskOp) {
         if self.faults.panic_at == Some(call) {
             self.faults.panic_at = None;
-            std::panic::panic_any("the disk was told to panic");
+            std::panic::panic_any("injected disk panic");
         }
     }
 

@@ -109,10 +109,7 @@ impl Engine for RealEngine {
             part.len().is_multiple_of(BLOCK_BYTES) && part.as_ptr().addr().is_multiple_of(BLOCK_BYTES)
         };
         if self.direct && !(offset.is_multiple_of(BLOCK_BYTES as u64) && parts.iter().all(aligned)) {
-            return Err(io::Error::new(
-                ErrorKind::InvalidInput,
-                "a direct write that is not aligned to blocks",
-            ));
+            return Err(io::Error::new(ErrorKind::InvalidInput, "direct write is not block-aligned"));
         }
         write_all_at(&file.0, offset, parts)
     }

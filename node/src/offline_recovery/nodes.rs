@@ -95,10 +95,10 @@ pub(super) fn domain_for(key: &ClusterKey, addresses: &[NodeAddress]) -> Result<
 /// Why a node's targets cannot be listed.
 #[derive(Debug, thiserror::Error)]
 enum NodeError {
-    #[error("there is no way to it from here")]
+    #[error("none of its endpoints is usable from this host")]
     NoRoute,
     #[error(
-        "{endpoint}: {error}; a node offers its backups 10 s after it started without metadata, and only if it runs this version"
+        "{endpoint}: {error}; a node serves its backups only after running for 10 s without metadata, and only if it runs this version"
     )]
     Connect { endpoint: String, error: PeerError },
     #[error(transparent)]
@@ -142,7 +142,7 @@ async fn targets_of(
             async move {
                 match target.page(None, 1).await {
                     Ok(_) => Ok(target),
-                    Err(error) => Err(format!("target {}: {error}", target.id)),
+                    Err(error) => Err(format!("disk {}: {error}", target.id)),
                 }
             }
         });
@@ -200,7 +200,7 @@ impl RemoteNode {
                 if matches!(response, Err(FetchError::ConnectionLost))
                     && !self.is_abandoned.swap(true, Ordering::Relaxed)
                 {
-                    tracing::error!(node = self.name, "the node no longer answers: its disks are left out");
+                    tracing::error!(node = self.name, "the node stopped responding; skipping its disks");
                 }
                 return response;
             }

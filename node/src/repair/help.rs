@@ -48,7 +48,7 @@ impl Helper {
         memory: Buffer,
     ) -> Result<Fetched<Buffer>, ShardError> {
         let pool = self.resources.acquire_for_helping().map_err(|error| {
-            tracing::warn!(%error, "no memory to compute for others");
+            tracing::warn!(%error, "failed to allocate memory to reconstruct shards for other nodes");
             ShardError::Overloaded
         })?;
         let _reserved = pool.try_reserve(ten_shards_bytes(&row)).ok_or(ShardError::Overloaded)?;

@@ -113,13 +113,13 @@ struct Worker {
 /// Why a round was not finished.
 #[derive(Debug, thiserror::Error)]
 enum RoundError {
-    #[error("metadata: {0}")]
+    #[error("metadata request failed: {0}")]
     Metadata(#[from] MetadataError),
-    #[error("the stripe table: {0}")]
+    #[error("failed to read the stripe table: {0}")]
     Rows(#[from] RowsError),
-    #[error("metadata answered something else than was asked")]
+    #[error("unexpected response type from the metadata service")]
     UnexpectedResponse,
-    #[error("the fabric's memory for repair: {0}")]
+    #[error("failed to allocate fabric memory for repair: {0}")]
     Memory(#[from] tenfour_rdma::OpenError),
     #[error("the repair of a stripe panicked")]
     JobPanicked,
@@ -142,11 +142,11 @@ impl Worker {
                 Ok(Outcome::Done | Outcome::Incomplete) => {
                     self.counters.targets_checked.store(in_service, Ordering::Relaxed);
                 }
-                Err(error) => tracing::warn!(%error, "repair goes on later"),
+                Err(error) => tracing::warn!(%error, "repair round failed; will retry"),
             }
             if Instant::now() >= next_spread {
                 let spread = spread::run(&self).await.unwrap_or_else(|error| {
-                    tracing::warn!(%error, "shards whose homes are full are spread later");
+                    tracing::warn!(%error, "failed to spread shards whose home disks are full; will retry");
                     0
                 });
                 let pause = if spread > 0 { SPREAD_INTERVALS.0 } else { SPREAD_INTERVALS.1 };

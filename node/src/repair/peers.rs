@@ -58,7 +58,7 @@ impl Peers {
             match Peer::connect(&self.domain, &endpoint, &hello).await {
                 Ok(peer) => return Some(peer),
                 Err(reason) => {
-                    tracing::info!(%node, %endpoint, why = reason.to_string(), "repair cannot connect")
+                    tracing::info!(%node, %endpoint, why = reason.to_string(), "repair failed to connect to a node")
                 }
             }
         }

@@ -117,7 +117,7 @@ impl Job {
                         match context.copy(&row, each, SourceDisks::Poisoned).await {
                             Some(record) => context.store(each, record, &mut repaired, &mut failed).await,
                             None => {
-                                tracing::warn!(stripe = %row.id, %error, shard = ?each, "a stripe cannot be repaired yet");
+                                tracing::warn!(stripe = %row.id, %error, shard = ?each, "failed to repair a stripe; will retry");
                                 failed.push(each);
                             }
                         }
@@ -227,7 +227,7 @@ impl RepairContext {
                 }
             }
             if check == VerifyMode::EachShard && is_all_data && !lost.is_empty() {
-                tracing::error!(stripe = %row.id, shards = ?lost, "parity was wrong when it was stored: it cannot be computed again");
+                tracing::error!(stripe = %row.id, shards = ?lost, "cannot reconstruct parity: it was already wrong when it was stored");
                 break;
             }
         }
@@ -278,7 +278,7 @@ impl RepairContext {
                 repaired.push(needed);
             }
             Err(error) => {
-                tracing::warn!(target_id = %needed.target, %error, "a repaired shard is not stored");
+                tracing::warn!(target_id = %needed.target, %error, "failed to store a repaired shard");
                 if matches!(error, ShardError::TargetFull | ShardError::TargetOut) {
                     self.rejecting_targets.lock().insert(needed.target);
                 }
@@ -299,7 +299,7 @@ fn verify_and_build_record(
     let sums = block_sums(memory.get(start..start + bytes)?);
     let table = ShardTable { payload_bytes: bytes as u32, block_sums: sums.to_vec() };
     if !matches_digest(row, needed.index, &table) {
-        tracing::warn!(stripe = %row.id, index = %needed.index, "what was computed is not the shard: it is not stored");
+        tracing::warn!(stripe = %row.id, index = %needed.index, "discarding a reconstructed shard: it does not match its digest");
         return None;
     }
     build_record(map, row, needed, memory, &table)

@@ -74,7 +74,7 @@ impl<'a> Round<'a> {
             return Ok(self.finish(map.epoch, FailedShards::default()));
         }
         worker.counters.start_round(shards + self.skipped.count);
-        tracing::info!(shards, slots = assignment.moving().len(), epoch = %map.epoch, "repair begins");
+        tracing::info!(shards, slots = assignment.moving().len(), epoch = %map.epoch, "repair started");
         let mut work = RoundScheduler::new(worker, &map)?;
         let done = match work.walk_all(&assignment, &ranks).await {
             Ok(()) => work.repair_damaged(std::mem::take(&mut damaged)).await,
@@ -83,11 +83,11 @@ impl<'a> Round<'a> {
         work.close().await;
         done?;
         if work.is_superseded {
-            tracing::info!("repair starts over: more was lost");
+            tracing::info!("restarting repair: more shards were lost");
             return Ok(Outcome::Retry);
         }
         self.complete_slots(&assignment, &work.failed.slots, map.epoch, &full).await?;
-        tracing::info!(left = work.failed.count, "repair has come through");
+        tracing::info!(left = work.failed.count, "repair round finished");
         Ok(self.finish(map.epoch, std::mem::take(&mut work.failed)))
     }
 

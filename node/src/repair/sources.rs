@@ -73,7 +73,7 @@ pub(super) fn reconstruct(
         present[fetched.index.get()] = fetched.memory.get(fetched.range.clone());
     }
     codec.reconstruct(&present, outputs).map_err(|error| {
-        tracing::error!(stripe = %row.id, %error, "a stripe could not be reconstructed");
+        tracing::error!(stripe = %row.id, %error, "failed to reconstruct a stripe");
         FetchError::WrongShard
     })
 }

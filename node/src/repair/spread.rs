@@ -63,7 +63,7 @@ pub(super) async fn run(worker: &Worker) -> Result<usize, RoundError> {
     if jobs.is_empty() {
         return Ok(0);
     }
-    tracing::info!(stripes = jobs.len(), "shards whose homes are full are spread over more nodes");
+    tracing::info!(stripes = jobs.len(), "spreading shards whose home disks are full over more nodes");
     let mut work = RoundScheduler::new(worker, &status.map)?;
     let mut spread = 0;
     for job in jobs {
@@ -139,7 +139,7 @@ async fn commit_override(
     let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
     let reply = worker.metadata.commit(row.id.meta_group, envelope).await?;
     Ok(reply
-        .inspect_err(|error| tracing::warn!(stripe = %row.id, refusal = %error, "a shard is not spread"))
+        .inspect_err(|error| tracing::warn!(stripe = %row.id, refusal = %error, "failed to record the new location of a spread shard"))
         .is_ok())
 }
 

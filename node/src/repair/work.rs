@@ -217,7 +217,7 @@ impl<'a> RoundScheduler<'a> {
             let id = CommandId { lease: LeaseId(0), sequence: 0 };
             let envelope = Envelope { id, config: ConfigVersion(u64::MAX), command };
             if let Err(error) = self.worker.metadata.commit(group, envelope).await? {
-                tracing::warn!(%group, refusal = %error, "overrides stay for now");
+                tracing::warn!(%group, refusal = %error, "failed to clear overrides; will retry");
             }
         }
         Ok(())

@@ -24,27 +24,27 @@ pub(crate) fn check(config: &NodeConfig) -> Result<(), StartError> {
     ids.sort_unstable();
     ids.dedup();
     if ids.len() != config.targets.len() {
-        return Err(StartError::Config("a target id is named twice"));
+        return Err(StartError::Config("duplicate disk (target) id"));
     }
     if config.fabric.is_empty() {
         return Err(StartError::Config("no fabric endpoint is configured"));
     }
     if config.staging_bytes < STAGING_BYTES_MIN {
-        return Err(StartError::Config("the staging memory is too small: 16 MiB or more"));
+        return Err(StartError::Config("the staging memory must be at least 16 MiB"));
     }
     if config.slots_per_peer == 0 {
-        return Err(StartError::Config("a peer needs at least one staging slot"));
+        return Err(StartError::Config("each peer needs at least one staging slot"));
     }
     if slots_message_bytes(config.slots_per_peer) > MESSAGE_BYTES_MAX {
         return Err(StartError::Config(
-            "too many slots for each peer: their grants are told in one message of 16 KiB",
+            "too many slots per peer: their grants must fit in one 16 KiB message",
         ));
     }
     if (1..REPAIR_BYTES_MIN).contains(&config.repair.memory_bytes) {
-        return Err(StartError::Config("the memory for repair is too small: 32 MiB or more"));
+        return Err(StartError::Config("the repair memory must be at least 32 MiB"));
     }
     if (config.segment_bytes as usize) < 4 * RECORD_BYTES_MAX {
-        return Err(StartError::Config("a segment is at least 8 MiB long"));
+        return Err(StartError::Config("the segment size must be at least 8 MiB"));
     }
     Ok(())
 }
@@ -80,7 +80,7 @@ impl Listeners {
             listening.tasks.push(tokio::spawn(accepting));
         }
         if listening.endpoints.is_empty() {
-            return Err(StartError::Config("none of the fabric's endpoints can be listened at"));
+            return Err(StartError::Config("failed to listen on any fabric endpoint"));
         }
         Ok(listening)
     }
@@ -119,11 +119,11 @@ async fn accept_all(
                 sessions.spawn(serve(Arc::clone(&inner), staging.clone(), incoming, stopped.clone()));
             }
             Ok(incoming) => {
-                tracing::warn!("too many connections: one is refused");
+                tracing::warn!("rejected a connection: too many connections");
                 sessions.spawn(incoming.reject());
             }
             Err(AcceptError::Ended) => {
-                tracing::error!(endpoint = %listener.local_endpoint(), "the listener ended");
+                tracing::error!(endpoint = %listener.local_endpoint(), "the listener stopped");
                 break;
             }
         }
@@ -147,21 +147,21 @@ async fn serve(
         Ok(hello) if (hello.cluster, hello.node) == (inner.cluster, inner.node) => hello,
         Ok(hello) => {
             let ours = (inner.cluster, inner.node);
-            tracing::warn!(?hello, ?ours, "a peer wants another node or cluster: refused");
+            tracing::warn!(?hello, ?ours, "rejected a peer that expects a different node or cluster");
             return incoming.reject().await;
         }
         Err(error) => {
-            tracing::warn!(%error, "a peer's hello is malformed: refused");
+            tracing::warn!(%error, "rejected a peer with a malformed hello");
             return incoming.reject().await;
         }
     };
     let Some(reserved) = staging.reserve(if hello.will_store { inner.slots_per_peer } else { 0 }) else {
-        tracing::warn!("no staging memory is left for another peer: refused");
+        tracing::warn!("rejected a peer: no staging memory is left");
         return incoming.reject().await;
     };
     let connection = match incoming.accept(hello.to_bytes()).await {
         Ok(connection) => connection,
-        Err(error) => return tracing::debug!(%error, "a connection was not established"),
+        Err(error) => return tracing::debug!(%error, "failed to establish a connection"),
     };
     let memory = tokio::select! {
         memory = reserved.memory(connection.pool()) => memory,
@@ -170,7 +170,7 @@ async fn serve(
     match memory {
         Ok(memory) => Session::new(inner, connection, reserved, !hello.will_store).run(memory, stopped).await,
         Err(error) => {
-            tracing::warn!(%error, "no memory for the slots of a peer");
+            tracing::warn!(%error, "failed to allocate staging slots for a peer");
             connection.close().await;
         }
     }

@@ -69,15 +69,15 @@ pub(super) struct Session {
 /// Why a session ends.
 #[derive(Debug, thiserror::Error)]
 enum SessionError {
-    #[error("the peer broke the protocol: {0}")]
+    #[error("protocol violation by the peer: {0}")]
     Protocol(&'static str),
-    #[error("the connection: {0}")]
+    #[error("connection failed: {0}")]
     Connection(#[from] tenfour_rdma::ConnectionError),
-    #[error("an operation: {0}")]
+    #[error("fabric operation failed: {0}")]
     Operation(#[from] tenfour_rdma::OperationError),
-    #[error("a grant: {0}")]
+    #[error("memory grant failed: {0}")]
     Grant(#[from] tenfour_rdma::GrantError),
-    #[error("a storage thread died with a job of this peer")]
+    #[error("a storage thread died while handling a request from this peer")]
     JobDropped,
 }
 
@@ -120,7 +120,7 @@ impl Session {
                 tracing::warn!(connection = self.connection.id(), end = %error, "closing a connection");
             }
             Err(error) => {
-                tracing::debug!(connection = self.connection.id(), end = %error, "a connection ended")
+                tracing::debug!(connection = self.connection.id(), end = %error, "connection closed")
             }
             Ok(()) => {}
         }
@@ -170,7 +170,7 @@ impl Session {
     async fn on_record(&mut self, value: u32, bytes: u32) -> Result<(), SessionError> {
         let slot = u16::try_from(value).map_err(|_| SessionError::Protocol("no such slot"))?;
         let grant = self.slots.get_mut(usize::from(slot)).and_then(Option::take);
-        let grant = grant.ok_or(SessionError::Protocol("a slot that is not granted"))?;
+        let grant = grant.ok_or(SessionError::Protocol("write to a slot that was not granted"))?;
         let memory = grant.seal().await.into_buffer();
         let record = match Verified::verify(memory, bytes as usize) {
             Ok(record) => record,
@@ -230,7 +230,7 @@ impl Session {
     }
 
     async fn on_message(&mut self, message: &[u8]) -> Result<(), SessionError> {
-        match ToNode::from_bytes(message).map_err(|_| SessionError::Protocol("a malformed message"))? {
+        match ToNode::from_bytes(message).map_err(|_| SessionError::Protocol("malformed message"))? {
             ToNode::Fetch { request, shard, offset, bytes, into } => {
                 let (epoch, unverified) = (None, false);
                 self.fetch(Fetch { request, shard, offset, bytes, into, epoch, unverified }).await
@@ -375,7 +375,7 @@ impl Session {
 
     async fn verify(&mut self, request: u32, shards: &[ShardRef]) -> Result<(), SessionError> {
         if shards.len() > VERIFY_SHARDS_MAX || self.verifying.contains_key(&request) {
-            return Err(SessionError::Protocol("a verify request that is too long, or repeated"));
+            return Err(SessionError::Protocol("verify request is too long or has a duplicate id"));
         }
         if shards.is_empty() || self.verifying.len() >= VERIFIES_MAX {
             let results = vec![Err(ShardError::Overloaded); shards.len()];
@@ -388,7 +388,7 @@ impl Session {
             let ShardRef { stripe, index, target: target_id, .. } = *shard;
             let response = move |result| {
                 if let Err(error @ (ShardError::Damaged | ShardError::Disk)) = result {
-                    tracing::warn!(%target_id, %stripe, %index, %error, "a bad copy: repair rebuilds it");
+                    tracing::warn!(%target_id, %stripe, %index, %error, "found a bad shard; queued for repair");
                 }
                 pending.send(StorageResponse::Verified { request, position, result });
             };

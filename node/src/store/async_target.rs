@@ -81,7 +81,7 @@ impl<M: RecordMemory> Target<M> {
     ) -> Result<T, ShardError> {
         let target = Arc::clone(self);
         tokio::task::spawn_blocking(move || operation(&target)).await.map_err(|error| {
-            tracing::error!(target_id = %self.id(), %error, "looking into a target panicked");
+            tracing::error!(target_id = %self.id(), %error, "a blocking disk operation panicked");
             ShardError::TargetOut
         })
     }

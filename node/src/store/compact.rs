@@ -80,7 +80,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             let victims = self.victims();
             for header in victims {
                 if let Err(error) = self.compact_segment(&header) {
-                    tracing::debug!(segment = header.number, %error, "a segment is emptied later");
+                    tracing::debug!(segment = header.number, %error, "failed to compact a segment; will retry");
                     break;
                 }
             }
@@ -222,7 +222,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         let mut memory = AlignedBuffer::zeroed(bytes);
         let result = read_one(&mut self.engine, &file, u64::from(row.offset), &mut memory);
         if let Err(error) = &result {
-            tracing::warn!(segment = header.number, %error, "a record cannot be moved");
+            tracing::warn!(segment = header.number, %error, "failed to read a record for compaction");
         }
         match result.map(|()| Verified::verify(memory, bytes)) {
             Ok(Ok(record)) if record.key() == key => Some(MovedRecord { row, record }),

@@ -10,26 +10,23 @@ use thiserror::Error;
 pub enum OpenError {
     /// The folder holds no superblock although the target was there before: the disk was wiped or is not mounted.
     #[error(
-        "the folder holds no superblock, though this target is known to the cluster: is the disk mounted? \
-         A wiped disk comes back under a new target id"
+        "the directory has no superblock, although the cluster knows this disk: check that it is mounted. A wiped disk needs a new target id"
     )]
     Missing,
     /// To be created, and there is a target already.
-    #[error("the folder already holds target {target}")]
+    #[error("the directory already contains disk {target}")]
     Exists {
         /// Which.
         target: TargetId,
     },
     /// To be created, and there are segments without a superblock.
-    #[error("the folder holds segments but no superblock: it is not empty and is left alone")]
+    #[error("the directory contains segments but no superblock; refusing to initialise it")]
     NotEmpty,
     /// Both copies of the superblock are damaged.
-    #[error(
-        "both copies of the superblock are damaged: take the target out and give the disk a new target id"
-    )]
+    #[error("both copies of the superblock are damaged: take the disk out and give it a new target id")]
     SuperblockDamaged,
     /// The folder of another cluster.
-    #[error("the folder belongs to cluster {found}, this node to {expected}")]
+    #[error("the directory belongs to cluster {found}, but this node belongs to {expected}")]
     WrongCluster {
         /// The folder's.
         found: ClusterId,
@@ -37,7 +34,7 @@ pub enum OpenError {
         expected: ClusterId,
     },
     /// The folder of another target or node.
-    #[error("the folder holds target {} of node {}, wanted was {} of {}", found.1, found.0, expected.1, expected.0)]
+    #[error("the directory contains disk {} of node {}, expected disk {} of node {}", found.1, found.0, expected.1, expected.0)]
     WrongTarget {
         /// The folder's.
         found: (NodeId, TargetId),
@@ -45,10 +42,10 @@ pub enum OpenError {
         expected: (NodeId, TargetId),
     },
     /// Another process has it open.
-    #[error("another process has this target open")]
+    #[error("the disk is in use by another process")]
     InUse,
     /// Written by a newer version.
-    #[error("format version {found} is not one that this build reads (1 to {newest})")]
+    #[error("unsupported format version {found}: this version of tenfour reads 1 to {newest}")]
     Version {
         /// The version found.
         found: u16,
@@ -59,10 +56,10 @@ pub enum OpenError {
     #[error("{0}")]
     Settings(&'static str),
     /// The index, which a rebuild did not help.
-    #[error("the index cannot be opened: {0}")]
+    #[error("failed to open the index: {0}")]
     Index(#[from] fjall::Error),
     /// The disk.
-    #[error("the disk: {0}")]
+    #[error("disk I/O error: {0}")]
     Disk(#[from] io::Error),
 }
 

@@ -42,7 +42,10 @@ pub fn segment(bytes: &[u8]) -> bool {
         })
     };
     let name = std::str::from_utf8(bytes).ok().and_then(number_of);
-    assert!(name.is_none_or(|number| file_name(number).as_bytes() == bytes), "a segment has one name");
+    assert!(
+        name.is_none_or(|number| file_name(number).as_bytes() == bytes),
+        "a segment must have exactly one file name"
+    );
     read(&with_block_crcs(bytes, &[0])) | read(bytes) | name.is_some()
 }
 
@@ -73,11 +76,14 @@ pub fn record(bytes: &[u8]) -> bool {
                 assert_eq!(Some(*record.header()), known);
                 let whole = record.header().record_bytes();
                 let (start, bytes) = (STAMP_BYTES, record.into_memory());
-                assert!(Verified::verify(bytes.clone(), whole).is_ok(), "what was verified verifies again");
+                assert!(
+                    Verified::verify(bytes.clone(), whole).is_ok(),
+                    "a verified record must verify again"
+                );
                 bytes.len() > start
             }
             Err((memory, _)) => {
-                assert_eq!(memory, bytes, "what is refused is left as it is");
+                assert_eq!(memory, bytes, "a rejected record must not be modified");
                 false
             }
         }
@@ -136,7 +142,7 @@ fn scan_and_check(file: &[u8], verify_payloads: bool) -> Vec<ScannedRecord> {
         assert!(found.offset >= end && found.offset % BLOCK_BYTES as u32 == 0, "records overlap");
         let is_torn = matches!(found.entry, Entry::Torn(_));
         end = found.offset + if is_torn { BLOCK_BYTES as u32 } else { found.record_bytes };
-        assert!(end <= segment_bytes, "a record beyond the end");
+        assert!(end <= segment_bytes, "a record extends beyond the segment");
         assert!(found.sequence >= 3 && above.is_none_or(|above| found.sequence > above));
         above = if is_torn { above } else { Some(found.sequence) };
         check_entry(&found, file, verify_payloads);
@@ -156,7 +162,7 @@ fn check_entry(found: &ScannedRecord, file: &[u8], verify_payloads: bool) {
         Entry::Shard(shard) => {
             assert_eq!(shard.record_bytes(), record.len());
             let is_intact = Verified::verify(record.to_vec(), record.len()).is_ok();
-            assert!(is_intact || !verify_payloads, "a torn record was taken for a whole one");
+            assert!(is_intact || !verify_payloads, "a torn record was accepted as intact");
         }
         Entry::Torn(_) => assert!(Verified::verify(record.to_vec(), record.len()).is_err()),
     }

@@ -85,10 +85,10 @@ impl<D: Disk> Maintenance<D> {
                 Ok(()) => {}
                 // Nothing was begun that could not be opened: the same work is next.
                 Err(error) if is_out_of_descriptors(&error) => {
-                    tracing::warn!(target_id = %self.shared.health.target, %error, "the target waits for file descriptors");
+                    tracing::warn!(target_id = %self.shared.health.target, %error, "out of file descriptors; disk maintenance will retry");
                     std::thread::sleep(CHECK_INTERVAL);
                 }
-                Err(error) => self.shared.health.poison("in the background", &error),
+                Err(error) => self.shared.health.poison("background maintenance", &error),
             }
             if self.shared.health.is_poisoned() {
                 let mut state = self.shared.space.lock();
@@ -168,7 +168,7 @@ impl<D: Disk> Maintenance<D> {
         };
         let found = SegmentHeader::read(&mut self.engine, &files);
         if !found.iter().any(|found| matches!(found, Ok(Some(found)) if *found == header)) {
-            tracing::warn!(target_id = %self.shared.health.target, segment = header.number, "a segment's header is damaged, and written again");
+            tracing::warn!(target_id = %self.shared.health.target, segment = header.number, "rewriting a damaged segment header");
             let written = files.iter().try_for_each(|file| header.write(&mut self.engine, file));
             // Some file systems need room to write over what is there: the segment has its turn again.
             return written.or_else(|error| if is_no_space(&error) { Ok(()) } else { Err(error) });
@@ -178,7 +178,7 @@ impl<D: Disk> Maintenance<D> {
 
     fn shut_down(&self) {
         if let Err(error) = self.shared.index.discard_if_broken() {
-            tracing::warn!(target_id = %self.shared.health.target, %error, "a damaged index cannot be removed");
+            tracing::warn!(target_id = %self.shared.health.target, %error, "failed to remove a damaged index");
         }
     }
 
@@ -351,7 +351,7 @@ impl<D: Disk> Maintenance<D> {
     fn checkpoint(&mut self, frozen: FrozenRows) -> io::Result<()> {
         let has_space = self.shared.has_space_for_index();
         if has_space && let Err(error) = self.open_journal() {
-            tracing::warn!(target_id = %self.shared.health.target, %error, "the next start reads the headers of all segments");
+            tracing::warn!(target_id = %self.shared.health.target, %error, "failed to open the segment generation journal; the next start will read all segment headers");
         }
         let is_written = has_space && self.write_index(&frozen);
         let mut state = self.shared.space.lock();
@@ -378,7 +378,7 @@ impl<D: Disk> Maintenance<D> {
             self.shared.mark_index_broken(&error);
             return false;
         }
-        tracing::warn!(target_id = %self.shared.health.target, %error, "the index cannot be written: it is opened again");
+        tracing::warn!(target_id = %self.shared.health.target, %error, "failed to write the index; reopening it");
         if self.index_failing_since.is_none() || is_out_of_descriptors(&error) {
             self.index_failing_since = Some(Instant::now());
         }

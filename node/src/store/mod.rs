@@ -443,13 +443,13 @@ fn join(thread: JoinHandle<()>) {
 fn check(settings: &TargetSettings) -> Result<(), OpenError> {
     let TargetSettings { segment_bytes, capacity_bytes, .. } = *settings;
     if !(segment_bytes as usize).is_multiple_of(BLOCK_BYTES) {
-        return Err(OpenError::Settings("the segment length is no multiple of 4096 bytes"));
+        return Err(OpenError::Settings("the segment size must be a multiple of 4096 bytes"));
     }
     if segment_bytes <= FIRST_RECORD || segment_bytes > SEGMENT_BYTES_MAX {
-        return Err(OpenError::Settings("a segment is longer than 8 KiB and at most 1 GiB"));
+        return Err(OpenError::Settings("the segment size must be more than 8 KiB and at most 1 GiB"));
     }
     if capacity_bytes < 2 * u64::from(segment_bytes) {
-        return Err(OpenError::Settings("the capacity is less than two segments"));
+        return Err(OpenError::Settings("the capacity must be at least two segments"));
     }
     Ok(())
 }

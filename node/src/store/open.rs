@@ -110,7 +110,7 @@ fn segments<D: Disk>(
     let mut read = read_headers(disk, &mut engine, &others, progress);
     if !checkpointed.is_empty() && !read.as_ref().is_ok_and(|(_, unreadable)| unreadable.is_empty()) {
         // Of few segments it cannot be told whether it is the disk that is going.
-        tracing::warn!("headers that were written lately cannot be read: those of all segments are");
+        tracing::warn!("failed to read recently written segment headers; reading all headers");
         checkpointed.clear();
         read = read_headers(disk, &mut engine, &numbers, progress);
     }
@@ -118,7 +118,7 @@ fn segments<D: Disk>(
     let mut segments: BTreeMap<u32, Segment> =
         checkpointed.into_iter().map(|(number, header)| (number, Segment::new(header))).collect();
     for (number, error) in unreadable {
-        tracing::error!(segment = number, %error, "the segment's header cannot be read: it is set aside");
+        tracing::error!(segment = number, %error, "failed to read a segment header; quarantining the segment");
         quarantine(disk, &mut names, number)?;
         changed = true;
     }
@@ -137,7 +137,7 @@ fn segments<D: Disk>(
                 } else {
                     tracing::error!(
                         name,
-                        "the segment's header is damaged or another target's: it is set aside"
+                        "a segment header is damaged or belongs to another disk; quarantining the segment"
                     );
                     quarantine(disk, &mut names, number)?;
                 }
@@ -169,7 +169,7 @@ fn checkpointed_headers<D: Disk>(
     let journal = GenerationJournal::read(disk, superblock.generation)?;
     let Some(recent) = journal.and_then(|journal| journal.segments_since(below)) else {
         tracing::warn!(
-            "it is not known which segments have begun another life since the last checkpoint: the headers of all are read"
+            "cannot tell which segments were reused since the last checkpoint; reading all segment headers"
         );
         return Ok(BTreeMap::new());
     };
@@ -226,7 +226,7 @@ fn read_with_retries<D: Disk>(
         if unreadable.is_empty() {
             break;
         }
-        tracing::warn!(segments = ?unreadable, "headers of segments cannot be read: they are tried again");
+        tracing::warn!(segments = ?unreadable, "failed to read some segment headers; retrying");
         std::thread::sleep(HEADER_RETRY_DELAY.scaled());
         found.extend(read(&unreadable)?);
     }

@@ -49,7 +49,7 @@ impl Progress {
         match self.is_stopped.load(Ordering::Relaxed) {
             true => Err(io::Error::new(
                 ErrorKind::Interrupted,
-                "the target is closed before it was read to its end",
+                "the disk was closed before its segments were fully read",
             )),
             false => Ok(()),
         }

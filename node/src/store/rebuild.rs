@@ -36,24 +36,24 @@ impl RebuildLimiter {
         let now = Instant::now();
         self.started.retain(|started| now.saturating_duration_since(*started) < WINDOW);
         if self.started.len() >= REBUILDS_MAX {
-            return Err(io::Error::other("it was damaged too often within a day").into());
+            return Err(io::Error::other("the index was damaged too many times within a day").into());
         }
         self.started.push(now);
         let target_id = shared.health.target;
         match start_rebuild(shared) {
             Ok(()) => {
-                tracing::info!(%target_id, "the index is rebuilt while the target is served");
+                tracing::info!(%target_id, "rebuilding the index in the background; the disk stays in service");
                 Ok(())
             }
             Err(error) if is_transient(&error) => {
-                tracing::warn!(%target_id, %error, "another index cannot be begun now, and is later");
+                tracing::warn!(%target_id, %error, "failed to start the index rebuild; will retry");
                 self.started.pop();
                 self.not_before = Some(Instant::now() + RETRY_INTERVAL);
                 Ok(())
             }
             // The new one was damaged too.
             Err(OpenError::Index(error)) => {
-                tracing::warn!(%target_id, %error, "the index is damaged again when it is begun");
+                tracing::warn!(%target_id, %error, "the newly created index is damaged too");
                 Ok(())
             }
             Err(error) => Err(error),

@@ -32,7 +32,7 @@ fn rewrite<E: Engine>(engine: &mut E, file: &E::File, from: u32, to: u32) -> Res
         let part = memory.get_mut(..bytes).unwrap_or_default();
         match read_one(engine, file, start.into(), part) {
             Ok(()) => engine.write(file, start.into(), &[part])?,
-            Err(error) => tracing::warn!(start, %error, "the end of the log cannot be read"),
+            Err(error) => tracing::warn!(start, %error, "failed to read the end of the log"),
         }
     }
     Ok(engine.flush(file)?)
@@ -91,7 +91,7 @@ impl<'a, D: Disk> Replay<'a, D> {
         let (mut checkpoint, mut summaries) = (index.checkpoint()?, index.segment_summaries()?);
         let mut from = checkpoint.map(|checkpoint| checkpoint.position).unwrap_or_default();
         if from.order > highest || lacks_summaries(disk, &segments, &summaries, from)? {
-            tracing::warn!("the index is ahead of the segments, or says nothing of one: it is rebuilt");
+            tracing::warn!("the index is ahead of the segments or omits one of them; rebuilding it");
             index = index.recreate()?;
             (checkpoint, summaries, from) = (None, BTreeMap::new(), Position::default());
         }
@@ -235,7 +235,7 @@ impl<'a, D: Disk> Replay<'a, D> {
                 tracing::warn!(
                     segment = header.number,
                     end,
-                    "what follows cannot be read: the segment is not appended to"
+                    "the rest of the segment is unreadable; no more records will be appended to it"
                 );
                 return Ok(header.segment_bytes);
             }
@@ -246,7 +246,7 @@ impl<'a, D: Disk> Replay<'a, D> {
     fn replay_record(&mut self, segment: &SegmentHeader, found: &ScannedRecord) -> Result<(), OpenError> {
         if let Entry::Torn(key) = &found.entry {
             let (segment, offset) = (segment.number, found.offset);
-            tracing::warn!(?key, segment, offset, "what is left of a record is erased");
+            tracing::warn!(?key, segment, offset, "erasing a torn record");
             self.torn.push(offset);
             // Bit rot in an acknowledged record looks like a torn write. Repair rebuilds the shard if a stripe still refers to it.
             if self.index.get(key)?.is_none() {

@@ -184,7 +184,7 @@ impl<'a, E: Engine> SegmentScanner<'a, E> {
             }
             Err(error) => {
                 let segment = self.segment.number;
-                tracing::warn!(segment, offset, bytes, %error, "a part of a segment cannot be read");
+                tracing::warn!(segment, offset, bytes, %error, "failed to read part of a segment");
                 None
             }
         }

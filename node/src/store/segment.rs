@@ -125,7 +125,7 @@ impl SegmentHeader {
             match failed.filter(|error| error.kind() != ErrorKind::UnexpectedEof).last() {
                 Some(error) if good.is_none() => Err(error),
                 Some(error) => {
-                    tracing::warn!(%error, "a copy of a segment's header cannot be read");
+                    tracing::warn!(%error, "failed to read one copy of a segment header");
                     Ok(good)
                 }
                 None => Ok(good),

@@ -64,7 +64,7 @@ impl Health {
     pub(super) fn poison(&self, what: &str, reason: &dyn Display) {
         if self.reason.set(format!("{what}: {reason}")).is_ok() {
             let dir = self.dir.display();
-            tracing::error!(target_id = %self.target, folder = %dir, what, why = %reason, "the target is taken out of service");
+            tracing::error!(target_id = %self.target, folder = %dir, what, why = %reason, "taking the disk out of service");
             (self.on_poison)(self.target);
         }
     }
@@ -130,7 +130,7 @@ impl<D: Disk> Shared<D> {
     /// What an index that cannot be read means: whoever asked may come back, when it can be read again or is rebuilt.
     pub(super) fn index_failed(&self, error: &fjall::Error) -> ShardError {
         if is_out_of_descriptors(error) {
-            tracing::debug!(target_id = %self.health.target, %error, "the index cannot be read now");
+            tracing::debug!(target_id = %self.health.target, %error, "the index is temporarily unreadable");
         } else if self.health.is_poisoned() {
             return ShardError::TargetOut;
         } else {
@@ -222,7 +222,7 @@ pub(super) fn spawn(
         if let Err(panic) = catch_unwind(AssertUnwindSafe(run)) {
             let literal = panic.downcast_ref::<&str>().copied();
             on_panic(
-                literal.or_else(|| panic.downcast_ref().map(String::as_str)).unwrap_or("it does not say why"),
+                literal.or_else(|| panic.downcast_ref().map(String::as_str)).unwrap_or("no panic message"),
             );
         }
     };

@@ -174,7 +174,7 @@ fn read<D: Disk>(disk: &D, file: &D::File) -> Result<Option<Superblock>, OpenErr
             }
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => {}
             Err(error) => {
-                tracing::warn!(copy, %error, "a copy of the superblock cannot be read");
+                tracing::warn!(copy, %error, "failed to read one copy of the superblock");
                 unread = Some(error);
             }
         }

@@ -55,7 +55,8 @@ impl<P: Protocol> Pool<P> {
             self.protocol.ready().await;
             Ok(permit)
         };
-        let busy = |_| SendError::new("the broker is too slow, or throttles this client");
+        let busy =
+            |_| SendError::new("timed out waiting to send: the broker is slow or is throttling this client");
         let _permit = with_timeout(acquire).await.map_err(busy)?;
         // If one connection is dead, the idle ones probably are too.
         with_timeout(self.publish(message)).await.inspect_err(|_| self.idle.lock().clear())

@@ -86,16 +86,16 @@ impl EventTarget {
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 pub enum EventsConfigError {
     /// A name that an ARN cannot have.
-    #[error("events: the name {0:?} of a target is not 1 to 64 letters, digits, `-` and `_`")]
+    #[error("events: invalid target name {0:?}: must be 1 to 64 letters, digits, `-` or `_`")]
     Name(String),
     /// Two of one name.
-    #[error("events: two targets have the name {0:?}")]
+    #[error("events: duplicate target name {0:?}")]
     DuplicateName(String),
     /// Not a URL that can be called.
-    #[error("events: {0:?} is no URL that begins with http:// or https://")]
+    #[error("events: invalid URL {0:?}: must start with http:// or https://")]
     Url(String),
     /// A token that no header can carry.
-    #[error("events: the token for {0:?} has characters that a header cannot have")]
+    #[error("events: the token for {0:?} contains characters that are not allowed in an HTTP header")]
     Token(String),
 }
 

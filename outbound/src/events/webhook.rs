@@ -55,7 +55,7 @@ impl Webhook {
         let response = http.send(request).await.map_err(|error| SendError::new(error.with_stage()))?;
         let status = response.status();
         drop(Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await);
-        let reason = format!("it answers with {status}");
+        let reason = format!("the webhook responded with {status}");
         match status {
             _ if status.is_success() => Ok(()),
             // What it says of the moment, and not of the event.

@@ -61,7 +61,7 @@ impl Connector {
 
     pub(super) async fn connect(&self, uri: Uri, proxy: Option<&Intercept>) -> Result<Stream, BoxError> {
         let Some(addresses) = &self.addresses else { return self.open(uri, proxy).await };
-        let mut last_error = BoxError::from("the host has no address");
+        let mut last_error = BoxError::from("the host name did not resolve to any address");
         for address in addresses.iter() {
             let share = self.connect_timeout.map_or(Duration::MAX, |limit| limit / addresses.len() as u32);
             let target: Uri = format!("http://{address}").parse()?;

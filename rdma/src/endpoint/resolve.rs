@@ -28,9 +28,9 @@ type LookupResult = Result<Vec<IpAddr>, LookupError>;
 enum LookupError {
     #[error("{0}")]
     Resolver(Arc<io::Error>),
-    #[error("it has no address")]
+    #[error("no addresses found")]
     NoAddress,
-    #[error("the lookup was cut off")]
+    #[error("the lookup was cancelled")]
     Cancelled,
 }
 
@@ -105,7 +105,7 @@ fn listen_addresses_on_host(machine: &str, name: &str, found: Vec<IpAddr>) -> io
         };
         tracing::info!(
             name, here = ?first, listens_at = %all,
-            "the name of this machine is a loopback address here: it listens at all its addresses, and others are told the name"
+            "this machine's host name resolves to a loopback address; listening on all addresses and advertising the name"
         );
         Ok(vec![all])
     })
@@ -120,8 +120,7 @@ pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpA
         (Some(address), true) => Err(io::Error::new(
             io::ErrorKind::AddrNotAvailable,
             format!(
-                "{name:?} is {address} here, where no other machine can connect to: give it this machine's address in /etc/hosts, or \
-                 listen at an address in numbers"
+                "{name:?} resolves to {address} on this machine, which other machines cannot reach: map it to this machine's address in /etc/hosts, or listen on a numeric address"
             ),
         )),
         _ => Ok(others),
@@ -129,7 +128,10 @@ pub fn reachable_addresses(name: &str, found: Vec<IpAddr>) -> io::Result<Vec<IpA
 }
 
 fn unresolved(name: &HostName, reason: &LookupError) -> io::Error {
-    io::Error::new(io::ErrorKind::NotFound, format!("the host name {:?} is not known: {reason}", name.name()))
+    io::Error::new(
+        io::ErrorKind::NotFound,
+        format!("failed to resolve the host name {:?}: {reason}", name.name()),
+    )
 }
 
 async fn wait_for_lookup(lookup: &mut watch::Receiver<Option<LookupResult>>) -> LookupResult {

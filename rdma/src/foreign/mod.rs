@@ -106,16 +106,16 @@ pub struct Arrival {
 #[derive(Debug, Error)]
 pub enum ForeignError {
     /// The device gives no more.
-    #[error("the RDMA device gives no more: {0}")]
+    #[error("the RDMA device is out of resources: {0}")]
     Device(io::Error),
     /// The other end cannot be connected to.
-    #[error("no connection to the other end's queue pair: {0}")]
+    #[error("failed to connect to the peer's queue pair: {0}")]
     Peer(io::Error),
     /// The device has no such queue pairs, or none that lead there, as one line says.
     #[error("{0}")]
     NotSupported(String),
     /// This end is connected already, or broken.
-    #[error("the queue pair was connected before, or is broken")]
+    #[error("the queue pair is already connected or has failed")]
     State,
     /// The memory is of another domain.
     #[error("the memory belongs to another domain")]

@@ -6,7 +6,7 @@ use thiserror::Error;
 
 /// Why text is no cluster key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("a cluster key is 64 hexadecimal digits")]
+#[error("a cluster key must be 64 hexadecimal digits")]
 pub struct KeyError;
 
 /// 32 secret bytes, zeroed when dropped and hidden from `Debug`.

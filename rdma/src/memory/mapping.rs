@@ -65,7 +65,7 @@ impl Mapping {
     #[cfg(feature = "verbs")]
     pub(super) fn create_for_devices(name: &str, bytes: usize, parts: &[NumaPartition]) -> io::Result<Self> {
         Self::with_huge_pages(name, bytes, parts).or_else(|error| {
-            tracing::debug!(%error, "no huge pages that were set aside");
+            tracing::debug!(%error, "no reserved huge pages are available");
             Self::create_near(name, bytes, parts)
         })
     }
@@ -105,7 +105,7 @@ impl Mapping {
         };
         // SAFETY: the mapping that was just made, which nobody has seen.
         if let Err(error) = unsafe { munmap(writable, self.bytes) } {
-            tracing::debug!(%error, "cannot unmap memory again");
+            tracing::debug!(%error, "failed to unmap memory");
         }
         false
     }
@@ -128,7 +128,7 @@ impl Mapping {
         // SAFETY: the range is this mapping, and the advice changes no contents.
         let advised = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxHugepage) };
         if let Err(error) = advised {
-            tracing::debug!(%error, "no huge pages for registered memory");
+            tracing::debug!(%error, "failed to enable huge pages for registered memory");
         }
     }
 
@@ -148,7 +148,7 @@ impl Mapping {
             libc::syscall(libc::SYS_mbind, start, within.len(), PREFERRED, nodes.as_ptr(), bits, 0)
         };
         if set != 0 {
-            tracing::debug!(node, error = %io::Error::last_os_error(), "no choice of memory node");
+            tracing::debug!(node, error = %io::Error::last_os_error(), "failed to set the preferred NUMA node");
         }
     }
 
@@ -173,8 +173,7 @@ fn log_huge_page_hint() {
     let setting = std::fs::read_to_string("/sys/kernel/mm/transparent_hugepage/shmem_enabled");
     if setting.is_ok_and(|setting| setting.contains("[never]") || setting.contains("[deny]")) {
         tracing::info!(
-            "registered memory has no huge pages: let the kernel make them (echo advise > \
-             /sys/kernel/mm/transparent_hugepage/shmem_enabled)"
+            "registered memory is not using huge pages; enable them with: echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled"
         );
     }
 }
@@ -183,7 +182,7 @@ impl Drop for Mapping {
     fn drop(&mut self) {
         // SAFETY: mapped in `create` with this base and length, and unmapped only here, when no owner of a part is left.
         if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
-            tracing::error!(%error, "cannot unmap registered memory");
+            tracing::error!(%error, "failed to unmap registered memory");
         }
     }
 }

@@ -25,7 +25,7 @@ const WAITERS_MAX: usize = 65_536;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum LeaseError {
     /// No wait can help.
-    #[error("{bytes} bytes asked of a pool of {capacity_bytes}")]
+    #[error("requested {bytes} bytes from a pool of only {capacity_bytes}")]
     LargerThanPool {
         /// What was asked for.
         bytes: usize,
@@ -33,7 +33,7 @@ pub enum LeaseError {
         capacity_bytes: usize,
     },
     /// Too many are waiting already.
-    #[error("too many wait for memory of this pool")]
+    #[error("too many requests are waiting for pool memory")]
     Overloaded,
 }
 

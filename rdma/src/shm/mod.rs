@@ -119,7 +119,7 @@ impl Drop for ShmLink {
         if !quarantined.is_empty() && self.peer.load(ControlWord::Closed) != control::STOPPED {
             tracing::warn!(
                 operations = quarantined.len(),
-                "memory stays with a peer that has not let go of it"
+                "leaking quarantined memory: the peer may still be accessing it"
             );
             std::mem::forget(quarantined);
         }

@@ -30,10 +30,10 @@ impl PeerMapping {
     pub(super) fn map(file: BorrowedFd<'_>, bytes: usize) -> io::Result<Self> {
         let invalid = |reason| io::Error::new(io::ErrorKind::InvalidData, reason);
         if bytes == 0 || i128::from(fstat(file)?.st_size) != bytes as i128 {
-            return Err(invalid("shared memory of another size than announced"));
+            return Err(invalid("shared memory size differs from the announced size"));
         }
         if !fcntl_get_seals(file)?.contains(SEALS) || i128::from(fstatfs(file)?.f_type) != TMPFS_MAGIC {
-            return Err(invalid("shared memory that is not sealed"));
+            return Err(invalid("shared memory is not sealed"));
         }
         // SAFETY: a fresh read-only mapping at an address that the kernel chooses.
         let base = unsafe { mmap(null_mut(), bytes, ProtFlags::READ, MapFlags::SHARED, file, 0)? };
@@ -71,7 +71,7 @@ impl PeerMapping {
         // maps them again.
         let advised = unsafe { madvise(self.base.as_ptr().cast(), self.bytes, Advice::LinuxDontNeed) };
         if let Err(error) = advised {
-            tracing::debug!(%error, "cannot let a peer's pages go");
+            tracing::debug!(%error, "failed to release a peer's pages");
         }
     }
 }
@@ -80,7 +80,7 @@ impl Drop for PeerMapping {
     fn drop(&mut self) {
         // SAFETY: mapped in `map` with this base and length, and unmapped only here.
         if let Err(error) = unsafe { munmap(self.base.as_ptr().cast(), self.bytes) } {
-            tracing::error!(%error, "cannot unmap a peer's memory");
+            tracing::error!(%error, "failed to unmap a peer's memory");
         }
     }
 }

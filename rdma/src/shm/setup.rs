@@ -120,7 +120,7 @@ pub(crate) async fn write_reject(
 
 fn map_exports(setup: &Setup, exports: Exports) -> Result<Peer, ConnectError> {
     let Ok([control, pool, wake_event]) = <[OwnedFd; EXPORTS]>::try_from(exports.0) else {
-        return Err(ConnectError::Setup("not three file descriptors"));
+        return Err(ConnectError::Setup("expected three file descriptors"));
     };
     let pool_bytes = usize::try_from(setup.pool_bytes).map_err(|_| ConnectError::Setup("pool too large"))?;
     Ok(Peer {
@@ -180,6 +180,6 @@ async fn receive(
             return Err(ConnectError::Setup("too many file descriptors"));
         }
     }
-    let setup = Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed set-up"))?;
+    let setup = Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))?;
     Ok((setup, Exports(exports)))
 }

@@ -357,7 +357,7 @@ fn try_read(link: &TcpLink, opener: &mut Option<Opener>, into: &mut [u8]) -> io:
     if let Err(error) = &read
         && error.kind() == io::ErrorKind::InvalidData
     {
-        tracing::warn!(connection = link.queue_pair.id, %error, "a connection of the fabric was changed on its way, and ends");
+        tracing::warn!(connection = link.queue_pair.id, %error, "closing a fabric connection: a record failed authentication (modified in transit)");
     }
     read
 }

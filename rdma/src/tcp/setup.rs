@@ -99,5 +99,5 @@ async fn write_setup(stream: &mut TcpStream, setup: &Setup, key: &ClusterKey) ->
 async fn read_setup(stream: &mut TcpStream, key: &ClusterKey, role: Role) -> Result<Setup, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     stream.read_exact(&mut bytes).await?;
-    Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed set-up"))
+    Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))
 }

@@ -121,7 +121,7 @@ impl CmId {
     pub(super) fn reject(self) {
         // SAFETY: a live id with a request that was not answered.
         if let Err(error) = check(unsafe { rdma_reject(self.as_ptr(), std::ptr::null(), 0) }) {
-            tracing::debug!(%error, "cannot reject a connection");
+            tracing::debug!(%error, "failed to reject a connection");
         }
     }
 }
@@ -130,7 +130,7 @@ impl Drop for CmId {
     fn drop(&mut self) {
         // SAFETY: ours, without a queue pair, and all of its events were acknowledged when they were taken.
         if let Err(error) = check(unsafe { rdma_destroy_id(self.as_ptr()) }) {
-            tracing::error!(%error, "cannot destroy a connection id");
+            tracing::error!(%error, "failed to destroy an RDMA CM id");
         }
     }
 }
@@ -217,7 +217,7 @@ impl Cm {
 
     /// Best effort: an old kernel keeps its own, longer, default.
     pub(super) fn set_ack_timeout(&self) {
-        self.set_option(OPTION_ACK_TIMEOUT, ack_timeout(), "acknowledgement timeout");
+        self.set_option(OPTION_ACK_TIMEOUT, ack_timeout(), "ACK timeout");
     }
 
     fn set_option(&self, option: c_int, mut value: u8, name: &str) {
@@ -226,7 +226,7 @@ impl Cm {
         let set =
             unsafe { rdma_set_option(self.id.as_ptr(), OPTION_LEVEL_ID, option, place, size_of::<u8>()) };
         if let Err(error) = check(set) {
-            tracing::debug!(%error, "cannot set the {name} of a connection");
+            tracing::debug!(%error, "failed to set the {name} of a connection");
         }
     }
 
@@ -234,7 +234,7 @@ impl Cm {
         match self.next_event().await? {
             Event::Rejected(error) => Err(error),
             event if predicate(&event) => Ok(()),
-            event => Err(io::Error::other(format!("connection management said {event:?}"))),
+            event => Err(io::Error::other(format!("unexpected RDMA CM event {event:?}"))),
         }
     }
 
@@ -258,7 +258,7 @@ impl Cm {
     pub(super) fn disconnect(&self) {
         // SAFETY: a live id with a queue pair.
         if let Err(error) = check(unsafe { rdma_disconnect(self.id.as_ptr()) }) {
-            tracing::debug!(%error, "cannot disconnect in order");
+            tracing::debug!(%error, "failed to disconnect cleanly");
         }
     }
 

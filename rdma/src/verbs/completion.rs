@@ -151,7 +151,7 @@ impl Poller {
     async fn handle(&self, number: usize) {
         let Some(queue) = self.queues.lock().get(number).cloned() else { return };
         if let Err(error) = queue.queue.arm() {
-            tracing::error!(%error, "cannot arm a completion queue");
+            tracing::error!(%error, "failed to arm a completion queue");
         }
         // What came before it was armed does not ring: the queue is emptied after.
         let mut last = Instant::now();

@@ -18,7 +18,8 @@ use std::sync::atomic::{AtomicU32, Ordering};
 /// The process that uses connection management, whose list of opened devices a fork copies: what a child does with them, it does to those of
 /// its parent.
 static OWNER_PID: AtomicU32 = AtomicU32::new(0);
-const FORKED_MESSAGE: &str = "its devices were opened before a fork: start processes by spawn or forkserver";
+const FORKED_MESSAGE: &str =
+    "the RDMA devices were opened before a fork: start processes with spawn or forkserver";
 
 /// Makes this process the user; fails in a child of the one that is.
 pub(super) fn claim() -> io::Result<()> {

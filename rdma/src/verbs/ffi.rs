@@ -88,7 +88,7 @@ fn count_firmware_command() {
 
 fn log_failure(action: &str, result: io::Result<()>) {
     if let Err(error) = result {
-        tracing::error!(%error, "cannot {action}");
+        tracing::error!(%error, "failed to {action}");
     }
 }
 

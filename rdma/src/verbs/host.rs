@@ -36,7 +36,7 @@ impl Device {
             return Ok(found);
         }
         if registered.last_failure.is_some_and(|at| at.elapsed() < RETRY_DELAY) {
-            return Err(io::Error::other("the device refused it a moment ago"));
+            return Err(io::Error::other("the device recently failed to register this memory"));
         }
         let access = match (self.grant_method, host.is_writable()) {
             (GrantMethod::Region, true) => Access::Local,
@@ -49,7 +49,7 @@ impl Device {
         let region =
             unsafe { Region::register(&self.domain, host.start().as_ptr(), host.bytes(), address, access) };
         let region = region.inspect_err(|error| {
-            tracing::warn!(%error, bytes = host.bytes(), "the device does not take memory of the caller");
+            tracing::warn!(%error, bytes = host.bytes(), "failed to register caller-owned memory with the RDMA device");
             registered.last_failure = Some(Instant::now());
         })?;
         let registration = Arc::new(HostRegistration(region));

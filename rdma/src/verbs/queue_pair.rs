@@ -202,7 +202,7 @@ pub(super) unsafe fn post(pair: NonNull<ibv_qp>, requests: &[WorkRequest]) -> Re
     if code == 0 {
         return Ok(());
     }
-    tracing::warn!(error = %io::Error::from_raw_os_error(code), "the device refused a work request");
+    tracing::warn!(error = %io::Error::from_raw_os_error(code), "failed to post a work request to the RDMA device");
     // SAFETY: `bad` points into the chain when a post has failed.
     Err(if bad.is_null() { 0 } else { unsafe { bad.offset_from(first) }.max(0) as usize })
 }
@@ -218,7 +218,7 @@ pub(super) unsafe fn enter_error(pair: NonNull<ibv_qp>) {
     let mask = ibv_qp_attr_mask::IBV_QP_STATE.0 as i32;
     // SAFETY: a live queue pair and a structure of the right type.
     if let Err(error) = check(unsafe { ibv_modify_qp(pair.as_ptr(), &raw mut state, mask) }) {
-        tracing::debug!(%error, "cannot move a queue pair to its error state");
+        tracing::debug!(%error, "failed to move a queue pair to the error state");
     }
 }
 

@@ -86,9 +86,9 @@ pub(crate) async fn connect(
     let link = create_link(local, devices, cm, 0)?;
     link.cm.connect(GREETING, link.device.reads)?;
     let greeting = match link.cm.next_event().await? {
-        Event::Established(greeting) => greeting.ok_or(ConnectError::Setup("no greeting"))?,
+        Event::Established(greeting) => greeting.ok_or(ConnectError::Setup("missing greeting"))?,
         Event::Rejected(error) => return Err(error.into()),
-        _ => return Err(ConnectError::Setup("an event out of order")),
+        _ => return Err(ConnectError::Setup("unexpected RDMA CM event")),
     };
     link.add_credits(greeting.receives);
     link.start();
@@ -141,11 +141,11 @@ impl VerbsListener {
                 // Moved to a channel of its own here, where the listener's still exists.
                 Event::Request(id, Some(greeting)) => match Cm::from_request(id) {
                     Ok(cm) => return Ok(ConnectRequest { cm, greeting }),
-                    Err(error) => tracing::warn!(%error, "a connection request cannot be taken"),
+                    Err(error) => tracing::warn!(%error, "failed to accept an RDMA connection request"),
                 },
                 Event::Request(id, None) => id.reject(),
                 Event::DeviceRemoved => {
-                    tracing::warn!(address = %self.address, "the RDMA device was taken away");
+                    tracing::warn!(address = %self.address, "the RDMA device was removed");
                     if let Some(context) = cm.id.context() {
                         self.devices.remove(context);
                     }
@@ -166,7 +166,9 @@ impl VerbsListener {
                 tracing::info!(address = %self.address, "listening on the RDMA device again");
                 *self = listener;
             }
-            Err(error) => tracing::debug!(%error, address = %self.address, "no RDMA device yet"),
+            Err(error) => {
+                tracing::debug!(%error, address = %self.address, "waiting for the RDMA device to return")
+            }
         }
     }
 }
@@ -191,7 +193,7 @@ pub(crate) async fn handshake(
     match link.cm.next_event().await? {
         Event::Established(_) => {}
         Event::Rejected(error) => return Err(error.into()),
-        _ => return Err(ConnectError::Setup("an event out of order")),
+        _ => return Err(ConnectError::Setup("unexpected RDMA CM event")),
     }
     link.start();
     let mut pending = PendingConnection::new(link);
@@ -238,5 +240,5 @@ async fn read_setup(
 ) -> Result<Setup, ConnectError> {
     let mut bytes = [0; SETUP_BYTES];
     pending.stream.read_exact(&mut bytes).await?;
-    Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed set-up"))
+    Setup::decode(&bytes, key, role).ok_or(ConnectError::Setup("malformed setup message"))
 }

@@ -29,7 +29,7 @@ pub(super) fn runtime_near(node: Option<usize>) -> io::Result<Handle> {
     tracing::info!(
         node,
         threads = processors.len().min(THREADS_MAX),
-        "completions are taken on the card's NUMA node"
+        "polling completions on the RDMA device's NUMA node"
     );
     Ok(handle)
 }
@@ -42,7 +42,7 @@ fn pinned_runtime(node: usize, processors: &[usize]) -> io::Result<Runtime> {
         .for_each(|processor| cpu_set.set(*processor));
     let pin = move || {
         if let Err(error) = sched_setaffinity(None, &cpu_set) {
-            tracing::warn!(node, %error, "a thread cannot be kept on its NUMA node");
+            tracing::warn!(node, %error, "failed to pin a thread to its NUMA node");
         }
     };
     Builder::new_multi_thread()

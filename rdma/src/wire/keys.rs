@@ -45,7 +45,8 @@ impl RecordKeys {
     }
 
     fn key(secret: &Prk) -> Arc<LessSafeKey> {
-        let key = secret.expand(&[b"key"], &AES_256_GCM).expect("a key is shorter than what HKDF gives");
+        let key =
+            secret.expand(&[b"key"], &AES_256_GCM).expect("the key length is within HKDF's output limit");
         Arc::new(LessSafeKey::new(UnboundKey::from(key)))
     }
 
@@ -53,7 +54,7 @@ impl RecordKeys {
     pub(crate) fn next(&mut self) -> (&Arc<LessSafeKey>, Nonce) {
         if self.number > 0 && self.number.is_multiple_of(RECORDS_PER_KEY) {
             let advance_epoch = self.secret.expand(&[b"next"], HKDF_SHA256);
-            self.secret = Prk::from(advance_epoch.expect("a secret is shorter than what HKDF gives"));
+            self.secret = Prk::from(advance_epoch.expect("the secret length is within HKDF's output limit"));
             self.key = Self::key(&self.secret);
         }
         let mut nonce = [0; NONCE_LEN];

@@ -49,8 +49,7 @@ pub enum EncryptionOffer {
 pub struct PlainTextRejected;
 
 impl PlainTextRejected {
-    pub(crate) const TEXT: &str = "one end always encrypts, and the other speaks plain text only: that one is of an older version, or has \
-                                   encryption set to never";
+    pub(crate) const TEXT: &str = "one side requires encryption, but the other supports only plain text: it runs an older version or has encryption set to never";
 }
 
 impl EncryptionOffer {

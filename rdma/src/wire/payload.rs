@@ -177,7 +177,9 @@ impl SealGuard<'_> {
     /// Encrypts what is about to be written there.
     pub(crate) fn seal_write(&mut self, plain: &mut [u8], key: u64, address: u64) -> WriteNotice {
         let (cipher, nonce) = self.0.written.next();
-        let sealed = cipher.seal_in_place_separate_tag(nonce, Aad::empty(), plain).expect("it is short");
+        let sealed = cipher
+            .seal_in_place_separate_tag(nonce, Aad::empty(), plain)
+            .expect("a write is within AES-GCM's length limit");
         let mut tag = [0; TAG_BYTES];
         tag.copy_from_slice(sealed.as_ref());
         WriteNotice { key, address, bytes: plain.len() as u32, tag }
@@ -196,7 +198,9 @@ impl SealGuard<'_> {
         written.iter().for_each(|written| bytes.extend_from_slice(&written.encode()));
         bytes.extend_from_slice(rest);
         let (cipher, nonce) = self.0.messages.next();
-        cipher.seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes).expect("a message is short");
+        cipher
+            .seal_in_place_append_tag(nonce, Aad::empty(), &mut bytes)
+            .expect("a message is within AES-GCM's length limit");
         bytes
     }
 }

@@ -33,5 +33,5 @@ pub(crate) fn assert_documented(vectors: &[(&str, &[u8])]) {
     let is_wrong = |(name, bytes): &&(&str, &[u8])| vector(name) != hex(bytes);
     let wrong: Vec<String> =
         vectors.iter().filter(is_wrong).map(|(name, bytes)| format!("{name}  {}", hex(bytes))).collect();
-    assert!(wrong.is_empty(), "docs/PROTOCOL.md should say\n{}", wrong.join("\n"));
+    assert!(wrong.is_empty(), "docs/PROTOCOL.md should contain\n{}", wrong.join("\n"));
 }

@@ -26,7 +26,7 @@ pub enum FrameError {
     #[error("malformed frame")]
     Malformed,
     /// A replay, a reordering, or something is missing.
-    #[error("the frame is number {found}, {expected} was due")]
+    #[error("frame out of sequence: got {found}, expected {expected}")]
     Sequence {
         /// Of this frame.
         found: u64,
@@ -34,7 +34,7 @@ pub enum FrameError {
         expected: u64,
     },
     /// Changed on the way, or made by somebody else.
-    #[error("the frame's MAC is wrong")]
+    #[error("invalid frame MAC")]
     Mac,
 }
 

@@ -118,7 +118,7 @@ pub enum LoginResponse {
 }
 
 impl Wire for LoginResponse {
-    const NAME: &'static str = "answer to a login";
+    const NAME: &'static str = "login response";
 }
 
 /// The access key of a login, with the session token that belongs to it.

@@ -24,19 +24,19 @@ pub type HeaderList = Vec<(&'static str, String)>;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum ControlError {
     /// It speaks another protocol.
-    #[error("x-amz-rdma-protocol is not hipobj-rc-v2")]
+    #[error("x-amz-rdma-protocol must be hipobj-rc-v2")]
     Protocol,
     /// A header is missing.
-    #[error("the header {0} is missing")]
+    #[error("missing header {0}")]
     Missing(&'static str),
     /// A header says something else than it has to.
-    #[error("the header {0} is not {1}")]
+    #[error("invalid header {0}: expected {1}")]
     Malformed(&'static str, &'static str),
     /// The descriptor is none.
     #[error(transparent)]
     Token(#[from] TokenError),
     /// A queue pair of another transport.
-    #[error("the queue pair is of DC transport: only reliable connections (RC) are made here")]
+    #[error("the queue pair uses DC transport, but only reliable connections (RC) are supported here")]
     NotReliable,
 }
 
@@ -93,7 +93,8 @@ impl Connected {
     /// Reads it.
     pub fn from_headers(headers: &(impl HeaderLookup + ?Sized)) -> Result<Self, ControlError> {
         let reply = headers.required(REPLY)?.strip_prefix("200:");
-        let queue_pair = reply.ok_or(ControlError::Malformed(REPLY, "200: and a queue pair"))?.parse()?;
+        let queue_pair =
+            reply.ok_or(ControlError::Malformed(REPLY, "'200:' followed by a queue pair"))?.parse()?;
         let (session, psn) = (headers.required(SESSION)?.parse()?, headers.required(PSN)?.parse()?);
         Ok(Self { session, queue_pair, psn })
     }
@@ -172,7 +173,7 @@ impl Prepare {
             op,
             target: target.to_owned(),
             bytes,
-            offset: offset.ok_or(ControlError::Malformed(OFFSET, "a place in an object"))?,
+            offset: offset.ok_or(ControlError::Malformed(OFFSET, "an offset in the object"))?,
         })
     }
 

@@ -75,9 +75,9 @@ impl FromStr for DcDescriptor {
             (Some(address), Some(bytes), None) => {
                 let number = |text| parse_hex(text, 16..=16);
                 let pair = number(address).zip(number(bytes));
-                Some(pair.ok_or(TokenError::Field("appended buffer", "twice 16 hexadecimal digits"))?)
+                Some(pair.ok_or(TokenError::Field("appended buffer", "two fields of 16 hexadecimal digits"))?)
             }
-            _ => return Err(TokenError::Field("appended buffer", "twice 16 hexadecimal digits")),
+            _ => return Err(TokenError::Field("appended buffer", "two fields of 16 hexadecimal digits")),
         };
         let narrow = |number: u64| u32::try_from(number).unwrap_or(u32::MAX);
         let (bytes, key, target) = (narrow(bytes), narrow(key), narrow(target));

@@ -38,8 +38,7 @@ pub enum Token {
 pub enum TokenError {
     /// It has none of the forms that are known.
     #[error(
-        "{characters} characters in {fields} fields are no RDMA descriptor: known are cuObject's (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, \
-         and hipObject's 88 digits"
+        "unrecognized RDMA descriptor ({characters} characters in {fields} fields): expected cuObject's format (81 or 115 characters), rc:CONNECTION:ADDRESS:SIZE:RKEY, or hipObject's 88 digits"
     )]
     Form {
         /// Its length.
@@ -48,10 +47,10 @@ pub enum TokenError {
         fields: usize,
     },
     /// A field is not what it has to be.
-    #[error("the descriptor's {0} is not {1}")]
+    #[error("invalid {0} in the descriptor: expected {1}")]
     Field(&'static str, &'static str),
     /// The memory has no bytes, or ends beyond the address space.
-    #[error("the descriptor's buffer is empty, or ends beyond the address space")]
+    #[error("the descriptor's buffer is empty or extends beyond the address space")]
     Range,
 }
 

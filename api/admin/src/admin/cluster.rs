@@ -88,9 +88,9 @@ impl From<ReportError> for ApiError {
 pub async fn usage(metadata: &Metadata, config: &Config, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_buckets = limit(parameters, BUCKETS_DEFAULT, BUCKETS_MAX)?;
     let after = parameters.get("after").map(BucketName::new).transpose();
-    let after = after.map_err(|error| invalid(format!("after: {error}")))?;
+    let after = after.map_err(|error| invalid(format!("Invalid value for 'after': {error}")))?;
     let usage_page = usage::page(metadata, config, after.as_ref(), max_buckets).await?.ok_or_else(|| {
-        let text = "The cluster still counts what its buckets hold, as it does once after an upgrade: try again in a few minutes.";
+        let text = "Bucket usage is still being counted, which happens once after an upgrade. Try again in a few minutes.";
         ApiError::new("ServiceUnavailable", 503, text)
     })?;
     let next = usage_page

@@ -129,14 +129,13 @@ async fn dispatch(api: &Api, call: &Call, route: Route, body: &[u8]) -> Result<V
 
 /// The front is over a model.
 fn no_cluster() -> ApiError {
-    ApiError::new("ServiceUnavailable", 503, "There is no cluster behind this gateway.")
+    ApiError::new("ServiceUnavailable", 503, "This gateway is not connected to a cluster.")
 }
 
 /// What a body says; nothing at all is an empty object.
 fn parse_body<T: DeserializeOwned>(body: &[u8]) -> Result<T, ApiError> {
     let body = if body.is_empty() { b"{}" } else { body };
-    serde_json::from_slice(body)
-        .map_err(|error| invalid(format!("The body is not what this request takes: {error}.")))
+    serde_json::from_slice(body).map_err(|error| invalid(format!("Invalid request body: {error}.")))
 }
 
 fn invalid(text: impl Into<String>) -> ApiError {
@@ -147,7 +146,7 @@ fn invalid(text: impl Into<String>) -> ApiError {
 fn limit(call: &super::call::Parameters, default: usize, max: usize) -> Result<usize, ApiError> {
     let Some(text) = call.get("limit") else { return Ok(default) };
     let number = text.parse().ok().filter(|number| (1..=max).contains(number));
-    number.ok_or_else(|| invalid(format!("limit={text}: it is a number from 1 to {max}.")))
+    number.ok_or_else(|| invalid(format!("Invalid limit={text}: must be a number from 1 to {max}.")))
 }
 
 fn who_am_i(call: &Call, identity: &Identity, config: &Arc<Config>) -> Value {

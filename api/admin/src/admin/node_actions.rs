@@ -51,15 +51,14 @@ async fn execute(
         NodeAction::Replace => {
             let by = options.by.ok_or_else(|| {
                 invalid(
-                    "Say which node takes its place, as {\"by\": 15}: one that has registered, and waits.",
+                    "Specify the replacement node, for example {\"by\": 15}. It must have registered and be waiting to join.",
                 )
             })?;
             node_actions::replace(metadata, node, NodeId(by)).await
         }
         NodeAction::Remove if options.force => {
             let outcome = node_actions::declare_lost(metadata, node, options.accept_loss).await;
-            outcome
-                .map(|outcome| format!("{outcome}; remove it without `force` when nothing needs it any more"))
+            outcome.map(|outcome| format!("{outcome}; remove it without `force` once nothing depends on it"))
         }
         NodeAction::Remove => node_actions::remove(metadata, node).await,
         NodeAction::Return => node_actions::return_to_service(metadata, node).await,

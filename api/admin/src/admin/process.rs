@@ -39,7 +39,7 @@ fn latency_json(RequestLatency { operation, status, transport, times }: &Request
 pub fn recent(audit: &AuditLog, parameters: &Parameters) -> Result<Value, ApiError> {
     let max_requests = limit(parameters, REQUESTS_DEFAULT, RECENT_REQUESTS_MAX)?;
     let lines = audit.recent(max_requests).ok_or_else(|| {
-        let text = "This gateway remembers no requests: it does where its console is on (`console` in gateway.toml).";
+        let text = "This gateway does not keep recent requests. Enable its console (`console` in gateway.toml) to keep them.";
         ApiError::new("NotRemembered", 404, text)
     })?;
     let read = lines.iter().filter_map(|line| serde_json::from_str::<Value>(line).ok());

@@ -56,18 +56,15 @@ impl Route {
     /// By method and path.
     pub fn from_request(method: &Method, path: &str) -> Result<Self, ApiError> {
         let (expected, route) = Self::for_path(path).ok_or_else(|| {
-            let text =
-                format!("There is nothing at {path}: docs/operations/console.md lists what this API has.");
+            let text = format!(
+                "No such endpoint: {path}. See docs/operations/console.md for the endpoints of this API."
+            );
             ApiError::new("NotFound", 404, text)
         })?;
         if *method == expected {
             return Ok(route);
         }
-        Err(ApiError::new(
-            "MethodNotAllowed",
-            405,
-            format!("{path} is asked with {expected}, not with {method}."),
-        ))
+        Err(ApiError::new("MethodNotAllowed", 405, format!("{path} requires {expected}, not {method}.")))
     }
 
     fn for_path(path: &str) -> Option<(Method, Self)> {

@@ -70,12 +70,13 @@ impl Console {
             return Some(redirect(PAGES_PREFIX));
         }
         let Some(rest) = path.strip_prefix(PAGES_PREFIX) else {
-            let text = "The console's port gives no scripts out of buckets: load them from the S3 port.\n";
+            let text =
+                "Scripts stored in buckets are not served on the console port. Load them from the S3 port.\n";
             return is_script_request(&parts.headers).then(|| plain(StatusCode::FORBIDDEN, text));
         };
         if !matches!(parts.method, Method::GET | Method::HEAD) {
             let mut response =
-                plain(StatusCode::METHOD_NOT_ALLOWED, "The console's pages are read with GET.\n");
+                plain(StatusCode::METHOD_NOT_ALLOWED, "Console pages must be requested with GET.\n");
             response.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return Some(response);
         }
@@ -89,9 +90,7 @@ impl Console {
             "sign-in/done" => self.sign_in.callback(parts, is_tls).await,
             _ => match tenfour_console::asset(rest) {
                 Some(asset) => asset_response(asset, &parts.headers),
-                None => {
-                    plain(StatusCode::NOT_FOUND, "The console has no such page: it begins at /-/console/\n")
-                }
+                None => plain(StatusCode::NOT_FOUND, "Page not found. The console is at /-/console/\n"),
             },
         };
         let headers = response.headers_mut();

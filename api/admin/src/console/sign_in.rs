@@ -81,7 +81,7 @@ impl SignIn {
             }
             // All providers send browsers to the same address: a code is for none but the one that gave it (RFC 9207).
             if query.get("iss").is_some_and(|issuer| issuer != provider.url) {
-                return Err(SignInError::rejected("the answer is of another provider"));
+                return Err(SignInError::rejected("the response came from a different provider"));
             }
             if let Some(reason) = query.get("error") {
                 return Err(SignInError::rejected(query.get("error_description").unwrap_or(reason)));
@@ -111,7 +111,7 @@ fn query(parts: &Parts) -> Query {
 fn error_redirect(error: &SignInError) -> HttpResponse {
     let error = error.to_string();
     // As a text, whose line feeds are escaped: a part of it may be anybody's.
-    tracing::info!(error, "somebody could not sign in to the console");
+    tracing::info!(error, "console sign-in failed");
     redirect(&format!("{PAGES_PREFIX}#error={}", percent_encode(&error)))
 }
 

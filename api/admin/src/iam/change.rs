@@ -55,7 +55,7 @@ pub async fn run(
 
 fn busy() -> ApiError {
     let text =
-        "Too many changes of users, groups, roles and policies at once. Nothing was changed; try again.";
+        "Too many concurrent changes to users, groups, roles and policies. Nothing was changed; try again.";
     ApiError::new("Throttling", 400, text)
 }
 
@@ -66,7 +66,7 @@ async fn submit(backend: &dyn Backend, mut change: IdentityChange) -> Result<boo
             Ok(_) => return Ok(true),
             Err(OpError::Cluster(ClusterRejection::IdentitiesChanged)) => {}
             Err(OpError::Cluster(ClusterRejection::SettingTooLong | ClusterRejection::TooManyBuckets)) => {
-                let text = "There is no room for more users, groups, roles and policies: remove some that nobody needs.";
+                let text = "The limit for users, groups, roles and policies has been reached. Delete some that are no longer needed.";
                 return Err(ApiError::new("LimitExceeded", 409, text));
             }
             Err(OpError::Cluster(rejection @ ClusterRejection::IdentityTooLarge)) => {

@@ -28,7 +28,7 @@ pub(super) fn all(view: &CallContext<'_>) -> Result<Xml, ApiError> {
     if let Some(unknown) = filter.iter().find(|requested| !KINDS.iter().any(|(kind, _)| kind == *requested)) {
         let known = KINDS.map(|(kind, _)| kind).join(", ");
         let text =
-            format!("Value '{unknown}' at 'filter' failed to satisfy constraint: it is one of {known}");
+            format!("Value '{unknown}' at 'filter' failed to satisfy constraint: must be one of {known}");
         return Err(ApiError::new("ValidationError", 400, text));
     }
     let directory = view.directory;

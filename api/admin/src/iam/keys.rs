@@ -12,7 +12,8 @@ use tenfour_ops::{Backend, key_usage};
 
 pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {
     if view.is_about_root() {
-        let text = "Root has one access key; `tenfour admin user rotate-secret` gives it another secret.";
+        let text =
+            "Root has exactly one access key. Use `tenfour admin user rotate-secret` to change its secret.";
         return Err(ApiError::new("LimitExceeded", 409, text));
     }
     let user = users::user(view)?;
@@ -39,7 +40,7 @@ pub(super) fn update(view: &CallContext<'_>) -> ChangeResult {
     let is_enabled = match view.required("Status")? {
         "Active" => true,
         "Inactive" => false,
-        _ => return Err(ApiError::new("ValidationError", 400, "Status is Active or Inactive.")),
+        _ => return Err(ApiError::new("ValidationError", 400, "Status must be Active or Inactive.")),
     };
     let changes = view.directory.enable_key(key_owner(view)?, view.required("AccessKeyId")?, is_enabled)?;
     Ok((changes, Xml::default()))
@@ -54,7 +55,7 @@ pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
 /// Whose key it is. Root's can neither be refused nor removed: nobody could undo it.
 fn key_owner<'a>(view: &CallContext<'a>) -> Result<&'a str, ApiError> {
     if view.is_about_root() {
-        let text = "The access key of root cannot be made inactive or deleted; `tenfour admin user rotate-secret` revokes its secret.";
+        let text = "The root access key cannot be deactivated or deleted. Use `tenfour admin user rotate-secret` to revoke its secret.";
         return Err(ApiError::new("AccessDenied", 403, text));
     }
     view.user_name()

@@ -29,7 +29,7 @@ pub fn paginate<T>(
         Some(Ok(items)) if (1..=ITEMS_MAX).contains(&items) => items,
         Some(_) => {
             let text =
-                format!("The specified value for maxItems is invalid: it is between 1 and {ITEMS_MAX}.");
+                format!("The specified value for maxItems is invalid: it must be between 1 and {ITEMS_MAX}.");
             return Err(ApiError::new("ValidationError", 400, text));
         }
     };

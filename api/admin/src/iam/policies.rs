@@ -49,7 +49,9 @@ pub(super) fn delete(view: &CallContext<'_>) -> ChangeResult {
 fn number(view: &CallContext<'_>) -> Result<u32, ApiError> {
     let text = view.required("VersionId")?;
     text.strip_prefix('v').and_then(|number| number.parse().ok()).ok_or_else(|| {
-        let text = format!("Value '{text}' at 'versionId' failed to satisfy constraint: it is like v1");
+        let text = format!(
+            "Value '{text}' at 'versionId' failed to satisfy constraint: expected a version such as v1"
+        );
         ApiError::new("ValidationError", 400, text)
     })
 }

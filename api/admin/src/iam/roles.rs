@@ -13,7 +13,8 @@ fn role<'a>(view: &CallContext<'a>) -> Result<&'a Role, ApiError> {
 
 fn max_session_seconds(view: &CallContext<'_>) -> Result<Option<u32>, ApiError> {
     let seconds = view.get("MaxSessionDuration").map(str::parse).transpose();
-    seconds.map_err(|_| ApiError::new("ValidationError", 400, "MaxSessionDuration is a number of seconds."))
+    seconds
+        .map_err(|_| ApiError::new("ValidationError", 400, "MaxSessionDuration must be a number of seconds."))
 }
 
 pub(super) fn create(view: &CallContext<'_>) -> ChangeResult {

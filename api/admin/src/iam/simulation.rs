@@ -18,7 +18,8 @@ pub(super) fn principal(view: &CallContext<'_>) -> Result<Xml, ApiError> {
         resources.push("*");
     }
     if actions.is_empty() || actions.len() * resources.len() > EVALUATIONS_MAX {
-        let text = format!("ActionNames and ResourceArns ask 1 to {EVALUATIONS_MAX} questions.");
+        let text =
+            format!("ActionNames and ResourceArns must form between 1 and {EVALUATIONS_MAX} combinations.");
         return Err(ApiError::new("InvalidInput", 400, text));
     }
     let mut context = Context::default();

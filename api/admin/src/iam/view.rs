@@ -119,7 +119,7 @@ impl<'a> CallContext<'a> {
         let mut tags = BTreeMap::new();
         for [key, value] in self.call.parameters.structures("Tags", ["Key", "Value"]) {
             let (Some(key), value) = (key, value.unwrap_or_default()) else {
-                return Err(ApiError::new("ValidationError", 400, "A tag has a Key and a Value."));
+                return Err(ApiError::new("ValidationError", 400, "Each tag must have a Key and a Value."));
             };
             if tags.insert(key.to_owned(), value.to_owned()).is_some() {
                 let text = "Duplicate tag keys found. Please note that Tag keys are case insensitive.";

@@ -130,7 +130,7 @@ impl RoleCaller<'_> {
         let role_name = request.role.rsplit('/').next().unwrap_or_default();
         let role = directory.role(role_name).ok().filter(|role| role.arn() == request.role);
         let Some((role, trust)) = role.and_then(|role| Some((role, directory.trust(role)?))) else {
-            let reason = "there is no such role, or nobody can read who may assume it".to_owned();
+            let reason = "the role does not exist, or its trust policy cannot be parsed".to_owned();
             return Err(self.access_denied(
                 self.action,
                 request.role,

@@ -55,7 +55,7 @@ pub async fn latest_config_and_keys(
             Err(error) => return Err(error.into()),
         }
     }
-    Err(ApiError::new("ServiceUnavailable", 503, "Users are being changed all the time. Please try again."))
+    Err(ApiError::new("ServiceUnavailable", 503, "Too many concurrent changes to users. Please try again."))
 }
 
 /// Issues credentials by these users.

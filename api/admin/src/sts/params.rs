@@ -100,13 +100,13 @@ impl SessionTags {
     pub fn validated(self) -> Result<Self, ApiError> {
         let reject = |text: &str| Err(ApiError::new("ValidationError", 400, text.to_owned()));
         if self.all.len() > TAGS_MAX || self.transitive.len() > TAGS_MAX {
-            return reject("A session has 50 tags at most.");
+            return reject("A session can have at most 50 tags.");
         }
         let is_valid_key =
             |key: &str| (1..=128).contains(&key.chars().count()) && !key.to_lowercase().starts_with("aws:");
         if self.all.iter().any(|(key, value)| !is_valid_key(key) || value.chars().count() > 256) {
             return reject(
-                "A tag has a key of 1 to 128 characters, which does not begin with aws:, and a value of 256 at most.",
+                "A tag key must have 1 to 128 characters and must not begin with aws:. A tag value can have at most 256 characters.",
             );
         }
         let mut keys: Vec<String> = self.all.iter().map(|(key, _)| key.to_lowercase()).collect();

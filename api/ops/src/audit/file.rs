@@ -69,7 +69,7 @@ impl FileTarget {
             Ok(()) => OpenFile::open(self),
             Err(error) => {
                 let path = self.path.display();
-                tracing::warn!(%path, %error, "the audit log is full and cannot be renamed: it is written on");
+                tracing::warn!(%path, %error, "failed to rotate the audit log; continuing to append to it");
                 Ok(OpenFile { rotate_at: full.bytes.saturating_add(self.rotate_bytes), ..full })
             }
         }

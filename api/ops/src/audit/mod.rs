@@ -36,7 +36,7 @@ use tokio::time::timeout;
 use writer::{Sink, Writer};
 
 /// Said while nothing is served since nothing could be logged.
-pub const UNAVAILABLE_MESSAGE: &str = "The gateway's audit log cannot be written: try again shortly.";
+pub const UNAVAILABLE_MESSAGE: &str = "The gateway cannot write its audit log. Please try again shortly.";
 
 /// What is in the queue when the gateway ends has so long to be written.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
@@ -80,7 +80,7 @@ pub enum OnFailure {
 #[derive(Debug, Error)]
 pub enum AuditError {
     /// The file cannot be written.
-    #[error("the audit log {}: {source}", path.display())]
+    #[error("failed to open the audit log {}: {source}", path.display())]
     File {
         /// Which.
         path: PathBuf,
@@ -88,7 +88,7 @@ pub enum AuditError {
         source: std::io::Error,
     },
     /// No webhook can be called so.
-    #[error("the audit log's webhook: {0}")]
+    #[error("invalid audit log webhook: {0}")]
     Webhook(EventsConfigError),
 }
 
@@ -196,7 +196,7 @@ impl AuditLog {
             && timeout(SHUTDOWN_TIMEOUT.scaled(), &mut writer).await.is_err()
         {
             writer.abort();
-            tracing::warn!("the last lines of the audit log could not be written, and are lost");
+            tracing::warn!("failed to flush the audit log before shutdown; its last lines are lost");
         }
     }
 }

@@ -30,7 +30,7 @@ pub enum SyslogAddress {
 /// Text that is no such address.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
 #[error(
-    "{0:?} is no address of a syslog server: write it like /dev/log, udp://10.0.0.9:514 or tcp://10.0.0.9:601"
+    "invalid syslog address {0:?}: expected a form such as /dev/log, udp://10.0.0.9:514 or tcp://10.0.0.9:601"
 )]
 pub struct SyslogAddressError(String);
 

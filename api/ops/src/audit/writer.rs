@@ -33,9 +33,9 @@ enum WriteError {
     Task(#[from] JoinError),
     #[error(transparent)]
     Webhook(#[from] SendError),
-    #[error("the syslog server takes nothing")]
+    #[error("timed out sending to the syslog server")]
     SyslogTimeout,
-    #[error("the webhook does not answer")]
+    #[error("timed out waiting for the webhook")]
     WebhookTimeout,
 }
 
@@ -114,7 +114,7 @@ impl Writer {
                         counter.fetch_add(count, Ordering::Relaxed);
                         lines.advance(bytes);
                         if self.queue.is_failing.swap(false, Ordering::Relaxed) {
-                            tracing::info!("the audit log is written again");
+                            tracing::info!("writes to the audit log have resumed");
                         }
                     }
                     Err(error) => {
@@ -132,10 +132,7 @@ impl Writer {
     fn warn(&mut self, error: &str) {
         if self.last_warning.is_none_or(|at| at.elapsed() >= WARN_INTERVAL) {
             self.last_warning = Some(Instant::now());
-            tracing::warn!(
-                error,
-                "the audit log cannot be written; its lines are kept for now, and it is tried again"
-            );
+            tracing::warn!(error, "failed to write the audit log; buffering its lines and retrying");
             self.log_dropped();
         }
     }
@@ -146,7 +143,7 @@ impl Writer {
         if lines > 0 {
             tracing::warn!(
                 lines,
-                "requests are missing in the audit log: its target refused their lines, or took none for too long"
+                "dropped audit log lines: the target rejected them or was unavailable for too long"
             );
         }
     }

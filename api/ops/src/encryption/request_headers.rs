@@ -89,7 +89,7 @@ pub fn parse_for_write<T: AsRef<str>>(
         }
         Some(KMS_DSSE) => {
             let text =
-                "Objects are not encrypted twice (aws:kms:dsse): ask for aws:kms, which is AES-256-GCM.";
+                "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is AES-256-GCM.";
             Err(Rejection::new("NotImplemented", text))
         }
         None | Some(AES256) if key_id.is_some() || context.is_some() => Err(invalid(
@@ -97,7 +97,7 @@ pub fn parse_for_write<T: AsRef<str>>(
         )),
         Some(AES256) => Ok(Some(EncryptionRequest::S3)),
         None => Ok(None),
-        Some(_) => Err(invalid("The encryption method specified is not supported: it is AES256 or aws:kms.")),
+        Some(_) => Err(invalid("The encryption method specified is not supported: use AES256 or aws:kms.")),
     }
 }
 
@@ -149,7 +149,7 @@ fn parse_context(text: &str) -> Result<String, Rejection> {
     let json = BASE64.decode(text).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let pairs = json.filter(|json| serde_json::from_str::<BTreeMap<String, String>>(json).is_ok());
     let json = pairs.ok_or_else(|| {
-        invalid(format!("{CONTEXT} has to be a JSON object with text for values, such as {{\"project\":\"a\"}}, in base64."))
+        invalid(format!("{CONTEXT} must be a base64-encoded JSON object with string values, such as {{\"project\":\"a\"}}."))
     })?;
     if json.len() > CONTEXT_BYTES_MAX {
         return Err(invalid(format!("{CONTEXT} is longer than {CONTEXT_BYTES_MAX} bytes.")));

@@ -29,7 +29,7 @@ impl RulesCache {
             return Some(Arc::clone(rules));
         }
         let Some(rules) = Lifecycle::from_text(text).map(Arc::new) else {
-            tracing::error!(%bucket, "the bucket's lifecycle rules cannot be read: nothing in it expires");
+            tracing::error!(%bucket, "failed to parse the bucket's lifecycle rules; nothing in it will expire");
             return None;
         };
         if known.len() >= CACHED_BUCKETS_MAX {

@@ -282,11 +282,11 @@ impl AccessRequest {
                 || self.requester.record(
                     identity,
                     query(""),
-                    rejected("the owner and root alone may do that"),
+                    rejected("only the bucket owner and root may do this"),
                 );
         }
         if !is_root && self.needs_object_state(config, settings) {
-            let cause = rejected("policies speak of the object's tags, and it was not looked at");
+            let cause = rejected("policies depend on the object's tags, which were not read");
             return self.requester.record(identity, query(""), cause);
         }
         let policies = settings.and_then(|settings| BucketPolicies::for_bucket(&self.bucket, settings));
@@ -294,7 +294,7 @@ impl AccessRequest {
             return self.requester.record(
                 identity,
                 query(""),
-                rejected("the bucket's policy cannot be read"),
+                rejected("the bucket's policy cannot be parsed"),
             );
         }
         self.details.actions.iter().all(|action| {

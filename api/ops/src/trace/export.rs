@@ -40,11 +40,11 @@ pub struct TracingConfig {
 pub enum TracingError {
     /// Not a URL that can be called.
     #[error(
-        "tracing.endpoint = {0:?}: it is the URL of a collector that takes OTLP over HTTP, such as http://127.0.0.1:4318"
+        "invalid tracing.endpoint = {0:?}: must be the URL of an OTLP/HTTP collector, such as http://127.0.0.1:4318"
     )]
     Endpoint(String),
     /// No part of all.
-    #[error("tracing.sample = {0}: it is the part of all requests that is traced, from 0 to 1")]
+    #[error("invalid tracing.sample = {0}: must be the fraction of requests to trace, from 0 to 1")]
     Sample(String),
 }
 
@@ -147,7 +147,7 @@ impl Shared {
                     continue;
                 }
                 Ok(Err(error)) => error.to_string(),
-                Err(_) => "it does not answer".to_owned(),
+                Err(_) => "timed out".to_owned(),
             };
             let before = self.dropped.fetch_add(batch.len() as u64, Ordering::Relaxed);
             if before == 0 {
@@ -155,7 +155,7 @@ impl Shared {
                 tracing::warn!(
                     endpoint,
                     why = reason,
-                    "the collector does not take traces: they are dropped and counted"
+                    "failed to export traces to the collector; they are dropped and counted"
                 );
             }
         }

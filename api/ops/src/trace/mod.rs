@@ -17,7 +17,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tenfour_types::{NodeId, ShardIndex, TargetId};
 
 /// Said of a disk whose answer nobody waited for any longer.
-pub const LATE: &str = "late: others were asked in its place";
+pub const LATE: &str = "late: hedged with other disks";
 /// Of a large object, so many answers are told.
 const SPANS_MAX: usize = 1000;
 

@@ -65,7 +65,7 @@ pub(super) fn spans(trace: &Trace, finished: &FinishedRequest) -> Vec<Value> {
     attributes.extend(finished.status.map(|status| number("http.response.status_code", status.into())));
     request["attributes"] = attributes.into();
     if finished.status.is_none_or(|status| status >= 500) {
-        let reason = if finished.status.is_none() { "the client had gone" } else { "" };
+        let reason = if finished.status.is_none() { "the client disconnected" } else { "" };
         request["status"] = json!({"code": ERROR, "message": reason});
     }
     let waits = trace.children.lock();

@@ -71,11 +71,12 @@ impl Pull {
                 None if !self.reads.is_empty() => return Ok(()),
                 None => {
                     let leased = lender.lease(bytes).await;
-                    leased.map_err(|_| TransferError::Exhausted("no registered memory"))?
+                    leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?
                 }
             };
             let from = self.remote.after(self.requested);
-            let from = from.ok_or_else(|| TransferError::Failed("beyond the address space".to_owned()))?;
+            let from =
+                from.ok_or_else(|| TransferError::Failed("the range exceeds the address space".to_owned()))?;
             let read = self.connection.pair().post_read(buffer, bytes, from).await;
             let read = read.map_err(|error| TransferError::Failed(error.to_string()))?;
             self.reads.push_back((read, bytes, permit));
@@ -191,7 +192,10 @@ impl Source for TokenSource {
     }
 
     async fn finish(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
-        let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
+        let hashers = self
+            .hashers
+            .take()
+            .ok_or_else(|| SourceError::Malformed("the body was already finished".into()))?;
         if self.bytes_read != self.size {
             return Err(SourceError::Truncated);
         }
@@ -200,7 +204,7 @@ impl Source for TokenSource {
             return Err(SourceError::Md5Mismatch);
         }
         if let Some(check) = self.transient.take() {
-            check.finish(|_| Err(SourceError::Malformed("no trailer comes by RDMA".into())))?;
+            check.finish(|_| Err(SourceError::Malformed("trailers are not supported over RDMA".into())))?;
         }
         match &self.checks.checksum {
             Some(declared) if !checksums.contains(declared) => {

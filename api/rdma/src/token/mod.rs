@@ -109,17 +109,17 @@ pub enum TransferError {
     Exhausted(&'static str),
     /// More than one transfer of this kind can take.
     #[error(
-        "Such a transfer may have {max_bytes} bytes here: send the object in parts, or raise rdma_token_memory."
+        "A transfer of this kind is limited to {max_bytes} bytes. Send the object in parts, or raise rdma_token_memory."
     )]
     TooLarge {
         /// Bytes.
         max_bytes: u64,
     },
     /// The transfer was not agreed on, has run, or was given up.
-    #[error("No such transfer is agreed on: it may have run, or waited too long.")]
+    #[error("No such prepared transfer. It may have already run, or expired.")]
     NoSuchTransfer,
     /// It is not as agreed.
-    #[error("The cookie is not the one that was agreed on: the transfer was given up.")]
+    #[error("The cookie does not match the prepared transfer, which has been cancelled.")]
     WrongCookie,
 }
 
@@ -148,8 +148,8 @@ impl From<ForeignError> for TransferError {
             ForeignError::Peer(_) => Self::Invalid(error.to_string()),
             ForeignError::NotSupported(reason) => Self::NotSupported(reason),
             ForeignError::Device(_) => {
-                tracing::warn!(%error, "a client cannot be connected to");
-                Self::Exhausted("the RDMA device gives no more queue pairs")
+                tracing::warn!(%error, "failed to connect to a client's queue pair");
+                Self::Exhausted("the RDMA device cannot create more queue pairs")
             }
             ForeignError::State | ForeignError::OtherDomain => Self::Failed(error.to_string()),
         }
@@ -203,11 +203,11 @@ impl TokenService {
     /// Why none is served, if that is so whatever the descriptor.
     pub fn unavailable_reason(&self) -> Option<String> {
         if self.config.memory_bytes == 0 {
-            let text = "This gateway moves no bodies by RDMA (rdma_listen and rdma_token_memory say whether it does): send the body over HTTP.";
+            let text = "RDMA transfers are disabled on this gateway (see rdma_listen and rdma_token_memory): send the body over HTTP.";
             return Some(text.to_owned());
         }
         let reason = Provider::Verbs.available().err()?;
-        Some(format!("This gateway cannot move bodies by RDMA, {reason}: send the body over HTTP."))
+        Some(format!("This gateway cannot transfer bodies over RDMA, {reason}: send the body over HTTP."))
     }
 
     /// The device, opened now if it is not yet.
@@ -222,7 +222,7 @@ impl TokenService {
         {
             *checked_at = Instant::now();
             if open.domain.is_gone() {
-                tracing::warn!("the RDMA device for transfers by HTTP headers was taken away");
+                tracing::warn!("the RDMA device for header-controlled transfers was removed");
                 *device = Device::Closed;
             }
         }
@@ -251,9 +251,10 @@ impl TokenService {
                 Ok(open)
             }
             Err(error) => {
-                tracing::warn!(error, "no RDMA device for transfers by HTTP headers");
-                let reason =
-                    format!("This gateway cannot move bodies by RDMA: {error}. Send the body over HTTP.");
+                tracing::warn!(error, "failed to open an RDMA device for header-controlled transfers");
+                let reason = format!(
+                    "This gateway cannot transfer bodies over RDMA: {error}. Send the body over HTTP."
+                );
                 *device = Device::Failed(Instant::now(), reason.clone());
                 Err(TransferError::NotSupported(reason))
             }
@@ -286,7 +287,7 @@ impl TokenService {
                 return self.sessions.borrow_connection(owner, session).ok_or_else(|| match self.unavailable_reason() {
                     Some(reason) => TransferError::NotSupported(reason),
                     None => TransferError::Invalid(
-                        "The descriptor's connection does not exist, has ended, or is somebody else's: connect by POST /.s3rdma-rc/connect."
+                        "The descriptor's connection does not exist, has ended, or belongs to another user: connect with POST /.s3rdma-rc/connect."
                             .to_owned(),
                     ),
                 });
@@ -294,7 +295,7 @@ impl TokenService {
             Route::Target { number, gid, lid } => (number, gid, lid),
         };
         if owner.is_empty() {
-            let text = "Memory is reached for those who sign their requests: send the body over HTTP.";
+            let text = "RDMA transfers require a signed request: send the body over HTTP.";
             return Err(TransferError::NotSupported(text.to_owned()));
         }
         let open = self.open_device().await?;
@@ -303,8 +304,7 @@ impl TokenService {
         let pair = open.domain.reach(&target).await.map_err(|error| match error {
             // The client may be in a network that this device is not in.
             ForeignError::NotSupported(_) | ForeignError::Peer(_) => TransferError::NotSupported(format!(
-                "This gateway's RDMA device does not reach the descriptor's DC target: {error}. Connect by POST /.s3rdma-rc/connect, or send \
-                 the body over HTTP."
+                "This gateway's RDMA device cannot reach the descriptor's DC target: {error}. Connect with POST /.s3rdma-rc/connect, or send the body over HTTP."
             )),
             other => other.into(),
         })?;
@@ -333,7 +333,8 @@ impl TokenService {
     ) -> Result<(), DeliverError> {
         let connection = self.connection_for(owner, memory).await?;
         if bytes > memory.bytes {
-            let text = format!("The range has {bytes} bytes, the descriptor's buffer {}.", memory.bytes);
+            let text =
+                format!("The range has {bytes} bytes, but the descriptor's buffer has {}.", memory.bytes);
             return Err(TransferError::Invalid(text).into());
         }
         outgoing::deliver(sink, bytes, (connection.pair(), memory.remote), connection.lender(), None).await
@@ -342,7 +343,7 @@ impl TokenService {
 
 impl Open {
     fn join(&self, owner: &str) -> Result<UserConnection, TransferError> {
-        self.users.join(owner).ok_or(TransferError::Exhausted("too many connections of this user"))
+        self.users.join(owner).ok_or(TransferError::Exhausted("too many connections for this user"))
     }
 
     fn lender(&self, member: &UserConnection) -> ClientAllocator {
@@ -354,7 +355,7 @@ impl Open {
 fn peer(token: &QueuePairToken, number: u32, psn: Psn) -> Result<PairAddress, TransferError> {
     if !(1..1 << 24).contains(&number) {
         return Err(TransferError::Invalid(
-            "The descriptor's queue pair number has 24 bits, and is not zero.".to_owned(),
+            "The descriptor's queue pair number must be a non-zero 24-bit value.".to_owned(),
         ));
     }
     Ok(PairAddress { number, gid: token.gid, psn: psn.get(), port: token.port, lid: token.lid })

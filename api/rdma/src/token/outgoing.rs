@@ -79,7 +79,7 @@ impl Writer<'_> {
             self.push(&data?).await?;
         }
         if self.copied != self.bytes {
-            let text = "the object has fewer bytes than it should".to_owned();
+            let text = "the object has fewer bytes than expected".to_owned();
             return Err(ReadError::Unavailable(text).into());
         }
         while self.wait_oldest().await? {}
@@ -91,7 +91,7 @@ impl Writer<'_> {
             let mut chunk = match self.chunk.take() {
                 Some(chunk) => chunk,
                 None if self.copied == self.bytes => {
-                    let text = "the object has more bytes than it should".to_owned();
+                    let text = "the object has more bytes than expected".to_owned();
                     return Err(ReadError::Unavailable(text).into());
                 }
                 None => self.next_chunk().await?,
@@ -126,7 +126,7 @@ impl Writer<'_> {
             if !self.wait_oldest().await? {
                 let leased = self.lender.lease(bytes).await;
                 let (buffer, permit) =
-                    leased.map_err(|_| TransferError::Exhausted("no registered memory"))?;
+                    leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
                 return Ok(Chunk { buffer, permit, filled: 0, offset });
             }
         }

@@ -186,7 +186,7 @@ impl Sessions {
         };
         let ended = connections.len() + transfers.len();
         if ended > 0 {
-            tracing::debug!(ended, "RDMA sessions were idle for too long");
+            tracing::debug!(ended, "closed idle RDMA sessions");
         }
         is_left
     }

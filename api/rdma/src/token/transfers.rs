@@ -38,7 +38,8 @@ impl TokenService {
         if prepare.op == Op::Put {
             let bytes = usize::try_from(prepare.bytes).unwrap_or(usize::MAX);
             let leased = lender.lease(bytes).await;
-            let (buffer, permit) = leased.map_err(|_| TransferError::Exhausted("no registered memory"))?;
+            let (buffer, permit) =
+                leased.map_err(|_| TransferError::Exhausted("no registered memory is available"))?;
             pair.post_receive().map_err(transfer_failed)?;
             let exposed = pair.expose_to_write(buffer)?;
             let RemoteAddress { address, key } = exposed.place();
@@ -93,11 +94,12 @@ impl NegotiatedTransfer {
     /// Waits until the client has written, and closes the memory. The bytes are ours from then on.
     pub async fn receive(&mut self, checks: ExpectedChecksums) -> Result<TokenSource, TransferError> {
         let arrived = timeout(self.write_timeout, self.pair.arrival()).await;
-        let arrived = arrived.map_err(|_| TransferError::Failed("nothing was written in time".to_owned()))?;
+        let arrived = arrived
+            .map_err(|_| TransferError::Failed("timed out waiting for the client's write".to_owned()))?;
         let arrival = arrived.map_err(transfer_failed)?;
         if arrival.value != self.prepare.cookie || u64::from(arrival.bytes) != self.prepare.bytes {
             let text = format!(
-                "{} bytes arrived with the immediate data {:08x}: {} bytes with the cookie were agreed on",
+                "received {} bytes with the immediate data {:08x}, but expected {} bytes with the cookie",
                 arrival.bytes, arrival.value, self.prepare.bytes
             );
             return Err(TransferError::Failed(text));
@@ -105,7 +107,7 @@ impl NegotiatedTransfer {
         let (exposed, permit) = self.staging.take().ok_or(TransferError::NoSuchTransfer)?;
         let buffer = exposed.end();
         let buffer = buffer
-            .ok_or_else(|| TransferError::Failed("the device does not let go of the memory".to_owned()))?;
+            .ok_or_else(|| TransferError::Failed("the device did not release the memory".to_owned()))?;
         Ok(TokenSource::staged(buffer, permit, self.prepare.bytes, checks))
     }
 

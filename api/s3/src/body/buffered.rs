@@ -40,7 +40,7 @@ pub enum BodyError {
     #[error(transparent)]
     Source(#[from] SourceError),
     /// No memory for it became free in time.
-    #[error("too many bodies are held in memory")]
+    #[error("too many request bodies are buffered in memory")]
     NoMemory,
 }
 

@@ -17,13 +17,13 @@ const TRAILER_BYTES_MAX: usize = 8 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum FramingError {
     /// Not aws-chunked.
-    #[error("the body is not aws-chunked as announced: {0}")]
+    #[error("invalid aws-chunked body: {0}")]
     Malformed(&'static str),
     /// A chunk or the trailers are not what was signed.
     #[error("the signature of a chunk or of the trailers does not match")]
     Signature,
     /// It ended in the middle.
-    #[error("the body ended early")]
+    #[error("the body is truncated")]
     Truncated,
 }
 
@@ -112,7 +112,7 @@ impl Decoder {
     /// So many bytes of data were taken off the front of a frame: `bytes`.
     pub fn consume(&mut self, bytes: &[u8]) -> Result<(), FramingError> {
         let State::Data(left) = &mut self.state else {
-            return Err(FramingError::Malformed("no data was due"));
+            return Err(FramingError::Malformed("unexpected chunk data"));
         };
         if let Some(signer) = &mut self.signer {
             signer.update(bytes);
@@ -172,7 +172,7 @@ impl Decoder {
         let mut signature = None;
         for line in text.split('\n').map(str::trim).filter(|line| !line.is_empty()) {
             let (name, value) =
-                line.split_once(':').ok_or(FramingError::Malformed("a trailer without a colon"))?;
+                line.split_once(':').ok_or(FramingError::Malformed("a trailer has no colon"))?;
             let (name, value) = (name.trim().to_ascii_lowercase(), value.trim().to_owned());
             if name == "x-amz-trailer-signature" {
                 signature = Some(value);
@@ -195,7 +195,7 @@ fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError
     let end = frame.iter().position(|&byte| byte == b'\n');
     let taken = frame.split_to(end.map_or(frame.len(), |at| at + 1));
     if line.len() + taken.len() > CHUNK_LINE_BYTES_MAX {
-        return Err(FramingError::Malformed("a chunk's first line is too long"));
+        return Err(FramingError::Malformed("a chunk header is too long"));
     }
     line.extend_from_slice(&taken);
     if end.is_none() {
@@ -203,7 +203,7 @@ fn take_line(frame: &mut Bytes, line: &mut Vec<u8>) -> Result<bool, FramingError
     }
     line.pop();
     if line.pop() != Some(b'\r') {
-        return Err(FramingError::Malformed("a chunk's first line ends without CR"));
+        return Err(FramingError::Malformed("a chunk header does not end with CRLF"));
     }
     Ok(true)
 }

@@ -64,7 +64,7 @@ impl ExpectedDigests {
         match (named, given.as_ref().map(|(kind, _)| *kind).or(trailer)) {
             (Some(named), Some(kind)) if named != kind => {
                 return Err(invalid(
-                    "Value for x-amz-sdk-checksum-algorithm header is not the kind of the checksum given.",
+                    "Value for x-amz-sdk-checksum-algorithm header does not match the algorithm of the checksum provided.",
                 ));
             }
             (Some(Kind::Transient(_)), None) => {
@@ -121,7 +121,7 @@ impl ExpectedDigests {
 pub fn reject_transient(headers: &HeaderMap) -> Result<(), Rejection> {
     match values(headers).find(|(name, _)| checksum::kind(name).is_none()) {
         Some((name, _)) => Err(invalid(format!(
-            "{PREFIX}{name} cannot be verified here: objects keep CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Choose one of these."
+            "{PREFIX}{name} cannot be verified for this request. Use an algorithm that is stored with objects: CRC32, CRC32C, CRC64NVME, SHA1 or SHA256."
         ))),
         None => Ok(()),
     }
@@ -141,7 +141,7 @@ fn md5(headers: &HeaderMap) -> Result<Option<[u8; 16]>, Rejection> {
     bytes.map(Some).ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::InvalidDigest,
-            "The Content-MD5 you specified is not valid: 16 bytes in base64.",
+            "The Content-MD5 you specified is not valid: it must be 16 bytes in base64.",
         )
     })
 }
@@ -160,7 +160,7 @@ fn checksum_header(headers: &HeaderMap) -> Result<Option<(Kind, Vec<u8>)>, Rejec
     }
     let kind = Kind::parse(name).ok_or_else(|| {
         invalid(format!(
-            "The kind of checksum of the header {PREFIX}{name} is not known here: choose another one."
+            "The checksum algorithm of the header {PREFIX}{name} is not supported. Use another algorithm."
         ))
     })?;
     let value = decode(value.as_bytes(), kind.bytes());
@@ -225,10 +225,10 @@ fn trailing(
     trailers: &[(String, String)],
 ) -> Result<Vec<u8>, SourceError> {
     let value = trailers.iter().find(|(known, _)| known == header).map(|(_, value)| value);
-    let value = value
-        .ok_or_else(|| SourceError::Malformed(format!("the announced trailer {header} did not come")))?;
+    let value =
+        value.ok_or_else(|| SourceError::Malformed(format!("the declared trailer {header} is missing")))?;
     decode(value.as_bytes(), bytes)
-        .ok_or_else(|| SourceError::Malformed(format!("the trailing {name} is not a checksum")))
+        .ok_or_else(|| SourceError::Malformed(format!("the trailing {name} is not a valid checksum")))
 }
 
 #[cfg(test)]

@@ -227,7 +227,10 @@ where
     }
 
     fn verify_hashes(&mut self, digested: ComputedDigests) -> Result<Summary, SourceError> {
-        let hashers = self.hashers.take().ok_or_else(|| SourceError::Malformed("finished twice".into()))?;
+        let hashers = self
+            .hashers
+            .take()
+            .ok_or_else(|| SourceError::Malformed("the body was already finished".into()))?;
         let checksums = hashers.finish(&digested);
         if self.expected.md5.is_some() && self.expected.md5 != digested.md5 {
             return Err(SourceError::Md5Mismatch);

@@ -136,7 +136,10 @@ fn requested_headers(headers: &HeaderMap) -> Result<Vec<String>, Rejection> {
     let mut all = Vec::new();
     for value in headers.get_all(ACCESS_CONTROL_REQUEST_HEADERS) {
         let text = value.to_str().map_err(|_| {
-            errors::rejection(S3ErrorCode::InvalidRequest, "Access-Control-Request-Headers is no text.")
+            errors::rejection(
+                S3ErrorCode::InvalidRequest,
+                "Access-Control-Request-Headers contains invalid characters.",
+            )
         })?;
         let names = text.split(',').map(str::trim).filter(|name| !name.is_empty());
         all.extend(names.map(str::to_ascii_lowercase));

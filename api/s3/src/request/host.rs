@@ -39,7 +39,7 @@ const LIST_OBJECTS_PARAMETERS: [&str; 9] = [
 
 /// The domain for bucket names in `Host` is not valid.
 #[derive(Debug, Error)]
-#[error("'{0}' is not a domain that buckets' names could stand before: name one like s3.example.com")]
+#[error("invalid domain '{0}' for virtual-hosted buckets: expected a name such as s3.example.com")]
 pub struct DomainError(String);
 
 /// The domain that is configured, checked.
@@ -132,8 +132,7 @@ pub fn check_list_buckets(operation: &str, headers: &HeaderMap, uri: &Uri) -> Re
         return Ok(());
     }
     let text = format!(
-        "This request lists objects, and its path names no bucket. The host '{}' is not below the gateway's `domain`, where it would name one: set \
-         `domain` in the gateway's configuration (`tenfour up --domain`), or let the client use path-style addressing.",
+        "This request lists objects, but its path names no bucket, and the host '{}' is not a subdomain of the gateway's `domain`. Set `domain` in the gateway's configuration (`tenfour up --domain`), or configure the client to use path-style addressing.",
         host_header(headers)
     );
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
@@ -154,8 +153,7 @@ pub fn check_host_conflict(
         return Ok(());
     }
     let text = format!(
-        "The host '{name}' begins with '{bucket}': with a bucket of that name, requests to '{name}' would be refused, since they could mean the \
-         bucket. Choose another name, or first set `domain = \"{name}\"` in the gateway's configuration (`tenfour up --domain {name}`)."
+        "The host '{name}' begins with '{bucket}'. If that bucket existed, requests to '{name}' would be ambiguous and would be rejected. Choose another bucket name, or first set `domain = \"{name}\"` in the gateway's configuration (`tenfour up --domain {name}`)."
     );
     Err(errors::rejection(S3ErrorCode::InvalidRequest, text))
 }
@@ -184,9 +182,7 @@ impl HostBucket {
     fn rejection(&self, host: &str) -> Rejection {
         let Self { bucket, rest } = self;
         let text = format!(
-            "The host '{host}' begins with the name of the bucket '{bucket}', but '{rest}' is not the gateway's `domain`, below which host names \
-             are buckets. Set `domain = \"{rest}\"` in the gateway's configuration (`tenfour up --domain {rest}`), or let the client use path-style \
-             addressing. If '{host}' is the gateway's own name, set `domain` to that."
+            "The host '{host}' begins with the bucket name '{bucket}', but '{rest}' is not the gateway's `domain` for virtual-hosted buckets. Set `domain = \"{rest}\"` in the gateway's configuration (`tenfour up --domain {rest}`), or configure the client to use path-style addressing. If '{host}' is the gateway's own name, set `domain` to that."
         );
         errors::rejection(S3ErrorCode::InvalidRequest, text)
     }

@@ -63,7 +63,7 @@ fn rejection(error: TokenError) -> Rejection {
         TokenError::Expired => errors::custom("ExpiredToken", 400, "The provided token has expired."),
         // The gateway hears of it within milliseconds, as a rule.
         TokenError::Newer => {
-            let text = "The provided token is newer than what this gateway knows. Please try again.";
+            let text = "The provided token is newer than this gateway's copy of the configuration. Please try again.";
             errors::rejection(S3ErrorCode::ServiceUnavailable, text)
                 .header("retry-after", "1")
                 .with_retry(Retry::Later)

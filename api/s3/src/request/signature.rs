@@ -129,7 +129,7 @@ pub fn signature_kind(
     }
     if is_form(parts, query)? {
         if authorization.is_some() || presigned_v4 || presigned_v2 {
-            let text = "A form carries its signature in its fields, and no other one.";
+            let text = "A POST form must be signed in its fields only, not in a header or the query string.";
             return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
         }
         check_all_signed(&parts.headers, &[])?;
@@ -233,7 +233,7 @@ fn split_credential(credential: &str) -> Option<(&str, &str)> {
 /// Signatures of version 2 cover one value of a name only, and its readers may take another.
 fn reject_duplicate_parameters(query: &Query) -> Result<(), Rejection> {
     if query.has_duplicates() {
-        let text = "A name stands twice in the query of a request with a signature of version 2.";
+        let text = "A parameter appears more than once in the query of a request signed with SigV2.";
         return Err(errors::rejection(S3ErrorCode::InvalidArgument, text));
     }
     Ok(())
@@ -323,7 +323,7 @@ fn check_all_signed(headers: &HeaderMap, signed: &[String]) -> Result<(), Reject
         return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
     if !signed.is_empty() && !is_signed("host") {
-        let text = "The header host must be among the signed headers.";
+        let text = "The Host header must be among the signed headers.";
         return Err(errors::rejection(S3ErrorCode::AccessDenied, text));
     }
     Ok(())

@@ -15,13 +15,9 @@ const END: &str = "</Error>";
 const MESSAGES: [(&str, &str); 2] = [
     (
         "SignatureDoesNotMatch",
-        "The signature is not the one that your secret key gives for this request. Check the secret key, and that nothing on the way \
-         changes the request.",
+        "The request signature does not match. Check your secret key, and that no proxy modifies the request.",
     ),
-    (
-        "MalformedXML",
-        "The XML is not what this request takes: an element is missing, is there twice, or is not known here.",
-    ),
+    ("MalformedXML", "The XML is not valid for this request: an element is missing, duplicated or unknown."),
 ];
 
 /// What an error response repeats of its request.

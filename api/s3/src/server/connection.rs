@@ -140,7 +140,7 @@ impl Server {
         drop(self.socket);
         let all = async { tokio::join!(regular.finish(), draining.finish()) };
         if timeout_at(deadline, all).await.is_err() {
-            warn!("requests that still ran were cut off");
+            warn!("shutdown timed out; aborting the requests still in progress");
         }
     }
 
@@ -172,7 +172,7 @@ impl Server {
             };
             tokio::select! {
                 () = &mut until => return,
-                () = &mut reload_certificates => unreachable!("files are followed for ever"),
+                () = &mut reload_certificates => unreachable!("the TLS file watcher never returns"),
                 accepted = accepted => match accepted {
                     Ok((stream, peer, permit)) => {
                         let (tls, shortage, keep_alive) = (tls.clone(), shortage.clone(), connection_set.keep_alive);
@@ -191,12 +191,12 @@ impl Server {
                                     let socket = Socket::new(stream, shortage);
                                     serve(socket, peer, permit, handler, keep_alive, stopped).await;
                                 }
-                                Err(error) => debug!(%peer, %error, "an S3 connection was not established"),
+                                Err(error) => debug!(%peer, %error, "failed to establish an S3 connection"),
                             }
                         });
                     }
                     Err(error) => {
-                        warn!(%error, "accepting an S3 connection failed");
+                        warn!(%error, "failed to accept an S3 connection");
                         tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     }
                 },
@@ -247,7 +247,7 @@ async fn serve(
         None => finish(&mut connection).await,
     };
     if let Err(error) = ended {
-        debug!(%peer, %error, "an S3 connection broke");
+        debug!(%peer, %error, "S3 connection failed");
         return;
     }
     let mut lingering = pin!(linger(connection.into_parts().io.into_inner()));

@@ -157,7 +157,9 @@ impl Handler {
         // What is being stored then is stored first.
         let ended = timeout(FINAL_LOG_FLUSH_TIMEOUT.scaled(), delivering).await;
         if ended.is_err() || !logs.is_empty() {
-            warn!("the last requests are missing in the logs of buckets: they could not be stored in time");
+            warn!(
+                "timed out storing bucket access logs at shutdown; the last requests are missing from them"
+            );
         }
     }
 
@@ -225,7 +227,7 @@ impl Handler {
         let status = response.status().as_u16();
         if response.status() == StatusCode::INTERNAL_SERVER_ERROR {
             let error_body = response.body().bytes().unwrap_or_default();
-            warn!(%method, path = watch.path(), id, answer = %String::from_utf8_lossy(&error_body), "a request failed");
+            warn!(%method, path = watch.path(), id, answer = %String::from_utf8_lossy(&error_body), "request failed");
         }
         let headers = response.headers_mut();
         if let Some(page) = &page {

@@ -34,7 +34,7 @@ pub const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 #[derive(Debug, Error)]
 pub enum ServeError {
     /// The address cannot be listened on.
-    #[error("cannot listen for S3 clients on {address}: {source}{}", advice(source))]
+    #[error("failed to listen for S3 clients on {address}: {source}{}", advice(source))]
     Bind {
         /// The address.
         address: SocketAddr,
@@ -51,11 +51,11 @@ pub enum ServeError {
 
 fn advice(error: &io::Error) -> &'static str {
     match error.kind() {
-        io::ErrorKind::AddrInUse => ". Another process has the port: stop it, or choose another address",
+        io::ErrorKind::AddrInUse => ". Another process is using the port: stop it, or choose another address",
         io::ErrorKind::PermissionDenied => {
-            ". Ports below 1024 need the right to bind them: choose a higher one"
+            ". Binding a port below 1024 requires privileges: choose a higher port"
         }
-        io::ErrorKind::AddrNotAvailable => ". This machine has no such address",
+        io::ErrorKind::AddrNotAvailable => ". The address is not assigned to this machine",
         _ => "",
     }
 }

@@ -84,7 +84,7 @@ impl Socket {
         let waited = self.blocked + now.duration_since(since);
         let is_late = waited >= self.window;
         if is_late && (self.shortage.is_active() || waited >= self.pause_max) {
-            let text = "the client does not take its answer";
+            let text = "the client stopped reading the response";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, text)));
         }
         let next_check = if is_late { self.window / CHECKS_PER_WINDOW } else { self.window - waited };

@@ -43,7 +43,7 @@ pub struct TlsFiles {
 #[derive(Debug, Error)]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("TLS: cannot read {}: {source}", path.display())]
+    #[error("TLS: failed to read {}: {source}", path.display())]
     Read {
         /// Which.
         path: PathBuf,
@@ -51,7 +51,7 @@ pub enum TlsError {
         source: io::Error,
     },
     /// What was to be in it is not.
-    #[error("TLS: {} holds no {what} in PEM (a block that begins with -----BEGIN …)", path.display())]
+    #[error("TLS: {} contains no PEM-encoded {what} (a block that begins with -----BEGIN …)", path.display())]
     Missing {
         /// Which file.
         path: PathBuf,
@@ -59,7 +59,7 @@ pub enum TlsError {
         what: &'static str,
     },
     /// They do not belong together, or nobody knows such a key.
-    #[error("TLS: {} cannot be served with {}: {source}", files.certificate.display(), files.key.display())]
+    #[error("TLS: the certificate {} cannot be used with the key {}: {source}", files.certificate.display(), files.key.display())]
     Unusable {
         /// Which.
         files: TlsFiles,
@@ -99,10 +99,12 @@ impl Tls {
         loop {
             tokio::time::sleep(RELOAD_INTERVAL).await;
             match self.reload().await {
-                Ok(true) => info!("new connections get the new certificate"),
+                Ok(true) => info!("reloaded the TLS certificate; new connections use it"),
                 Ok(false) => {}
                 // One of the files may have been written, and the other not yet.
-                Err(error) => warn!(%error, "the old certificate is served until the new one can be"),
+                Err(error) => {
+                    warn!(%error, "failed to reload the TLS certificate; still serving the previous one")
+                }
             }
         }
     }
@@ -149,7 +151,7 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 async fn reject_plain_http<T>(mut stream: TcpStream) -> io::Result<T> {
     stream.write_all(PLAIN_HTTP).await?;
     linger(stream).await;
-    Err(io::Error::new(io::ErrorKind::InvalidData, "the client does not speak TLS"))
+    Err(io::Error::new(io::ErrorKind::InvalidData, "the client sent a request without TLS"))
 }
 
 impl TlsFiles {

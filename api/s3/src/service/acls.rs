@@ -150,9 +150,10 @@ fn parse_grant(dto_grant: dto::Grant) -> Result<Grant, AclError> {
 /// Refuses a document that names another owner: nothing changes hands so.
 fn check_owner_unchanged(named_owner: Option<&str>, list: &Acl) -> Result<(), Rejection> {
     match named_owner {
-        Some(named_owner) if named_owner != list.owner => {
-            Err(errors::rejection(S3ErrorCode::AccessDenied, "Access Denied: the ACL names another owner."))
-        }
+        Some(named_owner) if named_owner != list.owner => Err(errors::rejection(
+            S3ErrorCode::AccessDenied,
+            "Access Denied: the ACL names a different owner.",
+        )),
         _ => Ok(()),
     }
 }

@@ -117,7 +117,10 @@ fn requested_attributes(request: &S3Request<GetObjectAttributesInput>) -> S3Resu
     let headers = request.headers.get_all(HEADER).iter().filter_map(|value| value.to_str().ok());
     let requested: Vec<&str> = headers.flat_map(|list| list.split(',')).map(str::trim).collect();
     if header(request, HEADER).is_none() || requested.iter().any(|name| !NAMES.contains(name)) {
-        let text = format!("Invalid attribute name specified: {HEADER} names some of {}.", NAMES.join(", "));
+        let text = format!(
+            "Invalid attribute name specified: {HEADER} must list one or more of {}.",
+            NAMES.join(", ")
+        );
         return Err(s3(errors::rejection(S3ErrorCode::InvalidArgument, text)));
     }
     Ok(requested)

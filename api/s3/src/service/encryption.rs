@@ -148,7 +148,7 @@ fn blocks_customer_keys(BlockedEncryptionTypes(xml): &BlockedEncryptionTypes) ->
     let types: Vec<_> = elements.map(|element| element.trim().strip_prefix("<EncryptionType>")).collect();
     match [NONE, SSE_C].into_iter().find(|known| types.iter().all(|value| *value == Some(*known))) {
         Some(blocked) => Ok(blocked == SSE_C),
-        None => Err(malformed("the blocked EncryptionType is either NONE or SSE-C")),
+        None => Err(malformed("the blocked EncryptionType must be NONE or SSE-C")),
     }
 }
 
@@ -165,7 +165,7 @@ fn rule_to_dto(Rule { is_kms, key_id, bucket_key, .. }: Rule) -> ServerSideEncry
 
 fn parse_rule(value: ServerSideEncryptionConfiguration) -> Result<Rule, Rejection> {
     let Ok([rule]) = <[ServerSideEncryptionRule; 1]>::try_from(value.rules) else {
-        return Err(malformed("a bucket has one rule for its encryption"));
+        return Err(malformed("the encryption configuration must have exactly one rule"));
     };
     let bucket_key = rule.bucket_key_enabled == Some(true);
     let Some(default) = rule.apply_server_side_encryption_by_default else {
@@ -181,9 +181,9 @@ fn parse_rule(value: ServerSideEncryptionConfiguration) -> Result<Rule, Rejectio
         AES256 => Ok(Rule { bucket_key, ..Rule::default() }),
         ServerSideEncryption::AWS_KMS_DSSE => {
             let text =
-                "Objects are not encrypted twice (aws:kms:dsse): choose aws:kms, which is AES-256-GCM.";
+                "Dual-layer encryption (aws:kms:dsse) is not supported. Use aws:kms, which is AES-256-GCM.";
             Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
-        _ => Err(malformed("the SSEAlgorithm is AES256 or aws:kms")),
+        _ => Err(malformed("SSEAlgorithm must be AES256 or aws:kms")),
     }
 }

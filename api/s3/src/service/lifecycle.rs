@@ -58,7 +58,7 @@ impl Operations {
     ) -> S3Result<S3Response<PutBucketLifecycleConfigurationOutput>> {
         let access = access_request(&request, &request.input.bucket)?;
         let Some(configuration) = request.input.lifecycle_configuration else {
-            let text = "The request has no LifecycleConfiguration: send one as its body.";
+            let text = "The request body must contain a LifecycleConfiguration.";
             return Err(s3(errors::rejection(S3ErrorCode::MissingRequestBodyError, text)));
         };
         let minimum = request.input.transition_default_minimum_object_size;

@@ -42,7 +42,7 @@ fn invalid_argument(text: impl Into<std::borrow::Cow<'static, str>>) -> Rejectio
 /// The rules that a client gives, if they can be so.
 pub(super) fn parse_rules(input: BucketLifecycleConfiguration) -> Result<Vec<Rule>, Rejection> {
     if input.rules.is_empty() || input.rules.len() > RULES_MAX {
-        return Err(malformed(&format!("a configuration has 1 to {RULES_MAX} rules")));
+        return Err(malformed(&format!("a configuration must have 1 to {RULES_MAX} rules")));
     }
     let rules = input.rules.into_iter().map(rule).collect::<Result<Vec<_>, _>>()?;
     let mut ids = BTreeSet::new();
@@ -62,12 +62,12 @@ fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
     let is_enabled = match input.status.as_str() {
         ExpirationStatus::ENABLED => true,
         ExpirationStatus::DISABLED => false,
-        _ => return Err(malformed("the Status of a rule is Enabled or Disabled")),
+        _ => return Err(malformed("the Status of a rule must be Enabled or Disabled")),
     };
     let filter = match (input.prefix, input.filter) {
         (Some(prefix), None) => Filter { form: FilterForm::Rule, prefix: Some(prefix), ..Filter::default() },
         (None, Some(input)) => filter(input)?,
-        _ => return Err(malformed("a rule has a Filter, which may be empty")),
+        _ => return Err(malformed("a rule must have a Filter, which may be empty")),
     };
     check_filter(&filter)?;
     let current_classes = input.transitions.into_iter().flatten().map(|input| input.storage_class);
@@ -76,7 +76,7 @@ fn rule(input: LifecycleRule) -> Result<Rule, Rejection> {
     if let Some(class) = current_classes.chain(noncurrent_classes).next() {
         let class = class.as_ref().map_or("another class", |class| class.as_str());
         let text = format!(
-            "All objects are in one class of storage here, so that none can be moved to {class}: leave transitions out of the rules."
+            "There is only one storage class, so objects cannot transition to {class}. Remove the transitions from the rules."
         );
         return Err(errors::rejection(S3ErrorCode::InvalidStorageClass, text));
     }
@@ -128,10 +128,10 @@ fn filter(input: LifecycleRuleFilter) -> Result<Filter, Rejection> {
             if condition_count(&filter) >= 2 {
                 Ok(filter)
             } else {
-                Err(malformed("an And has two conditions or more"))
+                Err(malformed("And must contain at least two conditions"))
             }
         }
-        _ => Err(malformed("a Filter has one condition: put several into an And")),
+        _ => Err(malformed("a Filter can have only one condition; combine several with And")),
     }
 }
 
@@ -145,7 +145,7 @@ fn condition_count(filter: &Filter) -> usize {
 
 fn tags(input: impl IntoIterator<Item = Tag>) -> Result<Vec<(String, String)>, Rejection> {
     let tag = |tag: Tag| {
-        let key = tag.key.filter(|key| !key.is_empty()).ok_or_else(|| malformed("a Tag has a Key"))?;
+        let key = tag.key.filter(|key| !key.is_empty()).ok_or_else(|| malformed("a Tag must have a Key"))?;
         Ok((key, tag.value.unwrap_or_default()))
     };
     input.into_iter().map(tag).collect()
@@ -195,7 +195,9 @@ fn positive(input: i32, name: &str, action: &str) -> Result<u32, Rejection> {
 fn expiration(input: &LifecycleExpiration, filter: &Filter) -> Result<Expiration, Rejection> {
     let LifecycleExpiration { date, days, expired_object_delete_marker: marker } = input;
     if usize::from(date.is_some()) + usize::from(days.is_some()) + usize::from(marker.is_some()) != 1 {
-        return Err(malformed("an Expiration has one of Days, Date and ExpiredObjectDeleteMarker"));
+        return Err(malformed(
+            "Expiration must have exactly one of Days, Date and ExpiredObjectDeleteMarker",
+        ));
     }
     if marker.is_some() {
         require_prefix_only(filter, "ExpiredObjectDeleteMarker")?;
@@ -214,8 +216,9 @@ fn midnight(date: Timestamp) -> Result<u64, Rejection> {
 
 fn noncurrent(input: &NoncurrentVersionExpiration, filter: &Filter) -> Result<Noncurrent, Rejection> {
     const ACTION: &str = "NoncurrentVersionExpiration";
-    let days =
-        input.noncurrent_days.ok_or_else(|| malformed("a NoncurrentVersionExpiration has NoncurrentDays"))?;
+    let days = input
+        .noncurrent_days
+        .ok_or_else(|| malformed("NoncurrentVersionExpiration must have NoncurrentDays"))?;
     if input.newer_noncurrent_versions.is_some() && filter.form == FilterForm::Rule {
         return Err(invalid("NewerNoncurrentVersions element can only be used in Lifecycle V2."));
     }
@@ -230,7 +233,8 @@ fn abort_days(input: &AbortIncompleteMultipartUpload, filter: &Filter) -> Result
     const ACTION: &str = "AbortIncompleteMultipartUpload";
     require_prefix_only(filter, ACTION)?;
     let days = input.days_after_initiation;
-    let days = days.ok_or_else(|| malformed("an AbortIncompleteMultipartUpload has DaysAfterInitiation"))?;
+    let days =
+        days.ok_or_else(|| malformed("AbortIncompleteMultipartUpload must have DaysAfterInitiation"))?;
     positive(days, "DaysAfterInitiation", ACTION)
 }
 

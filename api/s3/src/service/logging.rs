@@ -79,7 +79,7 @@ fn check_target(
         return Err(invalid("The owner for the bucket to be logged and the target bucket must be the same."));
     }
     let key = target.key(&source.name, region, now_ms());
-    let key = key.ok_or_else(|| invalid("The TargetPrefix does not give valid object keys."))?;
+    let key = key.ok_or_else(|| invalid("TargetPrefix does not produce valid object keys."))?;
     let write = access
         .requester()
         .access_request(bucket.name.clone(), None)
@@ -103,7 +103,7 @@ fn check_target(
 fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
     if logging.target_grants.is_some_and(|grants| !grants.is_empty()) {
         return Err(not_implemented(
-            "TargetGrants (a policy of the target bucket says who may read its logs)",
+            "TargetGrants (use a policy on the target bucket to control who can read the logs)",
         ));
     }
     if logging.target_prefix.len() > PREFIX_BYTES_MAX {
@@ -118,10 +118,10 @@ fn parse_target(logging: LoggingEnabled) -> Result<LogTarget, Rejection> {
             match partitioned.partition_date_source.as_ref().map(PartitionDateSource::as_str) {
                 Some(PartitionDateSource::EVENT_TIME) => LogKeyFormat::ByEventTime,
                 Some(PartitionDateSource::DELIVERY_TIME) | None => LogKeyFormat::ByDeliveryTime,
-                Some(_) => return Err(malformed("the PartitionDateSource is EventTime or DeliveryTime")),
+                Some(_) => return Err(malformed("PartitionDateSource must be EventTime or DeliveryTime")),
             }
         }
-        Some(_) => return Err(malformed("the TargetObjectKeyFormat is SimplePrefix or PartitionedPrefix")),
+        Some(_) => return Err(malformed("TargetObjectKeyFormat must be SimplePrefix or PartitionedPrefix")),
     };
     Ok(LogTarget { bucket: logging.target_bucket, prefix: logging.target_prefix, keys })
 }

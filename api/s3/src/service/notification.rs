@@ -63,11 +63,11 @@ impl Operations {
         let target = |rule: &Rule| match parse_arn(&rule.arn) {
             Some((name, kind)) if known.has_kind(name, kind) => Ok(name.to_owned()),
             Some((name, kind)) => {
-                let text = format!("the gateway's configuration has no target {name:?} of the kind {kind:?}");
+                let text = format!("the gateway's configuration has no target {name:?} of type {kind:?}");
                 Err(destination_error(&rule.arn, &text))
             }
             None => Err(invalid(format!(
-                "The ARN is not well formed: it is arn:tenfour:sqs::NAME:KIND, not {:?}",
+                "The ARN is not well formed: expected arn:tenfour:sqs::NAME:KIND, got {:?}",
                 rule.arn
             ))),
         };
@@ -84,7 +84,7 @@ impl Operations {
             "HostId": "",
         });
         let sent = self.backend.event_targets().send(target, bucket, event.to_string().into()).await;
-        sent.map_err(|error| destination_error(target, &format!("it did not take a test event: {error}")))
+        sent.map_err(|error| destination_error(target, &format!("failed to deliver a test event: {error}")))
     }
 }
 
@@ -101,7 +101,7 @@ fn rules(input: NotificationConfiguration) -> Result<NotificationRules, Rejectio
         || input.lambda_function_configurations.is_some_and(|list| !list.is_empty())
         || input.event_bridge_configuration.is_some();
     if is_other {
-        let text = "Only QueueConfigurations are supported: name a target of the gateways in one, as arn:tenfour:sqs::NAME:KIND.";
+        let text = "Only QueueConfigurations are supported. Use one that names a target configured on the gateways, as arn:tenfour:sqs::NAME:KIND.";
         return Err(invalid(text));
     }
     input

@@ -106,7 +106,7 @@ impl Operations {
         let names = request.input.delete.objects;
         let quiet = request.input.delete.quiet == Some(true);
         if names.is_empty() || names.len() > LIST_KEYS_MAX {
-            let text = "The XML you provided was not well-formed: name 1 to 1,000 objects.";
+            let text = "The XML you provided was not well-formed: it must list 1 to 1,000 objects.";
             return Err(s3(errors::rejection(S3ErrorCode::MalformedXML, text)));
         }
         let bypass = request.input.bypass_governance_retention == Some(true);

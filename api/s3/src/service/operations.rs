@@ -118,7 +118,7 @@ pub(super) fn open_body<T>(
 /// A write's error; the signature of a chunk is not that of the payload.
 pub(super) fn write_error(error: WriteError, has_signed_chunks: bool) -> S3Error {
     if has_signed_chunks && matches!(error, WriteError::Source(SourceError::SignatureMismatch)) {
-        let text = "The signature of a chunk or of the trailers does not match what was computed.";
+        let text = "The signature of a chunk or of the trailers does not match the calculated signature.";
         return s3(errors::rejection(S3ErrorCode::SignatureDoesNotMatch, text));
     }
     s3(error)

@@ -43,10 +43,11 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let [OwnershipControlsRule { object_ownership }] = request.input.ownership_controls.rules.as_slice()
         else {
-            return Err(s3(malformed("ownership controls have one rule")));
+            return Err(s3(malformed("ownership controls must have exactly one rule")));
         };
         let requested = Ownership::from_name(object_ownership.as_str());
-        let requested = requested.ok_or_else(|| s3(malformed("there is no such ownership of objects")))?;
+        let requested =
+            requested.ok_or_else(|| s3(malformed("unknown setting for the ownership of objects")))?;
         if requested == Ownership::BucketOwnerEnforced {
             let config = self.backend.refresh_config().await.map_err(s3)?;
             let bucket = access.check(&config).map_err(s3)?;

@@ -61,7 +61,7 @@ impl Operations {
         let ids = directory(&self.backend.config()).bind_bucket_policy(&policy);
         let ids = ids.map_err(|error| s3(malformed(error.to_string())))?;
         if policy.is_public() && PublicAccess::from_settings(&settings).blocks_policy {
-            let text = "Access Denied: the policy lets everybody in, and the bucket's public access block (BlockPublicPolicy) does not allow that.";
+            let text = "Access Denied: the policy is public, and the bucket's public access block (BlockPublicPolicy) does not allow public policies.";
             return Err(s3(errors::rejection(S3ErrorCode::AccessDenied, text)));
         }
         let document = StoredPolicy { text: &text, ids }.document(self.backend.level());
@@ -89,7 +89,7 @@ fn malformed(reason: impl Into<std::borrow::Cow<'static, str>>) -> Rejection {
 /// Parses and validates a new policy for this bucket.
 fn parse_policy(text: &str, bucket: &str) -> Result<Policy, Rejection> {
     if text.is_empty() {
-        let text = "The request has no policy: send one as its body.";
+        let text = "The request body must contain a policy.";
         return Err(errors::rejection(S3ErrorCode::MissingRequestBodyError, text));
     }
     if text.len() > POLICY_BYTES_MAX {

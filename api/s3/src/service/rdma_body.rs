@@ -67,19 +67,19 @@ fn foreign_descriptor(headers: &HeaderMap) -> Option<(&HeaderName, &HeaderValue)
 
 fn parse_descriptor(value: &HeaderValue) -> S3Result<BodyTransport> {
     let invalid = |text: String| s3(TransferError::Invalid(text));
-    let text = value.to_str().map_err(|_| invalid("The descriptor is no text.".to_owned()))?;
+    let text =
+        value.to_str().map_err(|_| invalid("The RDMA descriptor contains invalid characters.".to_owned()))?;
     Ok(match text.parse().map_err(|error| invalid(format!("The RDMA token is not valid: {error}.")))? {
         Token::Rc(token) => BodyTransport::Rdma(token.into()),
         Token::Dc(descriptor) => match TokenMemory::from_dc_descriptor(&descriptor) {
             Some(memory) => BodyTransport::Rdma(memory),
-            None => BodyTransport::Declined("The descriptor names no memory: send the body over HTTP.".to_owned()),
+            None => BodyTransport::Declined("The descriptor names no memory region: send the body over HTTP.".to_owned()),
         },
         Token::Fabric(_) => BodyTransport::Declined(
-            "The descriptor names an endpoint of libfabric; memory is reached here by queue pairs of an RDMA device only: send the body over HTTP.".to_owned(),
+            "The descriptor names a libfabric endpoint, but only queue pairs of an RDMA device are supported: send the body over HTTP.".to_owned(),
         ),
         Token::QueuePair(..) => BodyTransport::Declined(
-            "The descriptor names a queue pair that is not connected: connect by POST /.s3rdma-rc/connect, agree on a transfer by \
-             POST /.hipobj-rc/prepare, or send the body over HTTP."
+            "The descriptor names a queue pair that is not connected: connect with POST /.s3rdma-rc/connect, negotiate a transfer with POST /.hipobj-rc/prepare, or send the body over HTTP."
                 .to_owned(),
         ),
     })
@@ -139,10 +139,10 @@ impl Operations {
             }
             // Clients of cuObject may bring both.
             BodyTransport::Rdma(memory) if !memory.is_connected() => {
-                Some("The request has a body, which was stored.".to_owned())
+                Some("The request has an HTTP body, which was stored instead.".to_owned())
             }
             BodyTransport::Rdma(_) => {
-                let text = "The request has a body and names memory: send one of them.";
+                let text = "The request has both an HTTP body and an RDMA descriptor: send only one.";
                 return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
             }
             BodyTransport::Declined(reason) => Some(reason),
@@ -174,7 +174,7 @@ impl Operations {
         }
         let expected = ExpectedDigests::from_headers(&request.headers).map_err(s3)?;
         if expected.awaits_trailer() {
-            let text = "No trailer follows a body that goes by RDMA: send its checksum in an x-amz-checksum-* header.";
+            let text = "Trailers are not supported for a body sent over RDMA: send the checksum in an x-amz-checksum-* header.";
             return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
         }
         let ExpectedDigests { md5, checksum, transient, algorithm, .. } = expected;
@@ -246,7 +246,7 @@ fn check_no_body<T>(request: &S3Request<T>) -> S3Result<()> {
     let payload = body.payload();
     let is_empty_or_unsigned = payload.sha256.is_none_or(|sha256| sha256 == digest(&SHA256, b"").as_ref());
     if payload.framing != Framing::Plain || !is_empty_or_unsigned {
-        let text = "A request with x-amz-rdma-token has no body: send Content-Length: 0 and x-amz-content-sha256: UNSIGNED-PAYLOAD.";
+        let text = "A request with x-amz-rdma-token must not have a body: send Content-Length: 0 and x-amz-content-sha256: UNSIGNED-PAYLOAD.";
         return Err(s3(errors::rejection(S3ErrorCode::InvalidRequest, text)));
     }
     Ok(())

@@ -120,14 +120,20 @@ impl ControlRoute {
         let (headers, user) = (SingleHeaders(&request.headers), &*requester.access_key);
         let path = request.uri.path();
         if ![CONNECT_PATH, DISCONNECT_PATH, PREPARE_PATH, READY_PATH, CANCEL_PATH].contains(&path) {
-            return Err(errors::custom("NoSuchControl", 404, "There is no such control request."));
+            return Err(errors::custom("NoSuchControl", 404, "Unknown RDMA control request."));
         }
         if request.method != Method::POST {
-            return Err(errors::rejection(S3ErrorCode::MethodNotAllowed, "Control requests are POSTs."));
+            return Err(errors::rejection(
+                S3ErrorCode::MethodNotAllowed,
+                "RDMA control requests must use POST.",
+            ));
         }
         let length = headers.header(CONTENT_LENGTH.as_str()).unwrap_or("0");
         if length != "0" || request.headers.contains_key(TRANSFER_ENCODING) {
-            return Err(errors::rejection(S3ErrorCode::InvalidRequest, "A control request has no body."));
+            return Err(errors::rejection(
+                S3ErrorCode::InvalidRequest,
+                "An RDMA control request must not have a body.",
+            ));
         }
         // So a checksum in its headers is that of nothing, and not of the memory.
         verify(b"", &ExpectedDigests::from_headers(&request.headers)?, &[])?;
@@ -287,7 +293,7 @@ struct TransferTarget {
 impl TransferTarget {
     fn from_prepare(prepare: &Prepare) -> Result<Self, Rejection> {
         let invalid = |text: &'static str| errors::rejection(S3ErrorCode::InvalidArgument, text);
-        let malformed = || invalid("x-amz-rdma-target is not /BUCKET/KEY, percent-encoded.");
+        let malformed = || invalid("x-amz-rdma-target must be /BUCKET/KEY, percent-encoded.");
         let (path, query) = prepare.target.split_once('?').unwrap_or((&prepare.target, ""));
         let (bucket, key) =
             path.strip_prefix('/').and_then(|path| path.split_once('/')).ok_or_else(malformed)?;
@@ -301,18 +307,18 @@ impl TransferTarget {
             }
             _ => {
                 return Err(invalid(
-                    "x-amz-rdma-target names a part by uploadId and partNumber, of a PUT only.",
+                    "To name a part, x-amz-rdma-target must have both uploadId and partNumber, and the operation must be a PUT.",
                 ));
             }
         };
         let version_id = query.get("versionId").filter(|_| prepare.op == Op::Get).map(str::to_owned);
         let version = translate::version(version_id.as_deref())?;
         if query.count() != if part.is_some() { 2 } else { usize::from(version.is_some()) } {
-            return Err(invalid("The query of x-amz-rdma-target has parameters that mean nothing here."));
+            return Err(invalid("x-amz-rdma-target has unsupported query parameters."));
         }
         if prepare.op == Op::Put && prepare.offset != 0 {
             return Err(invalid(
-                "x-amz-rdma-offset of a PUT is 0: there is no writing into the middle of an object.",
+                "x-amz-rdma-offset must be 0 for a PUT: writing at an offset is not supported.",
             ));
         }
         Ok(Self { bucket: decode(bucket)?, key: translate::key(&decode(key)?)?, part, version, version_id })

@@ -32,17 +32,17 @@ pub(super) const NO_CONFIGURATION: FixedError =
 pub(super) const WEBSITES_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
-    "Buckets are not served as websites: put a web server or a CDN in front that signs its requests.",
+    "Static website hosting is not supported. Put a web server or a CDN that signs its requests in front of the gateway.",
 );
 pub(super) const REPLICATION_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
-    "Buckets are not replicated to other clusters: copy them, as with `rclone sync` or `aws s3 sync`.",
+    "Bucket replication is not supported. Copy the bucket instead, for example with `rclone sync` or `aws s3 sync`.",
 );
 pub(super) const REPORTS_UNSUPPORTED: FixedError = (
     "NotImplemented",
     501,
-    "Analytics, inventories, metrics and tiers of buckets are not supported: the cluster's own metrics and listings tell what is stored.",
+    "Bucket analytics, inventory, metrics and tiering configurations are not supported. Use the cluster's metrics and object listings instead.",
 );
 
 impl Operations {
@@ -94,10 +94,10 @@ impl Operations {
         match requested.status.as_ref().map(BucketAccelerateStatus::as_str) {
             Some(BucketAccelerateStatus::SUSPENDED) => {}
             Some(BucketAccelerateStatus::ENABLED) => {
-                let text = "Transfer acceleration is not supported: there are no edge locations here.";
+                let text = "Transfer acceleration is not supported.";
                 return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
             }
-            _ => return Err(s3(malformed("the status of an acceleration is Enabled or Suspended"))),
+            _ => return Err(s3(malformed("the acceleration status must be Enabled or Suspended"))),
         }
         self.set(&access, ACCELERATE, serialize_document(&requested).map_err(s3)?).await?;
         Ok(S3Response::new(PutBucketAccelerateConfigurationOutput::default()))
@@ -123,7 +123,7 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let requested = request.input.request_payment_configuration;
         if ![Payer::BUCKET_OWNER, Payer::REQUESTER].contains(&requested.payer.as_str()) {
-            return Err(s3(malformed("the payer is BucketOwner or Requester")));
+            return Err(s3(malformed("the payer must be BucketOwner or Requester")));
         }
         self.set(&access, PAYMENT, serialize_document(&requested).map_err(s3)?).await?;
         Ok(S3Response::new(PutBucketRequestPaymentOutput::default()))
@@ -143,7 +143,7 @@ pub(super) fn parse_document<T: for<'xml> Deserialize<'xml>>(text: &str) -> Resu
     read.map_err(|error| {
         errors::rejection(
             S3ErrorCode::InternalError,
-            format!("A setting of the bucket cannot be read: {error}"),
+            format!("Failed to parse a stored bucket setting: {error}"),
         )
     })
 }

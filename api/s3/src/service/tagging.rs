@@ -120,7 +120,7 @@ pub(super) fn tags(tagging: Tagging, limit: usize) -> Result<Vec<(String, String
     let tags = tags.ok_or_else(|| {
         errors::rejection(
             S3ErrorCode::MalformedXML,
-            "The XML you provided was not well-formed: a tag has <Key> and <Value>.",
+            "The XML you provided was not well-formed: each tag must have <Key> and <Value>.",
         )
     })?;
     check_tags(&tags, limit)?;

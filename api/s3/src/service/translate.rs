@@ -97,11 +97,11 @@ pub fn precondition(
         (Some(ETagMatch::Any), None) => Ok(Precondition::Present),
         (Some(ETagMatch::OneOf(tags)), None) => Ok(Precondition::Match(tags)),
         (None, Some(ETagMatch::OneOf(_))) => {
-            let text = "If-None-Match of a write may be * only.";
+            let text = "If-None-Match on a write supports only *.";
             Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
         (Some(_), Some(_)) => {
-            let text = "If-Match and If-None-Match exclude each other.";
+            let text = "If-Match and If-None-Match cannot be used together.";
             Err(errors::rejection(S3ErrorCode::NotImplemented, text))
         }
     }
@@ -113,7 +113,7 @@ pub fn precondition_from_headers(headers: &HeaderMap) -> Result<Precondition, Re
         None => Ok(None),
         Some(value) => ETagCondition::parse_http_header(value.as_bytes())
             .map(Some)
-            .map_err(|_| invalid(format!("The header {name} is neither * nor an ETag."))),
+            .map_err(|_| invalid(format!("The header {name} must be * or an ETag."))),
     };
     precondition(read(header::IF_MATCH)?.as_ref(), read(header::IF_NONE_MATCH)?.as_ref())
 }
@@ -272,7 +272,8 @@ pub fn upload_checksum(
         };
     };
     let kind = checksum::kind(name.as_str()).ok_or_else(|| {
-        let text = "Checksum algorithm provided is unsupported: objects keep CRC32, CRC32C, CRC64NVME, SHA1 or SHA256.";
+        let text =
+            "Checksum algorithm provided is unsupported. Use CRC32, CRC32C, CRC64NVME, SHA1 or SHA256.";
         errors::rejection(S3ErrorCode::InvalidRequest, text)
     })?;
     let full_object = match requested_type.map(dto::ChecksumType::as_str) {

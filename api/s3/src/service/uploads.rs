@@ -250,7 +250,7 @@ fn completion(input: &CompleteMultipartUploadInput) -> S3Result<Completion> {
         checksum: whole.read().map_err(s3)?.into_iter().next(),
         full_object,
         size: size.map_err(|_| {
-            s3(errors::rejection(S3ErrorCode::InvalidArgument, "x-amz-mp-object-size is negative."))
+            s3(errors::rejection(S3ErrorCode::InvalidArgument, "x-amz-mp-object-size must not be negative."))
         })?,
     })
 }
@@ -264,9 +264,9 @@ fn parse_part(part: &CompletedPart) -> S3Result<ListedPart> {
         sha256: part.checksum_sha256.clone(),
         checksum_type: None,
     };
-    let number = part
-        .part_number
-        .ok_or_else(|| s3(errors::rejection(S3ErrorCode::MalformedXML, "A part has no number.")))?;
+    let number = part.part_number.ok_or_else(|| {
+        s3(errors::rejection(S3ErrorCode::MalformedXML, "Each part must have a PartNumber."))
+    })?;
     Ok(ListedPart {
         number: translate::part_number(number).map_err(s3)?,
         etag: part.e_tag.as_ref().and_then(|tag| parse_etag(tag.value())),

@@ -42,14 +42,14 @@ impl Operations {
         let access = access_request(&request, &request.input.bucket)?;
         let requested = request.input.versioning_configuration;
         if requested.mfa_delete.is_some_and(|mfa| mfa.as_str() != MFADelete::DISABLED) {
-            let text = "MFA delete is not supported, since users have no such devices here: protect versions by object lock.";
+            let text = "MFA delete is not supported. Use Object Lock to protect versions.";
             return Err(s3(errors::rejection(S3ErrorCode::NotImplemented, text)));
         }
         let versioning = match requested.status.as_ref().map(BucketVersioningStatus::as_str) {
             Some(BucketVersioningStatus::ENABLED) => Versioning::Enabled,
             Some(BucketVersioningStatus::SUSPENDED) => Versioning::Suspended,
             _ => {
-                let text = "The versioning state of a bucket is Enabled or Suspended.";
+                let text = "The versioning status must be Enabled or Suspended.";
                 return Err(s3(errors::rejection(
                     S3ErrorCode::IllegalVersioningConfigurationException,
                     text,

@@ -55,7 +55,9 @@ pub fn init(seed: u64) -> Result<(), &'static str> {
         trace: trace::Trace::new(host::is_traced()),
     });
     if !gate::enable() || !gate::register_thread() || !spin::start_sampling() {
-        return Err("this kernel has no syscall user dispatch: Linux 5.11 or later on x86-64 is needed");
+        return Err(
+            "this kernel does not support syscall user dispatch: Linux 5.11 or later on x86-64 is required",
+        );
     }
     threads::activate();
     gate::close();

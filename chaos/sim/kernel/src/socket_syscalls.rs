@@ -95,7 +95,7 @@ fn receive(number: i32, parts: &[(usize, usize)], flags: i32) -> SyscallResult {
     }
     let is_peek = flags & libc::MSG_PEEK != 0;
     if is_peek && parts.len() > 1 {
-        super::abort("MSG_PEEK into several places is not simulated");
+        super::abort("MSG_PEEK into several buffers is not simulated");
     }
     retry_blocking(number, || {
         with_open_file(number, |world, open| {

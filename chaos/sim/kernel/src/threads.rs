@@ -216,7 +216,7 @@ impl World {
                 continue;
             }
             let Some(((time, _), _)) = self.events.first_key_value() else {
-                super::abort("every thread waits, and nothing will ever happen");
+                super::abort("deadlock: all threads are waiting and no event is pending");
             };
             self.now = *time;
         }
@@ -405,7 +405,7 @@ unsafe extern "C" fn pthread_create(
     // SAFETY: as above; `thread_main` takes what is passed to it.
     let code = unsafe { create(thread, attributes, thread_main, (&raw const *spawn).cast_mut().cast()) };
     if code != 0 {
-        super::abort("the real system makes no more threads");
+        super::abort("failed to create a thread on the host");
     }
     // Until it sleeps it runs beside us, inside glibc.
     while !spawn.has_started.load(Ordering::Acquire) {
@@ -419,7 +419,7 @@ extern "C" fn thread_main(spawn: *mut c_void) -> *mut c_void {
     // SAFETY: `pthread_create` above passes one that is never freed.
     let spawn = unsafe { &*spawn.cast::<SpawnInfo>() };
     if !gate::register_thread() {
-        super::abort("a thread was not admitted");
+        super::abort("failed to enable syscall dispatch for a thread");
     }
     spawn.has_started.store(true, Ordering::Release);
     await_turn(spawn.turn);

@@ -97,7 +97,7 @@ pub fn init(world: World) {
 
 /// Looks at the world, or changes it. Never blocks, and never calls itself.
 pub fn with<T>(work: impl FnOnce(&mut World) -> T) -> T {
-    assert!(!BORROWED.swap(true, Ordering::Relaxed), "the world is looked at twice");
+    assert!(!BORROWED.swap(true, Ordering::Relaxed), "the world is already borrowed");
     // SAFETY: see `WorldCell`; `BORROWED` says that no other borrow of this thread lives.
     let world = unsafe { &mut *WORLD.0.get() };
     let response = work(world.as_mut().expect("begun"));

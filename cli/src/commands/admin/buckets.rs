@@ -19,28 +19,28 @@ use tenfour_types::{BucketName, Versioning};
 pub enum BucketCommand {
     /// Create a bucket.
     Create {
-        /// Its name.
+        /// Bucket name.
         #[arg(value_parser = BucketName::new)]
         name: BucketName,
-        /// Whose it is: the name or an access key of a user with buckets [default: root].
+        /// Owner: the name or an access key of a user who can own buckets [default: root].
         #[arg(long, value_name = "USER")]
         owner: Option<String>,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
     /// List all buckets.
     List {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Remove a bucket without objects; uploads in progress go with it.
+    /// Remove an empty bucket, aborting its multipart uploads.
     Remove {
-        /// Its name.
+        /// Bucket name.
         #[arg(value_parser = BucketName::new)]
         name: BucketName,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
@@ -62,7 +62,7 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
         let metadata = gateway.metadata();
         let config = metadata.refresh_config().await?;
         if let Some(bucket) = config.buckets.get(&name) {
-            bail!("there is a bucket {name} already; it belongs to {}", display_name(&config, &bucket.owner));
+            bail!("bucket {name} already exists; it is owned by {}", display_name(&config, &bucket.owner));
         }
         let (owner, owner_id) = owner_of(&config, owner)?;
         let mut settings = BucketSettings::default();
@@ -79,7 +79,7 @@ async fn create(name: BucketName, owner: Option<&str>, cluster: &ClusterArgument
         super::change(metadata, command).await?;
         Ok(display_name(&config, &requester.access_key))
     });
-    println!("bucket {name} of {}", created.await?);
+    println!("created bucket {name}, owned by {}", created.await?);
     Ok(())
 }
 
@@ -92,7 +92,7 @@ async fn remove(name: BucketName, cluster: &ClusterArguments) -> Result<()> {
         let removed = buckets::remove(gateway, &access.for_actions(&["s3:DeleteBucket"], None)).await;
         removed.map_err(|error| to_error(error.into()))
     });
-    removed.await.with_context(|| format!("the bucket {name} was not removed"))
+    removed.await.with_context(|| format!("failed to remove the bucket {name}"))
 }
 
 async fn list(cluster: &ClusterArguments) -> Result<()> {
@@ -133,7 +133,9 @@ fn owner_of<'a>(config: &'a Config, name_or_key: Option<&str>) -> Result<(&'a Us
     })?;
     let directory = directory(config);
     let Some(id) = directory.owner_id(&user.access_key) else {
-        bail!("{name_or_key} is a user of IAM, who owns no buckets: they are root's, and policies let it in");
+        bail!(
+            "{name_or_key} is an IAM user, and IAM users cannot own buckets; create the bucket as root and grant access with a policy"
+        );
     };
     let keys = directory.holder_of(id).into_iter().flat_map(|holder| holder.keys.keys());
     let enabled = keys.filter_map(|key| config.users.get(key)).find(|key| key.enabled);

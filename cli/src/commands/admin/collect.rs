@@ -8,10 +8,9 @@ use tenfour_metadata_client::api::{ClusterCommand, ClusterQuery, ClusterResponse
 /// Subcommands of `tenfour admin collect`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum CollectCommand {
-    /// Let the nodes collect garbage again after the metadata service was restored or set back: shards that it does not know are deleted
-    /// from then on.
+    /// Resume garbage collection after the metadata was restored or rolled back. From then on, shards that the metadata does not reference are deleted.
     Resume {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
@@ -22,18 +21,18 @@ pub async fn run(command: CollectCommand) -> Result<()> {
     let CollectCommand::Resume { which: cluster } = command;
     let metadata = connect(&cluster.section()?).await?;
     let ClusterResponse::StateMark(known) = metadata.cluster_query(ClusterQuery::StateMark).await? else {
-        bail!("the metadata service gave another answer than was asked for");
+        bail!("unexpected response type from the metadata service");
     };
     let state_mark = StateMark { mark: rand::random(), adopts_all: true };
     let found = ClusterCommand::SetStateMark { replaces: known.map(|known| known.mark), state_mark };
     match metadata.cluster(found).await? {
         Ok(ClusterDone::StateMark(now)) if now == state_mark => {
             println!(
-                "the nodes take the metadata service as it is now for their own, and collect garbage again"
+                "the nodes now accept the current metadata as authoritative, and resume garbage collection"
             );
             Ok(())
         }
-        Ok(_) => bail!("somebody else changed it at the same time: look at `tenfour status`, and try again"),
-        Err(error) => bail!("refused: {error}"),
+        Ok(_) => bail!("the metadata state was changed concurrently; check `tenfour status`, and try again"),
+        Err(error) => bail!("rejected: {error}"),
     }
 }

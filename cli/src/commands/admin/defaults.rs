@@ -14,28 +14,28 @@ const ATTEMPTS_MAX: usize = 10;
 /// On or off.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Switch {
-    /// It is there.
+    /// Enabled.
     On,
-    /// It is not.
+    /// Disabled.
     Off,
 }
 
-/// What is to be changed of it.
+/// Options of `tenfour admin defaults`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct DefaultsArguments {
-    /// To whom the objects of a new bucket belong: BucketOwnerEnforced (no ACLs), BucketOwnerPreferred or ObjectWriter.
+    /// Object ownership for new buckets: BucketOwnerEnforced (ACLs disabled), BucketOwnerPreferred or ObjectWriter.
     #[arg(long, value_name = "NAME", value_parser = ownership)]
     object_ownership: Option<Ownership>,
     /// Whether new buckets block all public access.
     #[arg(long, value_name = "SWITCH")]
     public_access_block: Option<Switch>,
-    /// Which cluster.
+    /// Cluster to connect to.
     #[command(flatten)]
     which: ClusterArguments,
 }
 
 fn ownership(name: &str) -> Result<Ownership> {
-    let text = "choose BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter";
+    let text = "must be BucketOwnerEnforced, BucketOwnerPreferred or ObjectWriter";
     Ownership::from_name(name).ok_or_else(|| anyhow::Error::msg(text))
 }
 
@@ -57,13 +57,13 @@ pub(super) async fn run(arguments: DefaultsArguments) -> Result<()> {
             match metadata.cluster(ClusterCommand::ChangeIdentities { change }).await? {
                 Ok(_) => {}
                 Err(ClusterRejection::IdentitiesChanged) => continue,
-                Err(error) => bail!("refused: {error}"),
+                Err(error) => bail!("rejected: {error}"),
             }
         }
         show(requested);
         return Ok(());
     }
-    bail!("refused: {}", ClusterRejection::IdentitiesChanged)
+    bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
 }
 
 fn show(defaults: BucketDefaults) {

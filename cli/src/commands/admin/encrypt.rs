@@ -20,19 +20,19 @@ const POOL_BYTES: usize = 128 << 20;
 /// Options of `tenfour admin encrypt`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct EncryptArguments {
-    /// The bucket. Its objects are encrypted by its default (`PutBucketEncryption`), else by the cluster's key (SSE-S3).
+    /// Bucket to encrypt. Uses its default encryption (`PutBucketEncryption`), or SSE-S3 if it has none.
     #[arg(long, value_name = "BUCKET")]
     bucket: String,
-    /// Only objects whose keys begin with this.
+    /// Encrypt only objects whose keys have this prefix.
     #[arg(long, value_name = "PREFIX", default_value = "")]
     prefix: String,
-    /// Only objects after this key: where an earlier run ended.
+    /// Encrypt only objects after this key, to resume an earlier run.
     #[arg(long, value_name = "KEY")]
     after: Option<String>,
-    /// Bytes a second, at most; as fast as it goes, when absent.
+    /// Rate limit in bytes per second [default: unlimited].
     #[arg(long, value_name = "SIZE")]
     bandwidth: Option<ByteSize>,
-    /// What carries shards to the nodes: auto, verbs, shm or tcp.
+    /// Transport to the nodes: auto, verbs, shm or tcp.
     #[arg(long, default_value_t = Fabric::Auto)]
     fabric: Fabric,
     #[command(flatten)]
@@ -95,7 +95,7 @@ async fn rewrite(
 
 fn summary(progress: &Progress) -> String {
     let Progress { encrypted, bytes, skipped, .. } = progress;
-    format!("{encrypted} objects encrypted ({}), {skipped} were already", ByteSize(*bytes))
+    format!("{encrypted} objects encrypted ({}), {skipped} were already encrypted", ByteSize(*bytes))
 }
 
 #[cfg(test)]

@@ -11,17 +11,16 @@ use tenfour_ops::requester::Verdict;
 /// Options of `tenfour admin explain`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct ExplainArguments {
-    /// The user's name, or an access key.
+    /// User name or access key.
     #[arg(long, value_name = "USER")]
     user: String,
-    /// What it wants to do, such as s3:GetObject.
+    /// Action to check, such as s3:GetObject.
     #[arg(long, value_name = "ACTION")]
     action: String,
-    /// To what, such as arn:aws:s3:::bucket/key; * for what has no name.
+    /// Resource ARN, such as arn:aws:s3:::bucket/key; * for actions without a resource.
     #[arg(long, value_name = "ARN")]
     resource: String,
-    /// What conditions ask about the request, such as aws:SourceIp=10.0.0.1 or s3:ExistingObjectTag/team=red. The time is now, and the address
-    /// 127.0.0.1 unless it is given.
+    /// Condition keys of the request, such as aws:SourceIp=10.0.0.1 or s3:ExistingObjectTag/team=red. The time is always the current time; the address defaults to 127.0.0.1.
     #[arg(long, value_name = "KEY=VALUE", value_parser = key_and_value)]
     context: Vec<(String, String)>,
     /// Print JSON.

@@ -16,20 +16,20 @@ use tenfour_report::units::format_elapsed;
 /// Subcommands of `tenfour admin gateway`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum GatewayCommand {
-    /// List the gateways that the cluster knows, and when each was heard of.
+    /// List the registered gateways, and when each was last heard from.
     List {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Let go what a gateway holds back that will not come back under its name.
+    /// End the lease of a gateway that will not restart under the same name, so that the deleted data it pins can be collected.
     Forget {
-        /// Its name, as `list` shows it.
+        /// Gateway name, as shown by `list`.
         name: String,
-        /// Even if it was heard of a moment ago: requests that it serves now may fail.
+        /// Proceed even if the gateway was heard from recently. Its running requests may fail.
         #[arg(long)]
         force: bool,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
@@ -51,16 +51,14 @@ pub(super) async fn run(command: GatewayCommand) -> Result<()> {
     };
     let matching: Vec<GatewayLease<'_>> = leases(&status).filter(|lease| lease.name == name).collect();
     if matching.is_empty() {
-        bail!(
-            "no gateway of the name {name:?} holds anything back; `tenfour admin gateway list` shows those that may"
-        );
+        bail!("no gateway named {name:?} holds a lease; see `tenfour admin gateway list`");
     }
     if !force && !matching.iter().all(GatewayLease::is_silent) {
-        bail!("{name:?} was heard of a moment ago: stop it first, or say --force");
+        bail!("{name:?} was heard from recently; stop it first, or use --force");
     }
     for lease in matching {
         change(&metadata, ClusterCommand::EndLease { lease: lease.id }).await?;
     }
-    println!("{name:?} is forgotten: what was deleted since its last word is let go");
+    println!("{name:?} is forgotten: data deleted since it was last heard from can now be collected");
     Ok(())
 }

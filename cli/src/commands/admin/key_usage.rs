@@ -19,9 +19,9 @@ use tenfour_types::{BucketName, EncryptionKind, VersionRef};
 /// Options of `tenfour admin kms usage`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct KeyUsageArguments {
-    /// Only this key, by its id or ARN.
+    /// Count only this key, given by id or ARN.
     id: Option<String>,
-    /// Only this bucket.
+    /// Count only this bucket.
     #[arg(long, value_name = "BUCKET")]
     bucket: Option<String>,
     /// Print JSON.
@@ -52,13 +52,13 @@ type UsageByKey = BTreeMap<(&'static str, Option<String>), Usage>;
 pub(super) async fn run(arguments: KeyUsageArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if metadata.refresh_level().await?.level < VERSIONS {
-        bail!("nothing is encrypted: the cluster is not upgraded yet (`tenfour admin level`)");
+        bail!("nothing is encrypted: the cluster has not finished its upgrade (see `tenfour admin level`)");
     }
     let config = metadata.refresh_config().await?;
     let buckets: Vec<&Bucket> = match &arguments.bucket {
         Some(name) => {
             let found = config.buckets.get(&BucketName::new(name)?);
-            vec![found.with_context(|| format!("there is no bucket {name}"))?]
+            vec![found.with_context(|| format!("no such bucket: {name}"))?]
         }
         None => config.buckets.values().collect(),
     };
@@ -138,7 +138,7 @@ fn print(found: &[Usage], id: Option<&str>) {
         ]
     };
     match id {
-        Some(id) if found.is_empty() => println!("no object is encrypted by a key {id}"),
+        Some(id) if found.is_empty() => println!("no object is encrypted with the key {id}"),
         None if found.is_empty() => println!("there are no objects"),
         _ => {
             let header = ["bucket", "encryption", "key", "objects", "noncurrent versions", "size"];

@@ -21,13 +21,13 @@ use tenfour_report::units::{Period, age};
 /// As long as Amazon's.
 const WAIT_DEFAULT: Period = Period(Duration::from_hours(30 * 24));
 
-/// Which cluster, and where its master key is.
+/// Cluster and master key options.
 #[derive(clap::Args, Clone, Debug)]
 pub struct KmsArguments {
-    /// Which cluster.
+    /// Cluster to connect to.
     #[command(flatten)]
     which: ClusterArguments,
-    /// The file with the master keys [default: that of the cluster's folder, or of the gateway whose --config is named].
+    /// File with the master keys [default: the one in the cluster's directory, or in the gateway configuration given by --config].
     #[arg(long, value_name = "FILE")]
     master_key_file: Option<PathBuf>,
 }
@@ -35,86 +35,86 @@ pub struct KmsArguments {
 /// Subcommands of `tenfour admin kms`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum KmsCommand {
-    /// List the cluster's own keys, and the buckets that encrypt by each unless a request says otherwise.
+    /// List the cluster's keys, and the buckets that use each as their default.
     List(KmsArguments),
-    /// Count the objects that each key encrypts in each bucket, and those in plain text. It lists all versions; uploads in progress are left out.
+    /// Count the objects in each bucket by encryption key, including unencrypted ones. Scans all versions; uploads in progress are not counted.
     Usage(KeyUsageArguments),
-    /// Whether the master key at hand opens the cluster's keys, and whether the key services of the configuration answer; exit status 1 if not.
+    /// Check that the master keys can unseal the cluster's keys and that the configured key services respond; exit status 1 if not.
     Status(KmsArguments),
-    /// Create a key, for SSE-KMS.
+    /// Create a key for SSE-KMS.
     Create {
-        /// Its id, by which requests name it: letters, digits, `-`, `_` and `.`.
+        /// Key id, used in requests: letters, digits, `-`, `_` and `.`.
         id: String,
-        /// For people.
+        /// Free-text description of the key.
         #[arg(long, default_value = "")]
         description: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Give a key new key material, for what is stored from now on. Objects stay as they are, and readable.
+    /// Generate new key material for future writes. Existing objects are unchanged and stay readable.
     Rotate {
-        /// Its id.
+        /// Key id.
         id: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Refuse a key from now on: objects that are encrypted by it can be neither read nor stored until it is enabled again.
+    /// Disable a key. Objects that use it cannot be read or written until it is enabled again.
     Disable {
-        /// Its id.
+        /// Key id.
         id: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Take a key again.
+    /// Enable a disabled key.
     Enable {
-        /// Its id.
+        /// Key id.
         id: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Let only those use a key with SSE-KMS whom a policy allows kms:GenerateDataKey (to store) and kms:Decrypt (to read) on it.
+    /// Require a policy for using a key with SSE-KMS: kms:GenerateDataKey to write, and kms:Decrypt to read.
     Restrict {
-        /// Its id.
+        /// Key id.
         id: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Let everybody use a key who may store or read the objects.
+    /// Allow anyone who may read or write the objects to use a key.
     Unrestrict {
-        /// Its id.
+        /// Key id.
         id: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Delete a key after a waiting time, and with it for good whatever is encrypted by it.
+    /// Delete a key after a waiting period. All objects encrypted with it become permanently unreadable.
     Delete {
-        /// Its id.
+        /// Key id.
         id: String,
-        /// The waiting time, during which the key is refused and `cancel-deletion` brings it back. It begins and ends by the cluster's time.
+        /// Waiting period, measured in cluster time. During it the key cannot be used, and `cancel-deletion` keeps it.
         #[arg(long, value_name = "TIME", default_value_t = WAIT_DEFAULT)]
         wait: Period,
-        /// The id once more, for scripts: else it is asked for.
+        /// Repeat the key id to skip the confirmation prompt.
         #[arg(long, value_name = "ID")]
         confirm: Option<String>,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Keep a key that was to be deleted. It stays disabled until it is enabled.
+    /// Cancel the deletion of a key. The key stays disabled until it is enabled.
     CancelDeletion {
-        /// Its id.
+        /// Key id.
         id: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         of: KmsArguments,
     },
-    /// Seal all keys by another master key, which every gateway has to have by now: the last one of the file.
+    /// Reseal all keys with the last master key in the file. Every gateway must already have that key.
     Reseal(KmsArguments),
 }
 
@@ -179,7 +179,7 @@ pub(super) async fn run(command: KmsCommand) -> Result<()> {
         KmsCommand::CancelDeletion { id, of: kms } => {
             kms.set(&id, RingKey::deletion_cancelled).await?;
             println!(
-                "the key {id} stays, and is disabled: `tenfour admin kms enable {id}` lets it be used again"
+                "deletion of the key {id} is cancelled, and the key is disabled; run `tenfour admin kms enable {id}` to use it again"
             );
             Ok(())
         }
@@ -198,10 +198,12 @@ async fn list(kms: &KmsArguments) -> Result<()> {
             (KeyState::Enabled, _) if key.restricted => "enabled, restricted".to_owned(),
             (KeyState::Enabled, _) => "enabled".to_owned(),
             (KeyState::Disabled, _) => "disabled".to_owned(),
-            (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) => "refused: delete it again".to_owned(),
+            (KeyState::PendingDeletion, Some(DELETION_TIME_UNSET)) => {
+                "deletion incomplete: run delete again".to_owned()
+            }
             (KeyState::PendingDeletion, at) => {
                 let left = at.unwrap_or_default().saturating_sub(time_s);
-                format!("gone in {}", tenfour_report::units::format_elapsed(left))
+                format!("deleted in {}", tenfour_report::units::format_elapsed(left))
             }
         };
         let rotated = key.versions.last().map_or(0, |version| version.created_s);
@@ -217,13 +219,13 @@ async fn list(kms: &KmsArguments) -> Result<()> {
         cells.map(|cell| if cell.is_empty() { "-".to_owned() } else { cell.clone() }).to_vec()
     };
     let header =
-        ["key", "state", "created", "key material of", "versions", "default of buckets", "description"];
+        ["key", "state", "created", "last rotated", "versions", "default for buckets", "description"];
     table::print(&header, &ring.keys().map(row).collect::<Vec<_>>());
     for id in ring.unreadable() {
-        println!("  {id}: its document is of a newer version of tenfour, or damaged");
+        println!("  {id}: its document was written by a newer version of tenfour, or is damaged");
     }
     if ring.keys().next().is_none() {
-        println!("no key yet: {DEFAULT_KEY:?} is made when the first object is encrypted with SSE-S3");
+        println!("no keys yet: {DEFAULT_KEY:?} is created when the first object is encrypted with SSE-S3");
     }
     Ok(())
 }
@@ -234,10 +236,13 @@ async fn status(kms: &KmsArguments) -> Result<()> {
     let ring = Keyring::from_config(&*kms.metadata().await?.refresh_config().await?);
     let mut is_healthy = true;
     let names: Vec<_> = masters.iter().map(MasterKey::name).collect();
-    println!("master keys at hand: {}", if names.is_empty() { "none".to_owned() } else { names.join(", ") });
+    println!(
+        "available master keys: {}",
+        if names.is_empty() { "none".to_owned() } else { names.join(", ") }
+    );
     for key in ring.keys() {
         match key.check(&masters) {
-            Ok(()) => println!("key {}: can be opened", key.id),
+            Ok(()) => println!("key {}: can be unsealed", key.id),
             Err(error) => {
                 is_healthy = false;
                 println!("key {}: {error}", key.id);
@@ -246,7 +251,7 @@ async fn status(kms: &KmsArguments) -> Result<()> {
     }
     for (service, response) in Services::new(&services(&keys.kms)?)?.check().await {
         match response {
-            Ok(elapsed) => println!("{service}: answers within {} ms", elapsed.as_millis()),
+            Ok(elapsed) => println!("{service}: responded in {} ms", elapsed.as_millis()),
             Err(error) => {
                 is_healthy = false;
                 println!("{service}: {error}");
@@ -262,22 +267,21 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
     let key = ring.find(id)?;
     let buckets = buckets_of(&config, id);
     eprintln!(
-        "Every object that is encrypted by the key {id} becomes unreadable for good in {wait}, in all its versions. Nobody can bring it back after \
-         that. `tenfour admin kms usage {id}` counts these objects."
+        "All versions of every object encrypted with the key {id} will become permanently unreadable in {wait}. After that, this cannot be undone. `tenfour admin kms usage {id}` counts these objects."
     );
     if id == DEFAULT_KEY {
-        eprintln!("This is the key of SSE-S3: it has encrypted all objects that name no key of their own.");
+        eprintln!("This is the SSE-S3 key: it protects all encrypted objects that did not specify a key.");
     }
     if !buckets.is_empty() {
-        eprintln!("These buckets encrypt by it unless a request says otherwise: {}", buckets.join(" "));
+        eprintln!("These buckets use it as their default key: {}", buckets.join(" "));
     }
     if key.versions.len() > 1 {
-        eprintln!("It was rotated: what was stored before is lost as well.");
+        eprintln!("The key has been rotated: objects stored before the rotation will be lost too.");
     }
     let confirmation = match confirm {
         Some(confirmation) => confirmation,
         None => {
-            eprint!("To delete it, type its id: ");
+            eprint!("To confirm, type the key id: ");
             let _ = stdout().flush();
             let mut line = String::new();
             stdin().read_line(&mut line)?;
@@ -285,11 +289,13 @@ async fn delete(id: &str, wait: Period, confirm: Option<String>, kms: &KmsArgume
         }
     };
     if confirmation != id {
-        bail!("{confirmation:?} is not {id:?}: nothing was changed");
+        bail!("{confirmation:?} does not match {id:?}; nothing was changed");
     }
-    delete_after(&kms.metadata().await?, id, wait.0).await.context("the key is not deleted")?;
+    delete_after(&kms.metadata().await?, id, wait.0)
+        .await
+        .context("failed to schedule the deletion of the key")?;
     println!(
-        "the key {id} is refused from now on, and deleted in {wait}; until then `tenfour admin kms cancel-deletion {id}` keeps it"
+        "the key {id} is now unusable, and will be deleted in {wait}; until then, `tenfour admin kms cancel-deletion {id}` cancels the deletion"
     );
     Ok(())
 }
@@ -300,7 +306,7 @@ async fn reseal(kms: &KmsArguments) -> Result<()> {
     let Some(new_master) = masters.iter().next_back() else { bail!("{}", KeyError::NoMasterKey) };
     kms.change(|ring| ring.reseal(&masters, new_master)).await?;
     println!(
-        "all keys are sealed by the master key {}: no gateway needs another one any more",
+        "all keys are now sealed with the master key {}; gateways no longer need any other master key",
         new_master.name()
     );
     Ok(())

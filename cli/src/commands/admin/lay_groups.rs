@@ -38,7 +38,7 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
         }
         if Instant::now() > end {
             bail!(
-                "these nodes have not registered: {}; start them, or take them out of the file, and run this again",
+                "these nodes have not registered: {}; start them or remove them from the configuration file, and run this again",
                 missing.join(", ")
             );
         }
@@ -59,12 +59,12 @@ pub async fn run(cluster: &ClusterArguments, count: Option<u32>) -> Result<()> {
     let map = metadata.refresh_map().await?;
     let (groups, targets, nodes) = (map.groups.len(), map.targets.len(), map.nodes.len());
     match result {
-        Ok(_) => println!("{groups} placement groups over {targets} targets of {nodes} nodes"),
+        Ok(_) => println!("{groups} placement groups over {targets} disks on {nodes} nodes"),
         // With a file for all hosts this may run again, as jobs do; without one, scripts go by the refusal.
         Err(ClusterRejection::GroupsExist) if !expected.is_empty() => {
-            println!("the placement groups are laid already: {groups}");
+            println!("placement groups already exist: {groups}");
         }
-        Err(error) => bail!("refused: {error}"),
+        Err(error) => bail!("rejected: {error}"),
     }
     // The groups exist by now, so a failed status query must not fail the command.
     let status = metadata.status().await.ok();

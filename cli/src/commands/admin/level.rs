@@ -9,7 +9,7 @@ use tenfour_report::level::to_text;
 pub struct LevelArguments {
     #[command(flatten)]
     which: ClusterArguments,
-    /// Raise the cluster now to the newest level that all of it speaks, instead of a minute after the last old process went.
+    /// Raise the cluster to the highest level that all processes support now, instead of a minute after the last old process stops.
     #[arg(long)]
     raise: bool,
 }
@@ -25,10 +25,10 @@ pub async fn run(arguments: LevelArguments) -> Result<()> {
     println!("the cluster is at {}", to_text(&status));
     if status.level < status.newest && status.behind.is_empty() {
         println!(
-            "everybody speaks level {}: it is raised within a minute, or now with --raise",
+            "all processes support level {}; the level will be raised within a minute, or immediately with --raise",
             status.newest
         );
     }
-    status.behind.iter().for_each(|process| println!("  waiting: {process}"));
+    status.behind.iter().for_each(|process| println!("  waiting for: {process}"));
     Ok(())
 }

@@ -52,105 +52,104 @@ use tenfour_report::units::ByteSize;
 /// Subcommands of `tenfour admin`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum AdminCommand {
-    /// Users: each has one access key and owns the buckets that it creates.
+    /// Manage users. Each has one access key and owns the buckets that it creates.
     #[command(subcommand)]
     User(UserCommand),
-    /// Buckets: create, list and remove them.
+    /// Create, list and remove buckets.
     #[command(subcommand)]
     Bucket(BucketCommand),
-    /// What new buckets begin with: whether they have access control lists, and a public access block. Shows it, or changes it.
+    /// Show or change the defaults for new buckets: object ownership (ACLs) and the public access block.
     Defaults(DefaultsArguments),
-    /// Whether a user may do something, and which statement says so; exit status 1 when not.
+    /// Check whether a user may perform an action, and show the deciding statement; exit status 1 if denied.
     Explain(ExplainArguments),
     /// List the statements of stored policies that can never apply; exit status 1 if there are any.
     CheckPolicies(check_policies::CheckPoliciesArguments),
-    /// Encrypt the objects of a bucket that were stored in plain text, while clients go on.
+    /// Encrypt the unencrypted objects of a bucket while it stays online.
     ///
-    /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified, metadata, tags, ACLs and object locks stay as they
-    /// are, and no events are sent.
+    /// Current and noncurrent versions are encrypted in place. Version ids, ETags, Last-Modified, metadata, tags, ACLs and object locks stay as they are, and no events are sent.
     Encrypt(EncryptArguments),
-    /// Quotas of buckets and users: set, remove and show them.
+    /// Set, remove and show quotas of buckets and users.
     #[command(subcommand)]
     Quota(QuotaCommand),
     /// Show how many objects and bytes each bucket holds.
     Usage(UsageArguments),
-    /// Nodes: add, drain, replace and remove them, or bring one back that was taken out.
+    /// Add, drain, replace and remove nodes, or return one that was marked out.
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Gateways: list them, and forget one that never comes back.
+    /// List gateways, or forget one that will not return.
     #[command(subcommand)]
     Gateway(GatewayCommand),
-    /// Encryption keys of the cluster: create, rotate, disable and delete them, and change the master key.
+    /// Create, rotate, disable and delete the cluster's encryption keys, and change the master key.
     #[command(subcommand)]
     Kms(KmsCommand),
-    /// Metadata replicas: add, replace and remove them, or move one to another machine.
+    /// Add, replace and remove metadata replicas, or move one to another machine.
     #[command(subcommand)]
     Replica(ReplicaCommand),
-    /// Tokens for machines that are to join: create, list and revoke them.
+    /// Create, list and revoke tokens that let machines join the cluster.
     #[command(subcommand)]
     Token(TokenCommand),
-    /// Garbage collection: let it go on after metadata was restored.
+    /// Resume garbage collection after a metadata restore.
     #[command(subcommand)]
     Collect(CollectCommand),
-    /// How fast shards move when the cluster grows or shrinks: shows it, or changes it.
+    /// Show or change how fast shards move when the cluster grows or shrinks.
     Rebalance {
-        /// Slots of placement groups that may be on their way at once.
+        /// Maximum number of placement group slots that move concurrently.
         #[arg(long, value_name = "N", conflicts_with_all = ["pause", "resume"])]
         slots: Option<u32>,
-        /// Bytes a second that each node reads for it, instead of its own `rebalance_bandwidth`; 0 for as many as it can.
+        /// Read rate limit per node in bytes per second, overriding its `rebalance_bandwidth`; 0 means unlimited.
         #[arg(long, value_name = "SIZE")]
         bandwidth: Option<ByteSize>,
-        /// Let no more slots begin to move.
+        /// Do not start any new slot moves.
         #[arg(long, conflicts_with = "resume")]
         pause: bool,
-        /// Go on, as if nothing had been set.
+        /// Resume rebalancing with the default settings.
         #[arg(long)]
         resume: bool,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Lay the placement groups of a new cluster of machines over its nodes, once. All that the file names are waited for, if it is one for all hosts.
+    /// Create the placement groups of a new multi-machine cluster, once. With a configuration file for all hosts, waits for every node that it lists.
     LayGroups {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// How many [default: by the number of targets].
+        /// Number of placement groups [default: based on the number of disks].
         #[arg(long)]
         count: Option<u32>,
     },
-    /// Groups of the metadata: show them, and split one that has grown too large, while clients go on.
+    /// Show the metadata groups, or split one that has grown too large, while the cluster stays online.
     SplitGroup(SplitArguments),
-    /// Groups of the metadata: show which replicas have them, and move one to another replica, while clients go on.
+    /// Show which replicas host each metadata group, or move a group to another replica, while the cluster stays online.
     MoveGroup(MoveArguments),
-    /// Show what an upgrade of the cluster waits for, and finish it.
+    /// Show what a cluster upgrade is waiting for, or finish it.
     Level(LevelArguments),
-    /// Take a backup of the metadata now, beside those that gateways take by themselves.
+    /// Back up the metadata now, in addition to the gateways' automatic backups.
     BackupMetadata {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// What carries it to the nodes: auto, verbs, shm or tcp.
+        /// Transport to the nodes: auto, verbs, shm or tcp.
         #[arg(long, default_value_t = Fabric::Auto)]
         fabric: Fabric,
     },
-    /// Bring back a cluster whose metadata is lost, from the newest backup on its nodes' disks or from the one replica that is left.
+    /// Restore lost metadata from the newest backup on the nodes' disks, or from the last surviving replica.
     RestoreMetadata(RestoreArguments),
-    /// Read every shard of every disk now, find what is damaged or missing, and have it rebuilt.
+    /// Read every shard on every disk now, and repair those that are damaged or missing.
     Scrub {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// Do not wait for the end: `tenfour status` shows how far it is.
+        /// Return immediately; `tenfour status` shows the progress.
         #[arg(long)]
         no_wait: bool,
     },
     /// Ask the nodes to read and verify every shard of every stripe; exit status 1 when one is missing or damaged.
     Verify {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// What carries the questions: auto, verbs, shm or tcp.
+        /// Transport to the nodes: auto, verbs, shm or tcp.
         #[arg(long, default_value_t = Fabric::Auto)]
         fabric: Fabric,
     },
@@ -192,13 +191,13 @@ pub async fn run(command: AdminCommand) -> Result<()> {
 async fn change(metadata: &Metadata, command: ClusterCommand) -> Result<()> {
     match metadata.cluster(command).await? {
         Ok(_) => Ok(()),
-        Err(error) => bail!("refused: {error}"),
+        Err(error) => bail!("rejected: {error}"),
     }
 }
 
 async fn back_up(section: &ClusterSection, fabric: Fabric) -> Result<()> {
     let backup = with_internal_gateway(section, fabric, async |gateway| {
-        gateway.back_up_metadata().await.context("the metadata was not backed up")
+        gateway.back_up_metadata().await.context("failed to back up the metadata")
     });
     let backup = backup.await?;
     println!("backup {} of the metadata: {}", backup.number, ByteSize(backup.bytes));

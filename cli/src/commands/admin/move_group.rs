@@ -17,22 +17,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Options of `tenfour admin move-group`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct MoveArguments {
-    /// The number of the group, from 1 on; without one it is shown where all are.
+    /// Group number, 1 or higher. If omitted, shows the replicas of all groups.
     #[arg(requires_all = ["from", "to"])]
     group: Option<u16>,
-    /// The number of the replica that leaves the group; it need not run.
+    /// Id of the replica to move the group from; it does not have to be running.
     #[arg(long, value_name = "REPLICA", requires = "group")]
     from: Option<u64>,
-    /// The number of the replica that takes its place.
+    /// Id of the replica to move the group to.
     #[arg(long, value_name = "REPLICA", requires = "group")]
     to: Option<u64>,
-    /// Come back when the group has moved.
+    /// Wait until the move has finished.
     #[arg(long, requires = "group")]
     wait: bool,
-    /// Give up the move that is under way.
+    /// Cancel the move in progress.
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
-    /// Whether groups move by themselves to replicas that have fewer.
+    /// Whether groups move automatically to replicas that host fewer.
     #[arg(long, value_name = "on|off", value_parser = ["on", "off"], conflicts_with_all = ["group", "cancel"])]
     spread: Option<String>,
     #[command(flatten)]
@@ -43,7 +43,7 @@ pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if arguments.cancel {
         change(&metadata, ClusterCommand::CancelMove).await?;
-        println!("the group stays where it is, unless the new replica votes already");
+        println!("the move is cancelled, unless the new replica is already a voter");
         return Ok(());
     }
     if let Some(spread) = &arguments.spread {
@@ -57,33 +57,38 @@ pub(super) async fn run(arguments: MoveArguments) -> Result<()> {
     let group = MetaGroupId(group);
     check(&status, group, from, to)?;
     change(&metadata, ClusterCommand::MoveGroup { group, from, to }).await?;
-    println!("metadata group {} moves from replica {from} to replica {to}", group.0);
+    println!("moving metadata group {} from replica {from} to replica {to}", group.0);
     if arguments.wait { wait_for_move(&metadata, group, to).await } else { Ok(()) }
 }
 
 /// Refuses what could not come to an end.
 fn check(status: &MetadataStatus, group: MetaGroupId, from: u64, to: u64) -> Result<()> {
     if group.0 == 0 {
-        bail!("group 0 is on every replica");
+        bail!("group 0 runs on every replica and cannot be moved");
     }
     let known = status.group(group).filter(|view| !view.voters.is_empty());
     let known = known.with_context(|| {
-        format!("there is no metadata group {}: `tenfour admin move-group` shows which there are", group.0)
+        format!("there is no metadata group {}; `tenfour admin move-group` lists the groups", group.0)
     })?;
     if !known.voters.contains(&from) {
-        bail!("replica {from} does not have metadata group {}: {} do", group.0, numbers(&known.voters));
+        bail!(
+            "replica {from} does not host metadata group {}; its replicas are {}",
+            group.0,
+            numbers(&known.voters)
+        );
     }
     if known.voters.contains(&to) {
-        bail!("replica {to} has metadata group {} already", group.0);
+        bail!("replica {to} already hosts metadata group {}", group.0);
     }
-    let group_zero = status.group(MetaGroupId(0)).context("no metadata replica says who there is")?;
+    let group_zero =
+        status.group(MetaGroupId(0)).context("no metadata replica reported the membership of group 0")?;
     if !group_zero.voters.contains(&to) && !group_zero.learners.contains(&to) {
         bail!(
-            "there is no replica {to}: `tenfour admin replica add --learner` lets one in that has only the groups that move to it"
+            "there is no replica {to}; `tenfour admin replica add --learner` adds one that hosts only the groups moved to it"
         );
     }
     if !status.replicas.iter().any(|(_, replica)| replica.replica == to) {
-        bail!("replica {to} does not answer: start it first");
+        bail!("replica {to} is not responding; start it first");
     }
     Ok(())
 }
@@ -101,8 +106,10 @@ fn show(status: &MetadataStatus, locations: Option<&Locations>) {
     let rows: Vec<_> = status.groups().map(row).collect();
     table::print(&["group", "leader", "replicas", "learning"], &rows);
     match locations.is_some_and(|locations| locations.is_spread) {
-        true => println!("groups move by themselves to replicas that have fewer: --spread off changes that"),
-        false => println!("no group moves by itself: --spread on changes that"),
+        true => {
+            println!("groups move automatically to replicas that host fewer; disable this with --spread off")
+        }
+        false => println!("groups do not move automatically; enable this with --spread on"),
     }
     to_text(locations).iter().for_each(|moves| println!("{moves}"));
 }
@@ -122,7 +129,7 @@ async fn wait_for_move(metadata: &Metadata, group: MetaGroupId, to: u64) -> Resu
 fn report_move(locations: &Locations, group: MetaGroupId, to: u64) -> Result<()> {
     if !locations.may_host(group, to) {
         bail!(
-            "metadata group {} has not moved to replica {to}: the move was cancelled, or refused for ten minutes: the log of the replica that leads group 0 says why",
+            "metadata group {} was not moved to replica {to}: the move was cancelled, or kept being rejected for ten minutes; see the log of group 0's leader for the reason",
             group.0
         );
     }
@@ -136,7 +143,7 @@ pub(super) async fn evacuate(metadata: &Metadata, replica: u64) -> Result<()> {
         let status = metadata.status().await?;
         let Some((group, to)) = next_move(&status, replica) else { return Ok(()) };
         change(metadata, ClusterCommand::MoveGroup { group, from: replica, to }).await?;
-        println!("metadata group {} moves from replica {replica} to replica {to}", group.0);
+        println!("moving metadata group {} from replica {replica} to replica {to}", group.0);
         wait_for_move(metadata, group, to).await?;
     }
 }

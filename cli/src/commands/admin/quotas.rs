@@ -23,14 +23,14 @@ const ATTEMPTS_MAX: usize = 10;
 const USAGE_COUNT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Whose quota it is.
+/// The bucket or user that the quota applies to.
 #[derive(clap::Args, Clone, Debug)]
 #[group(required = true, multiple = false)]
 pub struct QuotaSubject {
-    /// That of a bucket.
+    /// Bucket that the quota applies to.
     #[arg(long, value_name = "NAME", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
-    /// That of a user, over all buckets that it owns: its access key.
+    /// Access key of the user that the quota applies to, across all buckets that it owns.
     #[arg(long, value_name = "KEY")]
     user: Option<String>,
 }
@@ -49,51 +49,51 @@ impl<T: FromStr> FromStr for Limit<T> {
 /// Subcommands of `tenfour admin quota`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum QuotaCommand {
-    /// Limit what a bucket may hold, or all buckets of a user. Limits that are not named stay.
+    /// Set the quota of a bucket, or of all buckets of a user. Limits that are not given stay unchanged.
     Set {
-        /// Whose.
+        /// The bucket or user that the quota applies to.
         #[command(flatten)]
         whose: QuotaSubject,
-        /// Bytes, such as 10TiB; none: as many as there are.
+        /// Maximum size, such as 10TiB, or `none` for no limit.
         #[arg(long, value_name = "SIZE")]
         bytes: Option<Limit<ByteSize>>,
-        /// Objects, with all their versions.
+        /// Maximum number of objects, counting all versions.
         #[arg(long, value_name = "N")]
         objects: Option<Limit<u64>>,
-        /// Buckets that a user may own.
+        /// Maximum number of buckets that a user may own.
         #[arg(long, value_name = "N", conflicts_with = "bucket")]
         buckets: Option<Limit<u64>>,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Take all limits of a bucket or a user away.
+    /// Remove all limits from a bucket or a user.
     Remove {
-        /// Whose.
+        /// The bucket or user that the quota applies to.
         #[command(flatten)]
         whose: QuotaSubject,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
     /// Show all quotas, and how much of each is in use.
     Show {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
 }
 
-/// What `tenfour admin usage` is told.
+/// Options of `tenfour admin usage`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct UsageArguments {
-    /// Of this bucket alone.
+    /// Show only this bucket.
     #[arg(long, value_name = "NAME", value_parser = BucketName::new)]
     bucket: Option<BucketName>,
-    /// In bytes, and not in larger units.
+    /// Show exact sizes in bytes.
     #[arg(long)]
     exact: bool,
-    /// Which cluster.
+    /// Cluster to connect to.
     #[command(flatten)]
     which: ClusterArguments,
 }
@@ -103,7 +103,7 @@ pub(super) async fn run(command: QuotaCommand) -> Result<()> {
         QuotaCommand::Set { whose: subject, bytes, objects, buckets, which: cluster } => {
             ensure!(
                 bytes.is_some() || objects.is_some() || buckets.is_some(),
-                "say what is limited: --bytes, --objects, or --buckets of a user"
+                "specify a limit: --bytes, --objects, or --buckets for a user"
             );
             let metadata = connect(&cluster.section()?).await?;
             let change = |known: Quota| Quota {
@@ -130,7 +130,7 @@ async fn change_quota(
     match (&subject.bucket, &subject.user) {
         (Some(bucket), _) => change_bucket_quota(metadata, bucket, change).await,
         (None, Some(user)) => change_user_quota(metadata, user, change).await,
-        (None, None) => bail!("say whose quota: --bucket or --user"),
+        (None, None) => bail!("specify --bucket or --user"),
     }
 }
 
@@ -150,7 +150,7 @@ async fn change_bucket_quota(
     let change = BucketChange::Document { name: Quota::BUCKET_DOCUMENT.to_owned(), text };
     super::change(metadata, ClusterCommand::ChangeBucket { bucket: id, change }).await?;
     let distributed = metadata.allocate_quota(id, quota, None).await;
-    match distributed.context("the quota is set, but not in force everywhere: give the command again")? {
+    match distributed.context("the quota is set, but not yet enforced everywhere; run the command again")? {
         QuotaCheck::Available(_) | QuotaCheck::Full(_) => Ok(()),
         QuotaCheck::NotCounted if quota.is_unlimited() => Ok(()),
         QuotaCheck::NotCounted => bail!(NOT_COUNTED),
@@ -179,25 +179,26 @@ async fn change_user_quota(
         match metadata.cluster(ClusterCommand::ChangeIdentities { change }).await? {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
-            Err(error) => bail!("refused: {error}"),
+            Err(error) => bail!("rejected: {error}"),
         }
     }
-    bail!("refused: {}", ClusterRejection::IdentitiesChanged)
+    bail!("rejected: {}", ClusterRejection::IdentitiesChanged)
 }
 
 /// A user's quota is stored under its owner id, whichever of its access keys names it.
 fn owner_id(config: &Config, access_key: &str) -> Result<String> {
     ensure!(config.users.contains_key(access_key), "no user has the access key {access_key}");
     directory(config).owner_id(access_key).map(str::to_owned).with_context(|| {
-        format!("{access_key} is of a user of IAM, who owns no buckets: limit the buckets that it uses")
+        format!("{access_key} belongs to an IAM user, and IAM users own no buckets; set quotas on the buckets that it uses")
     })
 }
 
 fn find<'a>(config: &'a Config, name: &BucketName) -> Result<&'a Bucket> {
-    config.buckets.get(name).with_context(|| format!("there is no bucket {name}"))
+    config.buckets.get(name).with_context(|| format!("no such bucket: {name}"))
 }
 
-const NOT_COUNTED: &str = "the cluster still counts what its buckets hold, as it does once after an upgrade: try again in a few minutes";
+const NOT_COUNTED: &str =
+    "bucket usage is still being counted, which happens once after an upgrade; try again in a few minutes";
 
 /// What buckets hold, or one of them: waits for a new cluster.
 async fn fetch_usage(
@@ -282,7 +283,7 @@ pub(super) async fn show_usage(arguments: UsageArguments) -> Result<()> {
     };
     let rows: Vec<_> =
         fetch_usage(&metadata, &config, arguments.bucket.as_ref()).await?.into_iter().map(row).collect();
-    table::print(&["bucket", "objects", "bytes", "most objects", "most bytes", "owner"], &rows);
+    table::print(&["bucket", "objects", "bytes", "max objects", "max bytes", "owner"], &rows);
     Ok(())
 }
 

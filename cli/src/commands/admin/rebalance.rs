@@ -17,7 +17,7 @@ pub(super) async fn set_rate(
 ) -> Result<()> {
     let ClusterResponse::Rebalancing(current) = metadata.cluster_query(ClusterQuery::Rebalancing).await?
     else {
-        bail!("the metadata service gave another answer than was asked for");
+        bail!("unexpected response type from the metadata service");
     };
     let before = if resume { RebalanceRate::default() } else { current.pace };
     let rate = RebalanceRate {
@@ -29,7 +29,7 @@ pub(super) async fn set_rate(
     }
     let map = metadata.refresh_map().await?;
     let slots = match rate.slots {
-        Some(0) => "PAUSED: no slots begin to move".to_owned(),
+        Some(0) => "PAUSED: no new slot moves are started".to_owned(),
         slots => {
             format!(
                 "{} slots at once",
@@ -38,9 +38,9 @@ pub(super) async fn set_rate(
         }
     };
     let bandwidth = match rate.bytes_per_second {
-        None => "each node reads as its `rebalance_bandwidth` says".to_owned(),
-        Some(0) => "each node reads as fast as it can".to_owned(),
-        Some(bytes) => format!("each node reads {}/s", ByteSize(bytes)),
+        None => "each node is limited by its `rebalance_bandwidth`".to_owned(),
+        Some(0) => "no bandwidth limit".to_owned(),
+        Some(bytes) => format!("each node reads up to {}/s", ByteSize(bytes)),
     };
     println!("{slots}; {bandwidth}\n{}", RemainingMoves::fetch(metadata, &map).await?.to_text());
     Ok(())

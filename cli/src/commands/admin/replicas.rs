@@ -13,35 +13,35 @@ use tenfour_types::{HostPort, Level, MetaGroupId};
 /// Subcommands of `tenfour admin replica`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum ReplicaCommand {
-    /// Let one more replica in: started with an empty folder, and an `id` that no other ever had.
+    /// Add a replica. Start it first, with an empty directory and an `id` that has never been used.
     Add {
-        /// Where it listens, by address or host name.
+        /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// It does not vote, and has only those groups of the metadata that move to it: more of these carry more load, and survive no more losses.
+        /// Add it as a non-voting replica that hosts only the metadata groups moved to it. Such replicas add capacity, but not fault tolerance.
         #[arg(long)]
         learner: bool,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Put a new replica in the place of another: how one moves to another machine.
+    /// Replace a replica with a new one, for example to move it to another machine.
     Replace {
-        /// The number of the one that leaves; it need not run.
+        /// Id of the replica to replace; it does not have to be running.
         old: u64,
-        /// Where the new one listens, by address or host name.
+        /// Address or host name that the new replica listens on.
         address: HostPort,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Take a replica out for ever.
+    /// Permanently remove a replica.
     Remove {
-        /// Its number.
+        /// Replica id.
         replica: u64,
-        /// Even if fewer replicas may be lost afterwards.
+        /// Proceed even if the metadata will survive fewer replica losses.
         #[arg(long)]
         force: bool,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
@@ -59,11 +59,11 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
             let new =
                 metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
             if voters.contains(&new) {
-                bail!("replica {new}, which answers at {address}, votes already");
+                bail!("replica {new} at {address} is already a voter");
             }
             metadata.add_host(new, address).await.map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} is there for the groups that move to it: `tenfour admin move-group` shows them\n{CONFIGURATION_NOTE}"
+                "replica {new} was added, and can host groups moved to it: see `tenfour admin move-group`\n{CONFIGURATION_NOTE}"
             );
         }
         ReplicaCommand::Add { address, .. } => {
@@ -71,7 +71,7 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
                 metadata.replica_at(address.clone()).await.with_context(|| no_replica_message(&address))?;
             join(&metadata, &status, new, address).await?;
             change_voters(&metadata, Some(new), None).await?;
-            println!("replica {new} votes\n{CONFIGURATION_NOTE}");
+            println!("replica {new} is now a voter\n{CONFIGURATION_NOTE}");
         }
         ReplicaCommand::Replace { old, address, .. } => {
             let new =
@@ -84,15 +84,13 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
             let changed: BTreeSet<u64> = others.chain([new]).collect();
             // A change that was cut off has left both voting, and one voter more.
             if new == old || tolerated_losses(changed.len()) < tolerated_losses(voters.len()) {
-                bail!(
-                    "replica {new}, which answers at {address}, votes already: give the address of a new one"
-                );
+                bail!("replica {new} at {address} is already a voter; give the address of a new replica");
             }
             check_no_other_learner(&metadata, &status, new)?;
-            println!("replica {new} learns what the others know");
+            println!("replica {new} is catching up");
             metadata.replace_replica(old, new, address).await.map_err(|error| with_retry_hint(&error))?;
             println!(
-                "replica {new} votes in the place of {old}, which may be stopped in a minute\n{CONFIGURATION_NOTE}"
+                "replica {new} has replaced {old} as a voter; the old replica can be stopped in a minute\n{CONFIGURATION_NOTE}"
             );
         }
         ReplicaCommand::Remove { replica, force, .. } => {
@@ -109,29 +107,28 @@ pub(super) async fn run(command: ReplicaCommand) -> Result<()> {
             };
             let (before, after) = (status.tolerated_failures(), tolerance_without(&status, replica));
             if after.is_none() {
-                bail!("without replica {replica} there is no majority: start the others first");
+                bail!("without replica {replica} there is no majority; start the other replicas first");
             }
             if after < before && !force {
                 bail!(
-                    "without replica {replica} the metadata survives the loss of {} others, and of {} now: add one first, use `replace`, or say --force",
+                    "without replica {replica} the metadata would survive the loss of {} replicas, instead of {} now; add a replica first, use `replace`, or pass --force",
                     after.unwrap_or(0),
                     before.unwrap_or(0)
                 );
             }
             change_voters(&metadata, None, Some(replica)).await?;
-            println!("replica {replica} is out, and may be stopped in a minute\n{CONFIGURATION_NOTE}");
+            println!("replica {replica} was removed, and can be stopped in a minute\n{CONFIGURATION_NOTE}");
         }
     }
     Ok(())
 }
 
-const CONFIGURATION_NOTE: &str = "all processes learn it within a minute, and note it beside their configuration files; where they may not write, correct \
-     `metadata` there before they are started again";
+const CONFIGURATION_NOTE: &str = "all processes learn of the change within a minute, and record it next to their configuration files; where they cannot write there, update `metadata` in the file before restarting them";
 
 /// Has a replica learn everything.
 async fn join(metadata: &Metadata, status: &MetadataStatus, new: u64, address: HostPort) -> Result<()> {
     check_no_other_learner(metadata, status, new)?;
-    println!("replica {new} learns what the others know");
+    println!("replica {new} is catching up");
     metadata.add_replica(new, address).await.map_err(|error| with_retry_hint(&error))
 }
 
@@ -140,24 +137,24 @@ async fn change_voters(metadata: &Metadata, joins: Option<u64>, leaves: Option<u
 }
 
 fn with_retry_hint(error: &MetadataError) -> anyhow::Error {
-    let help = if error.is_retryable() { "; nothing is lost: run the same command again" } else { "" };
+    let help = if error.is_retryable() { "; nothing was lost, run the same command again" } else { "" };
     anyhow::anyhow!("{error}{help}")
 }
 
 fn no_replica_message(address: &HostPort) -> String {
     format!(
-        "no metadata replica of this cluster answers at {address}: start it there first, with `tenfour meta --config FILE`, an empty folder and an `id` of its own"
+        "no metadata replica of this cluster responds at {address}; start it there first with `tenfour meta --config FILE`, an empty directory and a unique `id`"
     )
 }
 
 fn unknown_replica_message(replica: u64, voters: &BTreeSet<u64>) -> String {
     let voters: Vec<String> = voters.iter().map(u64::to_string).collect();
-    format!("there is no replica {replica}; these vote: {}", voters.join(", "))
+    format!("there is no replica {replica}; the voters are: {}", voters.join(", "))
 }
 
 /// Who votes in group 0, which every change comes to first.
 fn voters(status: &MetadataStatus) -> Result<BTreeSet<u64>> {
-    let group = status.group(MetaGroupId(0)).context("no metadata replica says who votes")?;
+    let group = status.group(MetaGroupId(0)).context("no metadata replica reported the voters of group 0")?;
     Ok(group.voters.iter().copied().collect())
 }
 
@@ -175,7 +172,7 @@ fn check_no_other_learner(metadata: &Metadata, status: &MetadataStatus, replica:
     match learners.find(|learner| **learner != replica) {
         None => Ok(()),
         Some(learner) => bail!(
-            "replica {learner} is joining: wait until `tenfour status` counts it, or take it out with `tenfour admin replica remove {learner}`"
+            "replica {learner} is still joining; wait until `tenfour status` counts it, or remove it with `tenfour admin replica remove {learner}`"
         ),
     }
 }

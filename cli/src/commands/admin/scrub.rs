@@ -27,29 +27,26 @@ pub async fn run(section: &ClusterSection, wait: bool) -> Result<()> {
     let before = sum(&cluster_status(&metadata).await?);
     let scrub_id = match metadata.cluster(ClusterCommand::Scrub).await? {
         Ok(ClusterDone::Scrub(scrub_id)) => scrub_id,
-        Ok(other) => bail!("the metadata service answered {other:?} to a scrub"),
-        Err(error) => bail!("refused: {error}"),
+        Ok(other) => bail!("unexpected response from the metadata service to a scrub request: {other:?}"),
+        Err(error) => bail!("rejected: {error}"),
     };
     if !wait {
-        println!("every node reads its shards now; `tenfour status` shows how far it is");
+        println!("scrub started on all nodes; `tenfour status` shows the progress");
         return Ok(());
     }
     let read = wait_for_scrub(&metadata, scrub_id).await?;
     let after = wait_for_repair(&metadata, read).await?;
     let (bad, intact) =
         (bad_shards(&after).saturating_sub(bad_shards(&before)), after.whole.saturating_sub(before.whole));
-    println!("{intact} shards are whole, {bad} were bad: {}", describe_damage(&before, &after));
+    println!("{intact} shards are intact, {bad} were bad: {}", describe_damage(&before, &after));
     let unavailable = unavailable_nodes(&cluster_status(&metadata).await?);
     if !unavailable.is_empty() {
-        println!(
-            "not read, for these nodes are away, and read when they are back: {}",
-            unavailable.join(", ")
-        );
+        println!("these nodes are down, and will scrub when they return: {}", unavailable.join(", "));
     }
     match after.left {
         0 => Ok(()),
         left => {
-            bail!("{left} bad shards are not rebuilt yet: `tenfour status` and the nodes' logs say more")
+            bail!("{left} bad shards have not been repaired yet; see `tenfour status` and the nodes' logs")
         }
     }
 }
@@ -72,7 +69,7 @@ async fn wait_for_scrub(metadata: &Metadata, scrub_id: u64) -> Result<ScrubProgr
         bar.set_length(all.bytes_to_read);
         bar.set_position(all.bytes_read);
         bar.set_message(format!(
-            "{} nodes through, {} to go, {} bad shards",
+            "{} nodes done, {} remaining, {} bad shards",
             done.len(),
             left.len(),
             all.left
@@ -105,7 +102,7 @@ fn describe_damage(before: &ScrubProgress, after: &ScrubProgress) -> String {
     let (damaged, unreadable, missing) =
         (increase(|all| all.damaged), increase(|all| all.unreadable), increase(|all| all.missing));
     format!(
-        "{damaged} damaged, {unreadable} unreadable, {missing} missing; {} are still to be rebuilt",
+        "{damaged} damaged, {unreadable} unreadable, {missing} missing; {} still to be repaired",
         after.left
     )
 }

@@ -17,18 +17,18 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Options of `tenfour admin split-group`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SplitArguments {
-    /// The number of the group, from 1 on; without one the groups are shown.
+    /// Group number, 1 or higher. If omitted, lists the groups.
     group: Option<u16>,
-    /// Begin: without it, it is only said what would follow.
+    /// Start the split. Without this flag, only describes what would happen.
     #[arg(long, requires = "group")]
     yes: bool,
-    /// Come back when the split is complete.
+    /// Wait until the split has finished.
     #[arg(long, requires = "yes")]
     wait: bool,
-    /// Give up the split that is under way, as long as the replicas still copy.
+    /// Cancel the split in progress. Possible only while the replicas are still copying.
     #[arg(long, conflicts_with = "group")]
     cancel: bool,
-    /// From now on split any group by itself that has more objects; 0: none [at first: 20 million].
+    /// Automatically split any group with more than this many objects; 0 disables this [initially: 20 million].
     #[arg(long, value_name = "OBJECTS", conflicts_with_all = ["group", "cancel"])]
     above: Option<u64>,
     #[command(flatten)]
@@ -39,7 +39,7 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
     let metadata = connect(&arguments.which.section()?).await?;
     if arguments.cancel {
         change(&metadata, ClusterCommand::CancelSplit).await?;
-        println!("the group stays whole");
+        println!("the split is cancelled");
         return Ok(());
     }
     if let Some(above) = arguments.above {
@@ -51,25 +51,24 @@ pub(super) async fn run(arguments: SplitArguments) -> Result<()> {
         return Ok(());
     };
     if !metadata.index_groups().contains(&group) {
-        bail!("there is no metadata group {}: `tenfour admin split-group` shows which there are", group.0);
+        bail!("there is no metadata group {}; `tenfour admin split-group` lists the groups", group.0);
     }
     if !arguments.yes {
         let size_note =
             objects.get(&group).map_or(String::new(), |objects| format!(", which has {objects} objects,"));
         println!(
-            "half of the keys of metadata group {}{size_note} would become those of a new group on the same replicas. Each replica copies the group first, for \
-             which its disk needs as much room again; clients notice nothing. There is no way back once the keys are divided. To begin, add --yes",
+            "half of the keys of metadata group {}{size_note} would move to a new group on the same replicas. Each replica first copies the group, which needs as much disk space again; clients are not affected. The split cannot be undone once the keys are divided. To start, add --yes",
             group.0
         );
         return Ok(());
     }
     match metadata.cluster(ClusterCommand::SplitGroup { group }).await? {
         Ok(ClusterDone::Group(child)) => println!(
-            "metadata group {} is being split: group {} comes out of it. `tenfour status` shows how far that is",
+            "splitting metadata group {}; the new group is {}. `tenfour status` shows the progress",
             group.0, child.0
         ),
-        Ok(_) => bail!("the metadata service gave another answer than was asked for"),
-        Err(error) => bail!("refused: {error}"),
+        Ok(_) => bail!("unexpected response type from the metadata service"),
+        Err(error) => bail!("rejected: {error}"),
     }
     if arguments.wait { wait_for_split(&metadata).await } else { Ok(()) }
 }
@@ -84,8 +83,8 @@ fn show(metadata: &Metadata, splits: &Splits, objects: &BTreeMap<MetaGroupId, u6
     let rows: Vec<_> = metadata.index_groups().iter().map(row).collect();
     table::print(&["group", "objects", "key slots"], &rows);
     match splits.objects_max {
-        Some(limit) => println!("a group with more than {limit} objects is split by itself"),
-        None => println!("no group is split by itself: --above OBJECTS changes that"),
+        Some(limit) => println!("groups with more than {limit} objects are split automatically"),
+        None => println!("groups are not split automatically; enable this with --above OBJECTS"),
     }
     to_text(splits).iter().for_each(|split| println!("{split}"));
 }

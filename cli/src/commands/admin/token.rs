@@ -16,29 +16,29 @@ const ID_DIGITS: usize = 16;
 /// Subcommands of `tenfour admin token`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum TokenCommand {
-    /// Make a token, and print it. It is a secret: whoever joins by it has the cluster's key.
+    /// Create a token and print it. Keep it secret: any machine that joins with it receives the cluster key.
     Create {
-        /// How long it counts.
+        /// How long the token is valid.
         #[arg(long = "for", value_name = "TIME", default_value_t = LIFETIME_DEFAULT)]
         lasts: Period,
-        /// What machines that join by it may run: only those that run gateways are given the master key.
+        /// Roles that machines joining with the token may run. Only those that run gateways receive the master key.
         #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES, default_values = ROLES)]
         roles: Vec<String>,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// List the tokens that were not revoked.
+    /// List the tokens that have not been revoked.
     List {
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Let nobody join by a token any more. Machines that have joined stay.
+    /// Revoke a token. Machines that have already joined are not affected.
     Revoke {
-        /// Its id, as `list` shows it, or all of it.
+        /// The token's id as shown by `list`, or the full token.
         token: String,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
@@ -63,7 +63,9 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
             .await?;
             println!("{}", token.reveal());
             let address = section.metadata.first().map(ToString::to_string).unwrap_or_default();
-            eprintln!("it counts for {lasts}; on the new machine: tenfour join {address} --token …");
+            eprintln!(
+                "the token is valid for {lasts}; on the new machine, run: tenfour join {address} --token …"
+            );
         }
         TokenCommand::List { .. } => {
             let row = |(id, token): (u64, Token)| {
@@ -80,7 +82,7 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
         TokenCommand::Revoke { token, .. } => {
             let id = token.get(..ID_DIGITS).and_then(|id| u64::from_str_radix(id, 16).ok());
             let id =
-                id.context("a token's id has 16 hexadecimal digits: `tenfour admin token list` shows it")?;
+                id.context("a token id must be 16 hexadecimal digits; see `tenfour admin token list`")?;
             update(&metadata, |config| {
                 if !tokens::all(config).contains_key(&id) {
                     bail!("there is no token {id:016x}: it was revoked, or has expired");
@@ -88,7 +90,7 @@ pub(super) async fn run(command: TokenCommand) -> Result<()> {
                 Ok(vec![tokens::document(id, None)?])
             })
             .await?;
-            println!("nobody can join by the token {id:016x} any more");
+            println!("revoked the token {id:016x}");
         }
     }
     Ok(())

@@ -28,7 +28,7 @@ const ATTEMPTS_MAX: usize = 10;
 /// A secret key for a user.
 #[derive(clap::Args, Clone, Debug)]
 pub struct SecretArguments {
-    /// The secret key; generated when absent. Better given by the variable: `ps` shows options to everybody.
+    /// The secret key; generated if omitted. Prefer the environment variable, since `ps` shows options to all users.
     #[arg(long, env = "TENFOUR_USER_SECRET_KEY", hide_env_values = true)]
     secret_key: Option<String>,
 }
@@ -42,58 +42,58 @@ impl SecretArguments {
 /// Subcommands of `tenfour admin user`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum UserCommand {
-    /// Add a user; its keys are printed once.
+    /// Add a user and print its keys. They are shown only once.
     Add {
-        /// A name, for people.
+        /// Display name of the user.
         name: String,
-        /// The access key; generated when absent. With one, a name may be given twice: each access key is a user with buckets of its own.
+        /// The access key; generated if omitted. With this option the name need not be unique: each access key is a separate user with its own buckets.
         #[arg(long)]
         access_key: Option<String>,
-        /// Its secret key.
+        /// The user's secret key.
         #[command(flatten)]
         secret: SecretArguments,
-        /// Which cluster.
+        /// The cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
     /// List the users.
     List {
-        /// Which cluster.
+        /// The cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Give a user, or root, another secret key: the old one is refused from now on, its buckets stay its own.
+    /// Replace the secret key of a user or of root. The old key is rejected from now on; the user keeps its buckets.
     RotateSecret {
-        /// Its access key, which stays.
+        /// The user's access key, which does not change.
         access_key: String,
         /// The new secret key.
         #[command(flatten)]
         secret: SecretArguments,
-        /// Which cluster.
+        /// The cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Refuse a user's requests from now on, with whichever of its access keys.
+    /// Disable a user: requests with any of its access keys are rejected.
     Disable {
-        /// One of its access keys.
+        /// Any of the user's access keys.
         access_key: String,
-        /// Which cluster.
+        /// The cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Take a user's requests with an access key again.
+    /// Enable an access key of a disabled user.
     Enable {
-        /// That access key. Others that the user has stay disabled.
+        /// The access key to enable. The user's other keys stay disabled.
         access_key: String,
-        /// Which cluster.
+        /// The cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
-    /// Remove a user; its buckets stay with the root user.
+    /// Remove a user. Its buckets are transferred to the root user.
     Remove {
-        /// Its access key.
+        /// The user's access key.
         access_key: String,
-        /// Which cluster.
+        /// The cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
@@ -150,20 +150,18 @@ fn check_can_add(config: &Config, user: &User, has_explicit_key: bool) -> Result
     let (name, access_key) = (&user.display_name, &user.access_key);
     if let Some(known) = config.users.values().find(|user| !has_explicit_key && user.display_name == *name) {
         bail!(
-            "there is a user {name} already, with the access key {0}: `tenfour admin user rotate-secret {0}` gives it another secret key. For another \
-             user of this name, with buckets of its own, choose an access key: `tenfour admin user add {name} --access-key KEY`",
+            "user {name} already exists, with the access key {0}: run `tenfour admin user rotate-secret {0}` to give it a new secret key. To create a separate user with the same name and its own buckets, specify an access key: `tenfour admin user add {name} --access-key KEY`",
             known.access_key
         );
     }
     if directory(config).user(name).is_ok_and(|user| user.owner.is_none()) {
         bail!(
-            "there is a user {name} of IAM already: `aws iam create-access-key --user-name {name}` gives it an access key. Choose another name for a \
-             user who owns buckets"
+            "IAM user {name} already exists: run `aws iam create-access-key --user-name {name}` to give it an access key, or choose another name for a user that owns buckets"
         );
     }
     if config.users.contains_key(access_key) {
         bail!(
-            "there is a user with the access key {access_key} already; `tenfour admin user rotate-secret {access_key}` gives it another secret key"
+            "a user with the access key {access_key} already exists; run `tenfour admin user rotate-secret {access_key}` to give it a new secret key"
         );
     }
     Ok(())
@@ -188,10 +186,10 @@ async fn submit(metadata: &Metadata, build_change: impl Fn(&Config) -> Result<Id
         match metadata.cluster(all).await? {
             Ok(_) => return Ok(()),
             Err(ClusterRejection::IdentitiesChanged) => {}
-            Err(error) => bail!("refused: {error}"),
+            Err(error) => bail!("rejected: {error}"),
         }
     }
-    bail!("users, groups, roles or policies are being changed all the time: try again")
+    bail!("too many concurrent changes to users, groups, roles or policies: try again")
 }
 
 async fn list(cluster: &ClusterArguments) -> Result<()> {
@@ -291,7 +289,7 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, cluster: &Clus
         reject_retired(config, access_key)?;
         if before.secret_key == secret_key {
             bail!(
-                "{access_key} has this secret key already: give another one, or none to have one generated"
+                "{access_key} already has this secret key: specify a different one, or omit it to generate one"
             );
         }
         let user = User { secret_key: secret_key.clone(), ..before.clone() };
@@ -302,7 +300,7 @@ async fn rotate_secret(access_key: &str, secret: SecretArguments, cluster: &Clus
     // Before it is printed: who reads that may stop early.
     let saved = save_root_credentials(cluster, &user);
     print_keys(&user);
-    saved.context("the secret key is changed, but not in the cluster's folder")
+    saved.context("the secret key was changed, but saving it in the cluster's directory failed")
 }
 
 /// The folder of a cluster that `tenfour up` runs holds the root user's keys: they stay right.

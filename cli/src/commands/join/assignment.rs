@@ -107,29 +107,27 @@ pub fn assign(base: &str, config: &Config, used: &UsedIds, options: &JoinOptions
     {
         if used.is_active(host) {
             bail!(
-                "{} is in the cluster already, as host {1}. If that machine is gone for good, and this one comes in its place, say --replace {1}; else \
-                 give this one a name of its own",
+                "{} is already in the cluster as host {1}. If that machine is permanently lost and this one replaces it, pass --replace {1}; otherwise give this machine a different name",
                 host.name,
                 host.id
             );
         }
         if used.is_removed(host.id) && host.roles().any(|role| role == "node") {
             bail!(
-                "{} was removed from the cluster as host {}, and cluster.toml still has it: give this machine a name of its own, or take that host out \
-                 of the file at the metadata replica",
+                "{} was removed from the cluster as host {}, but is still listed in cluster.toml: give this machine a different name, or remove that host from the file on the metadata replica's host",
                 host.name,
                 host.id
             );
         }
         if !options.roles.is_empty() || !options.disks.is_empty() {
-            bail!("cluster.toml says already what {} runs: leave out --roles and --disks", host.name);
+            bail!("cluster.toml already defines what {} runs: omit --roles and --disks", host.name);
         }
         return Ok(HostAssignment { id: host.id, text, section: None });
     }
     let ids: BTreeSet<u32> = shared.ids().collect();
     let last = ids.iter().chain(&used.nodes).filter(|id| **id < HOST_ID_LIMIT).max().copied().unwrap_or(0);
     let free = (last + 1..HOST_ID_LIMIT).chain(1..=last).find(|id| !ids.contains(id) && !used.contains(*id));
-    let id = earlier.or(free).context("there are 999 hosts already")?;
+    let id = earlier.or(free).context("the cluster already has the maximum of 999 hosts")?;
     let section = section(id, options, replaced.as_ref());
     Ok(HostAssignment { id, text: text + &section, section: Some(section) })
 }
@@ -144,8 +142,7 @@ fn reject_duplicate_name(
     let Some((id, section)) = joined.iter().find(is_new) else { return Ok(()) };
     match host_option(section, "address") {
         Some(address) if !address.eq_ignore_ascii_case(&options.address) => bail!(
-            "host {id}, at {address}, is called {} as well, and is about to join: give this machine a name of its own. If it is the same one, say \
-             --address {address}",
+            "host {id} at {address} is also named {} and is about to join: give this machine a different name. If it is the same machine, pass --address {address}",
             options.name
         ),
         _ => Ok(()),
@@ -153,7 +150,7 @@ fn reject_duplicate_name(
 }
 
 fn parse_table(text: &str) -> Result<Table> {
-    text.parse().context("the cluster's file is not a valid configuration")
+    text.parse().context("the cluster's configuration file is invalid")
 }
 
 /// What the section of a host says.
@@ -172,7 +169,7 @@ fn find_replaced(shared: &SharedConfig, used: &UsedIds, name: &str) -> Result<Re
         if replica.is_none() {
             let known = used.replicas.iter().map(|(id, address)| format!("{id} at {address}"));
             bail!(
-                "--replace {name}: there is no such host, nor a metadata replica of that number ({})",
+                "--replace {name}: no such host, and no metadata replica with that id ({})",
                 known.collect::<Vec<_>>().join(", ")
             );
         }

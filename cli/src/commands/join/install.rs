@@ -27,12 +27,15 @@ pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &Joi
     if file.try_exists().with_path(&file)?
         && read_cluster_section(&file).map_or(true, |known| known.id != cluster.id)
     {
-        bail!("{} is of another cluster: move it away, or name another folder with --into", file.display());
+        bail!(
+            "{} belongs to another cluster: move it away, or choose another directory with --into",
+            file.display()
+        );
     }
     for role in ["meta", "node", "gateway"] {
         let role_file = config_dir.join(format!("{role}.toml"));
         if role_file.try_exists().with_path(&role_file)? {
-            bail!("{} would count for more than cluster.toml: move it away", role_file.display());
+            bail!("{} would take precedence over cluster.toml: move it away", role_file.display());
         }
     }
     let keys = [
@@ -42,7 +45,7 @@ pub fn check_no_conflicts(config_dir: &Path, shared: &SharedConfig, bundle: &Joi
     for (file, key) in keys {
         let (Some(file), Some(key)) = (file, key) else { continue };
         if fs::read_to_string(&file).is_ok_and(|known| known.trim() != key.trim()) {
-            bail!("{} has another key than the cluster: move it away", file.display());
+            bail!("{} contains a key that differs from the cluster's: move it away", file.display());
         }
     }
     Ok(())
@@ -104,5 +107,5 @@ fn write_key(file: &Path, key: &str) -> Result<()> {
 /// Makes the folder for configuration where a package has not.
 pub fn create_config_dir(dir: &Path) -> Result<()> {
     let created = DirBuilder::new().mode(0o700).recursive(true).create(dir);
-    created.with_context(|| format!("cannot create {}", dir.display()))
+    created.with_context(|| format!("failed to create {}", dir.display()))
 }

@@ -30,37 +30,37 @@ const SYSTEMD_RUN_DIR: &str = "/run/systemd/system";
 /// Options of `tenfour join`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct JoinArguments {
-    /// Any metadata replica of the cluster that runs.
+    /// Address of any running metadata replica of the cluster.
     #[arg(value_name = "ADDRESS", value_parser = parse_replica)]
     address: HostPort,
-    /// What `tenfour admin token create` printed. `ps` does not show it when it comes from the environment.
+    /// The token printed by `tenfour admin token create`. Prefer the environment variable, which `ps` does not show.
     #[arg(long, value_name = "TOKEN", env = "TENFOUR_TOKEN", hide_env_values = true)]
     token: JoinToken,
-    /// What the machine runs [default: what cluster.toml says of it, else a node; with --replace a metadata replica].
+    /// Processes to run on this machine [default: as in cluster.toml, else a node; with --replace, a metadata replica].
     #[arg(long, value_name = "ROLES", value_delimiter = ',', value_parser = ROLES)]
     roles: Vec<String>,
-    /// The folders of its disks, such as '/mnt/disk-{1...12}/tenfour' [default: those of all nodes].
+    /// Disk directories, such as '/mnt/disk-{1...12}/tenfour' [default: the same as on all nodes].
     #[arg(long, value_name = "FOLDERS", value_delimiter = ',')]
     disks: Vec<String>,
-    /// What each disk may fill, such as 18TiB [default: as on all nodes].
+    /// Capacity to use on each disk, such as 18TiB [default: the same as on all nodes].
     #[arg(long, value_name = "SIZE")]
     capacity: Option<ByteSize>,
-    /// What fails together with it.
+    /// The rack (failure domain) of this machine.
     #[arg(long, value_name = "NAME")]
     rack: Option<String>,
-    /// The host that is gone for good, and in whose place this one comes: its name or id, or the number of its metadata replica.
+    /// The permanently lost host that this machine replaces: its name or id, or the id of its metadata replica.
     #[arg(long, value_name = "HOST")]
     replace: Option<String>,
-    /// Its name, when it is not what `hostname` says.
+    /// Name of this host, if it differs from what `hostname` prints.
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
-    /// Where the others reach it, by address or name [default: the address by which it reaches them].
+    /// Address or name at which other hosts reach this one [default: the local address of its connection to the replica].
     #[arg(long = "address", value_name = "ADDRESS")]
     own_address: Option<String>,
-    /// The folder for its files.
+    /// Directory to write the configuration and keys to.
     #[arg(long, value_name = "DIR", default_value = "/etc/tenfour")]
     into: PathBuf,
-    /// Start its processes by systemd, now and after each boot.
+    /// Enable and start the processes with systemd.
     #[arg(long)]
     start: bool,
 }
@@ -79,7 +79,7 @@ fn parse_replica(text: &str) -> Result<HostPort> {
 pub async fn run(arguments: JoinArguments) -> Result<()> {
     let has_systemd = Path::new(SYSTEMD_RUN_DIR).exists();
     if arguments.start && !has_systemd {
-        bail!("--start is for machines with systemd: leave it out, and start the processes as you do here");
+        bail!("--start requires systemd: omit it, and start the processes by other means");
     }
     let into = std::path::absolute(&arguments.into)?;
     let mut options = arguments.options()?;
@@ -89,16 +89,18 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
         options.address = own_address;
     }
     let base = install::relocated_config(&bundle, &into);
-    let shared =
-        SharedConfig::read(base.parse()?).context("the cluster's file is not a valid configuration")?;
+    let shared = SharedConfig::read(base.parse()?).context("the cluster's configuration file is invalid")?;
     install::create_config_dir(&into)?;
     install::check_no_conflicts(&into, &shared, &bundle)?;
 
     let metadata = connect(&shared.section()?, &bundle, &arguments.address).await?;
     let assignment = register_host(&metadata, &base, &options, &into).await?;
     let shared = SharedConfig::read(assignment.text.parse()?)?;
-    let this_host =
-        shared.hosts.iter().find(|host| host.id == assignment.id).context("the place was not kept")?;
+    let this_host = shared
+        .hosts
+        .iter()
+        .find(|host| host.id == assignment.id)
+        .context("this host is missing from the updated configuration")?;
     let roles: Vec<&str> = this_host.roles().collect();
     let replicas: Vec<HostPort> = metadata.replicas().borrow().addresses.values().cloned().collect();
     let needs_master = roles.contains(&"gateway") && shared.master_key_file().is_some();
@@ -115,10 +117,10 @@ pub async fn run(arguments: JoinArguments) -> Result<()> {
     }
     let file = install::write_files(&into, &assignment.text, &shared, &bundle, &replicas)?;
 
-    println!("{} is host {} of the cluster, and runs: {}", this_host.name, this_host.id, roles.join(", "));
+    println!("{} is host {} of the cluster and runs: {}", this_host.name, this_host.id, roles.join(", "));
     if let Some(key) = shared.master_key_file().filter(|_| needs_master && bundle.master_key.is_none()) {
         println!(
-            "first copy {} from the host of another gateway: no metadata replica's host has it",
+            "first copy {} from another gateway's host: none of the metadata hosts has it",
             key.display()
         );
     }
@@ -132,8 +134,8 @@ fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool
     let units: Vec<String> = roles.iter().map(|role| format!("tenfour@{role}")).collect();
     if arguments.start {
         let started = Command::new("systemctl").args(["enable", "--now"]).args(&units).status();
-        if !started.context("cannot run systemctl")?.success() {
-            bail!("not all of it started: `systemctl status {}` says why", units.join(" "));
+        if !started.context("failed to run systemctl")?.success() {
+            bail!("some processes failed to start: see `systemctl status {}`", units.join(" "));
         }
         println!("started: {}", units.join(" "));
     } else if has_units {
@@ -150,15 +152,19 @@ fn start(arguments: &JoinArguments, file: &Path, roles: &[&str], has_units: bool
 fn print_next_steps(shared: &SharedConfig, host: &Host, file: &Path) {
     let file = file.display();
     match shared.process_config(host, "meta").map(|part| part.get("replaces").cloned()) {
-        Ok(Some(old)) => println!("once it runs, its metadata replica votes in the place of replica {old}"),
+        Ok(Some(old)) => {
+            println!("once it is running, its metadata replica replaces replica {old} as a voter")
+        }
         Ok(None) => println!(
-            "once it runs, let its metadata replica vote:\n  tenfour admin replica add {} --config {file}",
+            "once it is running, make its metadata replica a voter:\n  tenfour admin replica add {} --config {file}",
             shared.replica(host)
         ),
         Err(_) => {}
     }
     if host.roles().any(|role| role == "node") {
-        println!("once it and others that join run, let them in:\n  tenfour admin node add --config {file}");
+        println!(
+            "once it and any other new hosts are running, add their nodes:\n  tenfour admin node add --config {file}"
+        );
     }
 }
 
@@ -189,8 +195,8 @@ async fn fetch_bundle(
     request: &BundleRequest,
 ) -> Result<(JoinBundle, String)> {
     let welcome = request_join(at, token, &serde_json::to_vec(request)?).await?;
-    let bundle =
-        serde_json::from_slice(&welcome.payload).context("the replica answers as another version does")?;
+    let bundle = serde_json::from_slice(&welcome.payload)
+        .context("failed to parse the replica's response: it may run a different version")?;
     Ok((bundle, welcome.local_address.to_string()))
 }
 
@@ -204,7 +210,7 @@ async fn connect(section: &ClusterSection, bundle: &JoinBundle, at: &HostPort) -
         peers: [at].into_iter().chain(others).cloned().collect(),
         deadline: Duration::from_secs(10),
     };
-    Metadata::connect(config).await.context("no metadata replica answers this machine as a member")
+    Metadata::connect(config).await.context("failed to connect to the metadata service with the cluster key")
 }
 
 /// Finds a place, sees that it can be filled, and has the cluster remember it.
@@ -218,7 +224,7 @@ async fn register_host(
     let map = metadata.refresh_map().await?;
     let removed = match metadata.cluster_query(ClusterQuery::Removed).await? {
         ClusterResponse::Removed { nodes, .. } => nodes.iter().map(|node| node.0).collect(),
-        _ => bail!("the metadata service gave another answer than was asked for"),
+        _ => bail!("unexpected response type from the metadata service"),
     };
     let used_ids = UsedIds {
         nodes: map.nodes.keys().map(|node| node.0).collect(),
@@ -240,7 +246,7 @@ async fn register_host(
         }
         attempts += 1;
         if attempts == ATTEMPTS_MAX {
-            bail!("users, keys and hosts are being changed all the time: try again");
+            bail!("too many concurrent changes to users, keys or hosts: try again");
         }
     }
 }
@@ -248,11 +254,16 @@ async fn register_host(
 /// Whether the processes can be configured like this, and their disks are there.
 fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
     let shared = SharedConfig::read(assignment.text.parse()?)?;
-    let this_host =
-        shared.hosts.iter().find(|host| host.id == assignment.id).context("the place was not kept")?;
+    let this_host = shared
+        .hosts
+        .iter()
+        .find(|host| host.id == assignment.id)
+        .context("this host is missing from the updated configuration")?;
     if this_host.roles().any(|role| role == "meta") {
-        let replica: MetaFile =
-            shared.process_config(this_host, "meta")?.try_into().context("the metadata replica")?;
+        let replica: MetaFile = shared
+            .process_config(this_host, "meta")?
+            .try_into()
+            .context("invalid metadata replica configuration")?;
         require_mounted(&replica.folder)?;
     }
     if !this_host.roles().any(|role| role == "node") {
@@ -261,10 +272,10 @@ fn validate(assignment: &HostAssignment, into: &Path) -> Result<()> {
     let part = shared.process_config(this_host, "node")?;
     if !part.contains_key("target") {
         bail!(
-            "the cluster's file names no disks: say --disks '/mnt/disk-{{1...12}}/tenfour' --capacity 18TiB"
+            "the cluster's configuration lists no disks: pass --disks '/mnt/disk-{{1...12}}/tenfour' --capacity 18TiB"
         );
     }
-    let node: NodeFile = part.try_into().context("the node")?;
+    let node: NodeFile = part.try_into().context("invalid node configuration")?;
     install::create_disk_dirs(&node, into)
 }
 

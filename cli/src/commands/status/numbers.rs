@@ -34,7 +34,7 @@ impl UsedIds {
                 used.nodes.extend(nodes.iter().map(|node| node.0));
                 used.disks.extend(targets.iter().map(|target| target.0));
             }
-            Ok(_) => bail!("the metadata service gave another answer than was asked for"),
+            Ok(_) => bail!("unexpected response type from the metadata service"),
             // Nobody can say while the cluster is upgraded.
             Err(MetadataError::Level { .. }) => used.is_complete = false,
             Err(error) => return Err(error.into()),
@@ -59,7 +59,7 @@ impl UsedIds {
     /// For people; nothing while the cluster is upgraded.
     pub fn to_text(&self) -> Option<String> {
         let (node, disk) = (self.next_node()?, self.next_disk()?);
-        Some(format!("next free numbers: node {node}, disk {disk}"))
+        Some(format!("next free ids: node {node}, disk {disk}"))
     }
 
     /// For programs.

@@ -43,7 +43,7 @@ pub(super) async fn threads() -> Result<String> {
     sleep(SAMPLE_DURATION).await;
     let after = ticks();
     if after.is_empty() {
-        bail!("no process of tenfour runs on this host, or they are another user's");
+        bail!("no tenfour process is running on this host, or they belong to another user");
     }
     let per_second = rustix::param::clock_ticks_per_second() as f64;
     let used = |(thread, now): (Thread, u64)| {

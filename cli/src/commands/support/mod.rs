@@ -41,7 +41,7 @@ const CONTENTS: &str = "CONTENTS.txt";
 pub struct SupportArguments {
     #[command(flatten)]
     which: ClusterArguments,
-    /// The file that is made; by default `tenfour-support-TIME.tar.gz` in this folder.
+    /// Output file. Defaults to `tenfour-support-TIME.tar.gz` in the current directory.
     #[arg(long, short, value_name = "FILE")]
     output: Option<PathBuf>,
 }
@@ -92,12 +92,12 @@ pub async fn run(SupportArguments { which: cluster, output }: SupportArguments) 
     // Of all else it may be that nothing answers; this has to be right.
     if cluster.config.is_none() && !cluster.data.join("cluster.toml").exists() {
         bail!(
-            "{} holds no cluster: name its folder with --data, or a configuration file with --config",
+            "no cluster found in {}: pass its directory with --data, or a configuration file with --config",
             cluster.data.display()
         );
     }
     let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
-    let file = file.with_context(|| format!("cannot make {}", path.display()))?;
+    let file = file.with_context(|| format!("failed to create {}", path.display()))?;
     let packed = gather(&cluster).await;
     let contents = packed.contents();
     let mut archive = Archive::new(file, now_ms() / 1000);
@@ -107,8 +107,7 @@ pub async fn run(SupportArguments { which: cluster, output }: SupportArguments) 
     }
     let bytes = archive.finish().with_path(&path)?;
     notice(&format!(
-        "{contents}\n{} ({}) is readable by you alone. Keys, passwords and objects are not in it; names of hosts, addresses and folders are, and in logs of \
-         level debug those of buckets and objects: look through it before you pass it on.",
+        "{contents}\n{} ({}) is readable only by you. It contains no keys, passwords or object data. It does contain host names, addresses and paths and, in debug logs, bucket and object names: review it before sharing it.",
         path.display(),
         ByteSize(bytes)
     ));
@@ -119,16 +118,16 @@ async fn gather(cluster: &ClusterArguments) -> Bundle {
     let mut bundle = Bundle::default();
     bundle.add("version.txt", "the version of this program", concat!(env!("CARGO_PKG_VERSION"), "\n"));
     for (name, description, arguments) in [
-        ("status.txt", "how the cluster fares", &["status"][..]),
-        ("status.json", "the same for programs", &["status", "--json"]),
-        ("top.txt", "what it did in ten seconds, and what was slow", &["top", "--once", "--every", "10s"]),
+        ("status.txt", "cluster status", &["status"][..]),
+        ("status.json", "cluster status, as JSON", &["status", "--json"]),
+        ("top.txt", "ten seconds of activity, and what was slow", &["top", "--once", "--every", "10s"]),
     ] {
         bundle.add_or_note_missing(name, description, run_subcommand(cluster, arguments).await);
     }
-    bundle.add_or_note_missing("metrics.txt", "what Prometheus would be told", scrape_once(cluster).await);
+    bundle.add_or_note_missing("metrics.txt", "Prometheus metrics", scrape_once(cluster).await);
     bundle.add_or_note_missing(
         "threads.txt",
-        "which threads of this host's processes use the CPU",
+        "CPU usage per thread of this host's processes",
         host::threads().await,
     );
     bundle.add("host.txt", "memory, load, disks and pressure of this host", host::state());
@@ -136,11 +135,7 @@ async fn gather(cluster: &ClusterArguments) -> Bundle {
     match &cluster.config {
         None => add_logs(&mut bundle, &cluster.data.join("logs")),
         Some(_) => {
-            bundle.add_or_note_missing(
-                "journal.txt",
-                "what systemd's journal has of the last day",
-                journal().await,
-            );
+            bundle.add_or_note_missing("journal.txt", "systemd journal of the last day", journal().await);
         }
     }
     bundle
@@ -148,7 +143,8 @@ async fn gather(cluster: &ClusterArguments) -> Bundle {
 
 /// What another command of this program says of the same cluster.
 async fn run_subcommand(cluster: &ClusterArguments, arguments: &[&str]) -> Result<String> {
-    let mut command = Command::new(std::env::current_exe().context("cannot find this program's own file")?);
+    let mut command =
+        Command::new(std::env::current_exe().context("failed to locate the tenfour executable")?);
     command.args(arguments);
     match &cluster.config {
         Some(file) => command.arg("--config").arg(file),
@@ -173,7 +169,7 @@ async fn journal() -> Result<String> {
 /// What a command says, whatever came of it.
 async fn output(mut command: Command) -> Result<String> {
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output();
-    let output = timeout(COMMAND_TIMEOUT.scaled(), output).await.context("it takes too long")??;
+    let output = timeout(COMMAND_TIMEOUT.scaled(), output).await.context("timed out")??;
     let combined = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&combined).into_owned())
 }
@@ -201,7 +197,7 @@ fn add_configuration(bundle: &mut Bundle, cluster: &ClusterArguments) {
         let name = process.or(path.file_name()).unwrap_or_default().to_string_lossy().into_owned();
         let text = config::read_table(&path).map(|table| redacted::redacted(table).to_string());
         let name = format!("configuration/{}.toml", name.trim_end_matches(".toml"));
-        bundle.add_or_note_missing(&name, "without secrets", text);
+        bundle.add_or_note_missing(&name, "secrets removed", text);
     }
 }
 
@@ -213,7 +209,7 @@ fn add_logs(bundle: &mut Bundle, dir: &Path) {
     for (_, path) in logs.into_iter().take(LOGS_MAX) {
         let name = format!("logs/{}", path.file_name().unwrap_or_default().to_string_lossy());
         match read_tail(&path) {
-            Ok(bytes) => bundle.add(name, "its newest 8 MiB", bytes),
+            Ok(bytes) => bundle.add(name, "last 8 MiB", bytes),
             Err(error) => bundle.missing.push(format!("{name}: {error:#}")),
         }
     }

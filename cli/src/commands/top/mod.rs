@@ -28,13 +28,13 @@ const CLEAR_SCREEN: &str = "\x1b[2J\x1b[3J\x1b[H";
 pub struct TopArguments {
     #[command(flatten)]
     which: ClusterArguments,
-    /// How long is measured for each picture.
+    /// Measurement interval between refreshes.
     #[arg(long, value_name = "TIME", default_value = "2s")]
     every: Period,
-    /// Show one picture and end, for scripts.
+    /// Print one measurement and exit, for scripts.
     #[arg(long)]
     once: bool,
-    /// Print JSON, a line for each picture.
+    /// Print JSON, one line per measurement.
     #[arg(long)]
     json: bool,
 }
@@ -43,7 +43,9 @@ pub struct TopArguments {
 pub async fn run(arguments: TopArguments) -> Result<()> {
     let TopArguments { which: cluster, every, once, json } = arguments;
     if every.0 < INTERVAL_MIN {
-        bail!("--every {every}: it is 1s or more, since nodes tell of their disks every half second");
+        bail!(
+            "invalid --every {every}: must be at least 1s, since nodes report their disks every half second"
+        );
     }
     let metadata = connect(&cluster.section()?).await?;
     let mut before = sample(&metadata, &cluster).await?;

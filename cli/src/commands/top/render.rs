@@ -13,22 +13,13 @@ const PATH_MAX: usize = 60;
 pub(super) fn print(rates: &Rates) {
     match rates.gateways.as_slice() {
         [] => println!(
-            "requests: no gateway of this machine shows them (the option `counters` names the socket)"
+            "requests: no gateway on this machine exposes its counters (set the `counters` option to a socket path)"
         ),
-        gateways => println!("requests of {}, in the last {:.0} s", gateways.join(", "), rates.seconds),
+        gateways => println!("requests to {} in the last {:.0} s", gateways.join(", "), rates.seconds),
     }
     if !rates.operations.is_empty() {
         table::print(
-            &[
-                "operation",
-                "a second",
-                "errors",
-                "first byte ms",
-                "99 %",
-                "whole 99 %",
-                "in a second",
-                "out a second",
-            ],
+            &["operation", "req/s", "errors", "first byte ms", "99 %", "whole 99 %", "in/s", "out/s"],
             &rates.operations.iter().map(operation).collect::<Vec<_>>(),
         );
     }
@@ -42,22 +33,14 @@ pub(super) fn print(rates: &Rates) {
     println!("\n{}", slow_disks(&rates.disks));
     table::print(
         &[
-            "disk",
-            "node",
-            "writes a second",
-            "write ms",
-            "flush ms",
-            "reads a second",
-            "read ms",
-            "busy ms",
-            "waiting",
+            "disk", "node", "writes/s", "write ms", "flush ms", "reads/s", "read ms", "busy ms", "waiting",
             "errors",
         ],
         &rates.disks.iter().take(DISKS_MAX).map(disk).collect::<Vec<_>>(),
     );
     println!("\nmetadata replicas");
     table::print(
-        &["replica", "flushes a second", "flush ms", "commit ms", ""],
+        &["replica", "flushes/s", "flush ms", "commit ms", ""],
         &rates.replicas.iter().map(replica).collect::<Vec<_>>(),
     );
 }
@@ -66,10 +49,10 @@ pub(super) fn print(rates: &Rates) {
 fn slow_disks(disks: &[DiskRate]) -> String {
     let slow: Vec<_> = disks.iter().filter(|disk| disk.is_slow).collect();
     match slow.as_slice() {
-        [] => format!("disks, the slowest of {} first: none is much slower than the others", disks.len()),
+        [] => format!("disks ({} in total, slowest first): none is much slower than the others", disks.len()),
         slow => {
             let names = slow.iter().map(|disk| format!("t{} of n{}", disk.disk, disk.node));
-            format!("SLOW, compared with the others: {}", names.collect::<Vec<_>>().join(", "))
+            format!("SLOW compared with the others: {}", names.collect::<Vec<_>>().join(", "))
         }
     }
 }

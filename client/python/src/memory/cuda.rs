@@ -89,7 +89,7 @@ impl CudaArray {
             let capsule = export_dlpack(object)?;
             return match Self::from_capsule(&capsule)? {
                 Some(tensor) => Ok(Some(tensor)),
-                None => Err(PyTypeError::new_err("__dlpack__ has made no capsule of DLPack")),
+                None => Err(PyTypeError::new_err("__dlpack__ did not return a DLPack capsule")),
             };
         }
         match object.getattr_opt("__cuda_array_interface__")? {
@@ -116,7 +116,10 @@ impl CudaArray {
             // SAFETY: as above.
             let versioned = unsafe { &*held.cast::<VersionedTensor>() };
             if versioned.major != 1 {
-                return Err(PyBufferError::new_err(format!("DLPack {} is not known here", versioned.major)));
+                return Err(PyBufferError::new_err(format!(
+                    "unsupported DLPack version {}",
+                    versioned.major
+                )));
             }
             (&versioned.tensor, versioned.flags & READ_ONLY == 0)
         } else {
@@ -145,17 +148,21 @@ impl CudaArray {
     /// See "CUDA Array Interface" in Numba's documentation, up to version 3.
     fn from_array_interface(object: &Bound<'_, PyAny>, interface: &Bound<'_, PyDict>) -> PyResult<Self> {
         let required = |name: &str| {
-            let missing = || PyTypeError::new_err(format!("__cuda_array_interface__ has no {name}"));
+            let missing = || PyTypeError::new_err(format!("__cuda_array_interface__ is missing {name}"));
             interface.get_item(name)?.ok_or_else(missing)
         };
         let optional = |name: &str| PyResult::Ok(interface.get_item(name)?.filter(|item| !item.is_none()));
         if optional("mask")?.is_some() {
-            return Err(PyTypeError::new_err("a masked array is two arrays: store its data and its mask"));
+            return Err(PyTypeError::new_err(
+                "masked arrays are not supported: store the data and the mask separately",
+            ));
         }
         let (address, is_read_only) = required("data")?.extract::<(u64, bool)>()?;
         let kind = required("typestr")?.extract::<String>()?;
         let size = kind.get(2..).and_then(|size| size.parse::<usize>().ok());
-        let size = size.ok_or_else(|| PyTypeError::new_err(format!("elements of {kind:?} have no size")))?;
+        let size = size.ok_or_else(|| {
+            PyTypeError::new_err(format!("cannot determine the element size of type {kind:?}"))
+        })?;
         let shape = required("shape")?.extract::<Vec<i64>>()?;
         let strides = optional("strides")?.map(|strides| strides.extract::<Vec<i64>>()).transpose()?;
         let has_stream = required("version")?.extract::<u32>()? >= 3;
@@ -189,14 +196,14 @@ fn export_dlpack<'py>(object: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>>
 fn element_count(shape: &[i64], strides: Option<&[i64]>, unit: i64) -> PyResult<usize> {
     let count = shape.iter().try_fold(1_i64, |count, length| count.checked_mul(*length));
     let count = count.and_then(|count| usize::try_from(count).ok());
-    let count = count.ok_or_else(|| PyTypeError::new_err(format!("{shape:?} is no shape")))?;
+    let count = count.ok_or_else(|| PyTypeError::new_err(format!("invalid shape {shape:?}")))?;
     let is_contiguous = strides.is_none_or(|strides| {
         let pairs = || shape.iter().zip(strides);
         is_dense(pairs().rev(), unit) || is_dense(pairs(), unit)
     });
     if count > 0 && !is_contiguous {
         return Err(PyBufferError::new_err(
-            "the memory is not in one piece: make a contiguous copy (tensor.contiguous(), cupy.ascontiguousarray(array))",
+            "the array is not contiguous: make a contiguous copy (tensor.contiguous(), cupy.ascontiguousarray(array))",
         ));
     }
     Ok(count)

@@ -107,7 +107,7 @@ pub(super) fn conditions(options: &GetOptions) -> Result<HeaderList, Failure> {
         Range::All | Range::Part(_) => None,
         Range::From(first, None) => Some(format!("bytes={first}-")),
         Range::From(first, Some(end)) if first < end => Some(format!("bytes={first}-{}", end - 1)),
-        Range::From(..) => return Err(rejected("InvalidArgument", "The range ends before it begins.")),
+        Range::From(..) => return Err(rejected("InvalidArgument", "The range ends before it starts.")),
         Range::Last(bytes) => Some(format!("bytes=-{bytes}")),
     };
     let if_range = options.if_range.map(|known| match known {
@@ -150,12 +150,15 @@ pub(super) fn stored_headers(headers: &Headers) -> Result<HeaderList, Failure> {
     for (name, value) in &headers.0 {
         if !(is_stored_header(name) || ATTRIBUTE_HEADERS.contains(&name.as_str())) || !is_name(name) {
             let message = format!(
-                "An object does not keep the header {name:?}: send lower-case x-amz-meta-* or a standard one."
+                "The header {name:?} cannot be stored with an object. Use a lower-case x-amz-meta-* header or a standard header."
             );
             return Err(rejected("InvalidArgument", message));
         }
         if value.bytes().any(|byte| byte < 32 || byte == 127) {
-            return Err(rejected("InvalidArgument", format!("The header {name} has control characters.")));
+            return Err(rejected(
+                "InvalidArgument",
+                format!("The header {name} contains control characters."),
+            ));
         }
     }
     Ok(headers.0.clone())

@@ -110,10 +110,10 @@ impl Call {
     fn send_failure(&self, error: OperationError) -> Failure {
         match error {
             OperationError::MessageTooLong => Failure::not_applied(Error::Buffer(
-                "the request's names and headers are longer than a message",
+                "the request's names and headers exceed the maximum message size",
             )),
             OperationError::LocalProtection => {
-                Failure::not_applied(Error::Buffer("the buffer is of another client's memory"))
+                Failure::not_applied(Error::Buffer("the buffer belongs to another client"))
             }
             _ => Failure::broken(false),
         }

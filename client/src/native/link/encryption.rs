@@ -20,7 +20,7 @@ pub(super) fn transport_binding(
 ) -> Result<TransportBinding, Error> {
     let (name, binding) = (connection.provider().to_string(), connection.channel_binding());
     let carrier = TransportBinding::new(&name, binding, connection.wanted_encryption(), peer_greeting);
-    carrier.ok_or(Error::Untrusted("somebody between it and this client keeps them from encrypting"))
+    carrier.ok_or(Error::Untrusted("encryption was disabled by an intermediary (downgrade detected)"))
 }
 
 /// The key that goes with requests, if the client has one: never where others could read it.
@@ -30,7 +30,7 @@ pub(super) fn customer_key(
 ) -> Result<Option<CustomerKey>, Error> {
     match &config.customer_key {
         Some(_) if !connection.is_encrypted() => {
-            Err(Error::Untrusted("it does not encrypt, and would be sent a key"))
+            Err(Error::Untrusted("the connection is not encrypted, so the customer key cannot be sent"))
         }
         key => Ok(key.clone()),
     }

@@ -26,7 +26,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
     loop {
         let frame = match core.connection.recv().await {
             Ok(Received::Message(frame)) => frame,
-            Ok(Received::Immediate { .. }) => return Error::Untrusted("it writes where it should not"),
+            Ok(Received::Immediate { .. }) => return Error::Untrusted("it sent an unexpected RDMA write"),
             Err(_) => return Error::Broken,
         };
         let message = match open(opener, &frame) {
@@ -34,7 +34,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
             Err(error) => return error,
         };
         match message {
-            ToClient::Welcome(_) => return Error::Untrusted("it says welcome twice"),
+            ToClient::Welcome(_) => return Error::Untrusted("it sent a second welcome message"),
             ToClient::Closing(rejection) => return Error::Refused(rejection),
             ToClient::WriteHere { id, chunk, remote } => dispatch(core, id, Event::WriteHere(chunk, remote)),
             ToClient::Entries { id, entries } => dispatch(core, id, Event::Entries(entries)),
@@ -49,7 +49,7 @@ async fn receive(core: &Core, opener: &mut Opener) -> Error {
                 state.failing_since =
                     is_unavailable.then(|| state.failing_since.unwrap_or_else(Instant::now));
                 let Some(Pending { events, grants: held, .. }) = state.pending.remove(&id) else {
-                    return Error::Untrusted("it answers what was not asked");
+                    return Error::Untrusted("it responded to an unknown request");
                 };
                 drop(state);
                 // Nobody waits: what was granted is dropped with the event.

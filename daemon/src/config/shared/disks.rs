@@ -14,10 +14,11 @@ pub(super) const DISKS_PER_NODE: u32 = 1000;
 pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
     let (disks, capacity, ids) = (part.remove("disks"), part.remove("capacity"), part.remove("disk_ids"));
     let Some(disks) = disks else { return Ok(()) };
-    let disks: Vec<String> = disks.try_into().context("`disks` is a list of folders")?;
+    let disks: Vec<String> = disks.try_into().context("`disks` must be a list of directories")?;
     let dirs = disks.iter().map(|dir| expand(dir)).collect::<Result<Vec<_>>>()?.concat();
-    let capacity = capacity.context("`disks` needs a `capacity`, which each of them may fill")?;
-    let ids = ids.map(|ids| ids.try_into().context("`disk_ids` has an id for each folder")).transpose()?;
+    let capacity = capacity.context("`disks` requires `capacity`, the space to use on each disk")?;
+    let ids =
+        ids.map(|ids| ids.try_into().context("`disk_ids` must map each directory to an id")).transpose()?;
     let mut ids: BTreeMap<String, u32> = ids.unwrap_or_default();
     let (mut targets, mut known) = (Vec::new(), BTreeSet::new());
     for dir in &dirs {
@@ -25,8 +26,7 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
         let id = ids.remove(dir).or_else(by_number);
         let Some(id) = id.filter(|id| known.insert(*id)) else {
             bail!(
-                "the disk {dir:?} has no number of its own in its name: give it an id that no disk of the cluster ever had, such as \
-                 disk_ids = {{ {dir:?} = {} }}",
+                "cannot derive a unique id from the name of disk {dir:?}: assign an id that the cluster has never used, such as disk_ids = {{ {dir:?} = {} }}",
                 node * DISKS_PER_NODE + 1
             );
         };
@@ -37,11 +37,11 @@ pub(super) fn expand_disks(part: &mut Table, node: u32) -> Result<()> {
         targets.push(Value::Table(target));
     }
     if let Some(dir) = ids.keys().next() {
-        bail!("`disk_ids` names {dir:?}, which is not among the disks of node {node}");
+        bail!("`disk_ids` lists {dir:?}, which is not a disk of node {node}");
     }
     match part.entry("target").or_insert_with(|| Value::Array(Vec::new())) {
         Value::Array(known) => known.extend(targets),
-        _ => bail!("`target` is a list: write [[host.node.target]]"),
+        _ => bail!("`target` must be a list: write [[host.node.target]]"),
     }
     Ok(())
 }

@@ -22,10 +22,11 @@ pub(super) fn apply(
             Some((section, rest)) if section == "cluster" && !rest.is_empty() => &path,
             Some((section, _)) if ["meta", "node", "gateway"].contains(&section.as_str()) => continue,
             _ => bail!(
-                "{PREFIX}{name} in the environment names no option: write {PREFIX}GATEWAY__POOL, or {PREFIX}CLUSTER__ID"
+                "the environment variable {PREFIX}{name} does not name an option: use the form {PREFIX}GATEWAY__POOL or {PREFIX}CLUSTER__ID"
             ),
         };
-        set(table, path, parse_value(&text)).with_context(|| format!("{PREFIX}{name} in the environment"))?;
+        set(table, path, parse_value(&text))
+            .with_context(|| format!("invalid environment variable {PREFIX}{name}"))?;
     }
     Ok(())
 }
@@ -38,12 +39,11 @@ fn parse_value(text: &str) -> Value {
 
 fn set(table: &mut Table, path: &[String], value: Value) -> Result<()> {
     match path {
-        [] => bail!("it names no option"),
+        [] => bail!("no option name given"),
         [name] => drop(table.insert(name.clone(), value)),
         [name, rest @ ..] => {
             let section = table.entry(name).or_insert_with(|| Value::Table(Table::new()));
-            let section =
-                section.as_table_mut().with_context(|| format!("{name} has no options of its own"))?;
+            let section = section.as_table_mut().with_context(|| format!("{name} is not a section"))?;
             set(section, rest, value)?;
         }
     }

@@ -162,7 +162,7 @@ impl SharedConfig {
         let (mut names, mut ids) = (BTreeSet::new(), BTreeSet::new());
         for host in &hosts {
             if !ids.insert(host.id) {
-                bail!("two hosts have the id {}, {:?} among them", host.id, host.name);
+                bail!("duplicate host id {}, used by {:?} and another host", host.id, host.name);
             }
         }
         let replaced: BTreeSet<u32> = hosts.iter().filter_map(|host| host.replaces).collect();
@@ -170,13 +170,13 @@ impl SharedConfig {
             hosts.into_iter().partition(|host| replaced.contains(&host.id));
         for host in &hosts {
             if !names.insert(&host.name) {
-                bail!("two hosts are called {:?}", host.name);
+                bail!("duplicate host name {:?}", host.name);
             }
         }
         let options = BTreeMap::from([("meta", meta), ("node", node), ("gateway", gateway)]);
         let shared = Self { cluster, options, hosts, replaced_hosts };
         if shared.replicas().next().is_none() && !shared.cluster.contains_key("metadata") {
-            bail!("no host has `meta = true`: three or five keep the metadata");
+            bail!("no host has `meta = true`: set it on three or five hosts");
         }
         Ok(shared)
     }
@@ -236,7 +236,7 @@ impl SharedConfig {
             (Some(host), ..) | (None, Some(host), None) => Ok(host),
             _ => {
                 let names: Vec<&str> = self.hosts.iter().take(20).map(|host| host.name.as_str()).collect();
-                bail!("no host is called {name:?}: name one with --host ({} …)", names.join(", "))
+                bail!("no host is named {name:?}: select one with --host ({} …)", names.join(", "))
             }
         }
     }
@@ -295,7 +295,7 @@ impl HostSection {
         };
         if addresses.len() != names.len() {
             bail!(
-                "{:?} stands for {} hosts, and its address for {}",
+                "{:?} expands to {} hosts, but its address expands to {}",
                 self.name,
                 names.len(),
                 addresses.len()
@@ -305,10 +305,14 @@ impl HostSection {
         let parts = parts.into_iter().filter_map(|(role, part)| Some((role, part.options()?)));
         let parts: BTreeMap<_, _> = parts.collect();
         if parts.is_empty() {
-            bail!("{:?} runs nothing: write `meta = true`, `node = true` or `gateway = true`", self.name);
+            bail!("host {:?} has no roles: set `meta = true`, `node = true` or `gateway = true`", self.name);
         }
         if self.replaces.is_some() && names.len() > 1 {
-            bail!("{:?} stands for {} hosts, and one comes in the place of another", self.name, names.len());
+            bail!(
+                "{:?} expands to {} hosts, but `replaces` applies to a single host",
+                self.name,
+                names.len()
+            );
         }
         let host = |((name, address), id): ((String, String), u32)| Host {
             name,
@@ -319,7 +323,7 @@ impl HostSection {
             role_options: parts.clone(),
         };
         if self.id == 0 || self.id as usize + names.len() > DISKS_PER_NODE as usize {
-            bail!("{:?}: ids of hosts are from 1 to {}", self.name, DISKS_PER_NODE - 1);
+            bail!("{:?}: host ids must be between 1 and {}", self.name, DISKS_PER_NODE - 1);
         }
         Ok(names.into_iter().zip(addresses).zip(self.id..).map(host).collect())
     }
@@ -349,7 +353,7 @@ impl std::error::Error for NoConfigFile {}
 
 impl fmt::Display for NoConfigFile {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(out, "name the configuration file with --config: there is no {SHARED_FILE}")
+        write!(out, "{SHARED_FILE} does not exist: pass a configuration file with --config")
     }
 }
 
@@ -386,7 +390,7 @@ pub fn read_cluster_section(path: &Path) -> Result<ClusterSection> {
         table = Table::from_iter([("cluster".to_owned(), Value::Table(cluster))]);
     }
     environment::apply(&mut table, "", std::env::vars())?;
-    let section = table.remove("cluster").context("it has no [cluster]").with_context(context)?;
+    let section = table.remove("cluster").context("missing [cluster] section").with_context(context)?;
     section.try_into().with_context(context)
 }
 
@@ -397,7 +401,7 @@ pub fn hostname() -> String {
 
 /// Any file of these.
 pub fn read_table(path: &Path) -> Result<Table> {
-    let text = std::fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let text = std::fs::read_to_string(path).with_context(|| format!("failed to read {}", path.display()))?;
     strip_bom(&text).parse().with_context(|| format!("{} is not a valid configuration", path.display()))
 }
 

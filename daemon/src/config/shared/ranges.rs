@@ -9,16 +9,17 @@ const NAMES_MAX: usize = 10_000;
 pub fn expand(text: &str) -> Result<Vec<String>> {
     let Some((before, rest)) = text.split_once('{') else { return Ok(vec![text.to_owned()]) };
     let (range, after) =
-        rest.split_once('}').with_context(|| format!("{text:?}: a `{{` without its `}}`"))?;
-    let (first, last) =
-        range.split_once("...").with_context(|| format!("{text:?}: a range is written like {{1...14}}"))?;
+        rest.split_once('}').with_context(|| format!("{text:?}: `{{` has no matching `}}`"))?;
+    let (first, last) = range
+        .split_once("...")
+        .with_context(|| format!("{text:?}: a range must be written like {{1...14}}"))?;
     let number = |digits: &str| {
         digits.parse::<usize>().with_context(|| format!("{text:?}: {digits:?} is not a number"))
     };
     let width = if first.starts_with('0') { first.len() } else { 0 };
     let (first, last) = (number(first)?, number(last)?);
     if first > last || last - first >= NAMES_MAX {
-        bail!("{text:?}: a range goes up, over {NAMES_MAX} numbers at most");
+        bail!("{text:?}: a range must be ascending and have at most {NAMES_MAX} numbers");
     }
     let mut names = Vec::new();
     for number in first..=last {
@@ -26,7 +27,7 @@ pub fn expand(text: &str) -> Result<Vec<String>> {
             names.push(format!("{before}{number:0width$}{rest}"));
         }
         if names.len() > NAMES_MAX {
-            bail!("{text:?} stands for more than {NAMES_MAX} names");
+            bail!("{text:?} expands to more than {NAMES_MAX} names");
         }
     }
     Ok(names)

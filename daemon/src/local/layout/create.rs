@@ -27,14 +27,14 @@ pub(super) fn create_cluster(root: &Path, options: &ClusterOptions) -> Result<Pl
         .collect();
     if !unknown.is_empty() {
         bail!(
-            "{} is not empty ({}, …) and holds no cluster; name a new folder with --data",
+            "{} is not empty ({}, …) and does not contain a cluster; choose a new directory with --data",
             root.display(),
             unknown.join(", ")
         );
     }
     let nodes = options.nodes.unwrap_or(14);
     if !(1..=NODES_MAX).contains(&nodes) {
-        bail!("--nodes {nodes}: between 1 and {NODES_MAX} node processes can share one machine");
+        bail!("invalid --nodes {nodes}: one machine can run between 1 and {NODES_MAX} node processes");
     }
     let mut random = rand::rng();
     let credentials = options

@@ -121,12 +121,16 @@ impl Layout {
         if options.s3.port() == 0
             || options.s3.port().checked_add(options.gateways.saturating_sub(1)).is_none()
         {
-            bail!("--s3 {}: name a port, with room for {} gateways above it", options.s3, options.gateways);
+            bail!(
+                "invalid --s3 {}: specify a port that starts a range of {} ports, one per gateway",
+                options.s3,
+                options.gateways
+            );
         }
         if !root.join("cluster.toml").exists() {
             require_declared_mounts(root)?;
         }
-        fs::create_dir_all(root).with_context(|| format!("cannot create {}", root.display()))?;
+        fs::create_dir_all(root).with_context(|| format!("failed to create {}", root.display()))?;
         let root = root.canonicalize().with_path(root)?;
         let lock = lock(&root)?;
         let plan_file = root.join("cluster.toml");
@@ -395,7 +399,7 @@ pub fn lock(root: &Path) -> Result<File> {
     let file = File::options().create(true).truncate(false).write(true).open(&path).with_path(&path)?;
     if file.try_lock().is_err() {
         bail!(
-            "a cluster is running in {} already; stop it first, or name another folder with --data",
+            "a cluster is already running in {}; stop it first, or choose another directory with --data",
             root.display()
         );
     }
@@ -415,6 +419,6 @@ fn socket_dir(root: &Path, plan: &Plan) -> PathBuf {
 /// The same, created: for who runs the cluster.
 fn create_socket_dir(root: &Path, plan: &Plan) -> Result<PathBuf> {
     let dir = socket_dir(root, plan);
-    create_private(&dir).context("cannot create the folder of the cluster's sockets")?;
+    create_private(&dir).context("failed to create the directory for the cluster's sockets")?;
     Ok(dir)
 }

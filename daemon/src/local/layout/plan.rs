@@ -28,7 +28,7 @@ impl Layout {
         for marker in bootstrap_markers(&self.config_file(replica), dir) {
             match fs::remove_file(&marker) {
                 Err(error) if error.kind() != ErrorKind::NotFound => {
-                    return Err(error).with_context(|| format!("cannot remove {}", marker.display()));
+                    return Err(error).with_context(|| format!("failed to remove {}", marker.display()));
                 }
                 _ => {}
             }
@@ -54,30 +54,28 @@ impl Layout {
 pub(super) fn check_options(plan: &Plan, options: &ClusterOptions, root: &Path) -> Result<()> {
     let shown = root.display();
     if plan.format != 1 {
-        bail!("{shown}: format {} was written by a newer tenfour; use that one", plan.format);
+        bail!("{shown}: format {} was written by a newer version of tenfour; use that version", plan.format);
     }
     let existing = plan.node_numbers().len();
     if let Some(nodes) = options.nodes.filter(|nodes| *nodes as usize != existing) {
         bail!(
-            "{shown} holds a cluster of {existing} nodes; leave out --nodes {nodes} (`tenfour admin node add` adds some to it), \
-             or name another folder with --data"
+            "{shown} contains a cluster of {existing} nodes; omit --nodes {nodes} (use `tenfour admin node add` to add nodes), or choose another directory with --data"
         );
     }
     if let Some(region) = options.region.as_ref().filter(|region| **region != plan.region) {
         bail!(
-            "{shown} holds a cluster of region {}; leave out --region {region}, or name another folder with --data",
+            "{shown} contains a cluster in region {}; omit --region {region}, or choose another directory with --data",
             plan.region
         );
     }
     let existing: Credentials = config::read(&root.join("credentials"))?;
     match &options.credentials {
         Some(requested) if requested.access_key != existing.access_key => bail!(
-            "{shown} holds a cluster whose root user has another access key than TENFOUR_ACCESS_KEY; \
-             unset that and TENFOUR_SECRET_KEY, or name another folder with --data"
+            "{shown} contains a cluster whose root access key differs from TENFOUR_ACCESS_KEY; unset it and TENFOUR_SECRET_KEY, or choose another directory with --data"
         ),
         Some(requested) if requested.secret_key != existing.secret_key => {
             notice(&format!(
-                "TENFOUR_SECRET_KEY is out of date: the root user's secret key is the one in {shown}/credentials"
+                "TENFOUR_SECRET_KEY is out of date: the root user's current secret key is in {shown}/credentials"
             ));
         }
         _ => {}
@@ -91,7 +89,7 @@ pub fn add_nodes(root: &Path, count: u32) -> Result<Vec<u32>> {
         let existing = plan.node_numbers().len() as u32;
         if count == 0 || existing.saturating_add(count) > NODES_MAX {
             bail!(
-                "{existing} nodes and {count} more: up to {NODES_MAX} node processes can share one machine"
+                "cannot add {count} nodes to the existing {existing}: one machine can run at most {NODES_MAX} node processes"
             );
         }
         let first = plan.nodes + 1;
@@ -114,7 +112,8 @@ pub fn remove_node(root: &Path, number: u32) -> Result<bool> {
 /// One change at a time, whoever makes it.
 fn update_plan<T>(root: &Path, change: impl FnOnce(&mut Plan) -> Result<T>) -> Result<T> {
     let path = root.join("cluster.toml");
-    let dir = File::open(root).with_context(|| format!("cannot change the plan in {}", root.display()))?;
+    let dir = File::open(root)
+        .with_context(|| format!("failed to update the cluster plan in {}", root.display()))?;
     dir.lock().with_path(root)?;
     let mut plan: Plan = config::read(&path)?;
     let outcome = change(&mut plan)?;

@@ -32,7 +32,7 @@ pub(crate) struct Tables {
 
 /// Why a file cannot be used as ISA-L.
 #[derive(Debug, thiserror::Error)]
-#[error("{path} is no ISA-L: {reason}")]
+#[error("failed to load ISA-L from {path}: {reason}")]
 pub(crate) struct IsaLLoadError {
     path: String,
     reason: String,
@@ -59,8 +59,9 @@ impl IsaL {
             let mut init_tables = init_tables.iter().filter_map(|name| library.get::<InitTables>(*name).ok());
             encode_data.zip(init_tables.next().map(|symbol| *symbol))
         };
-        let (encode_data, init_tables) = found
-            .ok_or_else(|| load_error(format!("it has no {encode_data} and {}", init_tables.join(" or "))))?;
+        let (encode_data, init_tables) = found.ok_or_else(|| {
+            load_error(format!("missing symbols {encode_data} and {}", init_tables.join(" or ")))
+        })?;
         Ok(Self { init_tables, encode_data, _library: library })
     }
 
@@ -87,7 +88,7 @@ impl IsaL {
         sources: &[&[u8]; DATA_SHARDS],
         outputs: &mut [&mut [u8]],
     ) {
-        assert_eq!(outputs.len(), tables.rows, "a row for each output");
+        assert_eq!(outputs.len(), tables.rows, "each output needs one row");
         let bytes = c_int::try_from(common_length(sources, outputs)).unwrap_or_default();
         let mut inputs = sources.map(|source| source.as_ptr().cast_mut());
         let mut pointers: Vec<*mut u8> = outputs.iter_mut().map(|output| output.as_mut_ptr()).collect();

@@ -49,7 +49,7 @@ impl Traffic {
                 (Self::Bits512(_), 1, true) => move_512::<1, true>(&inputs, &pointers, bytes),
                 (Self::Bits512(_), 4, false) => move_512::<4, false>(&inputs, &pointers, bytes),
                 (Self::Bits512(_), 4, true) => move_512::<4, true>(&inputs, &pointers, bytes),
-                (_, outputs, _) => panic!("{outputs} outputs, not one or four"),
+                (_, outputs, _) => panic!("expected 1 or 4 outputs, got {outputs}"),
             }
         }
     }

@@ -325,9 +325,9 @@ fn with_all_lanes(
 ) {
     let Some(first) = inputs.first() else { return };
     assert!(inputs.len() <= lanes && lanes <= LANES_MAX, "{} streams in {lanes} lanes", inputs.len());
-    assert_eq!(inputs.len(), chains.len(), "a chain for each input");
+    assert_eq!(inputs.len(), chains.len(), "each input needs one chain");
     assert!(inputs.iter().all(|input| input.len() == first.len()), "inputs of unequal length");
-    assert!(first.len().is_multiple_of(BLOCK_BYTES), "not whole blocks");
+    assert!(first.len().is_multiple_of(BLOCK_BYTES), "length is not a multiple of the block size");
     let mut all = [Chain::default(); LANES_MAX];
     let mut pointers = [first.as_ptr(); LANES_MAX];
     for ((chain, pointer), (source_chain, input)) in

@@ -72,7 +72,7 @@ pub(super) async fn acquire(gateway: &Gateway) -> Result<(), MetadataError> {
     let command = ClusterCommand::GrantLease { holder: BACKUP_HOLDER.to_owned() };
     match gateway.metadata().cluster(command).await? {
         Ok(ClusterDone::Lease(_)) => Ok(()),
-        other => Err(MetadataError::Rejected(format!("no lease for the backup: {other:?}"))),
+        other => Err(MetadataError::Rejected(format!("failed to acquire a lease for the backup: {other:?}"))),
     }
 }
 
@@ -85,7 +85,7 @@ async fn is_alive(gateway: &Gateway, lease: LeaseId) -> Result<bool, MetadataErr
 async fn find_backup_lease(gateway: &Gateway) -> Result<Option<LeaseId>, MetadataError> {
     match gateway.metadata().cluster_query(ClusterQuery::Status).await? {
         ClusterResponse::Status(status) => Ok(status.backup_lease()),
-        _ => Err(MetadataError::Rejected("its answer is not readable".to_owned())),
+        _ => Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned())),
     }
 }
 

@@ -108,7 +108,7 @@ impl SchedulerTask {
             let series = match Series::read(&self.gateway, self.retention).await {
                 Ok(series) => series,
                 Err(error) => {
-                    tracing::warn!(%error, "the age of the metadata's backup is not known");
+                    tracing::warn!(%error, "failed to determine the age of the metadata backup");
                     continue;
                 }
             };
@@ -145,7 +145,10 @@ impl SchedulerTask {
             return;
         }
         if let Some(number) = self.full.cancel_if_blocking(can_increment) {
-            tracing::info!(number, "a full backup makes way for another one, on which increments can follow");
+            tracing::info!(
+                number,
+                "cancelling the full backup in favour of one that incremental backups can build on"
+            );
             self.observed.failed = number;
         }
         if self.full.is_running() || self.observed.is_full_in_progress(series, can_increment, Instant::now())
@@ -177,7 +180,7 @@ impl SchedulerTask {
         if !matches!(error, BackupError::Rejected(_)) {
             self.observed.record_failure(number, Instant::now());
         }
-        tracing::warn!(%error, "the metadata was not backed up; it is tried again");
+        tracing::warn!(%error, "metadata backup failed; will retry");
     }
 
     /// Until the first backup is whole, what the attempts hold is given up as after it.
@@ -192,7 +195,7 @@ impl SchedulerTask {
             _ => self.hold.release(&self.gateway).await.map(drop),
         };
         if let Err(error) = held {
-            tracing::warn!(%error, "what was replaced before the newest backup keeps its space for now");
+            tracing::warn!(%error, "failed to release data replaced before the newest backup; its space is not reclaimed yet");
         }
     }
 
@@ -206,11 +209,11 @@ impl SchedulerTask {
             Ok(released) => {
                 self.disk_full_rejections = rejected;
                 if released {
-                    tracing::warn!("a target is full: what was deleted since the last backup is given up");
+                    tracing::warn!("a disk is full; releasing data deleted since the last backup");
                 }
             }
             Err(error) => {
-                tracing::warn!(%error, "a target is full, and what was deleted keeps its space for now");
+                tracing::warn!(%error, "a disk is full, but releasing deleted data failed; its space is not reclaimed yet");
             }
         }
     }

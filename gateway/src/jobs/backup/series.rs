@@ -42,7 +42,9 @@ impl Series {
         }
         match gateway.metadata().cluster_query(ClusterQuery::BackupSeries).await? {
             ClusterResponse::BackupSeries(known) => Ok(Self { known, is_incremental: true, retention }),
-            _ => Err(MetadataError::Rejected("its answer is not readable".to_owned())),
+            _ => {
+                Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned()))
+            }
         }
     }
 
@@ -87,7 +89,7 @@ pub(super) async fn lost_targets(gateway: &Gateway) -> Result<Vec<TargetId>, Met
     let ClusterResponse::Removed { targets: mut lost, .. } =
         gateway.metadata().cluster_query(ClusterQuery::Removed).await?
     else {
-        return Err(MetadataError::Rejected("its answer is not readable".to_owned()));
+        return Err(MetadataError::Rejected("unexpected response type from the metadata service".to_owned()));
     };
     let map = gateway.metadata().map();
     let is_out = |id: &TargetId| {

@@ -100,7 +100,7 @@ impl Delivery {
             let next = Instant::now()
                 + if self.has_notification_rules() { POLL_INTERVAL } else { IDLE_POLL_INTERVAL }.scaled();
             if let Err(error) = self.poll().await {
-                tracing::debug!(%error, "the outboxes were not read");
+                tracing::debug!(%error, "failed to read the event backlogs");
             }
             while Instant::now() < next {
                 tokio::select! {
@@ -206,7 +206,7 @@ impl Delivery {
                 worker.deliver(&backlog, delivered_ahead, rejections).await
             };
             let delivered = delivered.unwrap_or_else(|error| {
-                tracing::debug!(%error, target = name.1, "events were not read, or not forgotten");
+                tracing::debug!(%error, target = name.1, "failed to read events or remove delivered ones");
                 PageOutcome {
                     below: backlog.delivered_below,
                     delivered_ahead: BTreeSet::new(),
@@ -247,7 +247,9 @@ async fn page(
     let query = IndexQuery::Events { target: target.to_owned(), limit };
     match metadata.query(group, query).await?.response {
         IndexResponse::Events(page) => Ok(page),
-        _ => Err(MetadataError::Rejected("its answer is not that to a question for events".to_owned())),
+        _ => Err(MetadataError::Rejected(
+            "unexpected response type from the metadata service to an event query".to_owned(),
+        )),
     }
 }
 
@@ -293,7 +295,7 @@ impl Worker<'_> {
         }
         for number in newly_dropped {
             if let Some(error) = failed.remove(&number) {
-                tracing::warn!(target = self.target, %error, "an event is dropped: its target refuses it, and takes others");
+                tracing::warn!(target = self.target, %error, "dropping an event that its target keeps rejecting while accepting others");
             }
             delivered_ahead.insert(number);
         }
@@ -344,7 +346,7 @@ impl Worker<'_> {
         tracing::warn!(
             target = self.target,
             events = events.len(),
-            "events are dropped: neither this gateway nor any bucket knows their target any more"
+            "dropping events: their target is no longer configured on this gateway or in any bucket"
         );
         self.trim_backlog(below, String::new(), events.iter().map(|event| event.number).collect()).await?;
         let (is_full, delivered_ahead) = (events.len() == PAGE_SIZE as usize, BTreeSet::new());

@@ -115,7 +115,7 @@ impl LifecycleScanner {
             }
             // It was replaced meanwhile, or it is locked, or its bucket is being removed.
             Err(CommitError::Rejected(rejection)) => {
-                tracing::debug!(key = key.as_str(), refusal = %rejection, "what had expired stays");
+                tracing::debug!(key = key.as_str(), refusal = %rejection, "removal of an expired entry was rejected");
                 Ok(false)
             }
             Err(CommitError::Access(_)) => Err(RoundError::RulesChanged),

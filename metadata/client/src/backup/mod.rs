@@ -40,7 +40,7 @@ pub struct Backup {
 }
 
 impl Wire for Backup {
-    const NAME: &'static str = "catalogue of a metadata backup";
+    const NAME: &'static str = "metadata backup catalogue";
     const VERSION: u8 = 2;
 
     fn from_body(version: u8, body: &[u8]) -> Option<Self> {
@@ -86,7 +86,7 @@ pub struct Catalogue {
 }
 
 impl Wire for Catalogue {
-    const NAME: &'static str = "catalogue of a metadata backup";
+    const NAME: &'static str = "metadata backup catalogue";
 }
 
 /// One group's snapshot.

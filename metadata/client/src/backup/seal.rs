@@ -32,13 +32,13 @@ pub const CHUNK_BYTES_MAX: usize = STRIPE_DATA_BYTES_MAX - HEADER_BYTES - TAG_BY
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum SealError {
     /// It does not begin like one, or was written by a newer version.
-    #[error("not a piece of a backup that this build reads")]
+    #[error("not a backup chunk, or written in a format that this version does not support")]
     UnknownFormat,
     /// Another key closed it, or it is not what was closed.
-    #[error("it does not open: it was made with another cluster key, or it is damaged")]
+    #[error("failed to decrypt the backup: it was made with another cluster key, or it is damaged")]
     AuthenticationFailed,
     /// There is more than a stripe holds.
-    #[error("more than a stripe holds")]
+    #[error("the backup chunk is larger than a stripe")]
     TooLong,
 }
 

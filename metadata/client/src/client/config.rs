@@ -110,7 +110,7 @@ impl Metadata {
         if let Some(config) = apply_deltas(known, steps) {
             return Ok(ClusterResponse::Config(Arc::new(config)));
         }
-        tracing::warn!(%version, "the changes do not fit these buckets and users: all of them are read");
+        tracing::warn!(%version, "failed to apply the bucket and user changes to the cached config; reloading it in full");
         self.cluster_query(ClusterQuery::ConfigSince { known: version }).await
     }
 }

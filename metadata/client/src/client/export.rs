@@ -86,9 +86,9 @@ impl Metadata {
                     if cut_groups.eq(self.index_groups()) {
                         return Ok(Some(exports));
                     }
-                    "a metadata group was split while the groups were cut".to_owned()
+                    "a metadata group was split while the snapshot was being taken".to_owned()
                 }
-                Ok(Some(_)) => "the cluster changed while its groups were cut".to_owned(),
+                Ok(Some(_)) => "the cluster changed while the snapshot was being taken".to_owned(),
                 Err(error) if error.is_retryable() => error.to_string(),
                 Err(error) => return Err(error),
             };
@@ -148,7 +148,7 @@ impl Metadata {
         let reached = self.query(group, IndexQuery::IsEmpty { bucket: BucketId(0) }).await?.applied;
         // Another one each time: that one may be damaged.
         let first = rand::random_range(0..connections.len().max(1));
-        let (mut reason, mut is_known) = ("no replica answers".to_owned(), true);
+        let (mut reason, mut is_known) = ("no replica responded".to_owned(), true);
         for by_leader in [false, true] {
             let request = ExportRequest::BeginAt(ExportOptions {
                 min_applied: reached,
@@ -171,7 +171,7 @@ impl Metadata {
 
 /// Asks one replica after the other, until the group's leader has frozen it.
 async fn freeze(connections: &Connections, group: MetaGroupId) -> Result<Export, MetadataError> {
-    let mut reason = "no replica answers".to_owned();
+    let mut reason = "no replica responded".to_owned();
     for connection in connections {
         match start_export(connection, group, ExportRequest::Begin).await {
             Ok((connection, ExportStarted { export, applied, fence })) => {
@@ -219,8 +219,9 @@ async fn start_export(
 impl Export {
     /// The next bytes of the snapshot; `None` at its end. After an error the export is over.
     pub async fn next(&mut self) -> Result<Option<Vec<u8>>, MetadataError> {
-        let interrupted =
-            |error: LinkError| MetadataError::Unavailable(format!("a snapshot broke off: {error}"));
+        let interrupted = |error: LinkError| {
+            MetadataError::Unavailable(format!("snapshot transfer was interrupted: {error}"))
+        };
         let response = send_request(&self.connection, self.group, ExportRequest::Next(self.export))
             .await
             .map_err(interrupted)?;

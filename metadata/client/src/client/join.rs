@@ -17,15 +17,15 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum JoinError {
     /// Nobody answers there.
-    #[error("no metadata replica answers at {0}: {1}")]
+    #[error("failed to reach a metadata replica at {0}: {1}")]
     Unreachable(HostPort, String),
     /// The replica could not prove the token.
     #[error(
-        "the replica at {0} does not know this token: it is of another cluster, not whole, or the replica runs a version without tokens"
+        "the replica at {0} does not recognise this token: it belongs to another cluster, it is incomplete, or the replica's version does not support tokens"
     )]
     UnknownToken(HostPort),
     /// The token counts no more, or not for this.
-    #[error("the cluster refuses: {0}")]
+    #[error("the cluster rejected the join request: {0}")]
     Rejected(String),
 }
 
@@ -43,7 +43,7 @@ pub async fn request_join(
     token: &JoinToken,
     request: &[u8],
 ) -> Result<JoinResponse, JoinError> {
-    let timed_out = || JoinError::Unreachable(address.clone(), "no answer in time".to_owned());
+    let timed_out = || JoinError::Unreachable(address.clone(), "timed out waiting for a response".to_owned());
     let response = tokio::time::timeout(RESPONSE_TIMEOUT.scaled(), exchange(address, token, request));
     response.await.unwrap_or_else(|_| Err(timed_out()))
 }
@@ -54,7 +54,7 @@ async fn exchange(address: &HostPort, token: &JoinToken, request: &[u8]) -> Resu
     let connected =
         tokio::time::timeout(CONNECT_TIMEOUT.scaled(), connect_stream(address, CONNECT_TIMEOUT.scaled()));
     let mut stream =
-        connected.await.map_err(|_| unreachable("no connection in time".to_owned()))?.map_err(failed)?;
+        connected.await.map_err(|_| unreachable("timed out connecting".to_owned()))?.map_err(failed)?;
     prepare_stream(&stream).map_err(failed)?;
     let local_address = stream.local_addr().map_err(failed)?.ip();
     let proved = handshake::initiate_session(&mut stream, &token.key(), &token.hello()).await;
@@ -75,11 +75,11 @@ async fn exchange(address: &HostPort, token: &JoinToken, request: &[u8]) -> Resu
         () = outbox.run() => None,
         response = frames.next() => response.map_err(failed)?,
     };
-    let response = response.ok_or_else(|| unreachable("it hung up".to_owned()))?;
+    let response = response.ok_or_else(|| unreachable("connection closed by the replica".to_owned()))?;
     match response.kind {
         Kind::Done => {
             let payload =
-                response.decode().ok_or_else(|| unreachable("its answer is not readable".to_owned()))?;
+                response.decode().ok_or_else(|| unreachable("failed to decode the response".to_owned()))?;
             Ok(JoinResponse { payload, local_address })
         }
         _ => Err(JoinError::Rejected(response.decode().unwrap_or_default())),

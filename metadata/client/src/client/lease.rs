@@ -205,7 +205,7 @@ async fn publish_while_held(shared: Weak<Shared>) {
         let Some(shared) = shared.upgrade() else { return };
         round += 1;
         if let Err(error) = shared.publish(round % IDLE_ROUNDS == 0).await {
-            tracing::debug!(%error, "a watermark is published later");
+            tracing::debug!(%error, "failed to publish the watermark; will retry");
         }
         if shared.state.lock().ended {
             return;

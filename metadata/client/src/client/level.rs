@@ -25,16 +25,14 @@ impl Metadata {
                 self.shared.level.fetch_max(status.level.0, Ordering::Relaxed);
                 let ours = Level::process_max();
                 if status.newest < ours {
-                    status
-                        .behind
-                        .push(format!("the metadata replica that leads speaks level {}", status.newest));
+                    status.behind.push(format!("the metadata leader supports only level {}", status.newest));
                     status.newest = ours;
                 }
                 Ok(status)
             }
             Ok(_) => Err(super::invalid_response()),
             Err(MetadataError::Rejected(_)) => {
-                let blockers = vec!["a metadata replica: it knows nothing of levels".to_owned()];
+                let blockers = vec!["a metadata replica: its version does not support levels".to_owned()];
                 Ok(LevelStatus { level: Level::FIRST, newest: Level::process_max(), behind: blockers })
             }
             Err(error) => Err(error),

@@ -66,7 +66,9 @@ impl Metadata {
                 return Ok(members);
             }
             if Instant::now() > deadline {
-                return Err(MetadataError::Unavailable(format!("the members of group {group} change")));
+                return Err(MetadataError::Unavailable(format!(
+                    "a membership change of group {group} is still in progress"
+                )));
             }
             tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
         }

@@ -58,7 +58,7 @@ impl Metadata {
         status.unreachable.retain(|at| members.is_empty() || members.values().any(|member| member == at));
         status.replicas.sort_by_key(|(_, replica)| replica.replica);
         if status.replicas.is_empty() {
-            return Err(MetadataError::Unavailable("no replica answers".to_owned()));
+            return Err(MetadataError::Unavailable("no replica responded".to_owned()));
         }
         let targets = status.progress_targets();
         let followed = status.replicas.iter_mut().filter_map(|(address, replica)| {
@@ -124,7 +124,7 @@ impl Metadata {
             Ok(Ok(pipe)) => Ok(pipe.replica),
             Ok(Err(LinkError::WrongPeer(_, reason))) => Err(MetadataError::ClusterMismatch(reason)),
             Ok(Err(error)) => Err(unavailable(error.to_string())),
-            Err(_) => Err(unavailable(format!("{address} does not answer"))),
+            Err(_) => Err(unavailable(format!("{address} did not respond"))),
         }
     }
 
@@ -155,7 +155,9 @@ impl Metadata {
                 let unknown = |reason: String| MetadataError::Unavailable(reason);
                 let resolved =
                     tenfour_rdma::resolve(&name).await.map_err(|error| unknown(error.to_string()))?;
-                let address = *resolved.first().ok_or_else(|| unknown(format!("{name} has no address")))?;
+                let address = *resolved
+                    .first()
+                    .ok_or_else(|| unknown(format!("{name} does not resolve to any address")))?;
                 MembersRequest::AddLearner { id, address }
             }
         };
@@ -188,7 +190,8 @@ impl Metadata {
         removed: Option<u64>,
     ) -> Result<BTreeSet<u64>, MetadataError> {
         let status = self.status().await?;
-        let unknown = || MetadataError::Unavailable(format!("nobody says who votes in group {group}"));
+        let unknown =
+            || MetadataError::Unavailable(format!("no replica reported the voters of group {group}"));
         let now = &status.group(group).ok_or_else(unknown)?.voters;
         Ok(now.iter().copied().filter(|voter| Some(*voter) != removed).chain(added).collect())
     }

@@ -77,20 +77,20 @@ impl MetadataConfig {
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum MetadataError {
     /// Nothing happened: no leader took it before the deadline.
-    #[error("the metadata service is not available: {0}")]
+    #[error("the metadata service is unavailable: {0}")]
     Unavailable(String),
     /// The deadline passed after it was sent: it happened, or not, or will still.
-    #[error("the metadata service did not answer in time: it is not known whether the command happened")]
+    #[error("timed out waiting for the metadata service: the command may or may not have been applied")]
     OutcomeUnknown,
     /// Nothing happened: no replica is of this cluster, or holds this key.
-    #[error("no replica is of this cluster with this key: {0}")]
+    #[error("no replica matches this cluster id and cluster key: {0}")]
     ClusterMismatch(String),
     /// Nothing happened: the request itself is at fault.
-    #[error("the metadata service refused: {0}")]
+    #[error("the metadata service rejected the request: {0}")]
     Rejected(String),
     /// Nothing happened: somebody in the cluster would not understand it yet.
     #[error(
-        "this needs level {needed}, and the cluster is at level {level} while it is upgraded: `tenfour admin level` says what it waits for"
+        "this requires level {needed}, but the cluster is at level {level} until its upgrade completes: run `tenfour admin level` to see what it is waiting for"
     )]
     Level {
         /// What the request is of.
@@ -99,7 +99,7 @@ pub enum MetadataError {
         level: Level,
     },
     /// Nothing happened: a group was split while all were asked, and the handle knows the new ones by now.
-    #[error("a metadata group was split a moment ago: ask again")]
+    #[error("a metadata group was just split: retry the request")]
     GroupSplit,
 }
 
@@ -248,7 +248,7 @@ impl Metadata {
         if heartbeat.is_opening && level == Level::FIRST {
             return Err(MetadataError::Level { needed: Level(2), level });
         }
-        let timeout_error = MetadataError::Unavailable("no answer in time".to_owned());
+        let timeout_error = MetadataError::Unavailable("timed out waiting for a response".to_owned());
         let within = self.shared.router.deadline().min(HEARTBEAT_DEADLINE.scaled());
         let heartbeat = AtLevel(level, &heartbeat);
         self.shared.router.request(Kind::Heartbeat, MetaGroupId(0), &heartbeat, within, timeout_error).await
@@ -267,5 +267,5 @@ fn replace_if_newer<T, V: Ord>(cache: &ArcSwap<T>, new: Arc<T>, version: impl Fn
 }
 
 fn invalid_response() -> MetadataError {
-    MetadataError::Rejected("its answer is not readable".to_owned())
+    MetadataError::Rejected("failed to decode the response".to_owned())
 }

@@ -91,7 +91,7 @@ impl Router {
         group: MetaGroupId,
         request: &impl Serialize,
     ) -> Result<T, MetadataError> {
-        let timeout_error = MetadataError::Unavailable("no answer in time".to_owned());
+        let timeout_error = MetadataError::Unavailable("timed out waiting for a response".to_owned());
         self.request(kind, group, request, self.deadline, timeout_error).await
     }
 
@@ -182,7 +182,7 @@ impl Router {
             Ok(Ok(pipe)) => pipe,
             Ok(Err(error @ LinkError::WrongPeer(..))) => return Ok(Attempt::WrongPeer(error.to_string())),
             Ok(Err(error)) => return Ok(Attempt::Redirect(None, error.to_string())),
-            Err(_) => return Ok(Attempt::Redirect(None, "no connection in time".to_owned())),
+            Err(_) => return Ok(Attempt::Redirect(None, "timed out connecting".to_owned())),
         };
         let fill = |out: &mut Vec<u8>| {
             postcard::to_io(request, out).map(drop).map_err(|_| std::io::ErrorKind::InvalidInput.into())
@@ -201,7 +201,7 @@ impl Router {
                 Attempt::Redirect(at, "the group has no leader".to_owned())
             }
             Kind::OutcomeUnknown => Attempt::OutcomeUnknown,
-            Kind::Busy => Attempt::Redirect(None, "too many requests are waiting".to_owned()),
+            Kind::Busy => Attempt::Redirect(None, "too many requests are queued".to_owned()),
             _ => return Err(MetadataError::Rejected(frame.decode().unwrap_or_default())),
         })
     }

@@ -204,7 +204,7 @@ fn postcard_encoder<T: Serialize>(value: &T) -> impl FnOnce(&mut Vec<u8>) -> io:
 }
 
 fn too_long() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "a message longer than its reader takes")
+    io::Error::new(io::ErrorKind::InvalidData, "message exceeds the maximum frame size")
 }
 
 /// Takes frames off a connection.
@@ -279,7 +279,7 @@ pub fn take_frame(buffer: &mut BytesMut, max_bytes: usize) -> io::Result<Option<
     frame.advance(LENGTH_BYTES);
     let (id, kind, group) = (frame.get_u64_le(), frame.get_u8(), frame.get_u16_le());
     let kind = Kind::from_byte(kind)
-        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "an unknown kind of message"))?;
+        .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unknown message kind"))?;
     Ok(Some(Frame { id, kind, group, body: frame }))
 }
 

@@ -34,7 +34,7 @@ pub enum Role {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// It cannot be decoded.
-    #[error("its hello is not readable")]
+    #[error("failed to decode the peer's hello")]
     Malformed,
     /// The protocol versions differ.
     #[error("it speaks version {theirs} of the protocol, this process {ours}")]

@@ -35,16 +35,16 @@ const PENDING_MAX: usize = 16 << 10;
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 pub enum LinkError {
     /// Not sent: no connection.
-    #[error("cannot reach {0}: {1}")]
+    #[error("failed to connect to {0}: {1}")]
     Unreachable(HostPort, String),
     /// Not sent: the other side is not who it should be.
-    #[error("{0} refused, or is not who it should be: {1}")]
+    #[error("{0} rejected the connection or is not the expected peer: {1}")]
     WrongPeer(HostPort, String),
     /// Not sent: too large or too many.
-    #[error("the request is too large, or too many are under way")]
+    #[error("the request is too large, or too many requests are in flight")]
     NotSent,
     /// Sent, perhaps: the connection broke before the answer.
-    #[error("the connection broke")]
+    #[error("connection lost")]
     ConnectionLost,
 }
 
@@ -55,7 +55,7 @@ impl LinkError {
     /// Puts it into the log, where it was not told within the last minute.
     pub fn log(&self, now: Instant) {
         if let Some(suppressed) = LOG_LIMITER.lock().admit(&self.to_string(), now) {
-            tracing::warn!(error = %self, left_out = suppressed, "a replica of the metadata service cannot be used");
+            tracing::warn!(error = %self, left_out = suppressed, "failed to communicate with a replica of the metadata service");
         }
     }
 }
@@ -171,9 +171,9 @@ impl Link {
 
     /// A connection for the caller alone, who has to keep it: what others give up on theirs does not end it.
     pub async fn dedicated_connection(&self) -> Result<Arc<Connection>, LinkError> {
-        tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect()).await.unwrap_or_else(|_| {
-            Err(LinkError::Unreachable(self.address.clone(), "no answer in time".to_owned()))
-        })
+        tokio::time::timeout(CONNECT_TIMEOUT.scaled(), self.connect())
+            .await
+            .unwrap_or_else(|_| Err(LinkError::Unreachable(self.address.clone(), "timed out".to_owned())))
     }
 
     async fn connect(&self) -> Result<Arc<Connection>, LinkError> {
@@ -197,15 +197,15 @@ impl Link {
             false => wrong_peer(error.to_string()),
         })?;
         let Role::Replica { id, incarnation } = theirs.role else {
-            return Err(wrong_peer("it is no replica of the metadata service".to_owned()));
+            return Err(wrong_peer("the peer is not a replica of the metadata service".to_owned()));
         };
         match self.expected_peer {
             ExpectedPeer::Replica { id: expected, .. } if expected != id => {
-                Err(wrong_peer(format!("replica {id} answers where replica {expected} should be")))
+                Err(wrong_peer(format!("found replica {id} at the address of replica {expected}")))
             }
             ExpectedPeer::Replica { incarnation: expected, .. } if expected != incarnation => {
                 Err(wrong_peer(format!(
-                    "replica {id} has lost its store and begun a new one; it must not come back under its old id"
+                    "replica {id} lost its store and created a new one; it must not rejoin under its old id"
                 )))
             }
             _ => Ok(Connection::start(stream, keys, (id, incarnation), theirs.max_level)),

@@ -17,7 +17,7 @@ const DIGITS: usize = ID_DIGITS + 32;
 
 /// Text that is no token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-#[error("a token has 48 hexadecimal digits, as `tenfour admin token create` shows it")]
+#[error("invalid token: expected 48 hexadecimal digits, as printed by `tenfour admin token create`")]
 pub struct TokenError;
 
 /// A token. Its secret is hidden from `Debug`.

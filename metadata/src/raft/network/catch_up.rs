@@ -51,10 +51,10 @@ enum TransferError {
     #[error(transparent)]
     Call(#[from] CallError),
     /// The tables or the log cannot be read: this replica cannot go on.
-    #[error("cannot be read: {0}")]
+    #[error("read failed: {0}")]
     Read(#[from] io::Error),
     /// The peer follows a newer leader.
-    #[error("another one leads since {0}")]
+    #[error("deposed by a newer leader with vote {0}")]
     Deposed(Vote),
 }
 
@@ -163,7 +163,7 @@ impl Client {
                 peer = self.peer,
                 entries,
                 ?took,
-                "a replica that was away has the log again"
+                "a lagging replica caught up from the log"
             );
         }
         self.append(connection, vote, Some(last), Vec::new()).await
@@ -194,7 +194,10 @@ impl Client {
             if applied > seen.0 {
                 seen = (applied, Instant::now());
             } else if seen.1.elapsed() > APPLY_TIMEOUT.scaled() {
-                return Err(CallError::Rejected("it applies nothing of what it is sent".to_owned()).into());
+                return Err(CallError::Rejected(
+                    "the replica is not applying the entries sent to it".to_owned(),
+                )
+                .into());
             }
             sleep(POLL_INTERVAL).await;
             self.append(connection, vote, None, Vec::new()).await?;

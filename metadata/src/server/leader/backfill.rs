@@ -29,14 +29,14 @@ struct Backfill {
 
 const BACKFILLS: [(&str, Backfill); 2] = [
     (
-        "listing of stripes",
+        "stripe listing backfill",
         Backfill {
             is_done: is_stripe_index_complete,
             command: |most| IndexCommand::ListStripes { limit: most },
         },
     ),
     (
-        "count of what buckets hold",
+        "bucket usage backfill",
         Backfill { is_done: is_usage_counted, command: |most| IndexCommand::CountUsage { limit: most } },
     ),
 ];

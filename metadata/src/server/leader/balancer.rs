@@ -73,7 +73,7 @@ fn step(map: &ClusterMap, pace: RebalanceRate) -> Option<ClusterCommand> {
     if moves.is_empty() {
         return None;
     }
-    tracing::info!(slots = moves.len(), left = rest.remaining, epoch = %map.epoch, "slots begin to move");
+    tracing::info!(slots = moves.len(), left = rest.remaining, epoch = %map.epoch, "started moving slots");
     Some(ClusterCommand::MoveSlots { epoch: map.epoch, moves })
 }
 

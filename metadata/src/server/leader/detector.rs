@@ -75,7 +75,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
             limits,
         ));
         for command in commands {
-            tracing::info!(?command, "the failure detector decided");
+            tracing::info!(?command, "failure detector issued a command");
             let Ok(envelope) = postcard::to_stdvec(&ClusterEnvelope { id: None, command }) else { continue };
             let _ = core.cluster_group().commit_local(Bytes::from(envelope)).await;
         }

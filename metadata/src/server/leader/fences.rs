@@ -75,11 +75,11 @@ async fn propagate(core: &Core, metadata: &Metadata, group: MetaGroupId) -> bool
         match metadata.commit(group, envelope).await {
             Ok(Ok(_)) => last = Some(number),
             Ok(Err(rejection)) => {
-                tracing::error!(%group, number, refusal = %rejection, "a fence was refused");
+                tracing::error!(%group, number, refusal = %rejection, "fence was rejected");
                 break;
             }
             Err(error) => {
-                tracing::warn!(%group, number, %error, "a fence is not committed yet");
+                tracing::warn!(%group, number, %error, "failed to commit a fence; will retry");
                 break;
             }
         }

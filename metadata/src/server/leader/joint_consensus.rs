@@ -45,7 +45,7 @@ async fn complete(core: Arc<Core>, group: MetaGroupId) -> bool {
     let guard = core.membership_locks.get(usize::from(group.0)).map(Mutex::try_lock);
     let (Some(group), Some(Ok(_turn))) = (core.group(group.0), guard) else { return false };
     let Some((_, voters)) = joint_config(&group) else { return false };
-    tracing::warn!(group = %group.id, ?voters, "a change of the voters was cut off halfway: it is completed");
+    tracing::warn!(group = %group.id, ?voters, "completing an interrupted membership change");
     group.raft.change_membership(voters, false).await.is_ok()
 }
 

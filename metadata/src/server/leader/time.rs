@@ -69,8 +69,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         if ahead > SKEW_WARNING_THRESHOLD && log_limiter.admit("clocks are ahead", now).is_some() {
             tracing::warn!(
                 ahead_s = ahead.as_secs(),
-                "the clocks of most nodes are ahead of the cluster's time, which follows them at twice its pace: are they right? If so, restarting all \
-                 metadata replicas at once makes the time theirs"
+                "the clocks of most nodes are ahead of the cluster time, which is catching up at twice real time. Check the clocks; if they are correct, restart all metadata replicas at the same time to adopt their time immediately"
             );
         }
         let command = ClusterCommand::SetTime { now_ms };

@@ -40,7 +40,7 @@ async fn start_incoming_groups(core: &Core, factory: &GroupFactory) {
             if let Err(reason) = start_group(core, factory, &view, group).await
                 && let Some(left_out) = log_limiter.admit(&reason.to_string(), Instant::now())
             {
-                tracing::warn!(%group, why = reason.to_string(), left_out, "a metadata group cannot begin here yet");
+                tracing::warn!(%group, why = reason.to_string(), left_out, "failed to start a metadata group on this replica; will retry");
             }
         }
     }
@@ -95,7 +95,7 @@ async fn start_group(
     }
     let Some(_turn) = core.groups.lock_for_start(group.0).await else { return Ok(()) };
     let started = factory.start_empty(group).await?;
-    tracing::info!(%group, "a metadata group comes to this replica");
+    tracing::info!(%group, "started receiving a metadata group on this replica");
     core.groups.add(started);
     Ok(())
 }
@@ -149,9 +149,11 @@ async fn remove_group(
     };
     match cleared {
         Ok(()) => {
-            tracing::info!(group = %id, "a metadata group has left this replica");
+            tracing::info!(group = %id, "removed a metadata group that moved off this replica");
             core.groups.mark_cleaned_up(id.0);
         }
-        Err(reason) => core.fail(format!("what is left of metadata group {id} cannot be removed: {reason}")),
+        Err(reason) => {
+            core.fail(format!("failed to remove the remaining data of metadata group {id}: {reason}"))
+        }
     }
 }

@@ -21,7 +21,7 @@ use tenfour_types::MetaGroupId;
 /// The answer to who asks for a group that does not run here.
 pub(super) fn not_hosted(core: &Core, kind: Kind, group: u16, from_peer: bool) -> RequestError {
     if group > INDEX_GROUPS_MAX {
-        return RequestError::Rejected("there is no such metadata group".to_owned());
+        return RequestError::Rejected("no such metadata group".to_owned());
     }
     if !from_peer {
         return RequestError::NotLeader(find_host(core, MetaGroupId(group)));

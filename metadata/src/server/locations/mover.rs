@@ -58,7 +58,7 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
         if let Err(reason) = done.map_err(|error| error.to_string())
             && let Some(left_out) = log_limiter.admit(&reason, Instant::now())
         {
-            tracing::warn!(why = reason, left_out, "where metadata groups are changes later");
+            tracing::warn!(why = reason, left_out, "failed to update metadata group locations; will retry");
         }
     }
 }
@@ -79,7 +79,7 @@ async fn advance_move(
         let GroupMove { group, from, to, .. } = *current;
         tracing::warn!(
             %group, from, to, why = %reason,
-            "the move of a metadata group is given up: it was refused for ten minutes"
+            "aborting the move of a metadata group: it has been rejected for ten minutes"
         );
         commit_command(core, ClusterCommand::CancelMove).await;
     }
@@ -99,7 +99,7 @@ async fn take_step(
         Step::Join => {
             let address = address_of(core, to)?;
             if !stalled.is_rejected() {
-                tracing::info!(%group, from, to, "a metadata group moves");
+                tracing::info!(%group, from, to, "moving a metadata group");
             }
             // A large group takes long to learn.
             tokio::select! {
@@ -116,7 +116,7 @@ async fn take_step(
         }
         Step::RollBack => metadata.change_voters_at(group, members.since, None, to).await?,
         Step::Finish => {
-            tracing::info!(%group, voters = ?members.voters, "a metadata group is where it is to be");
+            tracing::info!(%group, voters = ?members.voters, "finished the move of a metadata group");
             let (replicas, since) = (members.voters, members.since);
             commit_command(core, ClusterCommand::GroupLocated { group, replicas, since }).await;
         }

@@ -44,7 +44,7 @@ pub(super) fn next_move(
             let may_move =
                 |location: &Location| location.replicas.contains(from) && !location.replicas.contains(to);
             if let Some((group, _)) = groups.iter().rev().find(|(_, location)| may_move(location)) {
-                tracing::debug!(%group, many = source_load, few = target_load, "a metadata group is to be elsewhere");
+                tracing::debug!(%group, many = source_load, few = target_load, "planned the move of a metadata group");
                 return Some((*group, *from, *to));
             }
         }

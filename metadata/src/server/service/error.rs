@@ -14,14 +14,14 @@ pub(in crate::server) enum ConnectionError {
     Hello(#[from] HelloError),
     #[error(transparent)]
     Keys(#[from] KeysError),
-    #[error("no handshake yet, and too many came")]
+    #[error("evicted before the handshake: too many unauthenticated connections")]
     Evicted,
-    #[error("no handshake in time")]
+    #[error("handshake timed out")]
     HandshakeTimeout,
     #[error("too many connections")]
     TooManyConnections,
-    #[error("a token is only good to join")]
+    #[error("a join token permits only join requests")]
     NotAJoinRequest,
-    #[error("a machine with a token took too long")]
+    #[error("join request timed out")]
     JoinTimeout,
 }

@@ -41,7 +41,7 @@ pub(in crate::server) async fn serve(request: Request) {
                         error.into_inner().fail(&RequestError::Busy);
                     }
                 }
-                None => request.reject("the export is over: begin another one"),
+                None => request.reject("the export has ended or expired: start a new one"),
             }
         }
         Some(ExportRequest::End(export)) => {
@@ -60,7 +60,7 @@ pub(in crate::server) async fn serve(request: Request) {
             });
             request.respond(&());
         }
-        None => request.reject("the request for an export is not readable"),
+        None => request.reject("failed to decode the export request"),
     }
 }
 
@@ -90,10 +90,10 @@ async fn begin(request: Request) {
 async fn begin_at(request: Request, options: ExportOptions) {
     let (core, group) = (Arc::clone(&request.core), request.frame.group);
     let Some(raft_group) = core.group(group).filter(|_| group != 0) else {
-        return request.reject("this replica has no such index group");
+        return request.reject("this replica does not host that metadata group");
     };
     if !options.allow_leader && core.leader_of(group).is_none_or(|(id, _)| id == core.id) {
-        return request.reject("this replica leads the group, or knows no leader");
+        return request.reject("this replica is the group's leader, or does not know the leader");
     }
     let machine = raft_group.machine.clone();
     let mut applied = machine.applied();

@@ -48,12 +48,15 @@ pub(super) async fn serve(
             request.filter(|frame| frame.kind == Kind::Join).ok_or(ConnectionError::NotAJoinRequest)?;
         match join_payload(core, token, request.body.to_vec()).await {
             Ok(payload) => {
-                tracing::info!(token = format!("{token:016x}"), "a machine was given what it needs to join");
+                tracing::info!(
+                    token = format!("{token:016x}"),
+                    "sent the cluster configuration to a joining machine"
+                );
                 enqueue_response(&outbox, request.id, 0, &payload, &RequestError::too_large());
             }
             Err(error) => {
                 let reason = error.to_string();
-                tracing::warn!(token = format!("{token:016x}"), why = reason, "a machine may not join");
+                tracing::warn!(token = format!("{token:016x}"), why = reason, "rejected a join request");
                 outbox.enqueue(|out| RequestError::Rejected(reason).write(out, request.id, 0));
             }
         }
@@ -71,7 +74,7 @@ pub(super) async fn serve(
 /// Why a machine is given nothing.
 #[derive(Debug, thiserror::Error)]
 enum GrantError {
-    #[error("this replica lets no machine join: ask another one")]
+    #[error("this replica does not accept join requests: try another replica")]
     Disabled,
     #[error(transparent)]
     Metadata(#[from] MetadataError),

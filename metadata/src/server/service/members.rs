@@ -67,7 +67,7 @@ fn is_leader(group: &Group) -> bool {
 
 pub(in crate::server) async fn change(incoming: &Request) {
     let Some(request) = incoming.frame.decode::<MembersRequest>() else {
-        return incoming.reject("the change of members is not readable");
+        return incoming.reject("failed to decode the membership change request");
     };
     let Some(group) = incoming.core.group(incoming.frame.group) else { return };
     let group = &*group;
@@ -311,7 +311,9 @@ enum MemberError {
     Link(#[from] LinkError),
     #[error("id {0} is a member's, in another life of its store: take a new id")]
     IdInUse(u64),
-    #[error("replica {id} is not in group 0, as replica {seen_by} knows it: if it was taken out, stop it")]
+    #[error(
+        "replica {id} is not a member of group 0 according to replica {seen_by}: if it was removed, stop it"
+    )]
     NotInClusterGroup { id: u64, seen_by: u64 },
     #[error("replica {0} answers at no member's address: an operator has to add it")]
     UnknownAddress(u64),
@@ -319,7 +321,7 @@ enum MemberError {
     Removed(u64),
     #[error("replica {found} answers at {address}, not replica {id}")]
     WrongReplica { id: u64, found: u64, address: HostPort },
-    #[error("it has {theirs} index groups, the cluster {ours}")]
+    #[error("the replica has {theirs} metadata groups for objects, but the cluster has {ours}")]
     TooManyGroups { theirs: u16, ours: usize },
 }
 

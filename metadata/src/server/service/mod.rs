@@ -69,12 +69,12 @@ pub(super) async fn listen(core: Arc<Core>, listener: TcpListener) {
                         && let Some(left_out) =
                             log_limiter.lock().admit(&format!("{}: {reason}", from.ip()), Instant::now())
                     {
-                        tracing::info!(%from, why = reason.to_string(), left_out, "a connection ended");
+                        tracing::info!(%from, why = reason.to_string(), left_out, "connection closed");
                     }
                 });
             }
             Err(error) => {
-                tracing::warn!(%error, "cannot accept a connection");
+                tracing::warn!(%error, "failed to accept a connection");
                 tokio::time::sleep(ACCEPT_BACKOFF).await;
             }
         }
@@ -129,7 +129,10 @@ fn role_of(core: &Core, theirs: &Hello) -> Role {
         Role::Replica { id, incarnation }
             if core.member(id).is_some_and(|member| member.incarnation != incarnation) =>
         {
-            tracing::warn!(id, "a replica has lost its store and came back under its old id: it is no peer");
+            tracing::warn!(
+                id,
+                "not accepting a replica as a peer: it lost its store and came back under its old id"
+            );
             Role::Client
         }
         role => role,
@@ -177,11 +180,11 @@ impl Connection {
             }
             Kind::Query if group > 0 => match frame.decode::<IndexQuery>() {
                 Some(query) => self.submit_read(&frame, ReadQuery::Index(query)),
-                None => self.reject(id, group, "the query is not readable"),
+                None => self.reject(id, group, "failed to decode the query"),
             },
             Kind::ClusterQuery if group == 0 => match frame.decode::<ClusterQuery>() {
                 Some(query) => self.submit_read(&frame, ReadQuery::Cluster(query)),
-                None => self.reject(id, group, "the query is not readable"),
+                None => self.reject(id, group, "failed to decode the query"),
             },
             Kind::Append
             | Kind::ConfirmLeader
@@ -208,7 +211,7 @@ impl Connection {
             }
             Kind::Heartbeat if group == 0 => match frame.decode_extensible::<Heartbeat>() {
                 Some(heartbeat) => self.heartbeat(id, heartbeat),
-                None => self.reject(id, group, "the heartbeat is not readable"),
+                None => self.reject(id, group, "failed to decode the heartbeat"),
             },
             Kind::Watch if group == 0 => self.spawn(frame, |request| async move { watch(&request).await }),
             Kind::Status => self.spawn(frame, |request| async move { send_status(&request) }),
@@ -216,7 +219,7 @@ impl Connection {
             Kind::Export => self.spawn(frame, export::serve),
             Kind::Members => self.spawn(frame, |request| async move { members::change(&request).await }),
             Kind::Confirm => self.spawn(frame, |request| async move { members::confirm(&request).await }),
-            _ => self.reject(id, group, "not a request that is served here"),
+            _ => self.reject(id, group, "unsupported request kind"),
         }
     }
 
@@ -236,7 +239,7 @@ impl Connection {
                 self.outbox.enqueue(|out| Frame::write(out, frame.id, Kind::Done, frame.group, &needy));
                 self.outbox.schedule_flush();
             }
-            None => self.reject(frame.id, frame.group, "the heartbeats are not readable"),
+            None => self.reject(frame.id, frame.group, "failed to decode the group heartbeats"),
         }
     }
 
@@ -338,7 +341,7 @@ async fn cluster_command(request: &Request) {
                 _ => request.fail(&RequestError::OutcomeUnknown),
             }
         }
-        Ok(CommandReply::Index(_)) => request.reject("not a command of group 0"),
+        Ok(CommandReply::Index(_)) => request.reject("not a command for group 0"),
         Err(failure) => request.fail(&failure),
     }
 }
@@ -369,7 +372,7 @@ fn reset_heartbeat(core: &Core, node: Option<NodeId>) {
 /// Answers when the map or the config is newer than what the asker knows. A hint: what this replica has applied.
 async fn watch(request: &Request) {
     let Some((epoch, config)) = request.frame.decode::<(Epoch, ConfigVersion)>() else {
-        return request.reject("the watch is not readable");
+        return request.reject("failed to decode the watch request");
     };
     let mut versions = request.core.cluster.versions();
     let changed = versions.wait_for(|now| now.epoch > epoch || now.config > config);
@@ -381,12 +384,12 @@ async fn watch(request: &Request) {
 /// What this replica's tables hold, and up to which entry: it need not lead.
 async fn digest(request: &Request) {
     let Some(machine) = request.core.group(request.frame.group).map(|group| group.machine.clone()) else {
-        return request.reject("there is no such metadata group");
+        return request.reject("no such metadata group");
     };
     match tokio::task::spawn_blocking(move || machine.digest()).await {
         Ok(Ok(digest)) => request.respond(&digest),
         Ok(Err(error)) => request.reject(error.to_string()),
-        Err(_) => request.reject("reading the tables panicked"),
+        Err(_) => request.reject("panicked while reading the tables"),
     }
 }
 

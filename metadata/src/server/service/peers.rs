@@ -55,7 +55,10 @@ impl Drop for SpaceReservation {
 }
 
 fn disk_full_error() -> io::Error {
-    io::Error::new(ErrorKind::StorageFull, "this replica's disk has no room for a copy of the group")
+    io::Error::new(
+        ErrorKind::StorageFull,
+        "not enough free disk space on this replica for a copy of the group",
+    )
 }
 
 /// Shared with the thread that writes: when the connection breaks meanwhile, what it wrote still counts.
@@ -100,29 +103,29 @@ impl IncomingSnapshots {
 pub(in crate::server) async fn serve(peer_request: &Request) {
     let Some(group) = peer_request.core.group(peer_request.frame.group) else { return };
     if group.is_paused() {
-        return peer_request.reject("this replica lets go of the group");
+        return peer_request.reject("this replica is leaving the group");
     }
     match peer_request.frame.kind {
         Kind::Vote if !group.may_vote() => {
-            peer_request.reject("this replica has yet to learn the group again");
+            peer_request.reject("this replica rejoined the group and cannot vote until it has caught up");
         }
         Kind::Append => match peer_request.frame.decode::<AppendEntriesRequest<_>>() {
             Some(request) => match group.append(request).await {
                 Ok(response) => peer_request.respond(&response),
                 Err(error) => peer_request.reject(error.to_string()),
             },
-            None => peer_request.reject("the entries are not readable"),
+            None => peer_request.reject("failed to decode the log entries"),
         },
         Kind::ConfirmLeader => match peer_request.frame.decode::<Vote>() {
             Some(leader) => peer_request.respond(&group.follows(leader)),
-            None => peer_request.reject("the vote is not readable"),
+            None => peer_request.reject("failed to decode the vote"),
         },
         Kind::Vote => match peer_request.frame.decode::<VoteRequest<u64>>() {
             Some(request) => match group.vote(request).await {
                 Ok(response) => peer_request.respond(&response),
                 Err(error) => peer_request.reject(error.to_string()),
             },
-            None => peer_request.reject("the vote request is not readable"),
+            None => peer_request.reject("failed to decode the vote request"),
         },
         _ => match snapshot(peer_request).await {
             Ok(()) => {}
@@ -132,7 +135,7 @@ pub(in crate::server) async fn serve(peer_request: &Request) {
 }
 
 async fn snapshot(request: &Request) -> io::Result<()> {
-    let unknown = || io::Error::other("no such snapshot is arriving");
+    let unknown = || io::Error::other("no such snapshot transfer is in progress");
     let (number, snapshots) = (request.frame.group, &request.core.incoming_snapshots);
     let slot = snapshots.slots.get(usize::from(number));
     let (Some(group), Some(slot)) = (request.core.groups.get(number), slot) else {
@@ -144,7 +147,7 @@ async fn snapshot(request: &Request) -> io::Result<()> {
             let begin: SnapshotBegin = request.frame.decode().ok_or_else(unknown)?;
             let ours = group.raft.metrics().borrow().vote;
             if begin.vote < ours {
-                return Err(io::Error::other("its sender does not lead any more"));
+                return Err(io::Error::other("the snapshot's sender is no longer the leader"));
             }
             let disk_full_at = snapshots.disk_full_at.lock().get(&number).copied();
             if disk_full_at.is_some_and(|at| at.elapsed() < DISK_FULL_BACKOFF.scaled()) {
@@ -179,7 +182,7 @@ async fn snapshot(request: &Request) -> io::Result<()> {
                 snapshots.disk_full_at.lock().insert(number, Instant::now());
                 tracing::warn!(
                     group = number,
-                    "this replica's disk has no room for the copy of a metadata group that it needs: it stays behind there until there is more"
+                    "not enough free disk space to receive a snapshot of a metadata group; this replica will lag in that group until space is freed"
                 );
             }
             appended?;
@@ -208,11 +211,11 @@ async fn snapshot(request: &Request) -> io::Result<()> {
 /// A peer that begins the cluster has chosen this replica for a group's first leader.
 pub(in crate::server) async fn initialise(request: &Request) {
     let Some(plan) = request.frame.decode::<BTreeMap<u64, Replica>>() else {
-        return request.reject("the plan of the new cluster is not readable");
+        return request.reject("failed to decode the bootstrap plan");
     };
     match plan.get(&request.core.id) {
         Some(replica) if replica.incarnation == request.core.incarnation => {}
-        _ => return request.reject("the plan does not name this replica"),
+        _ => return request.reject("the bootstrap plan does not include this replica"),
     }
     match request.core.initialise(request.frame.group, plan).await {
         Ok(()) => request.respond(&()),

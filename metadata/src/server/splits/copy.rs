@@ -37,9 +37,9 @@ pub(super) enum CopyError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// It leads no further: another copy, or another replica, has to help.
-    #[error("it cannot become what the group was when it was divided")]
+    #[error("the copy cannot be replayed to the group's split point")]
     Gap,
-    #[error("the thread that had the copy panicked")]
+    #[error("the copy thread panicked")]
     Panicked,
 }
 
@@ -199,7 +199,7 @@ impl GroupCopy {
 }
 
 fn disk_full_error() -> io::Error {
-    io::Error::other("the replica's disk has no room for a copy of the group")
+    io::Error::other("not enough free disk space on the replica for a copy of the group")
 }
 
 /// What the files in a folder take, but for those that go meanwhile.
@@ -226,7 +226,7 @@ struct ThrottledReader {
 impl Read for ThrottledReader {
     fn read(&mut self, out: &mut [u8]) -> io::Result<usize> {
         if self.stop.load(Ordering::Relaxed) {
-            return Err(io::Error::other("the copy is not wanted any more"));
+            return Err(io::Error::other("the copy was cancelled"));
         }
         if self.database.free_disk_bytes()? < FREE_BYTES_MIN {
             return Err(disk_full_error());

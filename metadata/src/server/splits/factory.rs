@@ -27,7 +27,7 @@ pub(in crate::server) enum BootstrapError {
     Log(#[from] Box<StorageError<u64>>),
     #[error(transparent)]
     Task(#[from] JoinError),
-    #[error("nothing was ever applied to its tables")]
+    #[error("its tables have no applied log entry")]
     NothingApplied,
 }
 

@@ -49,7 +49,11 @@ pub(in crate::server) async fn run(core: Arc<Core>, factory: Arc<GroupFactory>) 
         let Err(error) = done else { continue };
         let reason = error.to_string();
         if let Some(left_out) = log_limiter.admit(&reason, Instant::now()) {
-            tracing::warn!(why = reason, left_out, "the split of a metadata group goes on later");
+            tracing::warn!(
+                why = reason,
+                left_out,
+                "failed to advance the split of a metadata group; will retry"
+            );
         }
         tokio::time::sleep(RETRY_INTERVAL.scaled()).await;
     }
@@ -153,12 +157,12 @@ impl SplitFollower {
             }
             Ok(None) | Err(CopyError::Gap) => {
                 self.copy = None;
-                tracing::warn!(%child, "this replica has no copy for a new metadata group: it learns that from the others");
+                tracing::warn!(%child, "this replica has no local copy for a new metadata group; fetching it from the other replicas");
                 self.factory.start_empty(child).await?
             }
             Err(error) => return Err(error.into()),
         };
-        tracing::info!(%child, "a metadata group has begun here");
+        tracing::info!(%child, "started a new metadata group on this replica");
         self.core.groups.add(group);
         Ok(())
     }
@@ -208,7 +212,7 @@ impl SplitFollower {
         if self.copy.is_none() {
             self.has_failed = false;
             self.update_log_pin();
-            tracing::info!(%parent, %child, "this replica copies a metadata group that is to be split");
+            tracing::info!(%parent, %child, "copying a metadata group for a split");
             let (stop, machine, factory) =
                 (StopOnDrop::default(), group.machine.clone(), Arc::clone(&self.factory));
             let flag = Arc::clone(&stop.0);

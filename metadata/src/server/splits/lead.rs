@@ -99,7 +99,7 @@ async fn advance_split(
             let all_have_copies = !voters.is_empty() && voters.is_subset(&split.copied);
             let is_due = may_divide && is_counted == Some(true) && all_have_copies;
             if is_due && check_table(core, parent, is_whole).await == Some(true) {
-                tracing::info!(%parent, %child, "a metadata group is divided");
+                tracing::info!(%parent, %child, "dividing the keys of a metadata group");
                 commit_cluster_command(metadata, ClusterCommand::DivideGroup { group: child, voters }).await;
             }
             false
@@ -123,7 +123,7 @@ async fn advance_split(
             }
             let has_worked = join_all(next).await.contains(&true);
             if is_done && core.is_leader(parent.0) {
-                tracing::info!(%parent, %child, "the split of a metadata group is complete");
+                tracing::info!(%parent, %child, "finished splitting a metadata group");
                 commit_cluster_command(metadata, ClusterCommand::SplitDone { group: child }).await;
             }
             has_worked
@@ -184,7 +184,7 @@ async fn split_largest(core: &Core, metadata: &Metadata, view: &ClusterView) {
         largest = largest.max(Some((count, *group)));
     }
     if let Some((objects, group)) = largest.filter(|(objects, _)| *objects > objects_max) {
-        tracing::info!(%group, objects, objects_max, "a metadata group has grown too large: it is split");
+        tracing::info!(%group, objects, objects_max, "splitting a metadata group that exceeds the object limit");
         commit_cluster_command(metadata, ClusterCommand::SplitGroup { group }).await;
     }
 }

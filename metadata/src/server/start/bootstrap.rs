@@ -87,12 +87,13 @@ async fn gather_peers(
                     break (response.incarnation, response.greeting);
                 }
                 Ok(response) => {
-                    let reason = format!("replica {} answers at {address}, not replica {id}", response.id);
+                    let reason = format!("found replica {} at {address}, expected replica {id}", response.id);
                     return Err(StartError::Config(reason));
                 }
                 Err(LinkError::WrongPeer(_, reason)) => return Err(StartError::Config(reason)),
                 Err(error) if Instant::now() > deadline => {
-                    let reason = format!("a new cluster is begun only when all its replicas answer: {error}");
+                    let reason =
+                        format!("all replicas must be reachable to bootstrap a new cluster: {error}");
                     return Err(StartError::PeersUnreachable(reason));
                 }
                 Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
@@ -108,7 +109,7 @@ async fn gather_peers(
         }
         if greeting.index_groups != config.index_groups {
             return Err(StartError::Config(format!(
-                "replica {id} has {} index groups",
+                "replica {id} is configured with {} metadata groups for objects",
                 greeting.index_groups
             )));
         }
@@ -128,7 +129,7 @@ fn spawn_bootstrap(core: &Arc<Core>, config: &MetadataServerConfig, tasks: &mut 
     tasks.spawn(Arc::clone(&core).supervise("bootstrap", async move {
         let plan = initial_members(&core).await;
         while let Err(reason) = finish_bootstrap(&core, &plan, &command).await {
-            tracing::warn!(why = reason.to_string(), "the new cluster is not complete yet");
+            tracing::warn!(why = reason.to_string(), "cluster bootstrap is not complete yet; will retry");
             tokio::time::sleep(RETRY_INTERVAL).await;
         }
     }));
@@ -147,9 +148,9 @@ enum BootstrapError {
     Metadata(#[from] MetadataError),
     #[error(transparent)]
     Command(#[from] ClusterRejection),
-    #[error("{}", .0.as_deref().unwrap_or("a peer refused"))]
+    #[error("{}", .0.as_deref().unwrap_or("a peer rejected the request"))]
     PeerRejected(Option<String>),
-    #[error("a replica does not answer")]
+    #[error("a replica did not respond")]
     ReplicaUnreachable,
 }
 
@@ -193,7 +194,7 @@ async fn finish_bootstrap(
     match metadata.cluster_with_id(Some(id), command.clone()).await {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(rejection)) => {
-            core.fail(format!("the new cluster cannot be begun: {rejection}"));
+            core.fail(format!("failed to bootstrap the cluster: {rejection}"));
             Ok(())
         }
         Err(error) => Err(error.into()),

@@ -32,7 +32,7 @@ pub(in crate::server) async fn write_when_bootstrapped(core: Arc<Core>, config: 
     let written =
         tokio::task::spawn_blocking(move || write_markers(&config.bootstrap_markers, config.cluster));
     if let Err(error) = written.await {
-        tracing::error!(%error, "that the cluster is founded was not noted");
+        tracing::error!(%error, "failed to write the bootstrap markers");
     }
 }
 
@@ -41,15 +41,14 @@ fn write_markers(paths: &[PathBuf], cluster: ClusterId) {
         let exists = fs::read_to_string(path).is_ok_and(|text| text == marker_text(cluster));
         let result = if exists { Ok(()) } else { write(path, cluster) };
         result
-            .inspect_err(|error| tracing::debug!(place = %path.display(), %error, "no note is left here"))
+            .inspect_err(|error| tracing::debug!(place = %path.display(), %error, "failed to write a bootstrap marker"))
             .is_ok()
     };
     let result = paths.iter().filter(|path| is_left(path)).count();
     if result == 0 && !paths.is_empty() {
         tracing::warn!(
             places = ?paths,
-            "that the cluster is founded cannot be noted: see that no replica's configuration says `bootstrap = true`, or an empty one is founded \
-             should all replicas lose their stores"
+            "failed to write any bootstrap marker: make sure that no replica is configured with `bootstrap = true`, or an empty cluster will be created if all replicas lose their stores"
         );
     }
 }
@@ -80,7 +79,7 @@ pub(in crate::server) async fn resolve_empty_store(
         loop {
             tracing::warn!(
                 folder = %dir, ?notes,
-                "this replica's store is empty, and the cluster was founded before: is its disk mounted? The other replicas are asked what they know"
+                "this replica's store is empty, but the cluster was already bootstrapped: check that its disk is mounted. Querying the other replicas"
             );
             tokio::time::sleep(REPEAT_INTERVAL).await;
         }
@@ -96,7 +95,7 @@ pub(in crate::server) async fn resolve_empty_store(
         PeerVerdict::NotMember => {
             tracing::warn!(
                 id = core.id,
-                "the cluster does not know this replica: add it with `tenfour admin replica`"
+                "this replica is not a member of the cluster: add it with `tenfour admin replica`"
             );
             Ok(EmptyStoreOutcome::NotMember)
         }

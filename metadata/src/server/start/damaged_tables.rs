@@ -48,11 +48,11 @@ pub(in crate::server) async fn run(core: Arc<Core>) {
                     describe_missing_quorum(&status)
                 },
             ),
-            None => Some("it is the only replica".to_owned()),
+            None => Some("this is the only replica".to_owned()),
         };
         let Some(missing) = missing else {
             return core.fail(format!(
-                "its tables of metadata group {group} are damaged ({reason}), and it takes them from the others at its next start"
+                "the tables of metadata group {group} are damaged ({reason}); the replica will fetch them from the others when it restarts"
             ));
         };
         if let Some(left_out) = log_limiter.admit(&missing, Instant::now()) {
@@ -72,9 +72,9 @@ pub(in crate::server) fn explain_failure(core: &Core, reason: String) -> String 
     let Some((group, damage)) = first_damaged_group(core) else { return reason };
     let help = match core.peers.len() {
         1 => DAMAGED_TABLES_HELP,
-        _ => "It takes them from the other replicas when it starts, once a majority of them answers",
+        _ => "The replica will fetch them from the others when it restarts, once a majority is reachable",
     };
-    format!("its tables of metadata group {group} are damaged ({damage}). {help}. {reason}")
+    format!("the tables of metadata group {group} are damaged ({damage}). {help}. {reason}")
 }
 
 /// Takes the tables of a group from whoever leads it, in the place of those that are in the replica's folder.
@@ -108,7 +108,7 @@ fn peers_client(cluster: ClusterId, key: &ClusterKey, peers: Vec<HostPort>) -> O
 
 async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<(), TableError> {
     let group = export.group;
-    tracing::warn!(%group, "the tables of this replica are damaged: those of the others take their place");
+    tracing::warn!(%group, "replacing this replica's damaged tables with a copy from another replica");
     let (sender, chunks) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let dir = tables_dir(&config.dir, group.0);
     let installed = tokio::task::spawn_blocking(move || {
@@ -124,7 +124,7 @@ async fn install(config: &MetadataServerConfig, mut export: Export) -> Result<()
     }
     drop(sender);
     let summary = installed.await.map_err(io::Error::other)??;
-    tracing::warn!(%group, rows = summary.rows, "the tables are whole again");
+    tracing::warn!(%group, rows = summary.rows, "replaced the damaged tables");
     Ok(())
 }
 

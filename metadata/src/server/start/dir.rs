@@ -102,7 +102,7 @@ fn open_tables(
     if applied.map(|id| id.index) >= purged.map(|id| id.index) {
         return Ok((machine, applied));
     }
-    let what = "they are older than what is left of the log";
+    let what = "they are older than the start of the retained log";
     Err(match group.0 {
         0 => {
             StoreError::Damaged { dir: dir.to_owned(), what: format!("the tables of group 0: {what}") }.into()

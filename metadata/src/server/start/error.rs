@@ -9,17 +9,16 @@ use tenfour_types::{HostPort, Level, MetaGroupId};
 use thiserror::Error;
 
 /// What an operator can do where no other replica has the tables that are damaged.
-pub(super) const DAMAGED_TABLES_HELP: &str = "Start the other replicas, and this one takes them from there. If there are none, bring back its folder as it was, or restore the \
-     metadata from a backup (`tenfour admin restore-metadata`)";
+pub(super) const DAMAGED_TABLES_HELP: &str = "Start the other replicas, so that this one can fetch the tables from them. If there are none, put back an intact copy of its directory, or restore the metadata from a backup (`tenfour admin restore-metadata`)";
 
 /// Why a replica does not start.
 #[derive(Debug, Error)]
 pub enum StartError {
     /// The configuration contradicts itself.
-    #[error("the configuration of the replica: {0}")]
+    #[error("invalid replica configuration: {0}")]
     Config(String),
     /// The port is taken, or the address is not of this machine.
-    #[error("cannot listen on {address}: {error}")]
+    #[error("failed to listen on {address}: {error}")]
     Listen {
         /// Where.
         address: SocketAddr,
@@ -33,7 +32,7 @@ pub enum StartError {
     #[error(transparent)]
     Store(#[from] StoreError),
     /// The tables.
-    #[error("the tables of the metadata groups: {0}")]
+    #[error("failed to open the tables of the metadata groups: {0}")]
     Table(#[from] TableError),
     /// The tables of an index group, which no other replica gave this one.
     #[error("the tables of metadata group {group} in {} are damaged: {reason}. {DAMAGED_TABLES_HELP}", dir.display())]
@@ -46,11 +45,11 @@ pub enum StartError {
         reason: String,
     },
     /// A Raft core did not start.
-    #[error("Raft: {0}")]
+    #[error("failed to start Raft: {0}")]
     Raft(String),
     /// A new cluster was to be begun where there is one.
     #[error(
-        "replica {peer} at {address} belongs to a cluster already: no new one is begun. Start without bootstrap, or give the replicas new folders"
+        "cannot bootstrap a new cluster: replica {peer} at {address} already belongs to one. Start without bootstrap, or give the replicas new directories"
     )]
     ClusterExists {
         /// Who knows of it.
@@ -60,9 +59,7 @@ pub enum StartError {
     },
     /// A new cluster was to be begun in the place of one that all replicas have lost.
     #[error(
-        "this cluster was founded before, and no replica knows of it any more: no empty one is founded in its place. \
-         Are the disks of the metadata mounted? If they are lost, restore it from a backup: `tenfour admin restore-metadata`. \
-         A new cluster gets another id; to found this one again, with nothing in it, remove what notes the first time: {}",
+        "this cluster was already bootstrapped, but no replica has its data; refusing to replace it with an empty cluster. Check that the disks of the metadata service are mounted. If they are lost, restore a backup with `tenfour admin restore-metadata`. A new cluster needs a new id; to bootstrap this one again, empty, remove its bootstrap markers: {}",
         markers.iter().map(|marker| marker.display().to_string()).collect::<Vec<_>>().join(" and ")
     )]
     AlreadyBootstrapped {
@@ -71,13 +68,12 @@ pub enum StartError {
     },
     /// A new cluster was to be begun, and nobody said who is root.
     #[error(
-        "`bootstrap = true` without `credentials_file` would found a cluster that never has a root user: name a file with its `access_key` and \
-         `secret_key`; or take `bootstrap` out, if the cluster was founded before"
+        "`bootstrap = true` requires `credentials_file`, or the cluster would never have a root user: name a file with the root `access_key` and `secret_key`, or remove `bootstrap` if the cluster already exists"
     )]
     NoRootUser,
     /// This id is a member's whose store is not here.
     #[error(
-        "replica {id} is a member of the cluster, but this folder is empty: its store was lost. If it cannot be brought back, {REJOIN_HELP}"
+        "replica {id} is a member of the cluster, but this directory is empty: its store was lost. If the store cannot be recovered, {REJOIN_HELP}"
     )]
     LostStore {
         /// The id.
@@ -88,7 +84,7 @@ pub enum StartError {
     PeersUnreachable(String),
     /// The cluster's stores may hold what this version cannot read.
     #[error(
-        "the cluster is at level {cluster}, and this process speaks no newer level than {max_level}: start a newer version of tenfour. Nothing was changed"
+        "the cluster is at level {cluster}, but this process supports only level {max_level}: run a newer version of tenfour. Nothing was changed"
     )]
     Level {
         /// The cluster's.

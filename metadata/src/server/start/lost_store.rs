@@ -33,7 +33,7 @@ pub(super) async fn check_for_lost_store(
         Some(false) => Ok(()),
         None => {
             let check = retry_lost_store_check(Arc::clone(core), history);
-            tasks.spawn(Arc::clone(core).supervise("check for a lost store", check));
+            tasks.spawn(Arc::clone(core).supervise("lost store check", check));
             Ok(())
         }
     }

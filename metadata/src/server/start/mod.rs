@@ -56,7 +56,7 @@ pub(super) async fn start(mut config: MetadataServerConfig) -> Result<MetadataSe
     }
     match start_with_table_repair(config.clone(), EmptyStorePolicy::AlwaysLost).await {
         Err(error) if error.is_store_lost() => {
-            tracing::warn!(%error, "the replica's store is lost");
+            tracing::warn!(%error, "the replica's store was lost");
             rejoin::reset_with_new_id(&mut config, configured).await?;
             start_with_table_repair(config, EmptyStorePolicy::Replacement).await
         }
@@ -74,7 +74,7 @@ async fn start_with_table_repair(
         match start_once(config.clone(), history, tolerated.clone()).await {
             Err(StartError::DamagedTables { group, reason, .. }) if !tolerated.contains(&group) => {
                 if let Err(error) = damaged_tables::fetch_from_peers(&config, group).await {
-                    tracing::error!(%group, why = reason, %error, "the replica's tables are damaged, and not replaced");
+                    tracing::error!(%group, why = reason, %error, "failed to replace the replica's damaged tables");
                     tolerated.insert(group);
                 }
             }
@@ -182,34 +182,34 @@ async fn start_once(
         |name, task: Pin<Box<dyn Future<Output = ()> + Send>>| Arc::clone(&core).supervise(name, task);
     tasks.spawn(supervised("listener", Box::pin(service::listen(Arc::clone(&core), listener))));
     tasks.spawn(supervised(
-        "watch over the groups",
+        "group monitor",
         Box::pin(monitor(Arc::clone(&core), Arc::clone(&database), writer.clone(), config.dir.clone())),
     ));
     let heartbeats = send_heartbeats(Arc::clone(&core.links), config.timing);
     tasks.spawn(supervised("heartbeats", Box::pin(heartbeats)));
-    tasks.spawn(supervised("watch over the tables", Box::pin(damaged_tables::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("view of group 0", Box::pin(Arc::clone(&core.cluster).watch_applied())));
+    tasks.spawn(supervised("table damage monitor", Box::pin(damaged_tables::run(Arc::clone(&core)))));
+    tasks.spawn(supervised("group 0 view updater", Box::pin(Arc::clone(&core.cluster).watch_applied())));
     tasks.spawn(supervised("failure detector", Box::pin(detector::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("watch over the level", Box::pin(levels::run(Arc::clone(&core)))));
+    tasks.spawn(supervised("level monitor", Box::pin(levels::run(Arc::clone(&core)))));
     let shrink_task = shrink::run(Arc::clone(&core), Arc::clone(&database));
-    tasks.spawn(supervised("watch over what was removed", Box::pin(shrink_task)));
+    tasks.spawn(supervised("table compactor", Box::pin(shrink_task)));
     tasks.spawn(supervised("balancer", Box::pin(balancer::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("watch over the time", Box::pin(time::run(Arc::clone(&core)))));
-    tasks.spawn(supervised("leader's part in splits", Box::pin(splits::lead(Arc::clone(&core)))));
+    tasks.spawn(supervised("cluster clock", Box::pin(time::run(Arc::clone(&core)))));
+    tasks.spawn(supervised("split coordinator", Box::pin(splits::lead(Arc::clone(&core)))));
     tasks.spawn(supervised(
-        "part in splits",
+        "split follower",
         Box::pin(splits::follow(Arc::clone(&core), Arc::clone(&factory))),
     ));
-    tasks.spawn(supervised("groups that come and go", Box::pin(locations::host(Arc::clone(&core), factory))));
-    tasks.spawn(supervised("mover of groups", Box::pin(locations::lead(Arc::clone(&core)))));
+    tasks.spawn(supervised("group host", Box::pin(locations::host(Arc::clone(&core), factory))));
+    tasks.spawn(supervised("group mover", Box::pin(locations::lead(Arc::clone(&core)))));
     let marker_task = bootstrap_marker::write_when_bootstrapped(Arc::clone(&core), config.clone());
-    tasks.spawn(supervised("note of the founding", Box::pin(marker_task)));
+    tasks.spawn(supervised("bootstrap marker writer", Box::pin(marker_task)));
     fences::spawn(&core, &mut tasks);
     backfill::spawn(&core, &mut tasks);
     let initiated = bootstrap::run(&core, &config, initiated, history, &mut tasks).await;
     if initiated.is_ok() && history != EmptyStorePolicy::LostIfMember {
         let rejoin_task = rejoin::rejoin_groups(Arc::clone(&core));
-        tasks.spawn(supervised("taking of a lost replica's place", Box::pin(rejoin_task)));
+        tasks.spawn(supervised("rejoin task", Box::pin(rejoin_task)));
     }
     let server = MetadataServer { core, database, writer, local_addr, tasks };
     match initiated {
@@ -224,17 +224,17 @@ async fn start_once(
 fn check(config: &MetadataServerConfig) -> Result<(), StartError> {
     let invalid = |text: &str| Err(StartError::Config(text.to_owned()));
     if config.id == 0 {
-        return invalid("ids begin at 1");
+        return invalid("the replica id must be at least 1");
     }
     if !config.peers.contains_key(&config.id) {
-        return invalid("its peers have to contain the replica itself");
+        return invalid("the peers must include the replica itself");
     }
     if !(1..=INDEX_GROUPS_MAX).contains(&config.index_groups) {
-        return invalid("there are 1 to 64 index groups");
+        return invalid("the number of metadata groups for objects must be between 1 and 64");
     }
     let root = config.root_user.as_ref().map(|user| user.access_key.len());
     if root.is_some_and(|bytes| !(1..=ACCESS_KEY_BYTES_MAX).contains(&bytes)) {
-        return invalid("the root user's access key has 1 to 128 bytes");
+        return invalid("the root user's access key must be 1 to 128 bytes long");
     }
     Ok(())
 }

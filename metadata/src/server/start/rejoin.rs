@@ -45,7 +45,7 @@ pub(in crate::server) async fn reset_with_new_id(
             .map_err(tenfour_metadata_client::dir::with_path(&dir))
     };
     tokio::task::spawn_blocking(move_old_store).await.map_err(io::Error::other)??;
-    tracing::warn!(was = config.id, id, "the store was lost: this replica joins again under another id");
+    tracing::warn!(was = config.id, id, "the store was lost; rejoining the cluster under a new replica id");
     config.bootstrap = false;
     set_replica_id(config, id);
     Ok(())
@@ -70,7 +70,7 @@ pub(in crate::server) fn adopt_stored_id(config: &mut MetadataServerConfig) -> b
         && !is_other_peer
         && let Err(error) = write_configured_id(&config.dir, config.id)
     {
-        tracing::warn!(%error, "whose folder it is cannot be noted: leave `replace_lost` set");
+        tracing::warn!(%error, "failed to record the configured replica id in the directory: keep `replace_lost` set");
     }
     set_replica_id(config, id);
     true
@@ -115,8 +115,7 @@ async fn unused_id(config: &MetadataServerConfig) -> Result<u64, StartError> {
         };
         if Instant::now() > deadline {
             return Err(StartError::PeersUnreachable(format!(
-                "the store of replica {} was lost, and without it there is no majority: {missing}. Start the others; if they are \
-                 gone for good, one that is left can go on alone: `tenfour admin restore-metadata --from-replica FOLDER` on its host",
+                "the store of replica {} was lost, and the other replicas have no majority: {missing}. Start them; if they are permanently lost, a surviving replica can continue alone: run `tenfour admin restore-metadata --from-replica FOLDER` on its host",
                 config.id
             )));
         }
@@ -129,7 +128,7 @@ pub(in crate::server) fn describe_missing_quorum(status: &MetadataStatus) -> Opt
     let caught_up = |group: &GroupStatus| status.voters(group).0;
     let group = status.groups().find(|group| caught_up(group) <= group.voters.len() / 2)?;
     Some(format!(
-        "{} of {} voters of {} answer and are up to date",
+        "{} of {} voters of {} are reachable and up to date",
         caught_up(group),
         group.voters.len(),
         group.group
@@ -192,14 +191,14 @@ pub(in crate::server) async fn rejoin_groups(core: Arc<Core>) {
             let Err(error) = result else { break };
             let reason = error.to_string();
             if matches!(error, MetadataError::Rejected(_)) && reason != last_logged {
-                tracing::warn!(%group, why = reason, "this replica is not let in yet");
+                tracing::warn!(%group, why = reason, "this replica has not been readmitted to the group yet; will retry");
                 last_logged = reason;
             }
             tokio::time::sleep(REJECTION_BACKOFF.scaled()).await;
         }
         next += 1;
     }
-    tracing::info!(id = core.id, "this replica has its place in every group");
+    tracing::info!(id = core.id, "this replica has rejoined all groups");
 }
 
 #[cfg(test)]

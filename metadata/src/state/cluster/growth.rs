@@ -140,7 +140,8 @@ fn ids_with_tag(table: &dyn Table, tag: u8) -> Result<Vec<u32>, TableError> {
     let mut numbers = Vec::new();
     rows::scan_prefix(table, Space::State, &[tag], &[tag], &mut |key, _| {
         let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
-        numbers.push(number.ok_or_else(|| TableError::Corrupt("the key of a removed number".into()))?);
+        numbers
+            .push(number.ok_or_else(|| TableError::Corrupt("invalid key of a removed node or disk".into()))?);
         Ok(Scan::On)
     })?;
     Ok(numbers)

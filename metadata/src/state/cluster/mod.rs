@@ -420,5 +420,5 @@ fn for_each_row<T: serde::de::DeserializeOwned>(
 /// The number of a row's key.
 fn number_of(key: &[u8]) -> Result<u64, TableError> {
     let number = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u64::from_be_bytes);
-    number.ok_or_else(|| TableError::Corrupt("a numbered row's key".into()))
+    number.ok_or_else(|| TableError::Corrupt("invalid key of a numbered row".into()))
 }

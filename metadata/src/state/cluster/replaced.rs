@@ -53,7 +53,7 @@ pub(super) fn replaced_by(
     }
     for_each_row(table, tag::REPLACED, |key, next: TargetId| {
         let target = key.get(1..).and_then(|bytes| bytes.try_into().ok()).map(u32::from_be_bytes);
-        let target = target.ok_or_else(|| TableError::Corrupt("a replaced target's key".into()))?;
+        let target = target.ok_or_else(|| TableError::Corrupt("invalid key of a replaced disk".into()))?;
         if new_targets.contains(&next) {
             lost.push((TargetId(target), next));
         }

@@ -23,7 +23,7 @@ pub(super) fn apply(group: &mut IndexTxn<'_>, number: u64, fence: &Fence) -> Res
         return Ok(Ok(IndexDone::Done));
     }
     if number != group.head.fence + 1 {
-        return Ok(Err(malformed("a fence out of order")));
+        return Ok(Err(malformed("fence is out of order")));
     }
     if let Fence::Slots(slots) | Fence::Split { slots, .. } = fence {
         reject!(split::check_slots(slots));

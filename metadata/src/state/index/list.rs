@@ -31,7 +31,7 @@ pub(super) fn list(table: &dyn Table, request: &ListRequest) -> Result<ListPage,
                 return Ok(Scan::Stop);
             }
             let key = row.get(8..).and_then(|key| std::str::from_utf8(key).ok());
-            let key = key.ok_or_else(|| TableError::Corrupt("an object's key".into()))?;
+            let key = key.ok_or_else(|| TableError::Corrupt("invalid object key".into()))?;
             if let Some(common) = common_prefix(key, &request.prefix, delimiter) {
                 jump = Some(keys::prefix_end(keys::object(request.bucket, common)));
                 page.entries.push(ListEntry::CommonPrefix(common.to_owned()));

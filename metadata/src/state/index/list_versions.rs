@@ -106,7 +106,7 @@ impl Cursor {
                 if owned_slots.is_some_and(|owned_slots| !owned_slots.owns_row(row_key)) {
                     return Ok(Scan::On);
                 }
-                let key = key_of(row_key).ok_or_else(|| TableError::Corrupt("a version's key".into()))?;
+                let key = key_of(row_key).ok_or_else(|| TableError::Corrupt("invalid version key".into()))?;
                 let (attributes, head) = VersionRow::decode_head(value)?;
                 buffered.push_back(Row { row_key: row_key.to_vec(), key, attributes, head });
                 *is_done = buffered.len() < *limit;

@@ -63,7 +63,7 @@ pub fn init_index(table: &mut dyn TableMut, group: MetaGroupId) -> Result<(), Ta
     } else if head.group == group {
         Ok(())
     } else {
-        Err(TableError::Corrupt(format!("the tables are of {}, not of {group}", head.group)))
+        Err(TableError::Corrupt(format!("the tables belong to {}, not to {group}", head.group)))
     }
 }
 
@@ -226,7 +226,7 @@ fn run(
         | IndexCommand::CountLeaving { .. }
         | IndexCommand::Trim { .. }
         | IndexCommand::RecordLifecycle(_)
-        | IndexCommand::ForgetEvents { .. } => Ok(Err(malformed("not a client's command"))),
+        | IndexCommand::ForgetEvents { .. } => Ok(Err(malformed("not a client command"))),
     }
 }
 
@@ -236,7 +236,7 @@ fn check_bucket_and_key(
     (bucket, key): (BucketId, &ObjectKey),
 ) -> Result<Result<(), IndexRejection>, TableError> {
     if !keys::is_bucket(bucket) {
-        return Ok(Err(malformed("no bucket has this number")));
+        return Ok(Err(malformed("invalid bucket id")));
     }
     let owns_key = |slots: slots::SlotMap| slots.owns_key(bucket, key.as_str());
     if !slots::SlotMap::load(group.table, group.head.group)?.is_none_or(owns_key) {

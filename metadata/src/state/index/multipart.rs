@@ -43,7 +43,7 @@ pub(super) fn put_part(
     stripes: &[StripeRow],
 ) -> Result<IndexReply, TableError> {
     if part.version != id || !(1..=PARTS_MAX).contains(&part.number) {
-        return Ok(Err(malformed("a part's number, or a version that is not the command's id")));
+        return Ok(Err(malformed("invalid part number, or the part's version is not the command id")));
     }
     reject!(check_bucket_and_key(group, object)?);
     reject!(check_open(group, object, upload)?);
@@ -91,7 +91,7 @@ pub(super) fn complete(
         }
         _ => {
             return Ok(Err(malformed(
-                "a completed object consists of its upload's parts, and its version is the command's id",
+                "a completed object must consist of its upload's parts, and its version must be the command id",
             )));
         }
     };
@@ -187,7 +187,7 @@ fn check_parts(
         total = total.saturating_add(part.bytes);
     }
     if total != size {
-        return Ok(Err(malformed("parts that do not add up to the size")));
+        return Ok(Err(malformed("the part sizes do not add up to the object size")));
     }
     Ok(Ok((stored.into_keys().collect(), all)))
 }

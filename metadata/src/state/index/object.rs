@@ -23,10 +23,10 @@ pub(super) fn put(
     new: Option<&NewVersion>,
 ) -> Result<IndexReply, TableError> {
     let Body::Extents(extents) = &manifest.body else {
-        return Ok(Err(malformed("an object whose bytes are parts")));
+        return Ok(Err(malformed("the body of a PUT must be extents, not parts")));
     };
     if manifest.version != id {
-        return Ok(Err(malformed("a version that is not the command's id")));
+        return Ok(Err(malformed("the version is not the command id")));
     }
     reject!(check_bucket_and_key(group, object)?);
     let current = CurrentObject::load(group.table, object)?;

@@ -23,7 +23,7 @@ pub(super) fn clear(
     shards: &[DisplacedShard],
 ) -> Result<IndexReply, TableError> {
     if epoch > group.head.epoch {
-        return Ok(Err(malformed("a map that this group was not fenced to")));
+        return Ok(Err(malformed("the map epoch is newer than this group's last fence")));
     }
     if epoch < group.head.moves_since {
         return Ok(Err(IndexRejection::StaleEpoch { oldest: group.head.moves_since }));
@@ -85,10 +85,9 @@ pub(super) fn list(
         if found.len() == limit {
             return Ok(Scan::Stop);
         }
-        found.push(
-            keys::parse_overridden(key)
-                .ok_or_else(|| TableError::Corrupt("the mark of a stripe away".into()))?,
-        );
+        found.push(keys::parse_overridden(key).ok_or_else(|| {
+            TableError::Corrupt("invalid key in the index of stripes with overrides".into())
+        })?);
         Ok(Scan::On)
     })?;
     found

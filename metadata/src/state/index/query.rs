@@ -334,7 +334,7 @@ fn uploads(
 
 fn upload_view(key: &[u8], value: &[u8]) -> Result<UploadView, TableError> {
     let (key, upload) =
-        keys::parse_upload(key).ok_or_else(|| TableError::Corrupt("an upload's key".into()))?;
+        keys::parse_upload(key).ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
     let UploadRow { created_ms, checksum, headers } = rows::decode(value)?;
     Ok(UploadView { key, upload, created_ms, checksum, headers })
 }

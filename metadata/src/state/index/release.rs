@@ -68,8 +68,8 @@ fn next_releasable(group: &IndexTxn<'_>) -> Result<Option<(Vec<u8>, u64, Release
     let mut found = None;
     let start = group.head.released_from.to_be_bytes();
     group.table.scan(Space::Released, &start, &mut |key, value| {
-        let index =
-            keys::released_index(key).ok_or_else(|| TableError::Corrupt("a released row's key".into()))?;
+        let index = keys::released_index(key)
+            .ok_or_else(|| TableError::Corrupt("invalid key of a released row".into()))?;
         if index <= group.head.floor {
             found = Some((key.to_vec(), index, rows::decode(value)?));
         }

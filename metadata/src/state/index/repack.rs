@@ -50,7 +50,8 @@ pub(super) fn find(
                 && extent.bytes <= bytes_max
                 && !is_customers
             {
-                let key = ObjectKey::new(&key).map_err(|_| TableError::Corrupt("a version's key".into()))?;
+                let key =
+                    ObjectKey::new(&key).map_err(|_| TableError::Corrupt("invalid version key".into()))?;
                 small.push(Repackable { bucket, key, id: attributes.id, extent });
             }
         }

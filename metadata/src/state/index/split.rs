@@ -232,6 +232,6 @@ pub(super) fn check_slots(
     if slots.len() == usize::from(KEY_SLOTS) {
         Ok(())
     } else {
-        Err(malformed("a fence with another number of slots"))
+        Err(malformed("the fence has the wrong number of key slots"))
     }
 }

@@ -53,26 +53,26 @@ pub(super) fn check(
             || row.id.lease != id.lease
             || !data_bytes.contains(&row.data_bytes)
         {
-            return Ok(Err(malformed("a stripe of another group or lease, or of no length")));
+            return Ok(Err(malformed("a stripe belongs to another group or lease, or is empty")));
         }
         if referenced.insert(row.id, (row, 0)).is_some() {
-            return Ok(Err(malformed("a stripe twice")));
+            return Ok(Err(malformed("duplicate stripe")));
         }
     }
     let mut total = 0u64;
     for extent in extents {
         let Some((row, live)) = referenced.get_mut(&extent.stripe) else {
-            return Ok(Err(malformed("an extent of a stripe that the command does not bring")));
+            return Ok(Err(malformed("an extent refers to a stripe that is not in the command")));
         };
         let end = u64::from(extent.offset) + u64::from(extent.bytes);
         if extent.bytes == 0 || end > u64::from(row.data_bytes) {
-            return Ok(Err(malformed("an extent beyond its stripe")));
+            return Ok(Err(malformed("an extent is empty or extends beyond its stripe")));
         }
         *live += u64::from(extent.bytes);
         total = total.saturating_add(u64::from(extent.bytes));
     }
     if total != size {
-        return Ok(Err(malformed("extents that do not add up to the size")));
+        return Ok(Err(malformed("the extents do not add up to the object size")));
     }
     let mut admitted = Vec::with_capacity(referenced.len());
     for (row, live) in referenced.into_values() {
@@ -91,10 +91,10 @@ fn admit(
     let known: Option<StripeRow> = rows::get(group.table, Space::Stripes, &sent.id.to_bytes())?;
     let live = known.as_ref().map_or(0, |row| u64::from(row.live_bytes)).saturating_add(live);
     let Ok(live_bytes) = u32::try_from(live) else {
-        return Ok(Err(malformed("a stripe that is named too often")));
+        return Ok(Err(malformed("a stripe's live byte count overflows")));
     };
     if live_bytes == 0 {
-        return Ok(Err(malformed("a stripe that no extent names")));
+        return Ok(Err(malformed("a stripe is not referenced by any extent")));
     }
     if let Some(known) = known {
         let same =
@@ -102,11 +102,11 @@ fn admit(
         return Ok(if same {
             Ok(AdmittedRow { row: StripeRow { live_bytes, ..known }, is_known: true })
         } else {
-            Err(malformed("a stripe that differs"))
+            Err(malformed("a stripe differs from its existing row"))
         });
     }
     if sent.id.counter < lease.watermark.stripes_below {
-        return Ok(Err(malformed("a stripe that was given up")));
+        return Ok(Err(malformed("a stripe was already abandoned")));
     }
     if sent.epoch < group.head.moves_since {
         return Ok(Err(IndexRejection::StaleEpoch { oldest: group.head.moves_since }));

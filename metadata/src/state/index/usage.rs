@@ -280,7 +280,7 @@ fn count_uploads(
             return Ok(Scan::Stop);
         }
         let id = keys::parse_upload(key).zip(keys::bucket_of_upload(key));
-        let ((_, upload), bucket) = id.ok_or_else(|| TableError::Corrupt("an upload's key".into()))?;
+        let ((_, upload), bucket) = id.ok_or_else(|| TableError::Corrupt("invalid upload key".into()))?;
         let (bytes, rows) = if filter(UsageRow::Upload(key)) { parts_bytes(table, upload)? } else { (0, 0) };
         add(&mut sums, bucket, Usage::parts(bytes));
         left = left.saturating_sub(1 + rows);

@@ -80,7 +80,7 @@ impl GroupArchive {
             return;
         }
         if let Err(error) = shared.write(&mut writer, entries) {
-            tracing::warn!(group = shared.group, %error, "the log archive cannot be written to, and begins anew in a minute");
+            tracing::warn!(group = shared.group, %error, "failed to write to the log archive; restarting it in a minute");
             // What comes next does not follow, and until then nobody may count on what is there.
             shared.begin.store(u64::MAX, Ordering::Release);
             *writer =

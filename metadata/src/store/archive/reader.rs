@@ -45,7 +45,7 @@ impl ArchiveReader {
                     bytes += length;
                 }
                 Err(error) => {
-                    tracing::debug!(index, %error, "the log archive has no such entry");
+                    tracing::debug!(index, %error, "entry not found in the log archive");
                     self.open = None;
                     break;
                 }

@@ -133,7 +133,7 @@ impl Segments {
         if let Err(error) = fs::remove_file(self.path(name))
             && error.kind() != ErrorKind::NotFound
         {
-            tracing::warn!(%error, "a segment of the log archive stays until the next start");
+            tracing::warn!(%error, "failed to remove a log archive segment; it stays until the next start");
         }
         inventory.bytes -= inventory.segments.remove(&name).map_or(0, |segment| segment.bytes);
     }
@@ -155,7 +155,7 @@ impl Segments {
             // Who writes it has it open, perhaps for long: its space is wanted now.
             let emptied = File::options().write(true).open(self.path(last)).and_then(|file| file.set_len(0));
             if let Err(error) = emptied {
-                tracing::debug!(%error, "a segment of the log archive keeps its space until it is closed");
+                tracing::debug!(%error, "failed to truncate a log archive segment; its space is freed when it is closed");
             }
             self.remove(inventory, last);
         }

@@ -72,7 +72,10 @@ impl Round<'_> {
             let deferred = self.worker.deferred_slots.still_deferred(&weakened, Instant::now());
             if deferred.len() < weakened.len() {
                 let slots = weakened.len() - deferred.len();
-                tracing::warn!(slots, "slots are called whole though misplaced shards do not come home");
+                tracing::warn!(
+                    slots,
+                    "marking slots as repaired although misplaced shards are not returning to their home disks"
+                );
             }
             let (waiting, whole): (Slots, Slots) =
                 left.into_iter().partition(|(slot, _)| deferred.contains(slot));
@@ -84,7 +87,7 @@ impl Round<'_> {
             if Instant::now() >= end || assignment.misses_losses_in(&self.worker.metadata.map()) {
                 tracing::info!(
                     slots = left.len(),
-                    "slots are not called whole before misplaced shards are home"
+                    "waiting for misplaced shards to return to their home disks before marking slots as repaired"
                 );
                 break;
             }
@@ -133,7 +136,7 @@ impl Round<'_> {
             for slots in slots.chunks(BATCH_SLOTS) {
                 let command = ClusterCommand::SlotsRepaired { target, epoch, slots: slots.to_vec() };
                 if let Err(error) = self.worker.metadata.cluster(command).await? {
-                    tracing::warn!(%target, refusal = %error, "slots are not called whole");
+                    tracing::warn!(%target, refusal = %error, "failed to mark slots as repaired");
                 }
             }
         }

@@ -40,11 +40,11 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Why a cycle cannot go on now.
 #[derive(Debug, thiserror::Error)]
 enum ScrubError {
-    #[error("the stripe table: {0}")]
+    #[error("failed to read the stripe table: {0}")]
     Rows(#[from] RowsError),
-    #[error("metadata: {0}")]
+    #[error("metadata request failed: {0}")]
     Metadata(#[from] tenfour_metadata_client::MetadataError),
-    #[error("the target: {0}")]
+    #[error("disk error: {0}")]
     Target(#[from] ShardError),
 }
 
@@ -108,12 +108,12 @@ impl Scrubber {
             }
             let requested = *self.requested.borrow();
             if self.state.is_due(self.target.id(), requested, self.config.cycle) {
-                tracing::info!(target_id = %self.target.id(), wish = requested, "scrub begins");
+                tracing::info!(target_id = %self.target.id(), wish = requested, "scrub started");
                 self.state.begin(requested, self.target.next_sequence());
                 (self.table, self.repair_wait_budget) = (None, REPAIR_WAIT_MAX);
             }
             if let Err(error) = self.step().await {
-                tracing::warn!(target_id = %self.target.id(), %error, "scrub goes on later");
+                tracing::warn!(target_id = %self.target.id(), %error, "scrub failed; will retry");
                 sleep(RETRY_INTERVAL.scaled()).await;
             }
             self.save_state().await;
@@ -180,7 +180,7 @@ impl Scrubber {
 
     fn report_finding(&self, key: &ShardKey, finding: Finding) {
         let (target_id, stripe, index) = (self.target.id(), key.stripe, key.index);
-        tracing::warn!(%target_id, %stripe, %index, ?finding, "scrub found a bad shard: repair rebuilds it");
+        tracing::warn!(%target_id, %stripe, %index, ?finding, "scrub found a bad shard; queued for repair");
         self.counters.record_finding(target_id, finding);
     }
 
@@ -188,9 +188,9 @@ impl Scrubber {
         self.state.end();
         let (target_id, ScrubState { uptime_s: served, started, read, .. }) = (self.target.id(), self.state);
         let seconds = served - started;
-        tracing::info!(%target_id, seconds, bytes = read, "scrub has read every shard");
+        tracing::info!(%target_id, seconds, bytes = read, "scrub finished");
         if self.config.cycle.is_some_and(|cycle| seconds > cycle.as_secs()) {
-            tracing::warn!(%target_id, seconds, "a cycle takes longer than it may: raise scrub_bandwidth");
+            tracing::warn!(%target_id, seconds, "the scrub took longer than its configured cycle: raise scrub_bandwidth");
         }
     }
 

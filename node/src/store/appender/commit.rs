@@ -152,7 +152,7 @@ impl<F, M: RecordMemory> Flushed<F, M> {
         shared: &Shared<D>,
     ) -> Result<Confirmed<M>, FailedBatch<M>> {
         if let Err(reason) = shared.check_dir() {
-            shared.health.poison("looking at the folder", &reason);
+            shared.health.poison("checking the disk's directory", &reason);
         }
         if shared.health.is_poisoned() {
             return Err(self.0.fail(ShardError::TargetOut));
@@ -208,7 +208,7 @@ pub(in crate::store) fn write_durably<D: Disk>(
         shared.health.poison(what, &error);
     }
     if let Err(reason) = shared.check_dir() {
-        shared.health.poison("looking at the folder", &reason);
+        shared.health.poison("checking the disk's directory", &reason);
     }
     if shared.health.is_poisoned() { Err(ShardError::TargetOut) } else { Ok(Durable(())) }
 }

@@ -81,7 +81,7 @@ impl<D: Disk, M: RecordMemory> Appender<D, M> {
     pub(super) fn run(mut self) {
         let mut jobs = Vec::new();
         if let Err(error) = self.erase_torn() {
-            self.shared.health.poison("erasing what is left of records", &error);
+            self.shared.health.poison("erasing torn records", &error);
         }
         self.shared.space.end_append();
         while self.queue.take(&mut jobs, BATCH_JOBS_MAX) {

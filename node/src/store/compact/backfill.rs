@@ -41,7 +41,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
     /// Goes on until the index lacks nothing, or something goes wrong.
     pub(super) fn backfill(&mut self) {
         if let Err(error) = self.read_gap() {
-            tracing::debug!(%error, "segments are read into the index later");
+            tracing::debug!(%error, "index rebuild failed; will retry");
             pause(&self.shared, RETRY_INTERVAL);
         }
     }
@@ -55,7 +55,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
         };
         let Some((gap, segments)) = unread else { return Ok(()) };
         self.shared.rebuild_progress.begin(segments.len());
-        tracing::info!(segments = segments.len(), "segments are read into the index, which lacks them");
+        tracing::info!(segments = segments.len(), "rebuilding the index from segments");
         let (mut remaining_gap, mut unreadable) = (Some(gap), 0);
         for header in &segments {
             let Some(gap) = remaining_gap else { break };
@@ -71,9 +71,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             unreadable += usize::from(read.has_unreadable);
             if unreadable > UNREADABLE_MAX {
                 // What nobody can read would be taken for dead, and written over.
-                self.shared
-                    .health
-                    .poison("reading segments into the index", &"too many of them cannot be read");
+                self.shared.health.poison("rebuilding the index", &"too many segments are unreadable");
                 return Err(ShardError::TargetOut);
             }
             self.shared.rebuild_progress.segment_read();
@@ -84,7 +82,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
                 BackfillBatch { gap, generation, remaining_gap: None, segment: 0, found: Vec::new() };
             submit(&self.queue, Some(empty_batch))?;
         }
-        tracing::info!("the index has all that the segments hold");
+        tracing::info!("index rebuild finished");
         Ok(())
     }
 
@@ -102,7 +100,7 @@ impl<D: Disk, M: RecordMemory> Compactor<D, M> {
             if is_out_of_descriptors(&error) {
                 return ShardError::Overloaded;
             }
-            shared.health.poison("reading segments into the index", &error);
+            shared.health.poison("rebuilding the index", &error);
             ShardError::TargetOut
         })?;
         let mut scan = SegmentScanner::new(engine, &file, length, *header, FIRST_RECORD, false);

@@ -50,7 +50,7 @@ impl OpenDatabase {
 /// What fjall does, with an error in the place of a panic.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, fjall::Error>) -> Result<T, fjall::Error> {
     let done = catch_unwind(AssertUnwindSafe(work));
-    done.unwrap_or_else(|_| Err(io::Error::other("reading it panicked").into()))
+    done.unwrap_or_else(|_| Err(io::Error::other("panicked while reading it").into()))
 }
 
 impl Drop for IndexFiles {

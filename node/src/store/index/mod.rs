@@ -56,7 +56,7 @@ const DAMAGED_INDEXES_MAX: u32 = 8;
 
 /// Said of an index that is damaged, with the reason.
 pub(super) const REBUILD_MESSAGE: &str =
-    "the index is damaged or lost, and is rebuilt from the shards on the disk: nothing is lost";
+    "the index is damaged or missing; rebuilding it from the shards on the disk, with no loss of data";
 
 pub(super) type Rows = HashMap<ShardKey, Option<IndexRow>>;
 
@@ -94,7 +94,7 @@ pub(super) struct Index {
 /// Why an existing index cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum RebuildReason {
-    #[error("it is another target's, or has lost rows")]
+    #[error("it belongs to another disk, or has lost rows")]
     Mismatch,
     #[error(transparent)]
     Damaged(fjall::Error),
@@ -378,17 +378,17 @@ fn discard(dir: &Path) -> io::Result<()> {
         match remove(&aside) {
             Ok(()) => free = free.or(Some(aside)),
             Err(error) => {
-                tracing::warn!(folder = %aside.display(), %error, "a damaged index cannot be removed");
+                tracing::warn!(folder = %aside.display(), %error, "failed to remove a damaged index");
             }
         }
     }
     if !dir.try_exists()? {
         return Ok(());
     }
-    let aside = free.ok_or_else(|| io::Error::other("damaged indexes cannot be removed"))?;
+    let aside = free.ok_or_else(|| io::Error::other("too many damaged indexes could not be removed"))?;
     fs::rename(dir, &aside)?;
     if let Err(error) = remove(&aside) {
-        tracing::info!(folder = %aside.display(), %error, "what is left of a damaged index is removed later");
+        tracing::info!(folder = %aside.display(), %error, "failed to remove a damaged index; will retry");
     }
     Ok(())
 }

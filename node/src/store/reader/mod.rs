@@ -211,7 +211,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
             // The copy may have moved, or gone, between the look-up and the read.
             Err(error) if self.shared.locate(&fetch.request.key) == Ok(fetch.row) => {
                 if matches!(error, ShardError::Damaged | ShardError::Disk) {
-                    tracing::warn!(target_id = %self.target, key = ?fetch.request.key, row = ?fetch.row, %error, "a bad copy");
+                    tracing::warn!(target_id = %self.target, key = ?fetch.request.key, row = ?fetch.row, %error, "found a bad shard");
                     self.shared.index.mark_damaged(fetch.request.key);
                 }
                 (fetch.callback)(Err((fetch.memory, error)));
@@ -278,7 +278,7 @@ impl<D: Disk, M: RecordMemory> Reader<D, M> {
                 if let (Ok(row), ShardError::Disk) = (located, error)
                     && self.unreadable.record_and_check(&row, Instant::now())
                 {
-                    self.shared.health.poison("reading shards", &"too many of them cannot be read");
+                    self.shared.health.poison("reading shards", &"too many shards are unreadable");
                 }
             }
             Err(_) => {}
@@ -379,7 +379,7 @@ fn read_result(result: &io::Result<()>) -> Result<(), ShardError> {
         Ok(()) => Ok(()),
         Err(error) if error.kind() == ErrorKind::UnexpectedEof => Err(ShardError::Damaged),
         Err(error) => {
-            tracing::warn!(%error, "a read failed");
+            tracing::warn!(%error, "disk read failed");
             Err(ShardError::Disk)
         }
     }

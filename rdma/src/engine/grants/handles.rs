@@ -62,7 +62,7 @@ async fn decrypt(written: &mut [u8], writes: Vec<EncryptedWrite>) {
     for chunk in writes {
         since_yield += chunk.bytes();
         if !chunk.open(written) {
-            tracing::warn!("what a peer wrote was changed on its way");
+            tracing::warn!("data written by a peer failed authentication: it was modified in transit");
         }
         if since_yield >= DECRYPT_YIELD_BYTES {
             since_yield = 0;
@@ -83,7 +83,7 @@ impl Sealed {
     pub fn into_buffer(self) -> Buffer {
         match self.buffer {
             Some(buffer) => buffer,
-            None => unreachable!("a grant has its buffer until it is sealed, once"),
+            None => unreachable!("a grant keeps its buffer until it is sealed"),
         }
     }
 }
@@ -187,7 +187,7 @@ pub(crate) fn grant_write(
     match table.insert(Memory::Writable(buffer), address, bytes, expires, key) {
         Ok(handle) => Ok(Grant { handle, range, state: PhantomData }),
         Err((error, Memory::Writable(buffer))) => Err(NotGranted { error, buffer }),
-        Err(_) => unreachable!("what was to be inserted comes back"),
+        Err(_) => unreachable!("a failed insert returns its memory"),
     }
 }
 

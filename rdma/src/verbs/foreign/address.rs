@@ -52,7 +52,7 @@ impl Drop for AddressHandle {
         // SAFETY: created by us; requests have a copy of what it says.
         let code = unsafe { ibv_destroy_ah(self.handle.as_ptr()) };
         if code != 0 {
-            tracing::error!(code, "cannot destroy an address handle");
+            tracing::error!(code, "failed to destroy an address handle");
         }
     }
 }
@@ -65,10 +65,10 @@ pub(super) fn address_attributes(
 ) -> Result<ibv_ah_attr, &'static str> {
     let target_gid = target.gid.filter(|gid| *gid != [0; 16]);
     if port.is_ethernet && target_gid.is_none() {
-        return Err("the target has no GID, which it is reached by on Ethernet");
+        return Err("the DC target has no GID, which is required on Ethernet");
     }
     if !port.is_ethernet && target.lid == 0 {
-        return Err("the target has no LID, which it is reached by on InfiniBand");
+        return Err("the DC target has no LID, which is required on InfiniBand");
     }
     // SAFETY: a plain structure of numbers; zero is a valid value of each.
     let mut attributes = unsafe { zeroed::<ibv_ah_attr>() };

@@ -66,9 +66,10 @@ impl InitiatorQueuePair {
         let reads = context.attributes().map_err(ForeignError::Device)?.max_qp_init_rd_atom;
         let raw = library.create(context, domain, queue, requests).map_err(|error| match error.kind() {
             // What devices and kernels say that know of no such queue pairs.
-            io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => {
-                ForeignError::NotSupported(format!("{} makes no DC queue pairs: {error}", context.name()))
-            }
+            io::ErrorKind::Unsupported | io::ErrorKind::InvalidInput => ForeignError::NotSupported(format!(
+                "{} does not support DC queue pairs: {error}",
+                context.name()
+            )),
             _ => ForeignError::Device(error),
         })?;
         // SAFETY: a live queue pair, whose number never changes.
@@ -198,7 +199,7 @@ fn destroy(handle: &mut Handle) -> bool {
     // SAFETY: a live queue pair, destroyed once: the phase tells.
     let destroyed = check(unsafe { ibv_destroy_qp(handle.raw.pair.as_ptr()) });
     handle.phase = Phase::Destroyed;
-    destroyed.inspect_err(|error| tracing::error!(%error, "cannot destroy a queue pair")).is_ok()
+    destroyed.inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair")).is_ok()
 }
 
 impl Drop for InitiatorQueuePair {

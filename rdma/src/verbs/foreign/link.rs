@@ -202,7 +202,7 @@ impl Link {
     fn post_now(&self, request: WorkRequest) -> Result<(), OperationError> {
         let id = request.id;
         self.transport.post(request).map_err(|error| {
-            tracing::debug!(%error, "an operation was not posted");
+            tracing::debug!(%error, "failed to post an operation");
             self.fail(Some(id), OperationError::RetryExceeded);
             OperationError::RetryExceeded
         })
@@ -242,7 +242,7 @@ impl Link {
     /// The completion queue has rung.
     pub(super) fn on_completion_event(&self) {
         if let Err(error) = self.transport.queue().arm() {
-            tracing::error!(%error, "cannot arm a completion queue");
+            tracing::error!(%error, "failed to arm a completion queue");
         }
         // What came before it was armed does not ring: the queue is emptied after.
         loop {

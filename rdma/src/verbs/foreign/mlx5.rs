@@ -87,7 +87,7 @@ pub(super) struct RawQueuePair {
 /// Why libmlx5 cannot be used for a device.
 #[derive(Debug, Clone, thiserror::Error)]
 pub(super) enum Mlx5Error {
-    #[error("there is no {}", LIBRARY.to_string_lossy())]
+    #[error("failed to load {}", LIBRARY.to_string_lossy())]
     NoLibrary,
     #[error("{} is too old: it has no {}", LIBRARY.to_string_lossy(), .0)]
     MissingSymbol(String),

@@ -87,7 +87,12 @@ impl ForeignDomain {
         };
         let channel = Arc::new(CompletionChannel::create(&context).map_err(failed)?);
         let is_software = !Path::new(SYSFS).join(context.name()).join("device").exists();
-        tracing::info!(device = context.name(), ?port, is_software, "RDMA device in use for foreign ends");
+        tracing::info!(
+            device = context.name(),
+            ?port,
+            is_software,
+            "using RDMA device for foreign queue pairs"
+        );
         Ok(Self(Arc::new(Shared {
             initiators: Arc::default(),
             context,
@@ -180,7 +185,7 @@ fn find_device(config: &ForeignConfig) -> io::Result<(OpenDevice, Port)> {
                 return Ok((context, port));
             }
         }
-        let text = "no RDMA device of this machine has an active port with an address";
+        let text = "no RDMA device on this machine has an active port with an address";
         return Err(io::Error::other(text));
     };
     let not_found =
@@ -391,12 +396,12 @@ impl<M> Exposed<M> {
     fn deregister(&mut self) -> bool {
         let Some(region) = self.region.take() else { return true };
         let Err((region, error)) = region.deregister() else { return true };
-        tracing::warn!(%error, "memory that is exposed is still in use: its queue pair ends");
+        tracing::warn!(%error, "exposed memory is still in use; destroying its queue pair");
         self.pair.close();
         match region.deregister() {
             Ok(()) => true,
             Err((region, error)) => {
-                tracing::error!(%error, "memory is leaked: the device does not let go of it");
+                tracing::error!(%error, "leaking memory: the device failed to deregister it");
                 std::mem::forget((region, self.memory.take()));
                 false
             }

@@ -163,7 +163,7 @@ impl ManualQueuePair {
         let Some(handle) = place.take() else { return true };
         // SAFETY: a live queue pair, destroyed only here.
         let destroyed = check(unsafe { ibv_destroy_qp(handle.0.as_ptr()) });
-        destroyed.inspect_err(|error| tracing::error!(%error, "cannot destroy a queue pair")).is_ok()
+        destroyed.inspect_err(|error| tracing::error!(%error, "failed to destroy a queue pair")).is_ok()
     }
 }
 

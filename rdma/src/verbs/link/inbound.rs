@@ -75,7 +75,7 @@ impl VerbsLink {
             if state.phase != Phase::Closed
                 && let Err(error) = self.post_receive(&mut state, slot)
             {
-                tracing::warn!(%error, "the device refused a receive");
+                tracing::warn!(%error, "failed to post a receive to the RDMA device");
             }
             match parsed {
                 Some(parsed) => parsed,

@@ -160,7 +160,7 @@ async fn tear_down(link: &Arc<VerbsLink>) {
     link.cm.disconnect();
     link.queue_pair.fail();
     if timeout(DRAIN_TIMEOUT.scaled(), poll_until(link, || link.state.lock().is_drained())).await.is_err() {
-        tracing::debug!(connection = link.pair.id, "a queue pair was not flushed in time");
+        tracing::debug!(connection = link.pair.id, "timed out flushing a queue pair");
     }
     link.destroy();
     link.shutdown.set();

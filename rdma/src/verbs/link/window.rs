@@ -71,7 +71,7 @@ impl VerbsLink {
         }
         let counted = host.clone();
         let key = self.try_open(address, bytes, right, host).map_err(|error| {
-            tracing::warn!(%error, "the device permits no further grant");
+            tracing::warn!(%error, "failed to create a grant on the RDMA device");
             GrantError::NoResources
         })?;
         if let Some(host) = counted {

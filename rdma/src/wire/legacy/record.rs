@@ -73,7 +73,9 @@ impl Sealer {
         let (header, (key, nonce)) = ((bytes as u32).to_le_bytes(), self.0.next());
         let (place, plain) = out[begin..].split_at_mut(HEADER_BYTES);
         place.copy_from_slice(&header);
-        let tag = key.seal_in_place_separate_tag(nonce, Aad::from(header), plain).expect("a record is short");
+        let tag = key
+            .seal_in_place_separate_tag(nonce, Aad::from(header), plain)
+            .expect("a record is within AES-GCM's length limit");
         out.extend_from_slice(tag.as_ref());
     }
 }
@@ -133,7 +135,10 @@ impl Opener {
 }
 
 fn authentication_error() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "what came is not the next record that the peer sent")
+    io::Error::new(
+        io::ErrorKind::InvalidData,
+        "record authentication failed: the stream was corrupted or tampered with",
+    )
 }
 
 #[cfg(test)]

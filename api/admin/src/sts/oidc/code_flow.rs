@@ -30,17 +30,20 @@ impl SignInError {
 
     /// Too many sign in at once.
     pub fn busy() -> Self {
-        Self("Too many people sign in at this moment: try again in a few seconds".to_owned())
+        Self("Too many concurrent sign-ins. Try again in a few seconds".to_owned())
     }
 
     /// The browser does not know that it has begun.
     pub fn expired() -> Self {
-        Self("This attempt to sign in is over, or the browser keeps no cookies: begin again".to_owned())
+        Self(
+            "This sign-in attempt has expired, or the browser does not accept cookies. Start again"
+                .to_owned(),
+        )
     }
 
     /// The provider refuses.
     pub fn rejected(reason: &str) -> Self {
-        Self(format!("The identity provider refuses: {}", truncated(reason)))
+        Self(format!("Sign-in with the identity provider failed: {}", truncated(reason)))
     }
 }
 
@@ -53,8 +56,8 @@ impl From<ProviderError> for SignInError {
         match error {
             // Whom the gateway reaches, and how, is for its log: anybody can begin to sign in.
             ProviderError::Unreachable(error) => {
-                tracing::warn!(error = error.to_string(), "an identity provider could not be asked");
-                let text = "The identity provider could not be reached, or did not answer as it should: the gateway's log says why";
+                tracing::warn!(error = error.to_string(), "request to an identity provider failed");
+                let text = "The identity provider could not be reached, or sent an invalid response. See the gateway's log for details";
                 Self(text.to_owned())
             }
             ProviderError::Malformed(text) => Self(text.to_owned()),
@@ -110,8 +113,8 @@ impl Client {
         redirect_uri: &str,
     ) -> Result<String, SignInError> {
         let endpoint = discovery(issuer).await?.authorization_endpoint;
-        let endpoint =
-            endpoint.ok_or_else(|| SignInError::rejected("it says of no page where people sign in"))?;
+        let endpoint = endpoint
+            .ok_or_else(|| SignInError::rejected("its discovery document has no authorization endpoint"))?;
         let challenge = URL_SAFE_NO_PAD.encode(digest(&SHA256, attempt.derive("verifier").as_bytes()));
         let query = form(&[
             ("response_type", "code"),
@@ -141,7 +144,7 @@ impl Client {
         let found = discovery(issuer).await?;
         let endpoint = found
             .token_endpoint
-            .ok_or_else(|| SignInError::rejected("it says of no place where codes are exchanged"))?;
+            .ok_or_else(|| SignInError::rejected("its discovery document has no token endpoint"))?;
         let verifier = attempt.derive("verifier");
         let mut fields = vec![
             ("grant_type", "authorization_code"),
@@ -168,13 +171,13 @@ impl Client {
         let response =
             fetch::request(&endpoint, issuer, Resource::Form(&post)).await.map_err(ProviderError::from)?;
         let response: TokenResponse = serde_json::from_slice(&response).map_err(|_| {
-            SignInError::rejected("its answer has no token: does it know the scope `openid`?")
+            SignInError::rejected("its response has no token; check that it supports the `openid` scope")
         })?;
         // STS verifies the rest of it. That it is of this attempt is known here alone.
         let token = UnverifiedToken::parse(&response.id_token)
-            .ok_or_else(|| SignInError::rejected("it gave no token"))?;
+            .ok_or_else(|| SignInError::rejected("it returned no token that can be parsed"))?;
         if token.claim("nonce") != Some(attempt.derive("nonce").as_str()) {
-            return Err(SignInError::rejected("its token is of another attempt"));
+            return Err(SignInError::rejected("its token belongs to a different sign-in attempt"));
         }
         Ok(response.id_token)
     }

@@ -34,16 +34,16 @@ const OPTIONAL_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 pub enum FetchError {
     /// It is not asked for there.
     #[error(
-        "{0} is not an address of HTTPS on another machine, nor are it and the provider's own both on this one"
+        "{0} is not allowed: it must be an HTTPS URL of another machine, unless both it and the provider are on this machine"
     )]
     Address(String),
     /// It is not asked for at what the host's name stands for.
     #[error(
-        "{0} is at {1}, which only this machine reaches: if the provider is to be there, set `local_identity_providers = true` for the gateway"
+        "{0} resolves to the local address {1}; if that is intended, set `local_identity_providers = true` for the gateway"
     )]
     Local(String, IpAddr),
     /// The provider does not answer, or not as it should.
-    #[error("{0} could not be read: {1}")]
+    #[error("failed to fetch {0}: {1}")]
     Failed(String, String),
 }
 
@@ -107,7 +107,7 @@ async fn fetch(
             issuer.client(&uri, addresses, CONNECT_TIMEOUT.scaled()).await.map_err(|error| failed(&error))?;
         get(&client, &uri, issuer, resource).await.map_err(|error| failed(&error))
     };
-    timeout(FETCH_TIMEOUT.scaled(), exchange).await.map_err(|_| failed(&"no answer in time"))?
+    timeout(FETCH_TIMEOUT.scaled(), exchange).await.map_err(|_| failed(&"timed out"))?
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -49,7 +49,7 @@ pub enum TokenError {
         expires: u64,
     },
     /// The provider's keys could not be read. Why is for the log: anybody can send tokens.
-    #[error("The identity provider could not be reached, or did not answer as it should")]
+    #[error("The identity provider could not be reached, or sent an invalid response")]
     Unreachable,
 }
 
@@ -93,7 +93,7 @@ pub async fn claims(
 ) -> Result<Claims, TokenError> {
     let token = UnverifiedToken::parse(token).ok_or_else(|| invalid(INVALID_JWT_MESSAGE))?;
     if token.issuer() != Some(provider.url.as_str()) {
-        return Err(invalid("The token is of another identity provider"));
+        return Err(invalid("The token was issued by a different identity provider"));
     }
     let (known, issuer) = (KeyCache::for_provider(&provider.url), issuers.get(&provider.url));
     let mut keys = known.keys(false, issuer).await?;
@@ -102,7 +102,7 @@ pub async fn claims(
     }
     let no_key = || invalid("Couldn't retrieve verification key from your identity provider");
     let verified = token.verified_by(&keys).ok_or_else(no_key)?;
-    let bad_signature = "The signature of the token is not that of its identity provider";
+    let bad_signature = "The token's signature does not match the identity provider's key";
     let claims = verified.map_err(|_| invalid(bad_signature))?;
     check_validity_period(claims, now_s)?;
     if !audiences(claims).iter().any(|audience| provider.client_ids.contains(*audience)) {
@@ -141,7 +141,9 @@ fn check_validity_period(claims: &Claims, now_s: u64) -> Result<(), TokenError> 
     }
     let latest = now_s.saturating_add(SKEW_SECONDS);
     if ["nbf", "iat"].into_iter().filter_map(seconds).any(|not_before| not_before > latest) {
-        return Err(invalid("Token is not valid yet: the clock of its identity provider is ahead"));
+        return Err(invalid(
+            "Token is not valid yet: check the clocks of the identity provider and the gateway",
+        ));
     }
     Ok(())
 }
@@ -198,7 +200,7 @@ impl KeyCache {
         match fetch_keys(issuer).await {
             Ok(keys) => state.cached = Some((Instant::now(), Arc::new(keys))),
             Err(error) => {
-                tracing::warn!(provider = self.url, %error, "the keys of an identity provider could not be read");
+                tracing::warn!(provider = self.url, %error, "failed to fetch the keys of an identity provider");
                 state.error = Some(error.into());
             }
         }
@@ -238,7 +240,7 @@ async fn discovery(issuer: Issuer<'_>) -> Result<Discovery, ProviderError> {
         .map_err(|_| ProviderError::Malformed("The provider's discovery document is malformed"))?;
     if discovery.issuer != url {
         return Err(ProviderError::Malformed(
-            "The issuer in the provider's discovery document is not its address",
+            "The issuer in the provider's discovery document does not match its URL",
         ));
     }
     Ok(discovery)

@@ -50,10 +50,7 @@ impl BucketLogs {
     pub async fn flush(&self, backend: &dyn Backend, region: &str) {
         let PendingLines { series, dropped, .. } = std::mem::take(&mut *self.0.pending.lock());
         if dropped > 0 {
-            tracing::warn!(
-                lines = dropped,
-                "requests are missing in the logs of buckets: there were too many at once"
-            );
+            tracing::warn!(lines = dropped, "dropped bucket access log lines: the buffer was full");
         }
         for (series, text) in series {
             let Some(key) = series.key(region, now_ms()) else {
@@ -65,10 +62,10 @@ impl BucketLogs {
                 Err(WriteError::Access(error)) => {
                     self.drop_lines(&text);
                     let (source, target) = (&series.source, &series.target.bucket);
-                    tracing::warn!(%source, target, %error, "the log of a bucket is lost: it may not be stored where its owner wants it");
+                    tracing::warn!(%source, target, %error, "dropped a bucket access log: it cannot be written to the configured target bucket");
                 }
                 Err(error) => {
-                    tracing::info!(source = %series.source, %error, "the log of a bucket is stored later");
+                    tracing::info!(source = %series.source, %error, "failed to deliver a bucket access log; will retry");
                     self.append(series, &text);
                 }
             }

@@ -167,7 +167,10 @@ impl S3Route for Normalized {
         let signer = request.credentials.as_ref();
         let requester = signer.map(|known| Requester::new(&known.access_key, known.secret_key.expose()));
         let requester = requester.unwrap_or_else(Requester::anonymous);
-        let changes = request.extensions.remove::<Changes>().ok_or_else(|| internal("it is not marked"))?;
+        let changes = request
+            .extensions
+            .remove::<Changes>()
+            .ok_or_else(|| internal("the request is not marked for normalization"))?;
         let body = if changes.has_document {
             document::read(&mut request).await?
         } else {
@@ -176,12 +179,13 @@ impl S3Route for Normalized {
         let sent = canonical(&request.headers).unwrap_or(request.headers);
         let mut normalized = Request::new(body);
         *normalized.method_mut() = request.method;
-        *normalized.uri_mut() = strip_signature(&request.uri).ok_or_else(|| internal("no URI is left"))?;
+        *normalized.uri_mut() =
+            strip_signature(&request.uri).ok_or_else(|| internal("failed to rebuild the request URI"))?;
         *normalized.headers_mut() = apply_changes(sent.clone(), changes.headers);
         *normalized.extensions_mut() = request.extensions;
         normalized.extensions_mut().insert(requester);
         normalized.extensions_mut().insert(AsSent(sent));
-        let response = self.0.call(normalized).await.map_err(|_| internal("the answer could not be made"))?;
+        let response = self.0.call(normalized).await.map_err(|_| internal("failed to build the response"))?;
         let (parts, body) = response.into_parts();
         let mut response = S3Response::with_headers(body, parts.headers);
         (response.status, response.extensions) = (Some(parts.status), parts.extensions);

@@ -74,7 +74,7 @@ fn decode_text(xml: &[u8]) -> Result<Cow<'_, str>, Rejection> {
         [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
         _ => std::str::from_utf8(xml).ok().map(Cow::Borrowed),
     };
-    text.ok_or_else(|| malformed("it is not in UTF-8"))
+    text.ok_or_else(|| malformed("it is not valid UTF-8"))
 }
 
 /// What a reference stands for: one of the five names, or a number, that of a character which XML 1.0 excludes too.
@@ -85,7 +85,7 @@ fn resolve_entity(name: &str) -> Result<Cow<'static, str>, Rejection> {
     });
     let character = number.and_then(char::from_u32).map(|character| Cow::Owned(character.to_string()));
     let known = character.or_else(|| resolve_xml_entity(name).map(Cow::Borrowed));
-    known.ok_or_else(|| malformed(format!("&{name}; stands for nothing")))
+    known.ok_or_else(|| malformed(format!("unknown entity &{name};")))
 }
 
 /// What was read, and is written.
@@ -101,7 +101,7 @@ struct DocumentWriter {
 impl DocumentWriter {
     fn open(&mut self, tag: &BytesStart<'_>) -> Result<(), Rejection> {
         if self.depth == 0 && self.output.is_some() {
-            return Err(malformed("it has more than one root"));
+            return Err(malformed("it has more than one root element"));
         }
         self.write_text()?;
         self.write(Event::Start(BytesStart::new(name(tag.local_name().as_ref(), self.depth == 0)?)))?;
@@ -125,7 +125,7 @@ impl DocumentWriter {
         if self.depth > 0 {
             self.text.push_str(text);
         } else if !text.trim_matches(['\u{feff}', ' ', '\t', '\r', '\n']).is_empty() {
-            return Err(malformed("it has text outside of its root"));
+            return Err(malformed("it has text outside the root element"));
         }
         Ok(())
     }
@@ -150,8 +150,8 @@ impl DocumentWriter {
     fn finish(self) -> Result<Bytes, Rejection> {
         match self.output {
             Some(writer) if self.depth == 0 => Ok(writer.into_inner().into()),
-            Some(_) => Err(malformed("it ends before its root does")),
-            None => Err(malformed("it has no root")),
+            Some(_) => Err(malformed("the root element is not closed")),
+            None => Err(malformed("it has no root element")),
         }
     }
 }
@@ -160,7 +160,7 @@ impl DocumentWriter {
 fn name(local: &[u8], is_root: bool) -> Result<String, Rejection> {
     let name = std::str::from_utf8(local).map_err(malformed)?;
     if name.is_empty() || !name.chars().all(|letter| letter.is_alphanumeric() || "-_.".contains(letter)) {
-        return Err(malformed(format!("{name:?} is no name of an element")));
+        return Err(malformed(format!("invalid element name {name:?}")));
     }
     let renamed = ROOTS.iter().find(|(old, _)| is_root && *old == name);
     Ok(renamed.map_or(name, |(_, new)| *new).to_owned())
@@ -204,7 +204,7 @@ fn value(name: &str, text: String) -> Result<String, Rejection> {
             Some(kind) if TransientKind::parse(kind).is_some() => Err(errors::rejection(
                 S3ErrorCode::InvalidRequest,
                 format!(
-                    "<{name}> cannot be verified: parts keep CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Leave it out."
+                    "<{name}> cannot be verified: parts store only CRC32, CRC32C, CRC64NVME, SHA1 or SHA256. Omit it."
                 ),
             )),
             Some(_) => Ok(token.to_owned()),

@@ -19,7 +19,7 @@ pub(super) async fn remove(
     let number = node.0;
     let map = metadata.refresh_map().await?;
     if !map.nodes.contains_key(&node) && cluster.config.is_none() && remove_node(&cluster.data, number)? {
-        println!("node {number} was not in the cluster any more; its process is stopped");
+        println!("node {number} had already left the cluster; its process has been stopped");
         return Ok(());
     }
     if wait && is_leaving(&map, node) && map.slots_referencing(&targets_of(&map, node)) > 0 {
@@ -30,7 +30,10 @@ pub(super) async fn remove(
     println!("{}", node_actions::remove_closed(metadata, node).await?);
     if cluster.config.is_none() {
         remove_node(&cluster.data, number)?;
-        println!("its process is stopped; {} can be deleted", node_dir(&cluster.data, number).display());
+        println!(
+            "its process has been stopped; {} can be deleted",
+            node_dir(&cluster.data, number).display()
+        );
     }
     Ok(())
 }

@@ -22,73 +22,72 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Subcommands of `tenfour admin node`.
 #[derive(clap::Subcommand, Clone, Debug)]
 pub enum NodeCommand {
-    /// Let new nodes in: stored shards move to them, no more than have to. On a cluster that `tenfour up` runs it starts them first.
+    /// Admit new nodes, and move the minimum number of shards to them. In a cluster run by `tenfour up`, starts them first.
     Add {
-        /// Numbers of nodes that have registered and wait, or whose drain is to end [default: all that wait, else a new one that `tenfour up`
-        /// starts].
+        /// Ids of registered nodes that are waiting, or whose drain should be cancelled [default: all waiting nodes, or else a new one started by `tenfour up`].
         nodes: Vec<u32>,
-        /// How many node processes to start, on a cluster that `tenfour up` runs [default: 1].
+        /// Number of node processes to start in a cluster run by `tenfour up` [default: 1].
         #[arg(long, value_name = "N", conflicts_with = "nodes")]
         count: Option<u32>,
-        /// Only start them: they wait, for `add` or `replace`.
+        /// Only start the nodes; they wait for a later `add` or `replace`.
         #[arg(long)]
         hold: bool,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// Come back when every shard is where it belongs.
+        /// Wait until rebalancing has finished.
         #[arg(long)]
         wait: bool,
     },
-    /// Empty a node: it serves what it holds until that is elsewhere. `add` ends it.
+    /// Move all shards off a node. It keeps serving them until they have moved. `add` cancels the drain.
     Drain {
-        /// Its number.
+        /// Node id.
         node: u32,
-        /// Even if objects survive the loss of fewer nodes then, or space gets scarce.
+        /// Drain even if objects will survive fewer node losses, or free space will run low.
         #[arg(long)]
         force: bool,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// Come back when it is empty.
+        /// Wait until the node is empty.
         #[arg(long)]
         wait: bool,
     },
-    /// Put a new node in the place of another: each byte is copied once.
+    /// Replace a node with a new one, copying each byte only once.
     Replace {
-        /// The one that leaves.
+        /// Id of the node to replace.
         old: u32,
-        /// One that has registered and waits; on a cluster that `tenfour up` runs, one is started when it is left out.
+        /// Id of a registered node that is waiting. If omitted in a cluster run by `tenfour up`, a new node is started.
         new: Option<u32>,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// Come back when the old one is empty.
+        /// Wait until the old node is empty.
         #[arg(long)]
         wait: bool,
     },
-    /// Take a node that was drained out of the cluster for ever.
+    /// Permanently remove a drained node from the cluster.
     Remove {
-        /// Its number.
+        /// Node id.
         node: u32,
-        /// It is gone with its disks: rebuild its shards on the others.
+        /// The node and its disks are lost: rebuild its shards on the other nodes.
         #[arg(long)]
         force: bool,
-        /// With --force: even if objects are lost with it.
+        /// With --force: proceed even if objects will be lost.
         #[arg(long, requires = "force")]
         accept_loss: bool,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
-        /// Wait until nothing needs it, and remove it then.
+        /// Wait until nothing depends on the node, then remove it.
         #[arg(long)]
         wait: bool,
     },
-    /// Let a node that was taken out, and whose disks are sound, serve again: start it after this.
+    /// Return a node that was marked out, and whose disks are intact, to service. Start the node afterwards.
     Return {
-        /// Its number.
+        /// Node id.
         node: u32,
-        /// Which cluster.
+        /// Cluster to connect to.
         #[command(flatten)]
         which: ClusterArguments,
     },
@@ -117,7 +116,7 @@ pub(super) async fn run(command: NodeCommand) -> Result<()> {
                 println!("{}", node_actions::declare_lost(&metadata, NodeId(node), accept_loss).await?);
             }
             if force && !wait {
-                println!("when nothing needs it any more, `tenfour admin node remove {node}` takes it out");
+                println!("once nothing depends on it, remove it with `tenfour admin node remove {node}`");
                 return Ok(());
             }
             leave::remove(&metadata, &cluster, NodeId(node), wait).await
@@ -140,7 +139,7 @@ async fn add(
     let is_local = cluster.config.is_none();
     if !is_local && (count.is_some() || hold) {
         bail!(
-            "--count and --hold are for a cluster that `tenfour up` runs; here, start `tenfour node` on the new machines: they register and wait"
+            "--count and --hold apply only to a cluster run by `tenfour up`; otherwise start `tenfour node` on the new machines, which then register and wait"
         );
     }
     let nodes: Vec<NodeId> = match (nodes.is_empty(), is_local) {
@@ -154,12 +153,12 @@ async fn add(
     };
     if nodes.is_empty() {
         bail!(
-            "no node waits to be let in: start `tenfour node --config FILE` on the new machine, it registers and waits"
+            "no node is waiting to be admitted; start `tenfour node --config FILE` on the new machine, which then registers and waits"
         );
     }
     if hold {
         println!(
-            "{} serve and wait: `tenfour admin node add` lets them in, `tenfour admin node replace` puts one in another's place",
+            "{} started and waiting: admit them with `tenfour admin node add`, or use one with `tenfour admin node replace`",
             describe_nodes(&nodes)
         );
         return Ok(());
@@ -177,7 +176,7 @@ async fn start(metadata: &Metadata, cluster: &ClusterArguments, count: u32) -> R
         let Some(late) = nodes.iter().find(|node| !map.nodes.contains_key(node)) else { return Ok(nodes) };
         if Instant::now() > end {
             bail!(
-                "node {0} has not registered after {1} s; its log is in {2}; when it has, `tenfour admin node add {0}` lets it in",
+                "node {0} has not registered after {1} s; see its log in {2}. Once it has registered, admit it with `tenfour admin node add {0}`",
                 late.0,
                 READY_TIMEOUT.scaled().as_secs(),
                 cluster.data.join("logs").display()
@@ -200,10 +199,7 @@ async fn replace(
             Some(waiting_nodes) => *waiting_nodes,
             None => start(metadata, cluster, 1).await?.first().copied().unwrap_or_default(),
         },
-        None => bail!(
-            "name the node that takes the place of node {}: it has to have registered, and to wait",
-            old.0
-        ),
+        None => bail!("specify the node that replaces node {}; it must be registered and waiting", old.0),
     };
     println!("{}", node_actions::replace(metadata, old, new).await?);
     Ok(())
@@ -215,7 +211,7 @@ async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
         let slots = map.slots_referencing(&targets_of(map, node));
         if slots > 0 && !is_leaving(map, node) {
             bail!(
-                "node {0} holds {slots} slots and keeps them: empty it with `tenfour admin node drain {0}`",
+                "node {0} holds {slots} slots and is not draining; drain it with `tenfour admin node drain {0}`",
                 node.0
             );
         }
@@ -229,7 +225,7 @@ async fn wait_until_empty(metadata: &Metadata, node: NodeId) -> Result<()> {
 /// Waits until every slot is whole where it belongs.
 async fn wait_until_balanced(metadata: &Metadata) -> Result<()> {
     wait_until(metadata, |map| Ok(map.slots_moving() + pending_slots(map))).await?;
-    println!("every shard is where it belongs");
+    println!("rebalancing is complete");
     Ok(())
 }
 
@@ -243,11 +239,13 @@ async fn wait_until(metadata: &Metadata, left: impl Fn(&ClusterMap) -> Result<us
                 return Ok(());
             }
             if left < last_reported / 10 * 9 {
-                eprintln!("{left} slots are left");
+                eprintln!("{left} slots remaining");
                 last_reported = left;
             }
             if map.slots_moving() == 0 && rebalancing::pace_and_rate(metadata).await?.pace.slots == Some(0) {
-                bail!("{left} slots are left, and none moves: `tenfour admin rebalance --resume` lets them");
+                bail!(
+                    "{left} slots remain, but rebalancing is paused; resume it with `tenfour admin rebalance --resume`"
+                );
             }
         }
         sleep(POLL_INTERVAL).await;

@@ -24,7 +24,7 @@ pub(super) fn parse_time(text: &str) -> Result<u64> {
     }
     let ago: Period = text.parse().map_err(|_| {
         anyhow::anyhow!(
-            "{text:?} is no time (write it like 2026-12-24T09:30:00Z, or how long ago it was: 90min, 2h)"
+            "invalid time {text:?}: use a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min or 2h"
         )
     })?;
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?;
@@ -105,7 +105,7 @@ pub(super) fn choose(found: &[FoundBackup], requested: BackupFilter) -> Result<C
         match (requested, found.len()) {
             (BackupFilter { number: Some(requested), .. }, _) => {
                 bail!(
-                    "there is no whole backup {requested} on these disks; --list shows those that there are"
+                    "there is no complete backup {requested} on these disks; --list shows the available backups"
                 )
             }
             (_, 0) => bail!(
@@ -113,7 +113,7 @@ pub(super) fn choose(found: &[FoundBackup], requested: BackupFilter) -> Result<C
                  Nothing was changed"
             ),
             (BackupFilter { before_ms: Some(before), .. }, _) => bail!(
-                "no backup on these disks was taken before {} and can be used; --list shows those that there are. Nothing was changed",
+                "no usable backup on these disks was taken before {}; --list shows the available backups. Nothing was changed",
                 iso_date(before)
             ),
             (_, count) => {
@@ -126,8 +126,7 @@ pub(super) fn choose(found: &[FoundBackup], requested: BackupFilter) -> Result<C
     let later = later.max_by_key(|other| other.catalogue.taken_ms).map(|other| &other.catalogue);
     if let Some(later) = later.filter(|later| later.taken_ms > taken_ms) {
         bail!(
-            "backup {number} has the highest number, but backup {} was taken later: the cluster was founded a second time between them, or \
-             a clock was wrong. Look at --list, and say which one it is to be with --backup N. Nothing was changed",
+            "backup {number} has the highest number, but backup {} was taken later: the cluster was bootstrapped again between them, or a clock was wrong. Check --list, and choose one with --backup N. Nothing was changed",
             later.number
         );
     }

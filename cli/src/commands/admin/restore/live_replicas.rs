@@ -38,7 +38,7 @@ fn check_status(
     source: RestoreSource,
 ) -> Result<Vec<ReplicaStatus>> {
     if status.replicas.iter().any(|(address, _)| Some(address) == own_address) {
-        bail!("the replica that this host has runs: stop it first (`systemctl stop tenfour@meta`)");
+        bail!("this host's replica is running; stop it first (`systemctl stop tenfour@meta`)");
     }
     // Who knows of no voters has an empty folder, and waits.
     let is_member =
@@ -59,15 +59,13 @@ fn check_status(
     match source {
         _ if members.is_empty() => {}
         RestoreSource::Backup if is_majority_with(0) => bail!(
-            "replicas {numbers} answer, and are a majority: nothing is lost. Start this one with an empty folder and `replace_lost = true`, and it \
-             joins them"
+            "replicas {numbers} are responding and form a majority, so nothing is lost. Start this replica with an empty directory and `replace_lost = true` to rejoin them"
         ),
         RestoreSource::Replica if is_majority_with(1) => bail!(
-            "replica {numbers} answers, and is a majority together with this one: nothing is lost. Start this one as it is"
+            "replica {numbers} is responding and forms a majority with this one, so nothing is lost. Start this replica unchanged"
         ),
         RestoreSource::Backup => bail!(
-            "replica {numbers} answers, and has more than any backup: take what it has, by `tenfour admin restore-metadata --from-replica FOLDER` on \
-             its host. To go back to a backup all the same, stop it first"
+            "replica {numbers} is responding, and is newer than any backup. Restore from it by running `tenfour admin restore-metadata --from-replica FOLDER` on its host. To restore a backup anyway, stop it first"
         ),
         RestoreSource::Replica => {}
     }
@@ -82,7 +80,7 @@ pub(super) fn reject_if_behind(survivor: &Survivor, responding_replicas: &[Repli
         };
         if let Some(other) = responding_replicas.iter().find(is_ahead) {
             bail!(
-                "replica {} answers, and has more of metadata group {group} than this one: take what that one has, on its host; or stop it first",
+                "replica {} is responding, and is ahead of this one in metadata group {group}. Restore from it on its host, or stop it first",
                 other.replica
             );
         }

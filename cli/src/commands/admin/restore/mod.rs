@@ -32,43 +32,43 @@ use tokio::runtime::Handle;
 /// Options of `tenfour admin restore-metadata`.
 #[derive(clap::Args, Clone, Debug)]
 pub struct RestoreArguments {
-    /// Folder of a cluster of `tenfour up` that is stopped.
+    /// Directory of a stopped cluster created by `tenfour up`.
     #[arg(long, value_name = "DIR", default_value = "tenfour-data")]
     data: PathBuf,
-    /// For a cluster of machines: the file for all hosts, or that of this host's metadata replica, which is restored while the nodes run.
+    /// For a multi-machine cluster: the configuration file for all hosts, or that of this host's metadata replica. The replica is restored while the nodes are running.
     #[arg(long, value_name = "FILE", conflicts_with = "data")]
     config: Option<PathBuf>,
-    /// Which host of a file for all hosts this is; the one that is called like this machine by default.
+    /// This machine's host in a configuration file for all hosts [default: the one that matches its host name].
     #[arg(long, value_name = "NAME", env = "TENFOUR_HOST")]
     host: Option<String>,
     /// With --config: addresses of one or more nodes; the others are discovered from them [default: the nodes in a file for all hosts].
     #[arg(long, value_name = "ADDRESS:PORT,…", value_delimiter = ',', requires = "config")]
     nodes: Vec<String>,
-    /// With --config: instead of nodes that run, folders of targets that this machine can reach, of at least 10 of 14 nodes.
+    /// With --config: read these disk directories instead of contacting running nodes. They must be accessible from this machine, and cover at least 10 of 14 nodes.
     #[arg(long, value_name = "DIR,…", value_delimiter = ',', requires = "config", conflicts_with = "nodes")]
     targets: Vec<PathBuf>,
-    /// With --config: where to put the folders of all replicas, to be taken to their machines.
+    /// With --config: directory in which to create the data directories of all replicas, to be copied to their machines.
     #[arg(long, value_name = "DIR", requires = "config")]
     into: Option<PathBuf>,
-    /// Which backup, by its number [default: the newest that can be restored].
+    /// Number of the backup to restore [default: the newest restorable one].
     #[arg(long, value_name = "N")]
     backup: Option<u64>,
-    /// The newest backup that was taken at this time or before: 2026-12-24T09:30:00Z, or how long ago it was, like 90min.
+    /// Restore the newest backup taken at or before this time: a timestamp such as 2026-12-24T09:30:00Z, or an age such as 90min.
     #[arg(long, value_name = "TIME", value_parser = parse_time, conflicts_with = "backup")]
     before: Option<u64>,
-    /// Instead of a backup, take what the one replica has that is left, whose folder this is: the others are gone for good.
+    /// Restore from the directory of the last surviving replica instead of a backup. Use this only if the other replicas are permanently lost.
     #[arg(long, value_name = "DIR", conflicts_with_all = ["backup", "before", "list"])]
     from_replica: Option<PathBuf>,
-    /// With --from-replica: do not hold what it has against the nodes' disks. That is quick, and right when the replica was not behind.
+    /// With --from-replica: do not compare the replica's state with the nodes' disks. This is faster, and safe if the replica was not lagging.
     #[arg(long, requires = "from_replica")]
     skip_disks: bool,
-    /// With --from-replica: what the others had and this one had not is to be lost.
+    /// With --from-replica: confirm that changes which this replica had not received will be lost.
     #[arg(long, requires = "from_replica")]
     yes: bool,
-    /// Move what is left of the metadata aside, and restore all the same.
+    /// Move any remaining metadata aside, and restore anyway.
     #[arg(long)]
     replace: bool,
-    /// Only show which backups there are.
+    /// Only list the available backups.
     #[arg(long)]
     list: bool,
 }
@@ -117,7 +117,7 @@ impl RestoreJob {
             && !self.is_superseded(&restored)?
         {
             println!(
-                "a restoration had been cut off when all replicas were whole: it is finished, not started over"
+                "an earlier restore was interrupted after all replicas were built; finishing it instead of starting over"
             );
             self.publish(restored, arguments.replace || arguments.from_replica.is_some())?;
             println!("{}", self.next_steps);
@@ -126,7 +126,7 @@ impl RestoreJob {
         if let Some(dir) = &arguments.from_replica {
             return self.run_from_replica(dir, arguments.yes);
         }
-        let disks = self.disks()?.context("the disks are needed: a backup is on them")?;
+        let disks = self.disks()?.context("restoring a backup requires access to the disks")?;
         let found = disks.backups();
         if arguments.list {
             list(&found);
@@ -143,7 +143,7 @@ impl RestoreJob {
         let built = self.build(state, &self.others, Some(&disks)).map_err(|error| {
             match error.downcast_ref() {
                 Some(RestoreError::Backup { .. }) => error.context(
-                    "a backup is damaged. Nothing was changed: go back to one from before it, with --backup N or --before TIME",
+                    "a backup is damaged. Nothing was changed; choose an earlier one with --backup N or --before TIME",
                 ),
                 _ => error,
             }
@@ -151,7 +151,7 @@ impl RestoreJob {
         let (restored, compared, differences) = built?;
         self.publish(restored, arguments.replace)?;
         println!(
-            "the metadata is that of backup {}, taken {} ago ({})",
+            "restored the metadata from backup {}, taken {} ago ({})",
             catalogue.number,
             age(catalogue.taken_ms),
             ByteSize(chain.backups().map(|backup| backup.catalogue.bytes()).sum()),
@@ -175,14 +175,13 @@ impl RestoreJob {
     fn run_from_replica(&self, dir: &Path, is_confirmed: bool) -> Result<()> {
         if !is_confirmed {
             bail!(
-                "what the replica in {} has becomes the metadata. What the others had and this one had not yet is lost for good: the last moments of \
-                 writes, or more if it was behind. If another one, or only its disk, can be brought back, do that instead: then nothing is lost. To go \
-                 on, add --yes",
+                "the state of the replica in {} will become the cluster's metadata. Changes that it had not received will be permanently lost: the most recent writes, or more if it was lagging. If another replica, or just its disk, can be recovered, do that instead, and nothing is lost. To continue, add --yes",
                 dir.display()
             );
         }
-        let survivor = Survivor::open(dir, self.section.cluster_id()?)
-            .context("is the replica stopped (`systemctl stop tenfour@meta`)?")?;
+        let survivor = Survivor::open(dir, self.section.cluster_id()?).context(
+            "failed to open the replica's store; the replica must be stopped (`systemctl stop tenfour@meta`)",
+        )?;
         let others = self.joining_replicas(&survivor)?;
         let (disks, known) = (self.disks()?, survivor.backups()?);
         let found = disks.as_ref().map(|disks| disks.backups()).unwrap_or_default();
@@ -191,8 +190,7 @@ impl RestoreJob {
             whole.max_by_key(|whole| whole.number).filter(|whole| whole.number > known.last_started)
         {
             bail!(
-                "this replica was behind: it has not heard of backup {}, taken {} ago, which has more. Restore that: leave out --from-replica. To take \
-                 what the replica has all the same, add --skip-disks",
+                "this replica was lagging: backup {}, taken {} ago, is newer. Omit --from-replica to restore that backup, or add --skip-disks to use the replica anyway",
                 newer.number,
                 age(newer.taken_ms)
             );
@@ -201,9 +199,9 @@ impl RestoreJob {
         let (restored, compared, differences) = self.build(state, &others, disks.as_ref())?;
         drop(survivor);
         self.publish(restored, true)?;
-        println!("the metadata is what the replica in {} had", dir.display());
+        println!("restored the metadata from the replica in {}", dir.display());
         if let Some(backup) = known.newest() {
-            println!("the newest backup that it had heard of was taken {} ago", age(backup.taken_ms));
+            println!("the newest backup known to the replica was taken {} ago", age(backup.taken_ms));
         }
         if disks.is_some() {
             print_comparison(&compared, "this state", &differences);
@@ -262,19 +260,19 @@ impl RestoreJob {
             }
             DiskSource::Nodes(addresses) => Handle::current()
                 .block_on(RecoveryDisks::from_nodes(cluster, key, addresses))
-                .context("there is no way to the nodes")?,
+                .context("failed to connect to the nodes")?,
         };
         for (location, reason) in &failed {
-            eprintln!("  left out: {location}: {reason}");
+            eprintln!("  skipped: {location}: {reason}");
         }
         if disks.count() == 0 {
             match &self.shards {
                 DiskSource::Nodes(addresses) => bail!(
-                    "none of the {} nodes gives what its disks hold: do they run? One that waits for metadata does so ten seconds after its start",
+                    "none of the {} nodes returned its disks' contents; check that they are running. A node that is waiting for metadata starts serving them ten seconds after it starts",
                     addresses.len()
                 ),
                 _ => bail!(
-                    "none of the {} folders of targets can be read: is the cluster stopped?",
+                    "none of the {} disk directories can be read; check that the cluster is stopped",
                     failed.len()
                 ),
             }
@@ -305,7 +303,7 @@ impl RestoreJob {
             }
             let seconds = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs();
             let aside = restored.move_aside(dir, seconds)?;
-            println!("  what was in {} is now in {}", dir.display(), aside.display());
+            println!("  moved the contents of {} to {}", dir.display(), aside.display());
         }
         Ok(restored.publish()?)
     }
@@ -313,8 +311,7 @@ impl RestoreJob {
 
 fn metadata_exists_error(dir: &Path) -> anyhow::Error {
     anyhow!(
-        "{} still holds metadata. While a majority of the replicas is whole, nothing is lost: start them. Where this is the only one that is left, go on \
-         from what it has: --from-replica {0}. To go back to the backup all the same, add --replace: it moves what is there aside, and deletes nothing",
+        "{} still holds metadata. If a majority of the replicas is intact, nothing is lost: start them. If this is the only one left, restore from it with --from-replica {0}. To restore the backup anyway, add --replace, which moves the existing data aside and deletes nothing",
         dir.display()
     )
 }

@@ -56,7 +56,7 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
     file.cluster.add_known_replicas(path);
     file.cluster.apply_to_process();
     let number = |(id, address): (&String, &HostPort)| {
-        let id: u64 = id.parse().with_context(|| format!("peers: {id:?} is not a replica's number"))?;
+        let id: u64 = id.parse().with_context(|| format!("peers: invalid replica id {id:?}"))?;
         Ok((id, address.clone()))
     };
     let configured = file.peers.iter().map(number).collect::<Result<BTreeMap<u64, HostPort>>>()?;
@@ -87,22 +87,21 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
     }
     if let Some(into) = &arguments.into {
         require_declared_mounts(into)?;
-        std::fs::create_dir_all(into).with_context(|| format!("cannot create {}", into.display()))?;
+        std::fs::create_dir_all(into).with_context(|| format!("failed to create {}", into.display()))?;
         let hosts = listed(&peers);
         let place =
             |(id, address)| (id, ReplicaLocation { address, dir: into.join(format!("replica-{id}")) });
         job.replicas = peers.into_iter().map(place).collect();
         job.report = into.join("restored-metadata.txt");
         job.next_steps = format!(
-            "take {}/replica-N to the machine of replica N ({hosts}), as the `folder` of its configuration, and start all replicas. Set \
-             `replace_lost = true` where the configuration has another number than N",
+            "copy {}/replica-N to the machine of replica N ({hosts}), as the `folder` in its configuration, and start all replicas. Set `replace_lost = true` where the configured id differs from N",
             into.display()
         );
         return Ok(job);
     }
     if !arguments.targets.is_empty() && arguments.from_replica.is_none() {
         bail!(
-            "--into DIR is missing: where to put the folders of the replicas, to be taken to their machines"
+            "--into DIR is required: the directory in which to create the replicas' data directories, to be copied to their machines"
         );
     }
     check_file_owner(&file.folder)?;
@@ -116,8 +115,7 @@ pub(super) async fn for_multi_host_cluster(arguments: &RestoreArguments, path: &
         println!("the other metadata replicas: {}", listed(&job.others));
     }
     job.replicas = BTreeMap::from([(file.id, ReplicaLocation { address: own_address, dir: file.folder })]);
-    job.next_steps = "start this replica (`systemctl start tenfour@meta`), then the others with empty folders and `replace_lost = true` among the options of \
-                `meta`: they join it by themselves. Until then it is the only one that has the metadata"
+    job.next_steps = "start this replica (`systemctl start tenfour@meta`), then start the others with empty directories and `replace_lost = true` in the `meta` options; they join automatically. Until then, this replica holds the only copy of the metadata"
         .to_owned();
     Ok(job)
 }
@@ -144,7 +142,7 @@ async fn find_disks(
         seeds => seeds?,
     };
     let (cluster, key) = (section.cluster_id()?, section.cluster_key()?);
-    let found = discover(cluster, &key, seeds).await.context("cannot connect to the nodes")?;
+    let found = discover(cluster, &key, seeds).await.context("failed to connect to the nodes")?;
     Ok((
         if arguments.skip_disks { DiskSource::Skipped } else { DiskSource::Nodes(found.nodes) },
         found.topology,
@@ -170,7 +168,7 @@ fn check_file_owner(path: &Path) -> Result<()> {
     // A folder that is missing may be made by anybody who can, but for the superuser, who can everywhere.
     if owner != user && (existing == path || user == 0) {
         bail!(
-            "{} belongs to user {owner}, who could not start the metadata if user {user} restored it: run this as user {owner}",
+            "{} is owned by user {owner}, who could not start the metadata service if user {user} restored it; run this as user {owner}",
             existing.display()
         );
     }
@@ -189,8 +187,7 @@ fn nodes(arguments: &RestoreArguments, path: &Path) -> Result<Vec<NodeAddress>> 
     let table = read_table(path)?;
     if !SharedConfig::is_shared(&table) {
         bail!(
-            "{} names no nodes: give the address of at least one node with --nodes ADDRESS:PORT,…; or, while no node runs, \
-             which folders their disks are, with --targets DIR,…",
+            "{} lists no nodes; pass the address of at least one with --nodes ADDRESS:PORT,…, or, if no node is running, their disk directories with --targets DIR,…",
             path.display()
         );
     }

@@ -28,7 +28,7 @@ impl DifferenceLog {
             }
         }
         last.map_or_else(|| Err(std::io::ErrorKind::NotFound.into()), Err)
-            .with_context(|| format!("cannot write {}", path.display()))
+            .with_context(|| format!("failed to write {}", path.display()))
     }
 
     /// What cannot be written is said at the end: the restoration goes on.
@@ -41,7 +41,7 @@ impl DifferenceLog {
 
     /// Where it is, once all is in it.
     pub(super) fn finish(mut self) -> Result<PathBuf> {
-        self.out.flush().context("the list of stripes is not complete")?;
+        self.out.flush().context("failed to write the complete list of stripes")?;
         Ok(self.path)
     }
 }
@@ -49,14 +49,15 @@ impl DifferenceLog {
 /// What the restored state, such as `the backup`, does not know, and what it knows and is gone.
 pub(super) fn print_comparison(compared: &Comparison, state: &str, differences: &Path) {
     let Comparison { stripes, unreadable, moved_shards, newer, newer_bytes, .. } = compared;
-    println!("{stripes} stripes are known; {unreadable} of them cannot be read from these disks");
+    println!(
+        "the metadata references {stripes} stripes; {unreadable} of them cannot be read from these disks"
+    );
     if *moved_shards > 0 {
         println!("{moved_shards} shards had moved since {state}, and were found");
     }
     if *newer > 0 {
         println!(
-            "{newer} stripes ({} at most) were written after {state}: no object is known that they belong to. They stay on the disks, and no \
-             garbage is collected, until you say `tenfour admin collect resume`",
+            "{newer} stripes (at most {}) were written after {state}, and belong to no known object. They stay on the disks, and garbage collection is suspended, until you run `tenfour admin collect resume`",
             ByteSize(*newer_bytes)
         );
     }

@@ -9,22 +9,22 @@ use thiserror::Error;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, Error)]
 pub enum ClusterRejection {
     /// The name is taken by another owner.
-    #[error("the bucket name is taken")]
+    #[error("the bucket name is already taken")]
     BucketExists,
     /// The name is taken, by the same owner.
-    #[error("the bucket exists and is yours")]
+    #[error("the bucket already exists and is owned by you")]
     BucketOwnedByYou,
     /// No such bucket.
     #[error("no such bucket")]
     NoSuchBucket,
     /// That round of closing is over: the bucket was opened again, or closes in a later round.
-    #[error("the bucket is not closing in that round")]
+    #[error("the bucket is not being closed in that round")]
     NotClosing,
     /// Not empty.
     #[error("the bucket is not empty")]
     BucketNotEmpty,
     /// Too many buckets of a user, or buckets and users of the cluster.
-    #[error("the user has as many buckets, or the cluster as many buckets and users, as it may have")]
+    #[error("the user's bucket limit, or the cluster's limit on buckets and users, has been reached")]
     TooManyBuckets,
     /// No such user.
     #[error("no such user")]
@@ -36,43 +36,43 @@ pub enum ClusterRejection {
     #[error("no such lease")]
     NoSuchLease,
     /// The target belongs to another node, or there is none of that id.
-    #[error("target {0} belongs to another node, or is not known")]
+    #[error("disk {0} is unknown, or belongs to another node")]
     TargetRejected(TargetId),
     /// There are placement groups already.
-    #[error("placement groups exist already")]
+    #[error("placement groups already exist")]
     GroupsExist,
     /// No targets yet.
-    #[error("no targets are registered")]
+    #[error("no disks are registered")]
     NoTargets,
     /// The cluster exists already, or not yet.
-    #[error("the cluster was bootstrapped already, or not yet")]
+    #[error("the cluster is already bootstrapped, or has not been bootstrapped yet")]
     Bootstrapped,
     /// Too many placement groups or index groups, or none.
-    #[error("there cannot be so many groups")]
+    #[error("the number of groups is out of range")]
     GroupCount,
     /// An access key that no client could log in with.
-    #[error("an access key has 1 to {} bytes: choose another", ACCESS_KEY_BYTES_MAX)]
+    #[error("an access key must have 1 to {} bytes", ACCESS_KEY_BYTES_MAX)]
     AccessKeyLength,
     /// Somebody else has begun a backup since.
-    #[error("another backup of the metadata was begun a moment ago")]
+    #[error("another backup of the metadata has just been started")]
     BackupAlreadyStarted,
     /// A later backup was whole first.
-    #[error("a later backup of the metadata was finished first")]
+    #[error("a newer backup of the metadata finished first")]
     BackupSuperseded,
     /// The node was taken out.
-    #[error("node {number} was taken out of the cluster: `tenfour admin node return {number}` brings it back", number = .0.0)]
+    #[error("node {number} is marked out; run `tenfour admin node return {number}` to bring it back", number = .0.0)]
     NodeIsOut(NodeId),
     /// The last node that may have slots.
-    #[error("no other node is left that could take its shards")]
+    #[error("no other node is left to take over its shards")]
     LastNode,
     /// Only a new node can take another's place.
-    #[error("node {} is no new node that waits to be let in: only such a one can take the place of another", .0.0)]
+    #[error("node {} is not a new node waiting to be admitted; only such a node can replace another", .0.0)]
     NotWaiting(NodeId),
     /// It serves, and may be given shards at any time.
-    #[error("node {} is in service: drain it first", .0.0)]
+    #[error("node {} is in service; drain it first", .0.0)]
     NotDrained(NodeId),
     /// Shards would be lost with it.
-    #[error("node {} is still needed by {slots} slots of placement groups", .node.0)]
+    #[error("node {} is still needed by {slots} placement group slots", .node.0)]
     NodeStillNeeded {
         /// The node.
         node: NodeId,
@@ -81,44 +81,44 @@ pub enum ClusterRejection {
     },
     /// Its number, or that of one of its targets, was used by one that was removed.
     #[error(
-        "a node or target of this number was removed from the cluster, and its number is never used again: choose others, and empty folders"
+        "a node or disk with this id was removed from the cluster, and ids are never reused; use new ids and empty directories"
     )]
     WasRemoved,
     /// It was decided by a map that is no longer the newest.
-    #[error("there is a newer map")]
+    #[error("the cluster map has changed")]
     StaleMap,
     /// Object lock needs every version.
     #[error("versioning cannot be suspended in a bucket with object lock")]
     VersioningNeeded,
     /// Object lock in a bucket that does not keep versions.
-    #[error("object lock needs versioning: enable that first")]
+    #[error("object lock requires versioning; enable versioning first")]
     VersioningOff,
     /// A text that is too long, or too many of them.
-    #[error("the settings of a bucket have {} KiB at most, and those of all buckets and users 3 MiB", super::SETTING_BYTES_MAX >> 10)]
+    #[error("settings are limited to {} KiB per bucket, and to 3 MiB for all buckets and users together", super::SETTING_BYTES_MAX >> 10)]
     SettingTooLong,
     /// Somebody else has changed users, groups, roles or policies since: look again.
-    #[error("users, groups, roles or policies were changed a moment ago: try again")]
+    #[error("users, groups, roles or policies were changed concurrently; try again")]
     IdentitiesChanged,
     /// Somebody else has dealt the quota out since, or changed it: look again.
-    #[error("the bucket's quota was changed or dealt out anew a moment ago")]
+    #[error("the bucket's quota was changed or redistributed concurrently")]
     QuotaChanged,
     /// One split at a time.
-    #[error("metadata group {number} is being split: wait for its end, which `tenfour status` shows", number = .0.0)]
+    #[error("metadata group {number} is being split; wait until `tenfour status` shows that the split has finished", number = .0.0)]
     SplitInProgress(MetaGroupId),
     /// There is no such group, or it has keys of one slot alone.
-    #[error("there is no metadata group {number} that could be split", number = .0.0)]
+    #[error("metadata group {number} does not exist, or cannot be split further", number = .0.0)]
     CannotSplit(MetaGroupId),
     /// Nothing is being split that could still be given up.
-    #[error("no metadata group is being copied to be split: there is nothing to cancel")]
+    #[error("nothing to cancel: no metadata group is in the copy phase of a split")]
     NoSplitToCancel,
     /// One move at a time, and none of a group that is split.
-    #[error("metadata group {number} is being moved: wait for its end, which `tenfour admin move-group` shows", number = .0.0)]
+    #[error("metadata group {number} is being moved; wait until `tenfour admin move-group` shows that the move has finished", number = .0.0)]
     MoveInProgress(MetaGroupId),
     /// There is no such group, or it is not where it is to leave, or already where it is to go.
-    #[error("metadata group {number} cannot move like this: `tenfour admin move-group` shows which replicas have it", number = .0.0)]
+    #[error("metadata group {number} cannot be moved between these replicas; `tenfour admin move-group` shows which replicas host it", number = .0.0)]
     CannotMove(MetaGroupId),
     /// Nothing is being moved.
-    #[error("no metadata group is being moved: there is nothing to cancel")]
+    #[error("nothing to cancel: no metadata group is being moved")]
     NoMoveToCancel,
     /// The settings of one bucket exceed their limit.
     #[error(

@@ -9,7 +9,7 @@ use thiserror::Error;
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, Error)]
 pub enum IndexRejection {
     /// The precondition does not hold.
-    #[error("the precondition does not hold")]
+    #[error("precondition failed")]
     PreconditionFailed,
     /// `If-Match` on an object that is not there.
     #[error("no such key")]
@@ -18,34 +18,34 @@ pub enum IndexRejection {
     #[error("no such upload")]
     NoSuchUpload,
     /// A part that Complete names is not there, or is another version.
-    #[error("part {0} is not what was uploaded")]
+    #[error("part {0} does not match an uploaded part")]
     InvalidPart(u32),
     /// The parts that Complete names are not in ascending order.
-    #[error("parts have to be named in ascending order")]
+    #[error("parts must be listed in ascending order")]
     InvalidPartOrder,
     /// A part that is not the last is smaller than `PART_BYTES_MIN`.
     #[error("part {0} is too small")]
     PartTooSmall(u32),
     /// The shards were written by a map so old that where they are is no longer known: write them again.
-    #[error("written by a map older than epoch {oldest}")]
+    #[error("the shards were written under a map older than epoch {oldest}")]
     StaleEpoch {
         /// The oldest epoch that is taken.
         oldest: Epoch,
     },
     /// Buckets or users changed since the command was authorised: refresh the config, authorise again, send under a new id.
-    #[error("authorised by an old version of buckets and users")]
+    #[error("the command was authorised with an outdated version of buckets and users")]
     StaleConfig {
         /// The group's version.
         current: ConfigVersion,
     },
     /// The bucket's incarnation is closed.
-    #[error("the bucket was removed")]
+    #[error("the bucket was deleted")]
     BucketClosed,
     /// The lease is dead or unknown. When the command was sent before, that earlier sending may have happened.
     #[error("the lease has ended")]
     LeaseEnded,
     /// The command is below its lease's watermark: its reply is no longer known.
-    #[error("the command was decided long ago")]
+    #[error("the command is below the lease's watermark, so its outcome is no longer known")]
     BelowWatermark,
     /// The key does not belong to this group, or the command contradicts itself.
     #[error("malformed command: {0}")]
@@ -63,6 +63,6 @@ pub enum IndexRejection {
     #[error("the bucket's quota is exceeded")]
     QuotaExceeded(Usage),
     /// The key is another group's since a split: refresh the config, and send the same command there.
-    #[error("the key belongs to another metadata group since a split")]
+    #[error("the key has moved to another metadata group in a split")]
     Moved,
 }

@@ -150,7 +150,9 @@ impl Metadata {
                 return Ok(QuotaCheck::Available(used));
             }
         }
-        Err(MetadataError::Unavailable("the bucket's quota is dealt out anew all the time".to_owned()))
+        Err(MetadataError::Unavailable(
+            "the bucket's quota keeps being reallocated by concurrent requests".to_owned(),
+        ))
     }
 
     /// Whether the bucket is still there. Somebody else may have dealt first, or changed the quota: then it is looked at again.
