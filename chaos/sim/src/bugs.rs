@@ -16,7 +16,7 @@ use tenfour_types::bugs::{Bug, COMPILED_IN};
 type BugScenario = (Bug, &'static str, &'static [&'static str]);
 
 /// What a gateway logs when something has changed what it read. Digests keep that from clients, and neither memory nor links do it here.
-const CORRUPTION_LOG: &str = "suspect memory or the network";
+const CORRUPTION_LOG: &str = "check memory and the network";
 
 const SCENARIOS: [BugScenario; 16] = [
     (Bug::AckBeforeFsync, "--plain --load-s 1 --faults blackout", &["I2", "I7"]),
@@ -34,7 +34,7 @@ const SCENARIOS: [BugScenario; 16] = [
     // A replica is cut off from the others, and gateways that start over ask it first.
     (
         Bug::FollowerRead,
-        "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100,kill@18:600+30,kill@19:900+30",
+        "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100",
         &["I2"],
     ),
     // Answers come seconds late, and others write the same keys before the command comes again.
@@ -95,7 +95,7 @@ const SCENARIOS: [BugScenario; 16] = [
 #[derive(clap::Args, Clone, Debug)]
 pub struct BugsArguments {
     /// Number of seeds to try for each bug; a bug that is not found counts as a failure.
-    #[arg(long, value_name = "N", default_value_t = 20)]
+    #[arg(long, value_name = "N", default_value_t = 100)]
     seeds: u64,
     /// Search for this bug only.
     #[arg(long, value_name = "NAME", value_parser = Bug::from_name)]

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 use tenfour_types::backoff::Backoff;
+use tenfour_types::bugs::{Bug, is_planted};
 use tenfour_types::{HostPort, MetaGroupId, Scaled};
 
 /// Commands of group 0 wait for their fences, so they are waited for longer.
@@ -110,6 +111,9 @@ impl Router {
             (false, Backoff::new(BACKOFF_RANGE.0, BACKOFF_RANGE.1), String::new());
         let changes_something = timeout_error == MetadataError::OutcomeUnknown;
         let (mut at, mut turn) = (self.leader(group), 0);
+        if is_planted(Bug::FollowerRead) && !changes_something {
+            at = rand::random_range(0..self.replicas());
+        }
         let first = at;
         // Replicas that were of no help in this round: a hint that names one of them is not followed.
         let mut useless = Vec::new();
