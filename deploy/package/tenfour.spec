@@ -3,7 +3,6 @@ Version: %{version_}
 Release: 1
 Summary: Distributed, erasure-coded S3 object store
 License: Apache-2.0
-URL: https://github.com/tenfour-store/tenfour
 Requires: glibc >= %{glibc_}
 Requires: %{rdma_}
 Requires(pre): shadow-utils

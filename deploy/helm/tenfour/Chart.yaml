@@ -6,4 +6,3 @@ version: 0.1.0
 appVersion: 0.1.0
 # Pods of a StatefulSet that are counted from 1.
 kubeVersion: ">=1.31.0-0"
-home: https://github.com/tenfour-store/tenfour
