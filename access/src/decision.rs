@@ -297,7 +297,7 @@ mod tests {
         assert!(get(&policies, &root).is_allowed);
         assert_eq!(
             get(&ApplicablePolicies::default(), &user("alice")).to_string(),
-            "denied: nothing allows it"
+            "denied: no policy allows it"
         );
     }
 }

@@ -153,6 +153,6 @@ mod tests {
         let error = run(&arguments("4KiB", Some("/nonexistent/libisal.so"))).unwrap_err().to_string();
         assert!(error.contains("/nonexistent/libisal.so"), "{error}");
         let error = run(&arguments("100", None)).unwrap_err().to_string();
-        assert!(error.contains("shards of 100 bytes"), "{error}");
+        assert!(error.contains("invalid shard size 100"), "{error}");
     }
 }

@@ -116,6 +116,9 @@ mod tests {
         child.kill().unwrap();
         child.wait().unwrap();
         let error = format!("{:#}", processes.cpu().unwrap_err());
-        assert!(error.contains("has ended") && error.contains(&child.id().to_string()), "{error}");
+        assert!(
+            error.contains("exited during the measurement") && error.contains(&child.id().to_string()),
+            "{error}"
+        );
     }
 }

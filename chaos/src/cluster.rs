@@ -190,8 +190,9 @@ impl Cluster {
     /// What ended that its supervisor noticed, and what it had to kill: the lines that it logged.
     pub fn exit_log_lines(&self) -> Vec<String> {
         let log = std::fs::read_to_string(&self.log).unwrap_or_default();
-        let is_exit =
-            |line: &&str| line.contains("a process ended") || line.contains("a process did not end");
+        let is_exit = |line: &&str| {
+            line.contains("a process exited unexpectedly") || line.contains("a process did not stop")
+        };
         log.lines().filter(is_exit).map(str::to_owned).collect()
     }
 

@@ -146,7 +146,9 @@ mod tests {
         let pause = InjectedFault { kind: Kind::PauseNode, ..kill.clone() };
         let start_us = logged_at("2026-12-20T23:59:00.000000Z").unwrap();
         let at = |time: &str, status: &str| {
-            format!("2026-12-{time}.500000Z  WARN a process ended process=\"node-01\" reason=\"{status}\"")
+            format!(
+                "2026-12-{time}.500000Z  WARN a process exited unexpectedly process=\"node-01\" reason=\"{status}\""
+            )
         };
         let line = |status: &str| at("20T23:59:30", status);
         let found =
@@ -169,7 +171,7 @@ mod tests {
 
     #[test]
     fn detects_process_killed_at_shutdown() {
-        let line = "2026-12-20T08:15:30.123456Z  WARN a process did not end in time, and is killed process=\"node-01\"";
+        let line = "2026-12-20T08:15:30.123456Z  WARN a process did not stop in time; killing it process=\"node-01\"";
         assert_eq!(unexplained_exits(&[line.to_owned()], &[], 0).len(), 1);
     }
 }

@@ -56,7 +56,7 @@ func NewClient(config Config) (*Client, error) {
 	}
 	base, err := url.Parse(strings.TrimRight(config.HTTP, "/"))
 	if err != nil || base.Host == "" || (base.Scheme != "http" && base.Scheme != "https") {
-		return nil, invalid(strconv.Quote(config.HTTP) + " is not the URL of an S3 endpoint (expected something like http://127.0.0.1:9000)")
+		return nil, invalid("invalid S3 endpoint URL " + strconv.Quote(config.HTTP) + ": expected a URL such as http://127.0.0.1:9000")
 	}
 	if config.CustomerKey != nil {
 		return nil, invalid("this build sends no CustomerKey: build with cgo and libtenfour, or use another S3 client over HTTPS")
@@ -65,10 +65,10 @@ func NewClient(config Config) (*Client, error) {
 	case "", "auto", "never":
 	case "always":
 		if base.Scheme != "https" {
-			return nil, invalid("WireEncryption is always, and " + config.HTTP + " is plain text")
+			return nil, invalid("WireEncryption is always, but " + config.HTTP + " is unencrypted")
 		}
 	default:
-		return nil, invalid("WireEncryption " + strconv.Quote(config.WireEncryption) + ": it is auto, always or never")
+		return nil, invalid("invalid WireEncryption " + strconv.Quote(config.WireEncryption) + ": must be auto, always or never")
 	}
 	if config.AccessKey == "" && config.SessionToken == "" {
 		config.SessionToken = os.Getenv("AWS_SESSION_TOKEN")
@@ -217,7 +217,7 @@ func (client *Client) try(ctx context.Context, request *request, read func(*http
 }
 
 func broken(err error) *Error {
-	return &Error{Kind: Unreachable, Text: "the connection broke, or there was none: " + err.Error(), Retryable: true}
+	return &Error{Kind: Unreachable, Text: "the connection failed or could not be established: " + err.Error(), Retryable: true}
 }
 
 // do makes a request until it succeeds, fails for good, or has been tried often enough.
@@ -280,7 +280,7 @@ func (client *Client) do(ctx context.Context, request *request, read func(*http.
 		isUnknown = isUnknown || unknownNow && failure.Retryable
 		if left == 0 || !failure.Retryable || (unknownNow && request.isUnsafe && !client.config.Overwrite) {
 			if isUnknown {
-				text := "the connection broke: the change was made as a whole or not at all; read it back, or send it again"
+				text := "the connection failed and the outcome is unknown: the change was applied completely or not at all; read it back or resend it"
 				return &Error{Kind: OutcomeUnknown, Text: text, Retryable: true, OutcomeUnknown: true}
 			}
 			return failure

@@ -18,10 +18,10 @@ import (
 // named checks names that a path could not tell from others.
 func named(bucket, key string) error {
 	if bucket == "" || strings.Contains(bucket, "/") {
-		return &Error{Kind: InvalidRequest, Code: "InvalidBucketName", Text: "InvalidBucketName: " + strconv.Quote(bucket) + " is no name of a bucket"}
+		return &Error{Kind: InvalidRequest, Code: "InvalidBucketName", Text: "InvalidBucketName: invalid bucket name " + strconv.Quote(bucket)}
 	}
 	if key == "" || len(key) > 1024 {
-		return &Error{Kind: InvalidRequest, Code: "KeyTooLongError", Text: "KeyTooLongError: a key has 1 to 1024 bytes of UTF-8"}
+		return &Error{Kind: InvalidRequest, Code: "KeyTooLongError", Text: "KeyTooLongError: a key must be 1 to 1024 bytes of UTF-8"}
 	}
 	return nil
 }
@@ -37,7 +37,7 @@ func tag(etag string) string {
 func precondition(headers map[string]string, ifMatch string, onlyIfAbsent bool) (isUnsafe bool, err error) {
 	switch {
 	case ifMatch != "" && onlyIfAbsent:
-		return false, invalid("IfMatch and OnlyIfAbsent exclude each other: give one")
+		return false, invalid("IfMatch and OnlyIfAbsent are mutually exclusive")
 	case ifMatch != "":
 		headers["if-match"] = tag(ifMatch)
 	case onlyIfAbsent:
@@ -136,8 +136,8 @@ func (client *Client) GetObject(ctx context.Context, bucket, key string, into []
 			return &Error{Kind: Protocol, Text: "the answer does not say how long it is: something between the gateway and here changes it"}
 		}
 		if object.Count > int64(len(into)) {
-			text := strconv.FormatInt(object.Count, 10) + " bytes are to be read, and the buffer has " + strconv.Itoa(len(into)) +
-				": give a larger one, or ask for a range"
+			text := "the read needs " + strconv.FormatInt(object.Count, 10) + " bytes, but the buffer has " + strconv.Itoa(len(into)) +
+				": pass a larger buffer, or request a range"
 			return &Error{Kind: BufferTooSmall, Text: text, Needed: object.Count}
 		}
 		data := into[:object.Count]
@@ -145,7 +145,7 @@ func (client *Client) GetObject(ctx context.Context, bucket, key string, into []
 			return broken(err)
 		}
 		if isWrong(response, object, data) {
-			return &Error{Kind: Corrupt, Text: "the bytes that arrived are not those that were sent", Retryable: true}
+			return &Error{Kind: Corrupt, Text: "data was corrupted in transit: checksum mismatch", Retryable: true}
 		}
 		return nil
 	})
@@ -334,7 +334,7 @@ func (upload *Upload) Complete(ctx context.Context) (*Object, error) {
 	}
 	upload.mutex.Unlock()
 	if len(whole.Part) == 0 {
-		return nil, invalid("no part was sent: send one, or abort the upload")
+		return nil, invalid("no parts were uploaded: upload at least one, or abort the upload")
 	}
 	sort.Slice(whole.Part, func(i, j int) bool { return whole.Part[i].PartNumber < whole.Part[j].PartNumber })
 	request := upload.request("POST")

@@ -70,10 +70,10 @@ func (client *Client) sign(ctx context.Context, request *request) (*http.Request
 	for name, value := range headers {
 		names = append(names, name)
 		if strings.ContainsAny(value, "\r\n\x00") {
-			return nil, invalid("the header " + name + " has control characters")
+			return nil, invalid("the header " + name + " contains control characters")
 		}
 		if escape(name, false) != name || name == "" {
-			return nil, invalid(strconv.Quote(name) + " is no name of a header")
+			return nil, invalid("invalid header name " + strconv.Quote(name))
 		}
 		if name != "host" {
 			signed.Header.Set(name, value)

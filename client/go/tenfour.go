@@ -151,7 +151,7 @@ const (
 
 var kinds = [...]string{
 	"no error", "invalid argument", "invalid request", "buffer too small", "not found", "access denied", "precondition failed", "not modified",
-	"unreachable", "busy", "outcome unknown", "corrupt", "protocol error", "cancelled", "the server failed", "bug of the client library",
+	"unreachable", "busy", "outcome unknown", "corrupt", "protocol error", "cancelled", "the server failed", "internal error in the client library",
 }
 
 func (kind Kind) Error() string {

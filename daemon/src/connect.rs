@@ -177,7 +177,7 @@ mod tests {
 
         std::fs::write(&key, "5e".repeat(32)).unwrap();
         let other = reason(connect_within(&section, Duration::from_secs(2)).await.err().unwrap());
-        assert!(other.contains("for one of their cluster") && other.contains("cluster.key"), "{other}");
+        assert!(other.contains("rejected this process") && other.contains("cluster.key"), "{other}");
         // After 0, 100, 300, 700, 1,500 and 3,100 ms, or later.
         assert!((1..=6).contains(&attempts.load(Ordering::Relaxed)), "{attempts:?}");
     }

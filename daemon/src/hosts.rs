@@ -74,7 +74,7 @@ mod tests {
         assert_eq!(parse_ip("[::1]").unwrap().to_string(), "::1");
         for wrong in ["9000", "localhost", "10.0.0:9000"] {
             assert!(
-                parse_listen_address(wrong).unwrap_err().to_string().contains("write it like"),
+                parse_listen_address(wrong).unwrap_err().to_string().contains("expected a host and port"),
                 "{wrong}"
             );
         }

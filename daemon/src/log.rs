@@ -413,7 +413,7 @@ mod tests {
     fn invalid_level_is_named_in_error() {
         for wrong in ["inof", "tenfour_node", "info,sled=loud", "a=b=info"] {
             assert!(
-                filter(FILTER_VARIABLE, wrong).unwrap_err().to_string().contains("is no level"),
+                filter(FILTER_VARIABLE, wrong).unwrap_err().to_string().contains("is not a log level"),
                 "{wrong}"
             );
         }

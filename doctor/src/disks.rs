@@ -276,16 +276,16 @@ mod tests {
     fn unmounted_disks_are_reported() {
         let table = ("etc/fstab", "LABEL=disk-3 /mnt/disk-3 ext4 noatime,nofail 0 2");
         let findings = run_checks(&[table], &["/mnt/disk-3/tenfour"], 1 << 20);
-        let missing = find_by_prefix(&findings, "the disk of /mnt/disk-3/tenfour is not mounted");
+        let missing = find_by_prefix(&findings, "the disk for /mnt/disk-3/tenfour is not mounted");
         assert_eq!((missing.verdict, &*missing.commands[0]), (Severity::Stops, "mount /mnt/disk-3"));
         let findings = run_checks(&[], &["/srv/tenfour"], 1 << 60);
         assert!(
-            find_by_prefix(&findings, "/srv/tenfour is to hold 1048576TiB").commands[0]
+            find_by_prefix(&findings, "/srv/tenfour has a configured capacity of 1048576TiB").commands[0]
                 .ends_with("mount DISK /srv")
         );
         let findings = run_checks(&[], &["/srv/tenfour"], 1 << 20);
         assert_eq!(
-            find_by_prefix(&findings, "/srv/tenfour is on the system's own disk").verdict,
+            find_by_prefix(&findings, "/srv/tenfour is on the system disk").verdict,
             Severity::Warning
         );
     }
@@ -308,9 +308,9 @@ mod tests {
             find_by_prefix(&findings, "/mnt/disk-2 is mounted without barriers").commands,
             ["mount -o remount,barrier /mnt/disk-2"]
         );
-        assert_eq!(find_by_prefix(&findings, "sda has sectors of 16384 bytes").verdict, Severity::Stops);
+        assert_eq!(find_by_prefix(&findings, "sda has 16384-byte sectors").verdict, Severity::Stops);
         assert_eq!(find_by_prefix(&findings, "the partition of /mnt/disk-2").verdict, Severity::Warning);
-        assert_eq!(find_by_prefix(&findings, "sda turns").verdict, Severity::Warning);
+        assert_eq!(find_by_prefix(&findings, "sda is a rotational disk").verdict, Severity::Warning);
         assert!(
             find_by_prefix(&findings, "/mnt/disk-2/a and /mnt/disk-2/b").text.contains("one file system")
         );
@@ -323,7 +323,7 @@ mod tests {
         let files = [("etc/passwd", &*other), ("mnt/disk-1/tenfour/x", "")];
         let findings = run_checks(&files, &["/mnt/disk-1/tenfour", "/mnt/disk-1/new"], 1 << 20);
         assert_eq!(
-            find_by_prefix(&findings, "/mnt/disk-1/tenfour does not belong").commands,
+            find_by_prefix(&findings, "/mnt/disk-1/tenfour is not owned").commands,
             ["chown -R tenfour: /mnt/disk-1/tenfour"]
         );
         assert!(

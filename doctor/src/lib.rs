@@ -209,26 +209,26 @@ mod tests {
         });
         for begin in [
             "eth1 has an MTU of 1500",
-            "eth1 does not look at the DSCP",
-            "eth1 does not pause priority 3",
+            "eth1 ignores the DSCP",
+            "eth1 has PFC disabled for priority 3",
             "the IOMMU translates",
-            "of the node's memory an RDMA device locks",
-            "the node may open 1024 files",
-            "the disk of /mnt/disk-1/tenfour is not mounted",
-            "Linux 5.4 cannot read by io_uring",
-            "nothing keeps this host's clock right",
+            "an RDMA device locks",
+            "the node is limited to 1024 open files",
+            "the disk for /mnt/disk-1/tenfour is not mounted",
+            "Linux 5.4 does not support io_uring",
+            "no time synchronisation service is running",
         ] {
             assert!(find_by_prefix(&findings, begin).verdict <= Severity::Warning, "{begin}");
         }
         assert_eq!(
-            find_by_prefix(&findings, "10.0.0.4:9201, where the node is to listen, is taken").verdict,
+            find_by_prefix(&findings, "10.0.0.4:9201, the node's listen address, is in use").verdict,
             Severity::Unseen
         );
 
         findings.sort_by_key(|finding| finding.verdict);
         let text = as_text(&findings);
         assert!(text.starts_with('✘') && text.contains("    mount /mnt/disk-1\n"), "{text}");
-        assert!(text.contains("findings stop a cluster"), "{text}");
+        assert!(text.contains(" fatal problems") && !text.contains("no fatal problems"), "{text}");
         let script = as_commands(&findings);
         assert!(script.lines().any(|line| line == "ip link set dev eth1 mtu 9000"), "{script}");
         assert!(!script.contains("ss -ltnp"), "what was not seen needs no mending: {script}");
@@ -258,8 +258,8 @@ mod tests {
             count(&findings, Severity::Unseen) >= 3 && count(&findings, Severity::Stops) == 0,
             "{findings:#?}"
         );
-        assert_eq!(as_commands(&[]), "# nothing is to be mended");
-        assert!(as_text(&[]).contains("nothing is wrong"));
+        assert_eq!(as_commands(&[]), "# nothing to fix");
+        assert!(as_text(&[]).contains("no problems found"));
     }
 
     /// Whatever machine this is.

@@ -250,16 +250,23 @@ mod tests {
     #[test]
     fn shell_limits_are_too_low() {
         let findings = run_checks(&[(SHMEM, "always within_size advise [never] deny force")], 1 << 30);
-        let check_memlock = find_by_prefix(&findings, "of the node's memory");
+        let check_memlock = find_by_prefix(&findings, "an RDMA device locks");
         assert_eq!(check_memlock.verdict, Severity::Stops);
-        assert!(check_memlock.text.ends_with("locks 1GiB, and it may lock 8MiB"), "{}", check_memlock.text);
-        assert!(check_memlock.commands[0].contains("memlock unlimited"));
-        assert_eq!(find_by_prefix(&findings, "the node may open 1024 files").verdict, Severity::Warning);
         assert!(
-            find_by_prefix(&findings, "registered memory has no huge pages").commands[0]
+            check_memlock.text.ends_with("locks 1GiB of the node's memory, and the process may lock 8MiB"),
+            "{}",
+            check_memlock.text
+        );
+        assert!(check_memlock.commands[0].contains("memlock unlimited"));
+        assert_eq!(
+            find_by_prefix(&findings, "the node is limited to 1024 open files").verdict,
+            Severity::Warning
+        );
+        assert!(
+            find_by_prefix(&findings, "registered memory does not use huge pages").commands[0]
                 .starts_with("echo advise > /sys")
         );
-        assert_eq!(find_by_prefix(&findings, "the options of this host's").verdict, Severity::Well);
+        assert_eq!(find_by_prefix(&findings, "this host's processes are configured").verdict, Severity::Well);
     }
 
     #[test]
@@ -272,7 +279,7 @@ mod tests {
         assert!(findings.iter().all(|finding| finding.verdict == Severity::Well), "{findings:#?}");
         let less = ("etc/systemd/system/tenfour@node.service.d/less.conf", "[Service]\nLimitMEMLOCK=64M\n");
         let findings = run_checks(&[unit, less], 1 << 30);
-        assert!(find_by_prefix(&findings, "of the node's memory").text.ends_with("may lock 64MiB"));
+        assert!(find_by_prefix(&findings, "an RDMA device locks").text.ends_with("may lock 64MiB"));
 
         let process = [
             ("proc/7/comm", "tenfour"),
@@ -283,25 +290,25 @@ mod tests {
         ];
         let findings = run_checks(&[&[unit][..], &process].concat(), 1 << 30);
         assert_eq!(
-            find_by_prefix(&findings, "of the node's memory").commands[2],
+            find_by_prefix(&findings, "an RDMA device locks").commands[2],
             "systemctl restart tenfour@node"
         );
         let by_hand = ("proc/7/cgroup", "0::/user.slice/user-1000.slice/session-1.scope");
         let findings = run_checks(&[&process[..], &[by_hand]].concat(), 1 << 30);
-        assert!(find_by_prefix(&findings, "of the node's memory").commands[0].contains("limits.d"));
+        assert!(find_by_prefix(&findings, "an RDMA device locks").commands[0].contains("limits.d"));
         let capable = ("proc/7/status", "CapEff:\t0000000000004000\n");
         let findings = run_checks(&[&process[..], &[capable]].concat(), 1 << 30);
-        assert_eq!(find_by_prefix(&findings, "of the node's memory").verdict, Severity::Well);
+        assert_eq!(find_by_prefix(&findings, "an RDMA device locks").verdict, Severity::Well);
     }
 
     #[test]
     fn memory_overcommit_is_reported() {
         assert_eq!(
-            find_by_prefix(&run_checks(&[], 5 << 30), "the options of this host's").verdict,
+            find_by_prefix(&run_checks(&[], 5 << 30), "this host's processes are configured").verdict,
             Severity::Stops
         );
         assert_eq!(
-            find_by_prefix(&run_checks(&[], 7 << 29), "the options of this host's").verdict,
+            find_by_prefix(&run_checks(&[], 7 << 29), "this host's processes are configured").verdict,
             Severity::Warning
         );
         assert_eq!(

@@ -289,9 +289,9 @@ mod tests {
         };
         let findings = run_checks(&[], &listens("192.168.0.4:9201"));
         assert!(
-            find_by_prefix(&findings, "the node listens at 192.168.0.4")
+            find_by_prefix(&findings, "the node listens on 192.168.0.4")
                 .text
-                .contains("let it listen at 10.0.0.4")
+                .contains("configure it to listen on 10.0.0.4")
         );
         assert!(
             !run_checks(&[], &listens("10.0.0.4:9201"))

@@ -220,21 +220,21 @@ mod tests {
         let untouched = TrafficClasses { pfc_priorities: Some(0), ..TrafficClasses::default() };
         let findings = run_checks(&files, &untouched);
         let commands = |findings: &[Finding], begin| find_by_prefix(findings, begin).commands.join("; ");
-        assert_eq!(commands(&findings, "eth1 does not look at"), "dcb app replace dev eth1 dscp-prio 26:3");
+        assert_eq!(commands(&findings, "eth1 ignores the DSCP"), "dcb app replace dev eth1 dscp-prio 26:3");
         assert_eq!(
-            commands(&findings, "eth1 does not pause priority 3"),
+            commands(&findings, "eth1 has PFC disabled for priority 3"),
             "dcb pfc set dev eth1 prio-pfc 3:on"
         );
         assert_eq!(
-            commands(&findings, "eth1 takes no notice"),
+            commands(&findings, "eth1 has ECN disabled"),
             "echo 1 > /sys/class/net/eth1/ecn/roce_rp/enable/3"
         );
-        assert!(find_by_prefix(&findings, "packets to or from mlx5_0").text.contains("packet_seq_err 12"));
+        assert!(find_by_prefix(&findings, "mlx5_0 has lost packets").text.contains("packet_seq_err 12"));
 
         let with_tool =
             run_checks(&[("usr/bin/mlnx_qos", ""), ("sys/class/net/eth1/qos/trust", "pcp")], &untouched);
-        assert_eq!(commands(&with_tool, "eth1 does not look at"), "mlnx_qos -i eth1 --trust dscp");
-        assert_eq!(commands(&with_tool, "eth1 does not pause"), "mlnx_qos -i eth1 --pfc 0,0,0,1,0,0,0,0");
+        assert_eq!(commands(&with_tool, "eth1 ignores the DSCP"), "mlnx_qos -i eth1 --trust dscp");
+        assert_eq!(commands(&with_tool, "eth1 has PFC disabled"), "mlnx_qos -i eth1 --pfc 0,0,0,1,0,0,0,0");
     }
 
     #[test]
@@ -245,16 +245,19 @@ mod tests {
             ..TrafficClasses::default()
         };
         assert_eq!(
-            find_by_prefix(&run_checks(&[], &other), "eth1 does not pause priority 5").verdict,
+            find_by_prefix(&run_checks(&[], &other), "eth1 has PFC disabled for priority 5").verdict,
             Severity::Warning
         );
         let lowest = TrafficClasses { priority_of_dscp: BTreeMap::from([(26, 0)]), ..healthy() };
         assert_eq!(
-            find_by_prefix(&run_checks(&[], &lowest), "eth1 gives packets with DSCP 26").commands,
+            find_by_prefix(&run_checks(&[], &lowest), "eth1 gives RDMA packets (DSCP 26)").commands,
             ["dcb app replace dev eth1 dscp-prio 26:3"]
         );
         let (_dir, root) = fake_host(HEALTHY);
         let silent = check(&root, &ports(&root), 106, |_| Err(io::ErrorKind::Unsupported.into()));
-        assert_eq!(find_by_prefix(&silent, "PFC and trust mode of eth1").verdict, Severity::Unseen);
+        assert_eq!(
+            find_by_prefix(&silent, "cannot read the PFC and trust mode of eth1").verdict,
+            Severity::Unseen
+        );
     }
 }

@@ -163,7 +163,7 @@ mod tests {
         let redirected = find_by_prefix(&findings, "1 PCI bridges");
         assert_eq!(redirected.commands, ["setpci -s 0000:16:00.0 ECAP_ACS+0x6.w=0000"]);
         assert_eq!(
-            find_by_prefix(&findings, "RDMA cards cannot reach").commands[0],
+            find_by_prefix(&findings, "RDMA cards cannot access").commands[0],
             "modprobe nvidia-peermem"
         );
         let module = ("sys/module/nvidia_peermem/refcnt", "0");

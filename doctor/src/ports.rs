@@ -167,21 +167,24 @@ mod tests {
     #[test]
     fn ports_are_free_or_taken_by_the_right_process() {
         let occupant = run_check("gateway", "10.0.0.4:9000");
-        assert!(occupant.text.contains("is taken by nginx (process 41)"), "{}", occupant.text);
+        assert!(occupant.text.contains("is in use by nginx (process 41)"), "{}", occupant.text);
         assert_eq!(
             (occupant.verdict, &*occupant.commands[0]),
             (Severity::Stops, "systemctl disable --now nginx.service")
         );
         let other = run_check("meta", "10.0.0.4:9201");
-        assert!(other.text.contains("taken by `tenfour node`") && other.commands == ["kill 42"], "{other:?}");
-        assert!(run_check("node", "10.0.0.4:9201").text.starts_with("the node listens at"));
+        assert!(
+            other.text.contains("in use by `tenfour node`") && other.commands == ["kill 42"],
+            "{other:?}"
+        );
+        assert!(run_check("node", "10.0.0.4:9201").text.starts_with("the node is listening on"));
         assert!(run_check("meta", "10.0.0.4:9472").text.contains("is free"), "a connection is no listener");
         assert!(
             run_check("meta", "127.0.0.2:9101").text.contains("is free"),
             "all of 127.0.0.0/8 is this host"
         );
         let foreign = run_check("meta", "10.0.0.5:9101");
-        assert!(foreign.verdict == Severity::Stops && foreign.text.contains("no address of this host"));
+        assert!(foreign.verdict == Severity::Stops && foreign.text.contains("not an address of this host"));
     }
 
     #[test]

@@ -145,22 +145,22 @@ mod tests {
             ("sys/devices/system/clocksource/clocksource0/available_clocksource", "tsc hpet acpi_pm"),
             ("proc/9/comm", "systemd-timesyn"),
         ]);
-        assert!(find_by_prefix(&findings, "Linux 5.10 serves").text.contains("5.12"));
+        assert!(find_by_prefix(&findings, "Linux 5.10 is supported").text.contains("5.12"));
         assert_eq!(
-            find_by_prefix(&findings, "nodes read one block").commands[0],
+            find_by_prefix(&findings, "nodes read sequentially").commands[0],
             "sysctl -w kernel.io_uring_disabled=0"
         );
         assert!(
-            find_by_prefix(&findings, "the clock is read slowly").commands[0].starts_with("echo tsc > /sys")
+            find_by_prefix(&findings, "the clock source is slow").commands[0].starts_with("echo tsc > /sys")
         );
-        assert_eq!(find_by_prefix(&findings, "systemd-timesyncd runs").verdict, Severity::Warning);
+        assert_eq!(find_by_prefix(&findings, "systemd-timesyncd is running").verdict, Severity::Warning);
         let old = run_checks(&[("proc/sys/kernel/osrelease", "4.19.0"), ("proc/2/comm", "kthreadd")]);
-        assert_eq!(find_by_prefix(&old, "Linux 4.19 cannot read").verdict, Severity::Warning);
+        assert_eq!(find_by_prefix(&old, "Linux 4.19 does not support").verdict, Severity::Warning);
         assert_eq!(
-            find_by_prefix(&old, "nothing keeps this host's clock").commands,
+            find_by_prefix(&old, "no time synchronisation service").commands,
             ["apt-get install -y chrony"]
         );
-        assert_eq!(find_by_prefix(&run_checks(&[]), "whether something keeps").verdict, Severity::Unseen);
+        assert_eq!(find_by_prefix(&run_checks(&[]), "cannot check whether").verdict, Severity::Unseen);
     }
 
     #[test]
@@ -173,9 +173,9 @@ mod tests {
                 ("etc/group", "root:x:0:\ntenfour:x:998:\n"),
             ])
         };
-        assert_eq!(find_by_prefix(&of_group("998"), "nodes may read by io_uring").verdict, Severity::Well);
+        assert_eq!(find_by_prefix(&of_group("998"), "io_uring is available").verdict, Severity::Well);
         assert!(
-            find_by_prefix(&of_group("-1"), "nodes read one block").commands[0]
+            find_by_prefix(&of_group("-1"), "nodes read sequentially").commands[0]
                 .contains("io_uring_group=$(id -g tenfour)")
         );
     }

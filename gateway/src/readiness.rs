@@ -134,7 +134,7 @@ mod tests {
         map.groups = vec![PlacementGroup { slots: std::array::from_fn(slot) }];
         assert_eq!(can_read(&map, &HealthView::all_connected(10)), Ok(()));
         let reason = can_read(&map, &HealthView::all_connected(9)).unwrap_err().to_string();
-        assert!(reason.starts_with("only 9 of 14 nodes can be reached"), "{reason}");
+        assert!(reason.starts_with("only 9 of 14 nodes are reachable"), "{reason}");
         map.groups[0].slots[13].sources = vec![TargetId(0)];
         assert_eq!(
             can_read(&map, &HealthView::all_connected(9)),

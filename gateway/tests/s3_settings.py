@@ -408,9 +408,9 @@ def settings_that_would_need_one_are_refused_with_a_reason(w):
     name = bucket(w)
     rule = {"ID": "a", "Status": "Enabled", "Prefix": "", "Destination": {"Bucket": "arn:aws:s3:::b"}}
     for word, call, options in [
-        ("other clusters", w.s3.put_bucket_replication, {"ReplicationConfiguration": {"Role": "r", "Rules": [rule]}}),
-        ("websites", w.s3.put_bucket_website, {"WebsiteConfiguration": {"IndexDocument": {"Suffix": "i"}}}),
-        ("edge locations", w.s3.put_bucket_accelerate_configuration, {"AccelerateConfiguration": {"Status": "Enabled"}}),
+        ("replication", w.s3.put_bucket_replication, {"ReplicationConfiguration": {"Role": "r", "Rules": [rule]}}),
+        ("website hosting", w.s3.put_bucket_website, {"WebsiteConfiguration": {"IndexDocument": {"Suffix": "i"}}}),
+        ("acceleration", w.s3.put_bucket_accelerate_configuration, {"AccelerateConfiguration": {"Status": "Enabled"}}),
         ("metrics", w.s3.put_bucket_metrics_configuration, {"Id": "a", "MetricsConfiguration": {"Id": "a"}}),
     ]:
         refused = expect_error("NotImplemented", lambda: call(Bucket=name, **options))

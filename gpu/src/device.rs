@@ -164,7 +164,7 @@ mod tests {
         assert!(DeviceError::Hung(each).startup_message().contains("enable --now nvidia-persistenced"));
         assert_eq!(
             DeviceError::Missing("cuFoo".into()).startup_message(),
-            "the driver lacks what is needed: cuFoo"
+            "the CUDA driver is missing or too old: cuFoo"
         );
     }
 
@@ -176,6 +176,6 @@ mod tests {
         let formatted: Result<(), _> = catch_driver_panic(|| panic!("no {}", "cuBar"));
         std::panic::set_hook(loud);
         assert_eq!(literal, Err(DeviceError::Missing("no cuFoo".into())));
-        assert_eq!(formatted.unwrap_err().to_string(), "the driver lacks what is needed: no cuBar");
+        assert_eq!(formatted.unwrap_err().to_string(), "the CUDA driver is missing or too old: no cuBar");
     }
 }

@@ -280,7 +280,7 @@ mod tests {
         let found: Vec<_> = found.iter().map(|at| (at.endpoint.to_string(), at.required)).collect();
         assert_eq!(found, ["tcp:10.0.1.4:7001", "tcp:10.0.2.4:7001"].map(|at| (at.to_owned(), true)));
         let rejected = Fabric::Auto.endpoints_with_rails(&addresses, Vec::new).unwrap_err();
-        assert!(rejected.to_string().contains("name an ADDRESS:PORT"), "{rejected}");
+        assert!(rejected.to_string().contains("specify an ADDRESS:PORT"), "{rejected}");
     }
 
     #[test]

@@ -125,7 +125,7 @@ mod tests {
             .into(),
             disks_out: [
                 (NodeId(1), out(1, false, "Permission denied")),
-                (NodeId(2), out(2, true, "it is being opened")),
+                (NodeId(2), out(2, true, "opening")),
             ]
             .into(),
             ..ClusterStatus::default()
@@ -133,7 +133,7 @@ mod tests {
         let reported = [
             "t1 of n1 in /mnt/1 (Permission denied)",
             "t99 of n1",
-            "t2 of n2 in /mnt/2 (late: it is being opened)",
+            "t2 of n2 in /mnt/2 (late: opening)",
             "t3 of n3",
         ];
         assert_eq!(offline_disks(&status), reported);

@@ -58,7 +58,7 @@ mod tests {
         let is_lagging = Backlog { waiting: 3, error: "connection refused".into(), ..Backlog::default() };
         let fine = Backlog { delivered_below: 7, ..Backlog::default() };
         let backlogs = BTreeMap::from([("audit".to_owned(), is_lagging), ("fine".to_owned(), fine)]);
-        let expected = "events for \"audit\": 3 wait, 0 were dropped; it fails: connection refused";
+        let expected = "events for \"audit\": 3 pending, 0 dropped; delivery is failing: connection refused";
         assert_eq!(to_text(&backlogs), [expected]);
         assert_eq!(as_json(&backlogs)["audit"]["waiting"], 3);
     }

@@ -69,6 +69,6 @@ mod tests {
         };
         let lines = describe_silent(&status);
         assert_eq!(lines.len(), 1, "{lines:?}");
-        assert!(lines[0].contains("gateway \"gone\" has been silent for 2 h"), "{lines:?}");
+        assert!(lines[0].contains("gateway \"gone\" has not responded for 2 h"), "{lines:?}");
     }
 }

@@ -87,9 +87,7 @@ mod tests {
         assert_eq!(
             text(&[round(2 * day, true, 7, 1), round(2 * day, false, 5, 2), round(day, true, 100, 100)])
                 .as_deref(),
-            Some(
-                "lifecycle: round of day 2 1 of 3 groups done, 12 versions and uploads looked at, 3 removed"
-            )
+            Some("lifecycle: round of day 2 1 of 3 groups done, 12 versions and uploads scanned, 3 removed")
         );
         let done = text(&[round(day, true, 7, 0)]).expect("a line");
         assert!(done.contains("day 1 done, 7 "), "{done}");

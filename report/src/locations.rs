@@ -41,9 +41,9 @@ mod tests {
             Locations { current: Some(current), ..Locations::default() }
         };
         let text = to_text(Some(&current(false))).unwrap();
-        assert_eq!(text, "metadata group mg2 moves to replica 4, which takes the place of replica 1");
+        assert_eq!(text, "metadata group mg2 is moving from replica 1 to replica 4");
         let text = to_text(Some(&current(true))).unwrap();
-        assert_eq!(text, "metadata group mg2 stays where it is: replica 4 is taken out of it again");
+        assert_eq!(text, "the move of metadata group mg2 was cancelled: removing replica 4 from it");
         let expected = json!({ "group": 2, "from": 1, "to": 4, "given_up": false });
         assert_eq!(as_json(Some(&current(false))), expected);
     }

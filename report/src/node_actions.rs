@@ -92,7 +92,7 @@ pub async fn add(metadata: &Metadata, nodes: Vec<NodeId>) -> Result<String, Node
     change(metadata, ClusterCommand::AdmitNodes { nodes }).await?;
     let map = metadata.refresh_map().await?;
     Ok(format!(
-        "{listed} added: {} of {} slots will move; `tenfour status` shows the progress",
+        "{listed} let in: {} of {} slots will move; `tenfour status` shows the progress",
         pending_slots(&map),
         slots(&map)
     ))
@@ -319,10 +319,10 @@ mod tests {
     fn risky_action_names_its_override_flag() {
         let needs_override =
             |flag| NodeActionError::NeedsOverride { reason: "add a node first".to_owned(), flag }.to_string();
-        assert_eq!(needs_override(Override::Force), "add a node first, or say --force");
+        assert_eq!(needs_override(Override::Force), "add a node first, or pass --force");
         assert_eq!(
             needs_override(Override::AcceptLoss),
-            "add a node first; --accept-loss goes on all the same"
+            "add a node first; pass --accept-loss to proceed anyway"
         );
     }
 }

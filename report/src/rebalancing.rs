@@ -121,7 +121,7 @@ mod tests {
         assert_eq!(RemainingMoves::default().to_text(), "rebalancing: nothing to move");
         let mut left =
             RemainingMoves { moving: 3, waiting: 4, bytes: 600 << 20, rebalancing: Rebalancing::default() };
-        let text = "rebalancing: 3 slots on their way, 4 to follow, about 600MiB";
+        let text = "rebalancing: 3 slots moving, 4 queued, about 600MiB";
         assert_eq!(left.to_text(), format!("{text}; time left unknown"));
         left.rebalancing.bytes_per_second = Some(2 << 20);
         assert_eq!(left.to_text(), format!("{text} at 2MiB/s; about 5 min left"));

@@ -75,7 +75,7 @@ mod tests {
         let quiet = ScrubProgress { ended_seconds_ago: Some(200_000), ..ScrubProgress::default() };
         assert_eq!(
             to_text(&quiet),
-            "scrub: resting; every disk was read to its end within the last 3 days; bad since the nodes started: 0, to be made anew: 0"
+            "scrub: resting; every disk was fully scanned within the last 3 days; bad shards since the nodes started: 0, awaiting repair: 0"
         );
         let (bytes_read, bytes_to_read) = (50, 200);
         let busy =
@@ -83,7 +83,7 @@ mod tests {
         let text = to_text(&ScrubProgress { ended_seconds_ago: None, ..busy });
         assert_eq!(
             text,
-            "scrub: reading 2 disks, 25 % of them done; not every disk has been read yet; bad since the nodes started: 3, to be made anew: 1"
+            "scrub: scanning 2 disks, 25 % done; not every disk has been scanned yet; bad shards since the nodes started: 3, awaiting repair: 1"
         );
     }
 }

@@ -110,9 +110,9 @@ pub fn to_text(status: &ClusterStatus) -> String {
     let left = object_bytes_left(status);
     let objects = match (left.all, left.at_full_width) {
         (0, _) => "NO space for objects: too few nodes or disks have free space".to_owned(),
-        (all, wide) if wide == all => format!("space for about {} of objects", ByteSize(all)),
+        (all, wide) if wide == all => format!("room for about {} of objects", ByteSize(all)),
         (all, wide) => {
-            format!("space for about {} of objects, {} of it at full width", ByteSize(all), ByteSize(wide))
+            format!("room for about {} of objects, {} of it at full width", ByteSize(all), ByteSize(wide))
         }
     };
     format!(
@@ -218,7 +218,7 @@ mod tests {
         );
         let full = status(&map, [635; 14]);
         assert_eq!(object_bytes_left(&full), ObjectSpace { all: 0, at_full_width: 0 });
-        assert!(to_text(&full).contains("NO room for objects"), "{}", to_text(&full));
+        assert!(to_text(&full).contains("NO space for objects"), "{}", to_text(&full));
         let five_full = std::array::from_fn(|node| if node < 5 { 635 } else { 0 });
         let words = to_text(&status(&map, five_full));
         assert!(words.contains("of objects, 0B of it at full width"), "{words}");

@@ -219,6 +219,6 @@ mod tests {
         let text = to_text(&width(4, 3, Some(0)));
         assert_eq!(text, "stripes below full width: 4 of 9; 3 of them cannot be read now");
         let cut = StripeRedundancy { stripes: None, counts_exact: false, ..width(0, 0, None) };
-        assert!(to_text(&cut).ends_with("(there are more stripes than were counted)"));
+        assert!(to_text(&cut).ends_with("(not all stripes were counted)"));
     }
 }

@@ -12,10 +12,10 @@ const UNITS: [(&str, u64); 5] =
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum UnitError {
     /// Not a [`ByteSize`].
-    #[error("{0:?} is not a size (write it like 512, 64KiB, 1.5GiB)")]
+    #[error("invalid size {0:?}: expected a value such as 512, 64KiB or 1.5GiB")]
     Size(String),
     /// Not a [`Period`].
-    #[error("{0:?} is not a length of time (write it like 10min, 90s, 1h, 0)")]
+    #[error("invalid duration {0:?}: expected a value such as 10min, 90s, 1h or 0")]
     Period(String),
 }
 

@@ -340,12 +340,13 @@ mod tests {
     #[test]
     fn sentence_names_missing_nodes_and_the_tolerance() {
         let down = |count| rated(with_nodes(cluster(14, 14, GIB), count, NodeState::Down));
-        assert_eq!(down(0), (State::Ok, "All 14 nodes serve; any 4 may be lost.".into()));
+        assert_eq!(down(0), (State::Ok, "All 14 nodes are up; any 4 may be lost.".into()));
         assert_eq!(
             down(1),
-            (State::Warning, "Of 14 nodes, n1 does not answer; any 3 more may be lost.".into())
+            (State::Warning, "Of 14 nodes, n1 is not responding; any 3 more may be lost.".into())
         );
-        let expected = "Of 14 nodes, 4 do not answer (n1, n2, n3, n4); no further node or disk may be lost.";
+        let expected =
+            "Of 14 nodes, 4 are not responding (n1, n2, n3, n4); no further node or disk may be lost.";
         assert_eq!(down(4), (State::Critical, expected.into()));
         assert!(matches!(down(5), (State::Critical, text) if text.contains("some objects cannot be read")));
         assert!(rated(ClusterStatus::default()).1.contains("lay-groups"));
@@ -356,12 +357,12 @@ mod tests {
         let ok = |text: &str| (State::Ok, text.to_owned());
         assert_eq!(
             rated(cluster(1, 4, GIB)),
-            ok("The only node serves; any 1 disk may be lost, but no node.")
+            ok("The only node is up; any 1 disk may be lost, but no node.")
         );
-        assert_eq!(rated(cluster(3, 3, GIB)), ok("All 3 nodes serve; no node or disk may be lost."));
+        assert_eq!(rated(cluster(3, 3, GIB)), ok("All 3 nodes are up; no node or disk may be lost."));
         assert_eq!(
             rated(cluster(4, 16, GIB)),
-            ok("All 4 nodes serve; any 1 node or any 4 disks may be lost.")
+            ok("All 4 nodes are up; any 1 node or any 4 disks may be lost.")
         );
         let mut host = cluster(1, 4, GIB);
         first_disk(&mut host).healthy = false;
@@ -445,7 +446,7 @@ mod tests {
     fn node_that_was_taken_out_is_reported_until_an_operator_decides() {
         let verdict = Verdict::new(&health(with_nodes(cluster(14, 14, GIB), 1, NodeState::Out)));
         assert_eq!(verdict.state, State::Warning);
-        assert_eq!(verdict.sentence, "13 nodes serve, and n1 is out; any 3 more may be lost.");
+        assert_eq!(verdict.sentence, "13 nodes are up, and n1 is out; any 3 more may be lost.");
         assert!(verdict.details[0].contains("`tenfour admin node return 1`"), "{verdict:?}");
     }
 
@@ -461,15 +462,15 @@ mod tests {
         };
         status.repair.insert(NodeId(2), progress);
         let (_, sentence) = rated(status);
-        assert!(sentence.ends_with("any 3 more may be lost; repair takes about 5 min more."), "{sentence}");
+        assert!(sentence.ends_with("any 3 more may be lost; repair needs about 5 min more."), "{sentence}");
     }
 
     #[test]
     fn worst_finding_comes_first() {
         let verdict = Verdict::new(&health(cluster(14, 14, 99 * GIB)));
         assert_eq!(verdict.state, State::Critical);
-        assert!(verdict.sentence.contains("room for objects"), "{verdict:?}");
-        assert_eq!(verdict.findings, ["All 14 nodes serve; any 4 may be lost."]);
+        assert!(verdict.sentence.contains(" for objects"), "{verdict:?}");
+        assert_eq!(verdict.findings, ["All 14 nodes are up; any 4 may be lost."]);
         assert_eq!(rated(cluster(14, 14, 85 * GIB)).0, State::Warning);
     }
 }

@@ -76,7 +76,7 @@ report_success() { # LOG
 report_failure() { # LOG
     printf 'FAILED; from %s:\n\n' "$1"
     # The output of failed tests and seeds, then the end of the log.
-    awk '/^---- .* stdout ----$|panicked at |BROKEN PROMISES$/ { lines = 25 } lines-- > 0' "$1" | head -n 200
+    awk '/^---- .* stdout ----$|panicked at |INVARIANTS VIOLATED$/ { lines = 25 } lines-- > 0' "$1" | head -n 200
     tail -n 40 "$1"
     echo
 }

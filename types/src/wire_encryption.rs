@@ -76,6 +76,6 @@ mod tests {
         }
         WireEncryption::default().set_for_process();
         let rejected = "on".parse::<WireEncryption>().unwrap_err().to_string();
-        assert_eq!(rejected, "encryption \"on\": it is auto, always or never");
+        assert_eq!(rejected, "invalid encryption mode \"on\": must be auto, always or never");
     }
 }

@@ -96,7 +96,7 @@ fn violations(edges: &[Edge]) -> Vec<String> {
         match (internal, external) {
             (None, _) => found.push(format!("{from} is not in the table of crates")),
             (Some(allowed), _) if known(to) && !allowed.split(' ').any(|name| name == to) => {
-                found.push(format!("{from} must not know {to}"));
+                found.push(format!("{from} must not depend on {to}"));
             }
             (_, Some(rooms)) if !rooms.contains(&from.as_str()) => {
                 found.push(format!("{from} must not use {to}: only {} may", rooms.join(", ")));
@@ -117,7 +117,7 @@ fn declared_edges() -> Vec<Edge> {
     let output = Command::new(env!("CARGO")).args(arguments).output().expect("cargo");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     let metadata: Metadata =
-        serde_json::from_slice(&output.stdout).expect("cargo metadata reads the workspace");
+        serde_json::from_slice(&output.stdout).expect("failed to parse the output of cargo metadata");
     let short_name = |name: &str| name.strip_prefix("tenfour-").unwrap_or(name).to_owned();
     let mut edges = BTreeSet::new();
     for package in &metadata.packages {
@@ -142,20 +142,20 @@ fn workspace_has_only_allowed_dependencies() {
 fn forbidden_dependency_is_detected() {
     let edge = |from: &str, to: &str| Edge { from: from.to_owned(), to: to.to_owned() };
     for (from, to, message) in [
-        ("erasure", "rdma", "erasure must not know rdma"),
-        ("types", "erasure", "types must not know erasure"),
-        ("metadata", "node", "metadata must not know node"),
-        ("gateway", "node", "gateway must not know node"),
-        ("node", "gateway", "node must not know gateway"),
-        ("gateway", "s3", "gateway must not know s3"),
-        ("node", "metadata", "node must not know metadata"),
+        ("erasure", "rdma", "erasure must not depend on rdma"),
+        ("types", "erasure", "types must not depend on erasure"),
+        ("metadata", "node", "metadata must not depend on node"),
+        ("gateway", "node", "gateway must not depend on node"),
+        ("node", "gateway", "node must not depend on gateway"),
+        ("gateway", "s3", "gateway must not depend on s3"),
+        ("node", "metadata", "node must not depend on metadata"),
         ("placement", "tokio", "placement must not use tokio"),
-        ("report", "gateway", "report must not know gateway"),
-        ("gateway", "gpu", "gateway must not know gpu"),
-        ("gpu", "node", "gpu must not know node"),
-        ("client", "gateway", "client must not know gateway"),
-        ("cli", "chaos", "cli must not know chaos"),
-        ("python", "gateway", "python must not know gateway"),
+        ("report", "gateway", "report must not depend on gateway"),
+        ("gateway", "gpu", "gateway must not depend on gpu"),
+        ("gpu", "node", "gpu must not depend on node"),
+        ("client", "gateway", "client must not depend on gateway"),
+        ("cli", "chaos", "cli must not depend on chaos"),
+        ("python", "gateway", "python must not depend on gateway"),
         ("cli", "pyo3", "cli must not use pyo3: only python may"),
         ("node", "s3s", "node must not use s3s: only s3, admin may"),
         ("attic", "types", "attic is not in the table of crates"),

@@ -12,13 +12,13 @@ use std::path::{Path, PathBuf};
 const UNSAFE_ALLOWED: &[(&str, &str)] = &[
     ("rdma/src/verbs", "libibverbs"),
     ("rdma/src/shm", "mapped memory of other processes"),
-    ("rdma/src/memory", "registered memory: anonymous and memfd mappings, and what callers own"),
-    ("client/c/src", "pointers of C, and functions that C finds by name"),
+    ("rdma/src/memory", "registered memory: anonymous and memfd mappings, and caller-owned buffers"),
+    ("client/c/src", "C pointers and exported symbols"),
     ("client/python/src/memory", "memory of Python objects"),
     ("erasure/src/kernel", "SIMD intrinsics"),
     ("gpu/src/ffi", "CUDA"),
     ("node/src/disk", "io_uring, O_DIRECT buffers"),
-    ("chaos/sim/kernel/src", "it stands where the kernel does: system calls, their pointers, registers"),
+    ("chaos/sim/kernel/src", "kernel emulation: system calls, their pointer arguments, registers"),
 ];
 /// Marks of work that somebody meant to do later; it belongs into the tracker.
 const TODO_MARKERS: &[&str] = &["TODO", "FIXME", "XXX", "HACK"];
@@ -38,10 +38,12 @@ fn problems(path: &str, text: &str) -> Vec<String> {
         found.push(format!("{path}: unsafe code is not allowed here"));
     }
     if !text.starts_with("//!") {
-        found.push(format!("{path}: does not begin with `//!`, what it is and what it keeps"));
+        found.push(format!(
+            "{path}: missing a leading `//!` comment with the module's purpose and invariants"
+        ));
     }
     if code.contains("todo!") || code.contains("unimplemented!") {
-        found.push(format!("{path}: unfinished"));
+        found.push(format!("{path}: contains an unimplemented placeholder macro"));
     }
     for mark in TODO_MARKERS.iter().filter(|mark| has_word(&comments, mark)) {
         found.push(format!("{path}: {mark} in a comment"));
@@ -86,7 +88,7 @@ fn paths_in_documents_exist() {
 
 /// The names of what a folder holds, without the ending.
 fn stems(dir: &str) -> BTreeSet<String> {
-    let entries = fs::read_dir(root().join(dir)).expect("a readable folder");
+    let entries = fs::read_dir(root().join(dir)).expect("a readable directory");
     let stem = |path: PathBuf| path.file_stem().map(|stem| stem.to_string_lossy().into_owned());
     entries.filter_map(|entry| stem(entry.expect("an entry").path())).collect()
 }

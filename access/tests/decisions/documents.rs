@@ -26,7 +26,7 @@ fn invalid_identity_policies_are_rejected() {
         (document(""), "Statement is empty!"),
         (document("1"), "Syntax errors in policy."),
         (document(&format!(r#"{{{rest}, "Effekt": "Allow"}}"#)), "Unknown field Effekt (at Statement[1])"),
-        (document(&format!(r#"{{{rest}, "Effect": "Deny"}}"#)), "\"Effect\" is there twice"),
+        (document(&format!(r#"{{{rest}, "Effect": "Deny"}}"#)), "duplicate field \"Effect\""),
         (document(r#"{"Effect": "allow", "Action": "s3:*", "Resource": "*"}"#), "(at Statement[1].Effect)"),
         (document(r#"{"Action": "s3:*", "Resource": "*"}"#), "Missing required field Effect"),
         (document(r#"{"Effect": "Allow", "Resource": "*"}"#), "Policy statement must contain actions."),
@@ -60,7 +60,10 @@ fn invalid_identity_policies_are_rejected() {
             document(r#"{"Effect": "Allow", "Action": "s3:*", "Resource": "arn:aws:s3::${aws:userid}:a"}"#),
             "must be in ARN format",
         ),
-        (document(&format!(r#"{{{rest}, "NotAction": "s3:*"}}"#)), "Action and NotAction exclude each other"),
+        (
+            document(&format!(r#"{{{rest}, "NotAction": "s3:*"}}"#)),
+            "Action and NotAction are mutually exclusive",
+        ),
         (
             document(&format!(r#"{{{rest}, "Principal": "*"}}"#)),
             "Policy document should not specify a principal.",
@@ -92,14 +95,14 @@ fn invalid_identity_policies_are_rejected() {
         (document(&with(r#"{"Bool": {"aws:SecureTransport": "yes"}}"#)), "\"yes\" is not a boolean"),
         (document(&with(r#"{"BinaryEquals": {"a:b": "%"}}"#)), "\"%\" is not base64"),
         (document(&with(r#"{"ArnLike": {"aws:SourceArn": "x"}}"#)), "\"x\" is not an ARN"),
-        (document(&with(&"[".repeat(200))), "nested too deep"),
+        (document(&with(&"[".repeat(200))), "nesting is too deep"),
         (
             document(&format!(r#"{{{rest}, "Sid": "{}"}}"#, "a".repeat(20 << 10))),
             "Policy exceeds the maximum allowed document size.",
         ),
         (
             document(&with(&format!(r#"{{"StringLike": {{"a:b": "{}"}}}}"#, "?".repeat(200)))),
-            "More than 128 wildcards",
+            "at most 128 wildcards",
         ),
     ];
     for (text, expected) in cases {

@@ -179,7 +179,10 @@ mod tests {
             context: vec![("aws:CurrentTime".into(), "x".into())],
             ..query("ROOT", "s3:GetObject")
         };
-        assert_eq!(explain(&config, &timed).unwrap_err().to_string(), "the time is now");
+        assert_eq!(
+            explain(&config, &timed).unwrap_err().to_string(),
+            "the time cannot be set; the current time is always used"
+        );
     }
 
     #[test]

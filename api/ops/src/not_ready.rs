@@ -9,13 +9,13 @@ pub enum NotReady {
     #[error("this gateway is shutting down")]
     Stopping,
     /// A metadata group is unavailable.
-    #[error("metadata group {0} does not answer")]
+    #[error("metadata group {0} is not responding")]
     Metadata(MetaGroupId),
     /// The cluster has no placement groups yet.
     #[error("no placement groups exist yet: run `tenfour admin lay-groups` once")]
     NoPlacementGroups,
     /// No placement group is readable.
-    #[error("only {connected} of {total} nodes can be reached, too few to read any object")]
+    #[error("only {connected} of {total} nodes are reachable, too few to read any object")]
     TooFewNodes {
         /// Nodes that this gateway is connected to.
         connected: usize,

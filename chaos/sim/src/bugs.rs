@@ -32,11 +32,7 @@ const SCENARIOS: [BugScenario; 16] = [
         &["I3", "I7"],
     ),
     // A replica is cut off from the others, and gateways that start over ask it first.
-    (
-        Bug::FollowerRead,
-        "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100",
-        &["I2"],
-    ),
+    (Bug::FollowerRead, "--plain --load-s 1.5 --bytes-max 10KiB --faults no-metadata@1:300+1100", &["I2"]),
     // Answers come seconds late, and others write the same keys before the command comes again.
     (
         Bug::NoReplyCache,

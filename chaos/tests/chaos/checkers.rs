@@ -192,12 +192,12 @@ fn listing_must_include_stored_keys() {
 #[test]
 fn listing_must_not_include_stale_entries() {
     let deleted = [put(1, (0, 10)), delete((12, 15), Outcome::Done)];
-    assert_caught(&[&deleted[..], &[list(&[("k", 1)], (20, 30))]].concat(), "deleted before");
+    assert_caught(&[&deleted[..], &[list(&[("k", 1)], (20, 30))]].concat(), "had been deleted");
     assert_accepted(&[&deleted[..], &[list(&[("k", 1)], (14, 30))]].concat());
     let replaced = [put(1, (0, 10)), put(2, (12, 15))];
-    assert_caught(&[&replaced[..], &[list(&[("k", 1)], (20, 30))]].concat(), "replaced before");
+    assert_caught(&[&replaced[..], &[list(&[("k", 1)], (20, 30))]].concat(), "had been replaced");
     assert_accepted(&[&replaced[..], &[list(&[("k", 2)], (20, 30))]].concat());
-    assert_caught(&[list(&[("ghost", 1)], (20, 30))], "nobody had stored");
+    assert_caught(&[list(&[("ghost", 1)], (20, 30))], "was never stored");
     assert_caught(&[put(1, (0, 10)), list(&[("k", 1), ("k", 1)], (20, 30))], "listed twice");
     assert_accepted(&[put_unknown(1, (0, 10)), list(&[], (20, 30)), list(&[("k", 1)], (40, 50))]);
 }
@@ -290,7 +290,7 @@ fn removal_of_locked_version_is_caught() {
     assert_caught(&removal("held/0", true, Outcome::Done), "removed a locked version");
     assert_caught(&removal("compliant/0", true, Outcome::Done), "removed a locked version");
     assert_accepted(&removal("governed/0", true, Outcome::Done));
-    assert_caught(&removal("version/0", false, Outcome::Refused), "nothing locks the version");
+    assert_caught(&removal("version/0", false, Outcome::Refused), "the version is not locked");
 }
 
 #[test]
@@ -310,16 +310,10 @@ fn version_listing_must_be_complete() {
     assert_accepted(&with(&[(newest, true), (marker, false)], (80, 90)));
     assert_accepted(&with(&[(newest, true), (value(1), false), (marker, false)], (65, 90)));
     assert_caught(&with(&[(newest, true)], (80, 90)), "is missing");
-    assert_caught(
-        &with(&[(newest, true), (value(1), false), (marker, false)], (80, 90)),
-        "was removed before",
-    );
-    assert_caught(&with(&[(newest, false), (marker, true)], (80, 90)), "was covered before");
+    assert_caught(&with(&[(newest, true), (value(1), false), (marker, false)], (80, 90)), "had been removed");
+    assert_caught(&with(&[(newest, false), (marker, true)], (80, 90)), "had been superseded");
     assert_caught(&with(&[(value(1), false), (newest, true), (marker, false)], (55, 90)), "which is newer");
-    assert_caught(
-        &with(&[(newest, true), (marker, false), (value(9), false)], (80, 90)),
-        "nobody had added it",
-    );
+    assert_caught(&with(&[(newest, true), (marker, false), (value(9), false)], (80, 90)), "was never added");
     // Its objects are listed as those of any bucket.
     let latest = |seen: &[(&str, u32)]| {
         let listing = Record { action: Action::ListLatest, ..list(seen, (80, 90)) };
@@ -327,7 +321,7 @@ fn version_listing_must_be_complete() {
     };
     assert_accepted(&latest(&[("version/0", 3)]));
     assert_caught(&latest(&[]), "is missing");
-    assert_caught(&latest(&[("version/0", 1)]), "was removed before");
+    assert_caught(&latest(&[("version/0", 1)]), "had been removed");
 }
 
 #[test]
@@ -352,9 +346,9 @@ fn guest_is_served_only_while_allowed() {
     ];
     let then = |when, outcome| [&history[..], &[record("guest-1", when, Action::Use, outcome)]].concat();
     assert_accepted(&then((20, 30), Outcome::Done));
-    assert_caught(&then((20, 30), Outcome::Refused), "I12 guest-1: GET of a guest through test was refused");
+    assert_caught(&then((20, 30), Outcome::Refused), "I12 guest-1: GET of a guest through test was denied");
     assert_accepted(&then((120, 130), Outcome::Refused));
-    assert_caught(&then((120, 130), Outcome::Done), "was served, although that was forbidden");
+    assert_caught(&then((120, 130), Outcome::Done), "succeeded, although it had been forbidden");
     // What ran while the right changed may have come before or after, and what nobody knows judges nobody.
     for when in [(95, 120), (105, 130), (190, 205), (300, 310)] {
         assert_accepted(&then(when, Outcome::Done));
@@ -379,17 +373,17 @@ fn visitor_access_follows_bucket_policy() {
     };
     assert_accepted(&then(read, (20, 30), Outcome::Done));
     assert_accepted(&then(write, (20, 30), Outcome::Refused));
-    assert_caught(&then(write, (20, 30), Outcome::Done), "PUT of a visitor through test was served");
+    assert_caught(&then(write, (20, 30), Outcome::Done), "PUT of a visitor through test succeeded");
     assert_caught(
         &then(VisitorOperation::Read(1), (20, 30), Outcome::Done),
-        "GET of a visitor through test was served",
+        "GET of a visitor through test succeeded",
     );
-    assert_caught(&then(read, (20, 30), Outcome::Refused), "was refused, although it was allowed");
+    assert_caught(&then(read, (20, 30), Outcome::Refused), "was denied, although it had been allowed");
     // Both the policy before and the one after say the same of what ran while it changed.
-    assert_caught(&then(read, (95, 105), Outcome::Refused), "was refused, although it was allowed");
+    assert_caught(&then(read, (95, 105), Outcome::Refused), "was denied, although it had been allowed");
     assert_caught(
         &then(VisitorOperation::Write(0), (95, 205), Outcome::Done),
-        "was served, although that was forbidden",
+        "succeeded, although it had been forbidden",
     );
     assert_accepted(&then(write, (95, 105), Outcome::Done));
     assert_accepted(&then(write, (95, 105), Outcome::Refused));
@@ -398,7 +392,7 @@ fn visitor_access_follows_bucket_policy() {
     assert_accepted(&then(read, (300, 310), Outcome::Refused));
     assert_caught(
         &then(VisitorOperation::Write(0), (300, 310), Outcome::Done),
-        "was served, although that was forbidden",
+        "succeeded, although it had been forbidden",
     );
 }
 

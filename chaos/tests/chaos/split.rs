@@ -17,10 +17,10 @@ fn group_splits_under_load_and_leader_kills() {
     let stdout = String::from_utf8_lossy(&output.stdout);
     let reason = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{stdout}\n{reason}");
-    assert!(stdout.contains("\n0 broken promises"), "{stdout}");
+    assert!(stdout.contains("\n0 violations"), "{stdout}");
     // Half of its slots are the new group's.
     let halves = ["metadata group 1", "metadata group 3"].map(|group| {
-        let line = stdout.lines().find_map(|line| line.trim().strip_prefix("of ")?.strip_prefix(group));
+        let line = stdout.lines().find_map(|line| line.trim().strip_prefix("in ")?.strip_prefix(group));
         line.and_then(|count| count.trim().parse::<u64>().ok())
     });
     assert!(

@@ -184,14 +184,14 @@ mod tests {
         let down = |down| health(status(14, 14, down));
         assert_eq!(line(&down(0), 4, None).unwrap(), "4 more nodes and 1 metadata replicas may be lost");
         assert!(line(&down(2), 2, None).unwrap().ends_with("may be lost; down: n1, n2"));
-        assert_eq!(fault(&down(2), 3), "only 2 more nodes may be lost, not 3; down: n1, n2");
+        assert_eq!(fault(&down(2), 3), "only 2 more nodes may be lost, but 3 are required; down: n1, n2");
         assert!(fault(&down(5), 0).starts_with("some objects cannot be read"));
         let mut damaged = down(0);
         damaged
             .status
             .repair
             .insert(NodeId(1), RepairProgress { shards_left: 3, ..RepairProgress::default() });
-        assert!(line(&damaged, 4, None).unwrap().ends_with("; 3 shards are still to be made anew"));
+        assert!(line(&damaged, 4, None).unwrap().ends_with("; 3 shards still need to be rebuilt"));
         assert!(fault(&health(ClusterStatus::default()), 0).contains("lay-groups"));
     }
 
@@ -199,7 +199,7 @@ mod tests {
     fn single_host_is_checked_by_its_disks() {
         let host = Health::new(status(1, 4, 0), BTreeSet::new(), replicas(1, 1));
         assert!(line(&host, 0, Some(1)).unwrap().ends_with("; 1 more disks may be lost"));
-        assert_eq!(line(&host, 0, Some(2)).unwrap_err(), "only 1 more disks may be lost, not 2");
+        assert_eq!(line(&host, 0, Some(2)).unwrap_err(), "only 1 more disks may be lost, but 2 are required");
         assert!(line(&host, 0, None).is_ok() && line(&host, 1, None).is_err());
         let one_replica = Health::new(status(4, 4, 0), BTreeSet::new(), replicas(1, 1));
         assert_eq!(fault(&one_replica, 1), "no other metadata replica may be lost");
@@ -219,11 +219,10 @@ mod tests {
             health(ClusterStatus { targets: [(NodeId(3), vec![disk])].into(), ..status(14, 14, 0) });
         assert_eq!(
             fault(&unserved, 4),
-            "only 3 more nodes may be lost, not 4; disks out of service: t3 of n3"
+            "only 3 more nodes may be lost, but 4 are required; disks out of service: t3 of n3"
         );
         let silent = Health::new(status(14, 14, 1), [NodeId(2), NodeId(3)].into(), replicas(3, 3));
-        let expected =
-            "only 1 more nodes may be lost, not 2; down: n1; not heard of since the check began: n2, n3";
+        let expected = "only 1 more nodes may be lost, but 2 are required; down: n1; no heartbeat since the check started: n2, n3";
         assert_eq!(fault(&silent, 2), expected);
     }
 
@@ -243,7 +242,7 @@ mod tests {
         let mut unserved = health(status(14, 14, 0));
         unserved.status.leases.push((LeaseId(1), "gateway".to_owned()));
         unserved.status.holders_silent_ms.insert(LeaseId(1), 3_600_000);
-        assert_eq!(fault(&unserved, 0), "no gateway responds");
+        assert_eq!(fault(&unserved, 0), "no gateway is responding");
     }
 
     #[test]
@@ -258,13 +257,13 @@ mod tests {
                 ..StripeRedundancy::default()
             })
         };
-        assert_eq!(fault(&with(1, 0, true), 2), "only 1 more nodes may be lost, not 2");
+        assert_eq!(fault(&with(1, 0, true), 2), "only 1 more nodes may be lost, but 2 are required");
         assert_eq!(fault(&with(1, 1, true), 0), "some objects cannot be read until disks return");
-        assert!(fault(&with(3, 0, false), 2).contains("away from home"));
+        assert!(fault(&with(3, 0, false), 2).contains("too many misplaced shards"));
         let present = |present| fault(&Health { metadata: replicas(present, 3), ..whole() }, 0);
         assert_eq!(present(2), "no other metadata replica may be lost");
         assert_eq!(present(1), "a metadata group has no majority");
         let stalled = Health { unavailable_groups: vec![MetaGroupId(1)], ..whole() };
-        assert_eq!(fault(&stalled, 0), "a metadata group does not respond");
+        assert_eq!(fault(&stalled, 0), "a metadata group is not responding");
     }
 }

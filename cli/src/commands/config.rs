@@ -233,7 +233,7 @@ mod tests {
         assert_eq!((count("meta"), count("node"), count("gateway")), (3, 5, 2));
         let node: NodeFile = config::read_process_config(&file, Some("storage-5")).unwrap();
         assert_eq!((node.targets[1].id, node.targets[1].capacity), (5002, ByteSize(18 << 40)));
-        assert!(create(&arguments).unwrap_err().to_string().contains("is there already"));
+        assert!(create(&arguments).unwrap_err().to_string().contains("already exists"));
     }
 
     #[test]

@@ -104,7 +104,7 @@ fn encryption_bench_compares_with_plaintext_and_openssl() {
     let rejected = bench(&["encryption", "--data", &dir, "--bucket", "tenfour-bench-sse"]).1;
     assert!(
         !rejected.status.success()
-            && String::from_utf8_lossy(&rejected.stderr).contains("nothing to compare")
+            && String::from_utf8_lossy(&rejected.stderr).contains("an unencrypted bucket is needed")
     );
     up.stop();
 }
@@ -180,12 +180,12 @@ fn missing_prerequisites_are_reported() {
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
     assert!(stderr(&["rdma"]).contains("--data DIR"));
-    assert!(stderr(&["rdma", "--data", "/nowhere"]).contains("holds no cluster"));
-    assert!(stderr(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"]).contains("64MiB at most"));
+    assert!(stderr(&["rdma", "--data", "/nowhere"]).contains("no cluster found"));
+    assert!(stderr(&["rdma", "--data", "/nowhere", "--sizes", "1GiB"]).contains("at most 64MiB"));
     let short = stderr(&["rdma", "--data", "/nowhere", "--seconds", "6", "--rounds", "1000"]);
-    assert!(short.contains("slices of 6 ms") && short.contains("500 ms or more"), "{short}");
+    assert!(short.contains("slices of 6 ms") && short.contains("at least 500 ms"), "{short}");
     assert!(stderr(&["train"]).contains("--data DIR"));
-    assert!(stderr(&["train", "--part", "1MiB"]).contains("no parts below 5MiB"));
+    assert!(stderr(&["train", "--part", "1MiB"]).contains("parts of at least 5MiB"));
     assert!(stderr(&["train", "--image-size", "0"]).contains("--image-size"));
     assert!(stderr(&["train", "--checkpoint", "0"]).contains("--ranks 0"));
 }

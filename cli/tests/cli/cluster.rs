@@ -227,7 +227,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
     let Err(rejected) = TestCluster::try_start(&place, 1, &[], &[]) else {
         panic!("two clusters in one folder")
     };
-    assert!(rejected.contains("is running in"), "{rejected}");
+    assert!(rejected.contains("is already running in"), "{rejected}");
     let port = up.endpoints[0].trim_start_matches("http://");
     let other = place.path().join("other");
     let output =
@@ -241,7 +241,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
         .output()
         .expect("up");
     let output_text = String::from_utf8_lossy(&output.stderr);
-    assert!(!output.status.success() && output_text.contains("--s3 and --rdma both need"), "{output_text}");
+    assert!(!output.status.success() && output_text.contains("--s3 and --rdma both use"), "{output_text}");
     up.stop();
     let output = Command::new(program())
         .args(["up", "--nodes", "5", "--data"])
@@ -252,7 +252,7 @@ fn a_second_cluster_in_the_same_dir_or_on_the_same_port_is_rejected() {
     assert!(!output.status.success() && output_text.contains("3 nodes"), "{output_text}");
     let others = [("TENFOUR_ACCESS_KEY", "another"), ("TENFOUR_SECRET_KEY", "another-secret")];
     let Err(rejected) = TestCluster::try_start(&place, 1, &[], &others) else { panic!("another root user") };
-    assert!(rejected.contains("another access key"), "{rejected}");
+    assert!(rejected.contains("root access key differs"), "{rejected}");
 }
 
 #[test]
@@ -385,7 +385,7 @@ fn check_exit_status_reflects_tolerance() {
         }
     };
     wait_for("2", 0, "OK: 2 more nodes and 1 metadata replicas may be lost");
-    wait_for("3", 1, "FAILED: only 2 more nodes may be lost, not 3");
+    wait_for("3", 1, "FAILED: only 2 more nodes may be lost, but 3 are required");
     up.stop();
     let (config, hurried) = (Path::new(&dir).join("meta-1/config.toml"), place.path().join("hurried.toml"));
     let text = std::fs::read_to_string(config).expect("its configuration");

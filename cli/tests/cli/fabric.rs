@@ -56,10 +56,13 @@ fn unavailable_fabric_is_reported_before_startup() {
         assert!(!output.status.success() && !data.exists(), "{arguments:?}");
         String::from_utf8_lossy(&output.stderr).into_owned()
     };
-    assert!(up(&["--fabric", "infiniband"]).contains("it is auto, verbs, shm or tcp"));
+    assert!(up(&["--fabric", "infiniband"]).contains("must be auto, verbs, shm or tcp"));
     assert!(up(&["--timeout-scale", "0"]).contains("between 0.1 and 1000"));
     let stderr = up(&["--fabric", "verbs"]);
-    assert!(stderr.contains("fabric = verbs: ") || stderr.contains("--node-addresses"), "{stderr}");
+    assert!(
+        stderr.contains("fabric = verbs is unavailable: ") || stderr.contains("--node-addresses"),
+        "{stderr}"
+    );
 }
 
 /// Recorded in a network of its own, which only root can make.

@@ -83,7 +83,7 @@ fn duplicate_gateway_name_is_reported() {
     let others = others.expect("client");
     block_on(async {
         let started = Instant::now();
-        while !up.log("gateway-1").contains("does another gateway run under this name?") {
+        while !up.log("gateway-1").contains("another gateway runs under the same name") {
             assert!(started.elapsed() < Duration::from_secs(120), "{}", up.log("gateway-1"));
             // Each may fail, by the other's doing.
             let _ = client.create_bucket().await;

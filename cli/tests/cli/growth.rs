@@ -114,7 +114,7 @@ fn three_nodes_become_fifteen_one_is_drained_and_one_replaced_under_load() {
 
         let started = Instant::now();
         let text = admin(&up, &["add", "--count", "12"]);
-        assert!(text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 let in"), "{text}");
+        assert!(text.contains("4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15 added"), "{text}");
         let grown = wait_until_settled(&up);
         assert_eq!(grown["nodes_that_may_be_lost"], 4, "fourteen shards on fourteen nodes: {grown:#}");
         let ratio = moved_bytes(&grown) / (stored * 12.0 / 15.0);
@@ -212,7 +212,7 @@ fn a_metadata_replica_moves_to_another_machine() {
             Err(error) => assert!(started.elapsed() < TIMEOUT, "{error}"),
         }
     };
-    assert!(moved_bytes.contains("votes in the place of 1"), "{moved_bytes}");
+    assert!(moved_bytes.contains("has replaced 1 as a voter"), "{moved_bytes}");
 
     // The old one is out: the cluster goes on without it, and without one more.
     signal(&up.pids_of("meta-1"), "-STOP");
@@ -225,7 +225,7 @@ fn a_metadata_replica_moves_to_another_machine() {
         assert!(started.elapsed() < TIMEOUT, "{rejected}");
     }
     let rejected = replica(&["replace", "2", &address]).expect_err("it votes already");
-    assert!(rejected.contains("give the address of a new one"), "{rejected}");
+    assert!(rejected.contains("give the address of a new replica"), "{rejected}");
     signal(&up.pids_of("meta-2"), "-STOP");
     block_on(async {
         eventually(async || client.get_compare(&key, &pattern).await).await;

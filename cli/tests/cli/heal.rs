@@ -121,7 +121,7 @@ fn cluster_starts_despite_damaged_target_and_failing_node() {
     let launcher = launcher.to_str().expect("a plain name");
     let up = TestCluster::try_start(&place, 1, &[], &[("TENFOUR_LAUNCHER", launcher)]).expect("it starts");
     let log_text = std::fs::read_to_string(place.path().join("up.log")).expect("its log");
-    assert!(log_text.contains("without a node: node-06"), "{log_text}");
+    assert!(log_text.contains("without one of its nodes: node-06"), "{log_text}");
     wait_until(&up, "node-05 serves, and what was left is kept", |status| {
         status["nodes"][4]["state"] == "up" && node.join("target.lost/superblock").exists()
     });
@@ -158,7 +158,7 @@ fn out_node_idles_until_returned_to_service() {
     let mut readmit = Command::new(program());
     readmit.args(["admin", "node", "return", "7", "--data"]).arg(&up.dir);
     assert!(readmit.status().expect("the command").success());
-    log_contains("was let in again");
+    log_contains("was returned to service");
     wait_until(&up, "whole again", |status| is_full(status) && status["nodes"][6]["state"] == "up");
     assert_eq!(up.node_pids(&[7]), pid, "the same process all the time");
     block_on(async {
@@ -192,12 +192,12 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
         assert!(node.0.wait().expect("it ends").success());
     };
     let (node, log_text) = start(&file, READY_LINE);
-    assert!(log_text.contains("is its disk mounted?") && !unmounted.exists(), "{log_text}");
+    assert!(log_text.contains("mount its disk") && !unmounted.exists(), "{log_text}");
     end(node);
 
     std::fs::rename(&mounted, &elsewhere).expect("not mounted");
-    end(start(&file, "none of the node's disks is there").0);
-    let (node, _) = start(&file, "none of the node's disks is there");
+    end(start(&file, "none of the node's disks was found").0);
+    let (node, _) = start(&file, "none of the node's disks was found");
     std::fs::rename(&elsewhere, &mounted).expect("mounted");
     wait_for(&log, READY_LINE);
     end(node);
@@ -208,11 +208,11 @@ fn node_handles_missing_unmounted_and_renumbered_disks() {
 
     let new = place.path().join("disk-31");
     (file.targets, file.listen) = (vec![target(31, &new, 128 << 20)], before);
-    let (mut copied, _) = start(&file, "id = 2 is in use");
+    let (mut copied, _) = start(&file, "id = 2 is already in use");
     assert!(!copied.0.wait().expect("it ends").success() && !new.exists());
     file.listen = moved;
     let (node, _) = start(&file, READY_LINE);
-    let log_text = wait_for(&log, "does not name this target");
+    let log_text = wait_for(&log, "configuration does not list it");
     assert!(log_text.contains("target_id=t21"), "{log_text}");
     end(node);
 }
@@ -297,7 +297,7 @@ fn wiped_replica_rejoins_and_another_can_fail() {
     });
     wipe(&up.dir.join("meta-2"));
     let started = Instant::now();
-    while !up.log("meta-2").contains("this replica has its place in every group id=4") {
+    while !up.log("meta-2").contains("this replica has rejoined all groups id=4") {
         assert!(started.elapsed() < REPAIR_TIMEOUT, "{}", up.log("meta-2"));
         std::thread::sleep(Duration::from_millis(100));
     }
@@ -353,7 +353,8 @@ fn bit_rot_is_repaired_on_read_at_old_and_new_levels() {
         }
         block_on(async { client.get_compare("object", &body).await.expect("get") });
         wait_until(&up, "mended", |status| {
-            let is_noticed = (2..=5).any(|node| up.log(&format!("node-{node:02}")).contains("a bad copy"));
+            let is_noticed =
+                (2..=5).any(|node| up.log(&format!("node-{node:02}")).contains("found a bad shard"));
             is_noticed && status["level"] == level && status["repair"]["shards_rebuilt"].as_u64() > Some(0)
         });
     }

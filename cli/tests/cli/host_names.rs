@@ -126,11 +126,11 @@ fn host_names_are_awaited_and_resolved_again_after_move() {
     let config = place.path("meta").display().to_string();
     let early = place.command(&["meta", "--config", &config]).output().expect("it runs");
     let stderr = String::from_utf8_lossy(&early.stderr);
-    assert!(stderr.contains("listen: the host name \"meta-1.localhost\" is not known"), "{stderr}");
+    assert!(stderr.contains("listen: failed to resolve the host name \"meta-1.localhost\""), "{stderr}");
     let (node, gateway) = (place.start("node"), place.start("gateway"));
     for role in ["node", "gateway"] {
         place.wait_for("why it waits", || {
-            place.log(role).contains("the host name \"meta-1.localhost\" is not known")
+            place.log(role).contains("failed to resolve the host name \"meta-1.localhost\"")
         });
     }
     assert!(place.readiness().starts_with("HTTP/1.1 503"), "{}", place.readiness());

@@ -161,7 +161,7 @@ fn all_replicas_are_replaced_without_editing_files() {
     assert!(!rejected.status.success() && output_text(&rejected).contains("revoked"), "{rejected:?}");
     let foreign = hosts.join("new-node", 5, "127.78.0.3", &"ab".repeat(24), &[]);
     assert!(
-        !foreign.status.success() && output_text(&foreign).contains("does not know this token"),
+        !foreign.status.success() && output_text(&foreign).contains("does not recognise this token"),
         "{foreign:?}"
     );
     assert!(!hosts.etc("new-node").exists());

@@ -63,7 +63,7 @@ fn io_errors_name_the_path() {
 #[test]
 fn invalid_address_error_names_its_option() {
     let stderr = run_expecting_failure(&["up", "--s3", "10.0.0:9000"]);
-    assert!(stderr.contains("--s3") && stderr.contains("write it like"), "{stderr}");
+    assert!(stderr.contains("--s3") && stderr.contains("expected a host and port"), "{stderr}");
 }
 
 /// What it says when nothing is there, with its log where the journal is believed to be.
@@ -81,10 +81,10 @@ fn only_journal_output_has_priority_prefix() {
     let log = place.path().join("log");
     let is = File::create(&log).and_then(|log| log.metadata()).expect("the log");
     let stderr = stderr_with_journal(&log, &format!("{}:{}", is.dev(), is.ino()));
-    assert!(stderr.starts_with("<3>tenfour: cannot read /no/such/file"), "{stderr}");
+    assert!(stderr.starts_with("<3>tenfour: failed to read /no/such/file"), "{stderr}");
     // A child inherits the variable, and its standard error is elsewhere.
     let stderr = stderr_with_journal(&log, &format!("{}:{}", is.dev(), is.ino() + 1));
-    assert!(stderr.starts_with("tenfour: cannot read /no/such/file"), "{stderr}");
+    assert!(stderr.starts_with("tenfour: failed to read /no/such/file"), "{stderr}");
 }
 
 #[test]

@@ -76,7 +76,7 @@ fn slow_disk_is_reported_within_a_minute() {
     }
     let shown = String::from_utf8(tenfour(&up, &["top", "--once"]).stdout).expect("text");
     assert!(
-        shown.contains("SLOW, compared with the others: t7 of n7") && shown.contains("/slow/object"),
+        shown.contains("SLOW compared with the others: t7 of n7") && shown.contains("/slow/object"),
         "{shown}"
     );
     stop.send(()).expect("it runs");

@@ -115,7 +115,7 @@ fn console_listens_as_configured_and_s3_is_independent() {
     let child = Process(child);
     wait_until("it serves without a console", || serves(ports + 1, "/-/ready"));
     let log = || std::fs::read_to_string(&log).expect("its log");
-    wait_until("it says so", || log().contains("the console is not served"));
+    wait_until("it says so", || log().contains("failed to serve the console"));
     drop(child);
     up.stop();
 }
@@ -129,7 +129,7 @@ fn gateways_drain_gracefully_and_release_leases() {
 
     // The one that runs is disturbed by none of its own name, and its port is taken.
     let log = another.fail(|file| file.name = Some("gateway-1".to_owned()));
-    assert!(log.contains("Another process has the port"), "{log}");
+    assert!(log.contains("Another process is using the port"), "{log}");
     assert_eq!(leases(&up), before);
     // This one finds out when it has its lease.
     let occupied = TcpListener::bind("127.0.0.1:0").expect("a port");
@@ -165,7 +165,7 @@ fn gateways_drain_gracefully_and_release_leases() {
 fn short_lifecycle_day_expires_objects_in_seconds() {
     let test_dir = TestDirectory::new();
     let rejected = TestCluster::try_start(&test_dir, 1, &["--nodes", "1", "--lifecycle-day", "0"], &[]).err();
-    assert!(rejected.is_some_and(|text| text.contains("lifecycle_day = 0: it is 1s to 24h long")));
+    assert!(rejected.is_some_and(|text| text.contains("lifecycle_day = 0: must be between 1s and 24h")));
     let up = TestCluster::start(&test_dir, 2, &["--nodes", "1", "--lifecycle-day", "2s"]);
     block_on(async {
         let (client, keys) = (up.client(0, "logs"), ["1", "2", "3", "4", "5", "6", "7", "8"]);
@@ -215,7 +215,7 @@ fn command_errors_suggest_a_fix() {
     };
     assert!(bucket(&["create", "photos"]).0 && bucket(&["create", "hers", "--owner", "ALICE-2"]).0);
     let (made, text) = bucket(&["create", "photos"]);
-    assert!(!made && text.contains("there is a bucket photos already; it belongs to root"), "{text}");
+    assert!(!made && text.contains("bucket photos already exists; it is owned by root"), "{text}");
     let (made, text) = bucket(&["create", "other", "--owner", "nobody"]);
     assert!(!made && text.contains("admin user list"), "{text}");
     block_on(up.client(0, "photos").put("k", Pattern::new(1, 1))).expect("a client finds it");
@@ -275,10 +275,10 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         let (is_done, said) = kms(words);
         assert!(!is_done && said.contains(reason), "{words:?}: {said}");
     };
-    assert!(done(&["list"]).contains("no key yet"));
+    assert!(done(&["list"]).contains("no keys yet"));
     done(&["create", "orders", "--description", "of the shop"]);
-    rejected(&["create", "orders"], "there is a key orders already");
-    rejected(&["create", "a/b"], "cannot be the id of a key");
+    rejected(&["create", "orders"], "the key orders already exists");
+    rejected(&["create", "a/b"], "invalid key id");
     rejected(&["rotate", "none"], "the key none does not exist");
     let shop = up.client(0, "shop");
     let by_key = [(SSE, "aws:kms"), (SSE_KEY, "arn:aws:kms:us-east-1:000000000000:key/orders")];
@@ -325,8 +325,8 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     assert_eq!(usage(&[by_key[1].1, "--bucket", "shop"]), by_orders);
     let words = |line: &str| line.split_whitespace().take(5).eq(["shop", "SSE-KMS", "orders", "1", "1020"]);
     assert!(done(&["usage"]).lines().any(words), "{}", done(&["usage"]));
-    assert!(done(&["usage", "other"]).contains("no object is encrypted by a key other"));
-    rejected(&["usage", "--bucket", "none"], "there is no bucket none");
+    assert!(done(&["usage", "other"]).contains("no object is encrypted with the key other"));
+    rejected(&["usage", "--bucket", "none"], "no such bucket: none");
     done(&["rotate", "orders"]);
     assert_eq!(read(&shop), "secret", "what older key material wrapped");
     done(&["disable", "orders"]);
@@ -340,19 +340,19 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
     let listed = done(&["list"]);
     assert!(listed.lines().any(|line| line.contains("orders") && line.contains("shop  ")), "{listed}");
     rejected(&["delete", "orders", "--confirm", "order"], "nothing was changed");
-    rejected(&["delete", "orders"], "unreadable for good");
+    rejected(&["delete", "orders"], "permanently unreadable");
     done(&["delete", "orders", "--confirm", "orders", "--wait", "1h"]);
     rejected(&["enable", "orders"], "cancel-deletion");
-    assert!(done(&["list"]).contains("gone in "), "{}", done(&["list"]));
+    assert!(done(&["list"]).contains("deleted in "), "{}", done(&["list"]));
     done(&["cancel-deletion", "orders"]);
-    rejected(&["cancel-deletion", "orders"], "not about to be deleted");
+    rejected(&["cancel-deletion", "orders"], "not pending deletion");
     assert!(read(&shop).contains("KMS.DisabledException"), "{}", read(&shop));
     done(&["enable", "orders"]);
-    assert!(done(&["status"]).contains("key orders: can be opened"));
+    assert!(done(&["status"]).contains("key orders: can be unsealed"));
 
     let status = || output_text(&tenfour(&up, &["status"]));
-    assert!(status().contains("encryption keys: 1, sealed by the master key"), "{}", status());
-    assert!(!status().contains("another master key"), "{}", status());
+    assert!(status().contains("encryption keys: 1, wrapped by the master key"), "{}", status());
+    assert!(!status().contains("wrong master key"), "{}", status());
     let other = test_dir.path().join("other.key");
     std::fs::write(&other, "5e".repeat(32)).expect("written");
     let first: GatewayFile = config::read(&up.dir.join("gateway-1/config.toml")).expect("a gateway's file");
@@ -363,9 +363,9 @@ fn kms_commands_work_and_wrong_master_key_is_reported() {
         (file.master_key_file, file.counters) = (Some(other.clone()), Some(counters));
     });
     let _child = Process(child);
-    wait_until("it is told of", || status().contains("gateways with another master key: 1"));
+    wait_until("it is told of", || status().contains("gateways with the wrong master key: 1"));
     let log = std::fs::read_to_string(log).expect("its log");
-    assert!(log.contains("ANOTHER MASTER KEY"), "{log}");
+    assert!(log.contains("WRONG MASTER KEY"), "{log}");
     let Credentials { access_key, secret_key } = &up.credentials;
     let endpoint = format!("http://127.0.0.1:{port}");
     let others = S3::new(&endpoint, "us-east-1", "shop", access_key, secret_key).expect("a client");

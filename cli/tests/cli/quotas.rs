@@ -64,7 +64,7 @@ fn many_clients_fill_a_bucket_to_its_quota_and_no_further() {
     block_on(async {
         clients[0].create_bucket().await.expect("bucket");
         let (succeeded, reason) = admin(&up, &["quota", "set", "--bucket", "none", "--bytes", "1MiB"]);
-        assert!(!succeeded && reason.contains("there is no bucket none"), "{reason}");
+        assert!(!succeeded && reason.contains("no such bucket: none"), "{reason}");
         let set = admin_ok(&up, &["quota", "set", "--bucket", "full", "--bytes", "4MiB"]);
         assert!(set.contains("0B of 4MiB"), "{set}");
 
@@ -135,7 +135,7 @@ fn first_release_data_is_counted() {
     let up = TestCluster::start(&place, 1, &[]);
     // It may have been raised already, where a start takes long.
     let (succeeded, reason) = admin(&up, &["usage"]);
-    assert!(succeeded || reason.contains("this needs level 3"), "{reason}");
+    assert!(succeeded || reason.contains("this requires level 3"), "{reason}");
     let started = Instant::now();
     while !admin(&up, &["level", "--raise"]).0 {
         assert!(started.elapsed() < TIMEOUT, "{}", admin(&up, &["level"]).1);

@@ -95,7 +95,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     let Err(rejected) = TestCluster::try_start(&test_dir, 1, &[], &[]) else {
         panic!("an empty cluster over full nodes")
     };
-    assert!(rejected.contains("metadata of this cluster is gone"), "{rejected}");
+    assert!(rejected.contains("metadata of this cluster is missing"), "{rejected}");
     assert!(rejected.contains("restore-metadata --replace"), "{rejected}");
     let first = fs::read_to_string(dir.join("meta-1/config.toml")).expect("its configuration");
     assert!(first.contains("bootstrap = false"), "{first}");
@@ -132,7 +132,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     assert!(restored.status.success(), "{}", output_text(&restored));
     let keys = output_text(&restored);
     assert!(
-        keys.contains("1 encryption keys are back, but THE MASTER KEY") && keys.contains("MISSING"),
+        keys.contains("restored 1 encryption keys, but THE MASTER KEY") && keys.contains("MISSING"),
         "{keys}"
     );
     fs::rename(&copy, &master).expect("moved back");
@@ -180,7 +180,7 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     });
     let keys = admin(&dir, &["kms", "status"]);
     assert!(
-        keys.status.success() && output_text(&keys).contains("key orders: can be opened"),
+        keys.status.success() && output_text(&keys).contains("key orders: can be unsealed"),
         "{}",
         output_text(&keys)
     );
@@ -198,7 +198,11 @@ fn metadata_is_restored_from_disks_after_total_loss() {
     }
     let restored = admin(&dir, &["restore-metadata"]);
     assert!(restored.status.success(), "{}", output_text(&restored));
-    assert!(output_text(&restored).contains("the metadata is that of backup"), "{}", output_text(&restored));
+    assert!(
+        output_text(&restored).contains("restored the metadata from backup"),
+        "{}",
+        output_text(&restored)
+    );
 }
 
 #[test]
@@ -232,7 +236,7 @@ fn used_nodes_reject_reinitialised_metadata_and_emptied_ones_bootstrap() {
     let text = fs::read_to_string(&config).expect("its configuration");
     fs::write(&config, text.replace("bootstrap = false", "bootstrap = true")).expect("written");
     signal(&replicas, "-KILL");
-    wait_until("the node leaves", &|| up.log("node-01").contains("has never heard of it"));
+    wait_until("the node leaves", &|| up.log("node-01").contains("the metadata was reinitialised"));
     wait_until("it is noted again", &has_markers);
     up.stop();
 
@@ -356,7 +360,7 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     let last = hosts.test_dir.path().join("meta-3").display().to_string();
     let take = ["restore-metadata", "--host", "host-3", "--from-replica", last.as_str()];
     let (done, text) = hosts.admin(&take);
-    assert!(!done && text.contains("runs: stop it first"), "{text}");
+    assert!(!done && text.contains("is running; stop it first"), "{text}");
     drop(metas.pop());
     let (done, text) = hosts.admin(&take);
     assert!(!done && text.contains("a majority"), "{text}");
@@ -379,11 +383,11 @@ fn hosts_restore_from_last_replica_or_from_node_backup() {
     }
     drop(nodes.pop());
     nodes.push(hosts.start("node", 3, "0.3"));
-    hosts.wait_for("node", 3, "no metadata yet");
+    hosts.wait_for("node", 3, "serves only its metadata backups");
     let (done, text) = hosts.admin(&["restore-metadata", "--host", "host-1", "--list"]);
-    assert!(done && text.contains("whole") && !text.contains("left out"), "{text}");
+    assert!(done && text.contains("whole") && !text.contains("skipped:"), "{text}");
     let (done, text) = hosts.admin(&["restore-metadata", "--host", "host-1"]);
-    assert!(done && text.contains("the metadata is that of backup 1,"), "{text}");
+    assert!(done && text.contains("restored the metadata from backup 1,"), "{text}");
     metas.push(hosts.start("meta", 1, "1.0"));
     hosts.wait_for("node", 3, "tenfour: ready");
     block_on(async {

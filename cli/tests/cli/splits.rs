@@ -127,7 +127,7 @@ fn a_metadata_group_moves_to_another_replica_while_its_leaders_are_killed() {
     let _host = start_host(&test_dir, &up);
     let moves = |arguments: &[&str]| tenfour(&up, &[&["admin", "move-group"], arguments].concat());
     let (_, shown) = moves(&["--spread", "off"]);
-    assert!(shown.contains("1, 2, 3") && shown.contains("no group moves by itself"), "{shown}");
+    assert!(shown.contains("1, 2, 3") && shown.contains("groups do not move automatically"), "{shown}");
     let (is_started, rejected) = moves(&["1", "--from", "1", "--to", "7"]);
     assert!(!is_started && rejected.contains("there is no replica 7"), "{rejected}");
 
@@ -174,13 +174,13 @@ fn a_metadata_group_splits_while_its_leaders_are_killed() {
     let up = TestCluster::start(&test_dir, 2, &[]);
     let (_, shown) = tenfour(&up, &["admin", "split-group"]);
     assert!(
-        shown.contains("key slots") && shown.contains("more than 20000000 objects is split by itself"),
+        shown.contains("key slots") && shown.contains("more than 20000000 objects are split automatically"),
         "{shown}"
     );
     let (_, plan) = tenfour(&up, &["admin", "split-group", "1"]);
-    assert!(plan.contains("To begin, add --yes"), "{plan}");
+    assert!(plan.contains("To start, add --yes"), "{plan}");
     let (is_done, rejected) = tenfour(&up, &["admin", "split-group", "9", "--yes"]);
-    assert!(!is_done && rejected.contains("there is no metadata group 9"), "{rejected}");
+    assert!(!is_done && rejected.contains("metadata group 9 does not exist"), "{rejected}");
 
     let stop = Arc::new(AtomicBool::new(false));
     let clients = vec![up.client(0, "split"), up.client(1, "split")];

@@ -240,7 +240,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
             tokio::time::sleep(Duration::from_secs(1)).await;
         }
         let early = client.enable_versioning().await.expect_err("older versions would not understand it");
-        assert!(early.to_string().contains("this needs level 3"), "{early}");
+        assert!(early.to_string().contains("this requires level 3"), "{early}");
         raise(&up, &metadata).await;
         let (objects, retries) = load.finish().await;
         println!("{objects} objects written and read meanwhile, {retries} retries, {:?}", started.elapsed());
@@ -270,7 +270,7 @@ fn rolling_upgrade_and_rollback_fail_no_requests() {
     std::fs::write(&old, text.replace("[cluster]", "[cluster]\nlevel = 2")).expect("its configuration");
     signal(&up.pids_of("node-05"), "-TERM");
     let started = Instant::now();
-    let rejection = format!("the cluster is at level {}: start a newer version of tenfour", Level::NEWEST);
+    let rejection = format!("the cluster is at level {}: run a newer version of tenfour", Level::NEWEST);
     while !up.log("node-05").contains(&rejection) {
         assert!(started.elapsed() < RESTART_TIMEOUT, "{}", up.log("node-05"));
         std::thread::sleep(Duration::from_millis(100));

@@ -79,7 +79,7 @@ int main(int count, char **arguments) {
     for (size_t i = 0; i < SIZE; i++) host[i] = (char)(i * 31 >> 3);
     HOLDS(!cuda.allocate(&device, SIZE) && !cuda.fill(device, host, SIZE));
     tenfour_buffer *buffer, *other;
-    fails(tenfour_buffer_of_device(client, host, SIZE, &other), TENFOUR_INVALID_ARGUMENT, "it is the host's");
+    fails(tenfour_buffer_of_device(client, host, SIZE, &other), TENFOUR_INVALID_ARGUMENT, "it is host memory");
     fails(tenfour_buffer_of_device(client, device, SIZE + 1, &other), TENFOUR_INVALID_ARGUMENT, "are allocated");
     must(tenfour_buffer_of_device(client, device, SIZE, &buffer));
     HOLDS(tenfour_buffer_data(buffer) == device && tenfour_buffer_size(buffer) == SIZE);

@@ -49,30 +49,30 @@ static double seconds(void) {
 static void wrong_arguments(tenfour_client *client) {
     char byte = 0;
     tenfour_client *none;
-    fails(tenfour_client_new(NULL, NULL), TENFOUR_INVALID_ARGUMENT, "client is NULL");
+    fails(tenfour_client_new(NULL, NULL), TENFOUR_INVALID_ARGUMENT, "client must not be NULL");
     tenfour_client_options options = {0};
     fails(tenfour_client_new(&options, &none), TENFOUR_INVALID_ARGUMENT, "struct_size");
     options = (tenfour_client_options){.struct_size = sizeof options};
-    fails(tenfour_client_new(&options, &none), TENFOUR_INVALID_REQUEST, "give an endpoint");
+    fails(tenfour_client_new(&options, &none), TENFOUR_INVALID_REQUEST, "at least one endpoint");
     options.endpoints = (const char *const[]){"carrier-pigeon:1", NULL};
     fails(tenfour_client_new(&options, &none), TENFOUR_INVALID_ARGUMENT, "carrier-pigeon");
-    fails(tenfour_put_object(NULL, BUCKET, "k", &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "client is NULL");
-    fails(tenfour_put_object(client, NULL, "k", &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "bucket is NULL");
-    fails(tenfour_put_object(client, BUCKET, NULL, &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "key is NULL");
+    fails(tenfour_put_object(NULL, BUCKET, "k", &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "client must not be NULL");
+    fails(tenfour_put_object(client, NULL, "k", &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "bucket must not be NULL");
+    fails(tenfour_put_object(client, BUCKET, NULL, &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "key must not be NULL");
     fails(tenfour_put_object(client, BUCKET, "k", NULL, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "data is NULL");
-    fails(tenfour_put_object(client, BUCKET, "k", &byte, SIZE_MAX, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "no memory");
-    fails(tenfour_get_object(client, BUCKET, "k", &byte, SIZE_MAX / 2 + 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "no memory");
+    fails(tenfour_put_object(client, BUCKET, "k", &byte, SIZE_MAX, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "exceed the address space");
+    fails(tenfour_get_object(client, BUCKET, "k", &byte, SIZE_MAX / 2 + 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "exceed the address space");
     fails(tenfour_put_object(client, BUCKET, "\xff", &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "UTF-8");
     fails(tenfour_put_object(client, BUCKET, "", &byte, 1, NULL, NULL, NULL), TENFOUR_INVALID_REQUEST, "");
     tenfour_put_options put = {.struct_size = sizeof put, .headers_count = 1};
-    fails(tenfour_put_object(client, BUCKET, "k", &byte, 1, &put, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "headers is NULL");
+    fails(tenfour_put_object(client, BUCKET, "k", &byte, 1, &put, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "headers must not be NULL");
     put = (tenfour_put_options){.struct_size = sizeof put, .if_match = "no tag"};
-    fails(tenfour_put_object(client, BUCKET, "k", &byte, 1, &put, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "no ETag");
-    fails(tenfour_list_objects(client, BUCKET, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "listing is NULL");
-    fails(tenfour_client_transport(client, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "name is NULL");
-    fails(tenfour_upload_part(NULL, 1, &byte, 1, NULL), TENFOUR_INVALID_ARGUMENT, "upload is NULL");
+    fails(tenfour_put_object(client, BUCKET, "k", &byte, 1, &put, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "invalid ETag");
+    fails(tenfour_list_objects(client, BUCKET, NULL, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "listing must not be NULL");
+    fails(tenfour_client_transport(client, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "name must not be NULL");
+    fails(tenfour_upload_part(NULL, 1, &byte, 1, NULL), TENFOUR_INVALID_ARGUMENT, "upload must not be NULL");
     tenfour_buffer *buffer;
-    fails(tenfour_buffer_new(client, SIZE_MAX, &buffer), TENFOUR_INVALID_ARGUMENT, "can be had");
+    fails(tenfour_buffer_new(client, SIZE_MAX, &buffer), TENFOUR_INVALID_ARGUMENT, "failed to allocate");
     fails(tenfour_buffer_of_device(client, &byte, 1, &buffer), TENFOUR_INVALID_ARGUMENT, "");
     HOLDS(tenfour_buffer_data(NULL) == NULL && tenfour_buffer_size(NULL) == 0);
     tenfour_error_free(NULL);
@@ -162,7 +162,7 @@ static void calls_by_themselves(tenfour_client *client, tenfour_client *other) {
     must(tenfour_head_object(client, BUCKET, "none", NULL, NULL, call));
     HOLDS(tenfour_queue_next(queue, 30000, &told, &error) && told == context);
     fails(error, TENFOUR_NOT_FOUND, "");
-    fails(tenfour_head_object(client, BUCKET, NULL, NULL, NULL, call), TENFOUR_INVALID_ARGUMENT, "key is NULL");
+    fails(tenfour_head_object(client, BUCKET, NULL, NULL, NULL, call), TENFOUR_INVALID_ARGUMENT, "key must not be NULL");
     tenfour_call_cancel(call);
     must(tenfour_head_object(client, BUCKET, "thousand", NULL, NULL, call));
     HOLDS(tenfour_queue_next(queue, 30000, &told, &error));
@@ -212,7 +212,7 @@ static void uploads(tenfour_client *client) {
     tenfour_upload *upload;
     must(tenfour_upload_new(client, BUCKET, "parts", NULL, &upload, NULL));
     HOLDS(strlen(tenfour_upload_id(upload)) > 8);
-    fails(tenfour_upload_complete(upload, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "no part was sent");
+    fails(tenfour_upload_complete(upload, NULL, NULL), TENFOUR_INVALID_ARGUMENT, "no parts were uploaded");
     must(tenfour_upload_part(upload, 2, part, 10, NULL));
     must(tenfour_upload_part(upload, 1, part, 5 << 20, NULL));
     tenfour_object *object;
@@ -298,7 +298,7 @@ static void keys_of_one_s_own(tenfour_client *without, const char *address) {
     tenfour_client *client;
     if (strncmp(address, "http", 4) == 0) {
         options = (tenfour_client_options){.struct_size = sizeof options, .http = address, .customer_key = key};
-        fails(tenfour_client_new(&options, &client), TENFOUR_INVALID_REQUEST, "plain text");
+        fails(tenfour_client_new(&options, &client), TENFOUR_INVALID_REQUEST, "is unencrypted");
         return;
     }
     fails(tenfour_client_new(&options, &client), TENFOUR_INVALID_ARGUMENT, "wire_encryption");

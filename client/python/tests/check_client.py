@@ -188,7 +188,7 @@ def objects_by_a_key_of_one_s_own_are_read_by_that_alone(world):
     assert "64 bytes" in str(raises(ValueError, world.client, "tcp", customer_key=own.hex().encode()))
     assert "wire_encryption" in str(raises(ValueError, world.client, "tcp", wire_encryption="yes"))
     for asked in ({"customer_key": own}, {"wire_encryption": "always"}):
-        assert "plain text" in str(raises(tenfour.InvalidRequest, world.client, "http", **asked))
+        assert "is unencrypted" in str(raises(tenfour.InvalidRequest, world.client, "http", **asked))
 
 
 @check
@@ -335,11 +335,11 @@ def buffers_that_will_not_do_are_said_to(world):
         assert data == pattern(5, 200_000)
         for room in (0, 1, 100, 199_999):
             error = raises(tenfour.BufferTooSmall, client.get_object_into, BUCKET, "whole", bytearray(room))
-            assert f"200000 bytes are to be read, the buffer has {room}" in str(error), (name, error)
+            assert f"200000 bytes are to be read, but it holds {room}" in str(error), (name, error)
         assert client.get_object_into(BUCKET, "whole", bytearray(99), start=1, stop=100).count == 99
         strided = np.zeros((10, 10))[:, ::2]
-        assert "in one piece" in str(raises(BufferError, client.get_object_into, BUCKET, "whole", strided))
-        assert "in one piece" in str(raises(BufferError, client.put_object, BUCKET, "whole", strided))
+        assert "not contiguous" in str(raises(BufferError, client.get_object_into, BUCKET, "whole", strided))
+        assert "not contiguous" in str(raises(BufferError, client.put_object, BUCKET, "whole", strided))
         for nothing in ("text", 5, None, [1, 2]):
             told = str(raises(TypeError, client.put_object, BUCKET, "whole", nothing))
             assert "buffer protocol" in told and type(nothing).__name__ in told, told

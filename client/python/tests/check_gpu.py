@@ -236,7 +236,7 @@ def what_is_no_memory_of_a_gpu_is_refused(world):
         assert str(raises(BufferError, client.get_object_into, BUCKET, "no", array)) == str(error)
         return str(error)
 
-    assert "it is the host's" in refused(data=(ctypes.addressof(host), False))
+    assert "it is host memory" in refused(data=(ctypes.addressof(host), False))
     assert "only 10000 are allocated" in refused(shape=(10_001,))
     assert "only 1 are allocated" in refused(shape=(2,), data=(array.address + 9_999, False))
     freed = world.gpu.allocate(100)

@@ -202,7 +202,7 @@ mod tests {
     fn connect_error_is_matchable_and_names_endpoint() {
         let error = Error::from(ConnectError::Timeout).with_endpoint(&"tcp:127.0.0.1:9".parse().unwrap());
         assert!(matches!(&error, Error::Connect(reason) if matches!(**reason, ConnectError::Timeout)));
-        let text = "cannot connect: tcp:127.0.0.1:9: no connection before the deadline";
+        let text = "failed to connect: tcp:127.0.0.1:9: connection timed out";
         assert_eq!((error.to_string().as_str(), error.is_retryable()), (text, true));
     }
 }

@@ -321,7 +321,7 @@ mod tests {
         let cluster = toml::from_str::<GatewayFile>(&marked(3)).expect("valid").cluster;
         assert_eq!((cluster.rdma_traffic_class, cluster.rdma_service_level), (Some(96), Some(3)));
         let error = toml::from_str::<GatewayFile>(&marked(16)).expect_err("no such level");
-        assert!(error.to_string().contains("it is 0 to 15"), "{error}");
+        assert!(error.to_string().contains("between 0 and 15"), "{error}");
         assert_eq!(file.cluster.wire_encryption, WireEncryption::Auto);
         assert!(!toml::to_string(&file).expect("text").contains("encryption"), "older versions read it");
         let secret = text

@@ -71,7 +71,7 @@ mod tests {
         assert_eq!(section("https://id.example", role).config().unwrap().client.id, "tenfour");
         let error = |section: SignInSection| section.config().unwrap_err().to_string();
         assert!(error(section("id.example", role)).contains("https://id.example"));
-        assert!(error(section("https://id.example", "console")).contains("is no role"));
+        assert!(error(section("https://id.example", "console")).contains("is not a role ARN"));
         let lost = SignInSection {
             client_secret_file: Some("/none/secret".into()),
             ..section("https://id.example", role)

@@ -47,7 +47,7 @@ pub enum InvalidToken {
     #[error("the token expired {} ago: {}", age(*.0), REMEDY)]
     Expired(u64),
     /// The requested role is not among the token's roles.
-    #[error("the token is for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
+    #[error("the token is valid for {}, not for {}: {}", .1.join(", "), .0, REMEDY)]
     Role(String, Vec<String>),
 }
 

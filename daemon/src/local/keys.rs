@@ -133,7 +133,7 @@ mod tests {
         assert_eq!(fs::read_to_string(&default_path).unwrap(), made);
 
         let other = external.path().join("key");
-        assert!(find(Some(&other)).unwrap_err().to_string().contains("cannot read the master key"));
+        assert!(find(Some(&other)).unwrap_err().to_string().contains("failed to read the master key"));
         fs::write(&other, &made).unwrap();
         assert_eq!(find(Some(&other)).unwrap(), other);
         // As the last start wrote it.

@@ -35,9 +35,9 @@ pub(super) enum NotReady {
     Repairing { shards_left: u64 },
     #[error("no metadata replica responds")]
     NoReplicas,
-    #[error("this replica does not respond at {0}")]
+    #[error("this replica is not responding at {0}")]
     NotResponding(HostPort),
-    #[error("this replica does not vote in metadata group {0} yet")]
+    #[error("this replica is not yet a voter in metadata group {0}")]
     NotVoter(u16),
     #[error("metadata group {0} has no leader")]
     NoLeader(u16),

@@ -81,10 +81,10 @@ mod tests {
         let config = Config { identities: identities.into(), ..Config::default() };
         let counters = |name: &str| Counters::from([(name.to_owned(), 2)]);
         assert!(to_text(&Config::default(), Some(&counters("puts"))).is_empty());
-        let fine = "encryption keys: 1, sealed by the master key 0a1b; 1 about to be deleted";
+        let fine = "encryption keys: 1, wrapped by the master key 0a1b; 1 pending deletion";
         assert_eq!(to_text(&config, None), [fine]);
         let lines = to_text(&config, Some(&counters("master_key_wrong")));
-        assert!(lines[1].starts_with("gateways with another master key: 2;"), "{lines:?}");
+        assert!(lines[1].starts_with("gateways with the wrong master key: 2;"), "{lines:?}");
         assert_eq!(Keyring::from_config(&config).as_json()[0]["state"], "pending-deletion");
     }
 }

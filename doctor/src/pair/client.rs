@@ -226,11 +226,11 @@ mod tests {
     fn dropped_large_packets_are_fatal() {
         let peer: IpAddr = "10.0.0.5".parse().unwrap();
         let switch = mtu_findings("eth1", peer, (9000, 9000), Some(1500), false);
-        let lost = find_by_prefix(&switch, "packets of more than 1500 bytes are lost");
+        let lost = find_by_prefix(&switch, "packets larger than 1500 bytes are dropped");
         assert_eq!((lost.verdict, &*lost.commands[0]), (Severity::Stops, "ip link set dev eth1 mtu 1500"));
         for (needs_rdma, verdict) in [(false, Severity::Warning), (true, Severity::Stops)] {
             let uneven = mtu_findings("eth1", peer, (1500, 9000), Some(1500), needs_rdma);
-            let peer_time = find_by_prefix(&uneven, "this host sends packets of up to 1500");
+            let peer_time = find_by_prefix(&uneven, "this host has an MTU of 1500");
             assert_eq!(
                 (peer_time.verdict, &*peer_time.commands[0]),
                 (verdict, "ip link set dev eth1 mtu 9000")

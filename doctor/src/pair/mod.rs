@@ -71,10 +71,10 @@ mod tests {
     async fn a_path_is_measured() {
         let findings = run_checks(7).await.unwrap();
         // How quickly depends on what else this machine does.
-        assert_eq!(find_by_prefix(&findings, "127.0.0.1 answers within").about, "path");
+        assert_eq!(find_by_prefix(&findings, "round trip to 127.0.0.1").about, "path");
         assert_eq!(find_by_prefix(&findings, "the clocks differ by").verdict, Severity::Well);
         assert_eq!(find_by_prefix(&findings, "packets of ").verdict, Severity::Well);
-        let reached = findings.iter().filter(|finding| finding.text.contains("can be reached")).count();
+        let reached = findings.iter().filter(|finding| finding.text.contains("is reachable")).count();
         assert_eq!(reached, 2, "{findings:#?}");
     }
 

@@ -81,7 +81,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     let whole = get(address, ROOT, "cluster").await;
     assert_eq!((&whole["nodes_that_may_be_lost"], whole["nodes"].as_array().unwrap().len()), (&json!(4), 14));
     let health = whole["health"].to_string();
-    assert!(health.contains("All 14 nodes serve; any 4 may be lost."), "{health}");
+    assert!(health.contains("All 14 nodes are up; any 4 may be lost."), "{health}");
     assert!(whole["nodes"][0]["targets"][0]["id"].is_u64() && whole["nodes"][0]["endpoints"][0].is_string());
     let root = get(address, ROOT, "whoami").await;
     assert_eq!((&root["root"], root["may"].as_array().unwrap().len()), (&json!(true), 3));
@@ -107,7 +107,7 @@ async fn permissions_control_cluster_view_and_node_drain() {
     assert_eq!((status, &json["code"], &json["overridden_by"]), (409, &json!("Costly"), &json!("force")));
     assert!(json["message"].as_str().unwrap().ends_with("add a node first"), "{json}");
     let drained = admin_request(address, ALICE, "POST", "nodes/3/drain", force).await;
-    assert!(drained.text().contains("node 3 is being emptied"), "{} {}", drained.status, drained.text());
+    assert!(drained.text().contains("draining node 3:"), "{} {}", drained.status, drained.text());
     assert!(is_draining(&*cluster.sync_nodes_to_map().await, 3));
     // It has nothing, and may be empty by now.
     assert_ne!(get(address, ROOT, "cluster").await["nodes"][3]["state"], "up");
@@ -167,7 +167,7 @@ async fn usage_explain_and_counters_are_served_and_bad_input_rejected() {
         json!({ "user": "root", "action": "s3:GetObject", "resource": "arn:aws:s3:::photos/a" }).to_string();
     let json = admin_request(address, ROOT, "POST", "explain", &query).await;
     let json: Value = serde_json::from_str(&json.text()).unwrap();
-    assert_eq!((&json["allowed"], &json["reason"]), (&json!(true), &json!("root may do everything")));
+    assert_eq!((&json["allowed"], &json["reason"]), (&json!(true), &json!("root has full access")));
 
     for (method, path, body, status, code) in [
         ("GET", "nothing", "", 404, "NotFound"),

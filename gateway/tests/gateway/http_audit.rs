@@ -162,10 +162,10 @@ async fn requests_over_rdma_are_logged_too() {
         |line| ["principal", "action", "resource", "decision", "reason"].map(|name| json_field(line, name));
     let lines: Vec<_> = text.lines().map(decided).collect();
     let alice = "arn:aws:iam::000000000000:user/ALICE";
-    let owner = "the bucket's owner may do everything in it";
+    let owner = "the bucket owner has full access";
     let expected = [
         [alice, "s3:PutObject", "arn:aws:s3:::photos/a b", "allow", owner],
-        [alice, "s3:DeleteObject", "arn:aws:s3:::theirs/k", "deny", "nothing allows it"],
+        [alice, "s3:DeleteObject", "arn:aws:s3:::theirs/k", "deny", "no policy allows it"],
     ];
     assert_eq!(lines, expected, "{text}");
 }

@@ -46,7 +46,7 @@ async fn port_in_use_gives_clear_error() {
         .err()
         .unwrap()
         .to_string();
-    assert!(error.contains("Another process has the port"), "{error}");
+    assert!(error.contains("Another process is using the port"), "{error}");
     world.stop().await;
 }
 

@@ -249,6 +249,10 @@ async fn sign_in_works_with_identity_provider() {
     let another = "other".to_owned();
     provider.nonce.lock().unwrap().clone_from(&another);
     let replayed = browse(address, &callback, &[("cookie", cookie)]).await;
-    assert!(header(&replayed, "location").contains("another%20attempt"), "{}", header(&replayed, "location"));
+    assert!(
+        header(&replayed, "location").contains("different%20sign-in"),
+        "{}",
+        header(&replayed, "location")
+    );
     world.stop().await;
 }

@@ -212,7 +212,7 @@ async fn invalid_notification_configuration_is_rejected() {
             &[("one", "s3:ObjectCreated:*", "a"), ("one", "s3:ObjectCreated:Put", "a/b")],
             "ambiguously defined",
         ),
-        (&[("one", "s3:ObjectCreated:*", "")], "did not take a test event: it answers with 503"),
+        (&[("one", "s3:ObjectCreated:*", "")], "test event: the webhook responded with 503"),
     ] {
         let response = with_body("PUT", "/photos?notification", rules(requested)).send(address).await;
         assert_eq!((response.status, response.code().as_str()), (StatusCode::BAD_REQUEST, "InvalidArgument"));

@@ -48,13 +48,13 @@ async fn readiness_reflects_ability_to_serve_with_reason() {
     let serving = tokio::spawn(server.run(std::future::pending()));
     wait_for_readiness(address, None).await;
     cluster.stop_node(1).await;
-    wait_for_readiness(address, Some("only 1 of 2 nodes can be reached")).await;
+    wait_for_readiness(address, Some("only 1 of 2 nodes are reachable")).await;
     cluster.start_node(1).await;
     wait_for_readiness(address, None).await;
     cluster.stop_metadata().await;
     wait_for_readiness(address, Some("metadata")).await;
     gateway.start_draining();
-    wait_for_readiness(address, Some("about to end")).await;
+    wait_for_readiness(address, Some("shutting down")).await;
     serving.abort();
 }
 

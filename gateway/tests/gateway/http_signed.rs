@@ -214,7 +214,11 @@ async fn benchmark_client_supports_tls() {
     let misnamed = client("localhost", &files.certificate).unwrap();
     assert!(misnamed.create_bucket().await.unwrap_err().to_string().contains("certificate"));
     assert!(
-        client("127.0.0.1", &files.key).err().unwrap().to_string().contains("key.pem holds no certificates")
+        client("127.0.0.1", &files.key)
+            .err()
+            .unwrap()
+            .to_string()
+            .contains(&format!("no trusted certificates found in {}", files.key.display()))
     );
     world.stop().await;
 }

@@ -131,9 +131,9 @@ async fn customer_key_requires_encrypted_connection() {
     for provider in PROVIDERS {
         let config = || listener.config(provider, ALICE);
         for (config, reason) in [
-            (config(), "speaks plain text only"),
+            (config(), "supports only plain text"),
             (ClientConfig { encryption: WireEncryption::Never, ..config() }, "`never`"),
-            (ClientConfig { fallback_http: Some("http://127.0.0.1:9".into()), ..config() }, "is plain text"),
+            (ClientConfig { fallback_http: Some("http://127.0.0.1:9".into()), ..config() }, "is unencrypted"),
         ] {
             let rejected = code(with_key(config, KEY).await);
             assert!(rejected.contains(reason), "{rejected}");

@@ -29,7 +29,7 @@ async fn data_and_keys_are_encrypted_on_the_wire() {
     let key = "a name of sixty-four bytes, so that pieces of it would be noticed";
     for (encryption, is_read) in [(Always, false), (Never, true)] {
         let recorder = Recorder::in_front_of(address).await;
-        let client = Client::connect(config(Endpoint::Tcp(recorder.endpoint), encryption)).await.unwrap();
+        let client = Client::connect(config(Endpoint::Tcp(recorder.address), encryption)).await.unwrap();
         // In a slot, and by a READ of the client's memory.
         for bytes in [2_000, text.len()] {
             store(&client, key, &text[..bytes]).await.unwrap();
@@ -51,7 +51,7 @@ async fn customer_key_forces_encryption_on_loopback() {
     let (recorder, key) = (Recorder::in_front_of(address).await, *blake3::hash(b"a key").as_bytes());
     let customer_key = Some(CustomerKey(key));
     let client =
-        Client::connect(ClientConfig { customer_key, ..config(Endpoint::Tcp(recorder.endpoint), Auto) });
+        Client::connect(ClientConfig { customer_key, ..config(Endpoint::Tcp(recorder.address), Auto) });
     let client = client.await.unwrap();
     // In a slot, and in a message.
     store(&client, "k", b"hello").await.unwrap();
@@ -95,17 +95,17 @@ async fn either_side_can_require_encryption() {
     let at = listener.endpoint(Provider::Tcp);
     store(&Client::connect(config(at.clone(), Auto)).await.unwrap(), "k", b"said in private").await.unwrap();
     let rejected = Client::connect(config(at.clone(), Never)).await.err().unwrap();
-    assert!(rejected.to_string().contains("speaks plain text only"), "{rejected}");
+    assert!(rejected.to_string().contains("supports only plain text"), "{rejected}");
     store(&listener.client(Provider::Shm, ALICE).await, "k", b"said in private").await.unwrap();
     let rejected = Client::connect(config(listener.endpoint(Provider::Shm), Never)).await.err().unwrap();
-    assert!(rejected.to_string().contains("speaks plain text only"), "{rejected}");
+    assert!(rejected.to_string().contains("supports only plain text"), "{rejected}");
     listener.stop().await;
 
     let listener = RdmaFront::open(model().await, |config| config.encryption = Never).await;
     let at = listener.endpoint(Provider::Tcp);
     drop(connect_unauthenticated(&domain(Provider::Tcp), &at).await);
     let rejected = Client::connect(config(at, Always)).await.err().unwrap();
-    assert!(rejected.to_string().contains("speaks plain text only"), "{rejected}");
+    assert!(rejected.to_string().contains("supports only plain text"), "{rejected}");
     listener.stop().await;
 }
 

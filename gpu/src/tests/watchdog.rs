@@ -187,11 +187,11 @@ fn device_faults_are_invisible_to_callers() {
     let faults = [
         (Fault::LaunchFails, "cuLaunchKernel: an error"),
         (Fault::PollFails, "cuEventQuery: the device is lost"),
-        (Fault::NeverDone, "no answer within"),
-        (Fault::LaunchHangs, "no answer within"),
-        (Fault::Panics, "the driver lacks what is needed: no cuFoo"),
-        (Fault::WrongBit, "wrong bytes from encode"),
-        (Fault::NoOutput, "wrong bytes from encode"),
+        (Fault::NeverDone, "timed out after"),
+        (Fault::LaunchHangs, "timed out after"),
+        (Fault::Panics, "the CUDA driver is missing or too old: no cuFoo"),
+        (Fault::WrongBit, "kernel encode returned incorrect data"),
+        (Fault::NoOutput, "kernel encode returned incorrect data"),
     ];
     let shards = stripe(20_480, 7);
     for (fault, reason) in faults {

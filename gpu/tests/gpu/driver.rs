@@ -78,7 +78,7 @@ mod with_another_driver {
             let OpenError { reason, .. } =
                 must_return(move || Gpu::open(best(), when, 1)).expect_err("it is there");
             let is_reported =
-                reason.starts_with("no answer within 6000 ms") && reason.contains("nvidia-persistenced");
+                reason.starts_with("timed out after 6000 ms") && reason.contains("nvidia-persistenced");
             assert!(is_reported, "{reason}");
         }
     }
@@ -165,8 +165,8 @@ fn runs_against_mock_driver() {
         ("without_a_gpu::", ("TENFOUR_TEST_HANGS", "never"), 5),
         ("old_driver_is_reported", ("TENFOUR_TEST_OLD_DRIVER", "1"), 1),
         ("hung_driver_counts_as_absent", ("TENFOUR_TEST_HANGS", "cuInit"), 1),
-        ("given_up_while_it_is_measured", ("TENFOUR_TEST_HANGS", "cuEventQuery"), 1),
-        ("given_up_while_it_is_shown_memory", ("TENFOUR_TEST_HANGS", "cuMemHostRegister"), 1),
+        ("hang_during_measurement_disables_device", ("TENFOUR_TEST_HANGS", "cuEventQuery"), 1),
+        ("hang_during_registration_disables_device", ("TENFOUR_TEST_HANGS", "cuMemHostRegister"), 1),
         ("release_frees_all_resources", ("TENFOUR_TEST_RELEASED", released.to_str().unwrap()), 1),
     ] {
         let done = run(dir.path(), tests, variable);

@@ -136,7 +136,7 @@ impl Aws {
 
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "its credentials file has no `access_key` and `secret_key` in the profile {0:?}: check the file and the option `profile`"
+    "profile {0:?} in the credentials file lacks `access_key` or `secret_key`: check the file and the `profile` option"
 )]
 struct IncompleteProfile(String);
 

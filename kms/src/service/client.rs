@@ -48,7 +48,7 @@ enum AttemptError {
     Request(#[from] RequestError),
     #[error("{0}")]
     Body(Box<dyn std::error::Error + Send + Sync>),
-    #[error("it answers with {0}")]
+    #[error("the key service responded with {0}")]
     Status(StatusCode),
 }
 

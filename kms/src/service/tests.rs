@@ -207,7 +207,7 @@ async fn vault_wraps_keys_and_results_are_cached() {
     assert_eq!(open(&other, &moved).await, Err(KeyError::Damaged));
     assert_eq!(make(&keys, &kms_request("none", None, false)).await, Err(KeyError::NoSuchKey("none".into())));
     let foreign = Encryption { key_id: "elsewhere".into(), ..encryption };
-    assert!(open(&keys, &foreign).await.unwrap_err().to_string().contains("no `[[kms]]` of this gateway"));
+    assert!(open(&keys, &foreign).await.unwrap_err().to_string().contains("no `[[kms]]` entry"));
 }
 
 #[tokio::test]
@@ -255,7 +255,7 @@ async fn unresponsive_service_times_out() {
     let url = format!("http://{}", silent.local_addr().unwrap());
     let config = ServiceConfig { timeout: Duration::from_millis(50), ..vault(&url, &token(dir.path(), "t")) };
     let error = make(&gateway(&config), &kms_request("orders", None, false)).await.unwrap_err();
-    assert!(error.to_string().contains("no answer within"), "{error}");
+    assert!(error.to_string().contains("no response within"), "{error}");
 }
 
 #[tokio::test]

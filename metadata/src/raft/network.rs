@@ -175,7 +175,7 @@ pub(crate) struct SnapshotBegin {
 
 /// A member's address is not `HOST:PORT`.
 #[derive(Debug, Clone, Error)]
-#[error("{0:?} is no address")]
+#[error("invalid address {0:?}: expected HOST:PORT")]
 pub(crate) struct InvalidAddress(String);
 
 #[derive(Debug, Error)]

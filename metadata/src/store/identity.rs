@@ -35,7 +35,7 @@ impl Wire for Identity {
 #[derive(Debug, Error)]
 pub enum IdentityError {
     /// It belongs to something else.
-    #[error("{} belongs to replica {found_replica} of cluster {found_cluster}; it is not replica {replica} of cluster {cluster}: give the right dir", dir.display())]
+    #[error("{} belongs to replica {found_replica} of cluster {found_cluster}, not to replica {replica} of cluster {cluster}: check the configured directory", dir.display())]
     Foreign {
         /// The folder.
         dir: PathBuf,

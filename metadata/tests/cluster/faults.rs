@@ -259,7 +259,7 @@ async fn removing_log_directory_is_fatal() {
     while std::fs::remove_dir_all(cluster.dir(3).join("log")).is_err() {}
     writer.write("key", 2).await;
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal()).await.unwrap();
-    assert!(reason.contains("taken away"), "{reason}");
+    assert!(reason.contains("directory was removed"), "{reason}");
     writer.write("key", 3).await;
     assert_eq!(writer.tag("key").await, Some(3));
 }

@@ -98,7 +98,7 @@ async fn replicas_with_lost_stores_rejoin_and_last_original_can_leave() {
     // Taken away under it. What it is just writing may come in between.
     while std::fs::remove_dir_all(cluster.dir(3)).is_err() {}
     let reason = tokio::time::timeout(TIMEOUT, cluster.servers[&3].fatal()).await.unwrap();
-    assert!(reason.contains("taken away"), "{reason}");
+    assert!(reason.contains("directory was removed"), "{reason}");
     wait_for_voters(&mut cluster, &writer.metadata, &[1, 2, 4]).await;
 
     // Bit rot in the log of another.

@@ -73,9 +73,9 @@ impl Health {
 /// The target's directory is no longer the one that was opened.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum SuperblockError {
-    #[error("the superblock is now {now:?}, it was {was:?}")]
+    #[error("the superblock file was replaced: expected {was:?}, found {now:?}")]
     Replaced { now: FileIdentity, was: FileIdentity },
-    #[error("the superblock is gone: {0}")]
+    #[error("the superblock is missing: {0}")]
     Missing(io::Error),
 }
 

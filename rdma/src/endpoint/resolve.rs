@@ -238,7 +238,7 @@ mod tests {
         let lookup = async |found: LookupResult| resolve_with(&name, |_| async { found }).await;
         let unknown = || Err(LookupError::Resolver(io::Error::other("no such host").into()));
         let reason = lookup(unknown()).await.unwrap_err().to_string();
-        assert_eq!(reason, "the host name \"host-that-moves\" is not known: no such host");
+        assert_eq!(reason, "failed to resolve the host name \"host-that-moves\": no such host");
         for last in [1, 2] {
             assert_eq!(lookup(Ok(vec![at(last)])).await.unwrap(), [SocketAddr::new(at(last), 9101)]);
         }

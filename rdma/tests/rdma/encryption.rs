@@ -113,7 +113,7 @@ async fn always_mode_rejects_plaintext_peers_with_reason() {
         let at = domains.address();
         let rejected = soon(domains.connect(at)).await.unwrap_err();
         let message = rejected.to_string();
-        assert!(message.contains("speaks plain text only") && !rejected.is_retryable(), "{message}");
+        assert!(message.contains("supports only plain text") && !rejected.is_retryable(), "{message}");
     }
 }
 

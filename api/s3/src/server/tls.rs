@@ -269,7 +269,7 @@ pub mod tests {
         let (_, new) = write_certificate(dir.path());
         let new_key = std::fs::read(&files.key).unwrap();
         std::fs::write(&files.key, old_key).unwrap();
-        assert!(tls.reload().await.unwrap_err().to_string().contains("cannot be served with"));
+        assert!(tls.reload().await.unwrap_err().to_string().contains("cannot be used with the key"));
         assert!(serves(&tls, &old).await && !serves(&tls, &new).await);
 
         std::fs::write(&files.key, new_key).unwrap();
@@ -296,7 +296,7 @@ pub mod tests {
             let _ = sender.send(());
         };
         let (renewed, ()) = tokio::join!(tls.reload(), client);
-        assert!(renewed.unwrap_err().to_string().contains("holds no certificate"));
+        assert!(renewed.unwrap_err().to_string().contains("contains no PEM-encoded certificate"));
         assert!(unblocker.join().unwrap(), "clients waited for the folder");
     }
 
@@ -325,8 +325,8 @@ pub mod tests {
         let missing_key = TlsFiles { key: dir.path().join("gone.pem"), ..files.clone() };
         assert!(error(missing_key).contains("gone.pem: No such file"));
         let swapped = TlsFiles { certificate: files.key.clone(), key: files.certificate.clone() };
-        assert!(error(swapped).contains("key.pem holds no certificate"));
+        assert!(error(swapped).contains("key.pem contains no PEM-encoded certificate"));
         let keyless = TlsFiles { key: files.certificate.clone(), ..files };
-        assert!(error(keyless).contains("cert.pem holds no private key"));
+        assert!(error(keyless).contains("cert.pem contains no PEM-encoded private key"));
     }
 }

@@ -198,7 +198,7 @@ mod tests {
         let locations = Locations { groups, ..Locations::default() };
         assert!(report_move(&locations, MetaGroupId(1), 3).is_ok());
         let reason = report_move(&locations, MetaGroupId(1), 4).unwrap_err().to_string();
-        assert!(reason.contains("group 1 has not moved to replica 4"), "{reason}");
+        assert!(reason.contains("group 1 was not moved to replica 4"), "{reason}");
     }
 
     #[test]
@@ -209,9 +209,9 @@ mod tests {
         assert!(check(&status, MetaGroupId(1), 1, 4).is_ok());
         assert!(rejected(0, 1, 4).contains("on every replica"));
         assert!(rejected(7, 1, 4).contains("no metadata group 7"));
-        assert!(rejected(1, 5, 4).contains("1, 2, 3 do"));
-        assert!(rejected(1, 1, 2).contains("has metadata group 1 already"));
+        assert!(rejected(1, 5, 4).contains("its replicas are 1, 2, 3"));
+        assert!(rejected(1, 1, 2).contains("already hosts metadata group 1"));
         assert!(rejected(1, 1, 8).contains("there is no replica 8"));
-        assert!(rejected(1, 1, 9).contains("does not answer"));
+        assert!(rejected(1, 1, 9).contains("is not responding"));
     }
 }

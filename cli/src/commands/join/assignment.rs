@@ -266,7 +266,7 @@ mod tests {
         assert_eq!((node.listen[0].as_str(), node.targets[1].id), ("10.0.0.9:9201", 6002));
         let elsewhere = JoinOptions { address: "10.0.0.8".to_owned(), ..options("new-b", &["node"], None) };
         let namesake = assign(BASE, &config_with(&[&first, &second]), &used(), &elsewhere).unwrap_err();
-        assert!(namesake.to_string().contains("say --address 10.0.0.9"), "{namesake}");
+        assert!(namesake.to_string().contains("pass --address 10.0.0.9"), "{namesake}");
         let known = assign(&second.text, &config, &used(), &options("new-c", &["node"], None)).unwrap();
         assert_eq!(known.id, 7, "the file had all of them");
     }
@@ -275,7 +275,7 @@ mod tests {
     fn replacement_may_reuse_host_name() {
         let (config, roles) = (Config::default(), ["meta"]);
         let rejected = assign(BASE, &config, &used(), &options("storage-2", &roles, None)).unwrap_err();
-        assert!(rejected.to_string().contains("say --replace 2"), "{rejected}");
+        assert!(rejected.to_string().contains("pass --replace 2"), "{rejected}");
         for (name, find_replaced) in [("storage-2", "2"), ("other", "storage-2")] {
             let place = assign(BASE, &config, &used(), &options(name, &roles, Some(find_replaced))).unwrap();
             let shared = SharedConfig::read(place.text.parse().unwrap()).unwrap();

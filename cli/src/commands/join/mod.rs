@@ -295,6 +295,6 @@ mod tests {
         ] {
             assert_eq!(parse_replica(text).unwrap().to_string(), address, "{text}");
         }
-        assert!(parse_replica("10.0.0.300").unwrap_err().to_string().contains("write it like"));
+        assert!(parse_replica("10.0.0.300").unwrap_err().to_string().contains("expected a host and port"));
     }
 }

@@ -254,6 +254,6 @@ mod tests {
         let all =
             bundle.members.iter().map(|member| String::from_utf8_lossy(&member.bytes)).collect::<String>();
         assert!(all.contains("region = \"r\"") && all.contains("ready") && !all.contains("never"), "{all}");
-        assert!(bundle.contents().lines().count() == 3 && bundle.contents().contains("without secrets"));
+        assert!(bundle.contents().lines().count() == 3 && bundle.contents().contains("secrets removed"));
     }
 }

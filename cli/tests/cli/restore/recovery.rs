@@ -146,15 +146,15 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
     assert_eq!([1, 2, 3, 7].map(|id| into.join(format!("replica-{id}")).exists()), [true, false, true, true]);
 
     let _nodes = [1, 2, 3, 4, 5].map(|host| hosts.start_probed("node", host));
-    (1..=5).for_each(|host| hosts.wait_for("node", host, "no metadata yet"));
+    (1..=5).for_each(|host| hosts.wait_for("node", host, "serves only its metadata backups"));
     assert_eq!(readiness("node", 1), Some(503), "it listens, but only for the restore");
     let (is_done, text) = hosts.admin(&restore);
-    assert!(!is_done && text.contains("replica 7 answers"), "{text}");
+    assert!(!is_done && text.contains("replica 7 is responding"), "{text}");
 
     metas.clear();
     fs::remove_dir_all(hosts.etc(6).join("meta")).expect("removed");
     let listed = hosts.succeed(&[&restore[..], &["--list", "--nodes", "127.79.0.5:9201"]].concat());
-    assert!(listed.contains("whole") && !listed.contains("left out"), "one node is enough: {listed}");
+    assert!(listed.contains("whole") && !listed.contains("skipped:"), "one node is enough: {listed}");
     let text = hosts.succeed(&restore);
     assert!(text.contains("3 at 127.79.0.3:9101, 7 at 127.79.0.6:9101") && !text.contains("2 at"), "{text}");
     assert!(text.contains("; 0 of them cannot be read"), "{text}");
@@ -165,7 +165,7 @@ fn restore_discovers_nodes_and_replicas_that_joined_after_the_file_was_written()
         let status = hosts.command(&["status"]).output().expect("it runs");
         let text = output_text(&status);
         text.lines().filter(|line| line.contains("meta-") && line.contains("3 of 3")).count() == 3
-            && !text.contains("no answer")
+            && !text.contains("no response")
     });
     let _gateway = hosts.start("gateway", 3, SCALE);
     hosts.wait_for("gateway", 3, "tenfour: ready");

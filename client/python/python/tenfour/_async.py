@@ -103,7 +103,7 @@ class AsyncClient:
             # Nobody else looks at it.
             running.exception()
             if changes:
-                text = "the call was cancelled on its way: the change was made as a whole or not at all"
+                text = "the call was cancelled in flight: the change was applied either completely or not at all"
                 raise cancelled from OutcomeUnknown(text, is_retryable=True)
             raise
 

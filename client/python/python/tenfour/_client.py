@@ -218,7 +218,7 @@ class Client:
             "customer_key": customer_key,
         }
         if not endpoints and http is None:
-            raise ValueError("give an endpoint (verbs:…, shm:…, tcp:…), or an address for HTTP (http=…)")
+            raise ValueError("specify at least one endpoint (verbs:…, shm:…, tcp:…) or an HTTP address (http=…)")
         self._native = NativeClient(
             endpoints,
             http,
@@ -511,7 +511,7 @@ os.register_at_fork(after_in_child=_leave_to_parent)
 def _given(name: str, value: str | None, variable: str) -> str:
     value = value or os.environ.get(variable)
     if not value:
-        raise ValueError(f"{name} is needed: give it, or set {variable}")
+        raise ValueError(f"{name} is required: pass it, or set {variable}")
     return value
 
 

@@ -53,7 +53,7 @@ def describe(array: Any) -> tuple[Any, dict[str, str]]:
 
 def refuse_masked(array: Any) -> None:
     if isinstance(array, numpy().ma.MaskedArray):
-        raise TypeError("a masked array is two arrays: store its data and its mask")
+        raise TypeError("masked arrays are not supported: store the data and the mask separately")
 
 
 def as_bytes(array: Any) -> Any:
@@ -115,7 +115,7 @@ def _restore_dtype(text: str) -> Any:
         else:
             dtype = np.lib.format.descr_to_dtype(_tuples(described))
     except (ValueError, TypeError, KeyError, IndexError, RecursionError) as error:
-        raise ValueError(f"the stored dtype {text!r} is not known here: {error}") from error
+        raise ValueError(f"unsupported stored dtype {text!r}: {error}") from error
     if dtype.hasobject or dtype.kind == "T":
         raise ValueError(f"the stored dtype {text!r} holds references: it is not restored")
     if dtype.itemsize == 0:

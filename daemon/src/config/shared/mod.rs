@@ -494,10 +494,10 @@ gateway = { region = "us-1" }
             });
             format!("{:#}", parts.err().unwrap())
         };
-        assert!(error("id = 20", "id = 3").contains("two hosts have the id 3"));
-        assert!(error("edge.lan", "storage-1").contains("two hosts are called"));
-        assert!(error("id = 20", "id = 1000").contains("from 1 to 999"));
-        assert!(error("{1...3}\"\nrack", "{1...2}\"\nrack").contains("stands for 3 hosts"));
+        assert!(error("id = 20", "id = 3").contains("duplicate host id 3"));
+        assert!(error("edge.lan", "storage-1").contains("duplicate host name"));
+        assert!(error("id = 20", "id = 1000").contains("between 1 and 999"));
+        assert!(error("{1...3}\"\nrack", "{1...2}\"\nrack").contains("expands to 3 hosts"));
         assert!(error("\"/ssd\" = 77", "\"/sdd\" = 77").contains("disk_ids"));
         assert!(error("capacity = \"1TiB\"", "capacityy = \"1TiB\"").contains("capacityy"));
         assert!(error("rack = \"a\"", "rakc = \"a\"").contains("rakc"));

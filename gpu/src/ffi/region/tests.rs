@@ -164,7 +164,7 @@ fn dma_buf_exposes_the_same_bytes() {
     part.read(3, &mut seen[..17]).unwrap();
     assert_eq!(&seen[..17], b"by another device");
     let odd = devices.region(BorrowedRange(whole.address() + 1, 9_000)).unwrap();
-    assert!(odd.share().unwrap_err().to_string().contains("multiple of 16"));
+    assert!(odd.share().unwrap_err().to_string().contains("aligned to 16"));
 }
 
 #[test]

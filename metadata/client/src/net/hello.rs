@@ -37,7 +37,7 @@ pub enum HelloError {
     #[error("failed to decode the peer's hello")]
     Malformed,
     /// The protocol versions differ.
-    #[error("it speaks version {theirs} of the protocol, this process {ours}")]
+    #[error("the peer uses protocol version {theirs}, but this process uses version {ours}")]
     Protocol {
         /// The peer's version.
         theirs: u16,
@@ -45,7 +45,7 @@ pub enum HelloError {
         ours: u16,
     },
     /// The cluster IDs differ.
-    #[error("it belongs to cluster {theirs}, this process to {ours}")]
+    #[error("the peer belongs to cluster {theirs}, but this process belongs to {ours}")]
     Cluster {
         /// The peer's cluster.
         theirs: ClusterId,

@@ -126,7 +126,7 @@ mod tests {
         for (initiator, acceptor) in [(Always, Never), (Never, Always)] {
             let (near, far, _) = connected(initiator, acceptor).await;
             for error in [near.err(), far.err()] {
-                assert!(error.is_some_and(|error| error.to_string().contains("speaks plain text only")));
+                assert!(error.is_some_and(|error| error.to_string().contains("supports only plain text")));
             }
         }
     }

@@ -309,17 +309,17 @@ async fn add_learner(group: &Group, id: u64, learner: Replica) -> Result<(), Cha
 enum MemberError {
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("id {0} is a member's, in another life of its store: take a new id")]
+    #[error("id {0} already belongs to a member with a different store incarnation: use a new id")]
     IdInUse(u64),
     #[error(
         "replica {id} is not a member of group 0 according to replica {seen_by}: if it was removed, stop it"
     )]
     NotInClusterGroup { id: u64, seen_by: u64 },
-    #[error("replica {0} answers at no member's address: an operator has to add it")]
+    #[error("replica {0} is not at the address of any member: add it with `tenfour admin replica`")]
     UnknownAddress(u64),
-    #[error("replica {0} has left the cluster: move its folder aside, and it joins again")]
+    #[error("replica {0} has left the cluster: move its directory aside so that it can rejoin")]
     Removed(u64),
-    #[error("replica {found} answers at {address}, not replica {id}")]
+    #[error("found replica {found} at {address}, expected replica {id}")]
     WrongReplica { id: u64, found: u64, address: HostPort },
     #[error("the replica has {theirs} metadata groups for objects, but the cluster has {ours}")]
     TooManyGroups { theirs: u16, ours: usize },

@@ -229,7 +229,7 @@ mod tests {
             })
         };
         assert_eq!(missing(&[1, 2, 3]), None);
-        assert_eq!(missing(&[2, 3, 4]).unwrap(), "1 of 3 voters of mg1 answer and are up to date");
+        assert_eq!(missing(&[2, 3, 4]).unwrap(), "1 of 3 voters of mg1 are reachable and up to date");
     }
 
     #[test]

@@ -119,7 +119,7 @@ impl Model {
                 let Body::Parts { parts, .. } = &manifest.body else { panic!("not what was sent") };
                 if parts.is_empty() {
                     return Err(IndexRejection::Malformed(
-                        "a completed object consists of its upload's parts, and its version is the command's id".into(),
+                        "a completed object must consist of its upload's parts, and its version must be the command id".into(),
                     ));
                 }
                 for (at, part) in parts.iter().enumerate() {

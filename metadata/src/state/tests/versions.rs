@@ -270,7 +270,7 @@ impl Model {
         let (_, parts) = self.uploads.get(&upload).ok_or(IndexRejection::NoSuchUpload)?;
         if parts.is_empty() {
             return Err(IndexRejection::Malformed(
-                "a completed object consists of its upload's parts, and its version is the command's id"
+                "a completed object must consist of its upload's parts, and its version must be the command id"
                     .into(),
             ));
         }

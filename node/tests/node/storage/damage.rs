@@ -281,7 +281,7 @@ fn unreadable_copy_is_queued_for_repair_and_many_poison_the_disk() {
     assert!((0..8).all(|number| verify(&target, number, SMALL) == Err(ShardError::Disk)));
     assert_eq!(verify(&target, 8, SMALL), Err(ShardError::Disk));
     assert!(target.is_poisoned(), "nine different places");
-    assert_eq!(target.poison_reason(), Some("reading shards: too many of them cannot be read"));
+    assert_eq!(target.poison_reason(), Some("reading shards: too many shards are unreadable"));
 }
 
 #[test]

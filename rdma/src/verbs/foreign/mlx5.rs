@@ -89,9 +89,9 @@ pub(super) struct RawQueuePair {
 pub(super) enum Mlx5Error {
     #[error("failed to load {}", LIBRARY.to_string_lossy())]
     NoLibrary,
-    #[error("{} is too old: it has no {}", LIBRARY.to_string_lossy(), .0)]
+    #[error("{} is too old: missing symbol {}", LIBRARY.to_string_lossy(), .0)]
     MissingSymbol(String),
-    #[error("{0} is no mlx5 device")]
+    #[error("{0} is not an mlx5 device")]
     OtherDevice(String),
 }
 

@@ -14,7 +14,7 @@ use tokio::task::{JoinError, spawn_blocking};
 #[derive(Debug, thiserror::Error)]
 pub enum IssuerError {
     /// `url` or `jwks_url` is not an HTTP or HTTPS URL.
-    #[error("{0:?} is not a URL such as https://id.example")]
+    #[error("invalid URL {0:?}: expected a form such as https://id.example")]
     Url(String),
     /// `ca_file` would have no effect.
     #[error("`ca_file` requires an https:// URL")]

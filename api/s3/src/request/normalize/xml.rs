@@ -282,7 +282,7 @@ mod tests {
         }
         let longer = format!("<a><![CDATA[{}]]></a>", "&".repeat(OUTPUT_BYTES_MAX / 5));
         assert!(read(longer).unwrap_err().contains("too long"));
-        assert!(read("<ChecksumSHA512>a</ChecksumSHA512>").unwrap_err().contains("Leave it out"));
+        assert!(read("<ChecksumSHA512>a</ChecksumSHA512>").unwrap_err().contains("Omit it"));
     }
 
     proptest! {

@@ -124,7 +124,7 @@ mod tests {
     #[test]
     fn restore_is_rejected_while_a_majority_survives() {
         assert_eq!(check_with(&[], 3, 1, RestoreSource::Backup), Ok(0));
-        assert!(check_with(&[2, 3], 3, 1, RestoreSource::Backup).unwrap_err().contains("are a majority"));
+        assert!(check_with(&[2, 3], 3, 1, RestoreSource::Backup).unwrap_err().contains("form a majority"));
         assert!(check_with(&[2], 3, 1, RestoreSource::Backup).unwrap_err().contains("--from-replica"));
         let learns = check_with(&[2, 4], 3, 1, RestoreSource::Backup).unwrap_err();
         assert!(
@@ -132,7 +132,9 @@ mod tests {
             "one that does not vote is no part of a majority: {learns}"
         );
         assert!(
-            check_with(&[2], 3, 1, RestoreSource::Replica).unwrap_err().contains("Start this one as it is")
+            check_with(&[2], 3, 1, RestoreSource::Replica)
+                .unwrap_err()
+                .contains("Start this replica unchanged")
         );
         assert!(check_with(&[1], 3, 1, RestoreSource::Replica).unwrap_err().contains("stop it first"));
         assert_eq!(check_with(&[2], 5, 1, RestoreSource::Replica), Ok(1));

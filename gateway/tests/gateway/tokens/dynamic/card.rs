@@ -306,7 +306,7 @@ mod ethernet {
         assert_declined(&world, &by_lid, "Ethernet").await;
         assert_declined(&world, &client.token_with(6, &"0".repeat(32)), "Ethernet").await;
         // Where no way leads.
-        assert_declined(&world, &client.token_with(6, "00000000000000000000ffffc0000201"), "does not reach")
+        assert_declined(&world, &client.token_with(6, "00000000000000000000ffffc0000201"), "cannot reach")
             .await;
         // No memory at all.
         assert_declined(&world, &client.token_with(1, "00000000"), "no memory").await;
